@@ -1,4 +1,5 @@
-//! The flip daemon and its command line. This crate parses, drives and shows; flip-core decides.
+//! The flip daemon and its command line. This crate parses arguments, runs the event loop and
+//! prints results; the decisions are made in flip-core.
 
 #![deny(unsafe_code)]
 
@@ -18,8 +19,8 @@ use clap::{CommandFactory, FromArgMatches};
 
 use cli::{Cli, CliCommand, HookCommand, help, man};
 use commands::{
-    check, dc, demo, edit, export, freeze, hook, inspect, key, operate, release, run, simulate, status, top,
-    trial,
+    check, dc, demo, edit, evict, export, freeze, hook, inspect, key, operate, release, run, simulate,
+    status, top, trial,
 };
 use shared::outcome::{Failure, Outcome};
 
@@ -43,7 +44,7 @@ pub fn main() -> ExitCode {
         Some(CliCommand::Plan(args)) => inspect::plan(&args),
         Some(CliCommand::Metrics(args)) => inspect::metrics(&args),
         Some(CliCommand::Top(args)) => top::run(args),
-        Some(CliCommand::Evict(args)) => inspect::evict(&args),
+        Some(CliCommand::Evict(args)) => evict::run(&args),
         Some(CliCommand::Item { command }) => edit::item(command),
         Some(CliCommand::Server { command }) => edit::server(command),
         Some(CliCommand::System { command }) => edit::system(command),

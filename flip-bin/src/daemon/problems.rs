@@ -1,11 +1,11 @@
-//! Tells the other servers what is wrong on this one, and everybody when no server could take over.
+//! Publishes this server's problems to its peers, and reports items that no server could take over.
 //!
 //! ```text
 //!  events ─▶ pause ─▶ status ─┬▶ texts for the other servers, when they change
 //!                             └▶ event `standby` and hints with commands, when they last for a while
 //! ```
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use flip_core::config::{Check, Config};
@@ -19,52 +19,55 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::shared::programs::missing_programs;
 
-/// The shortest time between two looks at the status.
+/// The shortest interval between status checks.
 const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The part of the time that looks may take.
+/// The interval is at least this multiple of the time that getting the status took.
 const BACKOFF_FACTOR: u32 = 30;
-/// How long nobody can take over before there is an event. A handover is shorter.
+/// How long a condition must last to be reported. A normal handover is shorter.
 const REPORT_DELAY: Duration = Duration::from_secs(10);
-/// The length of one text, and of all together, in bytes. Scripts share the space.
+/// Size limits for one problem and for all. They share the space for facts with scripts.
 const MAX_PROBLEM_BYTES: usize = 120;
 const MAX_TOTAL_PROBLEM_BYTES: usize = 400;
 
-/// Runs until the node ends.
+/// Checks the status after events, until the node stops.
 pub async fn watch(node: Handle) {
     let mut events = node.events();
-    let mut told = BTreeMap::new();
-    let (mut standby, mut hints) = (StandbyMonitor::default(), PersistentHints::default());
+    let mut published = BTreeMap::new();
+    let mut standby = StandbyMonitor::default();
+    let mut hints = PersistentHints::default();
     loop {
-        let (began, config) = (clock::now(), node.config());
+        let began = clock::now();
+        let config = node.config();
         let Some(status) = node.status().await else { return };
         let took = clock::now().since(began);
         let programs = tokio::task::spawn_blocking({
             let config = config.clone();
             move || missing_programs(&config)
         });
-        let mut troubles = item_problems(&status, &config);
-        troubles.extend(programs.await.unwrap_or_default());
-        let troubles = truncate_problems(troubles);
-        if troubles != told {
-            // Texts can always be written as JSON.
-            let text = serde_json::to_string(&troubles).ok().filter(|_| !troubles.is_empty());
+        let mut problems = item_problems(&status, &config);
+        problems.extend(programs.await.unwrap_or_default());
+        let problems = truncate_problems(problems);
+        if problems != published {
+            let text = if problems.is_empty() { None } else { serde_json::to_string(&problems).ok() };
             // If scripts need all the space, the others show no reasons.
             if let Err(error) = node.set_fact(PROBLEMS_FACT.to_owned(), text).await {
-                tracing::debug!(%error, "cannot tell the other servers what is wrong here");
+                tracing::debug!(%error, "cannot publish this server's problems");
             }
-            told = troubles;
+            published = problems;
         }
-        hints.update(&status, Instant::now()).iter().for_each(|hint| tracing::warn!("{hint}"));
+        for hint in hints.update(&status, Instant::now()) {
+            tracing::warn!("{hint}");
+        }
         if let Some(record) = standby.update(&status, Instant::now()) {
             node.report(record).await;
         }
         sleep_until(Instant::now() + MIN_CHECK_INTERVAL.max(took * BACKOFF_FACTOR)).await;
-        // Events that came meanwhile are one reason to look.
-        let mut seen = false;
+        // Coalesce the events that arrived meanwhile into one check.
+        let mut has_events = false;
         while let Ok(_) | Err(TryRecvError::Lagged(_)) = events.try_recv() {
-            seen = true;
+            has_events = true;
         }
-        if seen {
+        if has_events {
             continue;
         }
         let next = events.recv();
@@ -78,12 +81,12 @@ pub async fn watch(node: Handle) {
     }
 }
 
-/// The events about items that no server could take over.
+/// Emits the `standby` event about items that no server could take over.
 #[derive(Default)]
 struct StandbyMonitor {
-    /// The last event, empty if all is well.
+    /// The text of the last event; empty if all was well.
     reported: String,
-    /// The text that would be right now, and since when.
+    /// The text for the current status, and since when it applies.
     current: Option<(String, Instant)>,
 }
 
@@ -97,27 +100,27 @@ impl StandbyMonitor {
 
     /// Returns the event that is due.
     fn update(&mut self, status: &Status, now: Instant) -> Option<Record> {
-        // Without a quorum, an event of its own says so.
+        // `exposed` is unset without a quorum, which has its own event.
         let exposed = status.exposed.as_ref()?.iter().filter(|exposed| exposed.by != ExposureCause::Config);
-        let trouble = exposed.clone().any(|exposed| exposed.by == ExposureCause::Trouble);
+        let is_failure = exposed.clone().any(|exposed| exposed.by == ExposureCause::Trouble);
         let text = exposed.map(|exposed| exposed.text.as_str()).collect::<Vec<_>>().join("; ");
         if self.current.as_ref().is_none_or(|(before, _)| *before != text) {
             self.current = Some((text.clone(), now));
         }
         self.next_deadline().filter(|due| *due <= now)?;
         self.reported.clone_from(&text);
-        Some(Record::standby(text, trouble))
+        Some(Record::standby(text, is_failure))
     }
 }
 
-/// The hints with a command to type, and since when each has been there. Somebody who reads the log
-/// the next day also wants to know what would have helped.
+/// The hints that suggest a command, each with when it appeared and whether it was logged. They are
+/// logged so that the remedy can still be found afterwards.
 #[derive(Default)]
 struct PersistentHints(BTreeMap<String, (Instant, bool)>);
 
 impl PersistentHints {
     fn next_deadline(&self) -> Option<Instant> {
-        self.0.values().filter(|(_, said)| !said).map(|(since, _)| *since + REPORT_DELAY).min()
+        self.0.values().filter(|(_, logged)| !logged).map(|(since, _)| *since + REPORT_DELAY).min()
     }
 
     /// Returns the hints that have lasted long enough, once each.
@@ -126,13 +129,19 @@ impl PersistentHints {
         let hints = hints.filter(|(_, hint)| hint.steps.iter().any(|step| step.command.is_some()));
         let hints = hints.map(|(text, _)| (text.clone(), *self.0.get(text).unwrap_or(&(now, false))));
         self.0 = hints.collect();
-        let due = self.0.iter_mut().filter(|(_, (since, said))| !said && *since + REPORT_DELAY <= now);
-        due.map(|(text, (_, said))| (text.clone(), *said = true).0).collect()
+        let mut due = Vec::new();
+        for (text, (since, logged)) in &mut self.0 {
+            if !*logged && *since + REPORT_DELAY <= now {
+                *logged = true;
+                due.push(text.clone());
+            }
+        }
+        due
     }
 }
 
-/// Returns why items cannot be here, by system or `system/item`, and which other hosts disturb
-/// those that are.
+/// Returns why items fail on this server, and their address conflicts, keyed by system or
+/// `system/item`.
 fn item_problems(status: &Status, config: &Config) -> BTreeMap<String, String> {
     let mut systems: BTreeMap<&str, BTreeMap<String, Vec<&str>>> = BTreeMap::new();
     let mut conflicts = BTreeMap::new();
@@ -141,38 +150,46 @@ fn item_problems(status: &Status, config: &Config) -> BTreeMap<String, String> {
             conflicts.insert(format!("{}/{}", item.system, item.item), conflict);
         }
         let failing = item.holders.iter().any(|h| h.server == status.node && h.state == ItemState::Failing);
-        let Some(why) = item.local_problem().filter(|_| failing) else { continue };
+        if !failing {
+            continue;
+        }
+        let Some(why) = item.local_problem() else { continue };
         let spec = config.systems.iter().find(|system| system.name == item.system);
         let own = spec.and_then(|system| system.items.iter().find(|one| one.name == item.item));
         let mut checks =
             spec.iter().flat_map(|system| &system.checks).chain(own.iter().flat_map(|i| &i.checks));
-        // The standby of a database is well.
+        // A failing role check is normal, for example on a database standby.
         if !checks.any(Check::looks_for_role) {
             systems.entry(&item.system).or_default().entry(why).or_default().push(&item.item);
         }
     }
-    let mut troubles = conflicts;
+    let mut problems = conflicts;
     for (system, reasons) in systems {
-        let alone = reasons.len() == 1;
+        let has_one_reason = reasons.len() == 1;
         for (why, items) in reasons {
-            let keys =
-                items.iter().map(|item| if alone { system.to_owned() } else { format!("{system}/{item}") });
-            troubles.extend(keys.collect::<BTreeSet<_>>().into_iter().map(|key| (key, why.clone())));
+            for item in items {
+                let key = if has_one_reason { system.to_owned() } else { format!("{system}/{item}") };
+                problems.insert(key, why.clone());
+            }
         }
     }
-    troubles
+    problems
 }
 
 /// Shortens the texts, and leaves out the last ones if there are too many.
-fn truncate_problems(troubles: BTreeMap<String, String>) -> BTreeMap<String, String> {
+fn truncate_problems(problems: BTreeMap<String, String>) -> BTreeMap<String, String> {
     let mut bytes = 0;
-    let short = troubles.into_iter().map(|(key, why)| (key, truncate_text(why)));
-    short
-        .take_while(|(key, why)| {
-            bytes += key.len() + why.len() + 6;
-            bytes <= MAX_TOTAL_PROBLEM_BYTES
-        })
-        .collect()
+    let mut kept = BTreeMap::new();
+    for (key, why) in problems {
+        let why = truncate_text(why);
+        // JSON adds four quotes, a colon and a comma.
+        bytes += key.len() + why.len() + 6;
+        if bytes > MAX_TOTAL_PROBLEM_BYTES {
+            break;
+        }
+        kept.insert(key, why);
+    }
+    kept
 }
 
 fn truncate_text(mut text: String) -> String {

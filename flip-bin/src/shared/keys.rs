@@ -4,7 +4,7 @@ use std::fmt;
 use std::io::{self, Read};
 use std::path::Path;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, anyhow};
 use flip_core::config::ClusterKey;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroize;
@@ -12,7 +12,7 @@ use zeroize::Zeroize;
 /// The largest key file, in bytes.
 const MAX_KEY_FILE_BYTES: u64 = 4096;
 
-/// Stands in a request for the key in the daemon's config file.
+/// The placeholder in a request for the key in the daemon's config file.
 pub const KEY_FROM_CONFIG: &str = "config";
 
 /// The key in a request to add one.
@@ -67,7 +67,7 @@ impl TryFrom<String> for HexKey {
 
 impl From<HexKey> for String {
     fn from(key: HexKey) -> Self {
-        key.0.0.iter().map(|byte| format!("{byte:02x}")).collect()
+        to_hex(&key.0.0)
     }
 }
 
@@ -80,10 +80,11 @@ impl std::str::FromStr for KeyId {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let digits = text.len() == 2 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-        let id = u8::from_str_radix(text, 16).ok().filter(|_| digits);
-        id.map(Self)
-            .ok_or_else(|| "expected a key's id: two hexadecimal digits, as `flip key list` shows".to_owned())
+        let is_two_digits = text.len() == 2 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+        match u8::from_str_radix(text, 16) {
+            Ok(id) if is_two_digits => Ok(Self(id)),
+            _ => Err("expected a key's id: two hexadecimal digits, as `flip key list` shows".to_owned()),
+        }
     }
 }
 
@@ -97,11 +98,16 @@ impl TryFrom<String> for KeyId {
 
 impl From<KeyId> for String {
     fn from(id: KeyId) -> Self {
-        format!("{:02x}", id.0)
+        to_hex(&[id.0])
     }
 }
 
-/// Returns a new key.
+/// Formats bytes as lowercase hexadecimal digits.
+pub fn to_hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// Generates a random key.
 pub fn random() -> anyhow::Result<HexKey> {
     let mut key = ClusterKey([0; 32]);
     flip_systems::entropy(&mut key.0)?;
@@ -119,10 +125,7 @@ pub fn read(file: &Path) -> anyhow::Result<HexKey> {
     read.with_context(|| format!("cannot read the key in {}", file.display()))?;
     let key = HexKey::try_from(text.trim().to_owned());
     text.zeroize();
-    match key {
-        Ok(key) => Ok(key),
-        Err(error) => bail!("{}: {error}", file.display()),
-    }
+    key.map_err(|error| anyhow!("{}: {error}", file.display()))
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! The items that are left on a server that is to be empty.
+//! The items that remain on a server that is draining or shutting down.
 
 use flip_core::event::ItemState;
 use flip_core::status::Status;
@@ -6,6 +6,13 @@ use flip_core::status::Status;
 /// Returns whether a server in this state has the item, or a part of it.
 pub const fn holds(state: ItemState) -> bool {
     matches!(state, ItemState::Acquiring | ItemState::Active | ItemState::Releasing)
+}
+
+/// Returns whether an item is active on a server.
+pub fn is_active_on(status: &Status, system: &str, item: &str, server: &str) -> bool {
+    let item = status.items.iter().find(|found| found.system == system && found.item == item);
+    let mut holders = item.into_iter().flat_map(|item| &item.holders);
+    holders.any(|holder| holder.server == server && holder.state == ItemState::Active)
 }
 
 /// The items that are left on a server.

@@ -5,12 +5,13 @@ use axum::http::header::{CONTENT_SECURITY_POLICY, REFERRER_POLICY};
 use axum::response::{Html, IntoResponse, Response};
 
 use super::error::{ApiError, ErrorResponses};
+use crate::shared::keys::to_hex;
 
 const PAGE: &str = include_str!("page.html");
 /// The placeholder for the nonce in the page.
 const NONCE_PLACEHOLDER: &str = "{{nonce}}";
 
-/// The cluster as a page for browsers.
+/// A status page for browsers.
 #[utoipa::path(
     get, path = "/", tag = "look",
     responses(
@@ -18,7 +19,7 @@ const NONCE_PLACEHOLDER: &str = "{{nonce}}";
             status = 200,
             body = String,
             content_type = "text/html",
-            description = "one file without references to others",
+            description = "a self-contained HTML page",
         ),
         ErrorResponses,
     ),
@@ -26,10 +27,10 @@ const NONCE_PLACEHOLDER: &str = "{{nonce}}";
 pub async fn page() -> Result<Response, ApiError> {
     let mut random = [0; 16];
     flip_systems::entropy(&mut random).map_err(|_| ApiError::shutting_down())?;
-    let nonce: String = random.iter().map(|byte| format!("{byte:02x}")).collect();
+    let nonce = to_hex(&random);
     let mut response = Html(PAGE.replace(NONCE_PLACEHOLDER, &nonce)).into_response();
-    // Names come from configs. If the page ever took one for more than text, this policy would keep
-    // it from running code and from sending data elsewhere.
+    // The page shows names from configs. Should it ever treat one as markup, this policy prevents
+    // it from running code or sending data elsewhere.
     let policy = format!(
         "default-src 'none'; script-src 'nonce-{nonce}'; style-src 'nonce-{nonce}'; img-src data:; \
          connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"

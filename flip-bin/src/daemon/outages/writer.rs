@@ -1,62 +1,62 @@
-//! The file of the record. A thread of its own writes it: a disk may stand still for minutes, while
-//! a backup takes a snapshot, and the node must not.
+//! Writes the outage log on a background thread.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc;
-use std::thread;
 use std::time::{Duration, UNIX_EPOCH};
 
-/// The time between two signs of life, which set the time of the file. After a power cut, the
-/// record ends with the last one.
+use crate::daemon::disk::{replace_file, spawn_writer};
+
+pub(super) const FILE_NAME: &str = "outages";
+
+/// How often the file's modification time is updated. After a power failure, it marks the end of
+/// the run.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The work of the thread.
 enum LogWriterJob {
     Append(Vec<u8>),
     Replace(Vec<u8>),
-    /// Sets the time of the file for the last time.
+    /// Fixes the file's modification time, which stops the heartbeat.
     SetEndTime(u64),
-    /// Tells that everything before it is written.
+    /// Acknowledges that all earlier jobs are done.
     Flush(mpsc::SyncSender<()>),
 }
 
-/// The way to the thread. Without a disk, nothing is written.
+/// The handle of the writer thread. It discards all writes if the file could not be opened.
 pub(super) struct LogWriter(Option<mpsc::Sender<LogWriterJob>>);
 
 impl LogWriter {
-    /// Opens the file, and starts the thread. It ends when this is dropped. `now` returns
+    /// Opens the file, and starts the thread. It exits when this is dropped. `now` returns
     /// milliseconds since 1970.
-    pub(super) fn open(path: &Path, now: impl Fn() -> u64 + Send + 'static) -> Self {
-        let file = OpenOptions::new().append(true).create(true).mode(0o600).open(path);
-        let started = file.and_then(|file| Self::spawn(file, path.to_owned(), now));
+    pub(super) fn open(dir: &Path, now: impl Fn() -> u64 + Send + 'static) -> Self {
+        let file = OpenOptions::new().append(true).create(true).mode(0o600).open(dir.join(FILE_NAME));
+        let started = file.and_then(|file| Self::spawn(file, dir.to_owned(), now));
         Self(started.inspect_err(|error| tracing::warn!(%error, "outages are not recorded on disk")).ok())
     }
 
     fn spawn(
         mut file: File,
-        path: PathBuf,
+        dir: PathBuf,
         now: impl Fn() -> u64 + Send + 'static,
     ) -> io::Result<mpsc::Sender<LogWriterJob>> {
-        let (jobs, work) = mpsc::channel();
-        thread::Builder::new().name("outages".to_owned()).spawn(move || {
-            let mut end = None;
-            loop {
-                // A disk that takes nothing now may do so later. The reader skips half a line.
-                match work.recv_timeout(HEARTBEAT_INTERVAL) {
-                    Ok(LogWriterJob::Append(text)) => drop(file.write_all(&text)),
-                    Ok(LogWriterJob::SetEndTime(at)) => end = Some(at),
-                    Ok(LogWriterJob::Replace(text)) => drop(replace_file(&path, &text).map(|new| file = new)),
-                    Ok(LogWriterJob::Flush(done)) => drop(done.send(())),
-                    Err(mpsc::RecvTimeoutError::Timeout) => {}
-                    Err(mpsc::RecvTimeoutError::Disconnected) => return,
+        let mut end_time = None;
+        spawn_writer("outages", HEARTBEAT_INTERVAL, move |job| {
+            // Errors are ignored: a later write may succeed, and the reader skips a partial line.
+            match job {
+                Some(LogWriterJob::Append(text)) => drop(file.write_all(&text)),
+                Some(LogWriterJob::SetEndTime(at)) => end_time = Some(at),
+                Some(LogWriterJob::Replace(text)) => {
+                    if let Ok(new) = replace_file(&dir, FILE_NAME, &text) {
+                        file = new;
+                    }
                 }
-                drop(file.set_modified(UNIX_EPOCH + Duration::from_millis(end.unwrap_or_else(&now))));
+                Some(LogWriterJob::Flush(done)) => drop(done.send(())),
+                None => {}
             }
-        })?;
-        Ok(jobs)
+            drop(file.set_modified(UNIX_EPOCH + Duration::from_millis(end_time.unwrap_or_else(&now))));
+        })
     }
 
     fn submit(&self, job: LogWriterJob) {
@@ -79,22 +79,14 @@ impl LogWriter {
         self.submit(LogWriterJob::SetEndTime(at));
     }
 
-    /// Waits until everything is written, for as long as the disk may take.
-    pub(super) fn flush(&self, patience: Duration) {
-        let (done, told) = mpsc::sync_channel(1);
+    /// Waits up to `timeout` for all earlier writes.
+    pub(super) fn flush(&self, timeout: Duration) {
+        let (done, acknowledged) = mpsc::sync_channel(1);
         self.submit(LogWriterJob::Flush(done));
-        if told.recv_timeout(patience) == Err(mpsc::RecvTimeoutError::Timeout) {
-            tracing::warn!("the disk stands still: the last outages are not recorded there");
+        if acknowledged.recv_timeout(timeout) == Err(mpsc::RecvTimeoutError::Timeout) {
+            tracing::warn!("the disk is not responding: the latest outages were not saved");
         }
     }
-}
-
-fn replace_file(path: &Path, text: &[u8]) -> io::Result<File> {
-    let new = path.with_extension("new");
-    let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
-    file.write_all(text)?;
-    fs::rename(&new, path)?;
-    OpenOptions::new().append(true).open(path)
 }
 
 #[cfg(test)]
@@ -104,14 +96,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_disk_that_stands_still_holds_up_nobody() {
+    fn a_stalled_disk_does_not_block_the_caller() {
         // Nobody reads this pipe, so it takes 64 KiB at most.
         let (_reader, writer) = io::pipe().unwrap();
-        let paper =
+        let log_writer =
             LogWriter(Some(LogWriter::spawn(OwnedFd::from(writer).into(), PathBuf::new(), || 0).unwrap()));
         for _ in 0..1_000 {
-            paper.append(vec![b'x'; 1_000]);
+            log_writer.append(vec![b'x'; 1_000]);
         }
-        paper.flush(Duration::from_millis(10));
+        log_writer.flush(Duration::from_millis(10));
     }
 }

@@ -1,8 +1,8 @@
 //! The endpoints of LINK, for tools that were written for it: <https://github.com/Scalingo/link>.
 //! An IP is an item of the cluster's ip system.
 //!
-//! Bodies and codes are those of LINK's version 2, even if flip's own API has others. `endpoints`
-//! has those of version 3.
+//! Bodies and status codes follow LINK's version 2, even where flip's own API differs.
+//! [`endpoints`] implements version 3.
 
 pub mod endpoints;
 mod ip;
@@ -11,8 +11,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Extension;
-use axum::extract::{Request, State};
-use axum::http::header::{AUTHORIZATION, CONTENT_TYPE, USER_AGENT};
+use axum::extract::{FromRequestParts, Request, State};
+use axum::http::header::{AUTHORIZATION, USER_AGENT};
+use axum::http::request::Parts;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use flip_core::Command;
@@ -27,7 +28,7 @@ use tokio::time::{Instant, timeout};
 use utoipa::{IntoParams, ToSchema};
 
 use super::ApiState;
-use super::edit::DEFAULT_EDIT_TIMEOUT;
+use super::edit::{DEFAULT_EDIT_TIMEOUT, EDIT_TIMEOUT_MARGIN};
 use super::error::{ApiError, ErrorResponses};
 use super::guard::{ApiPeer, AuditResult};
 use super::json::{self, PathName, QueryParams};
@@ -38,10 +39,8 @@ use ip::{LinkIp, LinkIpEnvelope, LinkIpList, NewLinkIp, UpdateChecksRequest};
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often the status is checked if no change is reported.
 const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How long an edit waits for servers that may be down.
+/// How long to wait for an edit to reach all servers, some of which may be down.
 const REPLICATION_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long an edit may take beyond its own limit.
-const EDIT_TIMEOUT_MARGIN: Duration = Duration::from_secs(5);
 
 /// Selects the ip system.
 #[derive(Debug, Deserialize, IntoParams)]
@@ -52,14 +51,14 @@ pub struct IpSystemQuery {
     pub system: Option<String>,
 }
 
-/// A refusal, in the form of LINK if it has one.
+/// An error response, in LINK's format where LINK has one.
 #[derive(Debug)]
 pub enum LinkApiError {
     /// `{"msg": …}`.
     Msg(StatusCode, String),
     /// Plain text.
     Text(String),
-    /// An error that LINK does not know, in the form of flip.
+    /// An error that LINK does not have, in flip's format.
     Flip(ApiError),
 }
 
@@ -86,37 +85,101 @@ impl From<ApiError> for LinkApiError {
 
 impl IntoResponse for LinkApiError {
     fn into_response(self) -> Response {
-        let (mut response, why) = match self {
-            Self::Flip(error) => return error.into_response(),
+        match self {
+            Self::Flip(error) => error.into_response(),
             Self::Msg(status, msg) => {
-                let mut response = (status, serde_json::json!({ "msg": msg }).to_string()).into_response();
-                json::set_content_type(&mut response);
-                (response, msg)
+                let body = json::raw_response(serde_json::json!({ "msg": msg }).to_string());
+                AuditResult(Err(msg)).attach((status, body))
             }
             Self::Text(text) => {
-                let plain = [(CONTENT_TYPE, "text/plain; charset=utf-8")];
-                ((StatusCode::INTERNAL_SERVER_ERROR, plain, text.clone()).into_response(), text)
+                AuditResult(Err(text.clone())).attach((StatusCode::INTERNAL_SERVER_ERROR, text))
             }
-        };
-        response.extensions_mut().insert(AuditResult(Err(why)));
-        response
+        }
     }
 }
 
-fn audited_response(status: StatusCode, body: Option<Response>, what: String) -> Response {
-    let mut response = body.unwrap_or_else(|| ().into_response());
-    *response.status_mut() = status;
-    response.extensions_mut().insert(AuditResult(Ok(what)));
-    response
+/// A request for a single IP, in either version of the API.
+pub struct ItemRequest {
+    api: ApiState,
+    id: String,
+    query: IpSystemQuery,
 }
 
-/// Returns the position of the ip system that the request means.
-fn find_ip_system(config: &Config, asked: &IpSystemQuery) -> Result<usize, ApiError> {
+impl FromRequestParts<ApiState> for ItemRequest {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, api: &ApiState) -> Result<Self, ApiError> {
+        let PathName(id) = PathName::from_request_parts(parts, api).await?;
+        let QueryParams(query) = QueryParams::from_request_parts(parts, api).await?;
+        Ok(Self { api: api.clone(), id, query })
+    }
+}
+
+impl ItemRequest {
+    /// Returns the config, and the indexes of the requested system and item in it.
+    fn find(&self) -> Result<(Arc<Config>, usize, usize), LinkApiError> {
+        let config = self.api.node.config();
+        let system = find_ip_system(&config, &self.query)?;
+        if !ip::is_id(&self.id) {
+            return Err(LinkApiError::bad_request("invalid ID"));
+        }
+        let item = ip::find(&config, system, &self.id).ok_or_else(LinkApiError::not_found)?;
+        Ok((config, system, item))
+    }
+
+    async fn current_ip(&self) -> Result<LinkIp, LinkApiError> {
+        let (config, system, item) = self.find()?;
+        Ok(LinkIp::of(&config, system, item, &*current_status(&self.api).await?))
+    }
+
+    /// Replaces the checks of the IP with those in the body, and responds with the IP as a `T`.
+    async fn replace_checks<T: From<LinkIp> + Serialize>(
+        &self,
+        request: Request,
+    ) -> Result<Response, LinkApiError> {
+        let update = UpdateChecksRequest::parse(&json::read_body(request).await?)?;
+        let (config, system, item) = self.find()?;
+        let Some(change) = update.to_item_change(&config.systems[system].items[item]) else {
+            let msg = "this IP was not made by this API: change its checks where it was made";
+            return Err(LinkApiError::Msg(StatusCode::UNPROCESSABLE_ENTITY, msg.to_owned()));
+        };
+        let name = config.systems[system].items[item].name.clone();
+        let edit = Edit::ChangeItem { system: config.systems[system].name.clone(), item: name, change };
+        let done = submit_edits(&self.api, vec![edit]).await?;
+        let old = LinkIp::of(&config, system, item, &*current_status(&self.api).await?);
+        let healthcheck_interval = update.interval.seconds().or(old.healthcheck_interval);
+        let new = T::from(LinkIp { healthcheck_interval, checks: update.checks, ..old });
+        Ok(AuditResult(Ok(done)).attach(json::response(&new)))
+    }
+}
+
+/// Responds with all IPs of the requested system as a `T`.
+async fn list_as<T: From<LinkIpList> + Serialize>(
+    api: &ApiState,
+    query: &IpSystemQuery,
+) -> Result<Response, LinkApiError> {
+    let config = api.node.config();
+    let system = find_ip_system(&config, query)?;
+    let status = current_status(api).await?;
+    let render = move || Ok(json::response(&T::from(LinkIpList::of(&config, system, &status))));
+    Ok(json::render_blocking(render).await?)
+}
+
+fn created(body: &impl Serialize, done: String) -> Response {
+    AuditResult(Ok(done)).attach((StatusCode::CREATED, json::response(body)))
+}
+
+fn no_content(done: String) -> Response {
+    AuditResult(Ok(done)).attach(StatusCode::NO_CONTENT)
+}
+
+/// Returns the index of the requested ip system.
+fn find_ip_system(config: &Config, query: &IpSystemQuery) -> Result<usize, ApiError> {
     let ip = |at: &usize| config.systems[*at].alive == flip_core::config::HANDLERS[0].0;
-    let named = |at: &usize| asked.system.as_ref().is_none_or(|name| config.systems[*at].name == *name);
+    let named = |at: &usize| query.system.as_ref().is_none_or(|name| config.systems[*at].name == *name);
     let found: Vec<_> = (0..config.systems.len()).filter(ip).filter(named).collect();
     match found.as_slice() {
-        [one] => Ok(*one),
+        [only] => Ok(*only),
         [] => {
             Err(ApiError::not_found("there is no such ip system").hint("GET /v1/systems lists all systems"))
         }
@@ -136,31 +199,28 @@ fn find_ip_system(config: &Config, asked: &IpSystemQuery) -> Result<usize, ApiEr
 )]
 pub async fn list(
     State(api): State<ApiState>,
-    QueryParams(asked): QueryParams<IpSystemQuery>,
+    QueryParams(query): QueryParams<IpSystemQuery>,
 ) -> Result<Response, LinkApiError> {
-    let config = api.node.config();
-    let system = find_ip_system(&config, &asked)?;
-    let status = current_status(&api).await?;
-    Ok(json::render_blocking(move || Ok(json::response(&LinkIpList::of(&config, system, &status)))).await?)
+    list_as::<LinkIpList>(&api, &query).await
 }
 
-/// Returns whether the config says what the items of a system do without a quorum.
+/// Returns whether a system sets `isolated` explicitly.
 fn sets_isolated_policy(catalog: &Catalog, system: &str) -> bool {
-    let said = catalog.value(&CatalogKey::System(system.to_owned()));
-    said.is_some_and(|said| {
-        serde_json::from_str::<Value>(&said).is_ok_and(|said| said.get("isolated").is_some())
+    let entry = catalog.value(&CatalogKey::System(system.to_owned()));
+    entry.is_some_and(|entry| {
+        serde_json::from_str::<Value>(&entry).is_ok_and(|entry| entry.get("isolated").is_some())
     })
 }
 
-/// Returns the servers that were told to hold an IP of this API; none if nobody was, because an
-/// earlier release added it.
+/// Returns the servers to which an IP was added through this API; `None` if an older release added
+/// it without recording that.
 fn assigned_servers(catalog: &Catalog, config: &Config, system: &str, item: &Item) -> Option<Vec<String>> {
     let first = || Some(vec![catalog.value(&CatalogKey::chosen(system, &item.name))?.to_string()]);
     ip::servers(config, item).or_else(first)
 }
 
-/// Adds an IP to this server; others take it if this one fails. If another server was told to hold
-/// it before, it may be on those that were told from then on, and on no other one.
+/// Adds an IP to this server; others take it over if this one fails. Once the same IP is added to
+/// several servers, only those may hold it.
 #[utoipa::path(
     post, path = "/ips", tag = "link",
     params(IpSystemQuery),
@@ -169,28 +229,30 @@ fn assigned_servers(catalog: &Catalog, config: &Config, system: &str, item: &Ite
 )]
 pub async fn add(
     State(api): State<ApiState>,
-    QueryParams(asked): QueryParams<IpSystemQuery>,
+    QueryParams(query): QueryParams<IpSystemQuery>,
     request: Request,
 ) -> Result<Response, LinkApiError> {
     let mut new = NewLinkIp::parse(&json::read_body(request).await?)?;
-    let (id, done) = add_to_this_server(&api, &asked, &mut new).await?;
-    Ok(audited_response(StatusCode::CREATED, Some(json::response(&new.to_response(&id))), done))
+    let (id, done) = add_to_this_server(&api, &query, &mut new).await?;
+    Ok(created(&new.to_response(&id), done))
 }
 
-/// Lets this server hold an IP. Returns its id, and the result for the log. If the IP is there
-/// already, `new` gets the checks that it has.
+/// Adds an IP to this server. Returns its id and a message for the audit event. If the IP exists
+/// already, `new` gets its checks.
 async fn add_to_this_server(
     api: &ApiState,
-    asked: &IpSystemQuery,
+    query: &IpSystemQuery,
     new: &mut NewLinkIp,
 ) -> Result<(String, String), LinkApiError> {
     let config = api.node.config();
-    let system = find_ip_system(&config, asked)?;
+    let system = find_ip_system(&config, query)?;
     let address = new.net.addr();
-    let (me, takes_part) = (config.my().id.clone(), config.takes_part(config.me, system));
+    let me = config.my().id.clone();
+    let takes_part = config.takes_part(config.me, system);
     let name = config.systems[system].name.clone();
-    if let Some(item) = ip::find_api_item(&config, system, address).filter(|_| takes_part)
-        && let Some(catalog) = api.node.catalog().await.ok()
+    if takes_part
+        && let Some(item) = ip::find_api_item(&config, system, address)
+        && let Ok(catalog) = api.node.catalog().await
         && let Some(mut servers) = assigned_servers(&catalog, &config, &name, item)
         && !servers.contains(&me)
     {
@@ -221,15 +283,15 @@ async fn add_to_this_server(
             submit_edits(api, vec![Edit::ChangeItem { system: name, item: item.clone(), change }]).await?;
         return Ok((item, done));
     }
-    let here = tokio::task::spawn_blocking(move || {
+    let is_on_host = tokio::task::spawn_blocking(move || {
         let interfaces = flip_systems::interfaces().unwrap_or_default();
         interfaces.iter().flat_map(|interface| &interface.addresses).any(|net| net.addr() == address)
     });
-    if ip::is_item_address(&config, address) || here.await.unwrap_or(false) {
+    if ip::is_item_address(&config, address) || is_on_host.await.unwrap_or(false) {
         return Err(LinkApiError::already_assigned());
     }
     let id = ip::new_id();
-    // Nothing else, so that servers of every release can read it.
+    // Use no newer keys, so that servers of every release can read the item.
     let mut edits = vec![Edit::SetItem { system: name.clone(), value: new.to_item(&id), new: true }];
     if takes_part && config.systems[system].kind == SystemKind::Shard {
         edits.push(Edit::MoveItem { system: name, item: id.clone(), to: me });
@@ -238,20 +300,17 @@ async fn add_to_this_server(
     Ok((id, done))
 }
 
-/// Removes an IP from this server, and altogether with the last one. When this answers 204, this
-/// server does not hold it.
+/// Removes an IP from this server, and from the cluster if no other server has it. After a 204,
+/// this server no longer holds it.
 #[utoipa::path(
     delete, path = "/ips/{id}", tag = "link",
-    params(("id" = String, Path, description = "as GET /ips says"), IpSystemQuery),
+    params(("id" = String, Path, description = "as listed by GET /ips"), IpSystemQuery),
     responses((status = 204, description = "done"), ErrorResponses),
 )]
-pub async fn remove(
-    State(api): State<ApiState>,
-    PathName(id): PathName,
-    QueryParams(asked): QueryParams<IpSystemQuery>,
-) -> Result<Response, LinkApiError> {
+pub async fn remove(target: ItemRequest) -> Result<Response, LinkApiError> {
+    let ItemRequest { api, id, query } = target;
     let config = api.node.config();
-    let system = find_ip_system(&config, &asked)?;
+    let system = find_ip_system(&config, &query)?;
     let item = ip::find(&config, system, &id).ok_or_else(LinkApiError::not_found)?;
     let found = &config.systems[system].items[item];
     let me = config.my().id.clone();
@@ -261,7 +320,8 @@ pub async fn remove(
     }
     others.retain(|server| *server != me);
     let stays = !others.is_empty();
-    let (system, item) = (config.systems[system].name.clone(), found.name.clone());
+    let system = config.systems[system].name.clone();
+    let item = found.name.clone();
     let edit = if stays {
         let change = Map::from_iter([("servers".to_owned(), others.into())]);
         Edit::ChangeItem { system: system.clone(), item: item.clone(), change }
@@ -270,14 +330,14 @@ pub async fn remove(
     };
     let done = submit_edits(&api, vec![edit]).await?;
     let mut changes = api.status_updates.clone();
-    let end = Instant::now() + RELEASE_TIMEOUT;
+    let deadline = Instant::now() + RELEASE_TIMEOUT;
     loop {
         let mut holders = holders(&*current_status(&api).await?, &system, &item);
         holders.retain(|holder| !stays || *holder == me);
         if holders.is_empty() {
-            return Ok(audited_response(StatusCode::NO_CONTENT, None, done));
+            return Ok(no_content(done));
         }
-        if Instant::now() >= end {
+        if Instant::now() >= deadline {
             return Err(LinkApiError::Text(format!(
                 "removed, but after {RELEASE_TIMEOUT:?} still on {}",
                 holders.join(", ")
@@ -305,7 +365,7 @@ fn holders(status: &Status, system: &str, item: &str) -> Vec<String> {
 /// One IP.
 #[utoipa::path(
     get, path = "/ips/{id}", tag = "link",
-    params(("id" = String, Path, description = "as GET /ips says"), IpSystemQuery),
+    params(("id" = String, Path, description = "as listed by GET /ips"), IpSystemQuery),
     responses(
         (
             status = 200,
@@ -316,15 +376,11 @@ fn holders(status: &Status, system: &str, item: &str) -> Vec<String> {
     ),
 )]
 pub async fn get(
-    State(api): State<ApiState>,
     Extension(peer): Extension<ApiPeer>,
-    PathName(id): PathName,
-    QueryParams(asked): QueryParams<IpSystemQuery>,
+    target: ItemRequest,
     headers: HeaderMap,
 ) -> Result<Response, LinkApiError> {
-    let (config, system, item) = find_requested_item(&api, &asked, &id)?;
-    let status = current_status(&api).await?;
-    let ip = LinkIp::of(&config, system, item, &status);
+    let ip = target.current_ip().await?;
     Ok(if matches!(peer, ApiPeer::Remote { .. }) && is_links_client(&headers) {
         json::response(&LinkIpEnvelope { ip })
     } else {
@@ -332,10 +388,9 @@ pub async fn get(
     })
 }
 
-/// Returns whether LINK's own client asks. It needs the envelope, and accepts nothing beside it:
-/// every value of the answer has to be an IP. Other clients read the IP itself, so one answer
-/// cannot serve both. The client has the user agent of Go's library, and never sends a bearer
-/// token.
+/// Returns whether the client is LINK's own. That one needs the envelope and accepts no other key,
+/// while other clients expect the bare IP, so one response cannot serve both. It sends Go's default
+/// user agent, and never a bearer token.
 fn is_links_client(headers: &HeaderMap) -> bool {
     let begins = |name, prefix: &[u8]| {
         let value = headers.get(name).map(|value| value.as_bytes());
@@ -361,125 +416,71 @@ pub async fn version() -> Response {
     json::response(&VersionResponse { version: env!("CARGO_PKG_VERSION") })
 }
 
-/// Returns the config, and the positions of the system and the item that the request means.
-fn find_requested_item(
-    api: &ApiState,
-    asked: &IpSystemQuery,
-    id: &str,
-) -> Result<(Arc<Config>, usize, usize), LinkApiError> {
-    let config = api.node.config();
-    let system = find_ip_system(&config, asked)?;
-    if !ip::is_id(id) {
-        return Err(LinkApiError::bad_request("invalid ID"));
-    }
-    let item = ip::find(&config, system, id).ok_or_else(LinkApiError::not_found)?;
-    Ok((config, system, item))
-}
-
 /// Moves an IP from this server to another one, where it stays.
 #[utoipa::path(
     post, path = "/ips/{id}/failover", tag = "link",
-    params(("id" = String, Path, description = "as GET /ips says"), IpSystemQuery),
+    params(("id" = String, Path, description = "as listed by GET /ips"), IpSystemQuery),
     responses((status = 204, description = "done"), ErrorResponses),
 )]
-pub async fn failover(
-    State(api): State<ApiState>,
-    PathName(id): PathName,
-    QueryParams(asked): QueryParams<IpSystemQuery>,
-) -> Result<Response, LinkApiError> {
-    let (config, system, item) = find_requested_item(&api, &asked, &id)?;
-    let (system, item) =
-        (config.systems[system].name.clone(), config.systems[system].items[item].name.clone());
+pub async fn failover(target: ItemRequest) -> Result<Response, LinkApiError> {
+    let (config, system, item) = target.find()?;
+    let api = target.api;
+    let item = config.systems[system].items[item].name.clone();
+    let system = config.systems[system].name.clone();
     let me = config.my().id.clone();
     if !holders(&*current_status(&api).await?, &system, &item).contains(&me) {
         return Err(LinkApiError::bad_request("this node is not master of this endpoint"));
     }
     // The rules choose the server: the one that would get the item if this server were drained.
     let plan = api.node.plan(vec![WhatIf::Drain(me)]).await.map_err(ApiError::from)?;
-    let moved = plan.moves.iter().find(|one| one.item.system == system && one.item.item == item);
-    let Some(to) = moved.and_then(|one| one.to.first()).cloned() else {
+    let moved = plan.moves.iter().find(|planned| planned.item.system == system && planned.item.item == item);
+    let Some(to) = moved.and_then(|planned| planned.to.first()).cloned() else {
         return Err(LinkApiError::bad_request("no other nodes are listening for this endpoint"));
     };
     let done = submit_edits(&api, vec![Edit::MoveItem { system, item, to }]).await?;
-    Ok(audited_response(StatusCode::NO_CONTENT, None, done))
+    Ok(no_content(done))
 }
 
-/// Lets this server try at once to get an IP that it could not get before. It takes one that nobody
-/// has without being asked.
+/// Retries at once to acquire an IP that failed on this server. An IP without a holder is acquired
+/// without this call.
 #[utoipa::path(
     post, path = "/ips/{id}/lock", tag = "link",
-    params(("id" = String, Path, description = "as GET /ips says"), IpSystemQuery),
+    params(("id" = String, Path, description = "as listed by GET /ips"), IpSystemQuery),
     responses((status = 204, description = "it tries, if the IP is free"), ErrorResponses),
 )]
-pub async fn lock(
-    State(api): State<ApiState>,
-    PathName(id): PathName,
-    QueryParams(asked): QueryParams<IpSystemQuery>,
-) -> Result<Response, LinkApiError> {
-    let (config, system, item) = find_requested_item(&api, &asked, &id)?;
+pub async fn lock(target: ItemRequest) -> Result<Response, LinkApiError> {
+    let (config, system, item) = target.find()?;
     let item = config.systems[system].items[item].name.clone();
-    // A refusal says that nothing has failed here.
-    let done = api.node.command(Command::Retry { item }).await.unwrap_or_else(|refusal| refusal.to_string());
-    Ok(audited_response(StatusCode::NO_CONTENT, None, done))
+    // The retry is refused if nothing has failed here, which is not an error.
+    let retried = target.api.node.command(Command::Retry { item }).await;
+    let done = retried.unwrap_or_else(|refusal| refusal.to_string());
+    Ok(no_content(done))
 }
 
 /// Replaces the checks of an IP that was added by this API.
 #[utoipa::path(
     patch, path = "/ips/{id}", tag = "link",
-    params(("id" = String, Path, description = "as GET /ips says"), IpSystemQuery),
+    params(("id" = String, Path, description = "as listed by GET /ips"), IpSystemQuery),
     request_body = UpdateChecksRequest,
     responses((status = 200, body = LinkIp, description = "the IP with its new checks"), ErrorResponses),
 )]
-pub async fn patch(
-    State(api): State<ApiState>,
-    PathName(id): PathName,
-    QueryParams(asked): QueryParams<IpSystemQuery>,
-    request: Request,
-) -> Result<Response, LinkApiError> {
-    let checks = UpdateChecksRequest::parse(&json::read_body(request).await?)?;
-    let (ip, done) = replace_checks(&api, &asked, &id, checks).await?;
-    Ok(audited_response(StatusCode::OK, Some(json::response(&ip)), done))
-}
-
-/// Replaces the checks of an IP. Returns it with them, and the result for the log.
-async fn replace_checks(
-    api: &ApiState,
-    asked: &IpSystemQuery,
-    id: &str,
-    checks: UpdateChecksRequest,
-) -> Result<(LinkIp, String), LinkApiError> {
-    let (config, at, item) = find_requested_item(api, asked, id)?;
-    let Some(change) = checks.to_item_change(&config.systems[at].items[item]) else {
-        let msg = "this IP was not made by this API: change its checks where it was made";
-        return Err(LinkApiError::Msg(StatusCode::UNPROCESSABLE_ENTITY, msg.to_owned()));
-    };
-    let name = config.systems[at].items[item].name.clone();
-    let edit = Edit::ChangeItem { system: config.systems[at].name.clone(), item: name, change };
-    let done = submit_edits(api, vec![edit]).await?;
-    let status = current_status(api).await?;
-    let shown = LinkIp::of(&config, at, item, &status);
-    let healthcheck_interval = checks.interval.seconds().or(shown.healthcheck_interval);
-    Ok((LinkIp { healthcheck_interval, checks: checks.checks, ..shown }, done))
+pub async fn patch(target: ItemRequest, request: Request) -> Result<Response, LinkApiError> {
+    target.replace_checks::<LinkIp>(request).await
 }
 
 /// Replaces the checks of an IP that was added by this API, as PATCH does.
 #[utoipa::path(
     put, path = "/ips/{id}", tag = "link",
-    params(("id" = String, Path, description = "as GET /ips says"), IpSystemQuery),
+    params(("id" = String, Path, description = "as listed by GET /ips"), IpSystemQuery),
     request_body = UpdateChecksRequest,
     responses((status = 200, body = LinkIp, description = "the IP with its new checks"), ErrorResponses),
 )]
-pub async fn put(
-    api: State<ApiState>,
-    id: PathName,
-    asked: QueryParams<IpSystemQuery>,
-    request: Request,
-) -> Result<Response, LinkApiError> {
-    patch(api, id, asked, request).await
+pub async fn put(target: ItemRequest, request: Request) -> Result<Response, LinkApiError> {
+    patch(target, request).await
 }
 
-/// Waits until all servers have the edits of this one. Tools of LINK ask one host after another,
-/// and each has to know what the last one was told.
+/// Waits until all servers have this server's edits. LINK's tools call one host after another, and
+/// each host must know the previous edits.
 async fn wait_for_replication(api: &ApiState) {
     let mut changes = api.status_updates.clone();
     while current_status(api)
@@ -493,14 +494,10 @@ async fn wait_for_replication(api: &ApiState) {
 /// Edits the catalog. Errors are plain text, as LINK sends them.
 async fn submit_edits(api: &ApiState, edits: Vec<Edit>) -> Result<String, LinkApiError> {
     let command = Command::Edit { edits, local: false, force: false, timeout: DEFAULT_EDIT_TIMEOUT };
-    match timeout(DEFAULT_EDIT_TIMEOUT + EDIT_TIMEOUT_MARGIN, api.node.command(command)).await {
-        Ok(Ok(done)) => {
-            let _ = timeout(REPLICATION_TIMEOUT, wait_for_replication(api)).await;
-            Ok(done)
-        }
-        Ok(Err(refusal)) => Err(LinkApiError::Text(refusal.to_string())),
-        Err(_) => {
-            Err(LinkApiError::Text(ApiError::timed_out(DEFAULT_EDIT_TIMEOUT + EDIT_TIMEOUT_MARGIN).message))
-        }
-    }
+    let limit = DEFAULT_EDIT_TIMEOUT + EDIT_TIMEOUT_MARGIN;
+    let done = timeout(limit, api.node.command(command)).await;
+    let done = done.map_err(|_| LinkApiError::Text(ApiError::timed_out(limit).message))?;
+    let done = done.map_err(|error| LinkApiError::Text(error.to_string()))?;
+    let _ = timeout(REPLICATION_TIMEOUT, wait_for_replication(api)).await;
+    Ok(done)
 }

@@ -101,7 +101,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "a host outside the cluster uses an address of {{ $labels.instance }}"
-          description: "Type `flip events` there: it names the address and the hardware address of that host."
+          description: "Type `flip events` there: it names the address and the MAC address of that host."
       - alert: FlipConfigDiffers
         expr: max by (cluster, job) (flip_config_differs) > 0
         for: 5m

@@ -111,7 +111,7 @@ fn die(cluster: &Cluster, address: IpAddr, tickle: bool) -> TcpStream {
         // The holder has told the others about its client.
         let said = format!("address={address} ");
         for other in [1, 2] {
-            until_logged(cluster, &[other], &["who is connected", &said, "clients=1"], TIMEOUT);
+            until_logged(cluster, &[other], &["list of connected clients", &said, "clients=1"], TIMEOUT);
         }
     }
     cluster.lab().cut(0).unwrap();
@@ -128,10 +128,10 @@ fn with_tickle_an_idle_client_learns_of_a_dead_holder() {
         let cluster = cluster(address, &["tickle"]);
         let client = die(&cluster, address, true);
         assert_eq!(learns(&client, LONG), Some(ErrorKind::ConnectionReset), "{address}");
-        let told = |n: usize| cluster.log(n).matches("tells the clients of the former holder").count();
+        let told = |n: usize| cluster.log(n).matches("resetting the clients of the former holder").count();
         // A thread of its own writes the log, so the line may come later than the client's error.
         let found = || format!("{} and {}", told(1), told(2));
-        until("one tells the clients, once", TIMEOUT, found, || told(1) + told(2) > 0);
+        until("one resets the clients, once", TIMEOUT, found, || told(1) + told(2) > 0);
         assert_eq!(told(1) + told(2), 1, "{address}");
     });
 }

@@ -63,7 +63,7 @@ fn a_server_works_and_starts_without_its_first_address() {
         "the status names the dead network",
         TIMEOUT,
         || status(&cluster),
-        || status(&cluster).contains("nothing comes from h1 at 10.77.0.2"),
+        || status(&cluster).contains("no packets arrive from h1 at 10.77.0.2"),
     );
     assert_eq!(cluster.real_holders(vip(0)).unwrap(), BTreeSet::from([0]), "{}", cluster.log(0));
     assert!(!status(&cluster).contains("TCP"), "no firewall is to blame\n{}", status(&cluster));
@@ -97,14 +97,14 @@ fn a_network_fails_and_no_address_moves() {
     run(&cluster, Who::Bridge, "nft", &[guard]);
     let said = || status(&cluster);
     until("the status names the dead network", TIMEOUT, said, || {
-        said().contains("nothing comes from h1 at 10.77.0.2")
+        said().contains("no packets arrive from h1 at 10.77.0.2")
     });
     for host in 0..HOSTS {
         let log = cluster.log(host);
         assert!(!log.contains("member is down"), "the second network carries everything\n{log}");
     }
     run(&cluster, Who::Bridge, "nft", &["delete table bridge guard"]);
-    until("it works again", TIMEOUT, said, || !said().contains("nothing comes from"));
+    until("it works again", TIMEOUT, said, || !said().contains("no packets arrive from"));
     assert_eq!((0..HOSTS).map(held).collect::<Vec<_>>(), before);
     println!("the longest time without an answer: {:?}", probe.stop().unwrap().outage_since(begun));
 }

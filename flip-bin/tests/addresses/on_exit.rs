@@ -66,7 +66,7 @@ fn what_is_kept_at_the_end_is_adopted_at_the_next_start() {
         cluster.wait_healthy(TIMEOUT).unwrap();
         let seen = holders.stop().unwrap();
         assert_eq!(seen.unheld(vip(0), begin, Instant::now()), [], "{key}: it was there all the time");
-        until_logged(&cluster, &[0], &["of an earlier life: kept"], TIMEOUT);
+        until_logged(&cluster, &[0], &["from a previous run: kept"], TIMEOUT);
         until_logged(&cluster, &[0], &["reason=\"adopted\""], TIMEOUT);
     }
     // The default.

@@ -125,7 +125,7 @@ fn an_address_changes_while_the_cluster_runs() {
     cluster.restart(2).unwrap();
     let wanted = |status: &Status| status.healthy() && is_at(status, 2, new);
     cluster.wait_all(&[0, 1, 2], TIMEOUT, |all| all.values().all(wanted)).unwrap();
-    until_logged(&cluster, &[0], &["h2.example.net leads to 10.77.0.50"], TIMEOUT);
+    until_logged(&cluster, &[0], &["h2.example.net resolves to 10.77.0.50"], TIMEOUT);
     assert_eq!(export(&cluster)["servers"]["h2"]["ip"], name(2), "the name stays in the config");
 }
 
@@ -238,10 +238,10 @@ fn flip_check_says_where_each_name_leads() {
     let mut command = lab.command(Who::Host(0), resolvers.program().to_str().unwrap()).unwrap();
     let out = command.args(["check", "--id", "h0", "--config"]).arg(&file).output().unwrap();
     let (said, warned) = (String::from_utf8(out.stdout).unwrap(), String::from_utf8(out.stderr).unwrap());
-    assert!(said.contains("h1.example.net leads to server h1 at 10.77.0.2\n"), "{said}");
+    assert!(said.contains("h1.example.net resolves to server h1 at 10.77.0.2\n"), "{said}");
     assert!(!warned.contains("h0.example.net leads"), "the own name may lead to 127.0.1.1: {warned}");
     for expected in [
-        "h2.example.net of server h2 leads to 127.0.1.1 on this host, and no other host is reached there",
+        "h2.example.net of server h2 resolves to 127.0.1.1 on this host, which is not routable",
         "h3.example.net of server h3 leads to 10.77.0.200, which is the address of item 10.77.0.200",
         "cannot find h4.example.net: ",
     ] {

@@ -76,7 +76,7 @@ fn what_is_no_config_is_refused() {
         (b"\0\x01", "error: cannot read a.conf: it is not a text file"),
         (b"{ vips: [\n 1 2] }", "error: a.conf:2: found `2]`, expected `,` or `]`"),
         (b"VirtualInterfaces {\n eth0:10.0.0.9/24\n", "error: a.conf:1: this `{` is never closed"),
-        (b"include a.conf\n", "error: a.conf:1: files include each other more than"),
+        (b"include a.conf\n", "error: a.conf:1: includes are nested more than"),
     ] {
         let (code, config, said) = import_bytes("a.conf", bytes);
         assert_eq!((code, config.as_str()), (Some(2), ""), "{said}");

@@ -170,7 +170,7 @@ fn lists_reasons_plans_events_and_metrics_for_people_and_programs() {
 
     // A number from an earlier life is larger than any of this life.
     let other = said(&local, 0, &["events", "--from", "99999999"]);
-    assert!(other.starts_with("(the daemon was restarted since that number"), "{other}");
+    assert!(other.starts_with("(the daemon has restarted since that event"), "{other}");
     assert_eq!(ask(&local, 0, &["evict", "z"]).status.code(), Some(1));
 
     let metrics = said(&local, 0, &["metrics"]);

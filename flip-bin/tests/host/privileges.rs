@@ -202,7 +202,7 @@ fn every_user_of_the_host_may_look_and_nothing_else() {
         for words in [&["drain", "a", "--no-wait"][..], &["export"], &["reload"], &["item", "remove", &item]]
         {
             let (code, why) = ask(words);
-            assert!(code == Some(1) && why.contains("this user may look at"), "{words:?}: {code:?} {why}");
+            assert!(code == Some(1) && why.contains("this user may only read"), "{words:?}: {code:?} {why}");
         }
         // Settings of scripts may have passwords.
         for (path, status) in [("status", 200), ("catalog", 403), ("reload", 403)] {

@@ -46,7 +46,7 @@ fn what_a_drain_waits_for_is_named() {
         for (from, to) in [(0, 1), (1, 0)] {
             cluster.lab().cut_one_way(Who::Host(from), Who::Host(to)).unwrap();
         }
-        let path = "h1 does not answer this server, but h2 hears it. Mend the path between h0 and h1";
+        let path = "h1 does not answer this server, but h2 hears it. Fix the path between h0 and h1";
         cluster.wait_for(0, TIMEOUT, |status| status.hints.iter().any(|hint| hint == path)).unwrap();
     };
     cut(&cluster);
@@ -56,7 +56,7 @@ fn what_a_drain_waits_for_is_named() {
     let mut drain = flip.spawn().unwrap();
     let mut said = BufReader::new(drain.stderr.take().unwrap()).lines().map(Result::unwrap);
     let waits = said.find(|line| line.contains(" waits: ")).expect("a reason");
-    let path = "h1 does not answer h0, but h2 hears it: mend the path between h0 and h1";
+    let path = "h1 does not answer h0, but h2 reaches it: check the network path between h0 and h1";
     assert!(waits.contains(path), "{waits}");
     cluster.lab().heal().unwrap();
     assert!(drain.wait().unwrap().success(), "{:?}", said.collect::<Vec<_>>());
@@ -67,7 +67,7 @@ fn what_a_drain_waits_for_is_named() {
     cluster.term(0).unwrap();
     assert!(cluster.wait_exit(0, TIMEOUT).unwrap().success());
     let log = cluster.log(0);
-    assert!(log.contains("the stop waits for ") && log.contains("h1 is to take it"), "{log}");
+    assert!(log.contains("shutdown is waiting for ") && log.contains("h1 is to take it"), "{log}");
 }
 
 #[test]

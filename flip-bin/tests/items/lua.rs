@@ -428,7 +428,7 @@ fn check_names_what_is_wrong_with_a_script() {
         (json!({"plugins": ["body"]}), 0, "2 scripts"),
         (json!({"plugins": ["nothing"]}), 2, "there is no "),
         (json!({"plugins": ["body", "body"]}), 2, "named twice"),
-        (json!({"unsafe_lua": true}), 0, "scripts have the whole standard library"),
+        (json!({"unsafe_lua": true}), 0, "the sandbox is off"),
         (json!({"lua_memory": 1}), 2, "expected a number of MiB from 2 to 4096"),
         (json!({"scripts_dir": 5}), 2, "expected the path of a directory"),
     ] {

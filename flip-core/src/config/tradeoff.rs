@@ -5,6 +5,7 @@ use std::fmt;
 use std::time::Duration;
 
 use super::{Config, ReleaseMechanism, System, Timing};
+use crate::base::time::{format_duration, millis};
 
 /// The gains and costs of a cluster's timings. `sim::DetectionBench` measures the same values.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -62,13 +63,10 @@ impl Config {
     }
 }
 
-/// Formats a time: `120 ms` or `1.2 s`.
-fn format_duration(span: Duration) -> String {
-    match span.as_millis() {
-        ms @ ..100 => format!("{ms} ms"),
-        ms @ 100..1000 => format!("{} ms", (ms + 5) / 10 * 10),
-        ms => format!("{:.1} s", ms as f64 / 1000.0),
-    }
+/// Formats an estimate. From 100 ms on, it is rounded to tens of milliseconds.
+fn format_estimate(span: Duration) -> String {
+    let ms = millis(span);
+    format_duration(Duration::from_millis(if ms < 100 { ms } else { (ms + 5) / 10 * 10 }))
 }
 
 impl fmt::Display for TimingTradeoff {
@@ -76,11 +74,11 @@ impl fmt::Display for TimingTradeoff {
         write!(
             f,
             "a server that is away for {} or longer loses its items; those of a dead one answer again after about {}",
-            format_duration(self.forgives),
-            format_duration(self.outage),
+            format_estimate(self.forgives),
+            format_estimate(self.outage),
         )?;
         if let Some(leased) = self.leased {
-            write!(f, ", those with \"drop\" after {}", format_duration(leased))?;
+            write!(f, ", those with \"drop\" after {}", format_estimate(leased))?;
         }
         write!(f, "; each server sends about {:.0} datagrams a second", self.datagrams)
     }

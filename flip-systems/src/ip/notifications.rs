@@ -10,7 +10,7 @@ use super::address::{AddressOwner, InterfaceAddress};
 use super::{AddressState, IpManager};
 use crate::linux::interfaces::KernelLink;
 use crate::linux::netlink::messages;
-use crate::linux::nftables::split_messages;
+use crate::linux::netlink_socket::raw_messages;
 
 /// The type of notifications about changed sysctls of an interface.
 const RTM_NEWNETCONF: u16 = 80;
@@ -78,7 +78,7 @@ impl IpManager {
         if needs_reordering {
             state.restore_address_order();
         }
-        if split_messages(datagram).any(|(kind, ..)| kind == RTM_NEWNETCONF) {
+        if raw_messages(datagram).any(|message| message.kind == RTM_NEWNETCONF) {
             state.restore_sysctls();
         }
         // The host's own networks decide where `auto` puts an address.

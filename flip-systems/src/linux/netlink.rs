@@ -22,7 +22,6 @@ use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use netlink_sys::protocols::NETLINK_ROUTE;
 
 use crate::linux::mac::Mac;
-pub(crate) use crate::linux::netlink_socket::MAX_DATAGRAM_LEN;
 use crate::linux::netlink_socket::{
     NLMSG_HDRLEN, RawMessage, RequestSocket, attributes, put_attribute, put_message, raw_messages,
 };

@@ -15,10 +15,10 @@ use rustix::net::sockopt::set_socket_recv_buffer_size_force;
 use socket2::{SockFilter, SockRef};
 
 /// Room for the largest datagram of a dump, which has 32 KiB.
-pub(crate) const MAX_DATAGRAM_LEN: usize = 64 * 1024;
+const MAX_DATAGRAM_LEN: usize = 64 * 1024;
 /// The size of a subscription's receive buffer, in bytes: enough for several thousand notifications
 /// while this process is busy.
-pub(crate) const NOTIFICATION_BUFFER_SIZE: usize = 1024 * 1024;
+const NOTIFICATION_BUFFER_SIZE: usize = 1024 * 1024;
 /// A reply is normally there at once. This limit is for a kernel that drops it for lack of memory.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often a dump is started if the list keeps changing while it is read.
@@ -170,7 +170,7 @@ impl Subscription {
 pub(crate) struct RawMessage<'a> {
     pub(crate) kind: u16,
     flags: u16,
-    pub(crate) sequence: u32,
+    sequence: u32,
     /// In a notification: the port id of the socket that caused the change.
     pub(crate) port: u32,
     /// The whole message, including the header.

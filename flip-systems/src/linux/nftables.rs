@@ -712,11 +712,6 @@ impl Nftables {
         RequestSocket::open(NETLINK_NETFILTER).map(Self)
     }
 
-    /// Returns the port id, which notifications about changes by this socket carry.
-    pub(crate) const fn port(&self) -> u32 {
-        self.0.port()
-    }
-
     /// Applies a transaction completely, or not at all.
     ///
     /// # Errors
@@ -775,7 +770,7 @@ impl Nftables {
     /// or something in it.
     pub(crate) fn sees_foreign_deletion(&self, notifications: &[u8], table: &str) -> bool {
         raw_messages(notifications).any(|message| {
-            message.port != self.port() && is_deletion_in_table(message.kind, message.payload(), table)
+            message.port != self.0.port() && is_deletion_in_table(message.kind, message.payload(), table)
         })
     }
 }
@@ -788,13 +783,8 @@ pub(crate) fn subscribe() -> io::Result<Subscription> {
     Subscription::open(NETLINK_NETFILTER, &[libc::NFNLGRP_NFTABLES as u32], &[])
 }
 
-/// Returns the type, sequence number, port id and payload of each message of a datagram.
-pub(crate) fn split_messages(datagram: &[u8]) -> impl Iterator<Item = (u16, u32, u32, &[u8])> {
-    raw_messages(datagram).map(|message| (message.kind, message.sequence, message.port, message.payload()))
-}
-
 /// Returns whether a notification reports the deletion of this table, or of something in it.
-pub(crate) fn is_deletion_in_table(kind: u16, payload: &[u8], table: &str) -> bool {
+fn is_deletion_in_table(kind: u16, payload: &[u8], table: &str) -> bool {
     let deletions = [
         libc::NFT_MSG_DELTABLE,
         libc::NFT_MSG_DELCHAIN,

@@ -9,6 +9,8 @@ use std::net::{IpAddr, SocketAddr};
 use socket2::{Domain, Protocol, SockRef, Socket, Type};
 use tokio::net::UdpSocket;
 
+use super::checksum::internet_checksum;
+
 /// Type of an echo request and of its reply (RFC 792, "Echo or Echo Reply Message"; RFC 4443 §4).
 const ICMP_ECHO_TYPES: (u8, u8) = (8, 0);
 const ICMPV6_ECHO_TYPES: (u8, u8) = (128, 129);
@@ -66,7 +68,7 @@ impl Witness {
         if self.addr.is_ipv4() {
             // The checksum of IPv6 covers addresses that only the kernel knows, so the kernel
             // computes it.
-            let sum = checksum(&message);
+            let sum = internet_checksum(&[&message]);
             message[2..4].copy_from_slice(&sum.to_be_bytes());
         }
         let to = SocketAddr::new(self.addr, 0).into();
@@ -116,16 +118,6 @@ impl Witness {
         let nonce = message.get(6..HEADER_LEN)?.try_into().ok()?;
         is_reply.then_some(u16::from_be_bytes(nonce))
     }
-}
-
-/// Returns the Internet checksum (RFC 1071) of an even number of bytes.
-fn checksum(message: &[u8]) -> u16 {
-    debug_assert!(message.len().is_multiple_of(2));
-    let mut sum: u32 = message.chunks_exact(2).map(|w| u32::from(u16::from_be_bytes([w[0], w[1]]))).sum();
-    while sum > 0xffff {
-        sum = (sum & 0xffff) + (sum >> 16);
-    }
-    !(sum as u16)
 }
 
 #[cfg(test)]
@@ -196,7 +188,7 @@ mod tests {
 
     #[test]
     fn checksums() {
-        assert_eq!(checksum(&[8, 0, 0, 0, 0x12, 0x34, 0, 1]), 0xe5ca);
-        assert_eq!(checksum(&[0xff; 4]), 0);
+        assert_eq!(internet_checksum(&[&[8, 0, 0, 0, 0x12, 0x34, 0, 1]]), 0xe5ca);
+        assert_eq!(internet_checksum(&[&[0xff; 4]]), 0);
     }
 }

@@ -59,7 +59,7 @@ mod tests {
                      {"system":"nfs","item":"export","from":["b"],"to":[]}],
             "unheld":[{"system":"nfs","item":"export"}],
             "loads":[{"server":"a","before":1,"after":2},{"server":"b","before":2,"after":0}],
-            "notes":["b is not there now"]}"#;
+            "notes":["b is already down"]}"#;
         let plan: Plan = serde_json::from_str(json).unwrap();
         let expected = "\
 SYSTEM  ITEM       FROM  TO
@@ -72,7 +72,7 @@ SERVER  ITEMS NOW  AFTER
 a       1          2
 b       2          0
 
-note: b is not there now
+note: b is already down
 ";
         assert_eq!(render(&plan, false), expected);
         let nothing = Plan { moves: Vec::new(), unheld: Vec::new(), notes: Vec::new(), ..plan };

@@ -20,12 +20,12 @@ use netlink_packet_core::NetlinkPayload;
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::route::{RouteAddress, RouteAttribute, RouteMessage, RouteType};
 use netlink_sys::protocols::NETLINK_ROUTE;
-use netlink_sys::{AsyncSocket, AsyncSocketExt, SocketAddr, TokioSocket};
-use socket2::{SockFilter, SockRef};
+use socket2::SockFilter;
 use tokio::time::timeout;
 
 use crate::ip::{AddressState, IpManager};
-use crate::linux::netlink::{MAX_DATAGRAM_LEN, messages};
+use crate::linux::netlink::messages;
+use crate::linux::netlink_socket::Subscription;
 
 /// How long to wait for the kernel's notification. If none comes, the address is announced anyway.
 pub(crate) const LOCAL_ROUTE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -91,10 +91,7 @@ impl IpManager {
     ) {
         while !unready.is_empty() {
             match route_monitor.receive().await {
-                Ok(()) => {
-                    let ready: Vec<_> = route_monitor.addresses().collect();
-                    unready.retain(|(ip, _)| !ready.contains(ip));
-                }
+                Ok(ready) => unready.retain(|(ip, _)| !ready.contains(ip)),
                 // Notifications were dropped, so query the routes.
                 Err(error) if error.raw_os_error() == Some(libc::ENOBUFS) => {
                     let mut state = self.lock();
@@ -135,31 +132,19 @@ fn is_local(route: &RouteMessage) -> bool {
 }
 
 /// A subscription to new local routes for some addresses.
-struct LocalRouteMonitor {
-    socket: TokioSocket,
-    buffer: Vec<u8>,
-}
+struct LocalRouteMonitor(Subscription);
 
 impl LocalRouteMonitor {
     /// Subscribes, in the network namespace of the calling thread and within a tokio runtime. Use
     /// it only while an address is being added: the routes of a router may change thousands of
     /// times a second.
     fn open(to: &[Ipv6Addr]) -> io::Result<Self> {
-        let mut socket = TokioSocket::new(NETLINK_ROUTE)?;
-        SockRef::from(socket.socket_ref()).attach_filter(&local_route_filter(to))?;
-        socket.socket_mut().bind(&SocketAddr::new(0, 1 << (libc::RTNLGRP_IPV6_ROUTE - 1)))?;
-        Ok(Self { socket, buffer: Vec::with_capacity(MAX_DATAGRAM_LEN) })
+        Subscription::open(NETLINK_ROUTE, &[libc::RTNLGRP_IPV6_ROUTE], &local_route_filter(to)).map(Self)
     }
 
-    /// Waits for the next notification.
-    async fn receive(&mut self) -> io::Result<()> {
-        self.buffer.clear();
-        self.socket.recv(&mut self.buffer).await
-    }
-
-    /// Returns the addresses in the last notification.
-    fn addresses(&self) -> impl Iterator<Item = Ipv6Addr> {
-        messages(&self.buffer).filter_map(|message| match message.payload {
+    /// Waits for the next notification, and returns the addresses in it.
+    async fn receive(&mut self) -> io::Result<Vec<Ipv6Addr>> {
+        let addresses = messages(self.0.receive().await?).filter_map(|message| match message.payload {
             NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewRoute(route)) if is_local(&route) => {
                 route.attributes.iter().find_map(|attribute| match attribute {
                     RouteAttribute::Destination(RouteAddress::Inet6(ip)) => Some(*ip),
@@ -167,7 +152,8 @@ impl LocalRouteMonitor {
                 })
             }
             _ => None,
-        })
+        });
+        Ok(addresses.collect())
     }
 }
 

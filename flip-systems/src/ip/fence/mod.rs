@@ -34,21 +34,14 @@ use std::time::Duration;
 
 use flip_core::Time;
 use ipnet::IpNet;
-use netlink_sys::protocols::NETLINK_NETFILTER;
-use netlink_sys::{AsyncSocket, AsyncSocketExt, SocketAddr, TokioSocket};
 use rustix::io::Errno;
-use rustix::net::sockopt::set_socket_recv_buffer_size_force;
 
 use super::IpManager;
 use super::address::{self, PROTOCOL};
-use super::monitor::NOTIFICATION_BUFFER_SIZE;
 use crate::ip::fence::guard::GuardProcess;
 use crate::linux::clock;
-use crate::linux::netlink::{MAX_DATAGRAM_LEN, encode_deletions};
-use crate::linux::nftables::{
-    ChainHook, NftExpression, NftFamily, NftTransaction, Nftables, SetKeyType, is_deletion_in_table,
-    split_messages,
-};
+use crate::linux::netlink::encode_deletions;
+use crate::linux::nftables::{self, ChainHook, NftExpression, NftFamily, NftTransaction, Nftables, SetKeyType};
 
 /// How much earlier than the lease the token expires, because the kernel counts timeouts in
 /// jiffies.
@@ -513,23 +506,12 @@ fn explain_error(error: &io::Error) -> String {
     }
 }
 
-/// Subscribes to notifications about changes of nftables.
-pub(crate) fn subscribe_to_nftables() -> io::Result<TokioSocket> {
-    const NFNLGRP_NFTABLES: u32 = 7;
-    let mut socket = TokioSocket::new(NETLINK_NETFILTER)?;
-    // A smaller buffer overflows more often while somebody loads a large firewall.
-    let _ = set_socket_recv_buffer_size_force(socket.socket_ref(), NOTIFICATION_BUFFER_SIZE);
-    socket.socket_mut().bind(&SocketAddr::new(0, 1 << (NFNLGRP_NFTABLES - 1)))?;
-    Ok(socket)
-}
-
 /// Restores the table whenever another program deletes it, until the manager is dropped. May be
 /// aborted at any time.
 pub(crate) async fn watch(manager: Weak<IpManager>) {
-    let mut buffer = Vec::with_capacity(MAX_DATAGRAM_LEN);
     loop {
-        let socket = match subscribe_to_nftables() {
-            Ok(socket) => socket,
+        let mut subscription = match nftables::subscribe() {
+            Ok(subscription) => subscription,
             Err(error) => return tracing::warn!(%error, "cannot watch changes of nftables"),
         };
         if let Some(manager) = manager.upgrade() {
@@ -537,16 +519,14 @@ pub(crate) async fn watch(manager: Weak<IpManager>) {
             manager.lock().fence.restore();
         }
         loop {
-            buffer.clear();
-            // More notifications arrived than the socket holds, and their content is lost.
-            let lost = socket.recv(&mut buffer).await.is_err();
+            let received = subscription.receive().await;
+            let lost = received.is_err();
             let Some(manager) = manager.upgrade() else { return };
             let mut state = manager.lock();
-            let own = state.fence.nftables.as_ref().map(Nftables::port);
             let table = state.fence.table.clone();
-            let deleted = split_messages(&buffer).any(|(kind, _, from, message)| {
-                Some(from) != own && is_deletion_in_table(kind, message, &table)
-            });
+            let notifications = received.unwrap_or_default();
+            let own = state.fence.nftables.as_ref();
+            let deleted = own.is_some_and(|own| own.sees_foreign_deletion(notifications, &table));
             let needs_check = lost && state.fence.token_expiry.is_some();
             if deleted || (needs_check && !state.fence.table_exists()) {
                 tracing::info!(table, "another program changed the fence in nftables: restoring it");

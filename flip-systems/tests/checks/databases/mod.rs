@@ -63,11 +63,11 @@ fn certificates_are_taken_as_psql_takes_them_or_refused_with_a_remedy() {
     // it is trusted itself.
     let table = [
         ("version 1, as in PostgreSQL's manual", [&request, sign], Some("X.509 version 1"), None),
-        ("signed by itself, as in PostgreSQL's manual", [&self_signed, ""], Some("it signed itself"), None),
+        ("signed by itself, as in PostgreSQL's manual", [&self_signed, ""], Some("it is self-signed"), None),
         (
             "signed by itself, with a subjectAltName",
             [&format!("{self_signed} -addext subjectAltName=DNS:db.test"), ""],
-            Some("it signed itself"),
+            Some("it is self-signed"),
             None,
         ),
         ("a common name alone", [&request, &v3], Some("it has no subjectAltName"), None),

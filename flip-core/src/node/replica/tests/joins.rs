@@ -154,7 +154,7 @@ fn a_cluster_is_not_healthy_before_those_who_joined_have_their_votes() {
     cluster.run(SECOND);
     let troubles = |cluster: &ClusterWorld| cluster.node(0).status(cluster.now).problem_summary();
     let first = troubles(&cluster).unwrap_or_default();
-    assert!(first.contains("(b: gets its vote in some seconds; c: gets its vote"), "{first}");
+    assert!(first.contains("(b: becomes a voter in a few seconds; c: becomes a voter"), "{first}");
     let end = cluster.now + SECOND * 30;
     while let Some(troubles) = troubles(&cluster) {
         assert!(cluster.now < end, "{troubles}");

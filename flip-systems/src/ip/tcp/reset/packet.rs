@@ -9,6 +9,8 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use crate::net::checksum::internet_checksum;
+
 /// The length of a TCP header without options.
 const TCP_HEADER_LEN: usize = 20;
 const IPV4_HEADER_LEN: usize = 20;
@@ -60,7 +62,7 @@ fn packet4(from: Ipv4Addr, to: Ipv4Addr, mut segment: [u8; TCP_HEADER_LEN]) -> V
     header[9] = IPPROTO_TCP;
     header[12..16].copy_from_slice(&from.octets());
     header[16..20].copy_from_slice(&to.octets());
-    let sum = checksum(&header, &[]);
+    let sum = internet_checksum(&[&header]);
     header[10..12].copy_from_slice(&sum.to_be_bytes());
     [&header[..], &segment].concat()
 }
@@ -81,18 +83,8 @@ fn packet6(from: Ipv6Addr, to: Ipv6Addr, mut segment: [u8; TCP_HEADER_LEN]) -> V
 }
 
 fn set_tcp_checksum(segment: &mut [u8; TCP_HEADER_LEN], pseudo: &[u8]) {
-    let sum = checksum(pseudo, segment);
+    let sum = internet_checksum(&[pseudo, segment]);
     segment[16..18].copy_from_slice(&sum.to_be_bytes());
-}
-
-/// Returns the Internet checksum (RFC 1071) over two parts of even length.
-fn checksum(first: &[u8], second: &[u8]) -> u16 {
-    let words = first.chunks_exact(2).chain(second.chunks_exact(2));
-    let mut sum: u32 = words.map(|word| u32::from(u16::from_be_bytes([word[0], word[1]]))).sum();
-    while sum > 0xffff {
-        sum = (sum & 0xffff) + (sum >> 16);
-    }
-    !u16::try_from(sum).unwrap_or(u16::MAX)
 }
 
 #[cfg(test)]
@@ -119,9 +111,9 @@ mod tests {
         ];
         assert_eq!(packet, expected);
         // The sum over data with its checksum is all ones (RFC 1071 §1).
-        assert_eq!(checksum(&packet[..20], &[]), 0);
+        assert_eq!(internet_checksum(&[&packet[..20]]), 0);
         let pseudo = [192, 0, 2, 1, 198, 51, 100, 7, 0, 6, 0, 20];
-        assert_eq!(checksum(&pseudo, &packet[20..]), 0);
+        assert_eq!(internet_checksum(&[&pseudo, &packet[20..]]), 0);
     }
 
     #[test]
@@ -132,7 +124,7 @@ mod tests {
         assert_eq!(packet[24..40], "2001:db8::7".parse::<Ipv6Addr>().unwrap().octets());
         let mut pseudo = packet[8..40].to_vec();
         pseudo.extend([0, 0, 0, 20, 0, 0, 0, 6]);
-        assert_eq!(checksum(&pseudo, &packet[40..]), 0);
+        assert_eq!(internet_checksum(&[&pseudo, &packet[40..]]), 0);
         assert_eq!(packet[40..44], [0x01, 0xbb, 0xc3, 0x50]);
         assert_eq!(packet[44..52], [0x80, 0, 0, 0, 0x80, 0, 0, 0]);
         assert_eq!((packet[52], packet[53], packet.len()), (0x50, 0x10, 60));

@@ -1,76 +1,150 @@
-//! The names of earlier releases, for items that have moved or were renamed. Each module here is
-//! re-exported by the module of the same name. New code does not use them.
+//! The paths of earlier releases, for items that have moved or were renamed. Each module here is
+//! re-exported by the module that it is named after.
+
+/// Each row is `name = path { New as Old }`: a module `name` with the old names of items in `path`.
+macro_rules! renamed_items {
+    ($($(#[$cfg:meta])* $name:ident = $($path:ident)::+ { $($names:tt)* })*) => {$(
+        $(#[$cfg])*
+        pub(crate) mod $name {
+            #[doc(hidden)]
+            pub use crate::$($path)::+::{$($names)*};
+        }
+    )*};
+}
+
+/// The same rows, for a public module `name` that also has all present items of `path`.
+macro_rules! moved_modules {
+    ($($(#[$cfg:meta])* $name:ident = $($path:ident)::+ { $($names:tt)* })*) => {$(
+        $(#[$cfg])*
+        #[doc(hidden)]
+        pub mod $name {
+            pub use crate::$($path)::+::{*, $($names)*};
+        }
+    )*};
+}
+
+renamed_items! {
+    catalog = catalog {
+        CatalogDigest as Brief, CatalogEntry as Entry, CatalogKey as Key, CatalogRecord as Record,
+        CatalogTransaction as Changes, ComposedConfig as Composed, ConflictingEntry as OtherEntry,
+        EntryOrigin as Origin, FEATURE_VERSION as LEVEL, FileLayer as File, InvalidCatalog as Invalid,
+        LamportStamp as Stamp, ListedFileConflict as ListedOther, ListedValue as Listed,
+        LocalSettings as Local, ResolvedScript as Known, StartupState as Begun,
+        is_removed_from_cluster as is_outside, load_at_start as begin,
+    }
+    catalog_disk = catalog::disk { encode_file as whole, file_with_raw_frame as holding }
+    catalog_homes = catalog::homes { SystemChange as Change, preserve_homes as keep }
+    config = config {
+        AdminConfig as Admin, AnnounceSchedule as Announce, ClusterFreeze as Frozen,
+        ConfigOverrides as Overrides, ConfigProblem as Problem, ConfigSource as Source,
+        DEFAULT_LEASE_TTL as LEASE, DEFAULT_LUA_MEMORY_MIB as LUA_MEMORY, DEFAULT_LUA_STEPS as LUA_STEPS,
+        DEFAULT_ORPHAN_TTL as ORPHAN, DEFAULT_PORT as PORT, DEFAULT_PROBE_MS as PROBE, EtcdPool as Pool,
+        FederationConfig as Federation, HookPrograms as Programs, HookSettings as Hooks,
+        IpItemAddress as IpPart, Ipv4Scope as Scope, IsolationPolicy as Isolated, JoinConfig as Joining,
+        LoadedConfig as Loaded, MAX_PROBE_MS as PROBE_MOST, NamedScript as Script, NotifySettings as Notify,
+        PlacementConstraints as Placing, PrivilegeMode as Keep, PrivilegeSettings as Privileges,
+        ReleaseMechanism as Release, ResolvedHosts as HostAnswers, ScriptFileStatus as ScriptFound,
+        SeedAddress as Peer, StartStopCommands as StartStop, TimingTradeoff as Trade,
+        describe_mac_conflict as mac_in_use, fallback_server_id as first_of_others,
+        find_local_server as server_here, is_join_config as is_joining, is_routable as is_reached,
+        load_join_config as load_joining,
+    }
+    config_bounds = config::bounds {
+        ADDRESSES_PER_ITEM as PARTS, ANNOUNCE_AGAIN_ENTRIES as ANNOUNCE_AGAIN, CATALOG_BYTES as DOCUMENT,
+        FILE_BYTES as FILE, FIRST_ENTRIES as FIRST, ITEM_NAME_BYTES as ITEM,
+        MIN_HOOK_LEASE_MS as LEASE_OF_HOOKS, NAME_LENGTH as NAME, NAMES_PER_KEY as NAMES,
+        ON_DAEMON_DEATH as ORPHAN, TOTAL_CHECKS as CHECKS_IN_ALL,
+    }
+    config_checks = config::checks {
+        CheckEndpoint as Endpoint, CheckTls as Tls, DEFAULT_CHECK_INTERVAL as INTERVAL,
+        DEFAULT_CHECK_TIMEOUT as TIMEOUT, DEFAULT_FALL as FALL, DEFAULT_RISE as RISE, DatabaseLogin as Login,
+        DatabaseTlsMode as Encryption, HttpCheck as Http, PostgresRole as Role,
+    }
+    config_pool = config::pool { DEFAULT_POOL_SERVICE as SERVICE, EtcdPool as Pool }
+    config_privileges = config::privileges {
+        PrivilegeMode as Keep, PrivilegePlan as Plan, PrivilegeSettings as Privileges,
+    }
+    config_reference = config::reference { ConfigSection as Place, sections as places }
+    io = io { AddressResponder as Answered, DrainingConnections as OlderConnections }
+    node = node { Gauges as Census }
+    placement = placement { overloaded_server as crowded, place_sticky as place_steadily }
+    placement_plan = placement::plan {
+        ClusterSnapshot as Present, ItemCondition as Known, PlannedMove as Move, ServerCondition as Standing,
+        ServerLoad as Load, TakeoverBlocker as NoTakeover, UnprotectedItem as ExposedItem,
+        unprotected_items as exposed,
+    }
+    report_hint = report::hint { StepPrecondition as StepPremise, join_names as listed }
+    report_record = report::record { EventLevel as Level, MoveCauses as Causes }
+    report_status = report::status {
+        AnnouncementStatus as AnnouncedStatus, DrainingStatus as OlderStatus, ExposureCause as ExposedBy,
+        ExposureStatus as ExposedStatus, FederationStatus as Sites, PROBLEMS_FACT as TROUBLES,
+    }
+    report_why = report::why {
+        CandidateServer as Candidate, CaseExplanation as CaseWhy, HomeExplanation as Home,
+        ItemExplanation as Why, ItemMoveSummary as ItemMoved, LeaseExplanation as LeaseWhy, MoveKind as What,
+        MoveSummary as Moved, PlacementObstacle as Obstacle, PlacementReason as Because,
+        StayExplanation as Stay, WaitReason as Wait,
+    }
+    #[cfg(any(test, feature = "sim"))]
+    sim = sim {
+        CatalogDiskPlan as Disks, DetectionBench as Detection, DiskAfterCrash as Disk, FaultLinks as Links,
+        HealthCheckPlan as Checks, MAX_LINK_FAULT_SERVERS as LARGEST, ScheduledFault as Timed,
+        ServerFailure as End, SimEdit as Ask, SimIsolationPolicy as Policy, SimOutcome as Outcome,
+        StallPoint as Point, SteadyCluster as AtRest, ConfigChange as Change, ItemTally as Tally,
+        SimCase as Case, SimPlan as Plan, SimWorld as World,
+    }
+    wire_filter = wire::filter { HeaderFilter as Filter }
+    wire_join = wire::join {
+        JOIN_MAGIC as JOIN, JoinDirection as Way, JoinRequest as Wish, JoinRequestFrame as Question,
+        JoinResponse as Said, JoinResponseFrame as Answer,
+    }
+    wire_message = wire::message {
+        CatalogExchange as Exchange, DuplicateNotice as Duplicate, EntriesAck as Kept, EntriesPush as Entries,
+        FactsMessage as Facts, FeatureVersion as Level, Flag as Mark, FullState as State, HELLO_LEN as HELLO,
+        ItemFact as Held, KeyIds as Keys, LeaseRelease as Release, MemberId as About, MemberSnapshot as Known,
+        ProposalRequest as Propose, ProposalResponse as Accepted, RenewRequest as Renew,
+        RenewResponse as Renewed, ScriptFactVersion as Heard, ScriptFacts as Told, StateDigest as Digest,
+        UserMessage as Aside, is_path_report as is_ways,
+    }
+    wire_replay = wire::replay { ReplayWindow as Window }
+    wire_ring = wire::ring { KeyRing as Ring, RingStamp as Stamp }
+    wire_seal = wire::seal {
+        HEADER_LEN as HEADER, NEXT_WIRE_VERSION as NEXT_WIRE, PacketHeader as Header, PacketSealer as Seals,
+        WIRE_VERSION as WIRE,
+    }
+}
 
 pub(crate) mod root {
     #[doc(hidden)]
-    pub mod ballot {
-        pub use crate::rules::ballot::BallotBox as Ballots;
-        pub use crate::rules::ballot::*;
-    }
-    #[doc(hidden)]
-    pub mod codec {
-        pub use crate::base::codec::*;
-        pub use crate::base::codec::{CorruptFile as Damaged, SwimCodec as Codec, VerdictGate as Gate};
-    }
-    #[doc(hidden)]
-    pub mod eligible {
-        pub use crate::placement::eligible::*;
-        pub use crate::placement::eligible::{ItemEligibility as Look, waive_hold_down as forgive};
-    }
-    #[doc(hidden)]
-    pub mod facts {
-        pub use crate::rules::facts::*;
-        pub use crate::rules::facts::{
-            FactStore as Facts, ItemStateChanges as Changes, MemberFacts as Stated,
-        };
-    }
-    #[doc(hidden)]
-    pub mod federation {
-        pub use crate::rules::federation::*;
-        pub use crate::rules::federation::{
+    pub use crate::{AddressResponder as Answered, DrainingConnections as OlderConnections};
+
+    moved_modules! {
+        ballot = rules::ballot { BallotBox as Ballots }
+        codec = base::codec { CorruptFile as Damaged, SwimCodec as Codec, VerdictGate as Gate }
+        eligible = placement::eligible { ItemEligibility as Look, waive_hold_down as forgive }
+        facts = rules::facts { FactStore as Facts, ItemStateChanges as Changes, MemberFacts as Stated }
+        federation = rules::federation {
             ADDITION_TIMEOUT_MS as ADDITION_MS, AdditionAction as Action, SiteAddition as Addition,
             SiteMembership as Site, SiteTransition as Step,
-        };
-    }
-    #[doc(hidden)]
-    pub mod host {
-        pub use crate::rules::host::*;
-        pub use crate::rules::host::{
+        }
+        host = rules::host {
             DadState as Duplicate, HostFinding as Finding, HostNetwork as Host,
             MACVLAN_NAME_PREFIX as OWN_LINKS, NicAddress as Address, ReadOnlySysctls as FixedSettings,
             check_firewall as shut_out, nat_hint as translated,
-        };
-    }
-    #[doc(hidden)]
-    pub mod join {
-        pub use crate::rules::join::*;
-        pub use crate::rules::join::{
+        }
+        join = rules::join {
             InvalidResponse as NoAnswer, JoinStep as Next, ProgramQuery as Asking, ProgramQueryStep as Heard,
-        };
-    }
-    #[doc(hidden)]
-    pub mod lan {
-        pub use crate::rules::lan::*;
-        pub use crate::rules::lan::{
-            LanActions as LanWork, LanProbe as LanQuestion, LanProblems as LanTroubles,
-        };
-    }
-    #[doc(hidden)]
-    pub mod lease {
-        pub use crate::rules::lease::*;
-        pub use crate::rules::lease::{
+        }
+        lan = rules::lan { LanActions as LanWork, LanProbe as LanQuestion, LanProblems as LanTroubles }
+        lease = rules::lease {
             ClaimDecision as Decision, ClaimEpoch as Epoch, ClaimResponse as Answer,
             ClockDriftMonitor as Clocks, Deadline as Term, ItemIndex as Row, KillSchedule as Fuse,
             LeaseHolder as Holder, LeaseStatus as Tenure, LeaseVoter as Voter, LongestPromise as Longest,
             MAX_KERNEL_EXPIRY_DELAY as KERNEL_LATENESS, MIN_UNFENCED_LEASE_TTL as SHORTEST_UNFENCED,
             UNFENCED_LEASE_TTL as UNFENCED, adjust_for_delay as later, max_requested_lease as longest_wish,
             promise_duration as promise, quarantine_duration as quarantine,
-        };
-    }
-    #[doc(hidden)]
-    pub mod limits {
-        pub use crate::base::limits::*;
-        pub use crate::base::limits::{
+        }
+        limits = base::limits {
             AUTO_VOTER_TARGET as ENOUGH_VOTERS, BROADCAST_RETRANSMIT_INTERVAL as REPEAT_PAUSE,
             CHALLENGE_TTL as CHALLENGE_LIFE, CHECK_HOLD_DOWN_PERIOD as CHECK_MATURE,
             CHECK_STAGGER_INTERVAL as CHECK_SPREAD, CHECK_TIMEOUT_MARGIN as CHECK_GRACE,
@@ -79,23 +153,23 @@ pub(crate) mod root {
             DUPLICATE_ID_WINDOW as DUPLICATE_MEMORY, FAILING_COOL_DOWN_PERIOD as FAILING_FOR,
             FLAGS_PER_DATAGRAM as MARKS_PER_DATAGRAM, FLAP_HISTORY_LEN as FLAPS, FLAP_WINDOW as FLAP_MEMORY,
             FRAGMENTS_PER_BURST as PIECES, HANDOVER_LINGER_PERIOD as LINGER, HANDOVER_TIMEOUT as HANDOVER,
-            HANDSHAKE_RESEND_WINDOW as REPEAT_WITHIN, HIGH_LOSS_THRESHOLD as MUCH_LOSS,
-            HINT_TTL as HINT_LIFE, INITIAL_FRAGMENT_TIMEOUT as PIECE_PATIENCE,
-            INITIAL_HOOK_BACKOFF as HOOK_RETRY, KEY_CHANGE_TIMEOUT as KEY_WAIT,
-            KEY_GRACE_PERIOD as KEY_GRACE, KEY_RETRANSMIT_INTERVAL as KEY_REPEAT,
-            LARGE_CLUSTER_VOTERS as VOTERS, LEASE_REFUSAL_HISTORY_LEN as REFUSALS_KEPT,
-            MAX_ALL_VOTING_SERVERS as ALL_VOTE, MAX_CASE_PINGS as CASE_PINGS,
-            MAX_CATALOG_DATAGRAM_LEN as CATALOG_DATAGRAM, MAX_CATALOG_ENTRY_LEN as CATALOG_ENTRY,
-            MAX_CATALOG_FILE_LEN as CATALOG_FILE, MAX_CATALOG_NAME_LEN as CATALOG_NAME,
-            MAX_CATALOG_PAGE_LEN as CATALOG_PAGE, MAX_CATALOG_RESPONSE_LEN as CATALOG_ANSWER,
-            MAX_CONCURRENT_CHECKS as CHECKS_AT_ONCE, MAX_CONCURRENT_JOINS as JOINS,
-            MAX_CONCURRENT_LOOKUPS as LOOKUPS, MAX_DATAGRAM_LEN as DATAGRAM, MAX_EDITS_PER_COMMAND as EDITS,
-            MAX_FACTS_PER_MEMBER as FACTS, MAX_FRAGMENT_ATTEMPTS as PIECE_TRIES, MAX_FRAGMENT_LEN as PIECE,
-            MAX_FRAME_LEN as FRAME, MAX_GREETING_BACKOFF as GREETING_PAUSE,
-            MAX_HOLD_DOWN_PERIOD as MATURE_MAX, MAX_HOOK_BACKOFF as HOOK_RETRY_MAX,
-            MAX_INACTIVE_REASONS as TOLD_REASONS, MAX_ITEMS_PER_TURN as LOOKED_AT_ONCE,
-            MAX_JOIN_REQUEST_LEN as JOIN_QUESTION, MAX_KERNEL_EXPIRY_DELAY as KERNEL_LATENESS,
-            MAX_LEASE_TTL as LEASE_MAX, MAX_LOOKUP_BACKOFF as LOOKUP_PAUSE, MAX_MOVES_SHOWN as MOVES_SHOWN,
+            HANDSHAKE_RESEND_WINDOW as REPEAT_WITHIN, HIGH_LOSS_THRESHOLD as MUCH_LOSS, HINT_TTL as HINT_LIFE,
+            INITIAL_FRAGMENT_TIMEOUT as PIECE_PATIENCE, INITIAL_HOOK_BACKOFF as HOOK_RETRY,
+            KEY_CHANGE_TIMEOUT as KEY_WAIT, KEY_GRACE_PERIOD as KEY_GRACE,
+            KEY_RETRANSMIT_INTERVAL as KEY_REPEAT, LARGE_CLUSTER_VOTERS as VOTERS,
+            LEASE_REFUSAL_HISTORY_LEN as REFUSALS_KEPT, MAX_ALL_VOTING_SERVERS as ALL_VOTE,
+            MAX_CASE_PINGS as CASE_PINGS, MAX_CATALOG_DATAGRAM_LEN as CATALOG_DATAGRAM,
+            MAX_CATALOG_ENTRY_LEN as CATALOG_ENTRY, MAX_CATALOG_FILE_LEN as CATALOG_FILE,
+            MAX_CATALOG_NAME_LEN as CATALOG_NAME, MAX_CATALOG_PAGE_LEN as CATALOG_PAGE,
+            MAX_CATALOG_RESPONSE_LEN as CATALOG_ANSWER, MAX_CONCURRENT_CHECKS as CHECKS_AT_ONCE,
+            MAX_CONCURRENT_JOINS as JOINS, MAX_CONCURRENT_LOOKUPS as LOOKUPS, MAX_DATAGRAM_LEN as DATAGRAM,
+            MAX_EDITS_PER_COMMAND as EDITS, MAX_FACTS_PER_MEMBER as FACTS,
+            MAX_FRAGMENT_ATTEMPTS as PIECE_TRIES, MAX_FRAGMENT_LEN as PIECE, MAX_FRAME_LEN as FRAME,
+            MAX_GREETING_BACKOFF as GREETING_PAUSE, MAX_HOLD_DOWN_PERIOD as MATURE_MAX,
+            MAX_HOOK_BACKOFF as HOOK_RETRY_MAX, MAX_INACTIVE_REASONS as TOLD_REASONS,
+            MAX_ITEMS_PER_TURN as LOOKED_AT_ONCE, MAX_JOIN_REQUEST_LEN as JOIN_QUESTION,
+            MAX_KERNEL_EXPIRY_DELAY as KERNEL_LATENESS, MAX_LEASE_TTL as LEASE_MAX,
+            MAX_LOOKUP_BACKOFF as LOOKUP_PAUSE, MAX_MOVES_SHOWN as MOVES_SHOWN,
             MAX_PATH_PROBES_PER_TURN as PATHS_AT_ONCE, MAX_PEER_CONFIG_FILES as OTHER_FILES,
             MAX_PENDING_EDITS as EDITS_WAITING, MAX_REASSEMBLIES_PER_PEER as PIECED_AT_ONCE,
             MAX_RETRANSMITS as REPEATS, MAX_RING_KEYS as KEYS, MAX_ROLE_CHECK_INTERVAL as ROLE_AGAIN,
@@ -116,314 +190,64 @@ pub(crate) mod root {
             STALL_RECOVERY_PERIOD as STALL_MEMORY, STREAM_FALLBACK_DELAY as STREAM_PATIENCE,
             STREAM_TIMEOUT as STREAM, USER_MESSAGE_BURST as ASIDES_AT_ONCE, USER_MESSAGE_RATE as ASIDES,
             VOTER_SET_HISTORY_LEN as ELECTORATES,
-        };
-    }
-    #[doc(hidden)]
-    pub mod link {
-        pub use crate::report::link_compat::LinkCompatState as LinkState;
-        pub use crate::report::link_compat::*;
-    }
-    #[doc(hidden)]
-    pub mod loss {
-        pub use crate::rules::loss::*;
-        pub use crate::rules::loss::{
+        }
+        link = report::link_compat { LinkCompatState as LinkState }
+        loss = rules::loss {
             MAX_CONSECUTIVE_LOSSES as OUTAGE, PendingPing as InFlight, PingPurpose as Purpose,
             PingTracker as Pings,
-        };
-    }
-    #[doc(hidden)]
-    pub mod outages {
-        pub use crate::report::outages::*;
-        pub use crate::report::outages::{
+        }
+        outages = report::outages {
             HOST_ONLY_SUBJECT as HOST, ORPHAN_TTL_MS as KEPT, ObservedSpan as Span, OutageDurations as Times,
             OutageReport as Report, ReachabilityChange as Heard, ReachabilityTracker as Questions,
             ServerSpans as Recorded, SpanKind as Seen,
-        };
-    }
-    #[doc(hidden)]
-    pub mod quorum {
-        pub use crate::base::quorum::RETRY_LATER_SUFFIX as LATER;
-        pub use crate::base::quorum::*;
-    }
-    #[doc(hidden)]
-    pub mod stored {
-        pub use crate::wire::stored::*;
-        pub use crate::wire::stored::{
+        }
+        quorum = base::quorum { RETRY_LATER_SUFFIX as LATER }
+        stored = wire::stored {
             CorruptFile as Damaged, MAX_FILE_LEN as LONGEST, MAX_FLAGS_FILE_LEN as LONGEST_MARKS,
             StoredFlags as StoredMarks, with_checksum as with_sum,
-        };
-    }
-    #[doc(hidden)]
-    pub mod supervise {
-        pub use crate::rules::supervise::*;
-        pub use crate::rules::supervise::{NodeSummary as Seen, SupervisorNotice as Notice};
-    }
-    #[doc(hidden)]
-    pub mod swim {
-        pub use crate::rules::swim::*;
-    }
-    #[doc(hidden)]
-    pub mod tally {
-        pub use crate::report::counters::*;
-        pub use crate::report::counters::{
+        }
+        supervise = rules::supervise { NodeSummary as Seen, SupervisorNotice as Notice }
+        swim = rules::swim {}
+        tally = report::counters {
             Counters as Tally, LeaseCounters as Leases, QueueDepths as Depths, RTT_BUCKETS_US as ROUND_TRIPS,
             RttHistogram as RoundTrips, TrafficByKind as ByKind, TrafficCounter as Traffic,
-        };
-    }
-    #[doc(hidden)]
-    pub mod timer {
-        pub use crate::rules::timer::*;
-    }
-    #[doc(hidden)]
-    pub mod translation {
-        pub use crate::config::index_map::*;
-        pub use crate::config::index_map::{
+        }
+        timer = rules::timer {}
+        translation = config::index_map {
             IndexMap as Translation, reindex_item_vec as row_of_items, vec_from_positions as arrange,
-        };
-    }
-    #[doc(hidden)]
-    pub mod trial {
-        pub use crate::report::trial::TrialSwitchover as Changing;
-        pub use crate::report::trial::*;
-    }
-    #[doc(hidden)]
-    pub mod view {
-        pub use crate::rules::view::*;
-        pub use crate::rules::view::{
+        }
+        trial = report::trial { TrialSwitchover as Changing }
+        view = rules::view {
             AliveOutcome as Sign, Liveness as Life, MembershipView as View, ViewEntry as Record,
-        };
+        }
     }
-    #[doc(hidden)]
-    pub use crate::{AddressResponder as Answered, DrainingConnections as OlderConnections};
-}
-
-pub(crate) mod catalog {
-    #[doc(hidden)]
-    pub use crate::catalog::{
-        CatalogDigest as Brief, CatalogEntry as Entry, CatalogKey as Key, CatalogRecord as Record,
-        CatalogTransaction as Changes, ComposedConfig as Composed, ConflictingEntry as OtherEntry,
-        EntryOrigin as Origin, FEATURE_VERSION as LEVEL, FileLayer as File, InvalidCatalog as Invalid,
-        LamportStamp as Stamp, ListedFileConflict as ListedOther, ListedValue as Listed,
-        LocalSettings as Local, ResolvedScript as Known, StartupState as Begun,
-        is_removed_from_cluster as is_outside, load_at_start as begin,
-    };
-}
-
-pub(crate) mod catalog_disk {
-    #[doc(hidden)]
-    pub use crate::catalog::disk::{encode_file as whole, file_with_raw_frame as holding};
-}
-
-pub(crate) mod catalog_homes {
-    #[doc(hidden)]
-    pub use crate::catalog::homes::{SystemChange as Change, preserve_homes as keep};
-}
-
-pub(crate) mod config {
-    #[doc(hidden)]
-    pub use crate::config::{
-        AdminConfig as Admin, AnnounceSchedule as Announce, ClusterFreeze as Frozen,
-        ConfigOverrides as Overrides, ConfigProblem as Problem, ConfigSource as Source,
-        DEFAULT_LEASE_TTL as LEASE, DEFAULT_LUA_MEMORY_MIB as LUA_MEMORY, DEFAULT_LUA_STEPS as LUA_STEPS,
-        DEFAULT_ORPHAN_TTL as ORPHAN, DEFAULT_PORT as PORT, DEFAULT_PROBE_MS as PROBE, EtcdPool as Pool,
-        FederationConfig as Federation, HookPrograms as Programs, HookSettings as Hooks,
-        IpItemAddress as IpPart, Ipv4Scope as Scope, IsolationPolicy as Isolated, JoinConfig as Joining,
-        LoadedConfig as Loaded, MAX_PROBE_MS as PROBE_MOST, NamedScript as Script, NotifySettings as Notify,
-        PlacementConstraints as Placing, PrivilegeMode as Keep, PrivilegeSettings as Privileges,
-        ReleaseMechanism as Release, ResolvedHosts as HostAnswers, ScriptFileStatus as ScriptFound,
-        SeedAddress as Peer, StartStopCommands as StartStop, TimingTradeoff as Trade,
-        describe_mac_conflict as mac_in_use, fallback_server_id as first_of_others,
-        find_local_server as server_here, is_join_config as is_joining, is_routable as is_reached,
-        load_join_config as load_joining,
-    };
-}
-
-pub(crate) mod config_bounds {
-    #[doc(hidden)]
-    pub use crate::config::bounds::{
-        ADDRESSES_PER_ITEM as PARTS, ANNOUNCE_AGAIN_ENTRIES as ANNOUNCE_AGAIN, CATALOG_BYTES as DOCUMENT,
-        FILE_BYTES as FILE, FIRST_ENTRIES as FIRST, ITEM_NAME_BYTES as ITEM,
-        MIN_HOOK_LEASE_MS as LEASE_OF_HOOKS, NAME_LENGTH as NAME, NAMES_PER_KEY as NAMES,
-        ON_DAEMON_DEATH as ORPHAN, TOTAL_CHECKS as CHECKS_IN_ALL,
-    };
-}
-
-pub(crate) mod config_checks {
-    #[doc(hidden)]
-    pub use crate::config::checks::{
-        CheckEndpoint as Endpoint, CheckTls as Tls, DEFAULT_CHECK_INTERVAL as INTERVAL,
-        DEFAULT_CHECK_TIMEOUT as TIMEOUT, DEFAULT_FALL as FALL, DEFAULT_RISE as RISE, DatabaseLogin as Login,
-        DatabaseTlsMode as Encryption, HttpCheck as Http, PostgresRole as Role,
-    };
-}
-
-pub(crate) mod config_pool {
-    #[doc(hidden)]
-    pub use crate::config::pool::{DEFAULT_POOL_SERVICE as SERVICE, EtcdPool as Pool};
-}
-
-pub(crate) mod config_privileges {
-    #[doc(hidden)]
-    pub use crate::config::privileges::{
-        PrivilegeMode as Keep, PrivilegePlan as Plan, PrivilegeSettings as Privileges,
-    };
-}
-
-pub(crate) mod config_reference {
-    #[doc(hidden)]
-    pub use crate::config::reference::{ConfigSection as Place, sections as places};
-}
-
-pub(crate) mod io {
-    #[doc(hidden)]
-    pub use crate::io::{AddressResponder as Answered, DrainingConnections as OlderConnections};
-}
-
-pub(crate) mod node {
-    #[doc(hidden)]
-    pub use crate::node::Gauges as Census;
-}
-
-pub(crate) mod placement {
-    #[doc(hidden)]
-    pub use crate::placement::{overloaded_server as crowded, place_sticky as place_steadily};
-}
-
-pub(crate) mod placement_plan {
-    #[doc(hidden)]
-    pub use crate::placement::plan::{
-        ClusterSnapshot as Present, ItemCondition as Known, PlannedMove as Move, ServerCondition as Standing,
-        ServerLoad as Load, TakeoverBlocker as NoTakeover, UnprotectedItem as ExposedItem,
-        unprotected_items as exposed,
-    };
-}
-
-pub(crate) mod report_hint {
-    #[doc(hidden)]
-    pub use crate::report::hint::{StepPrecondition as StepPremise, join_names as listed};
-}
-
-pub(crate) mod report_record {
-    #[doc(hidden)]
-    pub use crate::report::record::{EventLevel as Level, MoveCauses as Causes};
-}
-
-pub(crate) mod report_status {
-    #[doc(hidden)]
-    pub use crate::report::status::{
-        AnnouncementStatus as AnnouncedStatus, DrainingStatus as OlderStatus, ExposureCause as ExposedBy,
-        ExposureStatus as ExposedStatus, FederationStatus as Sites, PROBLEMS_FACT as TROUBLES,
-    };
-}
-
-pub(crate) mod report_why {
-    #[doc(hidden)]
-    pub use crate::report::why::{
-        CandidateServer as Candidate, CaseExplanation as CaseWhy, HomeExplanation as Home,
-        ItemExplanation as Why, ItemMoveSummary as ItemMoved, LeaseExplanation as LeaseWhy, MoveKind as What,
-        MoveSummary as Moved, PlacementObstacle as Obstacle, PlacementReason as Because,
-        StayExplanation as Stay, WaitReason as Wait,
-    };
-}
-
-#[cfg(any(test, feature = "sim"))]
-pub(crate) mod sim {
-    #[doc(hidden)]
-    pub use crate::sim::{
-        CatalogDiskPlan as Disks, DetectionBench as Detection, DiskAfterCrash as Disk, FaultLinks as Links,
-        HealthCheckPlan as Checks, MAX_LINK_FAULT_SERVERS as LARGEST, ScheduledFault as Timed,
-        ServerFailure as End, SimEdit as Ask, SimIsolationPolicy as Policy, SimOutcome as Outcome,
-        StallPoint as Point, SteadyCluster as AtRest,
-    };
-    #[doc(hidden)]
-    pub use crate::sim::{
-        ConfigChange as Change, ItemTally as Tally, SimCase as Case, SimPlan as Plan, SimWorld as World,
-    };
 }
 
 pub(crate) mod wire {
     #[doc(hidden)]
-    pub mod pieces {
-        pub use crate::wire::fragments::*;
-        pub use crate::wire::fragments::{Fragment as Piece, FragmentRequest as MorePieces};
-    }
-    #[doc(hidden)]
     pub use super::root::codec;
+
+    moved_modules! {
+        pieces = wire::fragments { Fragment as Piece, FragmentRequest as MorePieces }
+    }
 }
 
-pub(crate) mod wire_filter {
-    #[doc(hidden)]
-    pub use crate::wire::filter::HeaderFilter as Filter;
-}
-
-pub(crate) mod wire_join {
-    #[doc(hidden)]
-    pub use crate::wire::join::{
-        JOIN_MAGIC as JOIN, JoinDirection as Way, JoinRequest as Wish, JoinRequestFrame as Question,
-        JoinResponse as Said, JoinResponseFrame as Answer,
-    };
-}
-
-pub(crate) mod wire_message {
-    #[doc(hidden)]
-    pub use crate::wire::message::{
-        CatalogExchange as Exchange, DuplicateNotice as Duplicate, EntriesAck as Kept,
-        EntriesPush as Entries, FactsMessage as Facts, FeatureVersion as Level, Flag as Mark,
-        FullState as State, HELLO_LEN as HELLO, ItemFact as Held, KeyIds as Keys, LeaseRelease as Release,
-        MemberId as About, MemberSnapshot as Known, ProposalRequest as Propose, ProposalResponse as Accepted,
-        RenewRequest as Renew, RenewResponse as Renewed, ScriptFactVersion as Heard, ScriptFacts as Told,
-        StateDigest as Digest, UserMessage as Aside, is_path_report as is_ways,
-    };
-}
-
-pub(crate) mod wire_replay {
-    #[doc(hidden)]
-    pub use crate::wire::replay::ReplayWindow as Window;
-}
-
-pub(crate) mod wire_ring {
-    #[doc(hidden)]
-    pub use crate::wire::ring::{KeyRing as Ring, RingStamp as Stamp};
-}
-
-pub(crate) mod wire_seal {
-    #[doc(hidden)]
-    pub use crate::wire::seal::{
-        HEADER_LEN as HEADER, NEXT_WIRE_VERSION as NEXT_WIRE, PacketHeader as Header, PacketSealer as Seals,
-        WIRE_VERSION as WIRE,
-    };
-}
-
+/// Released methods, which call their successors.
 mod methods {
-    use crate::base::id::ItemId;
-    use crate::base::id::Peer;
+    use crate::base::id::{ItemId, Peer};
     use crate::base::time::Time;
-    use crate::catalog::Catalog;
-    use crate::catalog::CatalogDigest;
-    use crate::catalog::CatalogTransaction;
-    use crate::catalog::Edit;
-    use crate::catalog::LocalSettings;
-    use crate::catalog::ResolvedScript;
-    use crate::config::Config;
-    use crate::config::ResolvedHosts;
-    use crate::config::Server;
-    use crate::config::Timing;
+    use crate::catalog::{Catalog, CatalogDigest, CatalogTransaction, Edit, LocalSettings, ResolvedScript};
     use crate::config::index_map::IndexMap;
-    use crate::io::Command;
-    use crate::io::DrainingConnections;
+    use crate::config::{Config, ResolvedHosts, Server, Timing};
+    use crate::io::{Command, DrainingConnections};
     use crate::node::Node;
     use crate::node::explain::gauges::Gauges;
     use crate::report::counters::Counters;
-    use crate::report::status::ItemStatus;
-    use crate::report::status::Status;
+    use crate::report::status::{ItemStatus, Status};
     use crate::rules::ballot::BallotBox;
     use crate::rules::facts::FactStore;
-    use crate::rules::lan::LanProblems;
-    use crate::rules::lan::LanWatch;
-    use crate::rules::lease::ClockDriftMonitor;
-    use crate::rules::lease::LeaseHolder;
-    use crate::rules::lease::LeaseStatus;
-    use crate::rules::lease::LeaseVoter;
+    use crate::rules::lan::{LanProblems, LanWatch};
+    use crate::rules::lease::{ClockDriftMonitor, LeaseHolder, LeaseStatus, LeaseVoter};
     use crate::rules::loss::PingTracker;
     use crate::rules::supervise::NodeSummary;
     use crate::rules::swim::Swim;
@@ -434,68 +258,67 @@ mod methods {
     use std::sync::Arc;
     use std::time::Duration;
 
+    #[doc(hidden)]
     impl BallotBox {
-        #[doc(hidden)]
         pub fn translate(&mut self, to: &IndexMap) {
             self.reindex(to)
         }
     }
 
+    #[doc(hidden)]
     impl Catalog {
-        #[doc(hidden)]
         pub fn brief(&self) -> CatalogDigest {
             self.digest()
         }
     }
 
+    #[doc(hidden)]
     impl CatalogTransaction {
-        #[doc(hidden)]
         pub fn back_to(&mut self, catalog: &mut Catalog, len: usize) {
             self.rollback_to(catalog, len)
         }
     }
 
+    #[doc(hidden)]
     impl ClockDriftMonitor {
-        #[doc(hidden)]
         pub fn hear(&mut self, server: usize, session: u64, sent: u64, now: Time) -> Option<i64> {
             self.record_sample(server, session, sent, now)
         }
-        #[doc(hidden)]
         pub fn translate(&mut self, to: &IndexMap) {
             self.reindex(to)
         }
     }
 
+    #[doc(hidden)]
     impl Command {
-        #[doc(hidden)]
         pub const fn of_edits(edits: Vec<Edit>, force: bool) -> Self {
             Self::from_edits(edits, force)
         }
     }
 
+    #[doc(hidden)]
     impl FactStore {
-        #[doc(hidden)]
         pub fn translate(&mut self, to: &IndexMap) {
             self.reindex(to)
         }
     }
 
+    #[doc(hidden)]
     impl ItemStatus {
-        #[doc(hidden)]
         pub fn trouble_here(&self) -> Option<String> {
             self.local_problem()
         }
     }
 
+    #[doc(hidden)]
     impl LanWatch {
-        #[doc(hidden)]
         pub fn troubles(&self) -> LanProblems {
             self.problems()
         }
     }
 
+    #[doc(hidden)]
     impl LeaseHolder {
-        #[doc(hidden)]
         pub fn translate(
             &mut self,
             to: &IndexMap,
@@ -508,12 +331,11 @@ mod methods {
         }
     }
 
+    #[doc(hidden)]
     impl LeaseVoter {
-        #[doc(hidden)]
         pub fn electorate_changed(&mut self, lease: Duration, now: Time) {
             self.voter_set_changed(lease, now)
         }
-        #[doc(hidden)]
         pub fn translate(
             &mut self,
             to: &IndexMap,
@@ -524,96 +346,88 @@ mod methods {
         }
     }
 
+    #[doc(hidden)]
     impl LocalSettings {
-        #[doc(hidden)]
         pub fn known(&self) -> &[ResolvedScript] {
             self.resolved_scripts()
         }
     }
 
+    #[doc(hidden)]
     impl MembershipView {
-        #[doc(hidden)]
         pub fn translate(&mut self, to: &IndexMap, now: Time) {
             self.reindex(to, now)
         }
     }
 
+    #[doc(hidden)]
     impl Node {
-        #[doc(hidden)]
         pub fn census(&self, now: Time) -> Gauges {
             self.gauges(now)
         }
-        #[doc(hidden)]
         pub const fn tally(&self) -> &Counters {
             self.counters()
         }
-        #[doc(hidden)]
         pub fn tenure(&self, item: ItemId) -> LeaseStatus {
             self.lease_status(item)
         }
-        #[doc(hidden)]
         pub fn set_marks(&mut self, marks: &StoredFlags) {
             self.set_flags(marks)
         }
-        #[doc(hidden)]
         pub fn set_older(&mut self, older: &[DrainingConnections]) {
             self.set_draining_connections(older)
         }
-        #[doc(hidden)]
         pub fn set_kept(&mut self, kept: crate::config::privileges::PrivilegePlan) {
             self.set_retained_privileges(kept)
         }
-        #[doc(hidden)]
         pub fn seen(&self, now: Time) -> NodeSummary {
             self.summary(now)
         }
     }
 
+    #[doc(hidden)]
     impl PacketSealer {
-        #[doc(hidden)]
         pub fn translate(&mut self, to: &IndexMap, config: Arc<Config>) {
             self.reindex(to, config)
         }
     }
 
+    #[doc(hidden)]
     impl PingTracker {
-        #[doc(hidden)]
         pub fn translate(&mut self, to: &IndexMap) {
             self.reindex(to)
         }
     }
 
+    #[doc(hidden)]
     impl ResolvedHosts {
-        #[doc(hidden)]
         pub fn trouble(&self, config: &Config, server: usize) -> Option<(String, String)> {
             self.problem(config, server)
         }
     }
 
+    #[doc(hidden)]
     impl Server {
-        #[doc(hidden)]
         pub const fn is_found(&self) -> bool {
             self.is_resolved()
         }
     }
 
+    #[doc(hidden)]
     impl Status {
-        #[doc(hidden)]
         pub fn troubles(&self) -> impl Iterator<Item = String> + '_ {
             self.problems()
         }
-        #[doc(hidden)]
         pub fn named_troubles(&self) -> Option<String> {
             self.problem_summary()
         }
     }
 
+    #[doc(hidden)]
     impl Swim {
-        #[doc(hidden)]
         pub fn rebirth(&mut self, me: Peer, now: Time) {
             self.change_identity(me, now)
         }
-        #[doc(hidden)]
         pub fn begin_anew(
             &mut self,
             settings: (&Timing, bool),

@@ -249,7 +249,12 @@ fn a_route_or_rule_that_somebody_deletes_is_back() {
         }
     }
     until_logged(&cluster, &[0], &["times=2"], TIMEOUT);
-    until_logged(&cluster, &[0], &["another program deleted the route to 192.0.2.0/24 in table 100"], TIMEOUT);
+    until_logged(
+        &cluster,
+        &[0],
+        &["another program deleted the route to 192.0.2.0/24 in table 100"],
+        TIMEOUT,
+    );
     cluster.wait_healthy(TIMEOUT).unwrap();
     wait_held(cluster.lab(), vip(0), TIMEOUT, only(0)).unwrap();
 }

@@ -466,8 +466,7 @@ fn the_running_config_becomes_a_file_and_a_reload_is_told_in_advance() {
     assert_eq!(dry(), "flip reload would change nothing: the file is what the cluster runs\n");
     config["cluster"]["system"]["items"]["data"] = json!(["x", "z"]);
     std::fs::write(&file, config.to_string()).unwrap();
-    let told =
-        "would, on all servers, remove item items/y; revert runtime edits of item items/x\n";
+    let told = "would, on all servers, remove item items/y; revert runtime edits of item items/x\n";
     assert_eq!(dry(), format!("flip reload {told}"));
     let check = text(&ask(&local, 0, &["check", "--config", path]).stdout);
     assert!(check.ends_with(&format!("`flip reload` {told}")), "{check}");

@@ -106,8 +106,7 @@ fn addresses_come_and_go_with_their_entries_in_etcd() {
     drop(members.remove(0));
     let told = |cluster: &Cluster, n: usize| {
         let status = cluster.status(n).map_err(|error| error.to_string())?;
-        let is_told =
-            status.hints.iter().any(|hint| hint.contains("the pool of system ip has been failing"));
+        let is_told = status.hints.iter().any(|hint| hint.contains("the pool of system ip has been failing"));
         if is_told { Ok(()) } else { Err(format!("{:?}", status.hints)) }
     };
     (0..HOSTS).for_each(|n| until_ok("everybody is told", TIMEOUT, || told(&cluster, n)));

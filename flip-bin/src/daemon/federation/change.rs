@@ -3,18 +3,19 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use flip_core::Command;
 use flip_core::catalog::Edit;
 use flip_core::config::{Config, Server};
 use flip_core::federation::{AdditionAction, SiteAddition, SiteTransition};
+use flip_core::quorum;
 use flip_core::status::Status;
-use flip_systems::flip::CommandError;
 use flip_systems::{Handle, clock};
 use serde_json::{Value, json};
 
 use super::global_items::HANDLERS;
 use super::leader::{SiteLeader, no_majority_hint};
-use super::{FederationRequest, FederationResponse, LEADER_REQUEST_TIMEOUT, STEP_TIMEOUT, SiteMessage};
+use super::{
+    FederationRequest, FederationResponse, LEADER_REQUEST_TIMEOUT, STEP_TIMEOUT, SiteMessage, submit_edits,
+};
 
 /// How long a majority of the sites may take to store an edit.
 const EDIT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -181,17 +182,14 @@ impl SiteLeader {
 }
 
 /// Submits edits that change the voter set. Voters reject such a change for a while after they
-/// start, or while another one is in progress. A refused edit changes nothing, so it is retried
-/// until `until_ms`, as long as there is a quorum.
+/// start, so it is retried until `until_ms`.
 async fn edit_voters(node: &Handle, edits: Vec<Edit>, until_ms: u64) -> Result<(), String> {
-    let command =
-        || Command::Edit { edits: edits.clone(), local: false, force: false, timeout: EDIT_TIMEOUT };
     loop {
-        let Err(error) = node.command(command()).await else { return Ok(()) };
-        let may_succeed_later = matches!(error, CommandError::Refused(_))
-            && node.status().await.is_some_and(|status| status.has_quorum);
-        if !may_succeed_later || clock::wall_millis() >= until_ms {
-            return Err(error.to_string());
+        let result = submit_edits(node, edits.clone(), EDIT_TIMEOUT).await;
+        // The released answer to a command is a string, so a constant marks the temporary refusal.
+        let is_temporary = result.as_ref().is_err_and(|why| why.ends_with(quorum::RETRY_LATER_SUFFIX));
+        if !is_temporary || clock::wall_millis() >= until_ms {
+            return result;
         }
         tokio::time::sleep(VOTER_EDIT_RETRY_INTERVAL).await;
     }

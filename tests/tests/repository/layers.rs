@@ -57,7 +57,7 @@ const FOLDERS: [Folder; 8] = [
         layers: &[
             "export hook release run simulate status",
             "check dc demo inspect pending",
-            "operate top",
+            "evict operate top",
             "edit key",
             "freeze trial",
         ],

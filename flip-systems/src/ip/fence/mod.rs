@@ -41,7 +41,9 @@ use super::address::{self, PROTOCOL};
 use crate::ip::fence::guard::GuardProcess;
 use crate::linux::clock;
 use crate::linux::netlink::encode_deletions;
-use crate::linux::nftables::{self, ChainHook, NftExpression, NftFamily, NftTransaction, Nftables, SetKeyType};
+use crate::linux::nftables::{
+    self, ChainHook, NftExpression, NftFamily, NftTransaction, Nftables, SetKeyType,
+};
 
 /// How much earlier than the lease the token expires, because the kernel counts timeouts in
 /// jiffies.

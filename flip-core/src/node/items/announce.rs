@@ -330,7 +330,8 @@ mod tests {
         assert_eq!((status.confirmed_by, status.seen_by.as_deref()), (None, Some("b")));
         let problems =
             |single: &SingleNode| single.node.status(single.now).problems().collect::<Vec<_>>().join("\n");
-        let problem = "0 on a: another host answers for it, too (02:00:00:00:00:07): take it off there";
+        let problem =
+            "0 on a: another host answers for it, too (02:00:00:00:00:07): remove it from that host";
         assert!(problems(&single).contains(problem), "{}", problems(&single));
         assert_eq!(single.confirmed(0, AddressResponder::Here), [Event::Confirmed { item, by: 1 }]);
         assert_eq!(single.confirmed(0, AddressResponder::Here), [], "nothing new");

@@ -308,7 +308,7 @@ mod tests {
         assert_eq!(hints(&cluster), [""; 0], "the exchanges were late");
         cluster.run(limits::STALL_RECOVERY_PERIOD);
         fail(&mut cluster);
-        assert!(hints(&cluster)[0].starts_with("full TCP packets vanish"), "{:?}", hints(&cluster));
+        assert!(hints(&cluster)[0].starts_with("full-size TCP packets are lost"), "{:?}", hints(&cluster));
         starve(&mut cluster);
         let busy = |hints: &[String]| hints.len() == 1 && hints[0].contains("too busy a moment ago");
         assert!(busy(&hints(&cluster)), "{:?}", hints(&cluster));

@@ -122,7 +122,7 @@ fn a_path_that_carries_one_direction_only_is_avoided() {
     lan.lose(0, 1, 0, 1.0);
     lan.run(60 * SECOND);
     assert!(lan.all_up() && lan.verdicts() == 0);
-    assert!(lan.hints(0).contains("does not hear"), "{}", lan.hints(0));
+    assert!(lan.hints(0).contains("receives nothing"), "{}", lan.hints(0));
 }
 
 #[test]

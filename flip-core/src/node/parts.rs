@@ -322,6 +322,7 @@ impl NodeParts {
         body: &[u8],
     ) -> Result<(), Refusal> {
         let server = header.server;
+        debug_assert_ne!(server, self.base.cx.config.me, "datagrams with this node's id are refused earlier");
         let LowerLayers { cx, members, gossip, .. } = &mut self.base;
         if let Some(duplicate) = message::duplicate(body)
             && duplicate.session == cx.channel.seals.session()

@@ -133,6 +133,7 @@ impl Gossip {
     /// Merges the facts of a server if they are newer, and queues the resulting changes for the
     /// items.
     pub(crate) fn merge_facts(&mut self, cx: &mut Ctx, server: usize, facts: &FactsMessage) {
+        debug_assert_ne!(server, cx.config.me, "only this node changes its own facts");
         let was_departing = self.facts.of(server).departing;
         let host_had = self.facts.of(server).host_has.clone();
         let before = (self.facts.of(server).generation, self.facts.of(server).unfit.clone());

@@ -241,6 +241,7 @@ impl Gossip {
         published: ServerScriptFacts,
     ) {
         let before: BTreeSet<_> = self.inactive_reasons(members, server).into_iter().collect();
+        debug_assert!(published.is_within_limits(), "stored script facts must fit into a datagram");
         self.scripts.servers.insert(server, published);
         let after: BTreeSet<_> = self.inactive_reasons(members, server).into_iter().collect();
         for reason in before.symmetric_difference(&after) {

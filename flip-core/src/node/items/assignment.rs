@@ -6,7 +6,7 @@ use crate::base::event::ItemState;
 use crate::base::fitness::Fitness;
 use crate::base::id::ItemRef;
 use crate::base::time::Time;
-use crate::config::IsolationPolicy;
+use crate::config::{IsolationPolicy, SystemKind};
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
@@ -19,6 +19,7 @@ use crate::rules::facts::ItemStateChanges;
 impl Items {
     /// Starts a batch of membership updates. Placement is computed only once, at its end.
     pub(crate) fn start_member_batch(&mut self) {
+        debug_assert!(self.table.member_batch.is_none(), "batches of members must not nest");
         self.table.member_batch = Some(false);
     }
 
@@ -126,6 +127,11 @@ impl Items {
         }
         let rules = self.rules_over(base, system, usable, base.cx.now);
         let placed = rules.place(base.members.uses_steady_placement(&base.cx));
+        debug_assert!(
+            base.cx.config.systems[system].kind == SystemKind::Replicate
+                || placed.iter().all(|holders| holders.len() <= 1),
+            "a sharded item is assigned to at most one server"
+        );
         if let Some(end) = rules.next_hold_down_end {
             base.cx.timers.set_earlier(NodeTimer::HoldDownEnd, end);
         }

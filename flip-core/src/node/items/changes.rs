@@ -52,6 +52,10 @@ impl Items {
         if from == to {
             return;
         }
+        debug_assert!(
+            to != ItemState::Active || from == ItemState::Acquiring || reason == Reason::Adopted,
+            "an item becomes active only by its `alive` hook or by adoption, not from {from:?}"
+        );
         item.state = to;
         item.since = base.cx.now;
         item.decided |= reason != Reason::Adopted;

@@ -58,6 +58,15 @@ impl Items {
         self.table.queue.hook_started(at.system, action);
         let item = self.table.at_mut(at);
         debug_assert!(item.hooks.running.is_none(), "hooks of one item must not overlap");
+        debug_assert!(
+            match action {
+                HookAction::Alive => matches!(item.state, ItemState::Acquiring | ItemState::Active),
+                HookAction::Down => matches!(item.state, ItemState::Releasing | ItemState::Unclean),
+                HookAction::Announce => item.state == ItemState::Active,
+            },
+            "no {action:?} hook may start in state {:?}",
+            item.state
+        );
         item.hooks.running = Some(id);
         item.hooks.not_before = None;
         if action == HookAction::Alive {
@@ -82,6 +91,7 @@ impl Items {
         self.table.queue.hook_finished(at.system, action);
         self.table.schedule(at);
         let item = self.table.at_mut(at);
+        debug_assert_eq!(item.hooks.running, Some(hook), "an item must know its running hook");
         item.hooks.running = None;
         let exhausted = std::mem::take(&mut item.hooks.exhausted);
         let error = match result {

@@ -152,6 +152,7 @@ impl StepQueue {
 
     pub(crate) fn hook_finished(&mut self, system: usize, action: HookAction) {
         let count = self.running_count_mut(system, action);
+        debug_assert!(*count > 0, "a hook that finishes must have been counted as running");
         *count = count.saturating_sub(1);
     }
 

@@ -150,6 +150,10 @@ impl Items {
             }
             return self.wait_to_take(base, at, wait);
         }
+        debug_assert!(
+            base.leases.is_leased(&base.cx, at, base.cx.now),
+            "R3: an item that needs a lease is not taken without one"
+        );
         self.report_taken_anyway(base, at);
         let retried = self.item_state(at).0 == ItemState::Acquiring;
         let reason = if retried { Reason::HookFailed } else { self.placement_reason(base, at) };

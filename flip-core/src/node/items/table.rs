@@ -264,6 +264,10 @@ impl ItemTable {
         }
         *placement = config.systems.iter().map(|system| vec![Vec::new(); system.items.len()]).collect();
         *homes = (0..config.systems.len()).map(|system| placement::homes(config, system)).collect();
+        debug_assert!(
+            hooks.values().all(|(at, _)| to.item(*at).is_some()),
+            "an item with a running hook must stay in the config"
+        );
         let running = std::mem::take(hooks).into_iter();
         *hooks = running.filter_map(|(id, (at, action))| Some((id, (to.item(at)?, action)))).collect();
         post_hooks.reindex(to, config.systems.len());

@@ -46,6 +46,7 @@ impl NodeLeases {
     pub(crate) fn send_releases(&mut self, cx: &mut Ctx, holders: &[BTreeSet<usize>]) {
         let session = self.holder.session();
         let releases = std::mem::take(&mut self.pending_releases);
+        debug_assert_eq!(releases.len(), holders.len(), "each release needs its list of holders");
         for ((items, transmissions), holders) in releases.iter().zip(holders) {
             let mut receivers = holders.clone();
             if items.iter().any(|(_, counter)| *counter > 0) {

@@ -253,6 +253,7 @@ impl NodeLeases {
         } = self;
         voter.reindex(to, (items, &new_position), |before| old.id(before));
         clock_drift.reindex(to);
+        let claims = holder.count();
         holder.reindex(
             to,
             (items, &new_position),
@@ -260,6 +261,7 @@ impl NodeLeases {
             lease,
             now,
         );
+        debug_assert_eq!(holder.count(), claims, "a claimed item must stay in the config");
         rekey(pending_claims, new_position);
         to.by_server(renewals);
         to.set_of_servers(voters_to_resync);

@@ -343,6 +343,10 @@ impl Membership {
     /// Casts a ballot about a server and sends it to all voters. `down` is false to withdraw an
     /// earlier one.
     pub(crate) fn cast_ballot(&mut self, cx: &mut Ctx, server: usize, down: bool) {
+        debug_assert!(
+            cx.is_voter() && server != cx.config.me,
+            "only a voter casts ballots, and only about others"
+        );
         let ballot = self.next_ballot(cx, server, down);
         self.ballots.record(server, cx.config.me, &ballot, cx.now);
         for voter in self.up_voters(cx, server) {
@@ -472,6 +476,10 @@ impl Membership {
         if !quorum::is_verdict(ballots_down.len(), cx.config.quorum) {
             return;
         }
+        debug_assert!(
+            ballots_down.iter().all(|(voter, _)| cx.config.voters.contains(voter)),
+            "a verdict counts only ballots of current voters"
+        );
         let ids = ballots_down
             .into_iter()
             .map(|(voter, generation)| (cx.config.servers[voter].short.0, generation));

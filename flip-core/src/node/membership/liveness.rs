@@ -75,7 +75,10 @@ impl Membership {
     /// the same number also moves on.
     pub(crate) fn send_later_generation(&mut self, cx: &mut Ctx, server: usize, generation: u64) {
         let mut about = self.member_id(cx, server);
-        about.generation += u64::from(self.view.get(server).left == about.generation);
+        let has_left = self.view.get(server).left == about.generation;
+        // The number comes from the network, and nothing follows the largest one.
+        let Some(later) = about.generation.checked_add(u64::from(has_left)) else { return };
+        about.generation = later;
         if about.generation > generation {
             cx.send(server, &Message::Hint(about));
         }
@@ -147,6 +150,7 @@ impl Membership {
         // This one needs a number of its own.
         let step = if declared_down > old { cx.rng.random_range(1..=MAX_GENERATION_JUMP) } else { 1 };
         cx.generation = declared_down.saturating_add(step);
+        debug_assert!(cx.generation >= old, "a generation must never go back");
         let me = cx.config.me;
         self.view.alive(me, cx.generation, cx.now);
         cx.outputs.push_back(Output::StoreGeneration(cx.generation));

@@ -276,6 +276,7 @@ impl LeaseHolder {
         let enough = count.checked_sub(self.quorum)?;
         let times = &mut times[..count];
         times.sort_unstable();
+        debug_assert!(2 * self.quorum > self.voters.len(), "any two lease quorums must share a voter");
         Some(times[enough])
     }
 }
@@ -303,6 +304,7 @@ impl VoterGrants {
         if let Some(HeldGrant { counter, .. }) = self.items[at].take() {
             self.digest = self.digest.wrapping_sub(ClaimEpoch { session, counter }.digest(id));
             self.count -= 1;
+            debug_assert!(self.count > 0 || self.digest == 0, "the digest of no grants must be zero");
         }
     }
 }

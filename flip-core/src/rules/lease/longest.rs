@@ -51,6 +51,7 @@ impl LongestPromise {
             self.lengths.pop_front();
         }
         let longest = self.lengths.front().map_or(lease, |(length, _)| *length);
+        debug_assert!(longest >= lease, "R4: the stored length must cover every valid promise");
         (std::mem::replace(&mut self.stored, longest) != longest).then_some(longest)
     }
 }

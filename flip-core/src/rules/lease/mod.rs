@@ -105,6 +105,7 @@ pub fn lifetime(deadline: Time, now: Time) -> Option<Lifetime> {
         return None;
     }
     let latest = deadline - Duration::from_secs(u64::from(seconds)) - MAX_KERNEL_EXPIRY_DELAY;
+    debug_assert!(latest >= now + SYSCALL_MARGIN, "R5: there must be time left to set the lifetime");
     Some(Lifetime { seconds, latest: Some(latest) })
 }
 

@@ -169,6 +169,10 @@ impl LeaseVoter {
             if now < self.no_new_grants_until && !(promised.to == to && now < promised_until) {
                 return ClaimDecision::Refused(self.no_new_grants_until.since(now));
             }
+            debug_assert!(
+                promised.to == to || now >= promised_until,
+                "R2: an item is promised to one node at a time"
+            );
             self.forget(at, id);
         } else if now < self.no_new_grants_until {
             return ClaimDecision::Refused(self.no_new_grants_until.since(now));

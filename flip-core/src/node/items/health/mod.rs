@@ -353,6 +353,10 @@ impl Items {
     /// Cancels the acquisition of an item: its holder and the network are not probed again, and a
     /// claim on its lease ends.
     pub(crate) fn cancel_acquisition(&mut self, base: &mut LowerLayers, at: ItemRef) {
+        debug_assert!(
+            matches!(self.item_state(at).0, ItemState::Standby | ItemState::Failing),
+            "R8: a claim ends only while its item is down"
+        );
         let acquisition = &mut self.table.at_mut(at).acquisition;
         (acquisition.wanted_since, acquisition.holder_probe) = (None, None);
         if base.needs_lease(at) {

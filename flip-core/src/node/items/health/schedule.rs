@@ -91,7 +91,12 @@ impl Items {
         let id = self.health.next_id;
         self.health.next_id += 1;
         self.health.running.insert(id, index);
+        debug_assert!(
+            self.health.running.len() <= limits::MAX_CONCURRENT_CHECKS,
+            "too many checks run at once"
+        );
         let tracker = &mut self.health.trackers[index];
+        debug_assert!(tracker.run.is_none(), "runs of one check must not overlap");
         tracker.run = Some(RunningCheck { id, since: base.cx.now, invalidated: false });
         let (check, timeout) = (tracker.at, tracker.spec.timeout);
         base.cx.timers.set(NodeTimer::Check(index), base.cx.now + timeout + limits::CHECK_TIMEOUT_MARGIN);
@@ -102,6 +107,7 @@ impl Items {
     pub(crate) fn on_check_done(&mut self, base: &mut LowerLayers, id: u64, result: Result<(), CheckFault>) {
         let Some(index) = self.health.running.remove(&id) else { return };
         let Some(run) = self.health.trackers[index].run else { return };
+        debug_assert_eq!(run.id, id, "a result must belong to the current run of its check");
         let timeout = self.health.trackers[index].spec.timeout;
         let took = base.cx.now.since(run.since);
         let result = result.and_then(|()| {

@@ -199,8 +199,8 @@ impl ItemAddress {
         WantedAddress {
             net: self.net,
             interface: &self.interface,
-            ifindex: self.installed.map(|installed| installed.ifindex()),
-            installed: self.installed.map(|installed| (installed.net(), installed.cstamp())),
+            ifindex: self.installed.map(|installed| installed.ifindex),
+            installed: self.installed.map(|installed| (installed.net, installed.cstamp)),
             macvlan: self.macvlan.as_ref(),
         }
     }

@@ -125,7 +125,7 @@ impl IpManager {
         announcer: AnnouncerState,
         remove_leftovers: bool,
         drift: Arc<Drift>,
-        announcer_handle: AnnouncerHandle,
+        handle: AnnouncerHandle,
     ) -> Result<(Arc<Self>, Vec<Leftover>), OpenError> {
         let kernel = |doing| move |source| OpenError::Kernel { doing, source };
         let packet_socket = open_packet_socket()?;
@@ -134,14 +134,14 @@ impl IpManager {
         let monitor =
             RtnetlinkMonitor::open(mark, watch_routes).map_err(kernel("subscribe to address changes"))?;
         let netlink = Netlink::open().map_err(kernel("open a netlink socket"))?;
-        let mut state = AddressState::new(netlink, mark, assigned_items, announcer, &announcer_handle);
+        let mut state = AddressState::new(netlink, mark, assigned_items, announcer, &handle);
         state.load_links().map_err(kernel("list the interfaces"))?;
         let leftovers = state.reconcile_leftovers(remove_leftovers).map_err(kernel("list the addresses"))?;
         state.start_fence();
         state.enable_nonlocal_bind();
         let listeners = FrameListener::for_conflicts(state.conflicts.addresses())
             .map_err(kernel("listen for conflicts"))?;
-        let manager = Arc::new(Self::new(state, drift, packet_socket, announcer_handle));
+        let manager = Arc::new(Self::new(state, drift, packet_socket, handle));
         manager.check_links(&mut manager.lock());
         manager.check_addresses(&mut manager.lock());
         let weak = || Arc::downgrade(&manager);
@@ -158,12 +158,7 @@ impl IpManager {
         Ok((manager, leftovers))
     }
 
-    fn new(
-        state: AddressState,
-        drift: Arc<Drift>,
-        packet_socket: Socket,
-        announcer_handle: AnnouncerHandle,
-    ) -> Self {
+    fn new(state: AddressState, drift: Arc<Drift>, packet_socket: Socket, handle: AnnouncerHandle) -> Self {
         Self {
             draining: ConnectionDrain::new(state.mark),
             state: Mutex::new(state),
@@ -171,7 +166,7 @@ impl IpManager {
             packet_socket,
             connections: OnceLock::new(),
             tasks: Mutex::default(),
-            announcer_handle,
+            announcer_handle: handle,
             host_items_changed: Notify::new(),
             systems: Mutex::default(),
         }
@@ -318,9 +313,8 @@ impl IpManager {
     /// Returns for each of these items whether it is here.
     fn observe(&self, items: &[usize]) -> Result<Vec<bool>, String> {
         let mut state = self.lock();
-        let existing =
-            state.load_addresses().map_err(|error| format!("cannot list the addresses: {error}"))?;
-        let found = state.match_addresses(&existing);
+        let actual = state.load_addresses().map_err(|error| format!("cannot list the addresses: {error}"))?;
+        let found = state.match_addresses(&actual);
         for item in items.iter().copied() {
             for part in state.items[item].addresses.clone() {
                 // The core learns of this address through the result.

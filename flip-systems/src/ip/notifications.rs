@@ -50,22 +50,22 @@ impl IpManager {
                     }
                 }
                 RouteNetlinkMessage::NewAddress(message) => {
-                    let Some(existing) = InterfaceAddress::from_message(&message, state.mark) else {
+                    let Some(actual) = InterfaceAddress::from_message(&message, state.mark) else {
                         continue;
                     };
-                    state.announcer.on_address_change(existing.net);
-                    needs_address_check |= existing.dad_failed || state.is_unexpected_change(&existing, true);
-                    networks_changed |= existing.owner == AddressOwner::Host;
-                    needs_reordering |= state.shares_link_with_item(&existing);
-                    state.note_sibling_takeover(&existing);
+                    state.announcer.on_address_change(actual.net);
+                    needs_address_check |= actual.dad_failed || state.is_unexpected_change(&actual, true);
+                    networks_changed |= actual.owner == AddressOwner::Host;
+                    needs_reordering |= state.shares_link_with_item(&actual);
+                    state.note_sibling_takeover(&actual);
                 }
                 RouteNetlinkMessage::DelAddress(message) => {
-                    let Some(existing) = InterfaceAddress::from_message(&message, state.mark) else {
+                    let Some(actual) = InterfaceAddress::from_message(&message, state.mark) else {
                         continue;
                     };
-                    state.announcer.on_address_change(existing.net);
-                    needs_address_check |= state.is_unexpected_change(&existing, false);
-                    networks_changed |= existing.owner == AddressOwner::Host;
+                    state.announcer.on_address_change(actual.net);
+                    needs_address_check |= state.is_unexpected_change(&actual, false);
+                    networks_changed |= actual.owner == AddressOwner::Host;
                 }
                 RouteNetlinkMessage::DelRoute(message) => {
                     lost_routes.extend(state.on_route_deleted(&message))
@@ -157,14 +157,14 @@ impl IpManager {
     /// Compares the known state with the kernel's, and reports the differences. Returns false if
     /// the latter could not be read.
     pub(crate) fn check_addresses(&self, state: &mut AddressState) -> bool {
-        let existing = match state.load_addresses() {
-            Ok(existing) => existing,
+        let actual = match state.load_addresses() {
+            Ok(actual) => actual,
             Err(error) => {
                 tracing::warn!(%error, "cannot list the addresses");
                 return false;
             }
         };
-        let found = state.match_addresses(&existing);
+        let found = state.match_addresses(&actual);
         self.check_host_items(state, &found);
         for (part, found) in found.into_iter().enumerate() {
             let part = &mut state.addresses[part];

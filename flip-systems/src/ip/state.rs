@@ -59,13 +59,13 @@ impl AddressState {
         mark: u8,
         assigned_items: AssignedItems,
         announcer: AnnouncerState,
-        announcer_handle: &AnnouncerHandle,
+        handle: &AnnouncerHandle,
     ) -> Self {
         let AssignedItems { items, addresses, conflict_settings, peer_ips } = assigned_items;
         let item_indexes =
             items.iter().enumerate().flat_map(|(item, managed)| managed.addresses.clone().map(move |_| item));
         let ips = item_indexes.zip(addresses.iter().map(|part| part.net.addr()));
-        let peers = announcer_handle.lock_peers().iter().cloned().collect();
+        let peers = handle.lock_peers().iter().cloned().collect();
         Self {
             netlink,
             mark,
@@ -80,7 +80,7 @@ impl AddressState {
             announcer,
             fence: Fence::new(
                 mark,
-                announcer_handle.bus.as_ref().map_or_else(Arc::default, |bus| Arc::clone(&bus.fenced)),
+                handle.bus.as_ref().map_or_else(Arc::default, |bus| Arc::clone(&bus.fenced)),
             ),
             refresh_warned_at: None,
             sysctl_restores: SysctlRestoreLimiter::default(),
@@ -189,23 +189,23 @@ impl AddressState {
 
     pub(crate) fn load_addresses(&mut self) -> io::Result<Vec<InterfaceAddress>> {
         let addresses = self.netlink.addresses()?;
-        let existing =
+        let actual =
             addresses.iter().filter_map(|message| InterfaceAddress::from_message(message, self.mark));
-        self.kernel_addresses = existing.collect();
+        self.kernel_addresses = actual.collect();
         self.host_addresses =
             self.kernel_addresses.iter().filter(|b| b.owner == AddressOwner::Host).map(|b| b.net).collect();
         Ok(self.kernel_addresses.clone())
     }
 
     /// Returns the kernel's entries for each address.
-    pub(crate) fn match_addresses(&self, existing: &[InterfaceAddress]) -> Vec<AddressMatch> {
-        plan::match_addresses(self.addresses.iter().map(ItemAddress::wanted), &self.links, existing)
+    pub(crate) fn match_addresses(&self, actual: &[InterfaceAddress]) -> Vec<AddressMatch> {
+        plan::match_addresses(self.addresses.iter().map(ItemAddress::wanted), &self.links, actual)
     }
 
     /// Returns whether a notification contradicts the known state. A sibling's address matters only
     /// if it was taken over from this daemon and is now deleted.
-    pub(crate) fn is_unexpected_change(&self, existing: &InterfaceAddress, present: bool) -> bool {
-        self.conflicts.indexes_of(existing.net.addr()).any(|part| match existing.owner {
+    pub(crate) fn is_unexpected_change(&self, actual: &InterfaceAddress, present: bool) -> bool {
+        self.conflicts.indexes_of(actual.net.addr()).any(|part| match actual.owner {
             AddressOwner::ThisDaemon => self.addresses[part].present != present,
             AddressOwner::SiblingDaemon => self.addresses[part].present && !present,
             AddressOwner::Host => true,
@@ -215,12 +215,12 @@ impl AddressState {
     /// Finds the addresses that the previous run left behind. Keeps those that match the config,
     /// and removes the others if `remove` is true.
     pub(crate) fn reconcile_leftovers(&mut self, remove: bool) -> io::Result<Vec<Leftover>> {
-        let existing = self.load_addresses()?;
+        let actual = self.load_addresses()?;
         let wanted: Vec<_> = self.addresses.iter().map(ItemAddress::wanted).collect();
         // In trial mode, flip must not hold any address.
         let items =
             self.items.iter().filter(|managed| !managed.trial).map(|managed| managed.addresses.clone());
-        let sorted = plan::classify_leftovers(&wanted, items, &self.links, &existing);
+        let sorted = plan::classify_leftovers(&wanted, items, &self.links, &actual);
         let mut leftovers = Vec::new();
         for (b, adopted) in sorted {
             let what = format!("{} on {}", b.net, self.link_name(b.ifindex));
@@ -242,8 +242,8 @@ impl AddressState {
             }
             leftovers.push(Leftover { what, adopted });
         }
-        let existing = self.load_addresses()?;
-        for (part, found) in self.match_addresses(&existing).into_iter().enumerate() {
+        let actual = self.load_addresses()?;
+        for (part, found) in self.match_addresses(&actual).into_iter().enumerate() {
             self.addresses[part].present = found.ours.is_some();
         }
         for item in 0..self.items.len() {

@@ -61,17 +61,11 @@ impl Handler for Ip {
                 // setting is enough.
                 let remove = systems.iter().any(|assigned| assigned.system.hooks.remove_on_start);
                 let peers = systems.first().map_or_else(Vec::new, |one| peers(one.config, bus));
-                let announcer_handle = AnnouncerHandle::new(Some(Arc::clone(bus)), peers);
+                let handle = AnnouncerHandle::new(Some(Arc::clone(bus)), peers);
                 let announcer = AnnouncerState::new(settings.unwrap_or_default());
                 let indexes = 0..assigned_items.items.len();
-                let (manager, leftovers) = IpManager::open(
-                    assigned_items,
-                    mark,
-                    announcer,
-                    remove,
-                    Arc::clone(drift),
-                    announcer_handle,
-                )?;
+                let (manager, leftovers) =
+                    IpManager::open(assigned_items, mark, announcer, remove, Arc::clone(drift), handle)?;
                 manager.attach_to(bus);
                 (manager, leftovers, indexes.collect())
             }

@@ -33,7 +33,7 @@ pub fn host_items(config: &Config) -> io::Result<Vec<HostItem>> {
     let links: LinkTable =
         netlink.links()?.iter().filter_map(KernelLink::from_message).map(|link| (link.index, link)).collect();
     let mark = address::mark(0);
-    let existing: Vec<_> =
+    let actual: Vec<_> =
         netlink.addresses()?.iter().filter_map(|m| InterfaceAddress::from_message(m, mark)).collect();
     let mut found = Vec::new();
     for system in config.my().systems.iter().copied() {
@@ -46,9 +46,8 @@ pub fn host_items(config: &Config) -> io::Result<Vec<HostItem>> {
                 installed: None,
                 macvlan: None,
             });
-            let of_host = plan::match_addresses(wanted, &links, &existing)
-                .into_iter()
-                .find_map(|there| there.host_copy);
+            let of_host =
+                plan::match_addresses(wanted, &links, &actual).into_iter().find_map(|there| there.host_copy);
             found.extend(of_host.map(|b| {
                 let name = links.get(&b.ifindex).map_or("?", |link| link.name.as_str());
                 HostItem { system, item, found: format!("{} on {name}", b.net) }
@@ -66,8 +65,8 @@ impl IpManager {
             let managed = &state.items[item];
             let of_host = managed.addresses.clone().find_map(|part| found.get(part)?.host_copy);
             let text = match of_host {
-                Some(existing) if !managed.vacant => {
-                    Some(format!("{} on {}", existing.net, state.link_name(existing.ifindex)))
+                Some(actual) if !managed.vacant => {
+                    Some(format!("{} on {}", actual.net, state.link_name(actual.ifindex)))
                 }
                 _ => None,
             };

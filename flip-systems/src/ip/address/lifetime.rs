@@ -49,43 +49,21 @@ const LIFETIME_REFRESH_MARGIN: Duration = Duration::from_secs(1);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct InstalledAddress {
     /// With its actual prefix.
-    net: IpNet,
-    ifindex: u32,
+    pub(crate) net: IpNet,
+    pub(crate) ifindex: u32,
     /// See [`InterfaceAddress::cstamp`].
-    cstamp: u32,
+    pub(crate) cstamp: u32,
     /// When its lifetime ends, if it does. The kernel removes it then, or a little later.
-    expires_at: Option<Time>,
+    pub(crate) expires_at: Option<Time>,
     /// True if another daemon on this host has taken it over: we must not refresh it, but it is not
     /// gone.
-    taken_by_sibling: bool,
+    pub(crate) taken_by_sibling: bool,
 }
 
 impl InstalledAddress {
-    pub(crate) fn net(&self) -> IpNet {
-        self.net
-    }
-
-    pub(crate) fn ifindex(&self) -> u32 {
-        self.ifindex
-    }
-
     /// Returns whether this is the same address as in the kernel's list, and not a later one.
-    pub(crate) fn is_same_as(&self, existing: &InterfaceAddress) -> bool {
-        (self.net, self.ifindex, self.cstamp) == (existing.net, existing.ifindex, existing.cstamp)
-    }
-
-    /// See [`InterfaceAddress::cstamp`].
-    pub(crate) fn cstamp(&self) -> u32 {
-        self.cstamp
-    }
-
-    pub(crate) fn expires_at(&self) -> Option<Time> {
-        self.expires_at
-    }
-
-    /// Returns the same address after it was deleted and added again.
-    pub(crate) fn recreated_as(self, existing: &InterfaceAddress) -> Self {
-        Self { cstamp: existing.cstamp, ..self }
+    pub(crate) fn is_same_as(&self, actual: &InterfaceAddress) -> bool {
+        (self.net, self.ifindex, self.cstamp) == (actual.net, actual.ifindex, actual.cstamp)
     }
 
     pub(crate) fn is_expired(&self) -> bool {
@@ -94,14 +72,9 @@ impl InstalledAddress {
 }
 
 impl From<&InterfaceAddress> for InstalledAddress {
-    fn from(existing: &InterfaceAddress) -> Self {
-        Self {
-            net: existing.net,
-            ifindex: existing.ifindex,
-            cstamp: existing.cstamp,
-            expires_at: None,
-            taken_by_sibling: false,
-        }
+    fn from(actual: &InterfaceAddress) -> Self {
+        let InterfaceAddress { net, ifindex, cstamp, .. } = *actual;
+        Self { net, ifindex, cstamp, expires_at: None, taken_by_sibling: false }
     }
 }
 
@@ -169,8 +142,7 @@ impl AddressState {
         let before = self.kernel_addresses.clone();
         let Ok(entries) = self.load_addresses() else { return false };
         let is_gone = |part: &ItemAddress| {
-            part.installed
-                .is_some_and(|installed| !entries.iter().any(|existing| installed.is_same_as(existing)))
+            part.installed.is_some_and(|installed| !entries.iter().any(|actual| installed.is_same_as(actual)))
         };
         entries != before || self.addresses[self.items[item].addresses.clone()].iter().any(is_gone)
     }
@@ -258,14 +230,8 @@ impl AddressState {
                 part.present && part.installed.is_none_or(|installed| installed.expires_at.is_none());
             if shares_route && is_permanent && !self.effective_options(at).noprefixroute {
                 let options = AddressOptions { noprefixroute: true, ..part.options };
-                requests.push(address::add_request(
-                    net,
-                    index,
-                    "",
-                    self.mark,
-                    lifetime.kernel_seconds(),
-                    options,
-                ));
+                let seconds = lifetime.kernel_seconds();
+                requests.push(address::add_request(net, index, "", self.mark, seconds, options));
             }
         }
         if !requests.is_empty() {
@@ -285,24 +251,13 @@ impl AddressState {
             .iter()
             .filter_map(|step| match *step {
                 PlanStep::Set { part, net, index } => Some((first + part, net, index)),
-                PlanStep::Delete { .. }
-                | PlanStep::Announce { .. }
-                | PlanStep::DeleteMacvlan { .. }
-                | PlanStep::CreateMacvlan { .. } => None,
+                PlanStep::Delete { .. } | PlanStep::DeleteMacvlan { .. } | PlanStep::CreateMacvlan { .. } => {
+                    None
+                }
             })
             .collect();
-        let request = |(part, net, index): &(usize, IpNet, u32)| {
-            let name = self.links.get(index).map_or("", |link| link.name.as_str());
-            address::add_request(
-                *net,
-                *index,
-                name,
-                self.mark,
-                lifetime.kernel_seconds(),
-                self.effective_options(*part),
-            )
-        };
-        let requests = sets.iter().map(request).collect();
+        let requests =
+            sets.iter().map(|&(part, net, index)| self.add_request(part, net, index, lifetime)).collect();
         self.detach_prefix_routes(sets.iter().copied(), lifetime);
         let requested_at = clock::now();
         let answers = self.netlink.set_addresses(requests);
@@ -318,11 +273,11 @@ impl AddressState {
         for ((part, net, index), answer) in sets.into_iter().zip(answers) {
             let answer = answer.map(|message| InterfaceAddress::from_message(&message?, self.mark));
             let error = match answer {
-                Ok(Some(existing)) => {
+                Ok(Some(actual)) => {
                     let expires_at = expiry_of(lifetime, requested_at);
                     self.addresses[part].present = true;
                     self.addresses[part].installed =
-                        Some(InstalledAddress { expires_at, ..InstalledAddress::from(&existing) });
+                        Some(InstalledAddress { expires_at, ..InstalledAddress::from(&actual) });
                     continue;
                 }
                 Ok(None) => {
@@ -417,10 +372,10 @@ impl AddressState {
                 self.addresses[*part].installed.map(|installed| (*part, installed.net, installed.ifindex))
             })
             .collect();
-        self.detach_prefix_routes(places.into_iter(), lifetime);
+        self.detach_prefix_routes(places.iter().copied(), lifetime);
         let requested_at = clock::now();
-        let requests: Vec<_> =
-            parts.iter().filter_map(|(part, _)| self.refresh_request(*part, lifetime)).collect();
+        let requests =
+            places.iter().map(|&(part, net, index)| self.add_request(part, net, index, lifetime)).collect();
         let answers = self.netlink.set_addresses(requests);
         let answered = clock::now();
         let answers = match answers {
@@ -432,10 +387,10 @@ impl AddressState {
         for (&(part, item), answer) in parts.iter().zip(answers) {
             let error = match answer {
                 Ok(Some(message)) => {
-                    let existing = InterfaceAddress::from_message(&message, self.mark);
+                    let actual = InterfaceAddress::from_message(&message, self.mark);
                     let installed = self.addresses[part].installed.as_mut();
                     let same =
-                        installed.as_deref().zip(existing).is_some_and(|(old, new)| old.is_same_as(&new));
+                        installed.as_deref().zip(actual).is_some_and(|(old, new)| old.is_same_as(&new));
                     if !lifetime.may_stay(same, answered) {
                         lost.insert(item);
                     } else if let Some(installed) = installed {
@@ -462,12 +417,10 @@ impl AddressState {
         }
     }
 
-    fn refresh_request(&self, part: usize, lifetime: Lifetime) -> Option<AddressMessage> {
-        let installed = self.addresses[part].installed?;
-        let options = self.effective_options(part);
-        let name = self.links.get(&installed.ifindex).map_or("", |link| link.name.as_str());
+    fn add_request(&self, part: usize, net: IpNet, index: u32, lifetime: Lifetime) -> AddressMessage {
+        let name = self.links.get(&index).map_or("", |link| link.name.as_str());
         let seconds = lifetime.kernel_seconds();
-        Some(address::add_request(installed.net, installed.ifindex, name, self.mark, seconds, options))
+        address::add_request(net, index, name, self.mark, seconds, self.effective_options(part))
     }
 
     /// Logs one line for all errors, and not too often: refreshes come several times a second.
@@ -550,7 +503,7 @@ impl AddressState {
             };
             let mut next = Vec::new();
             for part in left {
-                let Some(existing) = entries.get(&part) else {
+                let Some(actual) = entries.get(&part) else {
                     self.mark_absent(part);
                     results.push((part, Ok(())));
                     continue;
@@ -564,7 +517,7 @@ impl AddressState {
                     results.push((part, Err(text)));
                     continue;
                 }
-                let deleted = existing
+                let deleted = actual
                     .iter()
                     .try_for_each(|(net, index)| self.delete_address(*net, *index).map_err(|e| (*net, e)));
                 match deleted {
@@ -593,11 +546,10 @@ impl AddressState {
         if parts.iter().any(|part| self.link_of(&self.addresses[*part]).is_none()) {
             self.load_links().map_err(|error| format!("cannot list the interfaces: {error}"))?;
         }
-        let existing =
-            self.load_addresses().map_err(|error| format!("cannot list the addresses: {error}"))?;
+        let actual = self.load_addresses().map_err(|error| format!("cannot list the addresses: {error}"))?;
         let wanted = parts.iter().map(|part| (*part, self.addresses[*part].wanted()));
         let mut entries: BTreeMap<usize, Vec<(IpNet, u32)>> = BTreeMap::new();
-        for step in plan::removal_steps(wanted, &self.links, &existing) {
+        for step in plan::removal_steps(wanted, &self.links, &actual) {
             if let PlanStep::Delete { part, net, index } = step {
                 entries.entry(part).or_default().push((net, index));
             }
@@ -654,14 +606,14 @@ impl AddressState {
     }
 
     /// Notes when another daemon on this host takes over an address.
-    pub(crate) fn note_sibling_takeover(&mut self, existing: &InterfaceAddress) {
-        if existing.owner != AddressOwner::SiblingDaemon {
+    pub(crate) fn note_sibling_takeover(&mut self, actual: &InterfaceAddress) {
+        if actual.owner != AddressOwner::SiblingDaemon {
             return;
         }
-        let parts: Vec<_> = self.conflicts.indexes_of(existing.net.addr()).collect();
+        let parts: Vec<_> = self.conflicts.indexes_of(actual.net.addr()).collect();
         for part in parts {
             if let Some(installed) = &mut self.addresses[part].installed {
-                installed.taken_by_sibling |= installed.is_same_as(existing);
+                installed.taken_by_sibling |= installed.is_same_as(actual);
             }
         }
     }

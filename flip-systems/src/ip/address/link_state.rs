@@ -36,14 +36,14 @@ impl WatchedLinks {
     }
 
     /// Returns why an address cannot be reached on this host, as one line for the operator; `None`
-    /// if it can. `bound` lists the host's addresses, which matter if an interface is `auto`.
+    /// if it can. `actual` lists the host's addresses, which matter if an interface is `auto`.
     pub(crate) fn problem(
         &self,
         wanted: &WantedAddress<'_>,
         links: &LinkTable,
-        existing: &[InterfaceAddress],
+        actual: &[InterfaceAddress],
     ) -> Option<String> {
-        let error = match required_link(wanted, links, existing) {
+        let error = match required_link(wanted, links, actual) {
             Ok(link) if !link.up => return Some(format!("{} is down", link.name)),
             Ok(link) if !link.carrier => return Some(format!("{} has no carrier", link.name)),
             // The kernel answers for an IPv6 address only on the link that has it, and all packets
@@ -83,7 +83,7 @@ impl WatchedLinks {
 fn required_link<'l>(
     wanted: &WantedAddress<'_>,
     links: &'l LinkTable,
-    existing: &[InterfaceAddress],
+    actual: &[InterfaceAddress],
 ) -> Result<&'l KernelLink, InterfaceError> {
     // An item's macvlan is created on an interface of the host.
     let at = if wanted.macvlan.is_some() { None } else { wanted.ifindex };
@@ -91,9 +91,9 @@ fn required_link<'l>(
     // The current interface of the address counts, not the one that would be chosen now.
     let there = match wanted.interface {
         Interface::Name(_) => None,
-        Interface::Auto => plan::current_ifindex(wanted, links, existing).and_then(|index| links.get(&index)),
+        Interface::Auto => plan::current_ifindex(wanted, links, actual).and_then(|index| links.get(&index)),
     };
-    there.map_or_else(|| plan::choose_link(wanted, links, existing), Ok)
+    there.map_or_else(|| plan::choose_link(wanted, links, actual), Ok)
 }
 
 impl IpManager {
@@ -137,7 +137,7 @@ impl AddressState {
     fn link_status_of_items(&mut self) -> Vec<(Option<String>, Option<String>)> {
         self.watched_links.update(self.addresses.iter().map(|part| &part.interface), &self.links);
         // If the list cannot be read, the previous one is used.
-        let existing = if self.has_auto_interface() {
+        let actual = if self.has_auto_interface() {
             self.load_addresses().unwrap_or_else(|_| self.kernel_addresses.clone())
         } else {
             Vec::new()
@@ -148,12 +148,12 @@ impl AddressState {
                 return (None, None);
             }
             let parts = &self.addresses[managed.addresses.clone()];
-            let links = parts.iter().map(|part| required_link(&part.wanted(), &self.links, &existing).ok());
+            let links = parts.iter().map(|part| required_link(&part.wanted(), &self.links, &actual).ok());
             let no_arp: Option<Vec<_>> = links.map(|link| link.filter(|link| !link.has_arp())).collect();
             let no_arp = no_arp.and_then(|links| links.first().map(|link| link.name.clone()));
             let problem = parts
                 .iter()
-                .find_map(|part| self.watched_links.problem(&part.wanted(), &self.links, &existing));
+                .find_map(|part| self.watched_links.problem(&part.wanted(), &self.links, &actual));
             (problem.or_else(|| self.lan_problem(parts, &networks)), no_arp)
         });
         status.collect()
@@ -165,10 +165,9 @@ impl AddressState {
         for part in 0..self.addresses.len() {
             let part = &self.addresses[part];
             let named = matches!(&part.interface, Interface::Name(name) if name == old);
-            if let Some(installed) = part.installed.filter(|installed| named && installed.ifindex() == index)
-            {
+            if let Some(installed) = part.installed.filter(|installed| named && installed.ifindex == index) {
                 // The kernel's list is read again after this.
-                drop(self.delete_address(installed.net(), index));
+                drop(self.delete_address(installed.net, index));
             }
         }
     }

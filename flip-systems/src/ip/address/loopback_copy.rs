@@ -47,7 +47,7 @@ impl AddressState {
     fn belongs_on_loopback(&self, item: usize, part: usize) -> bool {
         let managed = &self.items[item];
         let part = &self.addresses[part];
-        let is_on_loopback = part.installed.is_some_and(|installed| installed.ifindex() == LOOPBACK_IFINDEX);
+        let is_on_loopback = part.installed.is_some_and(|installed| installed.ifindex == LOOPBACK_IFINDEX);
         let shares = managed.host_copy.is_some() && (managed.shared_with_tool || is_on_loopback);
         let makes_room = managed.shared_with_tool && (managed.is_handing_back || part.net.addr().is_ipv4());
         part.macvlan.is_none() && !self.conflicts.is_exclusive(item) && (shares || makes_room)
@@ -73,18 +73,18 @@ impl AddressState {
             let &ItemAddress { present: true, installed: Some(current), .. } = part else { continue };
             let (net, index) = match self.belongs_on_loopback(item, at) {
                 true => (IpNet::from(part.net.addr()), LOOPBACK_IFINDEX),
-                false if current.ifindex() != LOOPBACK_IFINDEX => continue,
+                false if current.ifindex != LOOPBACK_IFINDEX => continue,
                 false => {
                     (installed_form(part.net), self.link_of(part).map_or(LOOPBACK_IFINDEX, |link| link.index))
                 }
             };
-            if index == current.ifindex() {
+            if index == current.ifindex {
                 continue;
             }
             let step = PlanStep::Set { part: 0, net, index };
             let moved = self.apply_additions(at, &[step], current.remaining_lifetime(clock::now()));
             let moved = moved.and_then(|()| {
-                self.delete_address(current.net(), current.ifindex())
+                self.delete_address(current.net, current.ifindex)
                     .map_err(|error| format!("cannot delete the old copy: {error}"))
             });
             if let Err(error) = moved {
@@ -131,7 +131,7 @@ impl IpManager {
 impl super::lifetime::InstalledAddress {
     /// Returns the lifetime that is left.
     fn remaining_lifetime(&self, now: flip_core::Time) -> Lifetime {
-        let seconds = self.expires_at().map_or(Lifetime::FOREVER, |expiry| {
+        let seconds = self.expires_at.map_or(Lifetime::FOREVER, |expiry| {
             u32::try_from(expiry.since(now).as_secs()).unwrap_or(Lifetime::FOREVER).max(1)
         });
         Lifetime { seconds, latest: None }

@@ -78,12 +78,10 @@ impl AddressState {
         }
         // Notifications about changed links may still be queued.
         self.load_links().map_err(|error| format!("cannot list the interfaces: {error}"))?;
-        let existing =
-            self.load_addresses().map_err(|error| format!("cannot list the addresses: {error}"))?;
+        let actual = self.load_addresses().map_err(|error| format!("cannot list the addresses: {error}"))?;
         let wanted: Vec<WantedAddress<'_>> =
             self.addresses[range.clone()].iter().map(crate::ip::ItemAddress::wanted).collect();
-        let steps =
-            plan::macvlan_steps(&wanted, &self.links, &existing).map_err(|error| error.to_string())?;
+        let steps = plan::macvlan_steps(&wanted, &self.links, &actual).map_err(|error| error.to_string())?;
         // An existing macvlan may have gained an IPv6 address.
         self.sync_disable_ipv6(item);
         for step in &steps {
@@ -95,7 +93,7 @@ impl AddressState {
                     self.create_macvlan(item, range.start + part, parent)?
                 }
                 // Steps of other plans.
-                PlanStep::Set { .. } | PlanStep::Delete { .. } | PlanStep::Announce { .. } => {}
+                PlanStep::Set { .. } | PlanStep::Delete { .. } => {}
             }
         }
         if steps.is_empty() {

@@ -236,19 +236,20 @@ impl InterfaceAddress {
         if hidden_by(message).is_some() {
             return None;
         }
-        let protocol = message.attributes.iter().find_map(|attribute| match attribute {
-            AddressAttribute::Protocol(protocol) => Some(u8::from(*protocol)),
-            _ => None,
-        });
-        let labelled = message.attributes.iter().any(|attribute| match attribute {
-            // Only the suffix is compared, because the label stays when the interface is renamed.
-            AddressAttribute::Label(label) => label.ends_with(LABEL_SUFFIX),
-            _ => false,
-        });
-        let metric = message.attributes.iter().find_map(|attribute| match attribute {
-            AddressAttribute::RoutePriority(metric) => metric.checked_sub(MARK_METRIC_BASE),
-            _ => None,
-        });
+        let mut protocol = None;
+        let mut labelled = false;
+        let mut metric = None;
+        let mut cstamp = 0;
+        for attribute in &message.attributes {
+            match attribute {
+                AddressAttribute::Protocol(found) => protocol = Some(u8::from(*found)),
+                // Only the suffix is compared, because the label stays when the interface is renamed.
+                AddressAttribute::Label(label) => labelled = label.ends_with(LABEL_SUFFIX),
+                AddressAttribute::RoutePriority(found) => metric = found.checked_sub(MARK_METRIC_BASE),
+                AddressAttribute::CacheInfo(info) => cstamp = info.cstamp,
+                _ => {}
+            }
+        }
         let by_metric = metric.and_then(|nth| u8::try_from(nth).ok()).map(|nth| PROTOCOL.saturating_add(nth));
         let protocol = protocol.filter(|protocol| *protocol > 0).or(by_metric);
         let owner = match protocol {
@@ -258,17 +259,8 @@ impl InterfaceAddress {
             Some(_) | None if labelled => AddressOwner::ThisDaemon,
             Some(_) | None => AddressOwner::Host,
         };
-        let cstamp = message.attributes.iter().find_map(|attribute| match attribute {
-            AddressAttribute::CacheInfo(info) => Some(info.cstamp),
-            _ => None,
-        });
-        Some(Self {
-            net: address_of(message)?,
-            ifindex: message.header.index,
-            owner,
-            cstamp: cstamp.unwrap_or(0),
-            dad_failed: is_dad_failed(message),
-        })
+        let net = address_of(message)?;
+        Some(Self { net, ifindex: message.header.index, owner, cstamp, dad_failed: is_dad_failed(message) })
     }
 }
 

@@ -21,24 +21,24 @@ use crate::linux::clock;
 
 impl AddressState {
     /// Returns whether an address of the host is on the link of an item.
-    pub(crate) fn shares_link_with_item(&self, existing: &InterfaceAddress) -> bool {
-        let on_link = |installed: InstalledAddress| installed.ifindex() == existing.ifindex;
-        existing.owner == AddressOwner::Host
-            && existing.net.addr().is_ipv4()
+    pub(crate) fn shares_link_with_item(&self, actual: &InterfaceAddress) -> bool {
+        let on_link = |installed: InstalledAddress| installed.ifindex == actual.ifindex;
+        actual.owner == AddressOwner::Host
+            && actual.net.addr().is_ipv4()
             && self.addresses.iter().any(|part| part.installed.is_some_and(on_link))
     }
 
     /// Moves addresses of items behind those of the host, on all links.
     pub(crate) fn restore_address_order(&mut self) {
         let Ok(all) = self.netlink.addresses() else { return };
-        for existing in misplaced(&all, self.mark) {
-            let parts: Vec<_> = self.conflicts.indexes_of(existing.net.addr()).collect();
+        for actual in misplaced(&all, self.mark) {
+            let parts: Vec<_> = self.conflicts.indexes_of(actual.net.addr()).collect();
             for part in parts {
                 if let Some(installed) =
-                    self.addresses[part].installed.filter(|installed| installed.is_same_as(&existing))
+                    self.addresses[part].installed.filter(|installed| installed.is_same_as(&actual))
                     && let Err(error) = self.move_to_end(part, installed)
                 {
-                    tracing::warn!(%error, "cannot move {} behind the addresses of this host", existing.net);
+                    tracing::warn!(%error, "cannot move {} behind the addresses of this host", actual.net);
                 }
             }
         }
@@ -47,11 +47,11 @@ impl AddressState {
     /// Deletes an address and adds it again, as the last one of its link. Meanwhile the link has it
     /// with another prefix, so that no packet is lost.
     fn move_to_end(&mut self, part: usize, installed: InstalledAddress) -> io::Result<()> {
-        let seconds = match installed.expires_at() {
+        let seconds = match installed.expires_at {
             None => Lifetime::FOREVER,
             Some(expiry) => u32::try_from(expiry.since(clock::now()).as_secs()).unwrap_or(u32::MAX),
         };
-        let (net, index) = (installed.net(), installed.ifindex());
+        let (net, index) = (installed.net, installed.ifindex);
         // The lifetime must not become longer, and 0 is invalid, so the address stays where it is.
         if seconds == 0 {
             return Ok(());
@@ -72,8 +72,8 @@ impl AddressState {
             .map(|message| message.and_then(|message| InterfaceAddress::from_message(&message, self.mark)));
         let deleted = self.netlink.delete_address(address::delete_request(other, index));
         // If the address is gone now, the notification of its deletion triggers a repair.
-        if let Some(existing) = moved? {
-            self.addresses[part].installed = Some(installed.recreated_as(&existing));
+        if let Some(actual) = moved? {
+            self.addresses[part].installed = Some(InstalledAddress { cstamp: actual.cstamp, ..installed });
         }
         deleted
     }
@@ -139,8 +139,7 @@ mod tests {
             (vec![item("fd00::7/64", 2), own("fd00::1/64", 2)], vec![]),
         ];
         for (all, expected) in table {
-            let found: Vec<_> =
-                misplaced(&all, MARK).iter().map(|existing| existing.net.to_string()).collect();
+            let found: Vec<_> = misplaced(&all, MARK).iter().map(|actual| actual.net.to_string()).collect();
             assert_eq!(found, expected, "{all:?}");
         }
     }

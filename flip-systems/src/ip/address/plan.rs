@@ -67,11 +67,6 @@ pub(crate) enum PlanStep {
         net: IpNet,
         index: u32,
     },
-    /// Announces the address to the neighbours.
-    Announce {
-        part: usize,
-        index: u32,
-    },
     DeleteMacvlan {
         index: u32,
     },
@@ -125,32 +120,28 @@ impl fmt::Display for InterfaceError {
 /// Returns the steps that bring up an item: for all its addresses, or an error if one has no usable
 /// link. An address that flip added with another prefix is removed.
 ///
-/// `bound` only has to be complete if an interface is `auto`, or if one of the addresses already
+/// `actual` only has to be complete if an interface is `auto`, or if one of the addresses already
 /// exists.
 pub(crate) fn install_steps(
     wanted: &[WantedAddress<'_>],
     links: &LinkTable,
-    existing: &[InterfaceAddress],
+    actual: &[InterfaceAddress],
 ) -> Result<Vec<PlanStep>, InterfaceError> {
     let chosen: Vec<_> =
-        wanted.iter().map(|wanted| choose_link(wanted, links, existing)).collect::<Result<_, _>>()?;
-    let mut steps = Vec::with_capacity(3 * wanted.len());
+        wanted.iter().map(|wanted| choose_link(wanted, links, actual)).collect::<Result<_, _>>()?;
     let places = || wanted.iter().zip(&chosen).enumerate();
-    steps.extend(places().map(|(part, (w, link))| PlanStep::Set {
-        part,
-        net: installed_form(w.net),
-        index: link.index,
-    }));
+    let mut steps = Vec::new();
     for (part, (wanted, link)) in places() {
-        let others = existing.iter().filter(|b| {
+        steps.push(PlanStep::Set { part, net: installed_form(wanted.net), index: link.index });
+    }
+    for (part, (wanted, link)) in places() {
+        let others = actual.iter().filter(|b| {
             (b.ifindex, b.net.addr()) == (link.index, wanted.net.addr())
                 && b.net != installed_form(wanted.net)
                 && wanted.is_ours(b)
         });
         steps.extend(others.map(|b| PlanStep::Delete { part, net: b.net, index: b.ifindex }));
     }
-    let announced = places().filter(|(_, (_, link))| link.has_arp());
-    steps.extend(announced.map(|(part, (_, link))| PlanStep::Announce { part, index: link.index }));
     Ok(steps)
 }
 
@@ -159,7 +150,7 @@ pub(crate) fn install_steps(
 pub(crate) fn macvlan_steps(
     wanted: &[WantedAddress<'_>],
     links: &LinkTable,
-    existing: &[InterfaceAddress],
+    actual: &[InterfaceAddress],
 ) -> Result<Vec<PlanStep>, InterfaceError> {
     let mut steps = Vec::new();
     let mut made = BTreeSet::new();
@@ -172,7 +163,7 @@ pub(crate) fn macvlan_steps(
         let kept = there.and_then(|there| links.get(&there.parent?)).filter(|parent| parent.up);
         let parent = match (wanted.interface, kept) {
             (Interface::Auto, Some(parent)) => parent,
-            (Interface::Auto | Interface::Name(_), _) => parent_link(wanted, links, existing)?,
+            (Interface::Auto | Interface::Name(_), _) => parent_link(wanted, links, actual)?,
         };
         let is_right = |there: &&KernelLink| {
             (there.mac, there.parent, there.up) == (Some(macvlan.mac), Some(parent.index), true)
@@ -191,18 +182,18 @@ pub(crate) fn macvlan_steps(
 pub(crate) fn removal_steps<'a>(
     wanted: impl Iterator<Item = (usize, WantedAddress<'a>)>,
     links: &LinkTable,
-    existing: &[InterfaceAddress],
+    actual: &[InterfaceAddress],
 ) -> Vec<PlanStep> {
     let mut places: BTreeMap<(u32, IpAddr), Vec<(usize, WantedAddress<'a>)>> = BTreeMap::new();
     for (part, wanted) in wanted {
-        if let Some(index) = current_ifindex(&wanted, links, existing) {
+        if let Some(index) = current_ifindex(&wanted, links, actual) {
             for index in BTreeSet::from([index, LOOPBACK_IFINDEX]) {
                 places.entry((index, wanted.net.addr())).or_default().push((part, wanted));
             }
         }
     }
     let mut steps = Vec::new();
-    for b in existing {
+    for b in actual {
         let parts = places.get(&(b.ifindex, b.net.addr())).into_iter().flatten();
         let ours = parts.filter(|(_, wanted)| wanted.is_ours(b));
         steps.extend(ours.map(|(part, _)| PlanStep::Delete { part: *part, net: b.net, index: b.ifindex }));
@@ -224,12 +215,12 @@ pub(crate) struct AddressMatch {
 pub(crate) fn match_addresses<'a>(
     wanted: impl Iterator<Item = WantedAddress<'a>>,
     links: &LinkTable,
-    existing: &[InterfaceAddress],
+    actual: &[InterfaceAddress],
 ) -> Vec<AddressMatch> {
     let mut by_place: BTreeMap<(u32, IpAddr), Vec<&InterfaceAddress>> = BTreeMap::new();
     let mut of_host: BTreeMap<IpAddr, &InterfaceAddress> = BTreeMap::new();
     // The host does not answer for an address that failed duplicate address detection.
-    for b in existing.iter().filter(|b| b.owner != AddressOwner::SiblingDaemon && !b.dad_failed) {
+    for b in actual.iter().filter(|b| b.owner != AddressOwner::SiblingDaemon && !b.dad_failed) {
         by_place.entry((b.ifindex, b.net.addr())).or_default().push(b);
         if b.owner == AddressOwner::Host {
             of_host.insert(b.net.addr(), b);
@@ -240,7 +231,7 @@ pub(crate) fn match_addresses<'a>(
             let there = index.and_then(|index| by_place.get(&(index, w.net.addr())));
             there.map_or(&[][..], Vec::as_slice)
         };
-        let there = on(current_ifindex(&w, links, existing));
+        let there = on(current_ifindex(&w, links, actual));
         let find =
             |there: &[&InterfaceAddress], ours| there.iter().find(|b| w.is_ours(b) == ours).map(|b| **b);
         AddressMatch {
@@ -261,9 +252,9 @@ pub(crate) fn classify_leftovers<'b>(
     wanted: &[WantedAddress<'_>],
     items: impl Iterator<Item = Range<usize>>,
     links: &LinkTable,
-    existing: &'b [InterfaceAddress],
+    actual: &'b [InterfaceAddress],
 ) -> Vec<(&'b InterfaceAddress, bool)> {
-    let places: Vec<_> = wanted.iter().map(|wanted| current_ifindex(wanted, links, existing)).collect();
+    let places: Vec<_> = wanted.iter().map(|wanted| current_ifindex(wanted, links, actual)).collect();
     let has = |part: usize, b: &InterfaceAddress| {
         (places[part] == Some(b.ifindex) || b.ifindex == LOOPBACK_IFINDEX)
             && b.net.addr() == wanted[part].net.addr()
@@ -271,13 +262,13 @@ pub(crate) fn classify_leftovers<'b>(
             // Earlier releases added it with its network.
             && [installed_form(wanted[part].net), wanted[part].net, IpNet::from(b.net.addr())].contains(&b.net)
     };
-    let whole = items.filter(|parts| parts.clone().all(|part| existing.iter().any(|b| has(part, b))));
+    let whole = items.filter(|parts| parts.clone().all(|part| actual.iter().any(|b| has(part, b))));
     let whole: BTreeSet<_> = whole
         .flatten()
-        .flat_map(|part| existing.iter().filter(move |b| has(part, b)))
+        .flat_map(|part| actual.iter().filter(move |b| has(part, b)))
         .map(|b| (b.ifindex, b.net))
         .collect();
-    let ours = existing.iter().filter(|b| b.owner == AddressOwner::ThisDaemon);
+    let ours = actual.iter().filter(|b| b.owner == AddressOwner::ThisDaemon);
     ours.map(|b| (b, whole.contains(&(b.ifindex, b.net)))).collect()
 }
 
@@ -285,11 +276,11 @@ pub(crate) fn classify_leftovers<'b>(
 pub(crate) fn choose_link<'l>(
     wanted: &WantedAddress<'_>,
     links: &'l LinkTable,
-    existing: &[InterfaceAddress],
+    actual: &[InterfaceAddress],
 ) -> Result<&'l KernelLink, InterfaceError> {
     match wanted.macvlan {
         Some(macvlan) => usable_link(&macvlan.name, links),
-        None => parent_link(wanted, links, existing),
+        None => parent_link(wanted, links, actual),
     }
 }
 
@@ -297,11 +288,11 @@ pub(crate) fn choose_link<'l>(
 fn parent_link<'l>(
     wanted: &WantedAddress<'_>,
     links: &'l LinkTable,
-    existing: &[InterfaceAddress],
+    actual: &[InterfaceAddress],
 ) -> Result<&'l KernelLink, InterfaceError> {
     match wanted.interface {
         Interface::Name(name) => usable_link(name, links),
-        Interface::Auto => usable_link(&auto_link(wanted.net.addr(), links, existing)?.name, links),
+        Interface::Auto => usable_link(&auto_link(wanted.net.addr(), links, actual)?.name, links),
     }
 }
 
@@ -317,7 +308,7 @@ fn usable_link<'l>(name: &str, links: &'l LinkTable) -> Result<&'l KernelLink, I
 pub(crate) fn current_ifindex(
     wanted: &WantedAddress<'_>,
     links: &LinkTable,
-    existing: &[InterfaceAddress],
+    actual: &[InterfaceAddress],
 ) -> Option<u32> {
     if let Some(macvlan) = wanted.macvlan {
         return link_by_name(&macvlan.name, links).map(|link| link.index);
@@ -327,12 +318,12 @@ pub(crate) fn current_ifindex(
         Interface::Auto => wanted
             .ifindex
             .filter(|at| links.contains_key(at))
-            .or_else(|| auto_link(wanted.net.addr(), links, existing).ok().map(|link| link.index))
+            .or_else(|| auto_link(wanted.net.addr(), links, actual).ok().map(|link| link.index))
             .or_else(|| {
                 let ours = |b: &&InterfaceAddress| {
                     b.owner == AddressOwner::ThisDaemon && b.net.addr() == wanted.net.addr()
                 };
-                existing.iter().find(ours).map(|b| b.ifindex)
+                actual.iter().find(ours).map(|b| b.ifindex)
             }),
     }
 }
@@ -347,10 +338,10 @@ pub(crate) fn link_by_name<'l>(name: &str, links: &'l LinkTable) -> Option<&'l K
 fn auto_link<'l>(
     address: IpAddr,
     links: &'l LinkTable,
-    existing: &[InterfaceAddress],
+    actual: &[InterfaceAddress],
 ) -> Result<&'l KernelLink, InterfaceError> {
     let networks = || {
-        existing.iter().filter(|b| {
+        actual.iter().filter(|b| {
             b.owner == AddressOwner::Host
                 && b.net.prefix_len() < b.net.max_prefix_len()
                 && b.net.addr() != address

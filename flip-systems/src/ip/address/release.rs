@@ -47,27 +47,25 @@ pub fn release_items(siblings: Option<usize>) -> io::Result<Vec<RemovalResult>> 
     let mark = address::mark(siblings.unwrap_or(0));
     let mut removed: Vec<RemovalResult> = Vec::new();
     for _ in 0..MAX_SCAN_ROUNDS {
-        let ours = |existing: &InterfaceAddress| match existing.owner {
+        let ours = |actual: &InterfaceAddress| match actual.owner {
             AddressOwner::ThisDaemon => true,
             AddressOwner::SiblingDaemon => siblings.is_none(),
             AddressOwner::Host => false,
         };
         let addresses = netlink.addresses()?;
-        let existing =
+        let actual =
             addresses.iter().filter_map(|message| InterfaceAddress::from_message(message, mark)).filter(ours);
         let mut found = false;
-        for existing in existing {
-            let name =
-                links.iter().find(|link| link.index == existing.ifindex).map_or("?", |link| &link.name);
-            let what = format!("{} on {name}", existing.net);
+        for actual in actual {
+            let name = links.iter().find(|link| link.index == actual.ifindex).map_or("?", |link| &link.name);
+            let what = format!("{} on {name}", actual.net);
             if removed.iter().any(|done| done.what == what && done.error.is_some()) {
                 continue;
             }
             found = true;
             // Without this, deleting it might delete secondary addresses too.
             super::lifetime::promote_secondaries(name);
-            let error = match netlink.delete_address(address::delete_request(existing.net, existing.ifindex))
-            {
+            let error = match netlink.delete_address(address::delete_request(actual.net, actual.ifindex)) {
                 Ok(()) => None,
                 Err(error) if Errno::from_io_error(&error) == Some(Errno::ADDRNOTAVAIL) => None,
                 Err(error) => Some(error),

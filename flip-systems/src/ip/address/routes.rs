@@ -291,7 +291,7 @@ impl AddressState {
                 && !is_link_local(b.net.addr())
         };
         self.addresses[part].net.contains(&via)
-            || self.load_addresses().is_ok_and(|existing| !existing.iter().any(has_network))
+            || self.load_addresses().is_ok_and(|actual| !actual.iter().any(has_network))
     }
 
     /// Adds the routes and rules of an item that is here. Its existing ones are replaced.

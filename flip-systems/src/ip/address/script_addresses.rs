@@ -37,19 +37,14 @@ impl ScriptAddresses {
         let netlink = Netlink::open().map_err(|error| format!("cannot open a netlink socket: {error}"))?;
         let broadcast_only = NotifySettings { known: false, ..NotifySettings::default() };
         let announcer = AnnouncerState::new(broadcast_only.clone());
-        let announcer_handle = AnnouncerHandle::new(None, Vec::new());
-        let mut state = AddressState::new(
-            netlink,
-            address::mark(siblings),
-            AssignedItems::default(),
-            announcer,
-            &announcer_handle,
-        );
+        let handle = AnnouncerHandle::new(None, Vec::new());
+        let mut state =
+            AddressState::new(netlink, address::mark(siblings), AssignedItems::default(), announcer, &handle);
         state.load_links().map_err(|error| format!("cannot list the interfaces: {error}"))?;
         let drift = Arc::new(Drift::default());
         Ok(Self {
             broadcast_only: Arc::new(broadcast_only),
-            manager: Arc::new(IpManager::new(state, drift, packet_socket, announcer_handle)),
+            manager: Arc::new(IpManager::new(state, drift, packet_socket, handle)),
         })
     }
 

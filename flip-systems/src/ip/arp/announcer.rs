@@ -105,11 +105,8 @@ impl AnnouncerHandle {
 
     /// Returns the own addresses of the server with this number.
     pub(crate) fn peer_addresses(&self, number: usize) -> Vec<IpAddr> {
-        self.lock_peers()
-            .iter()
-            .find(|(known, _)| *known == number)
-            .map(|(_, all)| all.clone())
-            .unwrap_or_default()
+        let peers = self.lock_peers();
+        peers.iter().find(|(known, _)| *known == number).map(|(_, all)| all.clone()).unwrap_or_default()
     }
 
     pub(crate) fn lock_peers(&self) -> MutexGuard<'_, Vec<(usize, Vec<IpAddr>)>> {

@@ -215,7 +215,7 @@ impl AddressState {
         let named = match &part.interface {
             Interface::Name(name) => Some(plan::link_by_name(name, &self.links)?.index),
             Interface::Auto if part.macvlan.is_some() => None,
-            Interface::Auto => part.installed.map(|installed| installed.ifindex()),
+            Interface::Auto => part.installed.map(|installed| installed.ifindex),
         };
         let containing = networks
             .iter()

@@ -62,7 +62,7 @@ pub(crate) enum PacerAction<K> {
 }
 
 /// All announcements of a daemon. Each address is identified by a key.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Pacer<K> {
     /// The largest number of frames in any second. Half of them may be sent at once.
     rate: u32,
@@ -131,22 +131,13 @@ impl AnnounceProgress {
     }
 }
 
-impl<K: Copy + Ord> Pacer<K> {
+impl<K: Copy + Default + Ord> Pacer<K> {
     pub(crate) fn set_rate(&mut self, rate: u32) {
         self.rate = rate.max(1);
     }
 
     pub(crate) fn new(rate: u32) -> Self {
-        Self {
-            rate: rate.max(1),
-            refilled_at: Time::ZERO,
-            announcements: BTreeMap::new(),
-            waiting: BTreeSet::new(),
-            urgent: BTreeSet::new(),
-            deferrable: BTreeSet::new(),
-            arp_budget: ArpBudget::default(),
-            unicast_queue: VecDeque::new(),
-        }
+        Self { rate: rate.max(1), ..Self::default() }
     }
 
     /// Returns the ARP budget in frames a second.

@@ -85,6 +85,7 @@ fn table_name(mark: u8) -> String {
 pub(crate) type LinkAddress = (IpNet, u32);
 
 /// The addresses that this daemon holds under leases, and the table that protects them.
+#[derive(Default)]
 pub(crate) struct Fence {
     table: String,
     nftables: Option<Nftables>,
@@ -116,16 +117,10 @@ impl Fence {
         Self {
             is_supported,
             table: table_name(mark),
-            nftables: None,
-            items: BTreeMap::new(),
-            items_by_expiry: BTreeSet::new(),
-            token_expiry: None,
             has_fib_expression: true,
-            last_failure: None,
-            is_watched: false,
-            guard: None,
             is_guard_stale: true,
             generation_set: format!("life{:x}", clock::now().as_nanos()),
+            ..Self::default()
         }
     }
 
@@ -199,8 +194,10 @@ impl Fence {
         }
         if has_changed && self.items.is_empty() {
             self.update_guard();
-            if self.token_expiry.take().is_some() {
-                self.commit_or_log(|fence, transaction| fence.delete_table(transaction));
+            if self.token_expiry.take().is_some()
+                && let Err(error) = self.commit(Self::delete_table)
+            {
+                tracing::debug!(%error, table = self.table, "cannot change the nftables table");
             }
         } else if has_changed {
             // An address that has moved to another server may stay in the table for a while,
@@ -308,8 +305,8 @@ impl Fence {
         let why = explain_error(error);
         if self.last_failure.is_none() {
             tracing::warn!(
-                "cannot fence leased addresses with nftables: {why}; the flip-guard process deletes them if this \
-                 daemon is killed or stopped"
+                "cannot fence leased addresses with nftables: {why}; the flip-guard process deletes them \
+                 if this daemon is killed or stopped"
             );
         }
         self.token_expiry = None;
@@ -324,12 +321,6 @@ impl Fence {
         let mut transaction = NftTransaction::new();
         fill(self, &mut transaction);
         self.nftables.as_mut().map_or(Ok(()), |nftables| nftables.commit(transaction))
-    }
-
-    fn commit_or_log(&mut self, fill: impl FnOnce(&Self, &mut NftTransaction)) {
-        if let Err(error) = self.commit(fill) {
-            tracing::debug!(%error, table = self.table, "cannot change the nftables table");
-        }
     }
 
     /// Renews the token and adds new addresses. `has_token` is true if the previous token has not

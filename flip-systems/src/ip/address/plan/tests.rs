@@ -35,7 +35,7 @@ fn wanted(item: &IpItem) -> Vec<WantedAddress<'_>> {
 }
 
 /// Parses existing addresses: `us 10.0.0.1/24@2`, with the index of the link.
-fn existing(text: &str) -> Vec<InterfaceAddress> {
+fn actual(text: &str) -> Vec<InterfaceAddress> {
     let one = |text: &str| {
         let (owner, place) = text.split_once(' ').unwrap();
         let (net, index) = place.split_once('@').unwrap();
@@ -59,7 +59,6 @@ fn show(steps: &[PlanStep]) -> String {
     let one = |step: &PlanStep| match *step {
         PlanStep::Set { part, net, index } => format!("set {part} {net}@{index}"),
         PlanStep::Delete { part, net, index } => format!("delete {part} {net}@{index}"),
-        PlanStep::Announce { part, index } => format!("announce {part}@{index}"),
         PlanStep::DeleteMacvlan { index } => format!("unlink {index}"),
         PlanStep::CreateMacvlan { part, parent } => format!("link {part}@{parent}"),
     };
@@ -69,31 +68,29 @@ fn show(steps: &[PlanStep]) -> String {
 #[test]
 fn taking_an_item() {
     for (item_text, there, expected) in [
-        ("10.0.0.1", "", "set 0 10.0.0.1/32@2, announce 0@2"),
-        // The loopback has no neighbours.
+        ("10.0.0.1", "", "set 0 10.0.0.1/32@2"),
         ("10.0.0.1@lo", "", "set 0 10.0.0.1/32@1"),
         // Its network is a separate route.
-        ("10.0.0.1/24", "", "set 0 10.0.0.1/32@2, announce 0@2"),
-        ("fd00::1/64", "", "set 0 fd00::1/64@2, announce 0@2"),
-        // All are added before the first is announced.
+        ("10.0.0.1/24", "", "set 0 10.0.0.1/32@2"),
+        ("fd00::1/64", "", "set 0 fd00::1/64@2"),
         (
             "10.0.0.1/24 fd00::1@eth1 10.1.0.1/24@eth1",
             "",
-            "set 0 10.0.0.1/32@2, set 1 fd00::1/128@3, set 2 10.1.0.1/32@3, announce 0@2, announce 1@3, announce 2@3",
+            "set 0 10.0.0.1/32@2, set 1 fd00::1/128@3, set 2 10.1.0.1/32@3",
         ),
         // The same address is set again, which extends its lifetime.
-        ("10.0.0.1", "us 10.0.0.1/32@2", "set 0 10.0.0.1/32@2, announce 0@2"),
+        ("10.0.0.1", "us 10.0.0.1/32@2", "set 0 10.0.0.1/32@2"),
         // An earlier release added it with its network. Addresses of the host, of a sibling and of
         // another item stay.
         (
             "10.0.0.1/24",
             "other 10.0.0.1/25@2, us 10.0.0.1/24@2, sibling 10.0.0.1/26@2, us 10.0.0.1/27@3, us 10.0.0.9/24@2",
-            "set 0 10.0.0.1/32@2, delete 0 10.0.0.1/24@2, announce 0@2",
+            "set 0 10.0.0.1/32@2, delete 0 10.0.0.1/24@2",
         ),
-        ("10.0.0.1@auto", "other 10.0.0.7/24@3", "set 0 10.0.0.1/32@3, announce 0@3"),
+        ("10.0.0.1@auto", "other 10.0.0.7/24@3", "set 0 10.0.0.1/32@3"),
     ] {
         let item = item(item_text);
-        let steps = install_steps(&wanted(&item), &links(), &existing(there));
+        let steps = install_steps(&wanted(&item), &links(), &actual(there));
         assert_eq!(steps.map(|steps| show(&steps)).as_deref(), Ok(expected), "{item_text} where {there}");
     }
 }
@@ -123,7 +120,7 @@ fn an_item_with_an_unusable_link_has_no_steps() {
         ("10.0.0.1@auto", "other 10.0.0.7/24@4", "interface off is down: bring it up"),
     ] {
         let item = item(item_text);
-        let error = install_steps(&wanted(&item), &links(), &existing(there));
+        let error = install_steps(&wanted(&item), &links(), &actual(there));
         assert_eq!(error.map_err(|r| r.to_string()), Err(expected.to_owned()), "{item_text} where {there}");
     }
 }
@@ -143,8 +140,7 @@ fn auto_is_the_link_with_the_longest_network() {
         // The link has vanished meanwhile.
         ("10.0.0.1", "other 10.0.0.7/24@77", None),
     ] {
-        let found =
-            auto_link(address.parse().unwrap(), &links(), &existing(there)).ok().map(|link| link.index);
+        let found = auto_link(address.parse().unwrap(), &links(), &actual(there)).ok().map(|link| link.index);
         assert_eq!(found, expected, "{address} where {there}");
     }
 }
@@ -166,7 +162,7 @@ fn an_automatically_chosen_link_is_kept() {
         (None, "other 10.0.0.1/32@3", None),
     ] {
         let wanted = WantedAddress { net, interface: &auto, ifindex: at, installed: None, macvlan: None };
-        assert_eq!(current_ifindex(&wanted, &links, &existing(there)), expected, "{at:?} where {there}");
+        assert_eq!(current_ifindex(&wanted, &links, &actual(there)), expected, "{at:?} where {there}");
     }
 }
 
@@ -187,7 +183,7 @@ fn releasing_an_item() {
         ("10.0.0.1@wan", "us 10.0.0.1/32@2", ""),
     ] {
         let item = item(item_text);
-        let steps = removal_steps(wanted(&item).into_iter().enumerate(), &links(), &existing(there));
+        let steps = removal_steps(wanted(&item).into_iter().enumerate(), &links(), &actual(there));
         assert_eq!(show(&steps), expected, "{item_text} where {there}");
     }
 }
@@ -195,7 +191,7 @@ fn releasing_an_item() {
 #[test]
 fn existing_addresses_are_ours_or_the_hosts() {
     let item = item("10.0.0.1 10.0.0.2 10.0.0.3 10.0.0.4@wan 10.0.0.5");
-    let mut there = existing(
+    let mut there = actual(
         "other 10.0.0.1/24@2, us 10.0.0.1/32@2, sibling 10.0.0.2/32@2, us 10.0.0.3/32@3, us 10.0.0.4/32@2, \
          other 10.0.0.5/32@2",
     );
@@ -251,7 +247,7 @@ fn leftovers_of_a_previous_run() {
             next += item.parts.len();
             next - item.parts.len()..next
         });
-        let there = existing(there);
+        let there = actual(there);
         let sorted = classify_leftovers(&all, ranges, &links(), &there);
         let show = |(b, kept): &(&InterfaceAddress, bool)| {
             format!("{}{}@{}", if *kept { '+' } else { '-' }, b.net, b.ifindex)
@@ -288,7 +284,7 @@ fn macvlans_are_planned() {
         wanted.iter_mut().zip(owns).for_each(|(wanted, at)| wanted.macvlan = Some(&own[*at]));
         let mut links = links();
         links.extend(there.map(|link| (link.index, link)));
-        let steps = macvlan_steps(&wanted, &links, &existing(addresses));
+        let steps = macvlan_steps(&wanted, &links, &actual(addresses));
         let shown = steps.map_or_else(|error| error.to_string(), |steps| show(&steps));
         assert_eq!(shown, expected, "{item_text} where {addresses}");
     }
@@ -299,14 +295,14 @@ fn an_address_with_a_virtual_mac_is_only_on_its_macvlan() {
     let own = MacvlanLink { name: "flip-0".into(), mac: Mac([0, 0, 0x5e, 0, 1, 7]) };
     let item = item("10.0.0.1");
     let wanted = [WantedAddress { macvlan: Some(&own), ..wanted(&item)[0] }];
-    let there = existing("us 10.0.0.1/32@2, us 10.0.0.1/32@9");
+    let there = actual("us 10.0.0.1/32@2, us 10.0.0.1/32@9");
     let mut links = links();
     let error = install_steps(&wanted, &links, &there).unwrap_err();
     assert_eq!(error.to_string(), "no interface flip-0; there are: lo, eth0, eth1, off");
     assert_eq!(removal_steps(wanted.into_iter().enumerate(), &links, &there), []);
     links.insert(9, KernelLink::of_kind(9, "flip-0", true, true, Some(own.mac)));
     let steps = install_steps(&wanted, &links, &there).unwrap();
-    assert_eq!(show(&steps), "set 0 10.0.0.1/32@9, announce 0@9");
+    assert_eq!(show(&steps), "set 0 10.0.0.1/32@9");
     let steps = removal_steps(wanted.into_iter().enumerate(), &links, &there);
     assert_eq!(show(&steps), "delete 0 10.0.0.1/32@9");
     // The same address without an own link, from a previous run, does not belong to it.

@@ -207,7 +207,7 @@ impl AcdState {
 }
 
 /// The MAC addresses that other members reported as theirs.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct MemberMacs {
     started_at: Time,
     reported: BTreeMap<usize, BTreeSet<[u8; 6]>>,
@@ -256,14 +256,7 @@ pub(super) const MAX_REPORTED_MACS: usize = (limits::MAX_USER_MESSAGE_LEN - 1) /
 impl MemberMacs {
     /// Starts without any reports.
     pub(crate) fn new(others: impl IntoIterator<Item = usize>, now: Time) -> Self {
-        Self {
-            started_at: now,
-            reported: BTreeMap::new(),
-            unreported: others.into_iter().collect(),
-            queries: BTreeMap::new(),
-            proxies: BTreeMap::new(),
-            outdated: BTreeSet::new(),
-        }
+        Self { started_at: now, unreported: others.into_iter().collect(), ..Self::default() }
     }
 
     /// Stores a member's report, which replaces its previous one. Invalid reports are ignored.

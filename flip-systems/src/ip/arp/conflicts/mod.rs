@@ -80,6 +80,7 @@ impl ConflictSettings {
 }
 
 /// The state of conflict detection for all addresses of this server.
+#[derive(Default)]
 pub(crate) struct ConflictDetector {
     pub(crate) member_macs: MemberMacs,
     /// The members' own addresses, by their numbers.
@@ -106,23 +107,13 @@ impl ConflictDetector {
         settings: Vec<ConflictSettings>,
         parts: impl Iterator<Item = (usize, IpAddr)>,
     ) -> Self {
-        let mut indexes: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        let mut acd_states = Vec::new();
+        let member_macs = MemberMacs::new(peers.keys().copied(), clock::now());
+        let mut detector = Self { member_macs, peers, settings, ..Self::default() };
         for (part, (item, address)) in parts.enumerate() {
-            indexes.entry(address).or_default().push((item, part));
-            acd_states.push(AcdState::Idle);
+            detector.indexes_by_ip.entry(address).or_default().push((item, part));
+            detector.acd_states.push(AcdState::Idle);
         }
-        Self {
-            member_macs: MemberMacs::new(peers.keys().copied(), clock::now()),
-            peers,
-            acd_states,
-            settings,
-            indexes_by_ip: indexes,
-            inconclusive: BTreeSet::new(),
-            holder_probes: BTreeMap::new(),
-            last_mac_report: Vec::new(),
-            members_up: Vec::new(),
-        }
+        detector
     }
 
     /// Sets the other members, each with its number and its own addresses.
@@ -377,11 +368,11 @@ impl IpManager {
     fn take_conflict_error(&self, item: usize) -> Option<String> {
         let mut state = self.lock();
         let parts = state.items[item].addresses.clone();
-        let found = parts.clone().find_map(|part| match state.conflicts.acd_states[part].probe_result() {
-            ConflictProbeResult::Foreign(mac) => Some((part, mac)),
-            ConflictProbeResult::NoConflict | ConflictProbeResult::Unknown(_) => None,
-        });
-        let (part, mac) = found?;
+        let (part, mac) =
+            parts.clone().find_map(|part| match state.conflicts.acd_states[part].probe_result() {
+                ConflictProbeResult::Foreign(mac) => Some((part, mac)),
+                ConflictProbeResult::NoConflict | ConflictProbeResult::Unknown(_) => None,
+            })?;
         for part in parts {
             state.conflicts.acd_states[part].finish_probe();
         }

@@ -77,7 +77,7 @@ pub(crate) struct TakeoverChecks<K> {
     last_request_id: u32,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct PendingTakeoverCheck {
     /// When to ask the next member, because no request was sent yet or the last one timed out.
     due: Time,
@@ -92,16 +92,9 @@ struct PendingTakeoverCheck {
 impl<K: Copy + Ord> TakeoverChecks<K> {
     /// Starts the check of an address that was announced.
     pub(crate) fn start(&mut self, key: K, now: Time) {
-        let check = PendingTakeoverCheck {
-            due: round_up_to_batch(now + FIRST_CHECK_DELAY),
-            in_flight: None,
-            tried: Vec::new(),
-            rounds: 0,
-            wrong_mac_count: 0,
-        };
-        self.earliest_due =
-            if self.pending.is_empty() { check.due } else { self.earliest_due.min(check.due) };
-        self.pending.insert(key, check);
+        let due = round_up_to_batch(now + FIRST_CHECK_DELAY);
+        self.earliest_due = if self.pending.is_empty() { due } else { self.earliest_due.min(due) };
+        self.pending.insert(key, PendingTakeoverCheck { due, ..PendingTakeoverCheck::default() });
     }
 
     /// Returns whether this address still has to be confirmed.

@@ -55,9 +55,10 @@ fn render_command(parent: &str, command: &Command) -> String {
 
 fn render_option(arg: &Arg) -> String {
     let short = arg.get_short().map(|short| format!("\\-{short}, ")).unwrap_or_default();
-    let value = arg.get_value_names().filter(|_| arg.get_action().takes_values());
-    let value =
-        value.and_then(|names| names.first()).map(|name| format!(" \\fI{name}\\fR")).unwrap_or_default();
+    let value = match arg.get_value_names() {
+        Some([name, ..]) if arg.get_action().takes_values() => format!(" \\fI{name}\\fR"),
+        _ => String::new(),
+    };
     let help = escape_roff(&arg.get_help().map(ToString::to_string).unwrap_or_default());
     format!(".TP\n\\fB{short}\\-\\-{}\\fR{value}\n{help}\n", arg.get_long().unwrap_or_default())
 }

@@ -28,93 +28,81 @@ use crate::shared::programs::{check_executable, programs};
 
 pub fn run(args: &CheckArgs) -> Outcome {
     let install_path = args.place.as_ref().unwrap_or(&args.config.config);
-    match config::read_as_if_at(&args.config, install_path) {
+    let mut bundle = match config::read_as_if_at(&args.config, install_path) {
+        Ok(bundle) => bundle,
         Err(ConfigLoadError(text)) => {
-            writeln!(std::io::stderr(), "{text}")?;
-            Ok(ExitCode::from(2))
+            writeln!(io::stderr(), "{text}")?;
+            return Ok(ExitCode::from(2));
         }
-        Ok(ConfigBundle {
-            mut config,
-            mut warnings,
-            scripts,
-            files,
-            joining,
-            members,
-            elsewhere,
-            file: written,
-            ..
-        }) => {
-            let config_dir = install_path.parent().unwrap_or(Path::new(""));
-            let file = files.file();
-            let (resolved_lines, name_problems) = names::resolve_hosts(&mut config, &members, elsewhere)?;
-            let problems = if elsewhere { Vec::new() } else { host_problems(&config, &scripts, config_dir) };
-            for HostProblem { severity, key_path: path, message, help } in problems {
-                let path: Vec<_> = path.iter().map(String::as_str).collect();
-                warnings.push(ConfigProblem::at(&files.source(&file), severity, &path, &message, Some(help)));
-            }
-            warnings.extend(name_problems.into_iter().map(
-                |names::HostNameProblem { key_path: path, message, help }| {
-                    let path: Vec<_> = path.iter().map(String::as_str).collect();
-                    ConfigProblem::at(&files.source(&file), Severity::Warning, &path, &message, Some(&help))
-                },
-            ));
-            if !warnings.is_empty() {
-                config::print_problems(&warnings);
-            }
-            if warnings.iter().any(|problem| problem.severity == Severity::Error) {
-                return Ok(ExitCode::from(2));
-            }
-            if joining.is_some() {
-                let (id, addr, file) = (&config.my().id, config.my().addr, args.config.config.display());
-                let state = warnings_summary(&warnings);
-                writeln!(
-                    std::io::stdout(),
-                    "{file}: {state} as {id}, which joins a cluster and listens at {addr}"
-                )?;
-                return Ok(ExitCode::from(u8::from(args.strict && !warnings.is_empty())));
-            }
-            let script_count = files.names().iter().filter(|name| scripts.get(name).is_some()).count();
-            let items: usize = config.systems.iter().map(|system| system.items.len()).sum();
-            let file = args.config.config.display();
-            writeln!(
-                std::io::stdout(),
-                "{file}: {}{}: {}, {}, quorum {}, {}, {}{}",
-                warnings_summary(&warnings),
-                if elsewhere { String::new() } else { format!(" as {}", config.my().id) },
-                pluralize(config.servers.len(), "server"),
-                pluralize(config.voters.len(), "voter"),
-                config.quorum,
-                pluralize(config.systems.len(), "system"),
-                pluralize(items, "item"),
-                if script_count == 0 {
-                    String::new()
-                } else {
-                    format!(", {}", pluralize(script_count, "script"))
-                },
-            )?;
-            for install_path in resolved_lines {
-                writeln!(std::io::stdout(), "{install_path}")?;
-            }
-            if config.servers.len() > 1 {
-                writeln!(std::io::stdout(), "{}", config.trade())?;
-            }
-            if let Some(server) = overloaded_server(&config) {
-                let id = &config.servers[server].id;
-                let hint = "as each system begins there; `\"spread_systems\": true` spreads them";
-                writeln!(std::io::stdout(), "{id} gets more items than other servers, {hint}")?;
-            }
-            if elsewhere {
-                let hint = "this host is not one of these servers, so its interfaces and programs were not \
-                            checked; to start a server here, name it with --id";
-                writeln!(std::io::stdout(), "{hint}")?;
-            }
-            if !elsewhere && let Some(effect) = export::reload_effect(&written, &args.state, &config.my().id)
-            {
-                writeln!(std::io::stdout(), "`flip reload` {effect}")?;
-            }
-            Ok(ExitCode::from(u8::from(args.strict && !warnings.is_empty())))
-        }
+    };
+    let (resolved_lines, mut problems) =
+        names::resolve_hosts(&mut bundle.config, &bundle.members, bundle.elsewhere)?;
+    if !bundle.elsewhere {
+        let config_dir = install_path.parent().unwrap_or(Path::new(""));
+        problems.splice(..0, host_problems(&bundle.config, &bundle.scripts, config_dir));
     }
+    let file = bundle.files.file();
+    for HostProblem { severity, key_path, message, help } in problems {
+        let path: Vec<_> = key_path.iter().map(String::as_str).collect();
+        let problem = ConfigProblem::at(&bundle.files.source(&file), severity, &path, &message, Some(&help));
+        bundle.warnings.push(problem);
+    }
+    if !bundle.warnings.is_empty() {
+        config::print_problems(&bundle.warnings);
+    }
+    if bundle.warnings.iter().any(|problem| problem.severity == Severity::Error) {
+        return Ok(ExitCode::from(2));
+    }
+    print_summary(args, &bundle, &resolved_lines)?;
+    Ok(ExitCode::from(u8::from(args.strict && !bundle.warnings.is_empty())))
+}
+
+/// Describes a config that has no errors.
+fn print_summary(args: &CheckArgs, bundle: &ConfigBundle, resolved_lines: &[String]) -> io::Result<()> {
+    let ConfigBundle { config, warnings, scripts, files, .. } = bundle;
+    let mut out = io::stdout();
+    let file = args.config.config.display();
+    let verdict = if warnings.is_empty() { "fine".to_owned() } else { pluralize(warnings.len(), "warning") };
+    let me = config.my();
+    if bundle.joining.is_some() {
+        return writeln!(
+            out,
+            "{file}: {verdict} as {}, which joins a cluster and listens at {}",
+            me.id, me.addr
+        );
+    }
+    let script_count = files.names().iter().filter(|name| scripts.get(name).is_some()).count();
+    let items: usize = config.systems.iter().map(|system| system.items.len()).sum();
+    writeln!(
+        out,
+        "{file}: {verdict}{}: {}, {}, quorum {}, {}, {}{}",
+        if bundle.elsewhere { String::new() } else { format!(" as {}", me.id) },
+        pluralize(config.servers.len(), "server"),
+        pluralize(config.voters.len(), "voter"),
+        config.quorum,
+        pluralize(config.systems.len(), "system"),
+        pluralize(items, "item"),
+        if script_count == 0 { String::new() } else { format!(", {}", pluralize(script_count, "script")) },
+    )?;
+    for line in resolved_lines {
+        writeln!(out, "{line}")?;
+    }
+    if config.servers.len() > 1 {
+        writeln!(out, "{}", config.trade())?;
+    }
+    if let Some(server) = overloaded_server(config) {
+        let id = &config.servers[server].id;
+        let hint = "as each system begins there; `\"spread_systems\": true` spreads them";
+        writeln!(out, "{id} gets more items than other servers, {hint}")?;
+    }
+    if bundle.elsewhere {
+        let hint = "this host is not one of these servers, so its interfaces and programs were not \
+                    checked; to start a server here, name it with --id";
+        writeln!(out, "{hint}")?;
+    } else if let Some(effect) = export::reload_effect(&bundle.file, &args.state, &me.id) {
+        writeln!(out, "`flip reload` {effect}")?;
+    }
+    Ok(())
 }
 
 /// Something that the config refers to and that is missing on this host, or inaccessible to this
@@ -124,18 +112,18 @@ struct HostProblem {
     /// The key that names it.
     key_path: Vec<String>,
     message: String,
-    help: &'static str,
+    help: String,
 }
 
 impl HostProblem {
-    const fn warning(path: Vec<String>, message: String, help: &'static str) -> Self {
-        Self { severity: Severity::Warning, key_path: path, message, help }
+    fn warning(key_path: Vec<String>, message: String, help: impl Into<String>) -> Self {
+        Self { severity: Severity::Warning, key_path, message, help: help.into() }
     }
 }
 
 fn host_problems(config: &Config, scripts: &Scripts, config_dir: &Path) -> Vec<HostProblem> {
     let mut problems = Vec::new();
-    let own = (config.my().id.as_str(), config.my().addr.ip());
+    let me = config.my();
     if let Some(Err(error)) = config.admin.as_ref().map(|admin| AccessControl::read(admin, config_dir)) {
         let (severity, help) = match error.chain().any(|cause| cause.is::<io::Error>()) {
             true => {
@@ -149,10 +137,12 @@ fn host_problems(config: &Config, scripts: &Scripts, config_dir: &Path) -> Vec<H
             severity,
             key_path: vec!["admin".into()],
             message: format!("{error:#}"),
-            help,
+            help: help.to_owned(),
         });
     }
-    if let Some(why) = config.admin.as_ref().and_then(|admin| certificate_problem(admin, config_dir, own)) {
+    if let Some(why) =
+        config.admin.as_ref().and_then(|admin| certificate_problem(admin, config_dir, &me.id, me.addr.ip()))
+    {
         let help = "clients fail with this error: make a certificate with the right subjectAltName, for \
                     instance with the commands in docs/checks.md";
         problems.push(HostProblem::warning(["admin", "tls", "cert"].map(str::to_owned).to_vec(), why, help));
@@ -218,7 +208,8 @@ fn host_problems(config: &Config, scripts: &Scripts, config_dir: &Path) -> Vec<H
 fn certificate_problem(
     admin: &AdminConfig,
     config_dir: &Path,
-    (id, own_address): (&str, IpAddr),
+    id: &str,
+    own_address: IpAddr,
 ) -> Option<String> {
     let certificates = read_certificates(&config_dir.join(&admin.tls.as_ref()?.cert)).ok()?;
     let own = certificates.first()?;
@@ -292,10 +283,6 @@ fn check_prefixes_on_lo(config: &Config, problems: &mut Vec<HostProblem>) {
     }
 }
 
-fn warnings_summary(warnings: &[ConfigProblem]) -> String {
-    if warnings.is_empty() { "fine".to_owned() } else { pluralize(warnings.len(), "warning") }
-}
-
 fn pluralize(number: usize, what: &str) -> String {
     format!("{number} {what}{}", if number == 1 { "" } else { "s" })
 }
@@ -322,7 +309,7 @@ mod tests {
             let listen = ([10, 0, 0, 1], 7600).into();
             let admin =
                 AdminConfig { listen, token_file: None, read_token_file: None, tls: Some(tls), hosts };
-            certificate_problem(&admin, dir.path(), ("web1", [10, 0, 0, 2].into()))
+            certificate_problem(&admin, dir.path(), "web1", [10, 0, 0, 2].into())
         };
         assert_eq!(admin(&["flip.example.org"], 2999), None);
         assert_eq!(admin(&["10.0.0.1"], 2999), None);

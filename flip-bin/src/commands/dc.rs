@@ -60,10 +60,10 @@ fn render(sites: &FederationStatus, with_items: bool, colour: bool) -> String {
         out.push_str(&format!("site {} is {}; its leader is {}\n\n", sites.site, sites.state, sites.voice));
     }
     crate::commands::status::write_sites(&mut out, sites, with_items, colour);
-    for hint in sites.hints.iter().filter(|_| with_items) {
-        out.push_str(&format!("\n{}", colourize(hint, Some(YELLOW), colour)));
-    }
     if with_items && !sites.hints.is_empty() {
+        for hint in &sites.hints {
+            out.push_str(&format!("\n{}", colourize(hint, Some(YELLOW), colour)));
+        }
         out.push('\n');
     }
     out

@@ -18,11 +18,12 @@ use crate::cli::{
     EditArgs, HostPortArg, ItemAddArgs, ItemCommand, ItemRemoveArgs, ItemSetArgs, KeyValueArg, MoveArgs,
     RemoveArgs, ServerAddArgs, ServerCommand, ServerRemoveArgs, SetArgs, SystemAddArgs, SystemCommand,
 };
-use crate::client::{ApiClient, ClientError, EXIT_PENDING, EXIT_REFUSED, parse_response, percent_encode};
+use crate::client::{ApiClient, ClientError, EXIT_PENDING, EXIT_REFUSED, parse_response};
+use crate::commands::inspect::explain_item;
 use crate::commands::operate::PROGRESS_DELAY;
 use crate::commands::pending::WaitProgress;
 use crate::shared::api::{CommandResponse, ErrorBody, UNACKNOWLEDGED};
-use crate::shared::outcome::Outcome;
+use crate::shared::outcome::{Failure, Outcome};
 use crate::shared::remaining::holds;
 
 /// Added to an edit's timeout for the HTTP request. It exceeds the time that the daemon waits for
@@ -113,11 +114,11 @@ pub fn system_edit(command: SystemCommand) -> (Edit, EditArgs) {
 
 pub fn move_item(args: &MoveArgs) -> Outcome {
     let client = ApiClient::from_args(&args.edit.daemon)?;
-    let why: ItemExplanation = match client.get(&format!("/v1/why/{}", percent_encode(&args.item))) {
+    let why = match explain_item(&client, &args.item) {
         Ok(why) => why,
         Err(error) => return report_refusal(&args.edit, error),
     };
-    let (system, item) = (why.system.clone(), why.item.clone());
+    let ItemExplanation { system, item, .. } = &why;
     let to = args.server.clone();
     let edit = Edit::MoveItem { system: system.clone(), item: item.clone(), to };
     let code = match send_edits(&client, &args.edit, &[edit]) {
@@ -128,16 +129,18 @@ pub fn move_item(args: &MoveArgs) -> Outcome {
         }
         Err(error) => return report_refusal(&args.edit, error),
     };
-    if let Some(text) = already_home_message(&why).filter(|_| args.server == HOME) {
+    if args.server == HOME
+        && let Some(text) = already_home_message(&why)
+    {
         writeln!(io::stderr(), "{text}")?;
     }
     if args.no_wait {
         return Ok(code);
     }
-    let to = if args.server == HOME { home_of(&client, &system, &item)? } else { args.server.clone() };
+    let to = if args.server == HOME { home_of(&client, system, item)? } else { args.server.clone() };
     // The status stream consumes the first client.
     let query_client = ApiClient::from_args(&args.edit.daemon)?;
-    match wait_for_move(client, &query_client, &system, &item, &to)? {
+    match wait_for_move(client, &query_client, system, item, &to)? {
         true => Ok(code),
         false => Ok(ExitCode::from(EXIT_PENDING)),
     }
@@ -186,13 +189,12 @@ fn already_home_message(why: &ItemExplanation) -> Option<String> {
 
 /// Returns the id of the server that is an item's home.
 fn home_of(client: &ApiClient, system: &str, item: &str) -> Result<String, ClientError> {
-    let why: ItemExplanation =
-        client.get(&format!("/v1/why/{}", percent_encode(&format!("{system}/{item}"))))?;
+    let why = explain_item(client, &format!("{system}/{item}"))?;
     Ok(why.home.map(|home| home.server).unwrap_or_default())
 }
 
 /// Returns the name of the only system.
-fn only_system(client: &ApiClient) -> Result<String, crate::shared::outcome::Failure> {
+fn only_system(client: &ApiClient) -> Result<String, Failure> {
     let list: Listing = client.get("/v1/catalog")?;
     let names: Vec<_> = list.systems.into_iter().map(|system| system.name).collect();
     match &names[..] {
@@ -210,7 +212,7 @@ fn only_system(client: &ApiClient) -> Result<String, crate::shared::outcome::Fai
 
 /// Returns the system and the name of the item that `text` means.
 fn resolve_item(client: &ApiClient, text: &str) -> Result<(String, String), ClientError> {
-    let why: ItemExplanation = client.get(&format!("/v1/why/{}", percent_encode(text)))?;
+    let why = explain_item(client, text)?;
     Ok((why.system, why.item))
 }
 
@@ -337,10 +339,12 @@ fn wait_for_move(
     system: &str,
     item: &str,
     to: &str,
-) -> Result<bool, crate::shared::outcome::Failure> {
+) -> Result<bool, Failure> {
     let started = Instant::now();
     let inbox = client.watch_status()?;
-    let (mut progress, mut since, mut reported) = (None, started, None);
+    let mut progress = None;
+    let mut since = started;
+    let mut reported = None;
     let mut pending = WaitProgress::new();
     loop {
         match inbox.recv_timeout(PROGRESS_DELAY) {
@@ -349,7 +353,8 @@ fn wait_for_move(
             Ok(event) => {
                 let current = MoveProgress::of(&parse_response(&event.data)?, system, item, to);
                 if progress.as_ref() != Some(&current) {
-                    (progress, since) = (Some(current), Instant::now());
+                    progress = Some(current);
+                    since = Instant::now();
                 }
             }
             Err(RecvTimeoutError::Timeout) => {}

@@ -47,7 +47,7 @@ pub fn drain(args: DrainArgs) -> Outcome {
     let query_client = ApiClient::from_args(&args.server.daemon)?;
     let why = match wait_empty(client, &query_client, &server)? {
         DrainOutcome::Empty => {
-            let limit = args.wait.map(|length| Duration::from_millis(length.millis()));
+            let limit = args.wait.map(|length| length.0);
             wait_connections_drained(
                 ApiClient::from_args(&args.server.daemon)?,
                 &query_client,
@@ -108,7 +108,8 @@ fn wait_connections_drained(
                 if let Some(text) = now.as_ref().filter(|text| Some(*text) != remaining.as_ref()) {
                     writeln!(io::stderr(), "{text}")?;
                 }
-                (remaining, has_status) = (now, true);
+                remaining = now;
+                has_status = true;
             }
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => {
@@ -130,7 +131,8 @@ fn wait_connections_drained(
         }
         let path = format!("/v1/drain/{}?reset=true", percent_encode(server));
         let _: CommandResponse = query_client.send(Method::POST, &path, None, REQUEST_TIMEOUT)?;
-        (reset_sent, deadline) = (true, Instant::now() + RESET_TIMEOUT);
+        reset_sent = true;
+        deadline = Instant::now() + RESET_TIMEOUT;
     }
 }
 

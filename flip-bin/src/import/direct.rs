@@ -165,10 +165,11 @@ fn resolve_servers(
     // Many hosts resolve their own name to a loopback address.
     let other = cluster.servers.iter().filter_map(|server| server.ip).find(|ip| !ip.is_loopback());
     if let Some(own) = other.and_then(source_address) {
-        let servers = cluster.servers.iter_mut();
-        servers
-            .filter(|server| server.ip.is_some_and(|ip| ip.is_loopback()))
-            .for_each(|server| server.ip = Some(own));
+        for server in &mut cluster.servers {
+            if server.ip.is_some_and(|ip| ip.is_loopback()) {
+                server.ip = Some(own);
+            }
+        }
     }
     Ok(())
 }

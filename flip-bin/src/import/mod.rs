@@ -103,7 +103,9 @@ pub fn convert(
     if trial {
         let comment = format!("{tool} keeps the addresses until `flip trial end`.");
         let setting = ConfigSetting { comments: vec![comment], ..ConfigSetting::new("trial", true) };
-        cluster.systems.iter_mut().for_each(|system| system.settings.push(setting.clone()));
+        for system in &mut cluster.systems {
+            system.settings.push(setting.clone());
+        }
     }
     let programs = cluster.programs();
     let text = write::render_config(cluster, tool, files, &mut report);

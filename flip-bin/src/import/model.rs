@@ -22,11 +22,12 @@ impl ImportedCluster {
     pub fn programs(&self) -> Vec<(Executable, bool)> {
         let mut found = Vec::new();
         for system in &self.systems {
-            system
-                .settings
-                .iter()
-                .for_each(|setting| collect_programs(setting.key, &setting.value, &mut found));
-            system.items.iter().for_each(|item| collect_programs("", &item.value, &mut found));
+            for setting in &system.settings {
+                collect_programs(setting.key, &setting.value, &mut found);
+            }
+            for item in &system.items {
+                collect_programs("", &item.value, &mut found);
+            }
         }
         found
     }

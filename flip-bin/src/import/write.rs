@@ -100,11 +100,9 @@ fn handle_small_cluster(
                 "If the network between the servers splits, {tool} has an address on each side. flip leaves it where it \
                  is, unless `isolated` says otherwise."
             );
-            cluster
-                .systems
-                .iter_mut()
-                .take(1)
-                .for_each(|system| push_unique(&mut system.comments, comment.clone()));
+            if let Some(system) = cluster.systems.first_mut() {
+                push_unique(&mut system.comments, comment);
+            }
         }
         return Vec::new();
     }

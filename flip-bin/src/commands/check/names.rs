@@ -10,25 +10,19 @@ use flip_systems::lookup::resolve_host;
 use flip_systems::udp::is_local_address;
 use tokio::time::{Instant, timeout_at};
 
+use super::HostProblem;
+
 /// How long all lookups may take together.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Something that is wrong with a name.
-pub struct HostNameProblem {
-    /// The key that has the name.
-    pub key_path: Vec<String>,
-    pub message: String,
-    pub help: String,
-}
 
 /// Sets the addresses of servers with host names. Returns a line for each name that resolves, and
 /// the problems of the other names and of the seed `members` of a joining server. `elsewhere` is
 /// true if this host is not one of the servers.
-pub fn resolve_hosts(
+pub(super) fn resolve_hosts(
     config: &mut Config,
     members: &[SeedAddress],
     elsewhere: bool,
-) -> std::io::Result<(Vec<String>, Vec<HostNameProblem>)> {
+) -> std::io::Result<(Vec<String>, Vec<HostProblem>)> {
     let named = members.iter().filter(|member| member.host.parse::<IpAddr>().is_err());
     let members: Vec<_> = named.map(|member| member.host.clone()).collect();
     let names: Vec<_> = config.hosts().map(|(_, host)| host.name.to_string()).collect();
@@ -36,7 +30,8 @@ pub fn resolve_hosts(
         return Ok(Default::default());
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
-    let (mut answers, mut errors) = (ResolvedHosts::default(), BTreeMap::new());
+    let mut answers = ResolvedHosts::default();
+    let mut errors = BTreeMap::new();
     runtime.block_on(async {
         let deadline = Instant::now() + RESOLVE_TIMEOUT;
         for name in names.iter().chain(&members) {
@@ -47,9 +42,9 @@ pub fn resolve_hosts(
             }
         }
     });
-    let own = (!elsewhere).then(|| config.my().host.clone()).flatten();
+
     let mut problems = Vec::new();
-    if let Some(own) = own {
+    if !elsewhere && let Some(own) = &config.my().host {
         let found = answers.of(&own.name);
         let here: Vec<_> =
             found.iter().copied().filter(|ip| is_routable(ip) && is_local_address(*ip)).collect();
@@ -58,19 +53,19 @@ pub fn resolve_hosts(
             answers = answers.at(*here);
         } else if has_routable {
             let found: Vec<_> = found.iter().map(ToString::to_string).collect();
-            problems.push(HostNameProblem {
-                key_path: server_ip_key_path(config, config.me),
-                message: format!("{} resolves to {}, which is not this host", own.name, join_names(&found)),
-                help: format!("correct {} in DNS or in /etc/hosts, or give this host the address", own.name),
-            });
+            problems.push(HostProblem::warning(
+                server_ip_key_path(config, config.me),
+                format!("{} resolves to {}, which is not this host", own.name, join_names(&found)),
+                format!("correct {} in DNS or in /etc/hosts, or give this host the address", own.name),
+            ));
         }
     }
     answers.apply(config);
     let mut resolved_lines = Vec::new();
     for (server, host) in config.hosts() {
         let (spec, name) = (&config.servers[server], &host.name);
-        let mut report = |message, help| {
-            problems.push(HostNameProblem { key_path: server_ip_key_path(config, server), message, help })
+        let mut report = |message, help: String| {
+            problems.push(HostProblem::warning(server_ip_key_path(config, server), message, help))
         };
         if let Some(why) = errors.get(&**name) {
             report(format!("cannot find {name}: {why}"), unresolved_help(name));
@@ -105,11 +100,7 @@ pub fn resolve_hosts(
     for name in members {
         if let Some(why) = errors.get(&name) {
             let message = format!("cannot find {name}: {why}");
-            problems.push(HostNameProblem {
-                key_path: vec!["join".to_owned()],
-                message,
-                help: unresolved_help(&name),
-            });
+            problems.push(HostProblem::warning(vec!["join".to_owned()], message, unresolved_help(&name)));
         }
     }
     Ok((resolved_lines, problems))

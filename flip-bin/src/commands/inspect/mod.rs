@@ -2,12 +2,12 @@
 //! `metrics`.
 
 mod events;
-mod lists;
 mod outages;
 mod plan;
 
 use std::io::{self, Write};
 use std::process::ExitCode;
+use std::time::Duration;
 
 use anyhow::anyhow;
 use flip_core::event::ItemState;
@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 
 use crate::cli::{ClientArgs, EventsArgs, HoldsArgs, InspectArgs, OutagesArgs, PlanArgs, WhyArgs};
 use crate::client::{ApiClient, ClientError, REQUEST_TIMEOUT, parse_response, percent_encode};
-use crate::commands::status::use_colour;
+use crate::commands::status::{TableCell, items_table, members_table, use_colour, write_table};
 use crate::shared::explain;
 use crate::shared::outcome::Outcome;
 
@@ -34,7 +34,7 @@ pub fn members(args: &InspectArgs) -> Outcome {
     if args.json {
         return print_line(&serde_json::to_string(&status.members)?);
     }
-    print(&lists::members(&status, use_colour()))
+    print_table(&members_table(&status, Duration::ZERO))
 }
 
 pub fn items(args: &InspectArgs) -> Outcome {
@@ -42,7 +42,7 @@ pub fn items(args: &InspectArgs) -> Outcome {
     if args.json {
         return print_line(&serde_json::to_string(&status.items)?);
     }
-    print(&lists::items(&status, use_colour()))
+    print_table(&items_table(&status, Duration::ZERO))
 }
 
 pub fn why(args: &WhyArgs) -> Outcome {
@@ -57,9 +57,13 @@ pub fn why(args: &WhyArgs) -> Outcome {
     print(&(explain::render(&why) + &explain::render_hints(&status)))
 }
 
+/// Asks the daemon why an item is where it is. `item` is a name, an address or SYSTEM/NAME.
+pub fn explain_item(client: &ApiClient, item: &str) -> Result<ItemExplanation, ClientError> {
+    client.get(&format!("/v1/why/{}", percent_encode(item)))
+}
+
 pub fn holds(args: &HoldsArgs) -> Outcome {
-    let why: ItemExplanation =
-        ApiClient::from_args(&args.daemon)?.get(&format!("/v1/why/{}", percent_encode(&args.item)))?;
+    let why = explain_item(&ApiClient::from_args(&args.daemon)?, &args.item)?;
     let is_active_here =
         |holder: &HolderStatus| holder.server == why.node && holder.state == ItemState::Active;
     Ok(if !why.trial && why.holders.iter().any(is_active_here) {
@@ -132,6 +136,12 @@ pub fn metrics(args: &ClientArgs) -> Outcome {
 /// Formats a time of the wall clock: `23:59:59.999Z`.
 pub fn format_time_of_day(wall_ms: u64) -> String {
     events::format_utc(wall_ms).split_off(11)
+}
+
+fn print_table(rows: &[Vec<TableCell>]) -> Outcome {
+    let mut out = String::new();
+    write_table(&mut out, rows, use_colour());
+    print(&out)
 }
 
 fn print_line(line: &str) -> Outcome {

@@ -84,7 +84,9 @@ fn supervise(args: &RunArgs) -> anyhow::Result<ExitCode> {
     };
     let outcome = runner.run(&spec, containment, &signals);
     // Do not report an exit while a process may still be running.
-    if let Some(connection) = runner.connection.filter(|_| runner.job.is_none()) {
+    if runner.job.is_none()
+        && let Some(connection) = runner.connection
+    {
         connection.report_exit();
     }
     outcome
@@ -265,13 +267,15 @@ impl CommandSupervisor<'_> {
 
     fn connect(&mut self) -> anyhow::Result<RunConnection> {
         // While a command runs, reuse the socket: searching for the daemon could block.
-        let socket = match self.socket.take().filter(|_| self.job.is_some()) {
-            Some(socket) => socket,
-            None => self.find_socket()?,
+        let socket = match self.socket.take() {
+            Some(socket) if self.job.is_some() => socket,
+            _ => self.find_socket()?,
         };
         let socket = &*self.socket.insert(socket);
         let deadline = self.job.as_ref().map(|job| job.deadline);
-        if let Some(first) = self.first.as_mut().filter(|_| deadline.is_none()) {
+        if deadline.is_none()
+            && let Some(first) = &mut self.first
+        {
             first.set_undo_log_path(socket, &self.args.item);
             first.undo_leftovers(Duration::from_secs(self.args.grace.into()))?;
         }
@@ -284,7 +288,9 @@ impl CommandSupervisor<'_> {
         };
         let open = RunConnection::open(socket, &self.args.item, &query);
         let mut connection = open.with_context(|| format!("no daemon at {}", socket.display()))?;
-        if let Some(first) = self.first.as_ref().filter(|_| deadline.is_none()) {
+        if deadline.is_none()
+            && let Some(first) = &self.first
+        {
             connection.report(&first.cleanup_report());
         }
         Ok(connection)

@@ -13,7 +13,7 @@ use flip_core::status::Status;
 
 pub use table::{
     BOLD, RED, TableCell, YELLOW, colourize, describe_draining, header_row, is_loss_measured, items_table,
-    member_row, render, write_sites, write_table,
+    members_table, render, write_sites, write_table,
 };
 
 use crate::cli::StatusArgs;

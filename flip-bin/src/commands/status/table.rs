@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 use std::time::Duration;
 
-use crate::shared::durations::format_age;
+use crate::shared::durations::{format_age, format_millis};
 use flip_core::event::ItemState;
 use flip_core::status::{
-    AnnouncementStatus, CatalogStatus, CheckHealth, FederationStatus, ItemStatus, MemberState, MemberStatus,
-    PrivilegeStatus, Status,
+    AnnouncementStatus, CatalogStatus, CheckHealth, FederationStatus, HolderStatus, ItemStatus, MemberState,
+    MemberStatus, PrivilegeStatus, Status,
 };
 
 const GREEN: &str = "32";
@@ -16,6 +16,12 @@ pub const YELLOW: &str = "33";
 pub const RED: &str = "31";
 const DIM: &str = "2";
 pub const BOLD: &str = "1";
+
+// Columns of the table of items.
+const SYSTEM_COLUMN: usize = 0;
+const HOLDER_COLUMN: usize = 3;
+const STATE_COLUMN: usize = 4;
+const NOTES_COLUMN: usize = 6;
 
 /// One cell: its text, and its colour on a terminal.
 pub struct TableCell(pub String, pub Option<&'static str>);
@@ -35,12 +41,14 @@ pub fn render(status: &Status, age: Duration, colour: bool) -> String {
         false => format!("NO QUORUM (needs {})", status.quorum),
     };
     let verdict = colourize(word, Some(if status.has_quorum { style } else { RED }), colour);
-    let (live, all) = (status.live, status.members.len());
     // Writing to a string does not fail.
     let _ = writeln!(
         out,
-        "{verdict}: {live} of {all} members live, {quorum}, view {}, seen by {}",
-        status.view, status.node
+        "{verdict}: {} of {} members live, {quorum}, view {}, seen by {}",
+        status.live,
+        status.members.len(),
+        status.view,
+        status.node
     );
     if let Some(problems) = status.problem_summary() {
         let _ = writeln!(out, "because {problems}");
@@ -50,10 +58,7 @@ pub fn render(status: &Status, age: Duration, colour: bool) -> String {
     }
     out.push('\n');
 
-    let mut rows =
-        vec![header_row(&["MEMBER", "STATE", "SINCE", "ADDRESS", "PRIORITY", "GENERATION", "LOSS", "NOTES"])];
-    rows.extend(status.members.iter().map(|member| member_row(member, age)));
-    write_table(&mut out, &rows, colour);
+    write_table(&mut out, &members_table(status, age), colour);
     for member in &status.members {
         if let Some(text) = describe_draining(status, &member.id, age) {
             let _ = writeln!(out, "\n{text}");
@@ -142,7 +147,13 @@ pub fn header_row(names: &[&str]) -> Vec<TableCell> {
     names.iter().map(|name| TableCell((*name).to_owned(), Some(BOLD))).collect()
 }
 
-pub fn member_row(member: &MemberStatus, age: Duration) -> Vec<TableCell> {
+pub fn members_table(status: &Status, age: Duration) -> Vec<Vec<TableCell>> {
+    let header =
+        header_row(&["MEMBER", "STATE", "SINCE", "ADDRESS", "PRIORITY", "GENERATION", "LOSS", "NOTES"]);
+    std::iter::once(header).chain(status.members.iter().map(|member| member_row(member, age))).collect()
+}
+
+fn member_row(member: &MemberStatus, age: Duration) -> Vec<TableCell> {
     let (state, style) = match member.state {
         MemberState::Unknown => ("unknown", YELLOW),
         MemberState::Up => ("up", GREEN),
@@ -177,7 +188,9 @@ pub fn member_row(member: &MemberStatus, age: Duration) -> Vec<TableCell> {
     if member.config_differs {
         notes.push("OTHER CONFIG: it may place items differently".to_owned());
     }
-    if let Some(case) = member.case.as_ref().filter(|_| member.state == MemberState::Suspect) {
+    if member.state == MemberState::Suspect
+        && let Some(case) = &member.case
+    {
         let voters =
             if case.down_ballots.is_empty() { "none".to_owned() } else { case.down_ballots.join(", ") };
         notes.push(format!(
@@ -247,16 +260,18 @@ pub fn items_table(status: &Status, age: Duration) -> Vec<Vec<TableCell>> {
         let is_held = item.holders.iter().any(|holder| holder.state == ItemState::Active);
         for mut row in item_rows(item, &status.node, age) {
             // The answering server has a row of its own for what failed.
-            if row[6].0 == "unhealthy" || row[6].0 == HOOKS_FAIL_NOTE && row[3].0 != status.node {
-                let server = status.members.iter().find(|member| member.id == row[3].0);
+            let hooks_fail_remotely =
+                row[NOTES_COLUMN].0 == HOOKS_FAIL_NOTE && row[HOLDER_COLUMN].0 != status.node;
+            if row[NOTES_COLUMN].0 == "unhealthy" || hooks_fail_remotely {
+                let server = status.members.iter().find(|member| member.id == row[HOLDER_COLUMN].0);
                 let own = format!("{}/{}", item.system, item.item);
                 let problems = server.map(|member| &member.troubles);
                 let problems =
                     problems.and_then(|problems| problems.get(&own).or_else(|| problems.get(&item.system)));
-                row[6].0.extend(problems.map(|why| format!(": {why}")));
+                row[NOTES_COLUMN].0.extend(problems.map(|why| format!(": {why}")));
             }
-            let group =
-                (is_held && row[4].0 == "failing").then(|| [0, 3, 6].map(|column| row[column].0.clone()));
+            let group = (is_held && row[STATE_COLUMN].0 == "failing")
+                .then(|| [SYSTEM_COLUMN, HOLDER_COLUMN, NOTES_COLUMN].map(|column| row[column].0.clone()));
             if let Some(group) = &group {
                 *failing_counts.entry(group.clone()).or_default() += 1;
             }
@@ -284,124 +299,65 @@ const HOOKS_FAIL_NOTE: &str = "its hooks fail there";
 /// Returns one row for each server that reports a state of the item, or a row that says that no
 /// server does.
 fn item_rows(item: &ItemStatus, me: &str, age: Duration) -> Vec<Vec<TableCell>> {
-    let start = || {
+    let plain = |text: &str| TableCell::plain(text);
+    let styled = |text: &str, style| TableCell(text.to_owned(), Some(style));
+    let row = |holder, state, since_ms: Option<u64>, notes| {
+        let since = since_ms.map_or_else(|| "-".to_owned(), |ms| format_age(ms, age));
         vec![
-            TableCell::plain(&item.system),
-            TableCell::plain(display_name(item)),
-            TableCell::plain(&item.isolated),
+            plain(&item.system),
+            plain(&display_name(item)),
+            plain(&item.isolated),
+            holder,
+            state,
+            plain(&since),
+            notes,
         ]
     };
     if item.trial {
-        let mut row = start();
-        row.push(TableCell::plain(item.outside.as_deref().unwrap_or("-")));
-        row.push(TableCell("trial".to_owned(), Some(DIM)));
-        row.push(TableCell::plain("-"));
-        row.push(TableCell::plain(describe_trial(item)));
-        return vec![row];
+        let holder = plain(item.outside.as_deref().unwrap_or("-"));
+        return vec![row(holder, styled("trial", DIM), None, plain(&describe_trial(item)))];
     }
-    let wanted = |server: &String| item.wanted.contains(server);
-    let mut rows: Vec<_> = item
-        .holders
-        .iter()
-        .map(|holder| {
-            let (state, style) = match holder.state {
-                ItemState::Standby => ("standby", DIM),
-                ItemState::Acquiring => ("acquiring", YELLOW),
-                ItemState::Active => ("active", GREEN),
-                ItemState::Releasing => ("releasing", YELLOW),
-                ItemState::Failing => ("failing", RED),
-                ItemState::Unclean => ("unclean", RED),
-            };
-            let mut row = start();
-            row.push(TableCell::plain(&holder.server));
-            row.push(TableCell(state.to_owned(), Some(style)));
-            row.push(TableCell::plain(format_age(holder.since_ms, age)));
-            let mut notes = Vec::new();
-            let gave_up = holder.state == ItemState::Failing;
-            if item.outside.as_ref() == Some(&holder.server) {
-                notes.push("also set up outside of flip, so flip is silent".to_owned());
-            } else if !wanted(&holder.server) && !gave_up {
-                notes.push("not placed here".to_owned());
-            }
-            if item.unhealthy_on.contains(&holder.server) {
-                let why = item.local_problem().filter(|_| holder.server == me);
-                notes.push(why.map_or_else(|| "unhealthy".to_owned(), |why| format!("unhealthy: {why}")));
-            } else if gave_up {
-                notes.push(HOOKS_FAIL_NOTE.to_owned());
-            }
-            if holder.server == me {
-                notes.extend(describe_unanswered_checks(item));
-            }
-            if let Some(announced) = item.announced.as_ref().filter(|_| holder.server == me) {
-                notes.push(self::describe_announcement(announced));
-            }
-            if holder.state == ItemState::Active {
-                notes.extend(item.older.iter().map(|drain| {
-                    format!("{} at {}", count_connections(drain.connections, "older"), drain.server)
-                }));
-            }
-            if item.commands > 0 && holder.server == me {
-                notes.push(describe_commands(item.commands, holder.state));
-            }
-            if let Some(lease) = item.lease_ms.filter(|_| holder.server == me) {
-                notes.push(format!("lease for {}", format_remaining(lease, age)));
-            }
-            row.push(TableCell::plain(notes.join(", ")));
-            row
-        })
-        .collect();
+    let mut rows = Vec::new();
+    for holder in &item.holders {
+        let state = match holder.state {
+            ItemState::Standby => styled("standby", DIM),
+            ItemState::Acquiring => styled("acquiring", YELLOW),
+            ItemState::Active => styled("active", GREEN),
+            ItemState::Releasing => styled("releasing", YELLOW),
+            ItemState::Failing => styled("failing", RED),
+            ItemState::Unclean => styled("unclean", RED),
+        };
+        let notes = holder_notes(item, holder, me, age).join(", ");
+        rows.push(row(plain(&holder.server), state, Some(holder.since_ms), plain(&notes)));
+    }
     for server in &item.silent_on {
-        let mut row = start();
-        row.push(TableCell::plain(server));
-        row.push(TableCell("silent".to_owned(), Some(RED)));
-        row.push(TableCell::plain("-"));
-        row.push(TableCell::plain(format!("probably lost: {server} had it and does not answer")));
-        rows.push(row);
+        let note = format!("probably lost: {server} had it and does not answer");
+        rows.push(row(plain(server), styled("silent", RED), None, plain(&note)));
     }
-    let active = item.holders.iter().filter(|holder| holder.state == ItemState::Active).count();
-    if let Some(outside) = item.outside.as_ref().filter(|_| active == 0) {
-        let mut row = start();
-        row.push(TableCell::plain(outside));
-        row.push(TableCell("outside".to_owned(), Some(GREEN)));
-        row.push(TableCell::plain("-"));
-        row.push(TableCell::plain("set up outside of flip, which leaves it alone"));
-        rows.push(row);
-    } else if rows.is_empty() || (active == 0 && item.wanted.is_empty()) {
-        let mut row = start();
-        row.push(TableCell("-".to_owned(), Some(RED)));
-        row.push(TableCell("nowhere".to_owned(), Some(RED)));
-        row.push(TableCell::plain("-"));
-        row.push(TableCell::plain(match item.wanted.as_slice() {
+    let is_active = item.holders.iter().any(|holder| holder.state == ItemState::Active);
+    if !is_active && let Some(outside) = &item.outside {
+        let note = "set up outside of flip, which leaves it alone";
+        rows.push(row(plain(outside), styled("outside", GREEN), None, plain(note)));
+    } else if rows.is_empty() || (!is_active && item.wanted.is_empty()) {
+        let note = match item.wanted.as_slice() {
             [] if item.checks.iter().any(|check| check.health == CheckHealth::Unproven) => {
-                "its health checks have not finished yet".to_owned()
+                "its health checks have not finished yet"
             }
-            [] if !item.unhealthy_on.is_empty() => "no live server is fit for it".to_owned(),
-            [] => "no live server may hold it".to_owned(),
+            [] if !item.unhealthy_on.is_empty() => "no live server is fit for it",
+            [] => "no live server may hold it",
             wanted => {
-                format!("wanted on {}; flip why {} says what it waits for", wanted.join(", "), item.item)
+                &format!("wanted on {}; flip why {} says what it waits for", wanted.join(", "), item.item)
             }
-        }));
-        rows.push(row);
+        };
+        rows.push(row(styled("-", RED), styled("nowhere", RED), None, plain(note)));
     }
     if let Some(unusable) = &item.unusable
         && let Some(wait) = unusable.returns_in_ms
     {
-        let mut row = start();
-        row.push(TableCell::plain(me));
-        row.push(TableCell("returning".to_owned(), Some(YELLOW)));
-        row.push(TableCell::plain(format_age(unusable.since_ms, age)));
-        row.push(TableCell::plain(format!(
-            "may be here again in {} ({})",
-            format_remaining(wait, age),
-            unusable.why
-        )));
-        rows.push(row);
+        let note = format!("may be here again in {} ({})", format_remaining(wait, age), unusable.why);
+        rows.push(row(plain(me), styled("returning", YELLOW), Some(unusable.since_ms), plain(&note)));
     }
     if let Some(failure) = &item.failure {
-        let mut row = start();
-        row.push(TableCell::plain(me));
-        row.push(TableCell("failed".to_owned(), Some(RED)));
-        row.push(TableCell::plain("-"));
         let times = match failure.failures {
             0 => String::new(),
             1 => "once: ".to_owned(),
@@ -410,26 +366,55 @@ fn item_rows(item: &ItemStatus, me: &str, age: Duration) -> Vec<Vec<TableCell>> 
         let again = failure.retry_ms.map_or_else(String::new, |retry| {
             format!("; again in {}, or now by flip retry {}", format_remaining(retry, age), item.item)
         });
-        row.push(TableCell(format!("{times}{}{again}", failure.error), Some(RED)));
-        rows.push(row);
+        let note = format!("{times}{}{again}", failure.error);
+        rows.push(row(plain(me), styled("failed", RED), None, styled(&note, RED)));
     }
     if let Some(server) = &item.unclean_on {
-        let mut row = start();
-        row.push(TableCell(server.clone(), Some(RED)));
-        row.push(TableCell("unclean".to_owned(), Some(RED)));
-        row.push(TableCell::plain("-"));
-        row.push(TableCell(
-            format!(
-                "may still be there: make sure that it is released, then run flip confirm-released {}",
-                item.item
-            ),
-            Some(RED),
-        ));
+        let note = format!(
+            "may still be there: make sure that it is released, then run flip confirm-released {}",
+            item.item
+        );
         // This row replaces the server's own, less detailed one.
-        rows.retain(|row| row[3].0 != *server);
-        rows.push(row);
+        rows.retain(|row| row[HOLDER_COLUMN].0 != *server);
+        rows.push(row(styled(server, RED), styled("unclean", RED), None, styled(&note, RED)));
     }
     rows
+}
+
+/// Returns the notes on one holder of an item. Details are only known of the answering node, `me`.
+fn holder_notes(item: &ItemStatus, holder: &HolderStatus, me: &str, age: Duration) -> Vec<String> {
+    let mut notes = Vec::new();
+    let is_local = holder.server == me;
+    let gave_up = holder.state == ItemState::Failing;
+    if item.outside.as_ref() == Some(&holder.server) {
+        notes.push("also set up outside of flip, so flip is silent".to_owned());
+    } else if !item.wanted.contains(&holder.server) && !gave_up {
+        notes.push("not placed here".to_owned());
+    }
+    if item.unhealthy_on.contains(&holder.server) {
+        notes.push(match item.local_problem() {
+            Some(why) if is_local => format!("unhealthy: {why}"),
+            _ => "unhealthy".to_owned(),
+        });
+    } else if gave_up {
+        notes.push(HOOKS_FAIL_NOTE.to_owned());
+    }
+    if is_local {
+        notes.extend(describe_unanswered_checks(item));
+        notes.extend(item.announced.as_ref().map(describe_announcement));
+    }
+    if holder.state == ItemState::Active {
+        for drain in &item.older {
+            notes.push(format!("{} at {}", count_connections(drain.connections, "older"), drain.server));
+        }
+    }
+    if is_local && item.commands > 0 {
+        notes.push(describe_commands(item.commands, holder.state));
+    }
+    if is_local && let Some(lease) = item.lease_ms {
+        notes.push(format!("lease for {}", format_remaining(lease, age)));
+    }
+    notes
 }
 
 /// Describes the commands of an item that run here.
@@ -495,7 +480,7 @@ pub fn colourize(text: &str, style: Option<&str>, colour: bool) -> String {
 
 /// Formats what remains of `ms` after `age`, in its two largest units.
 fn format_remaining(ms: u64, age: Duration) -> String {
-    format_age(ms.saturating_sub(u64::try_from(age.as_millis()).unwrap_or(u64::MAX)), Duration::ZERO)
+    format_millis(ms.saturating_sub(u64::try_from(age.as_millis()).unwrap_or(u64::MAX)))
 }
 
 /// Returns the name of an item; for one created through LINK's API, its address, because that name

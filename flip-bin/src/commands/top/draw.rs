@@ -75,20 +75,25 @@ pub fn draw(frame: &mut Frame, model: &TopModel) {
 fn title_line(status: &Status, model: &TopModel) -> Line<'static> {
     let nowhere =
         status.items.iter().filter(|i| !i.holders.iter().any(|h| h.state == ItemState::Active)).count();
-    let (word, colour) = match () {
-        () if model.connection_error.is_some() => ("NO ANSWER".to_owned(), Color::Red),
-        () if !status.has_quorum => ("ISOLATED".to_owned(), Color::Red),
-        () if nowhere > 0 => (format!("{nowhere} NOWHERE"), Color::Red),
-        () if status.healthy() => ("healthy".to_owned(), Color::Green),
-        () => ("degraded".to_owned(), Color::Yellow),
+    let (word, colour) = if model.connection_error.is_some() {
+        ("NO ANSWER".to_owned(), Color::Red)
+    } else if !status.has_quorum {
+        ("ISOLATED".to_owned(), Color::Red)
+    } else if nowhere > 0 {
+        (format!("{nowhere} NOWHERE"), Color::Red)
+    } else if status.healthy() {
+        ("healthy".to_owned(), Color::Green)
+    } else {
+        ("degraded".to_owned(), Color::Yellow)
     };
-    let (live, all) = (status.live, status.members.len());
     let view: String = status.view.chars().take(8).collect();
     Line::from(vec![
         Span::styled(format!(" {word} "), Style::new().fg(Color::Black).bg(colour)),
         format!(
-            " {} sees {live} of {all} up, quorum {}, {} items, view {view}",
+            " {} sees {} of {} up, quorum {}, {} items, view {view}",
             status.node,
+            status.live,
+            status.members.len(),
             status.quorum,
             status.items.len()
         )
@@ -290,13 +295,15 @@ fn draw_events(frame: &mut Frame, model: &TopModel, area: Rect) {
     let [head, rest] = Layout::vertical([Constraint::Length(1), Constraint::Min(0)]).areas(area);
     frame.render_widget(Line::styled("EVENTS", style), head);
     let back = model.cursors[2];
-    let line = |(when, what, more): (&str, &str, usize)| {
+    let mut lines = Vec::new();
+    for (when, what, more) in group_similar_events(model.events.iter().rev().skip(back), rest.height.into()) {
         let more = if more == 0 { String::new() } else { format!(" (and {more} like this)") };
-        Line::from(vec![Span::from(format!("{when} ")).dark_gray(), what.to_owned().into(), more.dark_gray()])
-    };
-    let height = usize::from(rest.height);
-    let lines: Vec<_> =
-        group_similar_events(model.events.iter().rev().skip(back), height).into_iter().map(line).collect();
+        lines.push(Line::from(vec![
+            Span::from(format!("{when} ")).dark_gray(),
+            what.into(),
+            more.dark_gray(),
+        ]));
+    }
     frame.render_widget(Paragraph::new(lines), rest);
 }
 

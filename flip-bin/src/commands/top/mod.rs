@@ -20,7 +20,6 @@ use std::time::Duration;
 use anyhow::anyhow;
 use flip_core::record::Record;
 use flip_core::status::Status;
-use flip_core::why::ItemExplanation;
 use hyper::Method;
 use ratatui::crossterm::event::{self, KeyCode, KeyEvent, KeyEventKind, KeyModifiers};
 use serde_json::{Value, json};
@@ -186,27 +185,22 @@ fn spawn_stream_reader(
     std::thread::spawn(move || {
         let mut last_seq = 0;
         loop {
-            let why = match ApiClient::from_args(&args.daemon)
-                .and_then(|client| client.stream(&path(last_seq)))
-            {
-                Ok(events) => {
-                    for event in events.filter(|event| event.kind.is_empty()) {
-                        let message = read(&mut last_seq, &event.data);
-                        if to
-                            .send(
-                                message.unwrap_or_else(|error| TopMessage::Disconnected(format_error(error))),
-                            )
-                            .is_err()
-                        {
-                            return;
+            let why =
+                match ApiClient::from_args(&args.daemon).and_then(|client| client.stream(&path(last_seq))) {
+                    Ok(events) => {
+                        for event in events.filter(|event| event.kind.is_empty()) {
+                            let message = read(&mut last_seq, &event.data)
+                                .unwrap_or_else(|error| TopMessage::Disconnected(format_error(error)));
+                            if to.send(message).is_err() {
+                                return;
+                            }
                         }
+                        // The next daemon numbers its events from the start.
+                        last_seq = 0;
+                        "the daemon has exited".to_owned()
                     }
-                    // The next daemon numbers its events from the start.
-                    last_seq = 0;
-                    "the daemon has exited".to_owned()
-                }
-                Err(error) => format_error(error),
-            };
+                    Err(error) => format_error(error),
+                };
             if to.send(TopMessage::Disconnected(why)).is_err() {
                 return;
             }
@@ -232,7 +226,7 @@ fn format_error(error: ClientError) -> String {
 fn send_request(client: &ApiClient, request: &TopRequest) -> Result<TopMessage, ClientError> {
     let path = match request {
         TopRequest::Why(item) => {
-            let why: ItemExplanation = client.get(&format!("/v1/why/{}", percent_encode(item)))?;
+            let why = inspect::explain_item(client, item)?;
             return Ok(TopMessage::Why(format!("why {item}"), explain::render(&why)));
         }
         TopRequest::Drain(server) => format!("/v1/drain/{}", percent_encode(server)),

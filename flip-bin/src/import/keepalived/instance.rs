@@ -81,8 +81,8 @@ pub fn read(block: &ConfigBlock, host: &KeepalivedHost, report: &mut ImportMessa
             "nopreempt" => drop(unit.keys.insert("failback".into(), "never".into())),
             "preempt_delay" => {
                 let delay = seconds_to_millis(value, 0, 86_400_000).filter(|&delay| delay > 0);
-                if let Some(delay) = delay.filter(|_| !unit.keys.contains_key("failback")) {
-                    unit.keys.insert("failback".into(), delay.into());
+                if let Some(delay) = delay {
+                    unit.keys.entry("failback").or_insert(delay.into());
                 }
             }
             "use_vmac" => {
@@ -168,7 +168,11 @@ fn attach_to_address(
     let Some(target) = target else { return false };
     let new = Value::from(keys);
     let list = target.keys.entry(key).or_insert_with(|| json!([])).as_array_mut();
-    list.filter(|list| !list.contains(&new)).into_iter().for_each(|list| list.push(new.clone()));
+    if let Some(list) = list
+        && !list.contains(&new)
+    {
+        list.push(new);
+    }
     true
 }
 
@@ -292,9 +296,9 @@ impl VrrpUnit {
         self.peers.append(&mut other.peers);
         self.ignored_settings.append(&mut other.ignored_settings);
         self.notify.merge(std::mem::take(&mut other.notify));
-        std::mem::take(&mut other.comments)
-            .into_iter()
-            .for_each(|comment| push_unique(&mut self.comments, comment));
+        for comment in other.comments.drain(..) {
+            push_unique(&mut self.comments, comment);
+        }
         for (key, value) in std::mem::take(&mut other.keys) {
             match self.keys.get_mut(&key) {
                 None => drop(self.keys.insert(key, value)),

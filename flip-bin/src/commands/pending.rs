@@ -5,10 +5,9 @@ use std::io::{self, Write};
 use std::mem::{Discriminant, discriminant};
 use std::time::{Duration, Instant};
 
-use flip_core::why::WaitReason;
+use flip_core::why::{ItemExplanation, WaitReason};
 
-use crate::client::{ApiClient, ClientError};
-use crate::commands::inspect::explain_item;
+use crate::client::{ApiClient, ClientError, percent_encode};
 use crate::shared::explain;
 use crate::shared::outcome::Failure;
 
@@ -39,7 +38,7 @@ impl WaitProgress {
         }
         self.next_poll_at = Instant::now() + POLL_INTERVAL;
         for item in items.iter().take(MAX_EXPLAINED_ITEMS) {
-            let why = match explain_item(client, item) {
+            let why: ItemExplanation = match client.get(&format!("/v1/why/{}", percent_encode(item))) {
                 Ok(why) => why,
                 // It has just been removed.
                 Err(ClientError::Refused(_)) => continue,

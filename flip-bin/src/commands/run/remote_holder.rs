@@ -9,9 +9,9 @@ use std::time::Duration;
 use flip_core::Time;
 use flip_core::event::ItemState;
 use flip_core::status::{MemberState, Status};
+use flip_core::why::ItemExplanation;
 
-use crate::client::ApiClient;
-use crate::commands::inspect::explain_item;
+use crate::client::{ApiClient, percent_encode};
 
 /// How long another server must be up and hold the item.
 const HOLDER_CONFIRMATION_PERIOD: Duration = Duration::from_secs(2);
@@ -92,7 +92,7 @@ impl RemoteHolderCheck {
 }
 
 fn fetch_snapshot(client: &ApiClient, item: &str) -> Option<HolderSnapshot> {
-    let why = explain_item(client, item).ok()?;
+    let why: ItemExplanation = client.get(&format!("/v1/why/{}", percent_encode(item))).ok()?;
     let status: Status = client.get("/v1/status").ok()?;
     let active = why.holders.into_iter().find(|holder| holder.state == ItemState::Active);
     Some(HolderSnapshot {

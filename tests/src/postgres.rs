@@ -298,7 +298,7 @@ impl Drop for Pooler {
 /// When psql fails; with its output.
 pub fn ask(lab: &Lab, from: Who, host: &str, port: u16, query: &str) -> anyhow::Result<String> {
     let psql = programs().context("there is no PostgreSQL")?.join("psql");
-    let mut command = lab.command(from, &psql.display().to_string())?;
+    let mut command = lab.command(from, psql)?;
     let database = if port == POOLER_PORT { "app" } else { "postgres" };
     command.env("PGCONNECT_TIMEOUT", "2");
     command.args(["-h", host, "-p", &port.to_string(), "-U", "postgres", "-d", database, "-XAtqc", query]);

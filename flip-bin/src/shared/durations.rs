@@ -2,29 +2,23 @@
 
 use std::time::Duration;
 
-/// Formats the sum of `since_ms` and `older` in its two largest units.
+use flip_core::time::format_duration;
+
+/// Formats the sum of `since_ms` and `older` like [`format_millis`].
 pub fn format_age(since_ms: u64, older: Duration) -> String {
-    let ms = since_ms.saturating_add(u64::try_from(older.as_millis()).unwrap_or(u64::MAX));
-    let seconds = ms / 1000;
-    match seconds {
-        0 => format!("{ms} ms"),
-        1..60 => format!("{seconds} s"),
-        60..3600 => format!("{} min {} s", seconds / 60, seconds % 60),
-        3600..86400 => format!("{} h {} min", seconds / 3600, seconds / 60 % 60),
-        _ => format!("{} d {} h", seconds / 86400, seconds / 3600 % 24),
-    }
+    format_millis(since_ms.saturating_add(u64::try_from(older.as_millis()).unwrap_or(u64::MAX)))
 }
 
-/// Formats a time span in its two largest units.
+/// Formats a time span; from a second on, without fractions.
 pub fn format_millis(ms: u64) -> String {
-    format_age(ms, Duration::ZERO)
+    format_duration(if ms < 1000 { Duration::from_millis(ms) } else { Duration::from_secs(ms / 1000) })
 }
 
 /// Formats a duration in whole minutes. Hints use this, because every change of a hint sends a new
 /// status to all watchers.
 pub fn format_minutes(ms: u64) -> String {
     match ms / 60_000 {
-        minutes @ 0..60 => format!("{minutes} min"),
-        minutes => format!("{} h {} min", minutes / 60, minutes % 60),
+        0 => "0 min".to_owned(),
+        minutes => format_duration(Duration::from_secs(minutes * 60)),
     }
 }

@@ -147,7 +147,7 @@ impl Network {
         install.args(["-d", "-o", "frr", "-g", "frr"]).arg(&folder);
         assert!(install.status().unwrap().success());
         let daemons = ["zebra", "bfdd", "bgpd"].map(|name| {
-            let mut daemon = self.lab.command(Who::Host(host), &format!("/usr/lib/frr/{name}")).unwrap();
+            let mut daemon = self.lab.command(Who::Host(host), format!("/usr/lib/frr/{name}")).unwrap();
             daemon.arg("--vty_socket").arg(&folder).arg("-z").arg(folder.join("zserv"));
             daemon.arg("-i").arg(folder.join(name)).args(["-f", "/dev/null"]);
             if name == "bfdd" {

@@ -20,10 +20,12 @@ mod compare;
 mod compose;
 mod composed;
 mod dangling;
+#[doc(hidden)]
 pub mod disk;
 mod edit;
 mod entry;
 mod file;
+#[doc(hidden)]
 pub mod homes;
 mod list;
 mod startup;

@@ -26,6 +26,7 @@ mod engine;
 mod handler;
 pub mod host;
 mod json;
+#[doc(hidden)]
 pub mod limits;
 mod lint;
 mod meter;

@@ -6,7 +6,7 @@ use crate::support::TIMEOUT;
 
 #[path = "../../examples/embed.rs"]
 #[expect(dead_code, reason = "its main() only prints what is looked at here")]
-mod embed;
+mod example;
 
 #[test]
 fn ten_jobs_run_once_each_before_and_after_the_loss_of_a_node() {
@@ -15,7 +15,7 @@ fn ten_jobs_run_once_each_before_and_after_the_loss_of_a_node() {
     let many = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     for runtime in [one, many] {
         let began = Instant::now();
-        let run = async { tokio::time::timeout(TIMEOUT, embed::run()).await };
+        let run = async { tokio::time::timeout(TIMEOUT, example::run()).await };
         let (before, after) = runtime.block_on(run).expect("in time").unwrap();
         println!("before, the loss, and two goodbyes: {:?}", began.elapsed());
         for (board, live) in [(&before, &["a", "b", "c"][..]), (&after, &["a", "c"])] {

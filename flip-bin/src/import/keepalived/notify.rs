@@ -1,10 +1,11 @@
 //! The notify scripts of keepalived, as one program that flip starts.
 
+use flip_core::hint::shell_quote;
 use serde_json::{Value, json};
 
 use super::super::push_unique;
 use super::blocks::ConfigBlock;
-use super::scripts::{SHELL, quote};
+use super::scripts::SHELL;
 use super::unsupported;
 
 /// The scripts of an instance or a group, by the state that starts them.
@@ -76,7 +77,7 @@ impl NotifyScripts {
             let call = match word {
                 "" => NotifyCall { state, command: script.to_owned(), priority: None },
                 word => {
-                    let command = format!("{script} {kind} {} {word}", quote(name));
+                    let command = format!("{script} {kind} {} {word}", shell_quote(name));
                     NotifyCall { state, command, priority: Some(priority) }
                 }
             };

@@ -1,5 +1,6 @@
 //! keepalived's health checks: `vrrp_script` and `vrrp_track_process`.
 
+use flip_core::hint::shell_quote;
 use serde_json::{Value, json};
 
 use super::super::address::{self, seconds_to_millis};
@@ -92,7 +93,7 @@ pub fn read_track_process(block: &ConfigBlock) -> TrackScript {
         }
     }
     if let Some(process) = process {
-        let args = json!(["-c", format!("pgrep {match_flag} {}", quote(&process))]);
+        let args = json!(["-c", format!("pgrep {match_flag} {}", shell_quote(&process))]);
         found.check = json!({ "type": "exec", "command": SHELL, "args": args, "interval": 1000, "fall": 1 });
         if found.inverted {
             found.check = invert_check(&found.check);
@@ -151,16 +152,6 @@ fn command_check(command: &str, inverted: bool) -> Value {
     json!({ "type": "exec", "command": SHELL, "args": ["-c", command] })
 }
 
-/// Quotes a word for the shell, if necessary.
-pub fn quote(word: &str) -> String {
-    let plain = |c: char| c.is_ascii_alphanumeric() || "/._-+=:,@%".contains(c);
-    if !word.is_empty() && word.chars().all(plain) {
-        word.to_owned()
-    } else {
-        format!("'{}'", word.replace('\'', "'\\''"))
-    }
-}
-
 /// Returns what a shell runs for a check.
 pub fn shell_command(check: &Value) -> String {
     let text = |key: &str| check.get(key).and_then(Value::as_str).unwrap_or_default();
@@ -172,7 +163,7 @@ pub fn shell_command(check: &Value) -> String {
     let args: Vec<_> = args.collect();
     match args[..] {
         ["-c", line] if text("command") == SHELL => line.to_owned(),
-        _ => std::iter::once(text("command")).chain(args).map(quote).collect::<Vec<_>>().join(" "),
+        _ => std::iter::once(text("command")).chain(args).map(shell_quote).collect::<Vec<_>>().join(" "),
     }
 }
 

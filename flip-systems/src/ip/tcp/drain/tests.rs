@@ -184,7 +184,7 @@ impl Cluster {
     }
 
     fn tick(&mut self) {
-        self.now = self.now + TICK;
+        self.now += TICK;
         let now = self.now;
         let (due, later): (Vec<_>, _) = self.in_flight.drain(..).partition(|(arrival, ..)| *arrival <= now);
         self.in_flight = later;

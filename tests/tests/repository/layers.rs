@@ -24,7 +24,7 @@ const FOLDERS: [Folder; 8] = [
     Folder {
         package: "flip-core",
         path: &["base"],
-        layers: &["coverage fitness hash id limits time", "codec event quorum"],
+        layers: &["coverage fitness hash limits time", "id", "codec event quorum"],
     },
     Folder {
         package: "flip-core",
@@ -34,7 +34,7 @@ const FOLDERS: [Folder; 8] = [
     Folder {
         package: "flip-core",
         path: &["report"],
-        layers: &["link_compat", "status", "why", "counters outages trial", "hint record shell", "health"],
+        layers: &["link_compat", "status", "why", "counters outages trial", "record shell", "hint", "health"],
     },
     Folder {
         package: "flip-core",

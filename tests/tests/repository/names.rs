@@ -38,6 +38,8 @@ const BANNED: [(&str, &str); 24] = [
     ("wish", "request"),
     ("wishes", "requests"),
 ];
+/// Banned words that code has to use, because released fields and variants have these names.
+const RELEASED_NAMES: [&str; 2] = ["electorate", "wish"];
 
 #[test]
 fn types_are_nouns() {
@@ -66,7 +68,10 @@ fn code_and_docs_use_the_terms_of_the_field() {
     files.push(Path::new(ROOT).join("README.md"));
     assert_no_line(&files, |line| {
         let line = line.to_lowercase();
-        let (word, better) = BANNED.iter().find(|(word, _)| has_word(&line, word))?;
+        let comment = line.split_once("//").map_or("", |(_, comment)| comment);
+        let (word, better) = BANNED.iter().find(|(word, _)| {
+            has_word(if RELEASED_NAMES.contains(word) { comment } else { &line }, word)
+        })?;
         Some(format!("write \"{better}\" for \"{word}\""))
     });
 }

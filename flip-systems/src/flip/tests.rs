@@ -410,3 +410,48 @@ fn a_node_that_runs_takes_another_config() {
         assert!(memory.up().is_empty());
     });
 }
+
+#[test]
+fn a_request_is_repeated_if_a_node_with_the_key_closes_the_connection() {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::{TcpListener, TcpStream};
+    use tokio::sync::mpsc;
+
+    struct Forward(mpsc::UnboundedSender<ProgramRequest>);
+    impl Program for Forward {
+        fn asked(&mut self, request: ProgramRequest) {
+            let _ = self.0.send(request);
+        }
+    }
+    on_runtime(async {
+        let (sender, mut requests) = mpsc::unbounded_channel();
+        let flip = alone(&Memory::default()).program(Forward(sender)).start().await.unwrap();
+        let node = flip.handle();
+        let config = node.config();
+        tokio::spawn(flip.run());
+        tokio::spawn(async move {
+            while let Some(request) = requests.recv().await {
+                node.answer(&request, "pong".to_owned()).await;
+            }
+        });
+        // The first connection brings the challenge. The second one ends without a response, as it
+        // does when the node restarts.
+        let proxy = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (proxy_addr, node_addr) = (proxy.local_addr().unwrap(), config.my().addr);
+        tokio::spawn(async move {
+            for number in 1..10 {
+                let (mut client, _) = proxy.accept().await.unwrap();
+                if number == 2 {
+                    client.shutdown().await.unwrap();
+                    let _ = client.read_to_end(&mut Vec::new()).await;
+                } else {
+                    let mut server = TcpStream::connect(node_addr).await.unwrap();
+                    let _ = tokio::io::copy_bidirectional(&mut client, &mut server).await;
+                }
+            }
+        });
+        let cluster = (&config.key, config.cluster_id.as_str());
+        let response = crate::net::join::ask_program(proxy_addr, cluster, "ping", LONG).await;
+        assert_eq!(response.as_deref(), Ok("pong"));
+    });
+}

@@ -80,6 +80,8 @@ pub async fn ask_program(
 ) -> Result<String, String> {
     let deadline = Instant::now() + timeout;
     let mut query = ProgramQuery::new(key, cluster_id, text, random()?);
+    // Once the node has proved that it has the key, a closed connection means that it restarts.
+    let mut has_key = false;
     loop {
         // A host that is down sends no reset, so the exchange is limited to the caller's deadline.
         let request = query.question(random()?);
@@ -88,11 +90,14 @@ pub async fn ask_program(
             Ok(response) => match query.answer(&response) {
                 Ok(ProgramQueryStep::Answer(text)) => return Ok(text),
                 Ok(ProgramQueryStep::Refused(why)) => return Err(why),
-                Ok(ProgramQueryStep::Ask) => continue,
+                Ok(ProgramQueryStep::Ask) => {
+                    has_key = true;
+                    continue;
+                }
                 Ok(ProgramQueryStep::Wait) => "it has not answered in time".to_owned(),
                 Err(InvalidResponse) => "it sent an invalid response".to_owned(),
             },
-            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof && !has_key => {
                 return Err(
                     "it closed the connection: it has another key, or runs an older release".to_owned()
                 );

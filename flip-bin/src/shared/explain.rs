@@ -396,7 +396,7 @@ Open cases
 
 Last moves
   1 s ago: died with b
-  1 min 0 s ago: came to b (home)
+  1 min ago: came to b (home)
 ";
         assert_eq!(render(&why), expected);
         let at_home =

@@ -221,7 +221,7 @@ fn a_server_joins_by_a_name_of_several_members() {
 }
 
 #[test]
-fn flip_check_says_where_each_name_leads() {
+fn flip_check_says_what_each_name_resolves_to() {
     if !needs::root() {
         return;
     }
@@ -239,10 +239,10 @@ fn flip_check_says_where_each_name_leads() {
     let out = command.args(["check", "--id", "h0", "--config"]).arg(&file).output().unwrap();
     let (said, warned) = (String::from_utf8(out.stdout).unwrap(), String::from_utf8(out.stderr).unwrap());
     assert!(said.contains("h1.example.net resolves to server h1 at 10.77.0.2\n"), "{said}");
-    assert!(!warned.contains("h0.example.net leads"), "the own name may lead to 127.0.1.1: {warned}");
+    assert!(!warned.contains("h0.example.net resolves"), "the own name may resolve to 127.0.1.1: {warned}");
     for expected in [
         "h2.example.net of server h2 resolves to 127.0.1.1 on this host, which is not routable",
-        "h3.example.net of server h3 leads to 10.77.0.200, which is the address of item 10.77.0.200",
+        "h3.example.net of server h3 resolves to 10.77.0.200, which is the address of item 10.77.0.200",
         "cannot find h4.example.net: ",
     ] {
         assert!(warned.contains(expected), "{expected}:\n{warned}");

@@ -580,7 +580,7 @@ mod tests {
                         HolderStatus {
                             server: "a".to_owned(),
                             state: ItemState::Active,
-                            since_ms: 90_061_000,
+                            since_ms: 176_461_000,
                         },
                         HolderStatus { server: "bee".to_owned(), state: ItemState::Releasing, since_ms: 5 },
                         HolderStatus { server: "c".to_owned(), state: ItemState::Failing, since_ms: 7 },
@@ -684,7 +684,7 @@ c       unknown  1 min 1 s  192.0.2.1:2200  -         -           -     arbiter
 23 open connections are still served by c, for 9 min 58 s at most
 
 SYSTEM  ITEM       ISOLATED  HOLDER  STATE      SINCE    NOTES
-ip      192.0.2.7  drop      a       active     1 d 1 h  unhealthy: tcp 127.0.0.1:80: cannot connect to 127.0.0.1:80: Connection refused, announced, confirmed by bee, 23 older connections at c, 1 command running, lease for 3 s
+ip      192.0.2.7  drop      a       active     2 d 1 h  unhealthy: tcp 127.0.0.1:80: cannot connect to 127.0.0.1:80: Connection refused, announced, confirmed by bee, 23 older connections at c, 1 command running, lease for 3 s
 ip      192.0.2.7  drop      bee     releasing  5 ms     not placed here
 ip      192.0.2.7  drop      c       failing    7 ms     unhealthy
 ip      fd00::8    keep      bee     silent     -        probably lost: bee had it and does not answer

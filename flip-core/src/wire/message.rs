@@ -246,7 +246,7 @@ pub struct ItemFact {
     /// The [`ItemId`](crate::base::id::ItemId).
     pub item: u64,
     /// Position in [`STATES`], combined with the result of health checks (see
-    /// [`facts`](crate::rules::facts)).
+    /// `rules::facts`).
     pub state: u8,
     /// Age of the state when the message was sent, in milliseconds.
     pub age_ms: u32,

@@ -129,7 +129,7 @@ pub trait Program: Send {
     }
 
     /// Stores which servers are drained and which items are unclean: the next start must get this
-    /// ([`Builder::flags`]). If no program stores it, it is lost when all nodes are restarted at
+    /// ([`Builder::marks`]). If no program stores it, it is lost when all nodes are restarted at
     /// once.
     fn store_marks(&mut self, marks: &StoredFlags) {
         let _ = marks;

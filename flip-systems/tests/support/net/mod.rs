@@ -32,7 +32,7 @@ where
         ip("link set lo up");
         cable();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        runtime.block_on(async { timeout(Duration::from_secs(30), test()).await.expect("the test hangs") });
+        runtime.block_on(async { timeout(super::TIMEOUT, test()).await.expect("the test hangs") });
     });
 }
 

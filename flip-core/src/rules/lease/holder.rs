@@ -266,8 +266,15 @@ impl LeaseHolder {
     #[must_use]
     pub fn deadline(&self, at: usize) -> Option<Time> {
         self.claims[at]?;
-        // Runs for every item several times a second, so it does not allocate.
-        let mut times = [Time::ZERO; limits::MAX_ALL_VOTING_SERVERS];
+        // Runs for every item several times a second, so it allocates only for a long list of `voters`.
+        let mut on_stack = [Time::ZERO; limits::MAX_ALL_VOTING_SERVERS];
+        let mut on_heap;
+        let times = if self.voters.len() <= on_stack.len() {
+            &mut on_stack[..]
+        } else {
+            on_heap = vec![Time::ZERO; self.voters.len()];
+            &mut on_heap[..]
+        };
         let mut count = 0;
         for until in self.voters.iter().filter_map(|voter| self.grants.get(voter)?.until(at)) {
             times[count] = until;
@@ -349,6 +356,17 @@ mod tests {
         assert_eq!(holder.deadline(0), Some(at(1400) + L), "an older refusal is ignored");
         holder.answered(2, X, 1, at(1400), ClaimResponse::Refused, at(2000));
         assert_eq!(holder.deadline(0), Some(at(1200) + L));
+    }
+
+    #[test]
+    fn a_list_of_voters_may_be_longer_than_the_default_one() {
+        let voters: Vec<_> = (0..limits::MAX_ALL_VOTING_SERVERS + 2).collect();
+        let mut holder = LeaseHolder::new(2, &voters, voters.len() / 2 + 1, L, 9);
+        holder.claim(0);
+        for voter in voters {
+            grant(&mut holder, voter, 1000, 1000);
+        }
+        assert_eq!(holder.deadline(0), Some(at(1000) + L));
     }
 
     #[test]

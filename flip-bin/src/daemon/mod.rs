@@ -291,6 +291,8 @@ impl Daemon {
         tokio::spawn(pool::watch(node.clone(), hooks.pool_problems.clone(), paths.server_dir));
         tokio::spawn(recorder.clone().run(watched_items));
         let flip = builder.program(hooks).start().await?;
+        // Before the API answers: a client may send a signal as soon as it does.
+        let signals = Signals::install()?;
 
         // The tasks that need a started node.
         tokio::spawn(freeze_expiry::watch(node.clone()));
@@ -314,7 +316,7 @@ impl Daemon {
             let Err(error) = children::reap().await;
             tracing::warn!(%error, "cannot wait for processes that checks and hooks leave behind");
         });
-        run_node(flip, reloader, recorder, api).await
+        run_node(flip, signals, reloader, recorder, api).await
     }
 }
 
@@ -326,17 +328,34 @@ fn raise_priority() {
     }
 }
 
+/// The signals that a running daemon handles.
+struct Signals {
+    terminate: Signal,
+    interrupt: Signal,
+    hangup: Signal,
+    announce: Signal,
+}
+
+impl Signals {
+    fn install() -> std::io::Result<Self> {
+        Ok(Self {
+            terminate: signal(SignalKind::terminate())?,
+            interrupt: signal(SignalKind::interrupt())?,
+            hangup: signal(SignalKind::hangup())?,
+            announce: signal(SignalKind::user_defined1())?,
+        })
+    }
+}
+
 /// Runs the node and handles signals, until the node has left or a second signal forces an exit.
 async fn run_node(
     flip: Flip,
+    signals: Signals,
     reloader: Arc<ConfigReloader>,
     recorder: OutageRecorder,
     api: ApiState,
 ) -> Outcome {
-    let mut terminate = signal(SignalKind::terminate())?;
-    let mut interrupt = signal(SignalKind::interrupt())?;
-    let mut hangup = signal(SignalKind::hangup())?;
-    let mut announce = signal(SignalKind::user_defined1())?;
+    let Signals { mut terminate, mut interrupt, mut hangup, mut announce } = signals;
     let node = flip.handle();
     let mut first_signal_at: Option<Time> = None;
     flip_systems::return_memory();

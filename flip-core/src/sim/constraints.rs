@@ -13,7 +13,7 @@ use crate::config::{PlacementConstraints, System};
 
 /// The limits of one address. Servers and addresses are given by their numbers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SimItemConstraints {
+pub struct Limits {
     /// The servers that may hold it; all if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub servers: Vec<usize>,
@@ -26,7 +26,7 @@ pub struct SimItemConstraints {
 }
 
 /// Gives the addresses of a system their limits.
-pub(super) fn apply(limits: &BTreeMap<usize, SimItemConstraints>, system: &mut System) {
+pub(super) fn apply(limits: &BTreeMap<usize, Limits>, system: &mut System) {
     for (at, limits) in limits {
         let apart = limits.apart.iter().filter_map(|other| Some(system.items.get(*other)?.id));
         let placing = PlacementConstraints {
@@ -58,12 +58,12 @@ pub(super) fn draw(case: &mut SimCase) {
             some
         };
         let (mut own, next) =
-            (SimItemConstraints { servers: some(3), ..SimItemConstraints::default() }, some(2));
+            (Limits { servers: some(3), ..Limits::default() }, some(2));
         own.next = next;
         if at > 0 && rng.random_ratio(1, 3) {
             own.apart.push(rng.random_range(0..at));
         }
-        if own != SimItemConstraints::default() {
+        if own != Limits::default() {
             limits.insert(at, own);
         }
     }

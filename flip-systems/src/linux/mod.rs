@@ -26,5 +26,6 @@ pub(crate) mod own_address;
 pub mod privileges;
 #[cfg(feature = "ip")]
 pub(crate) mod sockdiag;
+pub(crate) mod sync;
 #[expect(unsafe_code, reason = "the system calls that no safe crate wraps; each call has its proof")]
 pub(crate) mod sys;

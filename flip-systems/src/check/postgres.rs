@@ -24,6 +24,8 @@ use tokio_postgres::{CancelToken, Client, NoTls, SimpleQueryMessage, SimpleQuery
 use tokio_rustls::TlsConnector;
 
 use super::tcp;
+use crate::linux::errno::describe_os_error;
+use crate::linux::privileges::why_unreadable;
 use crate::net::tls::{self, TrustAnchors};
 
 /// How long cancelling a query may take.
@@ -78,9 +80,7 @@ impl PostgresConnector {
         if host.starts_with('/') {
             let path = format!("{host}/.s.PGSQL.{port}");
             let connected = UnixStream::connect(&path).await;
-            let refused = |error| {
-                format!("{LOGIN_ERROR_PREFIX}{path}: {}", crate::linux::errno::describe_os_error(&error))
-            };
+            let refused = |error| format!("{LOGIN_ERROR_PREFIX}{path}: {}", describe_os_error(&error));
             return Ok(PostgresStream(Box::new(connected.map_err(refused)?)));
         }
         let to = CheckEndpoint { host: host.clone(), port: *port };
@@ -220,16 +220,10 @@ impl PostgresSession {
         let mut config = tokio_postgres::Config::new();
         config.user(&login.user).dbname(&login.database).application_name("flip");
         if let Some(file) = &login.password_file {
-            let content = super::run_blocking({
-                let file = file.clone();
-                move || std::fs::read(file)
-            })
-            .await?
-            .map_err(|error| {
-                format!(
-                    "cannot read the password file {file}: {}",
-                    crate::linux::privileges::why_unreadable(&error)
-                )
+            let path = file.clone();
+            let content = super::run_blocking(move || std::fs::read(path)).await?;
+            let content = content.map_err(|error| {
+                format!("cannot read the password file {file}: {}", why_unreadable(&error))
             })?;
             config.password(content.trim_ascii());
         }
@@ -271,11 +265,8 @@ impl PostgresSession {
                 (client, tokio::spawn(async move { drop(connection.await) }))
             }
         };
-        Ok(Self {
-            client,
-            connection: ConnectionTask(connection),
-            running: RunningQuery { connector, cancel_token: None },
-        })
+        let running = RunningQuery { connector, cancel_token: None };
+        Ok(Self { client, connection: ConnectionTask(connection), running })
     }
 
     async fn rows(&mut self, query: &str) -> Result<Vec<SimpleQueryRow>, String> {

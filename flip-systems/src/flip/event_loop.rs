@@ -52,28 +52,13 @@ struct HookCompletion {
     result: Result<(), String>,
 }
 
-struct StoreCompletion {
-    id: u64,
-    result: Result<(), String>,
-}
-
-struct CheckCompletion {
-    id: u64,
-    result: Result<(), CheckFault>,
-}
-
-struct LookupCompletion {
-    name: String,
-    result: Result<Vec<IpAddr>, String>,
-}
-
 /// The event that ended a wait.
 enum Wakeup {
     Lifecycle(LifecycleRequest),
     HookDone(HookCompletion),
-    CheckDone(CheckCompletion),
-    StoreDone(StoreCompletion),
-    LookupDone(LookupCompletion),
+    CheckDone(u64, Result<(), CheckFault>),
+    StoreDone(u64, Result<(), String>),
+    LookupDone(String, Result<Vec<IpAddr>, String>),
     /// An item appeared or vanished without a hook. The reference is the system's own; it is mapped
     /// to the config when it is handled, because the config may change in between.
     Drift(ItemRef, bool),
@@ -129,7 +114,7 @@ pub(super) struct EventLoop {
     metrics: Metrics,
     notifier: Notifier,
     /// The results of health checks. The core limits how many run at a time.
-    check_results: (mpsc::UnboundedSender<CheckCompletion>, mpsc::UnboundedReceiver<CheckCompletion>),
+    check_results: (mpsc::UnboundedSender<Wakeup>, mpsc::UnboundedReceiver<Wakeup>),
     suspend_detector: SuspendDetector,
     alarm: Alarm,
     hook_results: (mpsc::UnboundedSender<HookCompletion>, mpsc::UnboundedReceiver<HookCompletion>),
@@ -146,9 +131,9 @@ pub(super) struct EventLoop {
     /// The results of refreshes that the node has not been given yet.
     refresh_results: VecDeque<(u64, Vec<usize>)>,
     /// The results of writing the catalog.
-    store_results: (mpsc::UnboundedSender<StoreCompletion>, mpsc::UnboundedReceiver<StoreCompletion>),
+    store_results: (mpsc::UnboundedSender<Wakeup>, mpsc::UnboundedReceiver<Wakeup>),
     /// The results of looking up host names.
-    lookup_results: (mpsc::UnboundedSender<LookupCompletion>, mpsc::UnboundedReceiver<LookupCompletion>),
+    lookup_results: (mpsc::UnboundedSender<Wakeup>, mpsc::UnboundedReceiver<Wakeup>),
     /// The host names whose last lookup failed.
     unresolved_names: BTreeSet<String>,
     /// The commands that run only while their item is here.
@@ -164,18 +149,7 @@ pub(super) struct EventLoop {
 
 impl EventLoop {
     pub(super) fn new(setup: EventLoopSetup) -> Result<Self, Error> {
-        let EventLoopSetup {
-            node,
-            config,
-            port,
-            listener,
-            registry,
-            systems,
-            witness,
-            checks,
-            program,
-            inbox,
-        } = setup;
+        let EventLoopSetup { node, config, .. } = setup;
         let alarm = Alarm::new().map_err(|source| Error::Kernel { doing: "create a timer", source })?;
         let metrics = Metrics::new(&config, clock::now());
         let commands = CommandRegistry::default();
@@ -186,14 +160,14 @@ impl EventLoop {
             filter: watch::Sender::new(Arc::clone(node.filter())),
             node,
             config,
-            port,
-            listener: Some(listener),
-            registry,
-            systems,
-            witness,
-            checks,
-            program,
-            inbox,
+            port: setup.port,
+            listener: Some(setup.listener),
+            registry: setup.registry,
+            systems: setup.systems,
+            witness: setup.witness,
+            checks: setup.checks,
+            program: setup.program,
+            inbox: setup.inbox,
             causes: MoveCauses::default(),
             metrics,
             notifier: Notifier::default(),
@@ -284,9 +258,9 @@ impl EventLoop {
                 (item, runs) = self.notifier.next_preparation() => Wakeup::Preparing(item, runs),
                 Some(present) = own_address.recv() => Wakeup::OwnAddress(present),
                 nonce = next_witness_reply(self.witness.as_ref()) => Wakeup::Witness(nonce.map_err(wait_error)?),
-                Some(completion) = self.check_results.1.recv() => Wakeup::CheckDone(completion),
-                Some(completion) = self.store_results.1.recv() => Wakeup::StoreDone(completion),
-                Some(completion) = self.lookup_results.1.recv() => Wakeup::LookupDone(completion),
+                Some(done) = self.check_results.1.recv() => done,
+                Some(done) = self.store_results.1.recv() => done,
+                Some(done) = self.lookup_results.1.recv() => done,
                 Some(frame) = self.frames.1.recv() => Wakeup::Frame(frame),
                 Some(request) = self.inbox.requests.recv() => Wakeup::Request(request),
                 message = self.systems.next_message() => Wakeup::BusMessage(message),
@@ -391,16 +365,14 @@ impl EventLoop {
                     self.handle_hook_result(completion);
                 }
             }
-            Wakeup::CheckDone(CheckCompletion { id, result }) => self.feed(Input::Checked { id, result }),
-            Wakeup::StoreDone(StoreCompletion { id, result }) => self.feed(Input::Stored { id, result }),
-            Wakeup::LookupDone(LookupCompletion { name, result }) => {
+            Wakeup::CheckDone(id, result) => self.feed(Input::Checked { id, result }),
+            Wakeup::StoreDone(id, result) => self.feed(Input::Stored { id, result }),
+            Wakeup::LookupDone(name, result) => {
                 match &result {
                     Err(why) if self.unresolved_names.insert(name.clone()) => {
                         tracing::warn!("cannot find the address of {name}: {why}; trying again");
                     }
-                    Ok(_) if self.unresolved_names.remove(&name) => {
-                        tracing::info!("resolved {name}")
-                    }
+                    Ok(_) if self.unresolved_names.remove(&name) => tracing::info!("resolved {name}"),
                     _ => {}
                 }
                 self.feed(Input::LookedUp { name, result });
@@ -432,8 +404,8 @@ impl EventLoop {
     /// Handles one frame and one result of a catalog write. Hook results have priority in the
     /// `select!`, and a long series of them must not starve these two.
     fn poll_store_and_stream(&mut self) {
-        if let Ok(completion) = self.store_results.1.try_recv() {
-            self.handle_wakeup(Wakeup::StoreDone(completion));
+        if let Ok(done) = self.store_results.1.try_recv() {
+            self.handle_wakeup(done);
         }
         if let Ok(frame) = self.frames.1.try_recv() {
             self.handle_wakeup(Wakeup::Frame(frame));
@@ -650,7 +622,7 @@ impl EventLoop {
             tokio::spawn(async move {
                 let result = resolve_host(&name).await;
                 // The loop may have stopped meanwhile.
-                let _ = results.send(LookupCompletion { name, result });
+                let _ = results.send(Wakeup::LookupDone(name, result));
             });
         }
     }
@@ -683,7 +655,7 @@ impl EventLoop {
             Output::StoreCatalog { id, bytes, whole } => {
                 let results = self.store_results.0.clone();
                 // The loop may have stopped meanwhile.
-                let done = Box::new(move |result| drop(results.send(StoreCompletion { id, result })));
+                let done = Box::new(move |result| drop(results.send(Wakeup::StoreDone(id, result))));
                 self.program.store_catalog(bytes, whole, done);
             }
             Output::Stream { to, data } => {
@@ -701,15 +673,13 @@ impl EventLoop {
                 tokio::spawn(async move {
                     tokio::select! {
                         // The loop may have stopped meanwhile.
-                        result = run => drop(results.send(CheckCompletion { id: call.id, result })),
+                        result = run => drop(results.send(Wakeup::CheckDone(call.id, result))),
                         () = results.closed() => {}
                     }
                 });
             }
-            Output::Done { asker, result } => {
-                self.complete_command(asker, result.map_err(CommandError::Refused))
-            }
-            Output::Late { asker, how_far } => self.complete_command(asker, Err(CommandError::Late(how_far))),
+            Output::Done { asker, result } => self.complete(asker, result.map_err(CommandError::Refused)),
+            Output::Late { asker, how_far } => self.complete(asker, Err(CommandError::Late(how_far))),
             Output::Left => self.has_left = true,
             Output::Refresh(call) => {
                 let gone = self.systems.refresh(&call);
@@ -765,7 +735,7 @@ impl EventLoop {
         });
     }
 
-    fn complete_command(&mut self, asker: u64, result: Result<String, CommandError>) {
+    fn complete(&mut self, asker: u64, result: Result<String, CommandError>) {
         if let Some(reply) = self.pending_commands.remove(&asker) {
             // The client may be gone.
             let _ = reply.send(result);
@@ -779,13 +749,8 @@ impl EventLoop {
         }
         self.checks.adopt(&config);
         if config.witness != self.config.witness {
-            self.witness = match config.witness.map(Witness::open).transpose() {
-                Ok(witness) => witness,
-                Err(error) => {
-                    tracing::error!(%error, "cannot ping the new witness: the votes of this node do not count until it can");
-                    None
-                }
-            };
+            self.witness = config.witness.map(Witness::open).transpose().unwrap_or_else(|error| {
+                    tracing::error!(%error, "cannot ping the new witness: the votes of this node do not count until it can"); None });
         }
         if config.my().addr != self.config.my().addr {
             let (old, new) = (self.config.my().addr, config.my().addr);

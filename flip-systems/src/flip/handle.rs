@@ -203,9 +203,11 @@ impl Handle {
     /// # Errors
     /// When the node rejects it, or the node has ended.
     pub async fn command(&self, command: Command) -> Result<String, CommandError> {
-        let response =
-            self.request(|reply| LoopRequest::Command(RequestOrigin::Operator, command, reply)).await;
-        response.ok_or(CommandError::Ended)?
+        self.command_from(RequestOrigin::Operator, command).await
+    }
+
+    async fn command_from(&self, origin: RequestOrigin, command: Command) -> Result<String, CommandError> {
+        self.request(|reply| LoopRequest::Command(origin, command, reply)).await.ok_or(CommandError::Ended)?
     }
 
     /// Answers a request that [`Program::asked`](super::Program::asked) received.
@@ -243,18 +245,14 @@ impl Handle {
     /// # Errors
     /// The result's own error, or that the node has ended.
     pub async fn reloaded(&self, result: Result<String, String>) -> Result<String, CommandError> {
-        let command = Command::Reloaded { result };
-        let response =
-            self.request(|reply| LoopRequest::Command(RequestOrigin::Script, command, reply)).await;
-        response.ok_or(CommandError::Ended)?
+        self.command_from(RequestOrigin::Script, Command::Reloaded { result }).await
     }
 
     /// Emits an audit event: who asked the embedding program for which change, from where, and with
     /// what result.
     pub async fn asked(&self, by: String, from: String, what: String, result: Result<String, String>) {
-        let command = Command::Asked { by, from, what, result };
         // A node that has ended reports nothing.
-        let _ = self.request(|reply| LoopRequest::Command(RequestOrigin::Script, command, reply)).await;
+        let _ = self.command_from(RequestOrigin::Script, Command::Asked { by, from, what, result }).await;
     }
 
     /// Adds an event of the embedding program to the node's history, with the next sequence number.
@@ -317,8 +315,7 @@ impl Handle {
     /// # Errors
     /// When there is no such item or more than one, or the node has ended.
     pub async fn why(&self, item: &str) -> Result<ItemExplanation, CommandError> {
-        let item = item.to_owned();
-        let response = self.request(|reply| LoopRequest::Why(item, reply)).await;
+        let response = self.request(|reply| LoopRequest::Why(item.to_owned(), reply)).await;
         response.ok_or(CommandError::Ended)?.map_err(CommandError::Refused)
     }
 
@@ -328,8 +325,8 @@ impl Handle {
     /// # Errors
     /// As [`Handle::why`].
     pub async fn seat(&self, item: &str, start: CommandRegistration) -> Result<CommandHandle, CommandError> {
-        let item = item.to_owned();
-        let response = self.request(|reply| LoopRequest::RegisterCommand(item, start, reply)).await;
+        let response =
+            self.request(|reply| LoopRequest::RegisterCommand(item.to_owned(), start, reply)).await;
         response.ok_or(CommandError::Ended)?.map_err(CommandError::Refused)
     }
 

@@ -6,10 +6,12 @@
 //! late, it learns how many records it missed.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use flip_core::record::Record;
 use tokio::sync::watch;
+
+use crate::linux::sync::lock;
 
 /// The maximum number of records that are kept.
 pub const MAX_HISTORY_RECORDS: usize = 4096;
@@ -90,11 +92,6 @@ pub(super) fn channel() -> (HistoryWriter, HistoryHandle) {
     let ring = Arc::new(Mutex::new(HistoryRing::default()));
     let (newest, seen) = watch::channel(0);
     (HistoryWriter { ring: Arc::clone(&ring), newest }, HistoryHandle { ring, newest: seen })
-}
-
-fn lock(ring: &Mutex<HistoryRing>) -> MutexGuard<'_, HistoryRing> {
-    // No code panics between two changes that belong together.
-    ring.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl HistoryWriter {

@@ -9,14 +9,14 @@ mod failover;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use flip_core::config::Config;
 use flip_core::event::{AbstainReason, CaseCause, Event, ItemState, Reason, Refusal};
 use flip_core::record::Record;
 use flip_core::status::{ExposureCause, MemberState};
-use flip_core::tally::{RTT_BUCKETS_US, RttHistogram, TrafficByKind};
+use flip_core::tally::{RTT_BUCKETS_US, RttHistogram};
 use flip_core::{HookAction, Node, Time};
 use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet, text};
 use prometheus_client::metrics::MetricType;
@@ -27,6 +27,8 @@ use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::{Metric, Registry, Unit};
 
 use failover::FailoverMetrics;
+
+use crate::linux::sync::lock;
 
 /// The content type of the text, for the header of a reply.
 pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -114,27 +116,18 @@ impl Metrics {
     pub(super) fn new(config: &Config, now: Time) -> Self {
         let mut registry = Registry::with_prefix("flip");
         let r = &mut registry;
-        let seconds: fn() -> Histogram = || Histogram::new(DURATION_BUCKETS);
-        let loop_lag = Histogram::new(DURATION_BUCKETS);
-        r.register_with_unit(
-            "loop_late",
-            "Delay between a timer becoming due and the event loop handling it",
-            Unit::Seconds,
-            loop_lag.clone(),
-        );
-        let hook_duration = HistogramFamily::new_with_constructor(seconds);
+        let help = "Delay between a timer becoming due and the event loop handling it";
+        let loop_lag = register_seconds(r, "loop_late", help, duration_histogram());
+        let hook_duration = HistogramFamily::new_with_constructor(duration_histogram);
         let help =
             "Duration of hooks, by system, action (alive, down, announce, post) and result (ok, error)";
-        r.register_with_unit("hook_duration", help, Unit::Seconds, hook_duration.clone());
-        let round_trips = RoundTripHistogram::default();
+        let hook_duration = register_seconds(r, "hook_duration", help, hook_duration);
         let help = "Round-trip time of this node's answered probes";
-        r.register_with_unit("probe_round_trip", help, Unit::Seconds, round_trips.clone());
-        let view_divergence = SecondsGauge::default();
+        let round_trips = register_seconds(r, "probe_round_trip", help, RoundTripHistogram::default());
         let help = "How long the membership view of any live member has differed from this node's";
-        r.register_with_unit("view_divergence", help, Unit::Seconds, view_divergence.clone());
-        let uptime = SecondsGauge::default();
-        r.register_with_unit("uptime", "Time since this node started", Unit::Seconds, uptime.clone());
-        let failover = FailoverMetrics::new(r, seconds);
+        let view_divergence = register_seconds(r, "view_divergence", help, SecondsGauge::default());
+        let uptime = register_seconds(r, "uptime", "Time since this node started", SecondsGauge::default());
+        let failover = FailoverMetrics::new(r);
         let metrics = Self {
             events: register(r, "events", "Events by kind and level, as flip events shows them"),
             verdicts: register(r, "verdicts", "Times a quorum declared a server down, by server"),
@@ -400,7 +393,11 @@ impl Metrics {
     fn collect_counters(&self, node: &Node) {
         let counters = node.counters();
         for (direction, kinds) in [("sent", &counters.sent), ("received", &counters.received)] {
-            self.collect_message_counters(direction, kinds);
+            for (kind, traffic) in kinds.iter() {
+                let by = [("kind", kind), ("direction", direction)];
+                set_counter(&self.messages, &by, traffic.count);
+                set_counter(&self.message_bytes, &by, traffic.bytes);
+            }
         }
         let (sent, bytes) = node.sent();
         set_counter(&self.datagrams, &[("direction", "sent")], sent);
@@ -423,13 +420,6 @@ impl Metrics {
         self.round_trips.set(&counters.round_trips);
     }
 
-    fn collect_message_counters(&self, direction: &str, kinds: &TrafficByKind) {
-        for (kind, traffic) in kinds.iter() {
-            set_counter(&self.messages, &[("kind", kind), ("direction", direction)], traffic.count);
-            set_counter(&self.message_bytes, &[("kind", kind), ("direction", direction)], traffic.bytes);
-        }
-    }
-
     fn collect_gauges(&self, node: &Node, now: Time) {
         let gauges = node.gauges(now);
         let config = node.config();
@@ -437,22 +427,15 @@ impl Metrics {
         for family in [&self.member_up, &self.items, &self.config_info] {
             family.clear();
         }
-        let state_name = |state: MemberState| match state {
-            MemberState::Unknown => "unknown",
-            MemberState::Up => "up",
-            MemberState::Suspect => "suspect",
-            MemberState::Down => "down",
-            MemberState::Left => "left",
-        };
-        for state in [
-            MemberState::Unknown,
-            MemberState::Up,
-            MemberState::Suspect,
-            MemberState::Down,
-            MemberState::Left,
+        for (state, name) in [
+            (MemberState::Unknown, "unknown"),
+            (MemberState::Up, "up"),
+            (MemberState::Suspect, "suspect"),
+            (MemberState::Down, "down"),
+            (MemberState::Left, "left"),
         ] {
             let count = gauges.members.iter().filter(|member| **member == state).count();
-            set_labeled_gauge(&self.members, &[("state", state_name(state))], count);
+            set_labeled_gauge(&self.members, &[("state", name)], count);
         }
         for (server, state) in gauges.members.iter().enumerate() {
             let up = state.is_up();
@@ -469,11 +452,8 @@ impl Metrics {
             set_labeled_gauge(&self.items_wrong, &[("what", what)], count);
         }
         for by in ExposureCause::ALL {
-            set_labeled_gauge(
-                &self.items_exposed,
-                &[("by", by.name())],
-                gauges.exposed.get(&by).copied().unwrap_or_default(),
-            );
+            let count = gauges.exposed.get(&by).copied().unwrap_or_default();
+            set_labeled_gauge(&self.items_exposed, &[("by", by.name())], count);
         }
         set_gauge(&self.quorum, usize::from(node.has_quorum()));
         set_gauge(&self.voters_needed, config.quorum);
@@ -498,6 +478,15 @@ fn register<M: Metric + Clone + Default>(registry: &mut Registry, name: &str, he
     let metric = M::default();
     registry.register(name, help, metric.clone());
     metric
+}
+
+fn register_seconds<M: Metric + Clone>(registry: &mut Registry, name: &str, help: &str, metric: M) -> M {
+    registry.register_with_unit(name, help, Unit::Seconds, metric.clone());
+    metric
+}
+
+fn duration_histogram() -> Histogram {
+    Histogram::new(DURATION_BUCKETS)
 }
 
 fn labels(labels: &[(&'static str, &str)]) -> Labels {
@@ -528,7 +517,7 @@ struct RoundTripHistogram(Arc<Mutex<RttHistogram>>);
 impl RoundTripHistogram {
     fn set(&self, round_trips: &RttHistogram) {
         // The value is replaced as a whole, so a panic leaves no partial one.
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = round_trips.clone();
+        *lock(&self.0) = round_trips.clone();
     }
 }
 
@@ -540,7 +529,7 @@ impl fmt::Debug for RoundTripHistogram {
 
 impl EncodeMetric for RoundTripHistogram {
     fn encode(&self, mut encoder: MetricEncoder) -> fmt::Result {
-        let round_trips = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let round_trips = lock(&self.0).clone();
         let bounds = RTT_BUCKETS_US.iter().map(|micros| Duration::from_micros(*micros).as_secs_f64());
         let longer = round_trips.count - round_trips.buckets.iter().sum::<u64>();
         let mut buckets: Vec<_> = bounds.zip(round_trips.buckets).collect();

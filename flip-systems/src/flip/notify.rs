@@ -157,21 +157,12 @@ impl Notifier {
         environment.extend([("FLIP_EVENT", event.to_owned()), ("FLIP_REASON", reason(cause).to_owned())]);
         environment.extend(outage.map(|outage| ("FLIP_AFTER_MS", outage.as_millis().to_string())));
         let timeout = system.hooks.timeout.unwrap_or(config.timing.hook_timeout);
-        let notification = ItemNotification {
-            program: Arc::clone(program),
-            event,
-            item: item.name.clone(),
-            environment,
-            timeout,
-        };
+        let program = Arc::clone(program);
+        let notification = ItemNotification { program, event, item: item.name.clone(), environment, timeout };
         let sender = self.items.entry(item.id).or_insert_with(|| {
             let (sender, changes) = watch::channel(None);
-            self.programs.spawn(run_notifications(
-                changes,
-                Arc::clone(&self.permits),
-                item.id,
-                self.preparing.0.clone(),
-            ));
+            let permits = Arc::clone(&self.permits);
+            self.programs.spawn(run_notifications(changes, permits, item.id, self.preparing.0.clone()));
             sender
         });
         sender.send_replace(Some(notification));
@@ -200,13 +191,13 @@ impl ItemNotification {
         let timeout_message = format!("{} took longer than {timeout:?} and was ended", program.path);
         let error = match external::with_timeout(timeout, &timeout_message, run).await {
             Ok(Ok(None)) => return,
-            Ok(Ok(Some(last_line))) => {
+            Ok(Ok(Some(said))) => {
                 // A shell script that continues after a failed command still exits with 0, so this
                 // may be the only trace.
                 return tracing::info!(
                     item,
                     event,
-                    said = last_line,
+                    said,
                     "the program under `notify` wrote to standard error"
                 );
             }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::future::Future;
 use std::sync::Arc;
 
-use flip_core::config::{Config, HANDLERS, RUN_HANDLERS};
+use flip_core::config::{Config, HANDLERS, RUN_HANDLERS, System as Spec};
 
 use crate::lua::{Engine, LuaPost, LuaSystem};
 use crate::run::RunSystem;
@@ -83,11 +83,7 @@ impl Registry {
     }
 
     /// Returns the scripts of a system, if its handler is a script.
-    fn lua_system(
-        &self,
-        config: &Config,
-        system: &flip_core::config::System,
-    ) -> Option<Result<LuaSystem, OpenError>> {
+    fn lua_system(&self, config: &Config, system: &Spec) -> Option<Result<LuaSystem, OpenError>> {
         let engine = self.lua.as_ref()?;
         // A script may be named `run_up` too. The native handler applies only to systems of `flip
         // run`.
@@ -96,11 +92,8 @@ impl Registry {
         if is_native || engine.script(&system.alive).is_none() {
             return None;
         }
-        let opened = LuaSystem::new(
-            Arc::clone(engine),
-            system,
-            system.hooks.timeout.unwrap_or(config.timing.hook_timeout),
-        );
+        let timeout = system.hooks.timeout.unwrap_or(config.timing.hook_timeout);
+        let opened = LuaSystem::new(Arc::clone(engine), system, timeout);
         Some(opened.map_err(|name| OpenError::UnknownHandler {
             system: system.name.clone(),
             key: "down",
@@ -113,7 +106,7 @@ impl Registry {
     pub(super) fn external_system(
         &self,
         config: &Config,
-        system: &flip_core::config::System,
+        system: &Spec,
     ) -> Option<Result<Arc<dyn System>, OpenError>> {
         if let Some(programs) = &system.hooks.programs {
             return Some(Ok(Arc::new(ProgramSystem::new(programs.clone(), &config.my().id, system))));
@@ -122,10 +115,7 @@ impl Registry {
     }
 
     /// Returns the `post` hook of a system, if it has one.
-    pub(super) fn post_hook_for(
-        &self,
-        system: &flip_core::config::System,
-    ) -> Result<Option<SystemPostHook>, OpenError> {
+    pub(super) fn post_hook_for(&self, system: &Spec) -> Result<Option<SystemPostHook>, OpenError> {
         let Some(name) = &system.hooks.post else { return Ok(None) };
         if system.trial {
             return Ok(None);
@@ -157,7 +147,7 @@ impl Registry {
     }
 
     /// Returns the position of a system's handler.
-    pub(super) fn handler_index(&self, system: &flip_core::config::System) -> Result<usize, OpenError> {
+    pub(super) fn handler_index(&self, system: &Spec) -> Result<usize, OpenError> {
         let unknown = |key, name: &str| {
             let known = self.names().map(|(a, d)| if key == "alive" { a } else { d });
             OpenError::UnknownHandler {
@@ -167,11 +157,8 @@ impl Registry {
                 known: known.map(str::to_owned).collect(),
             }
         };
-        let position = self
-            .handlers
-            .iter()
-            .position(|h| h.alive() == system.alive)
-            .ok_or_else(|| unknown("alive", &system.alive))?;
+        let position = self.handlers.iter().position(|h| h.alive() == system.alive);
+        let position = position.ok_or_else(|| unknown("alive", &system.alive))?;
         if self.handlers[position].down() == system.down {
             return Ok(position);
         }

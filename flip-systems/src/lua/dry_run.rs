@@ -3,7 +3,6 @@
 //! The body of a hook fails at its first action, or returns no table.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicU32;
 use std::time::{Duration, Instant};
 
 use mlua::thread::ThreadStatus;
@@ -46,16 +45,8 @@ fn run_chunk(bytecode: &[u8], file: &str, libraries: StdLib) -> Option<ChunkResu
     let setup =
         EngineSetup { log: Arc::new(NullLog), limits: ScriptLimits::default(), ..EngineSetup::new("") };
     let shared = Arc::new(EngineContext::new(&setup).ok()?);
-    let context = Arc::new(ApiContext {
-        meter: Arc::new(Meter::new(MAX_STEPS, false)),
-        shared: Arc::clone(&shared),
-        file: file.to_owned(),
-        system: String::new(),
-        item: String::new(),
-        logged_lines: AtomicU32::new(0),
-        is_dry_run: true,
-        plugin: None,
-    });
+    let meter = Arc::new(Meter::new(MAX_STEPS, false));
+    let context = Arc::new(ApiContext { is_dry_run: true, ..ApiContext::new(&shared, meter, file) });
     let sandbox = shared.sandbox(libraries, &context).ok()?;
     let chunk = sandbox.load_bytes(bytecode, file).ok()?;
     let thread = sandbox.lua.create_thread(chunk).ok()?;

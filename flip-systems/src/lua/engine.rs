@@ -2,7 +2,6 @@
 
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::atomic::AtomicU32;
 use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
@@ -332,14 +331,9 @@ async fn execute_call(shared: &Arc<EngineContext>, call: &ScriptCall) -> CallRep
     let start = Instant::now();
     let meter = Arc::new(Meter::new(shared.limits.steps, shared.measure_cpu));
     let context = Arc::new(ApiContext {
-        shared: Arc::clone(shared),
-        meter: Arc::clone(&meter),
-        file: call.script.file.clone(),
         system: call.system.clone(),
         item: call.item.clone(),
-        logged_lines: AtomicU32::new(0),
-        is_dry_run: false,
-        plugin: None,
+        ..ApiContext::new(shared, Arc::clone(&meter), &call.script.file)
     });
     let (result, memory) = match shared.sandbox(call.script.libraries, &context) {
         Ok(sandbox) => {

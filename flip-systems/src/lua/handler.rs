@@ -54,14 +54,11 @@ impl LuaSystem {
     pub fn call(&self, hook: ScriptHook, item: usize, context: &Context) -> Option<ScriptCall> {
         let spec = self.items.get(item)?;
         Some(ScriptCall {
-            script: self.script(hook)?,
-            hook,
-            system: self.system.clone(),
-            item: spec.name.clone(),
             own: spec.own.clone(),
             config: Arc::clone(&self.config),
             reason: reason(context.reason).to_owned(),
             timeout: context.timeout,
+            ..ScriptCall::new(&self.script(hook)?, hook, &self.system, &spec.name)
         })
     }
 

@@ -28,15 +28,8 @@ pub(super) fn hints_by_line(text: &str) -> BTreeMap<usize, String> {
 /// Returns the hook for which a script has a function that nobody calls. If such a script returns
 /// nothing, its author has forgotten to return the function.
 pub(super) fn unused_hook(text: &str) -> Option<&'static str> {
-    let hooks = [
-        ScriptHook::Alive,
-        ScriptHook::Down,
-        ScriptHook::Check,
-        ScriptHook::Observe,
-        ScriptHook::Announce,
-        ScriptHook::Post,
-    ];
-    hooks.map(ScriptHook::name).into_iter().find(|name| {
+    use ScriptHook::{Alive, Announce, Check, Down, Observe, Post};
+    [Alive, Down, Check, Observe, Announce, Post].map(ScriptHook::name).into_iter().find(|name| {
         let mut is_defined = false;
         for (before, after) in code_lines(text).flat_map(|line| word_matches(line, name)) {
             // Of `function M.alive`, only `function` stays.

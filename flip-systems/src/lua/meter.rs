@@ -3,7 +3,7 @@
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
@@ -11,6 +11,7 @@ use mlua::{Lua, VmState};
 use rustix::time::{ClockId, clock_gettime};
 
 use super::limits;
+use crate::linux::sync::lock;
 
 const RUNNING: u8 = 0;
 const OUT_OF_TIME: u8 = 1;
@@ -86,7 +87,7 @@ impl Meter {
             counter.store(0, Relaxed);
         }
         self.stop.store(RUNNING, Relaxed);
-        *self.stop_location.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *lock(&self.stop_location) = None;
     }
 
     /// Ends the call: code that runs in the state after this belongs to flip, and is not counted.
@@ -103,7 +104,7 @@ impl Meter {
     }
 
     pub(super) fn stop_location(&self) -> Option<String> {
-        self.stop_location.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        lock(&self.stop_location).clone()
     }
 
     pub(super) fn deadline(&self) -> Instant {
@@ -170,7 +171,7 @@ impl Meter {
             return Ok(VmState::Continue);
         };
         self.stop.store(stop, Relaxed);
-        *self.stop_location.lock().unwrap_or_else(PoisonError::into_inner) = script_location(lua);
+        *lock(&self.stop_location) = script_location(lua);
         self.abort_script(lua)
     }
 

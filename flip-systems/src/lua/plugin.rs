@@ -4,8 +4,7 @@
 //! deadline of its own. If one takes too long or fails, the error is logged, and the plugin
 //! continues.
 
-use std::sync::atomic::AtomicU32;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use mlua::{Function, Lua, Value};
@@ -19,6 +18,7 @@ use super::limits;
 use super::meter::{Meter, MeteredCall};
 use super::sandbox::Sandbox;
 use super::script::{Script, Scripts};
+use crate::linux::sync::lock;
 
 pub use crate::aliases::lua_plugin::*;
 
@@ -84,12 +84,6 @@ struct PluginTimer {
     function: Function,
 }
 
-impl PluginRegistry {
-    fn lock(&self) -> std::sync::MutexGuard<'_, PluginCallbacks> {
-        self.callbacks.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
 /// Creates `flip.every` and `flip.on`, which only plugins have.
 pub(in crate::lua) fn create_function(
     lua: &Lua,
@@ -117,7 +111,7 @@ fn register_timer(registry: &PluginRegistry, ms: &Value, function: Value) -> Res
     let Value::Function(function) = function else {
         return Err(format!("every: expected a function, found {}", function.type_name()));
     };
-    let mut registered = registry.lock();
+    let mut registered = lock(&registry.callbacks);
     if registered.timers.len() >= limits::MAX_PLUGIN_HANDLERS {
         return Err(format!("every: more than {} timers", limits::MAX_PLUGIN_HANDLERS));
     }
@@ -133,7 +127,7 @@ fn register_handler(registry: &PluginRegistry, event: &Value, function: Value) -
     let Value::Function(function) = function else {
         return Err(format!("on: expected a function, found {}", function.type_name()));
     };
-    let mut registered = registry.lock();
+    let mut registered = lock(&registry.callbacks);
     if registered.handlers.len() >= limits::MAX_PLUGIN_HANDLERS {
         return Err(format!("on: more than {} handlers", limits::MAX_PLUGIN_HANDLERS));
     }
@@ -301,10 +295,6 @@ impl Plugins {
     }
 }
 
-fn lock(plugins: &Mutex<Plugins>) -> std::sync::MutexGuard<'_, Plugins> {
-    plugins.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 async fn run_plugin(
     shared: Arc<EngineContext>,
     script: Arc<Script>,
@@ -331,7 +321,7 @@ async fn run_plugin(
     };
     let PluginInbox { mut events, mut stop_request } = inbox;
     loop {
-        let due = plugin.registry.lock().timers.iter().map(|timer| timer.due).min();
+        let due = lock(&plugin.registry.callbacks).timers.iter().map(|timer| timer.due).min();
         let timer = async {
             match due {
                 Some(due) => tokio::time::sleep_until(due).await,
@@ -371,16 +361,9 @@ struct Plugin {
 impl Plugin {
     async fn load(shared: Arc<EngineContext>, script: &Script, timeout: Duration) -> Result<Self, String> {
         let registry = Arc::new(PluginRegistry::default());
-        let context = Arc::new(ApiContext {
-            meter: Arc::new(Meter::new(shared.limits.steps, false)),
-            shared: Arc::clone(&shared),
-            file: script.file.clone(),
-            system: String::new(),
-            item: String::new(),
-            logged_lines: AtomicU32::new(0),
-            is_dry_run: false,
-            plugin: Some(Arc::clone(&registry)),
-        });
+        let meter = Arc::new(Meter::new(shared.limits.steps, false));
+        let plugin = Some(Arc::clone(&registry));
+        let context = Arc::new(ApiContext { plugin, ..ApiContext::new(&shared, meter, &script.file) });
         let describe =
             |error: mlua::Error| describe_error(&error, &script.file, &context.meter, &shared.limits);
         let sandbox = shared.sandbox(script.libraries, &context).map_err(describe)?;
@@ -395,23 +378,16 @@ impl Plugin {
 
     /// Calls one function, and stops it at its deadline.
     async fn call(&self, function: &Function, argument: Value) -> Result<(), String> {
-        let meter = &self.context.meter;
-        let file = &self.context.file;
-        self.sandbox.lua.set_memory_limit(self.context.shared.limits.memory).map_err(|e| e.to_string())?;
+        let ApiContext { shared, meter, file, .. } = &*self.context;
+        self.sandbox.lua.set_memory_limit(shared.limits.memory).map_err(|e| e.to_string())?;
         meter.start(self.timeout);
         self.context.logged_lines.store(0, std::sync::atomic::Ordering::Relaxed);
         let call = self.sandbox.enter.call_async::<Value>((function, argument));
-        let result = tokio::time::timeout_at(
-            meter.deadline().into(),
-            MeteredCall { call, meter: Arc::clone(meter), lua: self.sandbox.lua.clone() },
-        )
-        .await;
-        let result = match result {
+        let call = MeteredCall { call, meter: Arc::clone(meter), lua: self.sandbox.lua.clone() };
+        let result = match tokio::time::timeout_at(meter.deadline().into(), call).await {
             Ok(Ok(_)) if meter.stop_reason().is_none() => Ok(()),
-            Ok(Err(error)) => Err(describe_error(&error, file, meter, &self.context.shared.limits)),
-            Ok(Ok(_)) => {
-                Err(describe_error(&mlua::Error::runtime(""), file, meter, &self.context.shared.limits))
-            }
+            Ok(Err(error)) => Err(describe_error(&error, file, meter, &shared.limits)),
+            Ok(Ok(_)) => Err(describe_error(&mlua::Error::runtime(""), file, meter, &shared.limits)),
             Err(_) => Err(format!("{file}: took longer than {:?} and was stopped", self.timeout)),
         };
         meter.finish();
@@ -433,7 +409,8 @@ impl Plugin {
                 self.call_handlers(event.name(), make_argument).await;
             }
             PluginEvent::View => {
-                let has_handler = self.registry.lock().handlers.iter().any(|(name, _)| *name == "view");
+                let has_handler =
+                    lock(&self.registry.callbacks).handlers.iter().any(|(name, _)| *name == "view");
                 if !has_handler {
                     return;
                 }
@@ -451,7 +428,7 @@ impl Plugin {
     /// Calls all handlers of an event, in the order of their registration.
     async fn call_handlers(&self, name: &str, make_argument: impl Fn(&Lua) -> mlua::Result<Value>) {
         let handlers: Vec<Function> = {
-            let registered = self.registry.lock();
+            let registered = lock(&self.registry.callbacks);
             registered.handlers.iter().filter(|(on, _)| *on == name).map(|(_, f)| f.clone()).collect()
         };
         for handler in handlers {
@@ -468,7 +445,7 @@ impl Plugin {
     async fn run_due_timers(&self) {
         let now = Instant::now();
         let mut due = Vec::new();
-        for timer in self.registry.lock().timers.iter_mut().filter(|timer| timer.due <= now) {
+        for timer in lock(&self.registry.callbacks).timers.iter_mut().filter(|timer| timer.due <= now) {
             // Missed intervals are skipped.
             timer.due = now + timer.interval;
             due.push(timer.function.clone());
@@ -481,13 +458,8 @@ impl Plugin {
     }
 
     fn log_error(&self, error: &str) {
-        let line = ScriptLogLine {
-            level: ScriptLogLevel::Error,
-            script: &self.context.file,
-            system: "",
-            item: "",
-            text: error,
-        };
-        self.context.shared.log.line(&line);
+        let ApiContext { shared, file, .. } = &*self.context;
+        let level = ScriptLogLevel::Error;
+        shared.log.line(&ScriptLogLine { level, script: file, system: "", item: "", text: error });
     }
 }

@@ -211,8 +211,7 @@ impl Etcd {
                 }
                 request(self).await
             };
-            let result = attempt.await;
-            match result {
+            match attempt.await {
                 Ok(result) => return Ok(result),
                 Err(error) => why = error,
             }
@@ -381,10 +380,8 @@ impl Etcd {
         } else {
             Some(parse_response::<AuthenticateResponse>(&response)?.token)
         };
-        Ok(EtcdCredentials {
-            token,
-            basic: format!("Basic {}", STANDARD.encode(format!("{user}:{password}"))),
-        })
+        let basic = format!("Basic {}", STANDARD.encode(format!("{user}:{password}")));
+        Ok(EtcdCredentials { token, basic })
     }
 
     async fn request(&self, method: &str, path: &str, body: String) -> Result<HttpResponse, String> {
@@ -395,10 +392,7 @@ impl Etcd {
             true => Some(&credentials.basic),
             false => credentials.token.as_ref(),
         });
-        headers.extend(
-            authorization
-                .map(|authorization| ("Authorization".to_owned(), authorization.as_bytes().to_vec())),
-        );
+        headers.extend(authorization.map(|value| ("Authorization".to_owned(), value.as_bytes().to_vec())));
         http::send(HttpRequest {
             method: method.to_owned(),
             url: format!("{}{path}", self.pool.etcd[self.member]),

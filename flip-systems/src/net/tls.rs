@@ -240,16 +240,9 @@ impl ServerCertVerifier for TrustStoreVerifier {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        let error = match self.authorities.verify_server_cert(
-            end_entity,
-            intermediates,
-            server_name,
-            ocsp_response,
-            now,
-        ) {
-            Ok(verified) => return Ok(verified),
-            Err(error) => error,
-        };
+        let verified =
+            self.authorities.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now);
+        let Err(error) = verified else { return verified };
         let Some(parsed) = Certificate::parse(end_entity) else { return Err(error) };
         let has_wrong_purpose = matches!(
             error,

@@ -23,6 +23,7 @@ use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Notify;
 
+use crate::linux::sync::lock;
 use crate::linux::sys;
 use crate::process::trust;
 
@@ -48,14 +49,14 @@ struct RegisteredPid(u32);
 
 impl RegisteredPid {
     fn new(pid: u32) -> Self {
-        *OWN_PIDS.lock().unwrap_or_else(PoisonError::into_inner).entry(pid).or_default() += 1;
+        *lock(&OWN_PIDS).entry(pid).or_default() += 1;
         Self(pid)
     }
 }
 
 impl Drop for RegisteredPid {
     fn drop(&mut self) {
-        let mut own = OWN_PIDS.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut own = lock(&OWN_PIDS);
         if let Some(count) = own.get_mut(&self.0) {
             *count -= 1;
             if *count == 0 {
@@ -149,7 +150,7 @@ fn reap_zombies() {
     // A start in progress notifies `OWN_PIDS_CHANGED` when it is done.
     let Ok(_nobody_starts) = SPAWN_LOCK.try_write() else { return };
     while let Ok(Some(raw_pid)) = sys::peek_exited_child() {
-        let is_own = OWN_PIDS.lock().unwrap_or_else(PoisonError::into_inner).contains_key(&raw_pid);
+        let is_own = lock(&OWN_PIDS).contains_key(&raw_pid);
         let pid = i32::try_from(raw_pid).ok().and_then(Pid::from_raw);
         if is_own {
             return;

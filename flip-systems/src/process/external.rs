@@ -4,13 +4,14 @@ use std::future::Future;
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::Path;
 use std::process::Stdio;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use flip_core::CheckFault;
 use rustix::process::Pid;
 use tokio::process::Command;
 
+use crate::linux::sync::lock;
 use crate::process::runner::{self, RunError, RunOptions};
 use crate::process::{spawn_error, stuck_processes};
 
@@ -31,14 +32,14 @@ struct StderrTail(Arc<Mutex<Vec<u8>>>);
 
 impl StderrTail {
     fn append(&self, chunk: &[u8]) {
-        let mut output = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut output = lock(&self.0);
         output.extend_from_slice(chunk);
         let surplus = output.len().saturating_sub(STDERR_TAIL_BYTES);
         output.drain(..surplus);
     }
 
     fn last_line(&self) -> Option<String> {
-        let output = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let output = lock(&self.0);
         let text = String::from_utf8_lossy(&output);
         text.lines().map(str::trim).rfind(|line| !line.is_empty()).map(str::to_owned)
     }

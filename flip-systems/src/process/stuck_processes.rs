@@ -4,22 +4,24 @@
 //! more such process.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process_group};
+
+use crate::linux::sync::lock;
 
 /// The process groups of such programs, by the key of their run.
 static STUCK_GROUPS: Mutex<BTreeMap<String, Pid>> = Mutex::new(BTreeMap::new());
 
 /// Notes a process group that was killed.
 pub(crate) fn record(key: String, group: Pid) {
-    STUCK_GROUPS.lock().unwrap_or_else(PoisonError::into_inner).insert(key, group);
+    lock(&STUCK_GROUPS).insert(key, group);
 }
 
 /// Returns the process group of the last run with this key, if it was killed and has not exited.
 pub(crate) fn surviving_group(key: &str) -> Option<Pid> {
-    let mut groups = STUCK_GROUPS.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut groups = lock(&STUCK_GROUPS);
     let group = *groups.get(key)?;
     if test_kill_process_group(group) == Err(Errno::SRCH) {
         groups.remove(key);

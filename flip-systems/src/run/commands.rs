@@ -10,7 +10,7 @@
 mod first;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use flip_core::Time;
@@ -22,6 +22,7 @@ use tokio::sync::watch;
 pub use self::first::PrerequisiteProgress;
 use self::first::PrerequisiteState;
 use crate::linux::clock;
+use crate::linux::sync::lock;
 
 /// The longest time that a command may delay a planned move.
 pub const MAX_GRACE_PERIOD: Duration = Duration::from_secs(3600);
@@ -129,7 +130,7 @@ fn is_significant_change(sent: LeaseStatus, current: LeaseStatus) -> bool {
 impl CommandRegistry {
     fn lock(&self) -> MutexGuard<'_, CommandTable> {
         // No code panics between two changes that belong together.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     /// Adds a command. The returned handle reports whether it may run.

@@ -20,6 +20,7 @@ use flip_core::config::StartStopCommands;
 use serde::{Deserialize, Serialize};
 
 use super::supervisor::{CommandExit, ReceivedSignal, SIGTERM, ShellProcess, SignalFd, print_error, wait};
+use crate::linux::clock;
 
 pub use crate::aliases::run_first::*;
 
@@ -196,14 +197,14 @@ impl PrerequisiteRunner {
     /// limit. Returns `None` if it was killed.
     fn run(&mut self, text: &str, limit: Option<Duration>) -> io::Result<Option<CommandExit>> {
         let shell = ShellProcess::start(text)?;
-        let deadline = limit.map(|limit| crate::linux::clock::now() + limit);
+        let deadline = limit.map(|limit| clock::now() + limit);
         loop {
             let is_interrupted = self.poll_sigterm() && limit.is_none();
             if let Some(exit) = shell.try_wait()? {
                 return Ok(Some(exit));
             }
-            let remaining = deadline
-                .map_or(Duration::from_secs(3600), |deadline| deadline.since(crate::linux::clock::now()));
+            let remaining =
+                deadline.map_or(Duration::from_secs(3600), |deadline| deadline.since(clock::now()));
             if is_interrupted || remaining.is_zero() {
                 shell.kill();
                 while shell.try_wait()?.is_none() {

@@ -19,11 +19,12 @@ pub mod supervisor;
 
 use std::collections::BTreeSet;
 use std::future::ready;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 pub use commands::{CommandHandle, CommandRegistration, PrerequisiteProgress};
 
 pub use crate::aliases::run::*;
+use crate::linux::sync::lock;
 use crate::system::{Context, HookFuture, ObserveFuture, System};
 
 /// A system whose items only determine where commands run. The loop stops the commands of every
@@ -37,7 +38,7 @@ impl RunSystem {
     fn set(&self, item: usize, present: bool) -> HookFuture {
         let here = Arc::clone(&self.here);
         Box::pin(async move {
-            let mut here = here.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut here = lock(&here);
             let _ = if present { here.insert(item) } else { here.remove(&item) };
             Ok(())
         })
@@ -54,7 +55,7 @@ impl System for RunSystem {
     }
 
     fn observe(&self) -> ObserveFuture {
-        let here = self.here.lock().unwrap_or_else(PoisonError::into_inner);
+        let here = lock(&self.here);
         Box::pin(ready(Ok(here.iter().copied().collect())))
     }
 }

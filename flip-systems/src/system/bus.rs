@@ -12,13 +12,15 @@
 use std::any::Any;
 use std::collections::VecDeque;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 
 use flip_core::id::ItemRef;
 use flip_core::{AddressResponder, limits};
 use tokio::sync::Notify;
 
 pub use crate::aliases::system_bus::*;
+
+use crate::linux::sync::lock;
 
 /// How many messages may wait for the loop. It takes them as fast as it can, so this only has to
 /// hold a burst.
@@ -94,18 +96,18 @@ impl Bus {
     /// Returns the number of the server at this position of the current config.
     #[must_use]
     pub fn number(&self, position: usize) -> usize {
-        let numbers = self.numbers.lock().unwrap_or_else(PoisonError::into_inner);
+        let numbers = lock(&self.numbers);
         numbers.get(position).copied().unwrap_or(position)
     }
 
     /// Returns the position of the server with this number; `None` if the config does not have it.
     pub(crate) fn position(&self, number: usize) -> Option<usize> {
-        let numbers = self.numbers.lock().unwrap_or_else(PoisonError::into_inner);
+        let numbers = lock(&self.numbers);
         if numbers.is_empty() { Some(number) } else { numbers.iter().position(|known| *known == number) }
     }
 
     pub(crate) fn set_numbers(&self, numbers: Vec<usize>) {
-        *self.numbers.lock().unwrap_or_else(PoisonError::into_inner) = numbers;
+        *lock(&self.numbers) = numbers;
     }
 
     /// Sends a message to the server with the number `to`, or to all that are up. Returns false,
@@ -114,7 +116,7 @@ impl Bus {
         if data.len() > limits::MAX_USER_MESSAGE_LEN {
             return false;
         }
-        let mut waiting = self.messages.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut waiting = lock(&self.messages);
         if waiting.len() >= BUS_QUEUE_CAPACITY {
             return false;
         }
@@ -127,11 +129,11 @@ impl Bus {
     /// Returns the numbers of the other servers that are up as far as this one knows.
     #[must_use]
     pub fn members(&self) -> Vec<usize> {
-        self.members.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        lock(&self.members).clone()
     }
 
     pub(crate) fn set_members(&self, members: Vec<usize>) {
-        *self.members.lock().unwrap_or_else(PoisonError::into_inner) = members;
+        *lock(&self.members) = members;
         self.membership_changed.notify_one();
     }
 
@@ -144,7 +146,7 @@ impl Bus {
     /// Reports to the core what another server saw of an item that is here. If too many reports
     /// wait, the oldest are dropped.
     pub fn confirm(&self, confirmed: TakeoverCheckResult) {
-        let mut all = self.confirmations.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = lock(&self.confirmations);
         if all.len() >= BUS_QUEUE_CAPACITY {
             all.pop_front();
         }
@@ -154,11 +156,11 @@ impl Bus {
     }
 
     pub(crate) fn take_confirmation(&self) -> Option<TakeoverCheckResult> {
-        self.confirmations.lock().unwrap_or_else(PoisonError::into_inner).pop_front()
+        lock(&self.confirmations).pop_front()
     }
 
     pub(crate) fn take_message(&self) -> Option<BusMessage> {
-        self.messages.lock().unwrap_or_else(PoisonError::into_inner).pop_front()
+        lock(&self.messages).pop_front()
     }
 
     pub(crate) async fn next_confirmation(&self) -> TakeoverCheckResult {

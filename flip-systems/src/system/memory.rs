@@ -4,12 +4,13 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::future::ready;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use flip_core::HookAction;
 use flip_core::id::ItemRef;
 
 pub use crate::aliases::system_memory::*;
+use crate::linux::sync::lock;
 use crate::system::{
     Bus, Context, Drift, Handler, HookFuture, ObserveFuture, OpenError, OpenedSystems, System,
     SystemAssignment,
@@ -34,18 +35,13 @@ impl Memory {
     /// Returns the items that are up.
     #[must_use]
     pub fn up(&self) -> BTreeSet<ItemRef> {
-        self.lock().up.clone()
+        lock(&self.state).up.clone()
     }
 
     /// Returns the last [`MAX_RECORDED_CALLS`] hooks in the order in which they ran.
     #[must_use]
     pub fn calls(&self) -> Vec<(ItemRef, HookAction)> {
-        self.lock().calls.iter().copied().collect()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, MemoryState> {
-        // No code panics between two changes that belong together.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state).calls.iter().copied().collect()
     }
 }
 
@@ -64,13 +60,8 @@ impl Handler for Memory {
         _: &Arc<Drift>,
         _: &Arc<Bus>,
     ) -> Result<OpenedSystems, OpenError> {
-        let systems = systems
-            .iter()
-            .map(|assigned| {
-                let one = MemorySystem { memory: self.clone(), system: assigned.position };
-                Arc::new(one) as Arc<dyn System>
-            })
-            .collect();
+        let open = |system| Arc::new(MemorySystem { memory: self.clone(), system }) as Arc<dyn System>;
+        let systems = systems.iter().map(|assigned| open(assigned.position)).collect();
         Ok(OpenedSystems { systems, leftovers: Vec::new() })
     }
 }
@@ -85,7 +76,7 @@ impl MemorySystem {
         let item = ItemRef { system: self.system, item };
         let memory = self.memory.clone();
         Box::pin(async move {
-            let mut state = memory.lock();
+            let mut state = lock(&memory.state);
             match action {
                 HookAction::Alive => drop(state.up.insert(item)),
                 HookAction::Down => drop(state.up.remove(&item)),

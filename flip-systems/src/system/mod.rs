@@ -12,7 +12,7 @@ use std::fmt;
 use std::future::Future;
 use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use flip_core::Lifetime;
 use flip_core::config::Config;
@@ -22,6 +22,8 @@ use tokio::sync::Notify;
 
 pub use self::bus::{Bus, BusMessage, TakeoverCheckResult};
 pub use crate::aliases::system::*;
+
+use crate::linux::sync::lock;
 
 /// A running hook. It does nothing before it is polled; `Err` carries one line for the operator.
 pub type HookFuture = Pin<Box<dyn Future<Output = Result<(), String>> + Send>>;
@@ -227,14 +229,14 @@ impl Drift {
     /// Reports whether `item` is here. This replaces an earlier report about the same item that was
     /// not taken yet.
     pub fn put(&self, item: ItemRef, present: bool) {
-        self.changes.lock().unwrap_or_else(PoisonError::into_inner).insert(item, present);
+        lock(&self.changes).insert(item, present);
         self.change_ready.notify_one();
     }
 
     /// Discards a pending report about `item`, which is out of date because its system has changed
     /// the item.
     pub fn forget(&self, item: ItemRef) {
-        self.changes.lock().unwrap_or_else(PoisonError::into_inner).remove(&item);
+        lock(&self.changes).remove(&item);
     }
 
     /// Queues a report about an item. This replaces an earlier one of the same kind that was not
@@ -248,12 +250,12 @@ impl Drift {
             SystemReport::Conflict { .. } => SystemReportKind::Conflict,
             SystemReport::Looked(_) => SystemReportKind::ProbeResult,
         };
-        self.reports.lock().unwrap_or_else(PoisonError::into_inner).insert((item, kind), report);
+        lock(&self.reports).insert((item, kind), report);
         self.report_ready.notify_one();
     }
 
     pub(crate) fn take_report(&self) -> Option<(ItemRef, SystemReport)> {
-        let first = self.reports.lock().unwrap_or_else(PoisonError::into_inner).pop_first();
+        let first = lock(&self.reports).pop_first();
         first.map(|((item, _), report)| (item, report))
     }
 
@@ -268,7 +270,7 @@ impl Drift {
 
     pub(crate) async fn next_change(&self) -> (ItemRef, bool) {
         loop {
-            let change = self.changes.lock().unwrap_or_else(PoisonError::into_inner).pop_first();
+            let change = lock(&self.changes).pop_first();
             if let Some(change) = change {
                 return change;
             }
@@ -338,11 +340,8 @@ impl fmt::Display for OpenError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::UnknownHandler { system, key, name, known } => {
-                write!(
-                    f,
-                    "system {system}: unknown handler {name:?} under {key:?}; there are: {}",
-                    known.join(", ")
-                )
+                let known = known.join(", ");
+                write!(f, "system {system}: unknown handler {name:?} under {key:?}; there are: {known}")
             }
             Self::Mismatch { system, alive, down, expected } => write!(
                 f,

@@ -55,14 +55,10 @@ impl ProgramSystem {
         let path = program.path.clone();
         let input = input.to_string();
         Box::pin(async move {
-            if let Some(last_line) =
-                external::run(&path, &args, &environment, &input).await.map_err(CheckFault::text)?
-            {
-                tracing::info!(
-                    program = path,
-                    said = last_line,
-                    "a hook succeeded, and wrote to standard error"
-                );
+            let last_line =
+                external::run(&path, &args, &environment, &input).await.map_err(CheckFault::text)?;
+            if let Some(said) = last_line {
+                tracing::info!(program = path, said, "a hook succeeded, and wrote to standard error");
             }
             Ok(())
         })

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::future::ready;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -20,6 +20,7 @@ use serde_json::{Map, Value};
 use tokio::task::{AbortHandle, JoinHandle};
 
 pub use crate::aliases::system_tasks::*;
+use crate::linux::sync::lock;
 use crate::system::{
     Context, Drift, Handler, HookFuture, ObserveFuture, OpenError, OpenedSystems, System, SystemAssignment,
 };
@@ -119,16 +120,9 @@ struct RunningTask {
     join_handle: Arc<tokio::sync::Mutex<Option<JoinHandle<()>>>>,
 }
 
-impl RunningTasks {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<usize, RunningTask>> {
-        // No code panics between two changes that belong together.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
 impl Drop for RunningTasks {
     fn drop(&mut self) {
-        for task in self.lock().values() {
+        for task in lock(&self.0).values() {
             task.abort.abort();
         }
     }
@@ -145,7 +139,7 @@ impl System for TaskSystem {
         let at = ItemRef { system: self.position, item };
         Box::pin(async move {
             let all_tasks = Arc::downgrade(&running);
-            let mut running = running.lock();
+            let mut running = lock(&running.0);
             if let Some(existing) = running.get(&item).filter(|existing| !existing.abort.is_finished()) {
                 return if existing.is_stopping {
                     Err("its previous task has not stopped yet".to_owned())
@@ -165,7 +159,7 @@ impl System for TaskSystem {
     fn down(&self, item: usize, _: &Context) -> HookFuture {
         let running = Arc::clone(&self.running);
         Box::pin(async move {
-            let join_handle = match running.lock().get_mut(&item) {
+            let join_handle = match lock(&running.0).get_mut(&item) {
                 Some(task) => {
                     task.is_stopping = true;
                     task.abort.abort();
@@ -179,13 +173,13 @@ impl System for TaskSystem {
                 let _ = handle.await;
                 *join_handle = None;
             }
-            running.lock().remove(&item);
+            lock(&running.0).remove(&item);
             Ok(())
         })
     }
 
     fn observe(&self) -> ObserveFuture {
-        let running = self.running.lock();
+        let running = lock(&self.running.0);
         let here = running.iter().filter(|(_, task)| !task.abort.is_finished()).map(|(item, _)| *item);
         Box::pin(ready(Ok(here.collect())))
     }
@@ -225,7 +219,7 @@ async fn supervise_task(
     // Removed before the report, so that a call that brings the item up again does not find this
     // task.
     if let Some(running) = all_tasks.upgrade() {
-        running.lock().remove(&at.item);
+        lock(&running.0).remove(&at.item);
     }
     drift.put(at, false);
 }

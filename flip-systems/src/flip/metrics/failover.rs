@@ -15,10 +15,9 @@ use flip_core::event::{Event, ItemState, Reason};
 use flip_core::id::ItemRef;
 use flip_core::record::Record;
 use flip_core::{Node, Time};
-use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::{Registry, Unit};
 
-use super::{HistogramFamily, labels};
+use super::{HistogramFamily, duration_histogram, labels};
 
 /// Takeovers later than this after a verdict have other reasons for their delay.
 const FAILOVER_WINDOW: Duration = Duration::from_secs(60);
@@ -45,8 +44,8 @@ pub(super) struct FailoverMetrics {
 }
 
 impl FailoverMetrics {
-    pub(super) fn new(registry: &mut Registry, seconds: fn() -> Histogram) -> Self {
-        let phases = HistogramFamily::new_with_constructor(seconds);
+    pub(super) fn new(registry: &mut Registry) -> Self {
+        let phases = HistogramFamily::new_with_constructor(duration_histogram);
         let help = "Duration of the phases of failovers as seen by this node (detection, agreement, hook, announce, total)";
         registry.register_with_unit("failover", help, Unit::Seconds, phases.clone());
         for phase in PHASES {

@@ -186,11 +186,8 @@ impl SystemTable {
                 served.unwrap_or_else(|| ServedSystem::new(spec)).apply_config(spec, &mut finished);
             if !unserved.is_empty() || served.instances.is_empty() {
                 let items = unserved.into_iter().map(|at| spec.items[at].clone()).collect();
-                to_open.push(InstanceSpec {
-                    position,
-                    number: self.next_number,
-                    system: Spec { items, ..spec.clone() },
-                });
+                let system = Spec { items, ..spec.clone() };
+                to_open.push(InstanceSpec { position, number: self.next_number, system });
                 self.next_number += 1;
             }
             for (instance, opened) in served.instances.iter().enumerate() {
@@ -270,15 +267,7 @@ impl ServedSystem {
         for location in &mut locations {
             *location = location.and_then(|(instance, item)| Some((new_positions[instance]?, item)));
         }
-        (
-            Self {
-                spec: spec.clone(),
-                instances: remaining,
-                item_locations: locations,
-                unopened: Vec::new(),
-            },
-            unserved,
-        )
+        (Self { instances: remaining, item_locations: locations, ..Self::new(spec) }, unserved)
     }
 }
 
@@ -310,7 +299,10 @@ impl Systems {
         }
         let mut leftovers = Vec::new();
         for (handler, to_open) in by_handler {
-            let assigned: Vec<_> = to_open.iter().map(|pending| self.assignment(pending, config)).collect();
+            let assigned: Vec<_> = to_open
+                .iter()
+                .map(|pending| self.assignment(pending.number, &pending.system, config))
+                .collect();
             let result = registry.handlers[handler].open(&assigned, &self.drift, &self.bus)?;
             leftovers.extend(result.leftovers);
             opened.extend(to_open.into_iter().zip(result.systems));
@@ -335,13 +327,8 @@ impl Systems {
         }
     }
 
-    fn assignment<'a>(&self, pending: &'a InstanceSpec, config: &'a Config) -> SystemAssignment<'a> {
-        SystemAssignment {
-            position: pending.number,
-            system: &pending.system,
-            siblings: self.siblings,
-            config,
-        }
+    fn assignment<'a>(&self, position: usize, system: &'a Spec, config: &'a Config) -> SystemAssignment<'a> {
+        SystemAssignment { position, system, siblings: self.siblings, config }
     }
 
     /// Switches to another config, the one of `Output::Config`, within this call. Items in both are
@@ -369,13 +356,7 @@ impl Systems {
                 let items = instance.items.iter().enumerate();
                 let items: Vec<_> =
                     items.filter_map(|(at, item)| Some((at, &spec.items[(*item)?]))).collect();
-                let assigned = SystemAssignment {
-                    position: instance.number,
-                    system: spec,
-                    siblings: self.siblings,
-                    config,
-                };
-                instance.system.configure(&assigned, &items);
+                instance.system.configure(&self.assignment(instance.number, spec, config), &items);
             }
         }
         // Opened one by one, so that a failure does not affect the others.
@@ -387,11 +368,8 @@ impl Systems {
                 continue;
             };
             self.report_usable(config, &pending, Some(error.to_string()));
-            self.table.insert(
-                &pending,
-                Arc::new(UnopenedSystem(error.to_string())),
-                &config.systems[pending.position],
-            );
+            let unopened = Arc::new(UnopenedSystem(error.to_string()));
+            self.table.insert(&pending, unopened, &config.systems[pending.position]);
             if let Some(served) = self.table.systems.get_mut(&pending.position) {
                 served.unopened.push(pending.number);
             }

@@ -142,18 +142,18 @@ impl System for Stuck {
     }
 }
 
-#[test]
-fn a_stuck_hook_is_ended() {
-    on_runtime(async {
-        let mut registry = Registry::default();
-        registry.register(Stuck);
-        let systems = Systems::open_with(&registry, &config(&[("stuck_up", "stuck_down")])).unwrap();
-        let hook = tokio::spawn(systems.run(call(0, 0, HookAction::Alive)));
-        assert_eq!(hook.await.unwrap().unwrap_err(), "alive took longer than 20ms and was ended");
-        // Only the last report about an item counts.
-        assert_eq!(systems.drift().await, (ItemRef { system: 0, item: 0 }, false));
-        tokio::time::timeout(Duration::from_millis(10), systems.drift()).await.unwrap_err();
-    });
+#[tokio::test(start_paused = true)]
+async fn a_stuck_hook_is_ended() {
+    let start = tokio::time::Instant::now();
+    let mut registry = Registry::default();
+    registry.register(Stuck);
+    let systems = Systems::open_with(&registry, &config(&[("stuck_up", "stuck_down")])).unwrap();
+    let hook = tokio::spawn(systems.run(call(0, 0, HookAction::Alive)));
+    assert_eq!(hook.await.unwrap().unwrap_err(), "alive took longer than 20ms and was ended");
+    assert_eq!(start.elapsed(), Duration::from_millis(20));
+    // Only the last report about an item counts.
+    assert_eq!(systems.drift().await, (ItemRef { system: 0, item: 0 }, false));
+    tokio::time::timeout(Duration::from_millis(10), systems.drift()).await.unwrap_err();
 }
 
 /// The calls that a system received, by its number and its own positions.

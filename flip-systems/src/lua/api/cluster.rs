@@ -116,11 +116,7 @@ pub(in crate::lua) fn members(lua: &Lua, status: &Status) -> mlua::Result<Table>
         entry.raw_set("arbiter", member.arbiter)?;
         entry.raw_set("drained", member.drained)?;
         entry.raw_set("generation", member.generation.to_string())?;
-        let inactive = lua.create_table()?;
-        for reason in &member.inactive {
-            inactive.raw_push(reason.as_str())?;
-        }
-        entry.raw_set("inactive", inactive)?;
+        entry.raw_set("inactive", lua.create_sequence_from(member.inactive.iter().map(String::as_str))?)?;
         list.raw_push(entry)?;
     }
     Ok(list)
@@ -131,11 +127,7 @@ fn items(lua: &Lua, system: &str, status: &Status) -> mlua::Result<ApiResult<Tab
     for item in status.items.iter().filter(|item| item.system == system) {
         let entry = lua.create_table()?;
         entry.raw_set("item", item.item.as_str())?;
-        let wanted = lua.create_table()?;
-        for server in &item.wanted {
-            wanted.raw_push(server.as_str())?;
-        }
-        entry.raw_set("wanted", wanted)?;
+        entry.raw_set("wanted", lua.create_sequence_from(item.wanted.iter().map(String::as_str))?)?;
         let holders = lua.create_table()?;
         for holder in &item.holders {
             holders.raw_set(holder.server.as_str(), state_name(holder.state))?;

@@ -18,9 +18,10 @@ use mlua::{Function, IntoLuaMulti, Lua, LuaString, MultiValue, Table, Value};
 
 use super::engine::EngineContext;
 use super::host::{ScriptLogLevel, ScriptLogLine};
+use super::json;
+use super::limits::{self, MAX_TEXT_BYTES};
 use super::meter::Meter;
 use super::plugin::PluginRegistry;
-use super::{json, limits};
 use crate::net::http;
 
 /// The context for the functions of one state.
@@ -38,6 +39,22 @@ pub(in crate::lua) struct ApiContext {
     pub(in crate::lua) is_dry_run: bool,
     /// Collects the functions that a plugin registers.
     pub(in crate::lua) plugin: Option<Arc<PluginRegistry>>,
+}
+
+impl ApiContext {
+    /// Returns the context of a script that runs for no system or item.
+    pub(in crate::lua) fn new(shared: &Arc<EngineContext>, meter: Arc<Meter>, file: &str) -> Self {
+        Self {
+            shared: Arc::clone(shared),
+            meter,
+            file: file.to_owned(),
+            system: String::new(),
+            item: String::new(),
+            logged_lines: AtomicU32::new(0),
+            is_dry_run: false,
+            plugin: None,
+        }
+    }
 }
 
 /// Creates the prelude's function `native`. It takes a name, and returns the function of that name
@@ -92,10 +109,8 @@ fn create_function(lua: &Lua, name: &str, context: &Arc<ApiContext>) -> mlua::Re
     }
     if context.is_dry_run && !PURE_FUNCTIONS.contains(&name) {
         let f = lua.create_function(|lua, _: MultiValue| {
-            to_lua_result::<()>(
-                lua,
-                Err("this function is not available while the script is being loaded".to_owned()),
-            )
+            let why = "this function is not available while the script is being loaded";
+            to_lua_result::<()>(lua, Err(why.to_owned()))
         })?;
         return Ok(Some((Value::Function(f), false)));
     }
@@ -194,10 +209,7 @@ fn log(context: &ApiContext, level: ScriptLogLevel, parts: &MultiValue) -> ApiRe
     }
     let parts = parts.iter().map(|part| match part {
         Value::String(text) => text.to_string_lossy(),
-        other => match other.to_string() {
-            Ok(text) => text,
-            Err(_) => format!("a {}", other.type_name()),
-        },
+        other => other.to_string().unwrap_or_else(|_| format!("a {}", other.type_name())),
     });
     let text = parts.collect::<Vec<_>>().join(" ");
     let mut text: String = text.chars().map(|c| if c.is_control() && c != '\t' { ' ' } else { c }).collect();
@@ -211,34 +223,24 @@ fn log(context: &ApiContext, level: ScriptLogLevel, parts: &MultiValue) -> ApiRe
     if lines == limits::MAX_LOG_LINES {
         text = format!("this call wrote {lines} lines; the rest is left out");
     }
-    let line = ScriptLogLine {
-        level,
-        script: &context.file,
-        system: &context.system,
-        item: &context.item,
-        text: &text,
-    };
-    context.shared.log.line(&line);
+    let ApiContext { shared, file, system, item, .. } = context;
+    shared.log.line(&ScriptLogLine { level, script: file, system, item, text: &text });
     Ok(())
 }
 
 fn encode(lua: &Lua, value: &Value, meter: &Meter) -> ApiResult<String> {
     let value = json::from_lua(lua, value, meter).map_err(|error| format!("json.encode: {error}"))?;
     let text = value.to_string();
-    if text.len() > limits::MAX_TEXT_BYTES {
-        return Err(format!("json.encode: more than {} bytes", limits::MAX_TEXT_BYTES));
+    if text.len() > MAX_TEXT_BYTES {
+        return Err(format!("json.encode: more than {} bytes", MAX_TEXT_BYTES));
     }
     Ok(text)
 }
 
 fn decode(text: &Value) -> ApiResult<serde_json::Value> {
     let text = bytes("json.decode", text)?;
-    if text.len() > limits::MAX_TEXT_BYTES {
-        return Err(format!(
-            "json.decode: {} bytes, expected at most {}",
-            text.len(),
-            limits::MAX_TEXT_BYTES
-        ));
+    if text.len() > MAX_TEXT_BYTES {
+        return Err(format!("json.decode: {} bytes, expected at most {}", text.len(), MAX_TEXT_BYTES));
     }
     serde_json::from_slice(&text).map_err(|error| format!("json.decode: {error}"))
 }
@@ -262,9 +264,9 @@ async fn read(path: Vec<u8>) -> ApiResult<Vec<u8>> {
             return Err(format!("read: {} is not a regular file", path.display()));
         }
         let mut content = Vec::new();
-        file.take(limits::MAX_TEXT_BYTES as u64 + 1).read_to_end(&mut content).map_err(failed)?;
-        if content.len() > limits::MAX_TEXT_BYTES {
-            return Err(format!("read: {} is longer than {} bytes", path.display(), limits::MAX_TEXT_BYTES));
+        file.take(MAX_TEXT_BYTES as u64 + 1).read_to_end(&mut content).map_err(failed)?;
+        if content.len() > MAX_TEXT_BYTES {
+            return Err(format!("read: {} is longer than {} bytes", path.display(), MAX_TEXT_BYTES));
         }
         Ok(content)
     });
@@ -308,9 +310,19 @@ fn field(options: &Table, key: &str) -> ApiResult<Value> {
 
 fn timeout(function: &str, options: Option<&Table>) -> ApiResult<Duration> {
     let Some(options) = options else { return Ok(limits::DEFAULT_IO_TIMEOUT) };
-    match field(options, "timeout")? {
-        Value::Nil => Ok(limits::DEFAULT_IO_TIMEOUT),
-        value => millis(&format!("{function}: timeout"), &value),
+    Ok(optional_field(function, options, "timeout", millis)?.unwrap_or(limits::DEFAULT_IO_TIMEOUT))
+}
+
+/// Parses the option `key` of `function`, unless it is nil.
+fn optional_field<T>(
+    function: &str,
+    options: &Table,
+    key: &str,
+    parse: fn(&str, &Value) -> ApiResult<T>,
+) -> ApiResult<Option<T>> {
+    match field(options, key)? {
+        Value::Nil => Ok(None),
+        value => parse(&format!("{function}: {key}"), &value).map(Some),
     }
 }
 
@@ -370,10 +382,7 @@ fn parse_exec_request(command: &Value, args: &Value, options: &Value) -> ApiResu
         for (name, value) in string_pairs("exec: env", &field(options, "env")?)? {
             command.env(name, OsString::from_vec(value));
         }
-        stdin = match field(options, "stdin")? {
-            Value::Nil => Vec::new(),
-            value => bytes("exec: stdin", &value)?,
-        };
+        stdin = optional_field("exec", options, "stdin", bytes)?.unwrap_or_default();
     }
     Ok(exec::ExecRequest { command, stdin, timeout: timeout("exec", options)? })
 }
@@ -384,18 +393,9 @@ fn parse_http_request(options: &Value) -> ApiResult<http::HttpRequest> {
         other => return Err(format!("http: expected a table with `url`, found {}", other.type_name())),
     };
     reject_unknown_keys("http", options, &["method", "url", "headers", "body", "timeout", "ca_file"])?;
-    let ca_file = match field(options, "ca_file")? {
-        Value::Nil => None,
-        value => Some(text("http: ca_file", &value)?),
-    };
-    let method = match field(options, "method")? {
-        Value::Nil => "GET".to_owned(),
-        value => text("http: method", &value)?,
-    };
-    let body = match field(options, "body")? {
-        Value::Nil => Vec::new(),
-        value => bytes("http: body", &value)?,
-    };
+    let ca_file = optional_field("http", options, "ca_file", text)?;
+    let method = optional_field("http", options, "method", text)?.unwrap_or_else(|| "GET".to_owned());
+    let body = optional_field("http", options, "body", bytes)?.unwrap_or_default();
     Ok(http::HttpRequest {
         method,
         url: text("http: url", &field(options, "url")?)?,
@@ -404,7 +404,7 @@ fn parse_http_request(options: &Value) -> ApiResult<http::HttpRequest> {
         timeout: timeout("http", Some(options))?,
         ca_file,
         identity: None,
-        max_response_len: limits::MAX_TEXT_BYTES,
+        max_response_len: MAX_TEXT_BYTES,
     })
 }
 

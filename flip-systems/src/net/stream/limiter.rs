@@ -2,9 +2,11 @@
 
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use tokio::sync::{Semaphore, SemaphorePermit};
+
+use crate::linux::sync::lock;
 
 /// How many frames are read and answered at a time, from any source.
 pub(super) const SHARED_SLOTS: usize = 8;
@@ -67,7 +69,7 @@ impl ConnectionLimiter {
 
     fn counts(&self) -> MutexGuard<'_, ConnectionCounts> {
         // Nothing panics between two changes that belong together.
-        self.counts.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.counts)
     }
 }
 
@@ -152,7 +154,7 @@ mod tests {
         assert_eq!((counts.by_source.len(), counts.members, counts.non_members), (0, 0, 0));
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn members_have_slots_of_their_own() {
         let limiter = Arc::new(ConnectionLimiter::default());
         let [stranger, member] =
@@ -161,12 +163,15 @@ mod tests {
         for _ in 0..SHARED_SLOTS {
             slots.push(stranger.acquire_slot().await);
         }
-        let late = tokio::time::timeout(std::time::Duration::ZERO, stranger.acquire_slot()).await;
+        let start = tokio::time::Instant::now();
+        let limit = std::time::Duration::from_secs(60);
+        let late = tokio::time::timeout(limit, stranger.acquire_slot()).await;
         assert!(late.is_err(), "strangers took more than is open to all");
         for _ in 0..MEMBER_SLOTS {
             slots.push(member.acquire_slot().await);
         }
         drop(slots.remove(0));
         slots.push(member.acquire_slot().await);
+        assert_eq!(start.elapsed(), limit, "only the stranger waited");
     }
 }

@@ -79,7 +79,7 @@ impl NodeParts {
             }
             Input::Checked { id, result } => items.on_check_done(base, id, result),
             Input::Confirmed { item, by, answered } => items.on_confirmed_by(base, item, by, answered),
-            Input::Looked { item, answered } => items.on_probe_result(base, item, answered),
+            Input::Looked { item, answered } => items.on_probed(base, item, answered),
             Input::Say { to, topic, data } => base.members.relay(&mut base.cx, to, topic, data),
             Input::Command { asker, command } => self.on_command(asker, &command),
             Input::Answered { id, text } => replica.on_program_response(id, text),
@@ -254,7 +254,7 @@ impl NodeParts {
                 cx.event(Event::Asked { by, from, what, result: result.clone() });
                 Ok(String::new())
             }
-            Command::Announce { item } => items.announce_command(base, item.as_deref()),
+            Command::Announce { item } => items.announce_now(base, item.as_deref()),
             Command::KeyAdd { .. }
             | Command::KeyAddOwn
             | Command::KeyUse { .. }
@@ -529,7 +529,7 @@ impl NodeParts {
                 self.on_full_state(server, state);
                 if answer {
                     let LowerLayers { cx, members, gossip, .. } = &mut self.base;
-                    let state = gossip.full_state_message(cx, members, false, cx.now);
+                    let state = gossip.full_state(cx, members, false, cx.now);
                     cx.send_long_response(conn, server, &state);
                 }
             }

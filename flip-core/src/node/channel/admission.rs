@@ -287,7 +287,7 @@ impl Ctx {
         let answer = hello.map(|hello| Hello { proof: bind(hello.proof), ..hello });
         if !self.channel.sessions.verify_other_address(header, answer, self.now) {
             let random = rand::RngExt::random(&mut self.rng);
-            if let Some(challenge) = self.channel.sessions.challenge_other_address(server, random, self.now) {
+            if let Some(challenge) = self.channel.sessions.challenge_address(server, random, self.now) {
                 let proof = if vacant && let Some(hello) = hello { hello.challenge } else { [0; 8] };
                 let hello = Hello { challenge: bind(challenge), proof, wire: self.channel.seals.newest() };
                 self.reply_now(at, &Message::Hello(hello), header);

@@ -296,12 +296,7 @@ impl Sessions {
 
     /// Returns the challenge for a sender at another address than the config's; none if the last
     /// one was sent a moment ago.
-    pub(crate) fn challenge_other_address(
-        &mut self,
-        server: usize,
-        random: u64,
-        now: Time,
-    ) -> Option<[u8; 8]> {
+    pub(crate) fn challenge_address(&mut self, server: usize, random: u64, now: Time) -> Option<[u8; 8]> {
         let peer = self.peer_mut(server);
         pass_rate_limit(&mut peer.other_address_challenged, limits::MIN_CHALLENGE_INTERVAL, now)
             .then(|| peer.other_address_challenge.get(random, now))

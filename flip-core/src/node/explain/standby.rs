@@ -81,7 +81,7 @@ impl Observer<'_> {
             }
             groups.entry((by, why)).or_default().push(at);
         }
-        Some(groups.iter().map(|((by, why), items)| self.exposed_status(*by, why, items)).collect())
+        Some(groups.iter().map(|((by, why), items)| self.exposure(*by, why, items)).collect())
     }
 
     /// Returns the running servers that await promotion to voter, while the voter set is too small
@@ -95,12 +95,7 @@ impl Observer<'_> {
         up.map(|server| (*server, StandbyObstacle::fault("becomes a voter in a few seconds"))).collect()
     }
 
-    fn exposed_status(
-        &self,
-        by: ExposureCause,
-        why: &[(usize, String)],
-        items: &[ItemRef],
-    ) -> ExposureStatus {
+    fn exposure(&self, by: ExposureCause, why: &[(usize, String)], items: &[ItemRef]) -> ExposureStatus {
         let config = &self.base.cx.config;
         let names = items.iter().map(|at| config.systems[at.system].items[at.item].name.as_str());
         let names: Vec<_> = names.collect();
@@ -206,7 +201,7 @@ impl Observer<'_> {
 
     /// Returns the problems that a server reported about itself, by system or `system/item`.
     pub(crate) fn reported_problems(&self, server: usize) -> BTreeMap<String, String> {
-        let facts = self.base.gossip.current_script_facts(&self.base.members, server);
+        let facts = self.base.gossip.script_facts_of(&self.base.members, server);
         let text = facts.and_then(|facts| facts.get(PROBLEMS_FACT));
         // A program that embeds a node may publish something else under this name.
         text.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()

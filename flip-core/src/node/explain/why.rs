@@ -202,13 +202,7 @@ impl Observer<'_> {
 
     /// Returns the reasons against a server as a place for an item. `isolated` is true if this node
     /// has no quorum and the item goes to a reachable server.
-    pub(crate) fn obstacles(
-        &self,
-        at: ItemRef,
-        server: usize,
-        isolated: bool,
-        now: Time,
-    ) -> Vec<PlacementObstacle> {
+    fn obstacles(&self, at: ItemRef, server: usize, isolated: bool, now: Time) -> Vec<PlacementObstacle> {
         let LowerLayers { cx, members, gossip, .. } = self.base;
         let mut against = Vec::new();
         if !cx.config.takes_part(server, at.system) {
@@ -280,7 +274,7 @@ impl Observer<'_> {
     }
 
     /// Adds the reasons from health checks, the item's link and its hooks.
-    pub(crate) fn add_fitness_obstacles(
+    fn add_fitness_obstacles(
         &self,
         at: ItemRef,
         server: usize,

@@ -85,7 +85,7 @@ impl Gossip {
     pub(crate) fn run_path_timer(&mut self, cx: &mut Ctx, members: &mut Membership) {
         let Some(doubtful) = members.probe_transports(cx) else { return };
         for server in doubtful {
-            let state = self.full_state_message(cx, members, true, cx.now);
+            let state = self.full_state(cx, members, true, cx.now);
             cx.send_long_request(server, &state, true);
         }
         members.report_all_transports(cx);
@@ -243,7 +243,7 @@ impl Gossip {
         }
         self.sync.state_requested_at = Some(cx.now);
         self.sync.state_requested_from = Some(server);
-        let state = self.full_state_message(cx, members, true, cx.now);
+        let state = self.full_state(cx, members, true, cx.now);
         cx.send_long_request(server, &state, true);
     }
 
@@ -257,13 +257,7 @@ impl Gossip {
     }
 
     /// Returns everything that this node knows. `answer` asks the receiver for its own state.
-    pub(crate) fn full_state_message(
-        &self,
-        cx: &Ctx,
-        members: &Membership,
-        answer: bool,
-        now: Time,
-    ) -> Message {
+    pub(crate) fn full_state(&self, cx: &Ctx, members: &Membership, answer: bool, now: Time) -> Message {
         let servers = 0..cx.config.servers.len();
         Message::State(FullState {
             answer,

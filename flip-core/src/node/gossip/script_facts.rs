@@ -81,30 +81,24 @@ fn is_valid_name(name: &str) -> bool {
 impl Gossip {
     /// Returns the facts that the scripts of a server published in its current generation.
     pub(crate) fn script_facts(&self, members: &Membership, server: usize) -> BTreeMap<String, String> {
-        self.current_script_facts(members, server)
-            .map(|published| published.facts.clone())
-            .unwrap_or_default()
+        self.script_facts_of(members, server).map(|published| published.facts.clone()).unwrap_or_default()
     }
 
     /// Returns the reasons for which a server is inactive.
     pub(crate) fn inactive_reasons(&self, members: &Membership, server: usize) -> Vec<String> {
-        self.current_script_facts(members, server)
+        self.script_facts_of(members, server)
             .map(|published| published.inactive.iter().cloned().collect())
             .unwrap_or_default()
     }
 
     /// True while a server has published a reason for being inactive.
     pub(crate) fn is_inactive(&self, members: &Membership, server: usize) -> bool {
-        self.current_script_facts(members, server).is_some_and(|published| !published.inactive.is_empty())
+        self.script_facts_of(members, server).is_some_and(|published| !published.inactive.is_empty())
     }
 
     /// Returns the script facts of a server's current generation. Those of earlier generations are
     /// void, because their scripts are gone.
-    pub(crate) fn current_script_facts(
-        &self,
-        members: &Membership,
-        server: usize,
-    ) -> Option<&ServerScriptFacts> {
+    pub(crate) fn script_facts_of(&self, members: &Membership, server: usize) -> Option<&ServerScriptFacts> {
         let current = members.view.get(server).generation;
         self.scripts.servers.get(&server).filter(|published| published.generation == current)
     }
@@ -123,7 +117,7 @@ impl Gossip {
 
     /// Applies an update to this node's script facts, and sends them to all servers if they
     /// changed. Returns the answer.
-    pub(crate) fn apply_script_fact_update(
+    fn apply_script_fact_update(
         &mut self,
         cx: &mut Ctx,
         members: &Membership,
@@ -233,7 +227,7 @@ impl Gossip {
 
     /// Replaces the script facts of a server, and reports which reasons for being inactive came or
     /// went.
-    pub(crate) fn replace_script_facts(
+    fn replace_script_facts(
         &mut self,
         cx: &mut Ctx,
         members: &Membership,

@@ -36,14 +36,14 @@ impl Items {
         // probe. A lease already guarantees that nobody else has the item.
         let retried = self.item_state(at).0 == ItemState::Acquiring;
         if !leased && !retried {
-            if let Some(server) = self.possible_unknown_holder(base, at, now) {
+            if let Some(server) = self.possible_holder(base, at, now) {
                 return Some(TakeWait::MissingFacts(server));
             }
             if let Some(wait) = self.holder_wait(base, at, now) {
                 return Some(wait);
             }
         }
-        if let Some(step) = self.holder_probe_wait(base, at, now) {
+        if let Some(step) = self.probe_wait(base, at, now) {
             return Some(TakeWait::Probe(step));
         }
         (leased && !base.leases.may_take(&base.cx, &base.members, at, now)).then_some(TakeWait::Lease)

@@ -37,11 +37,7 @@ impl AnnouncementState {
 
 impl Items {
     /// Announces an item that is here again, or all such items, because an operator asked for it.
-    pub(crate) fn announce_command(
-        &mut self,
-        base: &LowerLayers,
-        name: Option<&str>,
-    ) -> Result<String, String> {
+    pub(crate) fn announce_now(&mut self, base: &LowerLayers, name: Option<&str>) -> Result<String, String> {
         let named = |at: &ItemRef| {
             name.is_none_or(|name| base.cx.config.systems[at.system].items[at.item].is_called(name))
         };

@@ -107,7 +107,7 @@ impl Items {
     /// servers. The holders yield in this order, each group after a longer delay: those that do not
     /// want the item, the one with the lowest id last; then those that want it by different
     /// configs, except for the one with the lowest id.
-    pub(crate) fn duplicate_holder_outcome(
+    fn duplicate_holder_outcome(
         &self,
         base: &LowerLayers,
         at: ItemRef,

@@ -189,12 +189,7 @@ impl Items {
     }
 
     /// Returns a server that may have an item although no server is known to have it.
-    pub(crate) fn possible_unknown_holder(
-        &self,
-        base: &LowerLayers,
-        at: ItemRef,
-        now: Time,
-    ) -> Option<usize> {
+    pub(crate) fn possible_holder(&self, base: &LowerLayers, at: ItemRef, now: Time) -> Option<usize> {
         if base.gossip.missing.0.is_empty() {
             return None;
         }

@@ -35,12 +35,7 @@ impl Items {
     }
 
     /// Records the changes that another server publishes for its items.
-    pub(crate) fn record_peer_moves(
-        &mut self,
-        base: &mut LowerLayers,
-        server: usize,
-        changes: &ItemStateChanges,
-    ) {
+    pub(crate) fn record_moves(&mut self, base: &mut LowerLayers, server: usize, changes: &ItemStateChanges) {
         let short = base.cx.config.servers[server].short;
         for (item, before, after) in changes {
             let kind = match (before, after) {

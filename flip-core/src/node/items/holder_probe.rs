@@ -134,12 +134,7 @@ impl Items {
 
     /// Returns what this node has to do before it takes an item that no live server reports
     /// holding; none if it may take the item as far as the network shows.
-    pub(crate) fn holder_probe_wait(
-        &self,
-        base: &LowerLayers,
-        at: ItemRef,
-        now: Time,
-    ) -> Option<HolderProbeStep> {
+    pub(crate) fn probe_wait(&self, base: &LowerLayers, at: ItemRef, now: Time) -> Option<HolderProbeStep> {
         let max_delay = self.takeover_delay_limit(base, at)?;
         // In a planned move the present holder answers, as it should, even while it releases the
         // item. But a server also runs a `down` hook to undo an `alive` hook that has failed, while
@@ -218,12 +213,7 @@ impl Items {
     }
 
     /// Handles the result of a probe.
-    pub(crate) fn on_probe_result(
-        &mut self,
-        base: &mut LowerLayers,
-        at: ItemRef,
-        answered: Option<Neighbour>,
-    ) {
+    pub(crate) fn on_probed(&mut self, base: &mut LowerLayers, at: ItemRef, answered: Option<Neighbour>) {
         if !base.cx.config.has_item(at) {
             return;
         }
@@ -249,7 +239,7 @@ impl Items {
     }
 
     /// Reports that a host still answers for an item that is wanted here.
-    pub(crate) fn report_responder(
+    fn report_responder(
         &mut self,
         base: &mut LowerLayers,
         item: ItemRef,

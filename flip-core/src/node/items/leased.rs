@@ -279,12 +279,7 @@ impl Items {
 
     /// Adapts the leases to items that have become "drop" here, or have ceased to be. `old` is the
     /// config before, and `to` maps it to the present one.
-    pub(crate) fn on_isolation_policy_changed(
-        &mut self,
-        base: &mut LowerLayers,
-        old: &Config,
-        to: &IndexMap,
-    ) {
+    pub(crate) fn on_isolation_policy(&mut self, base: &mut LowerLayers, old: &Config, to: &IndexMap) {
         for (system, spec) in old.systems.iter().enumerate() {
             for (item, before) in spec.items.iter().enumerate() {
                 let Some(at) = to.item(ItemRef { system, item }) else { continue };

@@ -13,7 +13,7 @@ impl Items {
     pub(crate) fn apply_pending_changes(&mut self, base: &mut LowerLayers) {
         let pending = std::mem::take(&mut base.cx.changes);
         for (server, changes) in &pending.fact_changes {
-            self.record_peer_moves(base, *server, changes);
+            self.record_moves(base, *server, changes);
         }
         for item in pending.reannounce {
             self.reannounce(base, item);

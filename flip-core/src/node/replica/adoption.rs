@@ -140,7 +140,7 @@ impl ReplicaManager {
     }
 
     /// Starts the new servers, items and checks, and schedules the search for leftovers.
-    pub(crate) fn start_additions(
+    fn start_additions(
         &mut self,
         base: &mut LowerLayers,
         items: &mut Items,
@@ -258,7 +258,7 @@ impl ReplicaManager {
         items.table.outdated = merged.outdated;
         let fresh_checks = self.reindex(base, items, &to, &old);
         base.cx.outputs.push_back(Output::Config(Arc::clone(&base.cx.config)));
-        items.on_isolation_policy_changed(base, &old, &to);
+        items.on_isolation_policy(base, &old, &to);
         self.start_additions(base, items, &old, &fresh_checks);
         if merged.is_self_removed && base.members.leaving.is_none() {
             reached!("adopt: the own server is gone");

@@ -92,7 +92,7 @@ impl ReplicaManager {
             }
             _ => return Ok(()),
         };
-        if !force && let Some(why) = lookups::host_names_unsupported(base, &self.adoption.wanted, &change) {
+        if !force && let Some(why) = lookups::dns_unsupported(base, &self.adoption.wanted, &change) {
             return Err(why);
         }
         let deadline = base.cx.now + timeout;

@@ -127,7 +127,7 @@ impl ReplicaManager {
     }
 
     /// Lets a server into the cluster, or returns how far its attempt has come.
-    pub(crate) fn admit_server(
+    fn admit_server(
         &mut self,
         base: &mut LowerLayers,
         attempt: [u8; 16],
@@ -230,12 +230,7 @@ impl ReplicaManager {
     /// Returns the edits that add a joining server. Unless its entry sets `votes`, it gets a vote
     /// if there are fewer than three voters and the config file does not list them. So servers that
     /// come and go do not cost the others their quorum.
-    pub(crate) fn join_edits(
-        &self,
-        base: &LowerLayers,
-        id: &str,
-        mut value: Map<String, Value>,
-    ) -> Vec<Edit> {
+    fn join_edits(&self, base: &LowerLayers, id: &str, mut value: Map<String, Value>) -> Vec<Edit> {
         let mut edits = Vec::new();
         if !value.contains_key(VOTES) {
             let listed = self.replica.as_ref().is_some_and(|replica| replica.file().lists_voters());
@@ -274,12 +269,7 @@ impl ReplicaManager {
     }
 
     /// Records the result of the edit for an attempt to join.
-    pub(crate) fn on_join_done(
-        &mut self,
-        base: &mut LowerLayers,
-        requester: u64,
-        result: Result<String, String>,
-    ) {
+    fn on_join_done(&mut self, base: &mut LowerLayers, requester: u64, result: Result<String, String>) {
         let Some(attempt) = self.joins.attempts.values_mut().find(|attempt| attempt.requester == requester)
         else {
             return;
@@ -303,7 +293,7 @@ impl ReplicaManager {
 
     /// Answers a server's query whether the config still names it. If it has just released items
     /// (`let_go`), this node announces its own items again.
-    pub(crate) fn answer_membership_query(
+    fn answer_membership_query(
         &mut self,
         base: &LowerLayers,
         items: &mut Items,

@@ -184,7 +184,7 @@ impl ReplicaManager {
 
 /// Returns why a change cannot add host names; none if it can. A server with an older release does
 /// not read such an entry, and after its next start it would run its config file alone.
-pub(super) fn host_names_unsupported(
+pub(super) fn dns_unsupported(
     base: &LowerLayers,
     wanted: &Config,
     change: &RequestedChange,

@@ -59,11 +59,7 @@ impl ServerPrivileges<'_> {
 }
 
 /// Returns the privileges of the servers that both configs name. `own` is what this daemon kept.
-fn server_privileges<'a>(
-    own: &PrivilegePlan,
-    running: &Config,
-    wanted: &'a Config,
-) -> Vec<ServerPrivileges<'a>> {
+fn server_plans<'a>(own: &PrivilegePlan, running: &Config, wanted: &'a Config) -> Vec<ServerPrivileges<'a>> {
     let mut all = Vec::new();
     for (server, spec) in wanted.servers.iter().enumerate() {
         let Some(position) = running.servers.with_id(&spec.id) else { continue };
@@ -82,7 +78,7 @@ fn server_privileges<'a>(
 }
 
 fn check_privileges(own: &PrivilegePlan, running: &Config, wanted: &Config) -> Result<(), String> {
-    let all = server_privileges(own, running, wanted);
+    let all = server_plans(own, running, wanted);
     let lacking: Vec<_> = all.iter().filter(|server| !server.lacks().is_empty()).collect();
     let missing: BTreeSet<_> = lacking.iter().flat_map(|server| server.lacks()).collect();
     let is_somewhere = |one: &Capability| {
@@ -106,7 +102,7 @@ fn restart_warning(own: &PrivilegePlan, running: &Config, wanted: &Config) -> St
         server.retained.misses(&server.needed).is_some() && server.before.misses(&server.needed).is_some()
     };
     let ids: Vec<_> =
-        server_privileges(own, running, wanted).iter().filter(needs_more).map(|server| server.id).collect();
+        server_plans(own, running, wanted).iter().filter(needs_more).map(|server| server.id).collect();
     if ids.is_empty() {
         return String::new();
     }

@@ -145,7 +145,7 @@ impl Items {
         };
         base.cx.timers.set(NodeTimer::Check(index), next);
         if !run.invalidated {
-            self.count_result(base, index, result);
+            self.count_run(base, index, result);
         }
         while self.health.running.len() < limits::MAX_CONCURRENT_CHECKS
             && let Some(waiting) = self.health.waiting.pop_front()
@@ -185,12 +185,7 @@ impl Items {
     }
 
     /// Counts a result, and changes the fitness of the check if there are enough like it in a row.
-    pub(crate) fn count_result(
-        &mut self,
-        base: &mut LowerLayers,
-        index: usize,
-        result: Result<(), CheckFault>,
-    ) {
+    pub(crate) fn count_run(&mut self, base: &mut LowerLayers, index: usize, result: Result<(), CheckFault>) {
         let tracker = &mut self.health.trackers[index];
         if matches!(result, Err(CheckFault::NotAsked(_))) {
             tracker.inconclusive_runs = tracker.inconclusive_runs.saturating_add(1);

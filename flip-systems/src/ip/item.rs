@@ -70,9 +70,8 @@ impl AssignedItems {
 
     /// Returns whether an address comes with routes or rules.
     pub(crate) fn has_routes(&self) -> bool {
-        self.addresses
-            .iter()
-            .any(|part| !part.routes.is_empty() || !part.rules.is_empty() || part.prefix_route.is_some())
+        let mut parts = self.addresses.iter();
+        parts.any(|part| !part.routes.is_empty() || !part.rules.is_empty() || part.prefix_route.is_some())
     }
 }
 
@@ -93,10 +92,8 @@ impl AnnounceSettings {
     }
 
     pub(crate) fn schedule_for(&self, item: &Item) -> AnnounceSchedule {
-        match &item.own {
-            Some(own) => AnnounceSchedule::read(own, &self.schedule),
-            None => self.schedule.clone(),
-        }
+        let Some(own) = &item.own else { return self.schedule.clone() };
+        AnnounceSchedule::read(own, &self.schedule)
     }
 }
 
@@ -203,6 +200,11 @@ impl ItemAddress {
             installed: self.installed.map(|installed| (installed.net, installed.cstamp)),
             macvlan: self.macvlan.as_ref(),
         }
+    }
+
+    /// Returns whether it comes without a macvlan, routes and rules.
+    pub(crate) fn is_plain(&self) -> bool {
+        self.macvlan.is_none() && self.routes.is_empty() && self.rules.is_empty()
     }
 
     pub(crate) fn is_expired(&self) -> bool {

@@ -44,6 +44,7 @@ mod reconfigure;
 mod state;
 mod system;
 mod tcp;
+mod wire;
 
 use std::io;
 use std::net::{IpAddr, Ipv6Addr};
@@ -75,6 +76,7 @@ use self::tcp::reset::ConnectionResetter;
 pub use crate::aliases::ip::*;
 use crate::linux::clock;
 use crate::linux::netlink::Netlink;
+use crate::linux::sync::lock;
 use crate::system::{Drift, Leftover, OpenError};
 
 /// The state and the sockets that the ip systems of this server share.
@@ -152,7 +154,7 @@ impl IpManager {
             shares_connections: false,
             draining: None,
         };
-        *manager.lock_tasks() = tasks;
+        *lock(&manager.tasks) = tasks;
         manager.start_announcer();
         manager.recover_draining();
         Ok((manager, leftovers))
@@ -174,11 +176,7 @@ impl IpManager {
 
     fn lock(&self) -> MutexGuard<'_, AddressState> {
         // Nothing panics between two changes that belong together.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn lock_tasks(&self) -> MutexGuard<'_, IpManagerTasks> {
-        self.tasks.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     fn spawn_conflict_listeners(self: &Arc<Self>, listeners: Vec<FrameListener>) -> Vec<AbortHandle> {
@@ -204,7 +202,8 @@ impl IpManager {
         // The hook has spent part of the lease waiting for probes and for other tasks.
         state.install(item, lease::adjust_for_delay(lifetime, clock::now()))?;
         if state.fence.take_watch_request() {
-            self.watch_fence();
+            let task = tokio::spawn(fence::watch(Arc::downgrade(self))).abort_handle();
+            lock(&self.tasks).background.push(task);
         }
         // An item that was adopted from the previous run is announced when the node decides so. One
         // that another tool also has here is announced by that tool.
@@ -222,11 +221,6 @@ impl IpManager {
     /// not run; `None` if no lease is needed.
     pub(crate) fn describe_fence(&self) -> Option<String> {
         self.lock().fence.describe()
-    }
-
-    fn watch_fence(self: &Arc<Self>) {
-        let task = tokio::spawn(fence::watch(Arc::downgrade(self))).abort_handle();
-        self.lock_tasks().background.push(task);
     }
 
     /// Announces an item that was brought up a moment ago, if it is still here.
@@ -319,11 +313,10 @@ impl IpManager {
             for part in state.items[item].addresses.clone() {
                 // The core learns of this address through the result.
                 let installed = found[part].ours.as_ref().map(InstalledAddress::from);
-                let known = state.addresses[part]
-                    .installed
-                    .filter(|i| found[part].ours.is_some_and(|b| i.is_same_as(&b)));
-                state.addresses[part].present = installed.is_some();
-                state.addresses[part].installed = known.or(installed);
+                let address = &mut state.addresses[part];
+                let known = address.installed.filter(|i| found[part].ours.is_some_and(|b| i.is_same_as(&b)));
+                address.present = installed.is_some();
+                address.installed = known.or(installed);
             }
             let present = state.has_all_addresses(item);
             state.set_present(item, present);

@@ -20,6 +20,7 @@ impl IpManager {
     /// could not be.
     pub(crate) fn handle_notifications(self: &Arc<Self>, datagram: &[u8]) -> bool {
         let mut state = self.lock();
+        let mark = state.mark;
         let mut needs_address_check = false;
         let mut links_changed = false;
         let mut networks_changed = false;
@@ -32,9 +33,9 @@ impl IpManager {
                 RouteNetlinkMessage::NewLink(message) => {
                     let Some(link) = KernelLink::from_message(&message) else { continue };
                     let old = state.links.insert(link.index, link.clone());
-                    needs_address_check |= old
-                        .as_ref()
-                        .is_none_or(|old| (&old.name, &old.altnames) != (&link.name, &link.altnames));
+                    let has_same_names =
+                        |old: &KernelLink| old.name == link.name && old.altnames == link.altnames;
+                    needs_address_check |= !old.as_ref().is_some_and(has_same_names);
                     links_changed = true;
                     if let Some(old) = old
                         && state.on_link_change(&old, &link)
@@ -50,9 +51,7 @@ impl IpManager {
                     }
                 }
                 RouteNetlinkMessage::NewAddress(message) => {
-                    let Some(actual) = InterfaceAddress::from_message(&message, state.mark) else {
-                        continue;
-                    };
+                    let Some(actual) = InterfaceAddress::from_message(&message, mark) else { continue };
                     state.announcer.on_address_change(actual.net);
                     needs_address_check |= actual.dad_failed || state.is_unexpected_change(&actual, true);
                     networks_changed |= actual.owner == AddressOwner::Host;
@@ -60,9 +59,7 @@ impl IpManager {
                     state.note_sibling_takeover(&actual);
                 }
                 RouteNetlinkMessage::DelAddress(message) => {
-                    let Some(actual) = InterfaceAddress::from_message(&message, state.mark) else {
-                        continue;
-                    };
+                    let Some(actual) = InterfaceAddress::from_message(&message, mark) else { continue };
                     state.announcer.on_address_change(actual.net);
                     needs_address_check |= state.is_unexpected_change(&actual, false);
                     networks_changed |= actual.owner == AddressOwner::Host;

@@ -2,7 +2,7 @@
 //! and vacant slots are reused.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use flip_core::config::{Interface, IpItemAddress, Item, NotifySettings};
 use flip_core::id::ItemRef;
@@ -16,6 +16,7 @@ use super::monitor::RtnetlinkMonitor;
 use super::state::AddressState;
 use super::system::peers;
 use super::tcp::reset::{self, ConnectionResetter};
+use crate::linux::sync::lock;
 use crate::system::{OpenError, SystemAssignment};
 
 /// The systems that share one manager.
@@ -30,13 +31,9 @@ pub(crate) struct RegisteredSystems {
 }
 
 impl IpManager {
-    fn lock_systems(&self) -> MutexGuard<'_, RegisteredSystems> {
-        self.systems.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Registers a system, and returns its id.
     pub(crate) fn register_system(&self) -> u64 {
-        let mut systems = self.lock_systems();
+        let mut systems = lock(&self.systems);
         systems.last_id += 1;
         let id = systems.last_id;
         systems.ids.insert(id);
@@ -44,7 +41,7 @@ impl IpManager {
     }
 
     pub(crate) fn unregister_system(&self, id: u64) {
-        let mut systems = self.lock_systems();
+        let mut systems = lock(&self.systems);
         systems.ids.remove(&id);
         systems.connection_handling.remove(&id);
         systems.notify_settings.remove(&id);
@@ -53,7 +50,7 @@ impl IpManager {
     /// Sets the announcement settings of one system. All systems share one rate limit.
     pub(crate) fn set_notify_settings(&self, id: u64, settings: NotifySettings) {
         let combined = {
-            let mut systems = self.lock_systems();
+            let mut systems = lock(&self.systems);
             systems.notify_settings.insert(id, settings);
             let all = systems.notify_settings.values().cloned();
             all.reduce(|all, one| all.together(&one)).unwrap_or_default()
@@ -62,13 +59,13 @@ impl IpManager {
     }
 
     pub(crate) fn is_first_system(&self, id: u64) -> bool {
-        self.lock_systems().ids.first() == Some(&id)
+        lock(&self.systems).ids.first() == Some(&id)
     }
 
     /// Sets how one system wants connections to be handled.
     pub(crate) fn set_connection_handling(self: &Arc<Self>, id: u64, wanted: reset::ConnectionPolicy) {
         let all = {
-            let mut systems = self.lock_systems();
+            let mut systems = lock(&self.systems);
             systems.connection_handling.insert(id, wanted);
             reset::ConnectionPolicy::union(systems.connection_handling.values())
         };
@@ -90,11 +87,8 @@ impl IpManager {
 
     /// Starts to report connections to other servers, once a system asks for that.
     fn start_sharing_connections(self: &Arc<Self>) {
-        let Some(connections) = self.connections.get().filter(|connections| connections.shares_clients())
-        else {
-            return;
-        };
-        let mut tasks = self.lock_tasks();
+        let Some(connections) = self.connections.get().filter(|all| all.shares_clients()) else { return };
+        let mut tasks = lock(&self.tasks);
         if std::mem::replace(&mut tasks.shares_connections, true) {
             return;
         }
@@ -114,27 +108,24 @@ impl IpManager {
     /// # Errors
     /// If a socket for conflict detection or for notifications cannot be opened. Nothing is changed
     /// then.
-    pub(crate) fn add_items(
-        self: &Arc<Self>,
-        assigned_items: AssignedItems,
-    ) -> Result<Vec<usize>, OpenError> {
+    pub(crate) fn add_items(self: &Arc<Self>, assigned: AssignedItems) -> Result<Vec<usize>, OpenError> {
         let mut state = self.lock();
-        let watches_routes = self.lock_tasks().monitor.as_ref().is_some_and(|(_, routes)| *routes);
-        let monitor = (assigned_items.has_routes() && !watches_routes)
+        let watches_routes = lock(&self.tasks).monitor.as_ref().is_some_and(|(_, routes)| *routes);
+        let monitor = (assigned.has_routes() && !watches_routes)
             .then(|| RtnetlinkMonitor::open(state.mark, true))
             .transpose()
             .map_err(|source| OpenError::Kernel { doing: "subscribe to changes of routes", source })?;
         let listening: Vec<_> = state.conflicts.addresses().collect();
-        let more = assigned_items.addresses.iter().map(|part| part.net.addr());
+        let more = assigned.addresses.iter().map(|part| part.net.addr());
         let listeners = FrameListener::for_conflicts(listening.into_iter().chain(more))
             .map_err(|source| OpenError::Kernel { doing: "listen for conflicts", source })?;
-        let slots = state.add_items(assigned_items);
+        let slots = state.add_items(assigned);
         state.check_fence_support();
         state.enable_nonlocal_bind();
         self.check_links(&mut state);
         self.check_addresses(&mut state);
         drop(state);
-        let mut tasks = self.lock_tasks();
+        let mut tasks = lock(&self.tasks);
         if let Some(monitor) = monitor {
             let task = tokio::spawn(monitor.run(Arc::downgrade(self))).abort_handle();
             // The new monitor is already listening.
@@ -191,8 +182,8 @@ impl IpManager {
 }
 
 impl AddressState {
-    fn add_items(&mut self, assigned_items: AssignedItems) -> Vec<usize> {
-        let AssignedItems { items, addresses: parts, conflict_settings, peer_ips } = assigned_items;
+    fn add_items(&mut self, assigned: AssignedItems) -> Vec<usize> {
+        let AssignedItems { items, addresses: parts, conflict_settings, peer_ips } = assigned;
         self.peer_ips = peer_ips;
         let mut parts = parts.into_iter();
         let mut slots = Vec::with_capacity(items.len());
@@ -204,14 +195,9 @@ impl AddressState {
                 Some(slot) => self.items[slot].addresses.clone(),
                 None => self.addresses.len()..self.addresses.len() + len,
             };
-            for at in range.clone() {
-                let Some(part) = parts.next() else { break };
-                if at < self.addresses.len() {
-                    self.addresses[at] = part;
-                } else {
-                    self.addresses.push(part);
-                }
-            }
+            // Replaces the placeholders of a vacant slot, or appends.
+            let replaced = range.start..range.end.min(self.addresses.len());
+            self.addresses.splice(replaced, parts.by_ref().take(len));
             let addresses: Vec<_> = range.clone().map(|at| (at, self.addresses[at].net.addr())).collect();
             let managed = ManagedItem { addresses: range, needs_host_copy_report: true, ..managed };
             if slot < self.items.len() {

@@ -20,6 +20,7 @@ use super::fence::{Fence, LinkAddress};
 use super::item::{AssignedItems, ItemAddress, ManagedItem};
 use crate::linux::interfaces::KernelLink;
 use crate::linux::netlink::Netlink;
+use crate::linux::sync::lock;
 use crate::system::Leftover;
 
 pub(crate) struct AddressState {
@@ -65,7 +66,8 @@ impl AddressState {
         let item_indexes =
             items.iter().enumerate().flat_map(|(item, managed)| managed.addresses.clone().map(move |_| item));
         let ips = item_indexes.zip(addresses.iter().map(|part| part.net.addr()));
-        let peers = handle.lock_peers().iter().cloned().collect();
+        let peers = lock(&handle.peers).iter().cloned().collect();
+        let is_fenced = handle.bus.as_ref().map_or_else(Arc::default, |bus| Arc::clone(&bus.fenced));
         Self {
             netlink,
             mark,
@@ -78,10 +80,7 @@ impl AddressState {
             kernel_addresses: Vec::new(),
             host_addresses: Vec::new(),
             announcer,
-            fence: Fence::new(
-                mark,
-                handle.bus.as_ref().map_or_else(Arc::default, |bus| Arc::clone(&bus.fenced)),
-            ),
+            fence: Fence::new(mark, is_fenced),
             refresh_warned_at: None,
             sysctl_restores: SysctlRestoreLimiter::default(),
             route_loss_warned_at: None,
@@ -128,8 +127,7 @@ impl AddressState {
     }
 
     pub(crate) fn load_links(&mut self) -> io::Result<()> {
-        let links = self.netlink.links()?;
-        self.links = links.iter().filter_map(KernelLink::from_message).map(|l| (l.index, l)).collect();
+        self.links = self.netlink.links()?.into_iter().map(|link| (link.index, link)).collect();
         Ok(())
     }
 
@@ -160,6 +158,11 @@ impl AddressState {
     /// Returns the link on which an address is, or the one that the config names for it.
     pub(crate) fn link_of(&self, part: &ItemAddress) -> Option<&KernelLink> {
         self.links.get(&plan::current_ifindex(&part.wanted(), &self.links, &[])?)
+    }
+
+    /// The same for an index into `addresses`.
+    pub(crate) fn link_at(&self, part: usize) -> Option<&KernelLink> {
+        self.link_of(&self.addresses[part])
     }
 
     /// Returns the link over which neighbours are reached for an address: its own, or the interface

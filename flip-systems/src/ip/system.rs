@@ -2,7 +2,7 @@
 
 use std::future::ready;
 use std::net::IpAddr;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use flip_core::Lifetime;
@@ -14,6 +14,7 @@ use super::arp::announcer::{AnnouncerHandle, AnnouncerState};
 use super::item::AssignedItems;
 use super::tcp::reset;
 use super::{IpManager, address};
+use crate::linux::sync::lock;
 use crate::system::bus::topic;
 use crate::system::{
     Bus, Context, Drift, Handler, HookFuture, ObserveFuture, OpenError, OpenedSystems, System,
@@ -259,12 +260,12 @@ impl System for IpSystem {
 impl IpManager {
     /// Returns the state of the ip systems on a bus, if one of them is open.
     pub(crate) fn on_bus(bus: &Bus) -> Option<Arc<Self>> {
-        let state = bus.ip_state.lock().unwrap_or_else(PoisonError::into_inner).as_ref()?.upgrade()?;
+        let state = lock(&bus.ip_state).as_ref()?.upgrade()?;
         state.downcast().ok()
     }
 
     fn attach_to(self: &Arc<Self>, bus: &Bus) {
         let state = Arc::downgrade(self);
-        *bus.ip_state.lock().unwrap_or_else(PoisonError::into_inner) = Some(state);
+        *lock(&bus.ip_state) = Some(state);
     }
 }

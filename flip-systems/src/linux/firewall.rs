@@ -37,12 +37,8 @@ pub(crate) fn named_interfaces() -> io::Result<BTreeSet<String>> {
     if dropping_tables.is_empty() {
         return Ok(names);
     }
-    let rules = kernel.dump(
-        GET_RULES,
-        0,
-        |_| {},
-        |family, rule| interface_matches(family, rule, &dropping_tables),
-    )?;
+    let parse = |family, rule: &[u8]| interface_matches(family, rule, &dropping_tables);
+    let rules = kernel.dump(GET_RULES, 0, |_| {}, parse)?;
     for found in rules.into_iter().flatten().collect::<BTreeSet<_>>() {
         match found {
             InterfaceMatch::Name(name) => names.extend([name]),

@@ -5,11 +5,11 @@ use std::io;
 
 use flip_core::config::Config;
 use flip_core::host::{self, DadState, HostFinding, HostNetwork, Nic, NicAddress, ReadOnlySysctls};
-use netlink_packet_route::address::{AddressAttribute, AddressFlags, AddressMessage};
+use netlink_packet_route::address::{AddressFlags, AddressMessage};
 use rustix::fs::{StatVfsMountFlags, statvfs};
 
 use crate::linux::firewall;
-use crate::linux::interfaces::{KernelLink, address_of};
+use crate::linux::interfaces::{KernelLink, address_of, has_flag};
 use crate::linux::netlink::Netlink;
 
 /// Reads the interfaces of the calling thread's network namespace. Needs no privilege.
@@ -18,7 +18,7 @@ use crate::linux::netlink::Netlink;
 /// When the kernel refuses a netlink socket or does not answer.
 pub fn read() -> io::Result<HostNetwork> {
     let mut netlink = Netlink::open()?;
-    let links: Vec<KernelLink> = netlink.links()?.iter().filter_map(KernelLink::from_message).collect();
+    let links = netlink.links()?;
     let addresses = netlink.addresses()?;
     // The kernel uses the larger value (ip-sysctl.rst).
     let effective = |interface: &str, key: &str| ipv4_sysctl("all", key).max(ipv4_sysctl(interface, key));
@@ -72,11 +72,7 @@ fn read_sysctl(family: &str, interface: &str, key: &str) -> Option<u8> {
 }
 
 fn dad_state(message: &AddressMessage) -> DadState {
-    let flags = message.attributes.iter().find_map(|attribute| match attribute {
-        AddressAttribute::Flags(flags) => Some(*flags),
-        _ => None,
-    });
-    let has = |flag| flags.is_some_and(|flags: AddressFlags| flags.contains(flag));
+    let has = |flag| has_flag(message, flag);
     if has(AddressFlags::Dadfailed) {
         DadState::Failed
     } else if has(AddressFlags::Tentative) && !has(AddressFlags::Optimistic) {

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use netlink_packet_core::NetlinkPayload;
 use netlink_packet_route::RouteNetlinkMessage;
-use netlink_packet_route::address::{AddressAttribute, AddressMessage};
+use netlink_packet_route::address::{AddressAttribute, AddressFlags, AddressMessage};
 use netlink_packet_route::link::{
     InfoKind, LinkAttribute, LinkFlags, LinkInfo, LinkLayerType, LinkMessage, Prop,
 };
@@ -38,22 +38,14 @@ pub struct InterfaceInfo {
 /// When the kernel refuses a netlink socket or does not answer.
 pub fn interfaces() -> io::Result<Vec<InterfaceInfo>> {
     let mut netlink = Netlink::open()?;
-    let links: Vec<KernelLink> = netlink.links()?.iter().filter_map(KernelLink::from_message).collect();
+    let links = netlink.links()?;
     let addresses = netlink.addresses()?;
-    Ok(links
-        .into_iter()
-        .map(|link| InterfaceInfo {
-            up: link.up,
-            has_arp: link.has_arp(),
-            mac: link.mac,
-            addresses: addresses
-                .iter()
-                .filter(|a| a.header.index == link.index)
-                .filter_map(address_of)
-                .collect(),
-            name: link.name,
-        })
-        .collect())
+    let info = |link: KernelLink| {
+        let on_link = addresses.iter().filter(|message| message.header.index == link.index);
+        let addresses = on_link.filter_map(address_of).collect();
+        InterfaceInfo { up: link.up, has_arp: link.has_arp(), mac: link.mac, addresses, name: link.name }
+    };
+    Ok(links.into_iter().map(info).collect())
 }
 
 /// Returns all addresses of the calling thread's network namespace. Needs no privilege.
@@ -99,11 +91,10 @@ impl AddressWatch {
         let mut changed = Vec::new();
         while changed.is_empty() {
             for message in messages(self.subscription.receive().await?) {
-                let (address, is_added) = match message.payload {
-                    NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewAddress(address)) => (address, true),
-                    NetlinkPayload::InnerMessage(RouteNetlinkMessage::DelAddress(address)) => {
-                        (address, false)
-                    }
+                let NetlinkPayload::InnerMessage(message) = message.payload else { continue };
+                let (address, is_added) = match message {
+                    RouteNetlinkMessage::NewAddress(address) => (address, true),
+                    RouteNetlinkMessage::DelAddress(address) => (address, false),
                     _ => continue,
                 };
                 let Some(entry) = Self::entry(&address) else { continue };
@@ -128,25 +119,19 @@ impl AddressWatch {
 /// here and count as well.
 #[must_use]
 pub fn with_network_of(interfaces: &[InterfaceInfo], address: IpAddr) -> Vec<&str> {
-    let containing = || {
-        interfaces
-            .iter()
-            .flat_map(|interface| interface.addresses.iter().map(move |net| (interface, net)))
-            .filter(|(_, net)| {
-                net.contains(&address) && net.addr() != address && net.prefix_len() < net.max_prefix_len()
-            })
+    let contains = |net: &&IpNet| {
+        net.contains(&address) && net.addr() != address && net.prefix_len() < net.max_prefix_len()
     };
-    let Some(longest) = containing().map(|(_, net)| net.prefix_len()).max() else { return Vec::new() };
-    let mut names: Vec<_> = containing()
-        .filter(|(_, net)| net.prefix_len() == longest)
-        .map(|(interface, _)| interface.name.as_str())
-        .collect();
+    let prefix_len = |nic: &InterfaceInfo| nic.addresses.iter().filter(contains).map(IpNet::prefix_len).max();
+    let Some(longest) = interfaces.iter().filter_map(prefix_len).max() else { return Vec::new() };
+    let best = interfaces.iter().filter(|nic| prefix_len(nic) == Some(longest));
+    let mut names: Vec<_> = best.map(|nic| nic.name.as_str()).collect();
     names.dedup();
     names
 }
 
 /// The properties of a link that this crate uses.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct KernelLink {
     pub(crate) index: u32,
     pub(crate) name: String,
@@ -183,16 +168,11 @@ impl KernelLink {
         let mut link = Self {
             index: message.header.index,
             name,
-            altnames: Vec::new(),
             up: flags.contains(LinkFlags::Up),
             carrier: flags.contains(LinkFlags::LowerUp),
-            mac: None,
-            alias: None,
-            parent: None,
-            master: None,
-            vrf: false,
             ethernet: message.header.link_layer_type == LinkLayerType::Ether,
             no_arp: flags.intersects(LinkFlags::Loopback | LinkFlags::Noarp),
+            ..Self::default()
         };
         for attribute in &message.attributes {
             match attribute {
@@ -244,6 +224,18 @@ pub(crate) fn address_of(message: &AddressMessage) -> Option<IpNet> {
     let local = message.attributes.iter().find_map(|a| local_of(a, true));
     let address = local.or_else(|| message.attributes.iter().find_map(|a| local_of(a, false)))?;
     IpNet::new(address, message.header.prefix_len).ok()
+}
+
+/// Returns whether the kernel has set a flag (`IFA_F_*`) of an address.
+pub(crate) fn has_flag(message: &AddressMessage, flag: AddressFlags) -> bool {
+    message.attributes.iter().any(|a| matches!(a, AddressAttribute::Flags(flags) if flags.contains(flag)))
+}
+
+pub(crate) fn octets(ip: IpAddr) -> Vec<u8> {
+    match ip {
+        IpAddr::V4(ip) => ip.octets().to_vec(),
+        IpAddr::V6(ip) => ip.octets().to_vec(),
+    }
 }
 
 fn local_of(attribute: &AddressAttribute, local: bool) -> Option<IpAddr> {

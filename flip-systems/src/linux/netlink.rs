@@ -21,14 +21,23 @@ use netlink_packet_route::rule::RuleMessage;
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use netlink_sys::protocols::NETLINK_ROUTE;
 
+use crate::linux::interfaces::KernelLink;
 use crate::linux::mac::Mac;
 use crate::linux::netlink_socket::{
-    NLMSG_HDRLEN, RawMessage, RequestSocket, attributes, put_attribute, put_message, raw_messages,
+    NLMSG_HDRLEN, RawMessage, RequestSocket, attributes, ignore, put_attribute, put_message, raw_messages,
 };
 
 /// How many addresses [`Netlink::set_addresses`] takes. Their replies fit into the socket's queue
 /// many times over.
 pub(crate) const MAX_ADDRESS_BATCH: usize = 64;
+
+/// A neighbour of an interface.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct NeighbourEntry {
+    pub(crate) ifindex: u32,
+    pub(crate) ip: IpAddr,
+    pub(crate) mac: Mac,
+}
 
 /// An rtnetlink socket.
 pub(crate) struct Netlink(RequestSocket);
@@ -109,9 +118,10 @@ impl Netlink {
     ///
     /// # Errors
     /// As [`Netlink::addresses`].
-    pub(crate) fn links(&mut self) -> io::Result<Vec<LinkMessage>> {
+    pub(crate) fn links(&mut self) -> io::Result<Vec<KernelLink>> {
         self.request(RouteNetlinkMessage::GetLink(LinkMessage::default()), NLM_F_DUMP, |reply| {
-            if let RouteNetlinkMessage::NewLink(link) = reply { Some(link) } else { None }
+            let RouteNetlinkMessage::NewLink(link) = reply else { return None };
+            KernelLink::from_message(&link)
         })
     }
 
@@ -155,10 +165,7 @@ impl Netlink {
     pub(crate) fn delete_link(&mut self, index: u32) -> io::Result<()> {
         let mut message = LinkMessage::default();
         message.header.index = index;
-        match self.change(RouteNetlinkMessage::DelLink(message), 0) {
-            Err(error) if error.raw_os_error() == Some(libc::ENODEV) => Ok(()),
-            result => result,
-        }
+        self.change(RouteNetlinkMessage::DelLink(message), 0).or_else(ignore(&[libc::ENODEV]))
     }
 
     /// Adds a route. An existing one with the same destination and metric stays.
@@ -247,7 +254,7 @@ impl Netlink {
     ///
     /// # Errors
     /// As [`Netlink::addresses`].
-    pub(crate) fn neighbours(&mut self) -> io::Result<Vec<(u32, IpAddr, Mac)>> {
+    pub(crate) fn neighbours(&mut self) -> io::Result<Vec<NeighbourEntry>> {
         let mut found = Vec::new();
         for family in [AddressFamily::Inet, AddressFamily::Inet6] {
             let mut request = NeighbourMessage::default();
@@ -299,7 +306,7 @@ fn as_route(reply: RouteNetlinkMessage) -> Option<RouteMessage> {
 }
 
 /// Returns the link index, IP address and MAC address of an entry; `None` unless it is resolved.
-fn neighbour_of(message: &NeighbourMessage) -> Option<(u32, IpAddr, Mac)> {
+fn neighbour_of(message: &NeighbourMessage) -> Option<NeighbourEntry> {
     let is_resolved = matches!(
         message.header.state,
         NeighbourState::Reachable
@@ -317,7 +324,7 @@ fn neighbour_of(message: &NeighbourMessage) -> Option<(u32, IpAddr, Mac)> {
         NeighbourAttribute::LinkLayerAddress(mac) => <[u8; 6]>::try_from(mac.as_slice()).ok(),
         _ => None,
     })?;
-    is_resolved.then_some((message.header.ifindex, ip, Mac(mac)))
+    is_resolved.then_some(NeighbourEntry { ifindex: message.header.ifindex, ip, mac: Mac(mac) })
 }
 
 /// Returns the query for the address that `set` adds.

@@ -208,6 +208,13 @@ pub(crate) fn raw_messages(mut datagram: &[u8]) -> impl Iterator<Item = RawMessa
     })
 }
 
+/// Returns an error handler for `or_else` that takes these error numbers for success.
+pub(crate) fn ignore(codes: &[i32]) -> impl Fn(io::Error) -> io::Result<()> {
+    move |error| {
+        if error.raw_os_error().is_some_and(|code| codes.contains(&code)) { Ok(()) } else { Err(error) }
+    }
+}
+
 /// Appends a message, whose payload `fill` appends. Its sequence number and port id are zero.
 pub(crate) fn put_message(bytes: &mut Vec<u8>, kind: u16, flags: u16, fill: impl FnOnce(&mut Vec<u8>)) {
     let start = bytes.len();

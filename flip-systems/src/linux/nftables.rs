@@ -29,6 +29,14 @@ pub(crate) enum NftFamily {
     Netdev = 5,
 }
 
+/// Identifies a set or a chain.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct NftId<'a> {
+    pub(crate) family: NftFamily,
+    pub(crate) table: &'a str,
+    pub(crate) name: &'a str,
+}
+
 /// The netfilter hook of a base chain.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ChainHook {
@@ -83,11 +91,7 @@ impl SetKeyType {
         match self {
             Self::Ipv4 | Self::Ipv6 => 0,
             Self::ConnectionWithTimeout(_) => libc::NFT_SET_TIMEOUT | libc::NFT_SET_EVAL,
-            Self::FamilyWithTimeout
-            | Self::OperationWithTimeout
-            | Self::Ipv4WithTimeout
-            | Self::Ipv6WithTimeout
-            | Self::SenderWithTimeout(_) => libc::NFT_SET_TIMEOUT,
+            _ => libc::NFT_SET_TIMEOUT,
         }
     }
 }
@@ -198,9 +202,7 @@ fn put_batch_marker(bytes: &mut Vec<u8>, kind: c_int) {
 }
 
 fn put_str(bytes: &mut Vec<u8>, kind: u16, value: &str) {
-    let mut value = value.as_bytes().to_vec();
-    value.push(0);
-    put_attribute(bytes, kind, &value);
+    put_attribute(bytes, kind, &[value.as_bytes(), &[0]].concat());
 }
 
 fn put_u32(bytes: &mut Vec<u8>, kind: u16, value: u32) {
@@ -216,6 +218,11 @@ fn put_nested(bytes: &mut Vec<u8>, kind: u16, fill: impl FnOnce(&mut Vec<u8>)) {
     let mut inner = Vec::new();
     fill(&mut inner);
     put_attribute(bytes, kind | libc::NLA_F_NESTED as u16, &inner);
+}
+
+/// Appends a constant (`nft_data`).
+fn put_data(bytes: &mut Vec<u8>, kind: u16, value: &[u8]) {
+    put_nested(bytes, kind, |data| put_attribute(data, NFTA_DATA_VALUE, value));
 }
 
 /// Appends an expression of a rule: its name and its attributes.
@@ -298,7 +305,7 @@ fn write_payload(bytes: &mut Vec<u8>, header: c_int, offset: u32, length: u32, c
 fn load_immediate(bytes: &mut Vec<u8>, value: &[u8]) {
     put_expression(bytes, "immediate", |data| {
         put_int(data, NFTA_IMMEDIATE_DREG, NFT_REG_1);
-        put_nested(data, NFTA_IMMEDIATE_DATA, |inner| put_attribute(inner, NFTA_DATA_VALUE, value));
+        put_data(data, NFTA_IMMEDIATE_DATA, value);
     });
 }
 
@@ -333,7 +340,7 @@ impl NftExpression<'_> {
             put_expression(bytes, "cmp", |data| {
                 put_int(data, NFTA_CMP_SREG, NFT_REG_1);
                 put_int(data, NFTA_CMP_OP, libc::NFT_CMP_EQ);
-                put_nested(data, NFTA_CMP_DATA, |inner| put_attribute(inner, NFTA_DATA_VALUE, value));
+                put_data(data, NFTA_CMP_DATA, value);
             });
         };
         let payload = |bytes: &mut Vec<u8>, offset: u32, length: u32| {
@@ -348,22 +355,16 @@ impl NftExpression<'_> {
                 }
             });
         };
-        let is_ethernet = |bytes: &mut Vec<u8>| {
-            meta(bytes, libc::NFT_META_IIFTYPE);
-            equals(bytes, &libc::ARPHRD_ETHER.to_ne_bytes());
+        let meta_equals = |bytes: &mut Vec<u8>, key: c_int, value: &[u8]| {
+            meta(bytes, key);
+            equals(bytes, value);
         };
+        let ethernet = libc::ARPHRD_ETHER.to_ne_bytes();
         match self {
-            Self::IsFamily(family) => {
-                meta(bytes, libc::NFT_META_NFPROTO);
-                equals(bytes, &[family]);
-            }
-            Self::NetworkIn(offset, length, set) => {
+            Self::IsFamily(family) => meta_equals(bytes, libc::NFT_META_NFPROTO, &[family]),
+            Self::NetworkIn(offset, length, set) | Self::NetworkNotIn(offset, length, set) => {
                 payload(bytes, offset, length);
-                lookup(bytes, set, false);
-            }
-            Self::NetworkNotIn(offset, length, set) => {
-                payload(bytes, offset, length);
-                lookup(bytes, set, true);
+                lookup(bytes, set, matches!(self, Self::NetworkNotIn(..)));
             }
             Self::HasLocalDestination => {
                 const NFT_FIB_RESULT_ADDRTYPE: u32 = 3;
@@ -381,14 +382,8 @@ impl NftExpression<'_> {
             }
             Self::Drop => put_verdict(bytes, libc::NF_DROP),
             Self::Accept => put_verdict(bytes, libc::NF_ACCEPT),
-            Self::IsIpVersion(version) => {
-                meta(bytes, libc::NFT_META_PROTOCOL);
-                equals(bytes, &version.ether_type());
-            }
-            Self::IsTransport(protocol) => {
-                meta(bytes, libc::NFT_META_L4PROTO);
-                equals(bytes, &[protocol]);
-            }
+            Self::IsIpVersion(version) => meta_equals(bytes, libc::NFT_META_PROTOCOL, &version.ether_type()),
+            Self::IsTransport(protocol) => meta_equals(bytes, libc::NFT_META_L4PROTO, &[protocol]),
             Self::IsIcmpType(kind) => {
                 load_payload(bytes, NFT_PAYLOAD_TRANSPORT_HEADER, 0, 1, NFT_REG_1);
                 equals(bytes, &[kind]);
@@ -416,10 +411,8 @@ impl NftExpression<'_> {
                     put_int(data, NFTA_BITWISE_SREG, NFT_REG_1);
                     put_int(data, NFTA_BITWISE_DREG, NFT_REG_1);
                     put_u32(data, NFTA_BITWISE_LEN, 1);
-                    put_nested(data, NFTA_BITWISE_MASK, |mask| {
-                        put_attribute(mask, NFTA_DATA_VALUE, &[TCP_FLAG_SYN])
-                    });
-                    put_nested(data, NFTA_BITWISE_XOR, |xor| put_attribute(xor, NFTA_DATA_VALUE, &[0]));
+                    put_data(data, NFTA_BITWISE_MASK, &[TCP_FLAG_SYN]);
+                    put_data(data, NFTA_BITWISE_XOR, &[0]);
                 });
                 equals(bytes, &[TCP_FLAG_SYN]);
             }
@@ -438,15 +431,14 @@ impl NftExpression<'_> {
             Self::SenderIn(version, set) => {
                 let (to, length) = version.destination();
                 let [first, second, ..] = connection_registers(version);
-                meta(bytes, libc::NFT_META_PROTOCOL);
-                equals(bytes, &version.ether_type());
-                is_ethernet(bytes);
+                meta_equals(bytes, libc::NFT_META_PROTOCOL, &version.ether_type());
+                meta_equals(bytes, libc::NFT_META_IIFTYPE, &ethernet);
                 load_payload(bytes, NFT_PAYLOAD_NETWORK_HEADER, to, length, first);
                 load_payload(bytes, NFT_PAYLOAD_LL_HEADER, ETHER_SOURCE_OFFSET, 6, second);
                 lookup(bytes, set, false);
             }
             Self::Forward { version, map, own, device, copy } => {
-                is_ethernet(bytes);
+                meta_equals(bytes, libc::NFT_META_IIFTYPE, &ethernet);
                 load_payload(bytes, NFT_PAYLOAD_LL_HEADER, ETHER_TYPE_OFFSET, 2, NFT_REG_1);
                 equals(bytes, &version.ether_type());
                 let (to, length) = version.destination();
@@ -478,13 +470,8 @@ impl NftTransaction {
     fn request(&mut self, kind: c_int, flags: u16, family: NftFamily, fill: impl FnOnce(&mut Vec<u8>)) {
         self.count += 1;
         self.last_start = self.bytes.len();
-        put_request(
-            &mut self.bytes,
-            message_type(libc::NFNL_SUBSYS_NFTABLES, kind),
-            flags,
-            family as u8,
-            fill,
-        );
+        let kind = message_type(libc::NFNL_SUBSYS_NFTABLES, kind);
+        put_request(&mut self.bytes, kind, flags, family as u8, fill);
     }
 
     /// Creates a table, or keeps the existing one.
@@ -499,48 +486,32 @@ impl NftTransaction {
         self.request(libc::NFT_MSG_DELTABLE, 0, family, |data| put_str(data, NFTA_TABLE_NAME, name));
     }
 
-    pub(crate) fn add_set(&mut self, family: NftFamily, table: &str, name: &str, keys: SetKeyType) {
-        self.new_set(family, table, name, keys, 0, |_| {});
+    pub(crate) fn add_set(&mut self, set: NftId<'_>, keys: SetKeyType) {
+        self.new_set(set, keys, 0, |_| {});
     }
 
-    /// Creates a set to which rules add elements: at most `size`, each for `timeout`.
-    pub(crate) fn add_dynamic_set(
-        &mut self,
-        family: NftFamily,
-        table: &str,
-        name: &str,
-        keys: SetKeyType,
-        size: u32,
-        timeout: Duration,
-    ) {
-        self.new_set(family, table, name, keys, 0, |data| {
+    /// Creates a set to which rules add elements: at most `size`, each for `ttl`.
+    pub(crate) fn add_dynamic_set(&mut self, set: NftId<'_>, keys: SetKeyType, size: u32, ttl: Duration) {
+        self.new_set(set, keys, 0, |data| {
             put_nested(data, NFTA_SET_DESC, |description| put_u32(description, NFTA_SET_DESC_SIZE, size));
-            put_attribute(data, NFTA_SET_TIMEOUT, &millis(timeout));
+            put_attribute(data, NFTA_SET_TIMEOUT, &millis(ttl));
         });
     }
 
     /// Creates a map from these keys to MAC addresses.
-    pub(crate) fn add_mac_map(&mut self, family: NftFamily, table: &str, name: &str, keys: SetKeyType) {
-        self.new_set(family, table, name, keys, libc::NFT_SET_MAP, |data| {
+    pub(crate) fn add_mac_map(&mut self, map: NftId<'_>, keys: SetKeyType) {
+        self.new_set(map, keys, libc::NFT_SET_MAP, |data| {
             put_u32(data, NFTA_SET_DATA_TYPE, TYPE_ETHERADDR);
             put_u32(data, NFTA_SET_DATA_LEN, 6);
         });
     }
 
-    fn new_set(
-        &mut self,
-        family: NftFamily,
-        table: &str,
-        name: &str,
-        keys: SetKeyType,
-        flags: c_int,
-        more: impl FnOnce(&mut Vec<u8>),
-    ) {
+    fn new_set(&mut self, set: NftId<'_>, keys: SetKeyType, flags: c_int, more: impl FnOnce(&mut Vec<u8>)) {
         let (kind, length) = keys.type_and_len();
         let id = self.count;
-        self.request(libc::NFT_MSG_NEWSET, NLM_F_CREATE, family, |data| {
-            put_str(data, NFTA_SET_TABLE, table);
-            put_str(data, NFTA_SET_NAME, name);
+        self.request(libc::NFT_MSG_NEWSET, NLM_F_CREATE, set.family, |data| {
+            put_str(data, NFTA_SET_TABLE, set.table);
+            put_str(data, NFTA_SET_NAME, set.name);
             put_int(data, NFTA_SET_FLAGS, keys.flags() | flags);
             put_u32(data, NFTA_SET_KEY_TYPE, kind);
             put_u32(data, NFTA_SET_KEY_LEN, length);
@@ -557,50 +528,34 @@ impl NftTransaction {
         });
     }
 
-    pub(crate) fn add_chain(&mut self, family: NftFamily, table: &str, name: &str, hook: ChainHook) {
-        self.request(libc::NFT_MSG_NEWCHAIN, NLM_F_CREATE, family, |data| {
-            put_str(data, NFTA_CHAIN_TABLE, table);
-            put_str(data, NFTA_CHAIN_NAME, name);
+    /// Creates a base chain. One of the family `Netdev` needs the name of a `device`.
+    pub(crate) fn add_chain(&mut self, chain: NftId<'_>, hook: ChainHook, device: Option<&str>) {
+        self.request(libc::NFT_MSG_NEWCHAIN, NLM_F_CREATE, chain.family, |data| {
+            put_str(data, NFTA_CHAIN_TABLE, chain.table);
+            put_str(data, NFTA_CHAIN_NAME, chain.name);
             put_nested(data, NFTA_CHAIN_HOOK, |nested| {
                 put_u32(nested, NFTA_HOOK_HOOKNUM, hook.number);
                 put_int(nested, NFTA_HOOK_PRIORITY, hook.priority);
-            });
-            put_str(data, NFTA_CHAIN_TYPE, "filter");
-        });
-    }
-
-    /// Attaches a chain to a device: it sees each frame that arrives there first.
-    pub(crate) fn add_ingress_chain(&mut self, table: &str, name: &str, device: &str) {
-        self.request(libc::NFT_MSG_NEWCHAIN, NLM_F_CREATE, NftFamily::Netdev, |data| {
-            put_str(data, NFTA_CHAIN_TABLE, table);
-            put_str(data, NFTA_CHAIN_NAME, name);
-            put_nested(data, NFTA_CHAIN_HOOK, |nested| {
-                put_int(nested, NFTA_HOOK_HOOKNUM, libc::NF_NETDEV_INGRESS);
-                put_u32(nested, NFTA_HOOK_PRIORITY, 0);
-                put_str(nested, NFTA_HOOK_DEV, device);
+                if let Some(device) = device {
+                    put_str(nested, NFTA_HOOK_DEV, device);
+                }
             });
             put_str(data, NFTA_CHAIN_TYPE, "filter");
         });
     }
 
     /// Deletes all rules of a chain.
-    pub(crate) fn flush_chain(&mut self, family: NftFamily, table: &str, chain: &str) {
-        self.request(libc::NFT_MSG_DELRULE, 0, family, |data| {
-            put_str(data, NFTA_RULE_TABLE, table);
-            put_str(data, NFTA_RULE_CHAIN, chain);
+    pub(crate) fn flush_chain(&mut self, chain: NftId<'_>) {
+        self.request(libc::NFT_MSG_DELRULE, 0, chain.family, |data| {
+            put_str(data, NFTA_RULE_TABLE, chain.table);
+            put_str(data, NFTA_RULE_CHAIN, chain.name);
         });
     }
 
-    pub(crate) fn add_rule(
-        &mut self,
-        family: NftFamily,
-        table: &str,
-        chain: &str,
-        expressions: &[NftExpression<'_>],
-    ) {
-        self.request(libc::NFT_MSG_NEWRULE, NLM_F_CREATE | NLM_F_APPEND, family, |data| {
-            put_str(data, NFTA_RULE_TABLE, table);
-            put_str(data, NFTA_RULE_CHAIN, chain);
+    pub(crate) fn add_rule(&mut self, chain: NftId<'_>, expressions: &[NftExpression<'_>]) {
+        self.request(libc::NFT_MSG_NEWRULE, NLM_F_CREATE | NLM_F_APPEND, chain.family, |data| {
+            put_str(data, NFTA_RULE_TABLE, chain.table);
+            put_str(data, NFTA_RULE_CHAIN, chain.name);
             put_nested(data, NFTA_RULE_EXPRESSIONS, |list| {
                 for expression in expressions {
                     expression.encode(list);
@@ -618,76 +573,48 @@ impl NftTransaction {
         self.bytes
     }
 
-    /// Adds elements to a set. Each stays for `timeout`, or forever.
-    pub(crate) fn add_elements<'k>(
-        &mut self,
-        (family, table, set): (NftFamily, &str, &str),
-        keys: impl Iterator<Item = &'k [u8]>,
-        timeout: Option<Duration>,
-    ) {
-        self.elements(libc::NFT_MSG_NEWSETELEM, NLM_F_CREATE, (family, table, set), keys, timeout);
+    /// Adds elements to a set. Each stays for `ttl`, or forever.
+    pub(crate) fn add_elements(&mut self, set: NftId<'_>, keys: &[impl AsRef<[u8]>], ttl: Option<Duration>) {
+        self.elements(libc::NFT_MSG_NEWSETELEM, set, keys, |element| {
+            if let Some(ttl) = ttl {
+                put_attribute(element, NFTA_SET_ELEM_TIMEOUT, &millis(ttl));
+            }
+        });
     }
 
-    /// Adds an entry to a map of MAC addresses, for `timeout`.
-    pub(crate) fn add_map_element(
-        &mut self,
-        family: NftFamily,
-        table: &str,
-        map: &str,
-        key: &[u8],
-        mac: [u8; 6],
-        timeout: Duration,
-    ) {
-        self.request(libc::NFT_MSG_NEWSETELEM, NLM_F_CREATE, family, |data| {
-            put_str(data, NFTA_SET_ELEM_LIST_TABLE, table);
-            put_str(data, NFTA_SET_ELEM_LIST_SET, map);
-            put_nested(data, NFTA_SET_ELEM_LIST_ELEMENTS, |list| {
-                put_nested(list, NFTA_LIST_ELEM, |element| {
-                    put_nested(element, NFTA_SET_ELEM_KEY, |value| {
-                        put_attribute(value, NFTA_DATA_VALUE, key)
-                    });
-                    put_nested(element, NFTA_SET_ELEM_DATA, |value| {
-                        put_attribute(value, NFTA_DATA_VALUE, &mac)
-                    });
-                    put_attribute(element, NFTA_SET_ELEM_TIMEOUT, &millis(timeout));
-                });
-            });
+    /// Adds an entry to a map of MAC addresses, for `ttl`.
+    pub(crate) fn add_map_element(&mut self, map: NftId<'_>, key: &[u8], mac: [u8; 6], ttl: Duration) {
+        self.elements(libc::NFT_MSG_NEWSETELEM, map, &[key], |element| {
+            put_data(element, NFTA_SET_ELEM_DATA, &mac);
+            put_attribute(element, NFTA_SET_ELEM_TIMEOUT, &millis(ttl));
         });
     }
 
     /// Removes elements from a set. The whole transaction fails if one is missing.
-    pub(crate) fn delete_elements<'k>(
-        &mut self,
-        (family, table, set): (NftFamily, &str, &str),
-        keys: impl Iterator<Item = &'k [u8]>,
-    ) {
-        self.elements(libc::NFT_MSG_DELSETELEM, 0, (family, table, set), keys, None);
+    pub(crate) fn delete_elements(&mut self, set: NftId<'_>, keys: &[impl AsRef<[u8]>]) {
+        self.elements(libc::NFT_MSG_DELSETELEM, set, keys, |_| {});
     }
 
-    fn elements<'k>(
+    /// Adds or deletes elements. `more` appends the attributes that follow each key.
+    fn elements(
         &mut self,
         kind: c_int,
-        flags: u16,
-        (family, table, set): (NftFamily, &str, &str),
-        keys: impl Iterator<Item = &'k [u8]>,
-        timeout: Option<Duration>,
+        set: NftId<'_>,
+        keys: &[impl AsRef<[u8]>],
+        more: impl Fn(&mut Vec<u8>),
     ) {
         // An attribute holds at most 64 KiB.
         const MAX_ELEMENTS_PER_MESSAGE: usize = 1024;
-        let keys: Vec<_> = keys.collect();
+        let flags = if kind == libc::NFT_MSG_NEWSETELEM { NLM_F_CREATE } else { 0 };
         for keys in keys.chunks(MAX_ELEMENTS_PER_MESSAGE) {
-            self.request(kind, flags, family, |data| {
-                put_str(data, NFTA_SET_ELEM_LIST_TABLE, table);
-                put_str(data, NFTA_SET_ELEM_LIST_SET, set);
+            self.request(kind, flags, set.family, |data| {
+                put_str(data, NFTA_SET_ELEM_LIST_TABLE, set.table);
+                put_str(data, NFTA_SET_ELEM_LIST_SET, set.name);
                 put_nested(data, NFTA_SET_ELEM_LIST_ELEMENTS, |list| {
                     for key in keys {
                         put_nested(list, NFTA_LIST_ELEM, |element| {
-                            put_nested(element, NFTA_SET_ELEM_KEY, |value| {
-                                put_attribute(value, NFTA_DATA_VALUE, key)
-                            });
-                            if let Some(timeout) = timeout {
-                                put_attribute(element, NFTA_SET_ELEM_TIMEOUT, &millis(timeout));
-                            }
+                            put_data(element, NFTA_SET_ELEM_KEY, key.as_ref());
+                            more(element);
                         });
                     }
                 });

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use netlink_sys::protocols::NETLINK_ROUTE;
 use tokio::sync::mpsc::UnboundedSender;
 
-use crate::linux::interfaces::address_of;
+use crate::linux::interfaces::{address_of, octets};
 use crate::linux::netlink::Netlink;
 use crate::linux::netlink_socket::Subscription;
 
@@ -30,10 +30,7 @@ async fn follow(own: IpAddr, changes: &UnboundedSender<bool>) -> io::Result<()> 
     if !has_address(&mut netlink, own)? {
         return Ok(());
     }
-    let octets = match own {
-        IpAddr::V4(ip) => ip.octets().to_vec(),
-        IpAddr::V6(ip) => ip.octets().to_vec(),
-    };
+    let octets = octets(own);
     let mut present = true;
     loop {
         let received = tokio::select! {

@@ -9,7 +9,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST};
 use netlink_sys::protocols::NETLINK_SOCK_DIAG;
 
-use crate::linux::netlink_socket::{RequestSocket, put_attribute, put_message};
+use crate::linux::interfaces::octets;
+use crate::linux::netlink_socket::{RequestSocket, ignore, put_attribute, put_message};
 
 /// Message types (linux/sock_diag.h).
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
@@ -131,10 +132,7 @@ impl SockDiag {
         body[8..].copy_from_slice(&connection.id);
         let mut request = Vec::new();
         put_message(&mut request, SOCK_DESTROY, NLM_F_REQUEST | NLM_F_ACK, |payload| payload.extend(body));
-        match self.0.request(request, |_| Some(())) {
-            Err(error) if matches!(error.raw_os_error(), Some(libc::ENOENT | libc::ESTALE)) => Ok(()),
-            result => result.map(drop),
-        }
+        self.0.request(request, |_| Some(())).map(drop).or_else(ignore(&[libc::ENOENT, libc::ESTALE]))
     }
 }
 
@@ -170,10 +168,8 @@ fn filter_bytecode(addresses: &[IpAddr], end: SocketEnd) -> Vec<u8> {
         ends.iter().flat_map(|code| addresses.iter().map(move |address| (*code, *address))).collect();
     let mut bytes = Vec::new();
     for (n, (code, address)) in conditions.iter().rev().enumerate() {
-        let (family, octets) = match address {
-            IpAddr::V4(v4) => (libc::AF_INET, v4.octets().to_vec()),
-            IpAddr::V6(v6) => (libc::AF_INET6, v6.octets().to_vec()),
-        };
+        let family = if address.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
+        let octets = octets(*address);
         let length = 12 + octets.len();
         let is_last = n == 0;
         let mut condition = Vec::with_capacity(length + 4);
@@ -181,10 +177,7 @@ fn filter_bytecode(addresses: &[IpAddr], end: SocketEnd) -> Vec<u8> {
         let on_failure = u16::try_from(length + 4).unwrap_or(u16::MAX);
         condition.extend([*code, u8::try_from(length).unwrap_or(u8::MAX)]);
         condition.extend(on_failure.to_ne_bytes());
-        condition.extend([
-            u8::try_from(family).unwrap_or_default(),
-            u8::try_from(octets.len() * 8).unwrap_or(u8::MAX),
-        ]);
+        condition.extend([family as u8, (octets.len() * 8) as u8]);
         condition.extend([0; 2]);
         // Any port.
         condition.extend((-1i32).to_ne_bytes());
@@ -209,9 +202,7 @@ fn parse_connection(body: &[u8]) -> Option<TcpConnection> {
     let address = |at: usize| -> Option<IpAddr> {
         match i32::from(family) {
             libc::AF_INET => Some(Ipv4Addr::from(*id[at..].first_chunk::<4>()?).into()),
-            libc::AF_INET6 => {
-                Some(IpAddr::from(Ipv6Addr::from(*id[at..].first_chunk::<16>()?)).to_canonical())
-            }
+            libc::AF_INET6 => Some(Ipv6Addr::from(*id[at..].first_chunk::<16>()?).to_canonical()),
             _ => None,
         }
     };

@@ -14,18 +14,24 @@ use tokio::io::unix::AsyncFd;
 /// # Errors
 /// Those of sendto(2): ENETDOWN, ENXIO (no such interface), EAGAIN and ENOBUFS (full queue).
 pub(crate) fn send_frame(socket: &Socket, index: u32, frame: &[u8]) -> io::Result<()> {
+    socket.send_to(frame, &packet_address(index, 0)?).map(drop)
+}
+
+/// Returns the address of an interface and a protocol for a packet socket. Either may be zero.
+fn packet_address(index: u32, protocol: u16) -> io::Result<SockAddr> {
     // SAFETY: `storage` is a zeroed `sockaddr_storage`, at least as large and as aligned as every
     // other socket address, and all bit patterns of `sockaddr_ll` are valid.
     let ((), address) = unsafe {
         SockAddr::try_init(|storage, len| {
             let ll = &mut *storage.cast::<libc::sockaddr_ll>();
             ll.sll_family = libc::AF_PACKET as u16;
+            ll.sll_protocol = protocol.to_be();
             ll.sll_ifindex = i32::try_from(index).map_err(|_| io::ErrorKind::InvalidInput)?;
             *len = size_of::<libc::sockaddr_ll>() as libc::socklen_t;
             Ok(())
         })?
     };
-    socket.send_to(frame, &address).map(drop)
+    Ok(address)
 }
 
 /// Returns the pid of a child that has exited, without reaping it. `None` if no child has exited,
@@ -57,17 +63,7 @@ pub(crate) fn peek_exited_child() -> io::Result<Option<u32>> {
 /// # Errors
 /// Those of bind(2).
 pub(crate) fn bind_packet(socket: &Socket, protocol: u16) -> io::Result<()> {
-    // SAFETY: as in `send_frame`.
-    let ((), address) = unsafe {
-        SockAddr::try_init(|storage, len| {
-            let ll = &mut *storage.cast::<libc::sockaddr_ll>();
-            ll.sll_family = libc::AF_PACKET as u16;
-            ll.sll_protocol = protocol.to_be();
-            *len = size_of::<libc::sockaddr_ll>() as libc::socklen_t;
-            Ok(())
-        })?
-    };
-    socket.bind(&address)
+    socket.bind(&packet_address(0, protocol)?)
 }
 
 /// Registers a socket with the tokio runtime, to wait until there is something to read.

@@ -9,7 +9,6 @@ use super::InterfaceAddress;
 use super::plan::{self, AddressMatch, LinkTable, WantedAddress};
 use crate::ip::address;
 use crate::ip::{AddressState, IpManager};
-use crate::linux::interfaces::KernelLink;
 use crate::linux::netlink::Netlink;
 use crate::system::SystemReport;
 
@@ -30,8 +29,7 @@ pub struct HostItem {
 /// When the kernel cannot list its addresses.
 pub fn host_items(config: &Config) -> io::Result<Vec<HostItem>> {
     let mut netlink = Netlink::open()?;
-    let links: LinkTable =
-        netlink.links()?.iter().filter_map(KernelLink::from_message).map(|link| (link.index, link)).collect();
+    let links: LinkTable = netlink.links()?.into_iter().map(|link| (link.index, link)).collect();
     let mark = address::mark(0);
     let actual: Vec<_> =
         netlink.addresses()?.iter().filter_map(|m| InterfaceAddress::from_message(m, mark)).collect();

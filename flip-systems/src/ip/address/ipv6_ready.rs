@@ -84,13 +84,9 @@ impl IpManager {
     }
 
     /// Waits until the kernel accepts packets for these addresses.
-    async fn wait_for_local_routes(
-        &self,
-        mut unready: Vec<UnreadyAddress>,
-        mut route_monitor: LocalRouteMonitor,
-    ) {
+    async fn wait_for_local_routes(&self, mut unready: Vec<UnreadyAddress>, mut monitor: LocalRouteMonitor) {
         while !unready.is_empty() {
-            match route_monitor.receive().await {
+            match monitor.receive().await {
                 Ok(ready) => unready.retain(|(ip, _)| !ready.contains(ip)),
                 // Notifications were dropped, so query the routes.
                 Err(error) if error.raw_os_error() == Some(libc::ENOBUFS) => {

@@ -33,6 +33,7 @@ use crate::ip::{AddressState, ItemAddress};
 use crate::linux::clock;
 use crate::linux::interfaces::{address_of, no_such_interface};
 use crate::linux::netlink::MAX_ADDRESS_BATCH;
+use crate::linux::netlink_socket::ignore;
 use crate::system::capability_missing;
 
 /// How often an operation is retried while another program keeps undoing it.
@@ -120,9 +121,7 @@ impl AddressState {
             return Ok(());
         };
         let parts = self.items[item].addresses.clone();
-        let first = &self.addresses[parts.start];
-        let is_plain = first.macvlan.is_none() && first.routes.is_empty() && first.rules.is_empty();
-        if parts.len() < 2 && is_plain {
+        if parts.len() < 2 && self.addresses[parts.start].is_plain() {
             self.items[item].present = self.has_all_addresses(item);
             return Err(error);
         }
@@ -186,21 +185,16 @@ impl AddressState {
         let first = self.items[item].addresses.start;
         // A link has each IPv6 address only once. An entry with another prefix must be deleted
         // first, or the addition would update it and the deletion would then remove it.
-        self.apply_deletions(first, steps, |net| matches!(net, IpNet::V6(_)))?;
+        self.apply_deletions(first, steps, true)?;
         self.apply_additions(first, steps, lifetime)?;
-        self.apply_deletions(first, steps, |net| matches!(net, IpNet::V4(_)))
+        self.apply_deletions(first, steps, false)
     }
 
     /// Carries out the deletions of a plan for one family.
-    fn apply_deletions(
-        &mut self,
-        first: usize,
-        steps: &[PlanStep],
-        family: impl Fn(IpNet) -> bool,
-    ) -> Result<(), String> {
+    fn apply_deletions(&mut self, first: usize, steps: &[PlanStep], v6: bool) -> Result<(), String> {
         for step in steps {
             if let PlanStep::Delete { part, net, index } = *step
-                && family(net)
+                && net.addr().is_ipv6() == v6
             {
                 self.delete_address(net, index)
                     .map_err(|error| explain_delete(net, &self.interface_name_of(first + part), &error))?;
@@ -213,16 +207,12 @@ impl AddressState {
     /// route of its network with the host's own address, and the kernel would expire that route
     /// together with the address (`modify_prefix_route` in net/ipv6/addrconf.c). So the address
     /// gives up the route first, and gets it again with the next request.
-    fn detach_prefix_routes(
-        &mut self,
-        places: impl Iterator<Item = (usize, IpNet, u32)>,
-        lifetime: Lifetime,
-    ) {
+    fn detach_prefix_routes(&mut self, places: &[(usize, IpNet, u32)], lifetime: Lifetime) {
         if lifetime.seconds == Lifetime::FOREVER {
             return;
         }
         let mut requests = Vec::new();
-        for (at, net, index) in places {
+        for &(at, net, index) in places {
             let part = &self.addresses[at];
             let shares_route = matches!(net, IpNet::V6(net) if net.prefix_len() < net.max_prefix_len())
                 && !part.options.noprefixroute;
@@ -251,23 +241,17 @@ impl AddressState {
             .iter()
             .filter_map(|step| match *step {
                 PlanStep::Set { part, net, index } => Some((first + part, net, index)),
-                PlanStep::Delete { .. } | PlanStep::DeleteMacvlan { .. } | PlanStep::CreateMacvlan { .. } => {
-                    None
-                }
+                _ => None,
             })
             .collect();
         let requests =
             sets.iter().map(|&(part, net, index)| self.add_request(part, net, index, lifetime)).collect();
-        self.detach_prefix_routes(sets.iter().copied(), lifetime);
+        self.detach_prefix_routes(&sets, lifetime);
         let requested_at = clock::now();
-        let answers = self.netlink.set_addresses(requests);
-        let answers = match answers {
-            Ok(answers) => answers,
-            Err(error) => {
-                return sets
-                    .first()
-                    .map_or(Ok(()), |(_, net, index)| Err(self.explain_add(*net, *index, &error)));
-            }
+        let answers = match (self.netlink.set_addresses(requests), sets.first()) {
+            (Ok(answers), _) => answers,
+            (Err(error), Some(&(_, net, index))) => return Err(self.explain_add(net, index, &error)),
+            (Err(_), None) => return Ok(()),
         };
         let mut result = Ok(());
         for ((part, net, index), answer) in sets.into_iter().zip(answers) {
@@ -297,11 +281,8 @@ impl AddressState {
     fn remove_after_lease_expiry(&mut self, item: usize) -> String {
         let removed = self.remove_item(item);
         let part = self.items[item].addresses.start;
-        let what = format!(
-            "the lease of {} ended before it was on {}",
-            self.addresses[part].net,
-            self.interface_name_of(part)
-        );
+        let net = self.addresses[part].net;
+        let what = format!("the lease of {net} ended before it was on {}", self.interface_name_of(part));
         match removed {
             Ok(()) => format!("{what}: this process was stopped or slow; nothing is left there"),
             Err(error) => format!("{what}, and it may still be there: {error}"),
@@ -366,24 +347,17 @@ impl AddressState {
             lost.extend(parts.iter().map(|(_, item)| *item));
             return;
         }
-        let places: Vec<_> = parts
-            .iter()
-            .filter_map(|(part, _)| {
-                self.addresses[*part].installed.map(|installed| (*part, installed.net, installed.ifindex))
-            })
-            .collect();
-        self.detach_prefix_routes(places.iter().copied(), lifetime);
+        let place = |part: usize| self.addresses[part].installed.map(|it| (part, it.net, it.ifindex));
+        let places: Vec<_> = parts.iter().filter_map(|(part, _)| place(*part)).collect();
+        self.detach_prefix_routes(&places, lifetime);
         let requested_at = clock::now();
         let requests =
             places.iter().map(|&(part, net, index)| self.add_request(part, net, index, lifetime)).collect();
         let answers = self.netlink.set_addresses(requests);
         let answered = clock::now();
-        let answers = match answers {
-            Ok(answers) => answers,
-            Err(error) => {
-                parts.iter().map(|_| Err(io::Error::new(error.kind(), error.to_string()))).collect()
-            }
-        };
+        let answers = answers.unwrap_or_else(|error| {
+            parts.iter().map(|_| Err(io::Error::new(error.kind(), error.to_string()))).collect()
+        });
         for (&(part, item), answer) in parts.iter().zip(answers) {
             let error = match answer {
                 Ok(Some(message)) => {
@@ -401,18 +375,13 @@ impl AddressState {
                 Ok(None) => io::Error::other("the kernel did not confirm it"),
                 Err(error) => error,
             };
-            match Errno::from_io_error(&error) {
-                Some(Errno::ADDRNOTAVAIL | Errno::NODEV) => {
-                    lost.insert(item);
-                }
-                // This may have brought back an address that was gone.
-                Some(_) | None if lifetime.latest.is_some() => {
-                    lost.insert(item);
-                }
-                Some(_) | None => {
-                    let net = self.addresses[part].net;
-                    errors.push(format!("cannot refresh {net} on {}: {error}", self.interface_name_of(part)));
-                }
+            let is_gone = matches!(Errno::from_io_error(&error), Some(Errno::ADDRNOTAVAIL | Errno::NODEV));
+            // Any other failed request may have brought back an address that was gone.
+            if is_gone || lifetime.latest.is_some() {
+                lost.insert(item);
+            } else {
+                let net = self.addresses[part].net;
+                errors.push(format!("cannot refresh {net} on {}: {error}", self.interface_name_of(part)));
             }
         }
     }
@@ -509,11 +478,9 @@ impl AddressState {
                     continue;
                 };
                 if round == MAX_RETRY_ROUNDS {
-                    let text = format!(
-                        "{} is still on {}: another program keeps adding it",
-                        self.addresses[part].net,
-                        self.interface_name_of(part)
-                    );
+                    let net = self.addresses[part].net;
+                    let link = self.interface_name_of(part);
+                    let text = format!("{net} is still on {link}: another program keeps adding it");
                     results.push((part, Err(text)));
                     continue;
                 }
@@ -543,7 +510,7 @@ impl AddressState {
     /// Returns the entries of the kernel for these addresses; addresses without any are missing in
     /// the result.
     fn list_own_entries(&mut self, parts: &[usize]) -> Result<BTreeMap<usize, Vec<(IpNet, u32)>>, String> {
-        if parts.iter().any(|part| self.link_of(&self.addresses[*part]).is_none()) {
+        if parts.iter().any(|part| self.link_at(*part).is_none()) {
             self.load_links().map_err(|error| format!("cannot list the interfaces: {error}"))?;
         }
         let actual = self.load_addresses().map_err(|error| format!("cannot list the addresses: {error}"))?;
@@ -571,13 +538,7 @@ impl AddressState {
         if !others.is_empty() {
             self.restore_addresses(others, index);
         }
-        match deleted {
-            Ok(()) => Ok(()),
-            Err(error) => match Errno::from_io_error(&error) {
-                Some(Errno::ADDRNOTAVAIL | Errno::NODEV) => Ok(()),
-                Some(_) | None => Err(error),
-            },
-        }
+        deleted.or_else(ignore(&[libc::EADDRNOTAVAIL, libc::ENODEV]))
     }
 
     /// Returns the other IPv4 addresses of a link, as the kernel has them.

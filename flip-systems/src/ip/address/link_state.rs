@@ -179,11 +179,8 @@ impl AddressState {
             let part = &self.addresses[part];
             let place = (part.net.addr(), self.link_of(part).map(|link| link.index));
             let failed = |b: &&InterfaceAddress| b.dad_failed && (b.net.addr(), Some(b.ifindex)) == place;
-            let Some(InterfaceAddress { net, ifindex: index, .. }) =
-                self.kernel_addresses.iter().find(failed).copied()
-            else {
-                continue;
-            };
+            let failed = self.kernel_addresses.iter().find(failed).copied();
+            let Some(InterfaceAddress { net, ifindex: index, .. }) = failed else { continue };
             tracing::warn!("{net} failed duplicate address detection: adding it again");
             self.netlink
                 .delete_address(address::delete_request(net, index))

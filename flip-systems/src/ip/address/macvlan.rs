@@ -143,11 +143,9 @@ impl AddressState {
     /// it.
     pub(crate) fn delete_macvlans(&mut self, item: usize) {
         let parts = &self.addresses[self.items[item].addresses.clone()];
-        let macvlans: BTreeMap<u32, String> = parts
-            .iter()
-            .filter_map(|part| plan::link_by_name(&part.macvlan.as_ref()?.name, &self.links))
-            .map(|link| (link.index, link.name.clone()))
-            .collect();
+        let links =
+            parts.iter().filter_map(|part| plan::link_by_name(&part.macvlan.as_ref()?.name, &self.links));
+        let macvlans: BTreeMap<_, _> = links.map(|link| (link.index, link.name.clone())).collect();
         if macvlans.is_empty() {
             return;
         }
@@ -168,19 +166,12 @@ impl AddressState {
 
     /// Deletes macvlans of the previous run, unless they belong to items whose addresses were kept.
     pub(crate) fn remove_leftover_macvlans(&mut self) {
-        let kept: BTreeSet<&str> = self
-            .items
-            .iter()
-            .filter(|managed| managed.present)
-            .flat_map(|managed| &self.addresses[managed.addresses.clone()])
-            .filter_map(|part| Some(part.macvlan.as_ref()?.name.as_str()))
-            .collect();
-        let left = self.links.values().filter(|link| is_created_by(link, self.mark));
-        let left: Vec<_> = left
-            .filter(|link| !kept.contains(link.name.as_str()))
-            .map(|link| (link.index, link.name.clone()))
-            .collect();
-        for (index, name) in left {
+        let present = self.items.iter().filter(|managed| managed.present);
+        let parts = present.flat_map(|managed| &self.addresses[managed.addresses.clone()]);
+        let kept: BTreeSet<_> = parts.filter_map(|part| Some(&part.macvlan.as_ref()?.name)).collect();
+        let is_left = |link: &&KernelLink| is_created_by(link, self.mark) && !kept.contains(&link.name);
+        let left: Vec<_> = self.links.values().filter(is_left).cloned().collect();
+        for KernelLink { index, name, .. } in left {
             match self.delete_link(index) {
                 Ok(()) => tracing::info!("found the link {name} from a previous run: removed"),
                 Err(error) => {

@@ -23,12 +23,11 @@ use std::ops::RangeInclusive;
 use std::sync::OnceLock;
 
 use ipnet::IpNet;
-use netlink_packet_route::AddressFamily;
 use netlink_packet_route::address::{
     AddressAttribute, AddressFlags, AddressMessage, AddressProtocol, AddressScope, CacheInfo,
 };
 
-use crate::linux::interfaces::address_of;
+use crate::linux::interfaces::{address_of, has_flag};
 
 /// The IFA_PROTO of flip's addresses, which identifies who added them. Linux keeps it since 5.18,
 /// and uses the values 1 to 3 itself.
@@ -167,14 +166,9 @@ pub(crate) fn add_request(
 
 /// Returns the request that adds a hidden address for `seconds`. It only accepts packets that still
 /// arrive here after its item has moved away.
-pub(crate) fn add_hidden_request(
-    ip: IpAddr,
-    (index, interface): (u32, &str),
-    mark: u8,
-    seconds: u32,
-) -> AddressMessage {
+pub(crate) fn hidden_request(ip: IpAddr, index: u32, link: &str, mark: u8, seconds: u32) -> AddressMessage {
     let options = AddressOptions { noprefixroute: true, ..AddressOptions::default() };
-    let mut message = add_request(IpNet::from(ip), index, interface, mark, seconds, options);
+    let mut message = add_request(IpNet::from(ip), index, link, mark, seconds, options);
     message.attributes.retain(|attribute| !matches!(attribute, AddressAttribute::RoutePriority(_)));
     message.attributes.push(AddressAttribute::RoutePriority(HIDDEN_METRIC_BASE + u32::from(mark - PROTOCOL)));
     message
@@ -198,10 +192,7 @@ fn hidden_by(message: &AddressMessage) -> Option<u32> {
 /// Returns the request that deletes `net` from an interface.
 pub(crate) fn delete_request(net: IpNet, index: u32) -> AddressMessage {
     let mut message = AddressMessage::default();
-    message.header.family = match net {
-        IpNet::V4(_) => AddressFamily::Inet,
-        IpNet::V6(_) => AddressFamily::Inet6,
-    };
+    message.header.family = routes::family(net.addr());
     message.header.prefix_len = net.prefix_len();
     message.header.index = index;
     message.attributes = vec![AddressAttribute::Local(net.addr()), AddressAttribute::Address(net.addr())];
@@ -220,14 +211,6 @@ pub(crate) struct InterfaceAddress {
     pub(crate) cstamp: u32,
     /// True if it failed the kernel's duplicate address detection, and is useless.
     pub(crate) dad_failed: bool,
-}
-
-/// Returns whether the kernel has found that another host has this address (RFC 4862 §5.4.5).
-pub(crate) fn is_dad_failed(message: &AddressMessage) -> bool {
-    message.attributes.iter().any(|attribute| match attribute {
-        AddressAttribute::Flags(flags) => flags.contains(AddressFlags::Dadfailed),
-        _ => false,
-    })
 }
 
 impl InterfaceAddress {
@@ -260,7 +243,8 @@ impl InterfaceAddress {
             Some(_) | None => AddressOwner::Host,
         };
         let net = address_of(message)?;
-        Some(Self { net, ifindex: message.header.index, owner, cstamp, dad_failed: is_dad_failed(message) })
+        let dad_failed = has_flag(message, AddressFlags::Dadfailed);
+        Some(Self { net, ifindex: message.header.index, owner, cstamp, dad_failed })
     }
 }
 

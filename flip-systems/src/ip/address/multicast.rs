@@ -9,11 +9,11 @@
 use std::io;
 use std::net::IpAddr;
 
-use rustix::io::Errno;
 use socket2::{Domain, Socket, Type};
 
 use crate::ip::arp::frames::solicited_node;
 use crate::ip::{AddressState, IpManager};
+use crate::linux::netlink_socket::ignore;
 
 impl IpManager {
     /// Joins the groups of an item's IPv6 addresses. Dropping the result leaves them; `None` if
@@ -22,10 +22,7 @@ impl IpManager {
         let joined = self.lock().join_solicited_node_groups(item);
         // A failure is tolerable: conflicts of this kind are rare, and a host that has the address
         // sends its advertisement to all nodes.
-        joined
-            .inspect_err(|error| tracing::debug!(%error, "cannot join a solicited-node group"))
-            .ok()
-            .flatten()
+        joined.inspect_err(|error| tracing::debug!(%error, "cannot join a solicited-node group")).ok()?
     }
 }
 
@@ -39,11 +36,8 @@ impl AddressState {
                 Some(socket) => socket,
                 none => none.insert(Socket::new(Domain::IPV6, Type::DGRAM.cloexec(), None)?),
             };
-            match socket.join_multicast_v6(&solicited_node(ip), link.index) {
-                // Addresses with the same last three bytes share a group.
-                Err(error) if Errno::from_io_error(&error) == Some(Errno::ADDRINUSE) => {}
-                result => result?,
-            }
+            // Addresses with the same last three bytes share a group.
+            socket.join_multicast_v6(&solicited_node(ip), link.index).or_else(ignore(&[libc::EADDRINUSE]))?;
         }
         Ok(socket)
     }

@@ -65,14 +65,11 @@ impl AddressState {
         let mut temporary = add(other, self.effective_options(part));
         temporary.attributes.push(AddressAttribute::Flags(AddressFlags::Noprefixroute));
         self.set_address(temporary)?;
-        let moved = self
-            .netlink
-            .delete_address(address::delete_request(net, index))
-            .and_then(|()| self.set_address(again))
-            .map(|message| message.and_then(|message| InterfaceAddress::from_message(&message, self.mark)));
+        let removed = self.netlink.delete_address(address::delete_request(net, index));
+        let moved = removed.and_then(|()| self.set_address(again));
         let deleted = self.netlink.delete_address(address::delete_request(other, index));
         // If the address is gone now, the notification of its deletion triggers a repair.
-        if let Some(actual) = moved? {
+        if let Some(actual) = moved?.and_then(|message| InterfaceAddress::from_message(&message, self.mark)) {
             self.addresses[part].installed = Some(InstalledAddress { cstamp: actual.cstamp, ..installed });
         }
         deleted

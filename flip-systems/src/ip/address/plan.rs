@@ -56,25 +56,13 @@ impl WantedAddress<'_> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PlanStep {
     /// Adds the address, or extends its lifetime if it exists.
-    Set {
-        part: usize,
-        net: IpNet,
-        index: u32,
-    },
+    Set { part: usize, net: IpNet, index: u32 },
     /// Deletes the address.
-    Delete {
-        part: usize,
-        net: IpNet,
-        index: u32,
-    },
-    DeleteMacvlan {
-        index: u32,
-    },
+    Delete { part: usize, net: IpNet, index: u32 },
+    /// Deletes a macvlan that does not match the config.
+    DeleteMacvlan { index: u32 },
     /// Creates the address's macvlan on `parent`.
-    CreateMacvlan {
-        part: usize,
-        parent: u32,
-    },
+    CreateMacvlan { part: usize, parent: u32 },
 }
 
 /// The reason why an item cannot be brought up: the interface of one of its addresses is unusable.
@@ -155,9 +143,8 @@ pub(crate) fn macvlan_steps(
     let mut steps = Vec::new();
     let mut made = BTreeSet::new();
     for (part, wanted) in wanted.iter().enumerate() {
-        let Some(macvlan) = wanted.macvlan.filter(|macvlan| made.insert(macvlan.name.as_str())) else {
-            continue;
-        };
+        let macvlan = wanted.macvlan.filter(|macvlan| made.insert(macvlan.name.as_str()));
+        let Some(macvlan) = macvlan else { continue };
         let there = link_by_name(&macvlan.name, links);
         // An existing link stays on its interface, even if the host's networks have changed.
         let kept = there.and_then(|there| links.get(&there.parent?)).filter(|parent| parent.up);
@@ -263,13 +250,10 @@ pub(crate) fn classify_leftovers<'b>(
             && [installed_form(wanted[part].net), wanted[part].net, IpNet::from(b.net.addr())].contains(&b.net)
     };
     let whole = items.filter(|parts| parts.clone().all(|part| actual.iter().any(|b| has(part, b))));
-    let whole: BTreeSet<_> = whole
-        .flatten()
-        .flat_map(|part| actual.iter().filter(move |b| has(part, b)))
-        .map(|b| (b.ifindex, b.net))
-        .collect();
+    let kept = whole.flatten().flat_map(|part| actual.iter().filter(move |b| has(part, b)));
+    let kept: BTreeSet<_> = kept.map(|b| (b.ifindex, b.net)).collect();
     let ours = actual.iter().filter(|b| b.owner == AddressOwner::ThisDaemon);
-    ours.map(|b| (b, whole.contains(&(b.ifindex, b.net)))).collect()
+    ours.map(|b| (b, kept.contains(&(b.ifindex, b.net)))).collect()
 }
 
 /// Returns the link on which to put an address.

@@ -2,14 +2,12 @@
 
 use std::io;
 
-use rustix::io::Errno;
-
 use super::{AddressOwner, InterfaceAddress};
 use super::{macvlan, routes};
 use crate::ip::address;
 use crate::ip::tcp::drain::{self, hidden_address};
-use crate::linux::interfaces::KernelLink;
 use crate::linux::netlink::Netlink;
+use crate::linux::netlink_socket::ignore;
 
 /// How often the list is read again, to find addresses that were added meanwhile.
 const MAX_SCAN_ROUNDS: usize = 5;
@@ -43,7 +41,7 @@ pub fn release(siblings: Option<usize>) -> io::Result<Vec<RemovalResult>> {
 /// As [`release`].
 pub fn release_items(siblings: Option<usize>) -> io::Result<Vec<RemovalResult>> {
     let mut netlink = Netlink::open()?;
-    let links: Vec<_> = netlink.links()?.iter().filter_map(KernelLink::from_message).collect();
+    let links = netlink.links()?;
     let mark = address::mark(siblings.unwrap_or(0));
     let mut removed: Vec<RemovalResult> = Vec::new();
     for _ in 0..MAX_SCAN_ROUNDS {
@@ -65,11 +63,8 @@ pub fn release_items(siblings: Option<usize>) -> io::Result<Vec<RemovalResult>> 
             found = true;
             // Without this, deleting it might delete secondary addresses too.
             super::lifetime::promote_secondaries(name);
-            let error = match netlink.delete_address(address::delete_request(actual.net, actual.ifindex)) {
-                Ok(()) => None,
-                Err(error) if Errno::from_io_error(&error) == Some(Errno::ADDRNOTAVAIL) => None,
-                Err(error) => Some(error),
-            };
+            let deleted = netlink.delete_address(address::delete_request(actual.net, actual.ifindex));
+            let error = deleted.or_else(ignore(&[libc::EADDRNOTAVAIL])).err();
             removed.retain(|done| done.what != what);
             removed.push(RemovalResult { what, error });
         }
@@ -81,14 +76,19 @@ pub fn release_items(siblings: Option<usize>) -> io::Result<Vec<RemovalResult>> 
     if let Err(error) = crate::ip::fence::delete_tables(marks.clone()) {
         tracing::debug!(%error, "no nftables table to delete");
     }
-    let (mut routes, mut rules) = routes::list_marked(&mut netlink, &marks)?;
-    routes.retain(|(route, _)| !marks.clone().any(|mark| hidden_address::is_drain_route(route, mark)));
-    rules.retain(|(rule, _)| !marks.clone().any(|mark| hidden_address::is_drain_rule(rule, mark)));
-    for (rule, what) in rules {
+    let mut routes = netlink.routes()?;
+    routes.retain(|route| marks.contains(&u8::from(route.header.protocol)));
+    routes.retain(|route| !marks.clone().any(|mark| hidden_address::is_drain_route(route, mark)));
+    let mut rules = netlink.rules()?;
+    rules.retain(|rule| routes::is_marked(rule, &marks));
+    rules.retain(|rule| !marks.clone().any(|mark| hidden_address::is_drain_rule(rule, mark)));
+    for rule in rules {
+        let what = routes::describe_rule(&rule);
         let error = netlink.delete_rule(rule).or_else(routes::ignore_not_found).err();
         removed.push(RemovalResult { what, error });
     }
-    for (route, what) in routes {
+    for route in routes {
+        let what = routes::describe_route(&route);
         let error = netlink.delete_route(route).or_else(routes::ignore_not_found).err();
         removed.push(RemovalResult { what, error });
     }

@@ -51,7 +51,7 @@ impl AddressState {
 /// itself.
 fn linger_request(ip: IpAddr, link: &KernelLink, mark: u8) -> AddressMessage {
     let peer: IpAddr = if ip.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() };
-    let mut message = address::add_hidden_request(ip, (link.index, &link.name), mark, LINGER_SECONDS);
+    let mut message = address::hidden_request(ip, link.index, &link.name, mark, LINGER_SECONDS);
     message.attributes.retain(|attribute| !matches!(attribute, AddressAttribute::Address(_)));
     message.attributes.push(AddressAttribute::Address(peer));
     message

@@ -24,6 +24,7 @@ use crate::ip::arp::announcer::is_link_local;
 use crate::ip::tcp::drain::hidden_address;
 use crate::linux::clock;
 use crate::linux::netlink::Netlink;
+use crate::linux::netlink_socket::ignore;
 
 const RT_TABLE_MAIN: u32 = 254;
 
@@ -111,7 +112,7 @@ fn rule_key(message: &RuleMessage) -> RuleKey {
 }
 
 /// Returns whether a rule carries one of these marks.
-fn is_marked(rule: &RuleMessage, marks: &RangeInclusive<u8>) -> bool {
+pub(crate) fn is_marked(rule: &RuleMessage, marks: &RangeInclusive<u8>) -> bool {
     rule.attributes.iter().any(|a| matches!(a, RuleAttribute::Protocol(p) if marks.contains(&u8::from(*p))))
 }
 
@@ -120,35 +121,14 @@ fn own_rules(netlink: &mut Netlink, mark: u8) -> io::Result<Vec<RuleKey>> {
     Ok(netlink.rules()?.iter().filter(|rule| is_marked(rule, &(mark..=mark))).map(rule_key).collect())
 }
 
-/// Messages, each with a description for the operator.
-type DescribedMessages<M> = Vec<(M, String)>;
-
-/// Returns the routes and rules that carry one of these marks.
-pub(crate) fn list_marked(
-    netlink: &mut Netlink,
-    marks: &RangeInclusive<u8>,
-) -> io::Result<(DescribedMessages<RouteMessage>, DescribedMessages<RuleMessage>)> {
-    let routes = netlink.routes()?.into_iter().filter(|m| marks.contains(&u8::from(m.header.protocol)));
-    let routes = routes.map(|message| {
-        let name = describe_route(&message);
-        (message, name)
-    });
-    let rules = netlink.rules()?.into_iter().filter(|rule| is_marked(rule, marks));
-    let rules = rules.map(|message| {
-        let name = describe_rule(&message);
-        (message, name)
-    });
-    Ok((routes.collect(), rules.collect()))
-}
-
 /// Describes a route for the operator.
-fn describe_route(message: &RouteMessage) -> String {
+pub(crate) fn describe_route(message: &RouteMessage) -> String {
     let key = route_key(message).map(|(to, table, _)| format!(" to {to} in table {table}"));
     format!("the route{}", key.unwrap_or_default())
 }
 
 /// Describes a rule for the operator.
-fn describe_rule(message: &RuleMessage) -> String {
+pub(crate) fn describe_rule(message: &RuleMessage) -> String {
     let (_, from, to, table) = rule_key(message);
     let net = |word: &str, net: Option<IpNet>| net.map_or_else(String::new, |net| format!(" {word} {net}"));
     format!("the rule{}{} for table {table}", net("from", from), net("to", to))
@@ -156,10 +136,7 @@ fn describe_rule(message: &RuleMessage) -> String {
 
 /// Ignores errors which show that the object did not exist.
 pub(crate) fn ignore_not_found(error: io::Error) -> io::Result<()> {
-    match Errno::from_io_error(&error) {
-        Some(Errno::SRCH | Errno::NOENT | Errno::NODEV | Errno::NETUNREACH) => Ok(()),
-        Some(_) | None => Err(error),
-    }
+    ignore(&[libc::ESRCH, libc::ENOENT, libc::ENODEV, libc::ENETUNREACH])(error)
 }
 
 /// Returns whether the kernel refused a route because its gateway is unreachable.
@@ -216,9 +193,7 @@ impl AddressState {
                 continue;
             }
             for part in self.items[item].addresses.clone() {
-                let Some(index) = self.link_of(&self.addresses[part]).map(|link| link.index) else {
-                    continue;
-                };
+                let Some(index) = self.link_at(part).map(|link| link.index) else { continue };
                 let mark = self.mark;
                 let known = &self.addresses[part];
                 let routes =
@@ -257,10 +232,8 @@ impl AddressState {
     fn record_lost_route(&mut self, item: usize, what: &str, items: &mut BTreeSet<usize>) {
         items.insert(item);
         let now = clock::now();
-        if self
-            .route_loss_warned_at
-            .is_none_or(|warned_at| now.since(warned_at) >= ROUTE_LOSS_WARNING_INTERVAL)
-        {
+        let is_due = |warned_at| now.since(warned_at) >= ROUTE_LOSS_WARNING_INTERVAL;
+        if self.route_loss_warned_at.is_none_or(is_due) {
             self.route_loss_warned_at = Some(now);
             tracing::warn!(item = self.items[item].name, "another program deleted {what}: restoring it");
         }
@@ -300,7 +273,7 @@ impl AddressState {
         let mut routes = Vec::new();
         for part in parts.clone() {
             self.addresses[part].has_prefix_route = false;
-            let Some(index) = self.link_of(&self.addresses[part]).map(|link| link.index) else { continue };
+            let Some(index) = self.link_at(part).map(|link| link.index) else { continue };
             routes.extend(self.addresses[part].routes.iter().map(|wanted| (part, wanted.clone(), index)));
         }
         for (_, wanted, index) in &routes {
@@ -347,7 +320,7 @@ impl AddressState {
     /// routes that had it as their source.
     pub(crate) fn delete_routes(&mut self, item: usize) {
         for at in self.items[item].addresses.clone() {
-            let index = self.link_of(&self.addresses[at]).map(|link| link.index);
+            let index = self.link_at(at).map(|link| link.index);
             let part = &self.addresses[at];
             for rule in &part.rules {
                 let message = rule_message(rule, part.net, self.mark);

@@ -18,7 +18,6 @@ use crate::ip::item::{AssignedItems, ItemAddress, ManagedItem};
 use crate::ip::tcp::drain::ConnectionsByAddress;
 use crate::ip::{AddressState, IpManager, address, open_packet_socket};
 use crate::linux::netlink::Netlink;
-use crate::system::Drift;
 
 /// How many addresses the scripts of one daemon may use.
 const MAX_SCRIPT_ADDRESSES: usize = 10_000;
@@ -41,18 +40,14 @@ impl ScriptAddresses {
         let mut state =
             AddressState::new(netlink, address::mark(siblings), AssignedItems::default(), announcer, &handle);
         state.load_links().map_err(|error| format!("cannot list the interfaces: {error}"))?;
-        let drift = Arc::new(Drift::default());
-        Ok(Self {
-            broadcast_only: Arc::new(broadcast_only),
-            manager: Arc::new(IpManager::new(state, drift, packet_socket, handle)),
-        })
+        let manager = Arc::new(IpManager::new(state, Arc::default(), packet_socket, handle));
+        Ok(Self { manager, broadcast_only: Arc::new(broadcast_only) })
     }
 
     /// Adds the address to the interface, and announces it as soon as it works. Needs a runtime.
     pub(crate) fn add(&self, net: IpNet, interface: &str) -> Result<(), String> {
-        if let Some(deferred) =
-            self.manager.bring_up(self.find_or_insert(net, interface)?, Lifetime::ENDLESS, Reason::Home)?
-        {
+        let item = self.find_or_insert(net, interface)?;
+        if let Some(deferred) = self.manager.bring_up(item, Lifetime::ENDLESS, Reason::Home)? {
             let manager = Arc::clone(&self.manager);
             tokio::spawn(async move {
                 if let Err(error) = manager.announce_when_ready(deferred, LOCAL_ROUTE_TIMEOUT).await {

@@ -15,7 +15,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
 use flip_core::Time;
@@ -27,13 +27,15 @@ use tokio::task::AbortHandle;
 use super::duplicate_mac::DuplicateMacProbe;
 use super::frames;
 use super::lan::LanWatches;
-use super::neighbour_cache::{self, ReportedNeighbours};
+use super::neighbour_cache::{self, ReportedNeighbours, is_unicast_host};
 use super::pace::{AnnounceKind, Pacer, PacerAction};
 use super::probe::{AddressProber, ProbeRequester};
 use super::takeover_check::{TakeoverChecks, decode_request, decode_response};
 use crate::ip::{AddressState, IpManager};
 use crate::linux::clock;
 use crate::linux::interfaces::{KernelLink, address_of};
+use crate::linux::netlink::NeighbourEntry;
+use crate::linux::sync::lock;
 use crate::linux::sys;
 use crate::system::bus::{Bus, topic};
 
@@ -51,6 +53,7 @@ const FIRST_NEIGHBOUR_REPORT_DELAY: Duration = Duration::from_millis(500);
 
 /// The announcements of a daemon that are still to be sent and confirmed, with the data that they
 /// need. Addresses are indexes into `AddressState::addresses`.
+#[derive(Default)]
 pub(crate) struct AnnouncerState {
     pub(crate) pacer: Pacer<usize>,
     pub(crate) takeover_checks: TakeoverChecks<usize>,
@@ -72,7 +75,7 @@ pub(crate) struct AnnouncerState {
     /// The networks of this host's links, each with the host's address there.
     networks: Option<Vec<(u32, IpNet)>>,
     /// This host's neighbours, with the time at which they were read.
-    neighbour_cache: Option<(Time, Arc<[neighbour_cache::NeighbourEntry]>)>,
+    neighbour_cache: Option<(Time, Arc<[NeighbourEntry]>)>,
     /// When to report this server's neighbours to the others next.
     next_neighbour_report: Time,
     pub(crate) members: Vec<usize>,
@@ -88,7 +91,7 @@ pub(crate) struct AnnouncerHandle {
     pub(crate) bus: Option<Arc<Bus>>,
     /// The other servers that can resolve an address for this one, in order of preference, each
     /// with its own addresses.
-    peers: Mutex<Vec<(usize, Vec<IpAddr>)>>,
+    pub(crate) peers: Mutex<Vec<(usize, Vec<IpAddr>)>>,
     /// Wakes the announcer when there is something to do before the end of its sleep.
     pub(crate) wakeup: Arc<Notify>,
     task: OnceLock<AbortHandle>,
@@ -100,21 +103,17 @@ impl AnnouncerHandle {
     }
 
     pub(crate) fn peer_numbers(&self) -> Vec<usize> {
-        self.lock_peers().iter().map(|(number, _)| *number).collect()
+        lock(&self.peers).iter().map(|(number, _)| *number).collect()
     }
 
     /// Returns the own addresses of the server with this number.
     pub(crate) fn peer_addresses(&self, number: usize) -> Vec<IpAddr> {
-        let peers = self.lock_peers();
+        let peers = lock(&self.peers);
         peers.iter().find(|(known, _)| *known == number).map(|(_, all)| all.clone()).unwrap_or_default()
     }
 
-    pub(crate) fn lock_peers(&self) -> MutexGuard<'_, Vec<(usize, Vec<IpAddr>)>> {
-        self.peers.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn set_peers(&self, peers: Vec<(usize, Vec<IpAddr>)>) {
-        *self.lock_peers() = peers;
+        *lock(&self.peers) = peers;
     }
 }
 
@@ -130,22 +129,10 @@ impl AnnouncerState {
     pub(crate) fn new(settings: NotifySettings) -> Self {
         Self {
             pacer: Pacer::new(settings.rate),
-            takeover_checks: TakeoverChecks::default(),
             prober: AddressProber::new(settings.rate),
-            lan_watches: LanWatches::default(),
-            reported_neighbours: ReportedNeighbours::default(),
             settings,
-            duplicate_macs: BTreeMap::new(),
-            pending_mac_checks: BTreeSet::new(),
-            pending_unicast: BTreeSet::new(),
-            pending_probes: BTreeSet::new(),
-            confirmed_by: BTreeMap::new(),
-            networks: None,
-            neighbour_cache: None,
             next_neighbour_report: clock::now() + FIRST_NEIGHBOUR_REPORT_DELAY,
-            members: Vec::new(),
-            next_turn: None,
-            has_reply_listener: [false; 2],
+            ..Self::default()
         }
     }
 
@@ -208,7 +195,7 @@ impl IpManager {
         }
         let now = clock::now();
         for part in parts {
-            if state.link_of(&state.addresses[part]).is_some_and(KernelLink::has_arp) {
+            if state.link_at(part).is_some_and(KernelLink::has_arp) {
                 state.announcer.pacer.start(part, state.items[item].announce.clone(), now);
             }
         }
@@ -418,18 +405,14 @@ impl AddressState {
     /// Returns the neighbours that get unicast announcements of an address.
     fn unicast_targets(&mut self, part: usize, now: Time) -> Vec<super::pace::UnicastTarget> {
         let address = self.addresses[part].net;
-        let Some(index) = self.link_of(&self.addresses[part]).map(|link| link.index) else {
-            return Vec::new();
-        };
+        let Some(index) = self.link_at(part).map(|link| link.index) else { return Vec::new() };
         let notify = Arc::clone(&self.items[self.item_of(part)].notify);
         if !notify.known && notify.nets.is_empty() {
             return Vec::new();
         }
         let subnet = if address.prefix_len() == address.max_prefix_len() {
-            let all = self
-                .connected_networks()
-                .iter()
-                .filter(|(at, net)| *at == index && net.contains(&address.addr()));
+            let networks = self.connected_networks();
+            let all = networks.iter().filter(|(at, net)| *at == index && net.contains(&address.addr()));
             all.map(|(_, net)| net.trunc()).max_by_key(IpNet::prefix_len)
         } else {
             Some(address.trunc())
@@ -441,15 +424,9 @@ impl AddressState {
         let reported = if notify.known { &self.announcer.reported_neighbours } else { &none };
         let seen = neighbours.iter().filter(|one| one.ifindex == index).map(|one| (one.ip, one.mac));
         let is_mine = |ip: IpAddr| own.contains(&ip) || self.conflicts.is_item_address(ip);
-        let mut targets = neighbour_cache::unicast_targets(
-            address.addr(),
-            subnet,
-            seen,
-            reported,
-            &notify.nets,
-            is_mine,
-            now,
-        );
+        let ip = address.addr();
+        let mut targets =
+            neighbour_cache::unicast_targets(ip, subnet, seen, reported, &notify.nets, is_mine, now);
         // Clients come before the other servers.
         targets.sort_by_key(|target| (target.mac.is_none(), self.peer_ips.contains(&target.ip)));
         targets
@@ -473,18 +450,14 @@ impl AddressState {
     }
 
     /// Returns this host's neighbours, from a recent reading.
-    pub(crate) fn cached_neighbours(&mut self, now: Time) -> Arc<[neighbour_cache::NeighbourEntry]> {
+    pub(crate) fn cached_neighbours(&mut self, now: Time) -> Arc<[NeighbourEntry]> {
         if let Some((read, neighbours)) = &self.announcer.neighbour_cache
             && now.since(*read) < NEIGHBOUR_CACHE_TTL
         {
             return Arc::clone(neighbours);
         }
         let neighbours: Arc<[_]> = match self.netlink.neighbours() {
-            Ok(all) => all
-                .into_iter()
-                .filter(|(_, ip, mac)| neighbour_cache::is_unicast_host(*ip, *mac))
-                .map(|(index, ip, mac)| neighbour_cache::NeighbourEntry { ifindex: index, ip, mac })
-                .collect(),
+            Ok(all) => all.into_iter().filter(|one| is_unicast_host(one.ip, one.mac)).collect(),
             Err(error) => {
                 tracing::warn!(%error, "cannot read the neighbour cache");
                 Arc::default()

@@ -71,9 +71,8 @@ impl IpManager {
     pub(crate) fn duplicate_mac_error(&self, item: usize) -> Option<String> {
         let state = self.lock();
         let parts = state.items[item].addresses.clone();
-        let probe = parts
-            .filter_map(|part| state.announcer.duplicate_macs.get(&part))
-            .find(|probe| probe.answered)?;
+        let mut probes = parts.filter_map(|part| state.announcer.duplicate_macs.get(&part));
+        let probe = probes.find(|probe| probe.answered)?;
         Some(describe_mac_conflict(probe.mac.0, probe.host))
     }
 }
@@ -82,10 +81,8 @@ impl AddressState {
     /// Returns a neighbour with this MAC address that is neither an item nor a server.
     fn neighbour_with_mac(&mut self, mac: Mac, part: usize, now: Time) -> Option<IpAddr> {
         let neighbours = self.cached_neighbours(now);
-        let all = neighbours
-            .iter()
-            .map(|one| (one.ip, one.mac))
-            .chain(self.announcer.reported_neighbours.unexpired(now));
+        let reported = self.announcer.reported_neighbours.unexpired(now);
+        let all = neighbours.iter().map(|one| (one.ip, one.mac)).chain(reported);
         let is_other = |ip: &IpAddr| {
             ip.is_ipv4() == self.addresses[part].net.addr().is_ipv4()
                 && !is_link_local(*ip)

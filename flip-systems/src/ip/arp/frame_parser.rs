@@ -97,19 +97,13 @@ pub(crate) fn parse_address_use(frame: &[u8]) -> Option<ObservedAddressUse> {
 
 fn parse_arp(packet: &[u8]) -> Option<NeighbourMessage> {
     // The packet must be for Ethernet and IPv4, with addresses of 6 and 4 bytes.
-    if packet[..6] != [0, 1, 8, 0, 6, 4]
-        || packet[6] != 0
-        || !matches!(packet[7], ARPOP_REQUEST | ARPOP_REPLY)
-    {
+    if packet[..7] != [0, 1, 8, 0, 6, 4, 0] || !matches!(packet[7], ARPOP_REQUEST | ARPOP_REPLY) {
         return None;
     }
     let ip = |at: usize| packet.get(at..at + 4).and_then(|b| <[u8; 4]>::try_from(b).ok()).map(Ipv4Addr::from);
     let mac = Mac(packet[8..14].try_into().ok()?);
-    Some(NeighbourMessage::Arp {
-        request: packet[7] == ARPOP_REQUEST,
-        sender: (mac, ip(14)?),
-        target: ip(24)?,
-    })
+    let request = packet[7] == ARPOP_REQUEST;
+    Some(NeighbourMessage::Arp { request, sender: (mac, ip(14)?), target: ip(24)? })
 }
 
 /// Parses a neighbour discovery message. RFC 4861 §7.1 defines the invalid ones.

@@ -132,14 +132,8 @@ pub(super) const ND_OPT_TARGET_LINKADDR: u8 = 2;
 
 fn advertisement(ip: Ipv6Addr, mac: Mac, router: bool, to: Ipv6Addr, at: Mac) -> Vec<u8> {
     let flags = ND_NA_FLAG_OVERRIDE | if router { ND_NA_FLAG_ROUTER } else { 0 };
-    NdpPacket {
-        icmp_type: ND_NEIGHBOR_ADVERT,
-        flags,
-        target: ip,
-        option_type: Some(ND_OPT_TARGET_LINKADDR),
-        mac,
-    }
-    .encode(ip, to, at)
+    let option_type = Some(ND_OPT_TARGET_LINKADDR);
+    NdpPacket { icmp_type: ND_NEIGHBOR_ADVERT, flags, target: ip, option_type, mac }.encode(ip, to, at)
 }
 
 /// Returns a neighbour solicitation to the solicited-node group of `target` (RFC 4291 §2.7.1; its
@@ -148,11 +142,8 @@ fn advertisement(ip: Ipv6Addr, mac: Mac, router: bool, to: Ipv6Addr, at: Mac) ->
 pub(super) fn solicitation(target: Ipv6Addr, source: Ipv6Addr, mac: Mac) -> Vec<u8> {
     let [.., x, y, z] = target.octets();
     let option = (!source.is_unspecified()).then_some(ND_OPT_SOURCE_LINKADDR);
-    NdpPacket { icmp_type: ND_NEIGHBOR_SOLICIT, flags: 0, target, option_type: option, mac }.encode(
-        source,
-        solicited_node(target),
-        Mac([0x33, 0x33, 0xff, x, y, z]),
-    )
+    let packet = NdpPacket { icmp_type: ND_NEIGHBOR_SOLICIT, flags: 0, target, option_type: option, mac };
+    packet.encode(source, solicited_node(target), Mac([0x33, 0x33, 0xff, x, y, z]))
 }
 
 /// Returns the multicast group on which the holder of `ip` listens (RFC 4291 §2.7.1).

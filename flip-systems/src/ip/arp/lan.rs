@@ -233,12 +233,8 @@ impl AddressState {
     /// the unspecified address, which hosts answer too.
     pub(crate) fn source_address(&mut self, lan: LinkNetwork) -> Option<IpAddr> {
         let v6 = lan.1.addr().is_ipv6();
-        let there: Vec<_> = self
-            .connected_networks()
-            .iter()
-            .filter(|(ifindex, _)| *ifindex == lan.0)
-            .map(|(_, net)| net.addr())
-            .collect();
+        let on_link = self.connected_networks().iter().filter(|(ifindex, _)| *ifindex == lan.0);
+        let there: Vec<_> = on_link.map(|(_, net)| net.addr()).collect();
         let mut own =
             there.into_iter().filter(|ip| ip.is_ipv6() == v6 && !self.conflicts.is_item_address(*ip));
         own.clone()

@@ -78,10 +78,8 @@ impl FrameListener {
         if v6 {
             Self::bind(libc::ETH_P_IPV6, &unicast_advertisement_filter())
         } else {
-            Self::bind(
-                libc::ETH_P_ARP,
-                &[load_packet_type(), jump_if_equal(PACKET_HOST, 0, 1), accept_frame(), drop_frame()],
-            )
+            let filter = [load_packet_type(), jump_if_equal(PACKET_HOST, 0, 1), accept_frame(), drop_frame()];
+            Self::bind(libc::ETH_P_ARP, &filter)
         }
     }
 

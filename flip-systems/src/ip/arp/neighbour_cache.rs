@@ -13,7 +13,7 @@ use flip_core::Time;
 use ipnet::IpNet;
 
 use super::pace::{MAX_UNICAST_TARGETS, UnicastTarget};
-use super::takeover_check::{decode_address, encode_address, pack_messages};
+use crate::ip::wire::{decode_address, encode_address, pack_messages, take};
 use crate::linux::interfaces::Mac;
 
 /// How many neighbours one server reports at a time.
@@ -24,14 +24,6 @@ const MAX_STORED_NEIGHBOURS: usize = 8192;
 const REPORT_VALID_INTERVALS: u32 = 3;
 /// The first byte of a message. Servers that do not know it ignore the message.
 const FORMAT_VERSION: u8 = 1;
-
-/// A neighbour of an interface.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct NeighbourEntry {
-    pub(crate) ifindex: u32,
-    pub(crate) ip: IpAddr,
-    pub(crate) mac: Mac,
-}
 
 /// The neighbours that other servers reported.
 #[derive(Debug, Default)]
@@ -84,16 +76,9 @@ pub(crate) fn unicast_targets(
     is_mine: impl Fn(IpAddr) -> bool,
     now: Time,
 ) -> Vec<UnicastTarget> {
-    let mut found: BTreeMap<IpAddr, Option<Mac>> = BTreeMap::new();
     let is_eligible = |ip: IpAddr| ip != address && !is_mine(ip);
-    for host in nets
-        .iter()
-        .flat_map(|net| hosts_in_both(*net, subnet))
-        .filter(|ip| is_eligible(*ip))
-        .take(MAX_UNICAST_TARGETS)
-    {
-        found.insert(host, None);
-    }
+    let hosts = nets.iter().flat_map(|net| hosts_in_both(*net, subnet)).filter(|ip| is_eligible(*ip));
+    let mut found: BTreeMap<_, _> = hosts.take(MAX_UNICAST_TARGETS).map(|host| (host, None)).collect();
     let link_local =
         |ip: IpAddr| matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local()) && address.is_ipv6();
     for (ip, mac) in reported.unexpired(now).filter(|(ip, _)| is_host_of(&subnet, *ip) && is_eligible(*ip)) {
@@ -112,13 +97,7 @@ pub(crate) fn unicast_targets(
 
 /// Returns the hosts of a network that are also in a subnet.
 fn hosts_in_both(net: IpNet, subnet: IpNet) -> impl Iterator<Item = IpAddr> {
-    let smaller = if subnet.contains(&net) {
-        Some(net)
-    } else if net.contains(&subnet) {
-        Some(subnet)
-    } else {
-        None
-    };
+    let smaller = if subnet.contains(&net) { Some(net) } else { net.contains(&subnet).then_some(subnet) };
     // The config allows only small networks. Their first and last addresses are ordinary hosts if
     // the subnet is larger.
     let each = smaller.into_iter().filter_map(|net| net.subnets(net.max_prefix_len()).ok()).flatten();
@@ -151,11 +130,10 @@ fn decode(message: &[u8]) -> Vec<(IpAddr, Mac)> {
     let mut found = Vec::new();
     let Some((&FORMAT_VERSION, mut rest)) = message.split_first() else { return found };
     while let Some(ip) = decode_address(&mut rest)
-        && let Some((mac, after)) = rest.split_first_chunk::<6>()
+        && let Some(mac) = take(&mut rest).map(Mac)
     {
-        rest = after;
-        if is_unicast_host(ip, Mac(*mac)) {
-            found.push((ip, Mac(*mac)));
+        if is_unicast_host(ip, mac) {
+            found.push((ip, mac));
         }
     }
     found

@@ -86,7 +86,7 @@ pub(crate) struct ProbeRequester {
 }
 
 /// The addresses that are being resolved for other servers.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct AddressProber {
     probes: Vec<AddressProbe>,
     /// The lower limit of `interval`, from the configured rate.

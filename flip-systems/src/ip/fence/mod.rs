@@ -41,8 +41,9 @@ use super::address::{self, PROTOCOL};
 use crate::ip::fence::guard::GuardProcess;
 use crate::linux::clock;
 use crate::linux::netlink::encode_deletions;
+use crate::linux::netlink_socket::ignore;
 use crate::linux::nftables::{
-    self, ChainHook, NftExpression, NftFamily, NftTransaction, Nftables, SetKeyType,
+    self, ChainHook, NftExpression, NftFamily, NftId, NftTransaction, Nftables, SetKeyType,
 };
 
 /// How much earlier than the lease the token expires, because the kernel counts timeouts in
@@ -55,6 +56,8 @@ const MIN_TOKEN_RENEWAL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long to wait before another attempt after the kernel has refused the table.
 const TABLE_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
+/// The families of the two tables.
+const FAMILIES: [NftFamily; 2] = [NftFamily::Inet, NftFamily::Arp];
 /// The sets of both tables.
 const HELD4_SET: &str = "held4";
 const HELD6_SET: &str = "held6";
@@ -222,14 +225,10 @@ impl Fence {
             encode_deletions(self.addresses().map(|(net, index)| address::delete_request(*net, *index)))
         });
         let Some(guard) = &mut self.guard else { return };
-        match requests {
-            None => guard.set_deadline(expiry),
-            Some(requests) => {
-                if !guard.schedule(expiry, &requests) {
-                    let addresses = self.addresses().count();
-                    tracing::warn!(addresses, "too many addresses for the guard process");
-                }
-            }
+        let Some(requests) = requests else { return guard.set_deadline(expiry) };
+        if !guard.schedule(expiry, &requests) {
+            let addresses = self.addresses().count();
+            tracing::warn!(addresses, "too many addresses for the guard process");
         }
     }
 
@@ -241,7 +240,7 @@ impl Fence {
             transaction.delete_table(family, &self.table);
             transaction.finish()
         };
-        [NftFamily::Inet, NftFamily::Arp].map(delete).to_vec()
+        FAMILIES.map(delete).to_vec()
     }
 
     fn remove_item(&mut self, item: usize) -> bool {
@@ -264,10 +263,8 @@ impl Fence {
         if self.last_failure.as_ref().is_some_and(|(_, since)| now.since(*since) < TABLE_RETRY_INTERVAL) {
             return self.update_guard();
         }
-        let is_recent = self
-            .token_expiry
-            .is_some_and(|until| until <= expiry && expiry.since(until) < MIN_TOKEN_RENEWAL_INTERVAL);
-        if added.is_empty() && is_recent {
+        let is_recent = |until| until <= expiry && expiry.since(until) < MIN_TOKEN_RENEWAL_INTERVAL;
+        if added.is_empty() && self.token_expiry.is_some_and(is_recent) {
             return;
         }
         let has_token = self.token_expiry.is_some_and(|until| until > now + TOKEN_EXPIRY_MARGIN);
@@ -324,9 +321,8 @@ impl Fence {
         self.add_addresses(added)?;
         self.commit(|fence, transaction| {
             for (family, keys) in TOKEN_KEYS {
-                let set = (family, fence.table.as_str(), TOKEN_SET);
                 if has_token {
-                    transaction.delete_elements(set, keys.iter().copied());
+                    transaction.delete_elements(fence.id(family, TOKEN_SET), keys);
                 }
                 fence.add_token(transaction, family, keys, expiry);
             }
@@ -350,13 +346,15 @@ impl Fence {
     /// Returns whether the table exists; true also if the query fails.
     fn table_exists(&mut self) -> bool {
         let Some(nftables) = &mut self.nftables else { return false };
-        [NftFamily::Inet, NftFamily::Arp]
-            .iter()
-            .all(|family| nftables.has_table(*family, &self.table).unwrap_or(true))
+        FAMILIES.iter().all(|family| nftables.has_table(*family, &self.table).unwrap_or(true))
+    }
+
+    fn id<'a>(&'a self, family: NftFamily, name: &'a str) -> NftId<'a> {
+        NftId { family, table: &self.table, name }
     }
 
     fn delete_table(&self, transaction: &mut NftTransaction) {
-        for family in [NftFamily::Inet, NftFamily::Arp] {
+        for family in FAMILIES {
             // Created first, so that deleting it cannot fail.
             transaction.add_table(family, &self.table);
             transaction.delete_table(family, &self.table);
@@ -372,7 +370,6 @@ impl Fence {
         const NF_INET_POST_ROUTING: u32 = 4;
         const NF_ARP_IN: u32 = 0;
         const NF_ARP_OUT: u32 = 1;
-        let table = self.table.as_str();
         self.delete_table(transaction);
         let hook = |number, priority| ChainHook { number, priority };
         let chains = [
@@ -385,14 +382,14 @@ impl Fence {
             (NftFamily::Inet, SetKeyType::FamilyWithTimeout),
             (NftFamily::Arp, SetKeyType::OperationWithTimeout),
         ] {
-            transaction.add_table(family, table);
-            transaction.add_set(family, table, HELD4_SET, SetKeyType::Ipv4);
-            transaction.add_set(family, table, TOKEN_SET, tokens);
-            transaction.add_set(family, table, &self.generation_set, SetKeyType::Ipv4);
+            transaction.add_table(family, &self.table);
+            transaction.add_set(self.id(family, HELD4_SET), SetKeyType::Ipv4);
+            transaction.add_set(self.id(family, TOKEN_SET), tokens);
+            transaction.add_set(self.id(family, &self.generation_set), SetKeyType::Ipv4);
         }
-        transaction.add_set(NftFamily::Inet, table, HELD6_SET, SetKeyType::Ipv6);
+        transaction.add_set(self.id(NftFamily::Inet, HELD6_SET), SetKeyType::Ipv6);
         for (family, name, hook) in chains {
-            transaction.add_chain(family, table, name, hook);
+            transaction.add_chain(self.id(family, name), hook, None);
         }
         // A router may forward packets for the next holder.
         let own: &[NftExpression<'_>] = if self.has_fib_expression { &[HasLocalDestination] } else { &[] };
@@ -401,17 +398,14 @@ impl Fence {
         let to6 = [&[IsFamily(NFPROTO_IPV6), NetworkIn(24, 16, HELD6_SET)], own, &drop_if_expired].concat();
         let from4 = [&[IsFamily(NFPROTO_IPV4), NetworkIn(12, 4, HELD4_SET)], &drop_if_expired[..]].concat();
         let from6 = [&[IsFamily(NFPROTO_IPV6), NetworkIn(8, 16, HELD6_SET)], &drop_if_expired[..]].concat();
-        for rule in [&to4, &to6] {
-            transaction.add_rule(NftFamily::Inet, table, "in", rule);
-        }
-        for rule in [&from4, &from6] {
-            transaction.add_rule(NftFamily::Inet, table, "out", rule);
+        for (chain, rule) in [("in", to4), ("in", to6), ("out", from4), ("out", from6)] {
+            transaction.add_rule(self.id(NftFamily::Inet, chain), &rule);
         }
         // The offsets of the target's and the sender's address, and of the operation, in ARP for
         // IPv4 over Ethernet (RFC 826).
         for (chain, offset) in [("in", 24), ("out", 14)] {
             let rule = [NetworkIn(offset, 4, HELD4_SET), NetworkNotIn(6, 2, TOKEN_SET), Drop];
-            transaction.add_rule(NftFamily::Arp, table, chain, &rule);
+            transaction.add_rule(self.id(NftFamily::Arp, chain), &rule);
         }
         for (family, keys) in TOKEN_KEYS {
             self.add_token(transaction, family, keys, expiry);
@@ -428,19 +422,10 @@ impl Fence {
                 }
             }
             self.commit(|fence, transaction| {
-                let table = fence.table.as_str();
-                for family in [NftFamily::Inet, NftFamily::Arp] {
-                    transaction.add_elements(
-                        (family, table, HELD4_SET),
-                        v4.iter().map(<[u8; 4]>::as_slice),
-                        None,
-                    );
+                for family in FAMILIES {
+                    transaction.add_elements(fence.id(family, HELD4_SET), &v4, None);
                 }
-                transaction.add_elements(
-                    (NftFamily::Inet, table, HELD6_SET),
-                    v6.iter().map(<[u8; 16]>::as_slice),
-                    None,
-                );
+                transaction.add_elements(fence.id(NftFamily::Inet, HELD6_SET), &v6, None);
             })?;
         }
         Ok(())
@@ -450,8 +435,7 @@ impl Fence {
     fn add_token(&self, transaction: &mut NftTransaction, family: NftFamily, keys: &[&[u8]], expiry: Time) {
         let left = expiry.since(clock::now()).saturating_sub(TOKEN_EXPIRY_MARGIN);
         if left >= Duration::from_millis(1) {
-            let set = (family, self.table.as_str(), TOKEN_SET);
-            transaction.add_elements(set, keys.iter().copied(), Some(left));
+            transaction.add_elements(self.id(family, TOKEN_SET), keys, Some(left));
         }
     }
 }
@@ -467,13 +451,10 @@ const TOKEN_KEYS: [(NftFamily, &[&[u8]]); 2] =
 pub(crate) fn delete_tables(marks: impl Iterator<Item = u8>) -> io::Result<()> {
     let mut nftables = Nftables::open()?;
     for table in marks.map(table_name) {
-        for family in [NftFamily::Inet, NftFamily::Arp] {
+        for family in FAMILIES {
             let mut transaction = NftTransaction::new();
             transaction.delete_table(family, &table);
-            match nftables.commit(transaction) {
-                Err(error) if Errno::from_io_error(&error) != Some(Errno::NOENT) => return Err(error),
-                Ok(()) | Err(_) => {}
-            }
+            nftables.commit(transaction).or_else(ignore(&[libc::ENOENT]))?;
         }
     }
     Ok(())

@@ -175,9 +175,7 @@ impl AcdState {
                 *self = Self::Probing(Some(mac));
                 return ConflictAction::Nothing;
             }
-            (_, MacOwner::ThisHost | MacOwner::Member | MacOwner::ArpProxy | MacOwner::Unknown) => {
-                return ConflictAction::Nothing;
-            }
+            _ => return ConflictAction::Nothing,
         }
         match (*self, usage) {
             // Two hosts that probe at the same time must both give way (RFC 5227 §2.1.1, RFC 4862

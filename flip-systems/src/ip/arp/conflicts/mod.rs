@@ -9,7 +9,9 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use flip_core::Time;
-use flip_core::config::{DEFAULT_PROBE_MS, IsolationPolicy, MAX_PROBE_MS, read_conflict, read_probe};
+use flip_core::config::{
+    DEFAULT_PROBE_MS, IsolationPolicy, Item, MAX_PROBE_MS, System, read_conflict, read_probe,
+};
 use flip_core::event::Reason;
 
 pub(crate) use self::decision::MacOwner;
@@ -52,10 +54,7 @@ pub(crate) struct ConflictSettings {
 impl ConflictSettings {
     /// Reads `conflict` and `probe`. They do not apply to global items: the federation decides on
     /// their site, and two sites may have one for a moment.
-    pub(crate) fn read(
-        system: &flip_core::config::System,
-        item: &flip_core::config::Item,
-    ) -> Result<Self, OpenError> {
+    pub(crate) fn read(system: &System, item: &Item) -> Result<Self, OpenError> {
         let is_exclusive = item.policy.isolated == IsolationPolicy::Drop;
         // Then the federation or the other tool decides which host has the item.
         if system.trial || item.global || system.both {
@@ -188,18 +187,7 @@ const fn has_time_to_probe(reason: Reason, is_exclusive: bool) -> bool {
     match reason {
         Reason::Home | Reason::Confirmed | Reason::Conflict | Reason::HookFailed => true,
         Reason::Leave | Reason::Failback | Reason::Drain | Reason::Inactive => !is_exclusive,
-        Reason::Failover
-        | Reason::Adopted
-        | Reason::Shutdown
-        | Reason::Drift
-        | Reason::Isolated
-        | Reason::LeaseLost
-        | Reason::HealthCheck
-        | Reason::Unusable
-        | Reason::OtherConfig
-        | Reason::Removed
-        | Reason::Redefined
-        | Reason::HookDone => false,
+        _ => false,
     }
 }
 
@@ -368,11 +356,10 @@ impl IpManager {
     fn take_conflict_error(&self, item: usize) -> Option<String> {
         let mut state = self.lock();
         let parts = state.items[item].addresses.clone();
-        let (part, mac) =
-            parts.clone().find_map(|part| match state.conflicts.acd_states[part].probe_result() {
-                ConflictProbeResult::Foreign(mac) => Some((part, mac)),
-                ConflictProbeResult::NoConflict | ConflictProbeResult::Unknown(_) => None,
-            })?;
+        let (part, mac) = parts.clone().find_map(|part| {
+            let result = state.conflicts.acd_states[part].probe_result();
+            if let ConflictProbeResult::Foreign(mac) = result { Some((part, mac)) } else { None }
+        })?;
         for part in parts {
             state.conflicts.acd_states[part].finish_probe();
         }
@@ -436,7 +423,7 @@ impl IpManager {
     /// Returns the members that are up and report MAC addresses.
     pub(crate) fn peers_up(&self) -> Vec<usize> {
         let peers = self.announcer_handle.peer_numbers();
-        let mut up = self.announcer_handle.bus.as_ref().map_or_else(Vec::new, |bus| bus.members());
+        let mut up = self.members_up();
         up.retain(|server| peers.contains(server));
         up
     }
@@ -601,10 +588,8 @@ impl AddressState {
         {
             // This includes unknown hosts: a member that is cut off, or has not been started yet,
             // cannot report its MAC addresses.
-            let holder = RespondingHost {
-                server: self.conflicts.member_macs.member_with(observed.mac),
-                mac: observed.mac.0,
-            };
+            let server = self.conflicts.member_macs.member_with(observed.mac);
+            let holder = RespondingHost { server, mac: observed.mac.0 };
             *found = (owner != MacOwner::ArpProxy).then_some(holder);
         }
         let acd = &mut self.conflicts.acd_states[part];
@@ -640,9 +625,8 @@ enum FrameOutcome {
 /// Keeps members informed of this host's MAC addresses until the manager is dropped. A member that
 /// comes up gets them at once.
 pub(crate) async fn run_mac_exchange(manager: Weak<IpManager>) {
-    let Some(bus) = manager.upgrade().and_then(|manager| manager.announcer_handle.bus.clone()) else {
-        return;
-    };
+    let bus = manager.upgrade().and_then(|manager| manager.announcer_handle.bus.clone());
+    let Some(bus) = bus else { return };
     let mut rounds = tokio::time::interval(MAC_REQUEST_INTERVAL);
     let mut round = 0_u32;
     loop {

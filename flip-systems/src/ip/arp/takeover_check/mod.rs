@@ -15,8 +15,8 @@ use flip_core::{AddressResponder, Time};
 
 use self::protocol::TakeoverCheckOutcome;
 pub(crate) use self::protocol::{
-    MAX_RESPONDERS, ResolveResult, TakeoverChecks, decode_address, decode_request, decode_response,
-    encode_address, encode_request, pack_messages, round_up_to_batch,
+    MAX_RESPONDERS, ResolveResult, TakeoverChecks, decode_request, decode_response, encode_request,
+    round_up_to_batch,
 };
 use super::announcer::is_link_local;
 use super::conflicts::MacOwner;
@@ -40,11 +40,8 @@ impl IpManager {
 
     /// Returns the other servers that are up and may be asked, in order of preference.
     pub(crate) fn witnesses(&self, state: &AddressState) -> Vec<usize> {
-        self.announcer_handle
-            .peer_numbers()
-            .into_iter()
-            .filter(|peer| state.announcer.members.contains(peer))
-            .collect()
+        let peers = self.announcer_handle.peer_numbers();
+        peers.into_iter().filter(|peer| state.announcer.members.contains(peer)).collect()
     }
 
     pub(crate) fn send_resolve_responses(
@@ -114,18 +111,14 @@ impl IpManager {
         let announced = |part: &usize| state.announcer.is_announcing(*part);
         let all: Vec<_> = state.conflicts.indexes_of(ip).filter(announced).collect();
         for part in all {
-            let Some(ours) = state.link_of(&state.addresses[part]).and_then(|link| link.mac) else {
-                continue;
-            };
+            let Some(ours) = state.link_at(part).and_then(|link| link.mac) else { continue };
             let Some(result) = self.normalize_responders(state, part, result, ours, now) else {
                 state.announcer.takeover_checks.retry_later(part, from, request_id, now);
                 continue;
             };
-            let Some(outcome) =
-                state.announcer.takeover_checks.handle_response(part, from, request_id, &result, ours, now)
-            else {
-                continue;
-            };
+            let checks = &mut state.announcer.takeover_checks;
+            let outcome = checks.handle_response(part, from, request_id, &result, ours, now);
+            let Some(outcome) = outcome else { continue };
             let item = state.item_of(part);
             let at = state.items[item].item_ref;
             let report = |answered| {

@@ -21,8 +21,9 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use flip_core::{Time, limits};
+use flip_core::Time;
 
+use crate::ip::wire::{decode_address, encode_address, pack_messages, take};
 use crate::linux::interfaces::Mac;
 
 /// The time between the first announcement and the first request. In a planned move the former
@@ -151,8 +152,8 @@ impl<K: Copy + Ord> TakeoverChecks<K> {
 
     /// Asks again later, because it is not known yet whose MAC address a member has seen.
     pub(super) fn retry_later(&mut self, key: K, from: usize, request_id: u32, now: Time) {
-        if let Some(check) =
-            self.pending.get_mut(&key).filter(|check| check.in_flight == Some((from, request_id)))
+        if let Some(check) = self.pending.get_mut(&key)
+            && check.in_flight == Some((from, request_id))
         {
             check.in_flight = None;
             check.due = round_up_to_batch(now + RECHECK_DELAY);
@@ -241,32 +242,16 @@ pub(crate) fn decode_response(message: &[u8]) -> Option<(u32, Vec<(IpAddr, Resol
     let mut found = Vec::new();
     while !rest.is_empty() {
         let ip = decode_address(&mut rest)?;
-        let (count, after) = rest.split_first()?;
-        rest = after;
-        let result = if *count == u8::MAX {
+        let [count] = take(&mut rest)?;
+        let result = if count == u8::MAX {
             ResolveResult::NotOnLink
         } else {
-            let (seen, after) = rest.split_at_checked(usize::from(*count) * 6)?;
-            rest = after;
+            let seen = rest.split_off(..usize::from(count) * 6)?;
             ResolveResult::Responders(seen.as_chunks::<6>().0.iter().map(|mac| Mac(*mac)).collect())
         };
         found.push((ip, result));
     }
     Some((request_id, found))
-}
-
-/// Packs entries into as few bus messages as possible, each of which begins with `header`.
-pub(crate) fn pack_messages(header: &[u8], entries: impl Iterator<Item = Vec<u8>>) -> Vec<Vec<u8>> {
-    let mut messages = Vec::new();
-    let mut message = header.to_vec();
-    for entry in entries {
-        if message.len() + entry.len() > limits::MAX_USER_MESSAGE_LEN {
-            messages.push(std::mem::replace(&mut message, header.to_vec()));
-        }
-        message.extend(entry);
-    }
-    messages.push(message);
-    messages
 }
 
 fn encode_header(request_id: u32) -> Vec<u8> {
@@ -278,26 +263,10 @@ fn decode_header(message: &[u8]) -> Option<(u32, &[u8])> {
     Some((u32::from_be_bytes(*request_id), rest))
 }
 
-pub(crate) fn encode_address(ip: IpAddr) -> Vec<u8> {
-    match ip {
-        IpAddr::V4(ip) => [&[4][..], &ip.octets()].concat(),
-        IpAddr::V6(ip) => [&[6][..], &ip.octets()].concat(),
-    }
-}
-
-pub(crate) fn decode_address(rest: &mut &[u8]) -> Option<IpAddr> {
-    let (family, after) = rest.split_first()?;
-    let (ip, after) = match family {
-        4 => after.split_first_chunk::<4>().map(|(ip, after)| (IpAddr::from(*ip), after)),
-        6 => after.split_first_chunk::<16>().map(|(ip, after)| (IpAddr::from(*ip), after)),
-        _ => None,
-    }?;
-    *rest = after;
-    Some(ip)
-}
-
 #[cfg(test)]
 mod tests {
+    use flip_core::limits;
+
     use super::*;
 
     const AT: Time = Time::from_millis(1_000_000);

@@ -24,11 +24,14 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use flip_core::config::bounds;
-use rustix::io::Errno;
 
 use super::path_probe::{PROBE_SOURCE_V4, PROBE_SOURCE_V6};
+use crate::linux::interfaces::octets;
 use crate::linux::mac::Mac;
-use crate::linux::nftables::{IpVersion, NftExpression, NftFamily, NftTransaction, Nftables, SetKeyType};
+use crate::linux::netlink_socket::ignore;
+use crate::linux::nftables::{
+    ChainHook, IpVersion, NftExpression, NftFamily, NftId, NftTransaction, Nftables, SetKeyType,
+};
 use crate::linux::sockdiag::TcpConnection;
 
 /// The capacity of the set `young`. Further connections go to the former holder, which then takes
@@ -72,15 +75,12 @@ const SETS: [SetNames; 2] = [
     },
 ];
 
-const fn sets_of(address: IpAddr) -> &'static SetNames {
-    &SETS[address.is_ipv6() as usize]
+const fn id<'a>(table: &'a str, name: &'a str) -> NftId<'a> {
+    NftId { family: FAMILY, table, name }
 }
 
-fn octets(address: IpAddr) -> Vec<u8> {
-    match address {
-        IpAddr::V4(ip) => ip.octets().to_vec(),
-        IpAddr::V6(ip) => ip.octets().to_vec(),
-    }
+const fn sets_of(address: IpAddr) -> &'static SetNames {
+    &SETS[address.is_ipv6() as usize]
 }
 
 /// Returns the key of a sender in a set.
@@ -142,9 +142,7 @@ impl Forwarder {
         self.stop_forwarding(path.address)?;
         self.add_sender(path.address, path.to, ttl)?;
         let (sets, key) = (sets_of(path.address), octets(path.address));
-        self.commit(|table, transaction| {
-            transaction.add_elements((FAMILY, table, sets.moved), std::iter::once(&key[..]), Some(ttl));
-        })
+        self.commit(|table, transaction| transaction.add_elements(id(table, sets.moved), &[key], Some(ttl)))
     }
 
     /// Forwards all connections except the tracked ones and the `local` ones, which this server had
@@ -161,7 +159,7 @@ impl Forwarder {
         self.add_local_connections(local)?;
         let former = sets_of(path.address).former;
         self.commit(|table, transaction| {
-            transaction.add_map_element(FAMILY, table, former, &octets(path.address), path.to.0, ttl);
+            transaction.add_map_element(id(table, former), &octets(path.address), path.to.0, ttl);
         })
     }
 
@@ -173,8 +171,8 @@ impl Forwarder {
         self.add_sender(path.address, path.to, ttl)?;
         let (former, key) = (sets_of(path.address).former, octets(path.address));
         self.commit(|table, transaction| {
-            transaction.delete_elements((FAMILY, table, former), std::iter::once(&key[..]));
-            transaction.add_map_element(FAMILY, table, former, &key, path.to.0, ttl);
+            transaction.delete_elements(id(table, former), &[&key]);
+            transaction.add_map_element(id(table, former), &key, path.to.0, ttl);
         })
     }
 
@@ -186,11 +184,7 @@ impl Forwarder {
                     let own =
                         chunk.iter().filter(|connection| sets_of(connection.local.0).version == sets.version);
                     let keys: Vec<_> = own.map(connection_key).collect();
-                    transaction.add_elements(
-                        (FAMILY, table, sets.young),
-                        keys.iter().map(Vec::as_slice),
-                        None,
-                    );
+                    transaction.add_elements(id(table, sets.young), &keys, None);
                 }
             })?;
         }
@@ -201,8 +195,7 @@ impl Forwarder {
     pub(super) fn add_sender(&mut self, address: IpAddr, mac: Mac, ttl: Duration) -> io::Result<()> {
         let key = sender_key(address, mac);
         self.commit(|table, transaction| {
-            let set = (FAMILY, table, sets_of(address).senders);
-            transaction.add_elements(set, std::iter::once(&key[..]), Some(ttl));
+            transaction.add_elements(id(table, sets_of(address).senders), &[key], Some(ttl))
         })
     }
 
@@ -211,10 +204,8 @@ impl Forwarder {
         let (sets, key) = (sets_of(address), octets(address));
         // In this order: no rule forwards an address that is only in `former`.
         for set in [sets.moved, sets.former] {
-            self.commit(|table, transaction| {
-                transaction.delete_elements((FAMILY, table, set), std::iter::once(&key[..]))
-            })
-            .or_else(ignore_not_found)?;
+            self.commit(|table, transaction| transaction.delete_elements(id(table, set), &[&key]))
+                .or_else(ignore(&[libc::ENOENT]))?;
         }
         Ok(())
     }
@@ -227,22 +218,15 @@ impl Forwarder {
 
     /// Returns whether these notifications report that another program deleted from the table.
     pub(super) fn is_damaged(&self, notifications: &[u8]) -> bool {
-        self.nftables
-            .as_ref()
-            .is_some_and(|nftables| nftables.sees_foreign_deletion(notifications, &self.table))
+        self.nftables.as_ref().is_some_and(|own| own.sees_foreign_deletion(notifications, &self.table))
     }
 
     /// Deletes the table. Returns whether it is gone, which includes that there was none.
     pub(super) fn delete_table(&mut self) -> bool {
-        let deleted = self
-            .commit(|table, transaction| transaction.delete_table(FAMILY, table))
-            .or_else(ignore_not_found);
+        let deleted = self.commit(|table, transaction| transaction.delete_table(FAMILY, table));
+        let deleted = deleted.or_else(ignore(&[libc::ENOENT]));
         deleted.inspect_err(|error| tracing::debug!(%error, "cannot delete the nftables table")).is_ok()
     }
-}
-
-fn ignore_not_found(error: io::Error) -> io::Result<()> {
-    if Errno::from_io_error(&error) == Some(Errno::NOENT) { Ok(()) } else { Err(error) }
 }
 
 /// Creates the table with the rules for a device, or keeps what is there.
@@ -251,7 +235,7 @@ fn define_table(transaction: &mut NftTransaction, table: &str, device: &Ethernet
         Accept, AddConnection, ConnectionIn, Forward, HasHopLimit, HasSource, HasSyn, IsIcmpType,
         IsIpVersion, IsTransport, NetworkNotIn, SenderIn, SetHopLimit,
     };
-    const IPPROTO_TCP: u8 = 6;
+    const IS_TCP: NftExpression<'_> = IsTransport(libc::IPPROTO_TCP as u8);
     // The longest `finish`: an entry may be needed for as long as its address has a former holder.
     let longest = Duration::from_millis(*bounds::FINISH.end());
     transaction.add_table(FAMILY, table);
@@ -260,23 +244,18 @@ fn define_table(transaction: &mut NftTransaction, table: &str, device: &Ethernet
             IpVersion::V4 => SetKeyType::Ipv4WithTimeout,
             IpVersion::V6 => SetKeyType::Ipv6WithTimeout,
         };
-        transaction.add_set(FAMILY, table, moved, address);
-        transaction.add_mac_map(FAMILY, table, former, address);
-        transaction.add_set(FAMILY, table, senders, SetKeyType::SenderWithTimeout(*version));
-        transaction.add_dynamic_set(
-            FAMILY,
-            table,
-            young,
-            SetKeyType::ConnectionWithTimeout(*version),
-            MAX_LOCAL_CONNECTIONS,
-            longest,
-        );
+        transaction.add_set(id(table, moved), address);
+        transaction.add_mac_map(id(table, former), address);
+        transaction.add_set(id(table, senders), SetKeyType::SenderWithTimeout(*version));
+        let connection = SetKeyType::ConnectionWithTimeout(*version);
+        transaction.add_dynamic_set(id(table, young), connection, MAX_LOCAL_CONNECTIONS, longest);
     }
-    let chain = format!("in{}", device.index);
-    transaction.add_ingress_chain(table, &chain, &device.name);
-    transaction.flush_chain(FAMILY, table, &chain);
-    let mut rule =
-        |expressions: &[NftExpression<'_>]| transaction.add_rule(FAMILY, table, &chain, expressions);
+    let name = format!("in{}", device.index);
+    let chain = id(table, &name);
+    let ingress = ChainHook { number: libc::NF_NETDEV_INGRESS as u32, priority: 0 };
+    transaction.add_chain(chain, ingress, Some(&device.name));
+    transaction.flush_chain(chain);
+    let mut rule = |expressions: &[NftExpression<'_>]| transaction.add_rule(chain, expressions);
     for SetNames { version, moved, .. } in &SETS {
         let (offset, length) = version.destination();
         rule(&[IsIpVersion(*version), NetworkNotIn(offset, length, moved), Accept]);
@@ -290,28 +269,17 @@ fn define_table(transaction: &mut NftTransaction, table: &str, device: &Ethernet
         };
         let forward = |copy| Forward { version, map: former, own: device.mac.0, device: device.index, copy };
         rule(&[IsIpVersion(version), HasSource(version, &octets(probe_source)), Accept]);
-        rule(&[
-            IsTransport(IPPROTO_TCP),
-            HasSyn,
-            IsIpVersion(version),
-            AddConnection(version, young),
-            Accept,
-        ]);
-        rule(&[IsIpVersion(version), IsTransport(IPPROTO_TCP), ConnectionIn(version, young), Accept]);
+        rule(&[IS_TCP, HasSyn, IsIpVersion(version), AddConnection(version, young), Accept]);
+        rule(&[IsIpVersion(version), IS_TCP, ConnectionIn(version, young), Accept]);
         rule(&[
             SenderIn(version, senders),
-            IsTransport(IPPROTO_TCP),
+            IS_TCP,
             HasHopLimit(version, HOP_LIMIT_FORWARDED_ONCE),
             SetHopLimit(version, HOP_LIMIT_FORWARDED_TWICE),
             forward(false),
         ]);
         rule(&[SenderIn(version, senders), Accept]);
-        rule(&[
-            IsIpVersion(version),
-            IsTransport(IPPROTO_TCP),
-            SetHopLimit(version, HOP_LIMIT_FORWARDED_ONCE),
-            forward(false),
-        ]);
+        rule(&[IsIpVersion(version), IS_TCP, SetHopLimit(version, HOP_LIMIT_FORWARDED_ONCE), forward(false)]);
         rule(&[IsIpVersion(version), IsTransport(icmp), IsIcmpType(icmp_type), forward(true)]);
     }
 }

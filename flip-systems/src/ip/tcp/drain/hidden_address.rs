@@ -23,19 +23,17 @@ use netlink_packet_route::route::{
     RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType,
 };
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
-use rustix::io::Errno;
 
 use super::forwarder::EthernetDevice;
 use crate::ip::address;
+use crate::ip::address::plan::LOOPBACK_IFINDEX;
 use crate::ip::address::routes::{self, family};
 use crate::linux::interfaces::address_of;
 use crate::linux::netlink::Netlink;
+use crate::linux::netlink_socket::ignore;
 
 /// The number of the routing table: "flip" in ASCII.
 pub(crate) const DRAIN_TABLE: u32 = 0x666c_6970;
-
-/// The loopback interface has this index in every network namespace.
-const LOOPBACK_IFINDEX: u32 = 1;
 
 const RT_TABLE_LOCAL: u32 = libc::RT_TABLE_LOCAL as u32;
 const RT_TABLE_MAIN: u32 = libc::RT_TABLE_MAIN as u32;
@@ -71,15 +69,9 @@ pub(super) fn install(
     hidden: &HiddenAddress,
     ttl: Duration,
 ) -> io::Result<()> {
-    let seconds = seconds(ttl);
+    let request = address::hidden_request(hidden.address, LOOPBACK_IFINDEX, "lo", mark, seconds(ttl));
     let installed = add_routing(netlink, mark, hidden, ttl).and_then(|()| {
-        let added = netlink.set_addresses(vec![address::add_hidden_request(
-            hidden.address,
-            (LOOPBACK_IFINDEX, "lo"),
-            mark,
-            seconds,
-        )])?;
-        added.into_iter().try_for_each(|reply| reply.map(drop))?;
+        netlink.set_addresses(vec![request])?.into_iter().try_for_each(|reply| reply.map(drop))?;
         delete_local_route(netlink, hidden.address)
     });
     if installed.is_err() {
@@ -102,10 +94,7 @@ pub(super) fn add_routing(
     ttl: Duration,
 ) -> io::Result<()> {
     let HiddenAddress { address, device, host_address, has_local_clients } = hidden;
-    let ignore_exists = |error: io::Error| match Errno::from_io_error(&error) {
-        Some(Errno::EXIST) => Ok(()),
-        Some(_) | None => Err(error),
-    };
+    let ignore_exists = &ignore(&[libc::EEXIST]);
     netlink.add_route(local_route(*address, DRAIN_TABLE, mark)).or_else(ignore_exists)?;
     netlink.add_rule(link_rule(*address, &device.name, mark)).or_else(ignore_exists)?;
     if *has_local_clients {
@@ -113,9 +102,8 @@ pub(super) fn add_routing(
     }
     if let (IpAddr::V6(_), Some(source)) = (address, host_address) {
         // Without it, programs of this host would take the address itself as their source.
-        netlink
-            .add_route(route_to_holder(*address, device.index, *source, seconds(ttl), mark))
-            .or_else(ignore_exists)?;
+        let route = route_to_holder(*address, device.index, *source, seconds(ttl), mark);
+        netlink.add_route(route).or_else(ignore_exists)?;
     }
     Ok(())
 }
@@ -130,10 +118,7 @@ pub(super) fn delete_local_route(netlink: &mut Netlink, address: IpAddr) -> io::
 /// the shared rules. Succeeds if none of this exists. The same address on another interface stays.
 pub(super) fn remove(netlink: &mut Netlink, mark: u8, address: IpAddr, is_last: bool) -> io::Result<()> {
     let deleted = netlink.delete_address(address::delete_request(IpNet::from(address), LOOPBACK_IFINDEX));
-    deleted.or_else(|error| match Errno::from_io_error(&error) {
-        Some(Errno::ADDRNOTAVAIL) => Ok(()),
-        Some(_) | None => Err(error),
-    })?;
+    deleted.or_else(ignore(&[libc::EADDRNOTAVAIL]))?;
     let mut to_holder = route_to_holder(address, 0, address, 0, mark);
     to_holder.attributes.retain(|a| {
         matches!(a, RouteAttribute::Destination(_) | RouteAttribute::Table(_) | RouteAttribute::Priority(_))
@@ -161,10 +146,8 @@ pub(super) fn remove_stale(netlink: &mut Netlink, mark: u8, in_use: &[IpAddr]) -
         return Ok(());
     }
     for route in netlink.routes()?.into_iter().filter(|route| is_drain_route(route, mark)) {
-        let is_in_use = in_use
-            .iter()
-            .any(|address| route.attributes.contains(&RouteAttribute::Destination((*address).into())));
-        if !is_in_use {
+        let goes_to = |ip: &IpAddr| route.attributes.contains(&RouteAttribute::Destination((*ip).into()));
+        if !in_use.iter().any(goes_to) {
             netlink.delete_route(route).or_else(routes::ignore_not_found)?;
         }
     }
@@ -185,11 +168,9 @@ pub(super) fn list_installed(netlink: &mut Netlink, mark: u8) -> io::Result<Vec<
         });
         Duration::from_secs(info.unwrap_or(0).into())
     };
-    let all = netlink.addresses()?;
-    let own = all
-        .iter()
-        .filter(|message| message.header.index == LOOPBACK_IFINDEX && address::is_hidden(message, mark));
-    Ok(own.filter_map(|message| Some((address_of(message)?.addr(), lifetime_of(message)))).collect())
+    let mut own = netlink.addresses()?;
+    own.retain(|message| message.header.index == LOOPBACK_IFINDEX && address::is_hidden(message, mark));
+    Ok(own.iter().filter_map(|message| Some((address_of(message)?.addr(), lifetime_of(message)))).collect())
 }
 
 /// Returns whether a route of the daemon with this mark belongs to a hidden address.
@@ -202,9 +183,7 @@ pub(crate) fn is_drain_route(route: &RouteMessage, mark: u8) -> bool {
 
 /// Returns whether a rule of the daemon with this mark belongs to hidden addresses.
 pub(crate) fn is_drain_rule(rule: &RuleMessage, mark: u8) -> bool {
-    let is_own = |a: &RuleAttribute| matches!(a, RuleAttribute::Protocol(p) if u8::from(*p) == mark);
-    rule.attributes.iter().any(|a| matches!(a, RuleAttribute::Table(DRAIN_TABLE)))
-        && rule.attributes.iter().any(is_own)
+    rule.attributes.contains(&RuleAttribute::Table(DRAIN_TABLE)) && routes::is_marked(rule, &(mark..=mark))
 }
 
 fn local_route(address: IpAddr, table: u32, mark: u8) -> RouteMessage {

@@ -12,8 +12,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use flip_core::limits;
-
+use crate::ip::wire::{decode_address, encode_address, pack_messages, take};
 use crate::linux::mac::Mac;
 
 /// The only format so far. Messages in another one are ignored.
@@ -49,16 +48,7 @@ pub(super) enum DrainMessageBody {
 impl DrainMessageBody {
     /// Returns whether the receiver may react with a path probe.
     pub(super) const fn invites_path_probe(&self) -> bool {
-        match self {
-            Self::ForwardRequest(_) => true,
-            Self::Report(report) => report.connections > 0,
-            Self::HolderQuery
-            | Self::NotHolder
-            | Self::ForwardConfirmed(_)
-            | Self::Terminate
-            | Self::ProbeAck(_)
-            | Self::ForwardRefused => false,
-        }
+        matches!(self, Self::ForwardRequest(_) | Self::Report(DrainReport { connections: 1.., .. }))
     }
 }
 
@@ -89,7 +79,7 @@ impl DrainReport {
 }
 
 impl DrainMessage {
-    fn encode(&self, bytes: &mut Vec<u8>) {
+    fn encode(&self) -> Vec<u8> {
         let kind = match self.body {
             DrainMessageBody::HolderQuery => 1,
             DrainMessageBody::ForwardRequest(_) => 2,
@@ -100,17 +90,7 @@ impl DrainMessage {
             DrainMessageBody::ProbeAck(_) => 7,
             DrainMessageBody::ForwardRefused => 8,
         };
-        bytes.push(kind);
-        match self.address {
-            IpAddr::V4(ip) => {
-                bytes.push(4);
-                bytes.extend(ip.octets());
-            }
-            IpAddr::V6(ip) => {
-                bytes.push(6);
-                bytes.extend(ip.octets());
-            }
-        }
+        let mut bytes = [vec![kind], encode_address(self.address)].concat();
         match self.body {
             DrainMessageBody::HolderQuery
             | DrainMessageBody::Terminate
@@ -119,95 +99,60 @@ impl DrainMessage {
             DrainMessageBody::ForwardRequest(mac)
             | DrainMessageBody::ForwardConfirmed(mac)
             | DrainMessageBody::ProbeAck(mac) => bytes.extend(mac.0),
-            DrainMessageBody::Report(DrainReport {
-                connections,
-                time_left,
-                report_timeout,
-                mac,
-                next_hop,
-            }) => {
-                bytes.extend(mac.0);
-                bytes.extend(next_hop.0);
-                bytes.extend(connections.to_be_bytes());
-                for time in [time_left, report_timeout] {
+            DrainMessageBody::Report(report) => {
+                bytes.extend(report.mac.0);
+                bytes.extend(report.next_hop.0);
+                bytes.extend(report.connections.to_be_bytes());
+                for time in [report.time_left, report.report_timeout] {
                     bytes.extend(u32::try_from(time.as_millis()).unwrap_or(u32::MAX).to_be_bytes());
                 }
             }
         }
+        bytes
     }
 
-    /// Parses the first message, and returns the bytes after it.
-    fn decode(bytes: &[u8]) -> Option<(Self, &[u8])> {
-        let (&[kind, family], rest) = bytes.split_first_chunk()?;
-        let (address, rest) = match family {
-            4 => rest.split_first_chunk::<4>().map(|(ip, rest)| (IpAddr::from(*ip), rest))?,
-            6 => rest.split_first_chunk::<16>().map(|(ip, rest)| (IpAddr::from(*ip), rest))?,
+    /// Takes a message off the start of `rest`.
+    fn decode(rest: &mut &[u8]) -> Option<Self> {
+        let [kind] = take(rest)?;
+        let address = decode_address(rest)?;
+        let body = match kind {
+            1 => DrainMessageBody::HolderQuery,
+            2 => DrainMessageBody::ForwardRequest(Mac(take(rest)?)),
+            3 => DrainMessageBody::ForwardConfirmed(Mac(take(rest)?)),
+            4 => DrainMessageBody::Report(DrainReport {
+                mac: Mac(take(rest)?),
+                next_hop: Mac(take(rest)?),
+                connections: u32::from_be_bytes(take(rest)?),
+                time_left: Duration::from_millis(u32::from_be_bytes(take(rest)?).into()),
+                report_timeout: Duration::from_millis(u32::from_be_bytes(take(rest)?).into()),
+            }),
+            5 => DrainMessageBody::Terminate,
+            6 => DrainMessageBody::NotHolder,
+            7 => DrainMessageBody::ProbeAck(Mac(take(rest)?)),
+            8 => DrainMessageBody::ForwardRefused,
             _ => return None,
         };
-        let mac = || rest.split_first_chunk::<6>().map(|(mac, rest)| (Mac(*mac), rest));
-        let (body, rest) = match kind {
-            1 => (DrainMessageBody::HolderQuery, rest),
-            2 => mac().map(|(mac, rest)| (DrainMessageBody::ForwardRequest(mac), rest))?,
-            3 => mac().map(|(mac, rest)| (DrainMessageBody::ForwardConfirmed(mac), rest))?,
-            4 => {
-                let (own_mac, rest) = mac()?;
-                let (next_hop, rest) = rest.split_first_chunk::<6>().map(|(mac, rest)| (Mac(*mac), rest))?;
-                let (numbers, rest) = rest.split_first_chunk::<12>()?;
-                let number = |at: usize| {
-                    u32::from_be_bytes([numbers[at], numbers[at + 1], numbers[at + 2], numbers[at + 3]])
-                };
-                let time = |at| Duration::from_millis(number(at).into());
-                let report = DrainReport {
-                    connections: number(0),
-                    time_left: time(4),
-                    report_timeout: time(8),
-                    mac: own_mac,
-                    next_hop,
-                };
-                (DrainMessageBody::Report(report), rest)
-            }
-            5 => (DrainMessageBody::Terminate, rest),
-            6 => (DrainMessageBody::NotHolder, rest),
-            7 => mac().map(|(mac, rest)| (DrainMessageBody::ProbeAck(mac), rest))?,
-            8 => (DrainMessageBody::ForwardRefused, rest),
-            _ => return None,
-        };
-        Some((Self { address, body }, rest))
+        Some(Self { address, body })
     }
 }
 
 /// Packs messages into as few datagrams as possible.
 pub(super) fn pack(messages: &[DrainMessage]) -> Vec<Vec<u8>> {
-    let mut datagrams = Vec::new();
-    let mut datagram = vec![FORMAT_VERSION];
-    for message in messages {
-        let before = datagram.len();
-        message.encode(&mut datagram);
-        if datagram.len() > limits::MAX_USER_MESSAGE_LEN {
-            let last = datagram.split_off(before);
-            datagrams.push(std::mem::replace(&mut datagram, vec![FORMAT_VERSION]));
-            datagram.extend(last);
-        }
-    }
-    if datagram.len() > 1 {
-        datagrams.push(datagram);
-    }
+    let mut datagrams = pack_messages(&[FORMAT_VERSION], messages.iter().map(DrainMessage::encode));
+    datagrams.retain(|datagram| datagram.len() > 1);
     datagrams
 }
 
 /// Returns the messages of a datagram, up to the first one that is not understood.
 pub(super) fn unpack(datagram: &[u8]) -> Vec<DrainMessage> {
     let Some((&FORMAT_VERSION, mut rest)) = datagram.split_first() else { return Vec::new() };
-    let mut messages = Vec::new();
-    while let Some((message, after)) = DrainMessage::decode(rest) {
-        messages.push(message);
-        rest = after;
-    }
-    messages
+    std::iter::from_fn(|| DrainMessage::decode(&mut rest)).collect()
 }
 
 #[cfg(test)]
 mod tests {
+    use flip_core::limits;
+
     use super::*;
 
     const MAC: Mac = Mac([2, 0, 0x5e, 10, 11, 12]);

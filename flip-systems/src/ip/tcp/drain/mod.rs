@@ -25,7 +25,7 @@ mod tests;
 use std::io;
 use std::net::IpAddr;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
 use flip_core::Time;
@@ -48,6 +48,7 @@ use crate::ip::{AddressState, IpManager, RemovalResult};
 use crate::linux::mac::Mac;
 use crate::linux::netlink::Netlink;
 use crate::linux::sockdiag::TcpConnection;
+use crate::linux::sync::lock;
 use crate::linux::{clock, nftables, sys};
 use crate::system::bus::topic;
 
@@ -104,7 +105,7 @@ impl ConnectionDrain {
 
     fn lock(&self) -> MutexGuard<'_, DrainDriver> {
         // Nothing panics between two changes that belong together.
-        self.driver.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.driver)
     }
 }
 
@@ -158,24 +159,7 @@ impl DrainDriver {
 
 /// Returns whether a move for this reason is planned, so that the former holder is healthy.
 const fn is_planned(reason: Reason) -> bool {
-    match reason {
-        Reason::Home | Reason::Leave | Reason::Failback | Reason::Drain | Reason::Shutdown => true,
-        Reason::Failover
-        | Reason::Adopted
-        | Reason::Drift
-        | Reason::Isolated
-        | Reason::LeaseLost
-        | Reason::Confirmed
-        | Reason::HealthCheck
-        | Reason::Inactive
-        | Reason::Unusable
-        | Reason::Conflict
-        | Reason::OtherConfig
-        | Reason::Removed
-        | Reason::Redefined
-        | Reason::HookFailed
-        | Reason::HookDone => false,
-    }
+    matches!(reason, Reason::Home | Reason::Leave | Reason::Failback | Reason::Drain | Reason::Shutdown)
 }
 
 impl AddressState {
@@ -183,11 +167,8 @@ impl AddressState {
     /// rules or macvlan that would leave with it.
     fn drain_device_of(&self, part: usize) -> Option<EthernetDevice> {
         let part = &self.addresses[part];
-        let is_plain = part.macvlan.is_none()
-            && part.routes.is_empty()
-            && part.rules.is_empty()
-            && !part.has_prefix_route;
-        let link = self.link_of(part).filter(|link| is_plain && link.has_arp())?;
+        let link =
+            self.link_of(part).filter(|link| link.has_arp() && part.is_plain() && !part.has_prefix_route)?;
         Some(EthernetDevice { index: link.index, name: link.name.clone(), mac: link.mac? })
     }
 
@@ -244,9 +225,7 @@ impl IpManager {
         if addresses.is_empty() {
             return;
         }
-        let up = self.members_up();
-        let mut peers = self.announcer_handle.peer_numbers();
-        peers.retain(|peer| up.contains(peer));
+        let peers = self.peers_up();
         let request = self.draining.lock().protocol.query_holder(addresses, peers);
         self.run_drain_request(request).await;
     }
@@ -493,10 +472,8 @@ impl IpManager {
     ) {
         let Some(bus) = &self.announcer_handle.bus else { return };
         for v6 in [false, true] {
-            if messages
-                .iter()
-                .any(|message| message.address.is_ipv6() == v6 && message.body.invites_path_probe())
-            {
+            let mut of_family = messages.iter().filter(|message| message.address.is_ipv6() == v6);
+            if of_family.any(|message| message.body.invites_path_probe()) {
                 self.listen_for_path_probes(driver, v6);
             }
         }
@@ -568,7 +545,7 @@ impl IpManager {
         }
         let task = tokio::spawn(watch_forwarder_table(Arc::downgrade(self))).abort_handle();
         drop(driver);
-        self.tasks.lock().unwrap_or_else(PoisonError::into_inner).background.push(task);
+        lock(&self.tasks).background.push(task);
     }
 
     /// Rebuilds the table after another program deleted a part of it.
@@ -597,7 +574,7 @@ impl IpManager {
         }
         let task = tokio::spawn(run_poll_loop(Arc::downgrade(self))).abort_handle();
         drop(driver);
-        self.tasks.lock().unwrap_or_else(PoisonError::into_inner).draining = Some(task);
+        lock(&self.tasks).draining = Some(task);
     }
 
     fn notify_drain_changed(&self) {
@@ -609,14 +586,10 @@ impl IpManager {
     /// Resets the draining connections whose deadline has passed, counts the rest, and checks on
     /// the former holders. Returns the delay until the next call; `None` if the protocol is idle.
     async fn poll_draining(self: &Arc<Self>) -> Option<Duration> {
-        let deadlines: Vec<_> = self
-            .draining
-            .lock()
-            .protocol
-            .draining()
-            .iter()
-            .map(|(address, it)| (*address, it.until))
-            .collect();
+        let deadlines: Vec<_> = {
+            let driver = self.draining.lock();
+            driver.protocol.draining().iter().map(|(address, it)| (*address, it.until)).collect()
+        };
         if !deadlines.is_empty()
             && let Some(connections) = self.connections.get().cloned()
         {
@@ -682,13 +655,10 @@ impl IpManager {
         }
         let state = self.lock();
         let addresses = state.drain_macs(state.items[item].addresses.clone()).into_iter();
-        addresses
-            .map(|(address, _)| address)
-            .filter(|address| self.drain_timeout(*address).is_some())
-            .collect()
+        addresses.map(|(ip, _)| ip).filter(|ip| self.drain_timeout(*ip).is_some()).collect()
     }
 
-    fn members_up(&self) -> Vec<usize> {
+    pub(crate) fn members_up(&self) -> Vec<usize> {
         self.announcer_handle.bus.as_ref().map_or_else(Vec::new, |bus| bus.members())
     }
 

@@ -313,11 +313,8 @@ impl DrainProtocol {
                     }
                 }
                 DrainMessageBody::ForwardRequest(to) => {
-                    reply = self.on_forward_request(
-                        ForwardRequest { from, address, to, drain_timeout },
-                        host,
-                        now,
-                    );
+                    let request = ForwardRequest { from, address, to, drain_timeout };
+                    reply = self.on_forward_request(request, host, now);
                 }
                 DrainMessageBody::ProbeAck(prober) if host.has_mac(prober) => {
                     for request in self.path_probes.on_acknowledged(from, address.is_ipv6(), now) {
@@ -371,12 +368,8 @@ impl DrainProtocol {
             self.path_probes.forget(*address);
             self.non_holders.insert(*address, BTreeSet::new());
         }
-        PendingRequest {
-            kind: RequestKind::HolderQuery { peers },
-            addresses,
-            attempts: 0,
-            retry_at: Time::ZERO,
-        }
+        let kind = RequestKind::HolderQuery { peers };
+        PendingRequest { kind, addresses, attempts: 0, retry_at: Time::ZERO }
     }
 
     /// Returns when the path probe for an address times out; `None` if none is under way.
@@ -419,9 +412,8 @@ impl DrainProtocol {
         let address = request.address;
         let device = host.device_for(address)?;
         let is_here = host.device_holding(address).is_some();
-        if is_here
-            && self.forwardings.get(&address).is_some_and(|session| session.former_holder == request.from)
-        {
+        let former_holder = self.forwardings.get(&address).map(|session| session.former_holder);
+        if is_here && former_holder == Some(request.from) {
             return Some(DrainMessageBody::ForwardConfirmed(device.mac));
         }
         if self.path_probes.verify_or_enqueue(request, now) {
@@ -529,11 +521,8 @@ impl DrainProtocol {
             // The table from before the restart still forwards, and this report shows where to.
             None if self.table_may_exist && now.since(self.recovered_at) < REPORT_TIMEOUT => {
                 let session = ForwardingSession::new(request, device, now);
-                self.on_forwarding_started(ForwardingSession {
-                    report_deadline,
-                    next_hop: Some(next_hop),
-                    ..session
-                });
+                let session = ForwardingSession { report_deadline, next_hop: Some(next_hop), ..session };
+                self.on_forwarding_started(session);
                 None
             }
             // This server took the address from one that died, and forwards in its place.

@@ -28,7 +28,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr, SocketAddrV6};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, RwLockReadGuard};
 use std::time::{Duration, Instant};
 
 use flip_core::config::{IP_FINISH, IP_KILL_CONNECTIONS, IP_TICKLE, IsolationPolicy, Item, read_finish};
@@ -46,6 +46,7 @@ use crate::linux::interfaces::address_of;
 use crate::linux::netlink::Netlink;
 use crate::linux::nftables::Nftables;
 use crate::linux::sockdiag::{self, SockDiag, SocketEnd, TcpConnection};
+use crate::linux::sync::lock;
 use crate::system::bus::{Bus, topic};
 use crate::system::capability_missing;
 
@@ -88,9 +89,7 @@ pub(crate) fn connection_policy(system: &flip_core::config::System, items: &[&It
     let drainable =
         addresses_of(&mut items.iter().filter(|item| item.policy.isolated != IsolationPolicy::Drop));
     ConnectionPolicy {
-        finish: finish.map_or_else(BTreeMap::new, |finish| {
-            drainable.into_iter().map(|address| (address, finish)).collect()
-        }),
+        finish: drainable.into_iter().filter_map(|address| Some((address, finish?))).collect(),
         kill: if is_enabled(IP_KILL_CONNECTIONS) { addresses.clone() } else { BTreeSet::new() },
         tickle: if is_enabled(IP_TICKLE) { addresses } else { BTreeSet::new() },
     }
@@ -187,15 +186,12 @@ impl ConnectionResetter {
 
     /// Changes the addresses to handle.
     pub(crate) fn set_policy(&self, policy: ConnectionPolicy) {
-        for (n, v6) in [(0, false), (1, true)] {
-            let inner = &self.0;
-            if inner.raw_sockets[n].get().is_none()
-                && policy.tickle.iter().any(|address| address.is_ipv6() == v6)
-            {
+        for (v6, slot) in [false, true].into_iter().zip(&self.0.raw_sockets) {
+            if slot.get().is_none() && policy.tickle.iter().any(|address| address.is_ipv6() == v6) {
                 match raw_socket(v6) {
                     // No other code sets it.
-                    Ok(socket) => drop(inner.raw_sockets[n].set(socket)),
-                    Err(error) => inner.warn_once(ResetOperation::Send, &error),
+                    Ok(socket) => drop(slot.set(socket)),
+                    Err(error) => self.0.warn_once(ResetOperation::Send, &error),
                 }
             }
         }
@@ -239,9 +235,8 @@ impl ConnectionResetter {
         let mut lists = Vec::new();
         for &address in addresses {
             let sockets = diag.connections(&[address], SocketEnd::Local, sockdiag::OPEN_STATES);
-            let mut open = sockets
-                .inspect_err(|error| self.0.warn_once(ResetOperation::List, error))
-                .unwrap_or_default();
+            let sockets = sockets.inspect_err(|error| self.0.warn_once(ResetOperation::List, error));
+            let mut open = sockets.unwrap_or_default();
             open.extend(translated.iter().filter(|connection| connection.local.0 == address));
             lists.push((address, open));
         }
@@ -347,11 +342,10 @@ impl ConnectionResetter {
         let inner = Arc::clone(&self.0);
         let deadline = Instant::now() + limit;
         let shown = addresses.clone();
-        match tokio::task::spawn_blocking(move || inner.kill(&addresses, SocketEnd::Any, deadline)).await {
-            Ok(0) => {}
-            Ok(killed) => tracing::info!(addresses = ?shown, connections = killed, "connections ended"),
-            // The runtime has shut down.
-            Err(_) => {}
+        let killed = tokio::task::spawn_blocking(move || inner.kill(&addresses, SocketEnd::Any, deadline));
+        // An error means that the runtime has shut down.
+        if let Ok(killed @ 1..) = killed.await {
+            tracing::info!(addresses = ?shown, connections = killed, "connections ended");
         }
     }
 }
@@ -364,19 +358,13 @@ impl ResetterState {
         let mut diag = lock(&self.diag);
         let diag = diag.as_mut()?;
         for chunk in addresses.chunks(sockdiag::MAX_FILTER_ADDRESSES) {
-            match diag.connections(chunk, SocketEnd::Local, sockdiag::ESTABLISHED_STATES) {
-                Ok(found) => {
-                    for TcpConnection { local, remote, .. } in found {
-                        // A connection from the address to itself dies with this host.
-                        if remote.0 != local.0 {
-                            let client = TcpClient { ip: remote.0, port: remote.1, server_port: local.1 };
-                            lists.entry(local.0).or_default().push(client);
-                        }
-                    }
-                }
-                Err(error) => {
-                    self.warn_once(ResetOperation::List, &error);
-                    return None;
+            let found = diag.connections(chunk, SocketEnd::Local, sockdiag::ESTABLISHED_STATES);
+            let found = found.inspect_err(|error| self.warn_once(ResetOperation::List, error)).ok()?;
+            for TcpConnection { local, remote, .. } in found {
+                // A connection from the address to itself dies with this host.
+                if remote.0 != local.0 {
+                    let client = TcpClient { ip: remote.0, port: remote.1, server_port: local.1 };
+                    lists.entry(local.0).or_default().push(client);
                 }
             }
         }
@@ -399,10 +387,8 @@ impl ResetterState {
     }
 
     fn tickle(&self, address: IpAddr, index: u32, client: TcpClient, sequence: u32) {
-        let Some(packet) = packet::tickle((address, client.server_port), (client.ip, client.port), sequence)
-        else {
-            return;
-        };
+        let packet = packet::tickle((address, client.server_port), (client.ip, client.port), sequence);
+        let Some(packet) = packet else { return };
         let Some(socket) = self.raw_sockets[usize::from(address.is_ipv6())].get() else { return };
         let to: SocketAddr = match client.ip {
             IpAddr::V4(v4) => (v4, 0).into(),
@@ -515,9 +501,4 @@ impl ResetterState {
 fn raw_socket(v6: bool) -> io::Result<Socket> {
     let domain = if v6 { Domain::IPV6 } else { Domain::IPV4 };
     Socket::new(domain, Type::RAW.nonblocking().cloexec(), Some(Protocol::from(libc::IPPROTO_RAW)))
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Nothing panics between two changes that belong together.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -10,9 +10,12 @@
 //!
 //! Numbers are big-endian. Addresses have 4 or 16 bytes, depending on the family (4 or 6).
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 
 use flip_core::limits;
+
+use crate::ip::wire::{take, take_ip};
+use crate::linux::interfaces::octets;
 
 /// The only format so far. Pages in another one are ignored.
 const FORMAT_VERSION: u8 = 1;
@@ -76,9 +79,9 @@ pub(crate) fn encode_pages(
         bytes.extend([u8::try_from(number).unwrap_or(u8::MAX), count]);
         bytes.extend(generation.to_be_bytes());
         bytes.extend(version.to_be_bytes());
-        push_address(&mut bytes, address);
+        bytes.extend(octets(address));
         for client in part {
-            push_address(&mut bytes, client.ip);
+            bytes.extend(octets(client.ip));
             bytes.extend(client.port.to_be_bytes());
             bytes.extend(client.server_port.to_be_bytes());
         }
@@ -87,52 +90,26 @@ pub(crate) fn encode_pages(
     pages
 }
 
-fn push_address(bytes: &mut Vec<u8>, ip: IpAddr) {
-    match ip {
-        IpAddr::V4(v4) => bytes.extend(v4.octets()),
-        IpAddr::V6(v6) => bytes.extend(v6.octets()),
-    }
-}
-
 impl ClientPage {
     /// Parses a page; `None` if it is not valid.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
-        let (header, mut rest) = bytes.split_first_chunk::<HEADER_LEN>()?;
-        let [FORMAT_VERSION, family, page, pages, ..] = *header else { return None };
-        let number =
-            |at: usize| u32::from_be_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]]);
-        let ip = |rest: &mut &[u8]| -> Option<IpAddr> {
-            match family {
-                4 => {
-                    let (octets, after) = rest.split_first_chunk::<4>()?;
-                    *rest = after;
-                    Some(Ipv4Addr::from(*octets).into())
-                }
-                6 => {
-                    let (octets, after) = rest.split_first_chunk::<16>()?;
-                    *rest = after;
-                    Some(Ipv6Addr::from(*octets).into())
-                }
-                _ => None,
-            }
-        };
-        let address = ip(&mut rest)?;
+        let mut rest = bytes;
+        let [FORMAT_VERSION, family, page, pages] = take(&mut rest)? else { return None };
+        let generation = u32::from_be_bytes(take(&mut rest)?);
+        let version = u32::from_be_bytes(take(&mut rest)?);
+        let address = take_ip(&mut rest, family)?;
         let max_pages = MAX_REPORTED_CLIENTS.div_ceil(per_page(address));
         if page >= pages || usize::from(pages) > max_pages || bytes.len() > limits::MAX_USER_MESSAGE_LEN {
             return None;
         }
         let mut clients = Vec::with_capacity(rest.len() / (address_len(address) + 4));
         while !rest.is_empty() {
-            let client = ip(&mut rest)?;
-            let (&[a, b, c, d], after) = rest.split_first_chunk::<4>()?;
-            rest = after;
-            clients.push(TcpClient {
-                ip: client,
-                port: u16::from_be_bytes([a, b]),
-                server_port: u16::from_be_bytes([c, d]),
-            });
+            let ip = take_ip(&mut rest, family)?;
+            let port = u16::from_be_bytes(take(&mut rest)?);
+            let server_port = u16::from_be_bytes(take(&mut rest)?);
+            clients.push(TcpClient { ip, port, server_port });
         }
-        Some(Self { address, generation: number(4), version: number(8), page, pages, clients })
+        Some(Self { address, generation, version, page, pages, clients })
     }
 }
 

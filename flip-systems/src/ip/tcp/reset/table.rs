@@ -35,15 +35,8 @@ struct ClientList {
 impl ClientList {
     fn new(from: usize, page: ClientPage, previous_clients: Vec<TcpClient>, received_at: Time) -> Self {
         let ClientPage { generation, version, pages: page_count, page, clients, .. } = page;
-        Self {
-            from,
-            generation,
-            version,
-            page_count,
-            pages: BTreeMap::from([(page, clients)]),
-            previous_clients,
-            received_at,
-        }
+        let pages = BTreeMap::from([(page, clients)]);
+        Self { from, generation, version, page_count, pages, previous_clients, received_at }
     }
 
     fn is_complete(&self) -> bool {
@@ -75,15 +68,9 @@ impl PeerClientTable {
                     }
                     list.received_at = now;
                 } else if (1..1 << 31).contains(&ahead) {
-                    let previous_clients: Vec<_> =
-                        list.clients().into_iter().take(super::page::MAX_REPORTED_CLIENTS).collect();
-                    let is_single_page = page.pages == 1;
-                    *list = ClientList::new(
-                        from,
-                        page,
-                        if is_single_page { Vec::new() } else { previous_clients },
-                        now,
-                    );
+                    let previous = list.clients().into_iter().take(super::page::MAX_REPORTED_CLIENTS);
+                    let previous = if page.pages == 1 { Vec::new() } else { previous.collect() };
+                    *list = ClientList::new(from, page, previous, now);
                 }
             }
             // A new holder does not know the connections of the previous one.

@@ -125,20 +125,15 @@ fn host_problems(config: &Config, scripts: &Scripts, config_dir: &Path) -> Vec<H
     let mut problems = Vec::new();
     let me = config.my();
     if let Some(Err(error)) = config.admin.as_ref().map(|admin| AccessControl::read(admin, config_dir)) {
-        let (severity, help) = match error.chain().any(|cause| cause.is::<io::Error>()) {
-            true => {
-                let help =
-                    "the daemon does not start without it, unless only this user is not allowed to read it";
-                (Severity::Warning, help)
-            }
-            false => (Severity::Error, "the daemon does not start until that is corrected"),
+        let (severity, help) = if error.chain().any(|cause| cause.is::<io::Error>()) {
+            let help =
+                "the daemon does not start without it, unless only this user is not allowed to read it";
+            (Severity::Warning, help)
+        } else {
+            (Severity::Error, "the daemon does not start until that is corrected")
         };
-        problems.push(HostProblem {
-            severity,
-            key_path: vec!["admin".into()],
-            message: format!("{error:#}"),
-            help: help.to_owned(),
-        });
+        let problem = HostProblem::warning(vec!["admin".into()], format!("{error:#}"), help);
+        problems.push(HostProblem { severity, ..problem });
     }
     if let Some(why) =
         config.admin.as_ref().and_then(|admin| certificate_problem(admin, config_dir, &me.id, me.addr.ip()))
@@ -167,9 +162,9 @@ fn host_problems(config: &Config, scripts: &Scripts, config_dir: &Path) -> Vec<H
                 problems.push(HostProblem::warning(path(), message, consequence));
                 continue;
             }
-            let warning = lint::check_program(program, false).into_iter();
-            problems
-                .extend(warning.map(|warning| HostProblem::warning(path(), warning.message, warning.help)));
+            for warning in lint::check_program(program, false) {
+                problems.push(HostProblem::warning(path(), warning.message, warning.help));
+            }
         }
         let own = system.checks.iter().enumerate();
         let own = own.map(|(n, check)| (vec!["checks".into(), n.to_string()], check));
@@ -186,17 +181,13 @@ fn host_problems(config: &Config, scripts: &Scripts, config_dir: &Path) -> Vec<H
             let program = Executable { path: command.clone(), args: args.clone() };
             if let Err(why) = check_executable(Path::new(command)) {
                 let message = format!("{command}, which a check runs, {why}");
-                problems.push(HostProblem::warning(
-                    path,
-                    message,
-                    "until it can be run here, the check fails",
-                ));
+                let help = "until it can be run here, the check fails";
+                problems.push(HostProblem::warning(path, message, help));
                 continue;
             }
-            let warning = lint::check_program(&program, true).into_iter();
-            problems.extend(
-                warning.map(|warning| HostProblem::warning(path.clone(), warning.message, warning.help)),
-            );
+            for warning in lint::check_program(&program, true) {
+                problems.push(HostProblem::warning(path.clone(), warning.message, warning.help));
+            }
         }
     }
     problems
@@ -273,11 +264,9 @@ fn check_prefixes_on_lo(config: &Config, problems: &mut Vec<HostProblem>) {
             let Some(part) = item.ip.iter().flat_map(|ip| &ip.parts).find(has_route) else { continue };
             let path =
                 ["cluster", "system", &system.name, "data", &at.to_string()].map(str::to_owned).to_vec();
-            let message = format!(
-                "{} is on `lo`: with this prefix, the server reaches no other host of {}",
-                part.net,
-                part.net.trunc()
-            );
+            let (net, subnet) = (part.net, part.net.trunc());
+            let message =
+                format!("{net} is on `lo`: with this prefix, the server reaches no other host of {subnet}");
             problems.push(HostProblem::warning(path, message, "remove the prefix"));
         }
     }

@@ -140,10 +140,8 @@ pub fn move_item(args: &MoveArgs) -> Outcome {
     let to = if args.server == HOME { home_of(&client, system, item)? } else { args.server.clone() };
     // The status stream consumes the first client.
     let query_client = ApiClient::from_args(&args.edit.daemon)?;
-    match wait_for_move(client, &query_client, system, item, &to)? {
-        true => Ok(code),
-        false => Ok(ExitCode::from(EXIT_PENDING)),
-    }
+    let has_arrived = wait_for_move(client, &query_client, system, item, &to)?;
+    Ok(if has_arrived { code } else { ExitCode::from(EXIT_PENDING) })
 }
 
 /// Returns both handlers for one word: `ip`, `memory`, or a script that has both functions.
@@ -202,10 +200,10 @@ fn only_system(client: &ApiClient) -> Result<String, Failure> {
         [] => Err(anyhow!("there is no system yet: add one with `flip system add ip`").into()),
         names => {
             let names = names.join(", ");
-            Err(anyhow!(
+            let error = anyhow!(
                 "name the system before the item, as in `flip item add SYSTEM VALUE`; there are: {names}"
-            )
-            .into())
+            );
+            Err(error.into())
         }
     }
 }
@@ -258,12 +256,10 @@ fn submit_edits(client: &ApiClient, args: &EditArgs, edits: &[Edit]) -> Outcome 
 
 /// Sends edits, which take effect together or not at all, and prints which servers have saved them.
 fn send_edits(client: &ApiClient, args: &EditArgs, edits: &[Edit]) -> Result<(), ClientError> {
-    let timeout = Duration::from_secs(args.timeout);
     let body = json!({
         "edits": edits, "local": args.local, "force": args.force, "timeout_ms": args.timeout * 1000,
     });
-    let response: CommandResponse =
-        client.send(Method::POST, "/v1/edit", Some(&body), timeout + EDIT_TIMEOUT_MARGIN)?;
+    let response = post_edits(client, &body, Duration::from_secs(args.timeout))?;
     let line = if args.json { json!(response).to_string() } else { response.done };
     // A closed standard output is no reason to fail.
     let _ = writeln!(io::stdout(), "{line}");
@@ -274,9 +270,11 @@ fn send_edits(client: &ApiClient, args: &EditArgs, edits: &[Edit]) -> Result<(),
 /// majority of the voters has saved them.
 pub fn send_edits_quietly(client: &ApiClient, edits: &[Edit], timeout: Duration) -> Result<(), ClientError> {
     let body = json!({ "edits": edits, "timeout_ms": timeout.as_millis() as u64 });
-    client
-        .send::<CommandResponse>(Method::POST, "/v1/edit", Some(&body), timeout + EDIT_TIMEOUT_MARGIN)
-        .map(drop)
+    post_edits(client, &body, timeout).map(drop)
+}
+
+fn post_edits(client: &ApiClient, body: &Value, timeout: Duration) -> Result<CommandResponse, ClientError> {
+    client.send(Method::POST, "/v1/edit", Some(body), timeout + EDIT_TIMEOUT_MARGIN)
 }
 
 /// Prints the refusal of the daemon, as JSON if that was asked for.

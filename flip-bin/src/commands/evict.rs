@@ -22,23 +22,16 @@ pub fn run(args: &EvictArgs) -> Outcome {
     let CommandResponse { done } = client.send(Method::POST, &path, None, REQUEST_TIMEOUT)?;
     writeln!(io::stdout(), "{done}")?;
     let status: Status = client.get("/v1/status")?;
-    match describe_eviction(&status, &args.server) {
-        Ok(text) => {
-            writeln!(io::stdout(), "{text}")?;
-            Ok(ExitCode::SUCCESS)
-        }
-        Err(why) => Err(Failure { code: EXIT_PENDING, error: anyhow!(why) }),
-    }
+    let text = describe_eviction(&status, &args.server)
+        .map_err(|why| Failure { code: EXIT_PENDING, error: anyhow!(why) })?;
+    writeln!(io::stdout(), "{text}")?;
+    Ok(ExitCode::SUCCESS)
 }
 
 /// Describes what happens to the items of a drained server; an error if that is unknown.
 fn describe_eviction(status: &Status, server: &str) -> Result<String, String> {
-    let unclean: Vec<_> = status
-        .items
-        .iter()
-        .filter(|item| item.unclean_on.as_deref() == Some(server))
-        .map(|item| item.item.as_str())
-        .collect();
+    let unclean = status.items.iter().filter(|item| item.unclean_on.as_deref() == Some(server));
+    let unclean: Vec<_> = unclean.map(|item| item.item.as_str()).collect();
     let confirm = match &unclean[..] {
         [] => String::new(),
         items => format!(

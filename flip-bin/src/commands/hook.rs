@@ -37,10 +37,11 @@ pub fn run(args: &HookRunArgs) -> Outcome {
         config::print_problems(&warnings);
     }
     let config = Arc::new(config);
-    let Some(system) = config.systems.iter().find(|system| system.name == args.system) else {
+    let Some(index) = config.systems.iter().position(|system| system.name == args.system) else {
         let known: Vec<_> = config.systems.iter().map(|system| system.name.as_str()).collect();
         return not_run(&format!("error: no system {}; there are: {}", args.system, known.join(", ")));
     };
+    let system = &config.systems[index];
     let Some(item) = system.items.iter().position(|item| item.is_called(&args.item)) else {
         return not_run(&format!("error: system {} has no item {}", args.system, args.item));
     };
@@ -48,19 +49,17 @@ pub fn run(args: &HookRunArgs) -> Outcome {
     let setup = EngineSetup { host, log: Arc::new(StdoutLog), ..EngineSetup::of(&config, scripts) };
     let engine = Arc::new(Engine::new(setup)?);
     let timeout = system.hooks.timeout.unwrap_or(config.timing.hook_timeout);
-    let Ok(scripted) = LuaSystem::new(Arc::clone(&engine), system, timeout) else {
-        let position = config.systems.iter().position(|system| system.name == args.system).unwrap_or(0);
-        let at = ItemRef { system: position, item };
-        return match args.hook {
-            HookArg::Alive => run_native_hook(args, &config, at, ScriptHook::Alive, timeout),
-            HookArg::Down => run_native_hook(args, &config, at, ScriptHook::Down, timeout),
-            HookArg::Check => run_checks(args, &config, at, engine),
-        };
-    };
     let hook = match args.hook {
         HookArg::Alive => ScriptHook::Alive,
         HookArg::Down => ScriptHook::Down,
         HookArg::Check => ScriptHook::Check,
+    };
+    let Ok(scripted) = LuaSystem::new(Arc::clone(&engine), system, timeout) else {
+        let at = ItemRef { system: index, item };
+        return match args.hook {
+            HookArg::Alive | HookArg::Down => run_native_hook(args, &config, at, hook, timeout),
+            HookArg::Check => run_checks(args, &config, at, engine),
+        };
     };
     let context = Context { reason: Reason::Home, timeout, lifetime: Lifetime::ENDLESS };
     let Some(call) = scripted.call(hook, item, &context) else {
@@ -131,10 +130,8 @@ fn run_checks(args: &HookRunArgs, config: &Arc<Config>, at: ItemRef, engine: Arc
     };
     let all = [of(None, &system.checks), of(Some(at.item), own)].concat();
     if all.is_empty() {
-        return not_run(&format!(
-            "error: {} of system {} has no `checks` in the config",
-            args.item, args.system
-        ));
+        let HookRunArgs { item, system, .. } = args;
+        return not_run(&format!("error: {item} of system {system} has no `checks` in the config"));
     }
     let mut code = ExitCode::SUCCESS;
     let mut runs_programs = false;

@@ -7,22 +7,17 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 
-use super::{ImportedConfig, SourceFile, convert, push_unique};
+use super::{ImportedConfig, PushUnique, SourceFile, convert};
 use crate::cli::ImportArgs;
 use crate::shared::lint;
 use crate::shared::outcome::{Failure, Outcome};
 
 /// Exit code: 0 all is there, 1 an address is lost, 2 nothing can be read.
 pub fn run(args: &ImportArgs) -> Outcome {
-    let read = || {
-        convert(
-            &args.files.iter().map(|file| SourceFile::read(file)).collect::<Result<Vec<_>, _>>()?,
-            args.from,
-            args.trial,
-        )
-    };
+    let files: anyhow::Result<Vec<_>> = args.files.iter().map(|file| SourceFile::read(file)).collect();
+    let imported = files.and_then(|files| convert(&files, args.from, args.trial));
     let ImportedConfig { text, lost, mut notes, programs } =
-        read().map_err(|error| Failure { code: 2, error })?;
+        imported.map_err(|error| Failure { code: 2, error })?;
     match &args.out {
         None => io::stdout().write_all(text.as_bytes())?,
         Some(path) => write(path, &text).map_err(|error| Failure { code: 2, error })?,
@@ -30,7 +25,7 @@ pub fn run(args: &ImportArgs) -> Outcome {
     for warning in
         programs.iter().flat_map(|(program, is_check)| lint::replaced_tool_warnings(program, *is_check))
     {
-        push_unique(&mut notes, format!("{}; {}", warning.message, warning.help));
+        notes.push_unique(format!("{}; {}", warning.message, warning.help));
     }
     let mut errors = io::stderr().lock();
     for line in &lost {

@@ -91,12 +91,8 @@ impl YaimServer {
                 *known = file.display().to_string().into();
             }
         }
-        write::render_config(
-            cluster,
-            ImportSource::Yaim,
-            std::slice::from_ref(&self.source),
-            &mut ImportMessages::default(),
-        )
+        let files = std::slice::from_ref(&self.source);
+        write::render_config(cluster, ImportSource::Yaim, files, &mut ImportMessages::default())
     }
 }
 
@@ -179,11 +175,8 @@ fn resolve_servers(
 fn own_address(etcd: Vec<String>, interface: &str) -> Option<IpAddr> {
     let members = etcd.iter().filter_map(|url| {
         let host = yaim::authority(url);
-        let host = if host.rsplit_once(':').is_some_and(|(name, _)| !name.ends_with(':')) {
-            host.to_owned()
-        } else {
-            format!("{host}:2379")
-        };
+        let has_port = host.rsplit_once(':').is_some_and(|(name, _)| !name.ends_with(':'));
+        let host = if has_port { host.to_owned() } else { format!("{host}:2379") };
         host.to_socket_addrs().ok()?.next()
     });
     let by_route = members.filter_map(|member| source_address(member.ip())).find(|own| !own.is_loopback());

@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use serde_json::{Map, Value, json};
 
 use super::model::{ConfigSetting, ImportedItem, ImportedSystem};
-use super::{ImportMessages, push_unique};
+use super::{ImportMessages, PushUnique};
 
 /// The maximum number of addresses in one item.
 pub const MAX_GROUP_ADDRESSES: usize = 64;
@@ -42,7 +42,7 @@ pub fn most_frequent<'n>(names: impl Iterator<Item = &'n str>) -> Option<&'n str
 
 /// Returns the system of these groups. The most frequent interface becomes the default.
 pub fn build_system(groups: Vec<AddressGroup>, report: &mut ImportMessages) -> ImportedSystem {
-    let mut system = ImportedSystem { name: "ip".to_owned(), ..ImportedSystem::default() };
+    let mut system = ImportedSystem::new("ip");
     let addresses = groups.iter().flat_map(|group| &group.addresses);
     let default_interface = most_frequent(addresses.filter_map(|address| address.interface.as_deref()));
     let default_interface = default_interface.unwrap_or("auto").to_owned();
@@ -55,7 +55,7 @@ pub fn build_system(groups: Vec<AddressGroup>, report: &mut ImportMessages) -> I
             let bare = ip.split('/').next().unwrap_or_default().to_owned();
             if seen.contains(&(bare.clone(), interface.clone())) {
                 report.note(format!("{location}: {ip} is listed twice; only the first one counts"));
-                push_unique(&mut comments, format!("{ip} is in an item above, and can be in one only."));
+                comments.push_unique(format!("{ip} is in an item above, and can be in one only."));
                 continue;
             }
             seen.push((bare, interface.clone()));
@@ -68,12 +68,9 @@ pub fn build_system(groups: Vec<AddressGroup>, report: &mut ImportMessages) -> I
                 "a group has {} addresses; an item has at most {MAX_GROUP_ADDRESSES}, so it is several items",
                 values.len()
             ));
-            push_unique(
-                &mut comments,
-                format!(
-                    "An item has at most {MAX_GROUP_ADDRESSES} addresses. These may be on different servers."
-                ),
-            );
+            comments.push_unique(format!(
+                "An item has at most {MAX_GROUP_ADDRESSES} addresses. These may be on different servers."
+            ));
         }
         if values.is_empty() && !comments.is_empty() {
             system.items.push(ImportedItem { comments: std::mem::take(&mut comments), value: Value::Null });
@@ -84,10 +81,8 @@ pub fn build_system(groups: Vec<AddressGroup>, report: &mut ImportMessages) -> I
             if let ([only], []) = (part, &prefer[..])
                 && only.len() == 1
             {
-                system.items.push(ImportedItem {
-                    comments: std::mem::take(&mut comments),
-                    value: only["ip"].clone(),
-                });
+                let value = only["ip"].clone();
+                system.items.push(ImportedItem { comments: std::mem::take(&mut comments), value });
                 continue;
             }
             let mut keys = match part {

@@ -12,7 +12,7 @@ use crate::cli::ImportSource;
 /// Reads the files of some hosts. Each host of LINK has a list of addresses of its own.
 pub fn read(files: &[SourceFile], report: &mut ImportMessages) -> anyhow::Result<ImportedCluster> {
     let mut cluster = ImportedCluster::default();
-    let mut system = ImportedSystem { name: "ip".to_owned(), ..ImportedSystem::default() };
+    let mut system = ImportedSystem::new("ip");
     let mut interfaces = Vec::new();
     for file in files {
         let settings = parse(&file.text);

@@ -67,10 +67,23 @@ impl ImportMessages {
     }
 }
 
-/// Adds a sentence unless it is there.
-fn push_unique(list: &mut Vec<String>, what: String) {
-    if !list.contains(&what) {
-        list.push(what);
+/// Lets a list serve as a set that keeps the order of insertion.
+trait PushUnique<T> {
+    /// Appends `value`, unless the list contains it.
+    fn push_unique(&mut self, value: T);
+
+    fn extend_unique(&mut self, values: impl IntoIterator<Item = T>) {
+        for value in values {
+            self.push_unique(value);
+        }
+    }
+}
+
+impl<T: PartialEq> PushUnique<T> for Vec<T> {
+    fn push_unique(&mut self, value: T) {
+        if !self.contains(&value) {
+            self.push(value);
+        }
     }
 }
 

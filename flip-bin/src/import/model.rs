@@ -103,6 +103,12 @@ pub struct ImportedSystem {
     pub items: Vec<ImportedItem>,
 }
 
+impl ImportedSystem {
+    pub fn new(name: &str) -> Self {
+        Self { name: name.to_owned(), ..Self::default() }
+    }
+}
+
 /// An entry of `data`. Without a value it is only a place for comments.
 #[derive(Clone, Debug, Default)]
 pub struct ImportedItem {

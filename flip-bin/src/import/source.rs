@@ -25,14 +25,13 @@ impl SourceFile {
     pub fn read(path: &Path) -> anyhow::Result<Self> {
         let name = path.display();
         let mut bytes = Vec::new();
-        let file = std::fs::File::open(path).with_context(|| format!("cannot read {name}"))?;
-        file.take(MAX_FILE_BYTES + 1)
-            .read_to_end(&mut bytes)
-            .with_context(|| format!("cannot read {name}"))?;
+        let cannot_read = || format!("cannot read {name}");
+        let file = std::fs::File::open(path).with_context(cannot_read)?;
+        file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes).with_context(cannot_read)?;
         if bytes.len() as u64 > MAX_FILE_BYTES {
             bail!("{name} is larger than {} MiB: expected a configuration file", MAX_FILE_BYTES >> 20);
         }
-        let text = decode(&bytes).with_context(|| format!("cannot read {name}"))?;
+        let text = decode(&bytes).with_context(cannot_read)?;
         Ok(Self { path: path.to_owned(), text })
     }
 
@@ -41,15 +40,12 @@ impl SourceFile {
     pub fn guess_server_id(&self) -> String {
         let common = |part: &str| GENERIC_PATH_PARTS.iter().any(|word| part.eq_ignore_ascii_case(word));
         let parts = self.path.ancestors().take(4).filter_map(|part| part.file_name()?.to_str());
-        let named = parts.map(|name| {
+        let mut named = parts.map(|name| {
             let name = name.split('.').filter(|part| !common(part)).collect::<Vec<_>>().join(".");
             let name = name.trim_start_matches("keepalived").trim_end_matches("keepalived");
             name.trim_matches(['-', '_']).to_owned()
         });
-        named
-            .into_iter()
-            .find(|name| !name.is_empty())
-            .map_or_else(|| "server1".to_owned(), |name| sanitize_id(&name))
+        sanitize_id(&named.find(|name| !name.is_empty()).unwrap_or_default())
     }
 }
 
@@ -140,6 +136,8 @@ pub fn detect_tool(file: &SourceFile) -> Option<ImportSource> {
             })
         })
     };
+    let yaim_keys =
+        ["dcs-endpoints", "dcs-type", "checker-type", "endpoints", "pgbouncer_address", "dcs-namespace"];
     if lines().any(of_keepalived) {
         Some(ImportSource::Keepalived)
     } else if begins(&["VirtualInterfaces", "VifS", "Vips", "Spread", "SpreadRetryInterval"])
@@ -148,14 +146,7 @@ pub fn detect_tool(file: &SourceFile) -> Option<ImportSource> {
         Some(ImportSource::Wackamole)
     } else if has_key(&["vips", "chat", "nodes"]) {
         Some(ImportSource::Vippy)
-    } else if begins(&[
-        "dcs-endpoints",
-        "dcs-type",
-        "checker-type",
-        "endpoints",
-        "pgbouncer_address",
-        "dcs-namespace",
-    ]) {
+    } else if begins(&yaim_keys) {
         Some(ImportSource::Yaim)
     } else if begins(&["INTERFACE", "ETCD_HOSTS", "KEEPALIVE_INTERVAL", "export"]) {
         Some(ImportSource::Link)

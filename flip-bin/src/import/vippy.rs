@@ -9,7 +9,7 @@ use super::js_literal::{self, JsNode, JsValue};
 use super::model::{ConfigSetting, ImportedCluster, ImportedServer};
 use super::source::{SourceFile, sanitize_id};
 use super::write::comment_ignored_settings;
-use super::{ImportMessages, push_unique};
+use super::{ImportMessages, PushUnique};
 
 /// Reads the files of some hosts. The one with the highest version counts, as it does for vippy.
 pub fn read(files: &[SourceFile], report: &mut ImportMessages) -> anyhow::Result<ImportedCluster> {
@@ -23,10 +23,9 @@ pub fn read(files: &[SourceFile], report: &mut ImportMessages) -> anyhow::Result
     }
     let version =
         |node: &JsNode| node.get("version").and_then(|node| node.text()?.parse::<u64>().ok()).unwrap_or(0);
-    let Some(highest) = read.iter().map(|(_, node)| version(node)).max() else { bail!("expected a file") };
-    let Some((main, node)) = read.iter().find(|(_, node)| version(node) == highest) else {
-        bail!("expected a file")
-    };
+    let newest = read.iter().min_by_key(|(_, node)| std::cmp::Reverse(version(node)));
+    let Some((main, node)) = newest else { bail!("expected a file") };
+    let highest = version(node);
     for (other, theirs) in &read {
         let (one, two) = (main.path.display(), other.path.display());
         for key in ["vips", "nodes"] {
@@ -82,9 +81,8 @@ fn read_cluster(file: &SourceFile, node: &JsNode, report: &mut ImportMessages) -
         let reason = match key.as_str() {
             "vips" | "nodes" | "version" => continue,
             "mature" => {
-                cluster.settings.extend(
-                    seconds_to_millis(text, 0, 600_000).map(|delay| ConfigSetting::new("start_delay", delay)),
-                );
+                let delay = seconds_to_millis(text, 0, 600_000);
+                cluster.settings.extend(delay.map(|delay| ConfigSetting::new("start_delay", delay)));
                 continue;
             }
             "arp-cache" => {
@@ -140,10 +138,9 @@ fn read_group(
                     report.note(format!(
                         "{location}: `{home}` should have an address, but is not one of the nodes"
                     ));
-                    push_unique(
-                        &mut group.comments,
-                        format!("{home} should have it, but is not one of the nodes."),
-                    );
+                    group
+                        .comments
+                        .push_unique(format!("{home} should have it, but is not one of the nodes."));
                 }
             }
             (text, _) => {
@@ -151,18 +148,14 @@ fn read_group(
                 report.lost_address(format!(
                     "{location}: `{text}` is not an address; expected one such as 10.0.0.9/24"
                 ));
-                push_unique(
-                    &mut group.comments,
-                    format!("{text} ({location}) is not an address: write the right one, or remove it."),
-                );
+                group.comments.push_unique(format!(
+                    "{text} ({location}) is not an address: write the right one, or remove it."
+                ));
                 group.addresses.push(GroupAddress { ip: text, interface: None, location });
             }
         }
         if let Some(state) = part.get("state").and_then(JsNode::text) {
-            push_unique(
-                &mut group.comments,
-                format!("state {state}: flip adds and removes its addresses itself."),
-            );
+            group.comments.push_unique(format!("state {state}: flip adds and removes its addresses itself."));
         }
     }
     group
@@ -178,10 +171,9 @@ fn read_notify(node: &JsNode, report: &mut ImportMessages, file: &SourceFile) ->
             Some(net) => all.push(json!(net)),
             None => {
                 report.note(format!("{}:{}: flip cannot notify `{text}`", file.path.display(), entry.line));
-                push_unique(
-                    &mut setting.comments,
-                    format!("{text} is missing: expected a network of up to 4096 hosts."),
-                );
+                setting
+                    .comments
+                    .push_unique(format!("{text} is missing: expected a network of up to 4096 hosts."));
             }
         }
     }

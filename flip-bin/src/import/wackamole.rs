@@ -8,7 +8,9 @@ use super::groups::{self, AddressGroup, GroupAddress};
 use super::model::{ConfigSetting, ImportedCluster, ImportedServer};
 use super::source::SourceFile;
 use super::write::comment_ignored_settings;
-use super::{ImportMessages, push_unique};
+use super::{ImportMessages, PushUnique};
+
+const NO_CODE: &str = "flip loads no code; `notify` starts a program when an item comes or goes";
 
 /// A word, brace or `=`, and its line.
 type WackamoleToken<'a> = (usize, &'a str);
@@ -52,7 +54,7 @@ pub fn read(files: &[SourceFile], report: &mut ImportMessages) -> anyhow::Result
                     !first.groups.iter().flat_map(group_ips).any(|ip| ip == ip_without_prefix(address))
                 });
                 if !missing.addresses.is_empty() {
-                    push_unique(&mut missing.comments, format!("Only in {two}."));
+                    missing.comments.push_unique(format!("Only in {two}."));
                     first.groups.push(missing);
                 }
             }
@@ -72,10 +74,9 @@ pub fn read(files: &[SourceFile], report: &mut ImportMessages) -> anyhow::Result
     if files.len() == 1 {
         report
             .note("wackamole got its servers from Spread: add those in spread.conf to `servers`".to_owned());
-        push_unique(
-            &mut cluster.server_comments,
-            "wackamole got its servers from Spread: add those in spread.conf here.".into(),
-        );
+        cluster
+            .server_comments
+            .push_unique("wackamole got its servers from Spread: add those in spread.conf here.".into());
     }
     comment_ignored_settings(&mut cluster.server_comments, &host.ignored_settings);
     cluster.settings = host.settings;
@@ -140,18 +141,16 @@ fn read_setting(
     let end = if open { closing_brace(words, at + 1) } else { at };
     let block = &words[(at + 2).min(end)..end];
     let value = if words.get(at + 1).is_some_and(|(_, word)| *word == "=") { at + 2 } else { at + 1 };
+    let next = if open { end + 1 } else { value + 1 };
+    let file_name = file.path.display();
     let text = words.get(value).map_or("", |(_, word)| word);
     match lower.as_str() {
         "virtualinterfaces" | "vifs" | "vips" if open => read_groups(block, file, host, report),
         "prefer" if open => host.prefer.extend(block.iter().map(|(_, word)| preferred_ip(word))),
         "prefer" if text.eq_ignore_ascii_case("none") => {}
         "prefer" => host.prefer.push(preferred_ip(text)),
-        "notify" => read_notify(
-            if open { block } else { &words[value.min(words.len())..(value + 1).min(words.len())] },
-            host,
-            report,
-            file,
-        ),
+        "notify" if open => read_notify(block, host, report, file),
+        "notify" => read_notify(words.get(value..next).unwrap_or_default(), host, report, file),
         "mature" => host.settings.extend(
             duration_to_millis(text, 0, 600_000).map(|delay| ConfigSetting::new("start_delay", delay)),
         ),
@@ -161,14 +160,10 @@ fn read_setting(
         }
         "rundynamic" => {
             report.note(format!(
-                "{}:{}: `{text}` is not called any more; `notify` starts a program instead",
-                file.path.display(),
+                "{file_name}:{}: `{text}` is not called any more; `notify` starts a program instead",
                 words[at].0
             ));
-            host.ignored_settings.push((
-                format!("{key} {text}"),
-                "flip loads no code; `notify` starts a program when an item comes or goes",
-            ));
+            host.ignored_settings.push((format!("{key} {text}"), NO_CODE));
             // `on up` and its like are two words.
             return (value + 3).min(words.len());
         }
@@ -181,26 +176,21 @@ fn read_setting(
                 "balance" => {
                     "flip distributes items evenly, and moves them at once when a server returns (`failback`)"
                 }
-                "moduledir" | "perluse" | "perluselib" => {
-                    "flip loads no code; `notify` starts a program when an item comes or goes"
-                }
+                "moduledir" | "perluse" | "perluselib" => NO_CODE,
                 "logfacility" => "flip logs to standard error, and `log_level` says how much",
                 _ => "not known to `flip import`; see whether you need it",
             };
             host.ignored_settings.push((key.to_owned(), reason));
-            let next = if open { end + 1 } else { value + 1 };
+
             for (line, word) in &words[at..next.min(words.len())] {
                 if parse(split_interface(word).1).is_some() {
                     let why = "it is outside of `VirtualInterfaces`";
-                    report.lost_address(format!(
-                        "{}:{line}: {word} is not imported: {why}",
-                        file.path.display()
-                    ));
+                    report.lost_address(format!("{file_name}:{line}: {word} is not imported: {why}"));
                 }
             }
         }
     }
-    if open { end + 1 } else { value + 1 }
+    next
 }
 
 /// Returns the index of the brace that closes the one at `open`, or the end.
@@ -286,21 +276,19 @@ fn read_notify(
             _ if lower == "none" => {}
             _ if lower == "throttle" => {
                 let rate = words.next().map_or("", |(_, rate)| rate);
-                push_unique(
-                    &mut setting.comments,
-                    format!("throttle {rate}: `announce_rate` limits all announcements together."),
-                );
+                setting.comments.push_unique(format!(
+                    "throttle {rate}: `announce_rate` limits all announcements together."
+                ));
             }
             _ if lower == "ping" => {
-                push_unique(&mut setting.comments, "ping: flip sends no echo requests to them.".into())
+                setting.comments.push_unique("ping: flip sends no echo requests to them.".into())
             }
             Some(net) => all.push(json!(net)),
             None => {
                 report.note(format!("{}:{line}: flip cannot notify `{word}`", file.path.display()));
-                push_unique(
-                    &mut setting.comments,
-                    format!("{word} is missing: expected a network of up to 4096 hosts."),
-                );
+                setting
+                    .comments
+                    .push_unique(format!("{word} is missing: expected a network of up to 4096 hosts."));
             }
         }
     }

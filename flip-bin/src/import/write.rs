@@ -6,7 +6,7 @@ use super::model::{
     ConfigSetting, ImportedCluster, ImportedItem, ImportedKey, ImportedServer, ImportedSystem,
 };
 use super::source::SourceFile;
-use super::{ImportMessages, push_unique};
+use super::{ImportMessages, PushUnique};
 use crate::cli::ImportSource;
 
 /// Lines are as long as in the documentation.
@@ -53,10 +53,8 @@ pub fn render_config(
             key.comments.push(comment.to_owned());
             vec![key]
         }
-        ImportedKey::Existing(secret) => secret
-            .into_iter()
-            .map(|key| CommentedEntry::new("key", CommentedJson::Plain(json!(key))))
-            .collect(),
+        ImportedKey::Existing(Some(key)) => vec![ConfigSetting::new("key", key).into()],
+        ImportedKey::Existing(None) => Vec::new(),
     };
     parts.extend(cluster.settings.into_iter().map(CommentedEntry::from));
     let names: Vec<_> = cluster.systems.iter().map(|system| system.name.clone()).collect();
@@ -66,17 +64,13 @@ pub fn render_config(
     servers.comments.extend(small_cluster_advice);
     parts.push(servers);
     let systems = CommentedJson::Object(cluster.systems.into_iter().map(system_entry).collect());
-    parts.push(CommentedEntry::new(
-        "cluster",
-        CommentedJson::Object(vec![CommentedEntry::new("system", systems)]),
-    ));
+    let section = CommentedJson::Object(vec![CommentedEntry::new("system", systems)]);
+    parts.push(CommentedEntry::new("cluster", section));
     let files: Vec<_> = files.iter().map(|file| file.path.display().to_string()).collect();
     let mut text = String::new();
-    write_comment(
-        &mut text,
-        0,
-        &format!("Imported from {} of {tool}. Read the comments, then run `flip check`.", files.join(", ")),
-    );
+    let header =
+        format!("Imported from {} of {tool}. Read the comments, then run `flip check`.", files.join(", "));
+    write_comment(&mut text, 0, &header);
     write_value(&mut text, 0, &CommentedJson::Object(parts));
     text.push('\n');
     text
@@ -101,7 +95,7 @@ fn handle_small_cluster(
                  is, unless `isolated` says otherwise."
             );
             if let Some(system) = cluster.systems.first_mut() {
-                push_unique(&mut system.comments, comment);
+                system.comments.push_unique(comment);
             }
         }
         return Vec::new();
@@ -166,10 +160,8 @@ fn system_entry(system: ImportedSystem) -> CommentedEntry {
     let ImportedSystem { comments, name, config, settings, items } = system;
     let mut parts = Vec::new();
     if !config.is_empty() {
-        parts.push(CommentedEntry::new(
-            "config",
-            CommentedJson::Object(config.into_iter().map(CommentedEntry::from).collect()),
-        ));
+        let config = config.into_iter().map(CommentedEntry::from).collect();
+        parts.push(CommentedEntry::new("config", CommentedJson::Object(config)));
     }
     parts.extend(settings.into_iter().map(CommentedEntry::from));
     parts.push(CommentedEntry::new("data", CommentedJson::List(items.into_iter().map(item_entry).collect())));
@@ -215,13 +207,13 @@ fn write_value(text: &mut String, depth: usize, tree: &CommentedJson) {
 fn write_plain(text: &mut String, depth: usize, plain: &Value) {
     let column = text.len() - text.rfind('\n').map_or(0, |end| end + 1);
     let short = format_inline(plain);
+    let is_too_long = column + short.len() >= MAX_LINE_WIDTH;
     let parts: Vec<(Option<&String>, &Value)> = match plain {
-        Value::Object(object) if column + short.len() >= MAX_LINE_WIDTH && !object.is_empty() => {
+        Value::Object(object) if is_too_long && !object.is_empty() => {
             object.iter().map(|(key, value)| (Some(key), value)).collect()
         }
         Value::Array(array)
-            if column + short.len() >= MAX_LINE_WIDTH
-                && array.iter().any(|part| array.len() > 1 || part.is_object()) =>
+            if is_too_long && array.iter().any(|part| array.len() > 1 || part.is_object()) =>
         {
             array.iter().map(|value| (None, value)).collect()
         }
@@ -243,11 +235,8 @@ fn write_plain(text: &mut String, depth: usize, plain: &Value) {
 fn format_inline(value: &Value) -> String {
     match value {
         Value::Object(object) if !object.is_empty() => {
-            let parts: Vec<_> = object
-                .iter()
-                .map(|(key, value)| format!("{}: {}", json!(key), format_inline(value)))
-                .collect();
-            format!("{{ {} }}", parts.join(", "))
+            let parts = object.iter().map(|(key, value)| format!("{}: {}", json!(key), format_inline(value)));
+            format!("{{ {} }}", parts.collect::<Vec<_>>().join(", "))
         }
         Value::Array(array) => {
             format!("[{}]", array.iter().map(format_inline).collect::<Vec<_>>().join(", "))
@@ -288,18 +277,12 @@ fn write_comment(text: &mut String, depth: usize, words: &str) {
 /// Adds one comment for each reason, which lists the settings that flip ignores for it.
 pub fn comment_ignored_settings(comments: &mut Vec<String>, settings: &[(String, &'static str)]) {
     let mut reasons: Vec<&str> = Vec::new();
-    for (_, reason) in settings {
-        if !reasons.contains(reason) {
-            reasons.push(reason);
-        }
-    }
+    reasons.extend_unique(settings.iter().map(|(_, reason)| *reason));
     for reason in reasons {
         let mut named: Vec<&str> = Vec::new();
         for (setting, _) in settings.iter().filter(|(_, other)| *other == reason) {
-            if !named.contains(&setting.as_str()) {
-                named.push(setting);
-            }
+            named.push_unique(setting.as_str());
         }
-        push_unique(comments, format!("{}: {reason}", named.join(", ")));
+        comments.push_unique(format!("{}: {reason}", named.join(", ")));
     }
 }

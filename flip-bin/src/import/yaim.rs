@@ -52,7 +52,7 @@ pub fn authority(url: &str) -> &str {
 /// Reads the files of some hosts. The checks of the first one count.
 pub fn read(files: &[SourceFile], report: &mut ImportMessages) -> anyhow::Result<ImportedCluster> {
     let mut cluster = ImportedCluster::default();
-    let mut system = ImportedSystem { name: "ip".to_owned(), ..ImportedSystem::default() };
+    let mut system = ImportedSystem::new("ip");
     system.settings.push(failback_never(ImportSource::Yaim));
     let mut first: Option<YaimSettings> = None;
     for file in files {
@@ -70,10 +70,7 @@ pub fn read(files: &[SourceFile], report: &mut ImportMessages) -> anyhow::Result
             Some(first) => {
                 let own = ["nodename", "interface"];
                 let shared = |all: &YaimSettings| {
-                    all.iter()
-                        .filter(|(key, _)| !own.contains(&key.as_str()))
-                        .cloned()
-                        .collect::<BTreeMap<_, _>>()
+                    BTreeMap::from_iter(all.iter().filter(|(key, _)| !own.contains(&key.as_str())).cloned())
                 };
                 if shared(first) != shared(&settings) {
                     let (one, two) = (files[0].path.display(), file.path.display());

@@ -70,25 +70,19 @@ pub(super) fn resolve_hosts(
         if let Some(why) = errors.get(&**name) {
             report(format!("cannot find {name}: {why}"), unresolved_help(name));
         } else if spec.is_resolved() {
-            let others: Vec<_> = host.leads_to.iter().filter(|ip| **ip != spec.addr.ip()).collect();
-            let others: Vec<_> = others.into_iter().map(ToString::to_string).collect();
+            let own_ip = spec.addr.ip();
+            let others: Vec<_> =
+                host.leads_to.iter().filter(|ip| **ip != own_ip).map(ToString::to_string).collect();
             let fallbacks =
                 if others.is_empty() { String::new() } else { format!(", then {}", join_names(&others)) };
-            resolved_lines.push(format!(
-                "{name} resolves to server {} at {}{fallbacks}",
-                spec.id,
-                spec.addr.ip()
-            ));
+            resolved_lines.push(format!("{name} resolves to server {} at {own_ip}{fallbacks}", spec.id));
             let first = config.servers.iter().find(|first| first.is_resolved());
             if let Some(first) = first.filter(|first| first.addr.is_ipv4() != spec.addr.is_ipv4()) {
                 let (id, ip) = (&first.id, first.addr.ip());
-                report(
-                    format!(
-                        "{name} resolves to {}, and server {id} has {ip}: they cannot reach each other",
-                        spec.addr.ip()
-                    ),
-                    "give all servers an address of one family, IPv4 or IPv6".to_owned(),
+                let message = format!(
+                    "{name} resolves to {own_ip}, and server {id} has {ip}: they cannot reach each other"
                 );
+                report(message, "give all servers an address of one family, IPv4 or IPv6".to_owned());
             }
         } else if elsewhere || server != config.me {
             // Many hosts resolve their own name to a loopback address, which is fine.

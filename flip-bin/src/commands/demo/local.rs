@@ -46,11 +46,7 @@ pub fn run(binary: &Path, profile: &str) -> anyhow::Result<()> {
     print_status(&local.watch(2)?.until(STEP_TIMEOUT, is_gone)?)?;
 
     print_step("Time until the status of c showed job1 on b:")?;
-    writeln!(
-        io::stdout(),
-        "    killed   {:>7}\n    SIGTERM  {:>7}",
-        format_duration(failover),
-        format_duration(handover)
-    )?;
+    writeln!(io::stdout(), "    killed   {:>7}", format_duration(failover))?;
+    writeln!(io::stdout(), "    SIGTERM  {:>7}", format_duration(handover))?;
     Ok(())
 }

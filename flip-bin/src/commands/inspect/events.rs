@@ -44,12 +44,8 @@ pub fn format_utc(ms: u64) -> String {
         month += 1;
     }
     let (hours, minutes, seconds) = (rest / 3_600_000, rest / 60_000 % 60, rest / 1000 % 60);
-    format!(
-        "{year:04}-{:02}-{:02}T{hours:02}:{minutes:02}:{seconds:02}.{:03}Z",
-        month + 1,
-        day + 1,
-        rest % 1000
-    )
+    let millis = rest % 1000;
+    format!("{year:04}-{:02}-{:02}T{hours:02}:{minutes:02}:{seconds:02}.{millis:03}Z", month + 1, day + 1)
 }
 
 #[cfg(test)]

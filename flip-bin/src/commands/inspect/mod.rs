@@ -66,11 +66,8 @@ pub fn holds(args: &HoldsArgs) -> Outcome {
     let why = explain_item(&ApiClient::from_args(&args.daemon)?, &args.item)?;
     let is_active_here =
         |holder: &HolderStatus| holder.server == why.node && holder.state == ItemState::Active;
-    Ok(if !why.trial && why.holders.iter().any(is_active_here) {
-        ExitCode::SUCCESS
-    } else {
-        ExitCode::from(EXIT_NOT_HELD)
-    })
+    let is_held = !why.trial && why.holders.iter().any(is_active_here);
+    Ok(if is_held { ExitCode::SUCCESS } else { ExitCode::from(EXIT_NOT_HELD) })
 }
 
 pub fn plan(args: &PlanArgs) -> Outcome {
@@ -81,12 +78,8 @@ pub fn plan(args: &PlanArgs) -> Outcome {
     what_if.extend(args.undrain.iter().cloned().map(WhatIf::Undrain));
     what_if.extend(args.add.iter().map(|add| WhatIf::AddItem { system: add.0.clone(), name: add.1.clone() }));
     let request = json!({ "what_if": what_if });
-    let plan: Plan = ApiClient::from_args(&args.daemon)?.send(
-        Method::POST,
-        "/v1/plan",
-        Some(&request),
-        REQUEST_TIMEOUT,
-    )?;
+    let client = ApiClient::from_args(&args.daemon)?;
+    let plan: Plan = client.send(Method::POST, "/v1/plan", Some(&request), REQUEST_TIMEOUT)?;
     if args.json {
         print_line(&serde_json::to_string(&plan)?)?;
     } else {
@@ -114,17 +107,13 @@ pub fn events(args: &EventsArgs) -> Outcome {
             let message = why["error"]["message"].as_str().unwrap_or("the stream ended").to_owned();
             return Err(ClientError::NoDaemon(anyhow!(message)).into());
         }
-        if args.json {
-            writeln!(out, "{}", event.data)?;
-        } else {
-            writeln!(out, "{}", events::render(&event.data)?)?;
-        }
+        let line = if args.json { event.data } else { events::render(&event.data)? };
+        writeln!(out, "{line}")?;
         out.flush()?;
     }
     if args.follow {
-        return Err(
-            ClientError::NoDaemon(anyhow!("the daemon has exited, or the connection was lost")).into()
-        );
+        let why = anyhow!("the daemon has exited, or the connection was lost");
+        return Err(ClientError::NoDaemon(why).into());
     }
     Ok(ExitCode::SUCCESS)
 }

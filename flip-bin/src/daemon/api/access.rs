@@ -207,31 +207,26 @@ fn read_tokens(path: &Path, role: ClientRole) -> anyhow::Result<Vec<ApiToken>> {
     let file = file.with_context(|| {
         format!("cannot read the tokens in {shown}; make one with: flip keygen --out {shown}")
     })?;
-    let mode = file.metadata().with_context(|| format!("cannot stat {shown}"))?.permissions().mode();
+    let mode = file.metadata().with_context(|| format!("cannot stat {shown}"))?.permissions().mode() & 0o777;
     if mode & 0o007 != 0 {
-        bail!(
-            "everybody on this host can read the tokens in {shown} (mode {:03o}); chmod 600 it",
-            mode & 0o777
-        );
+        bail!("everybody on this host can read the tokens in {shown} (mode {mode:03o}); chmod 600 it");
     }
     file.take(MAX_TOKEN_FILE_BYTES)
         .read_to_string(&mut text)
         .with_context(|| format!("cannot read the tokens in {shown}"))?;
     let mut tokens = Vec::new();
-    for (at, line) in
-        text.lines().enumerate().filter(|(_, line)| !line.trim().is_empty() && !line.starts_with('#'))
-    {
+    let lines = text.lines().zip(1_usize..);
+    for (line, number) in lines.filter(|(line, _)| !line.trim().is_empty() && !line.starts_with('#')) {
         let words: Vec<_> = line.split_whitespace().collect();
         let default = if role == ClientRole::Admin { "admin" } else { "read" };
         let (name, token) = match words.as_slice() {
             [token] => (default, *token),
             [name, token] => (*name, *token),
-            _ => bail!("{shown}:{}: expected one token, or a name and its token", at + 1),
+            _ => bail!("{shown}:{number}: expected one token, or a name and its token"),
         };
         if token.len() < MIN_TOKEN_LEN {
             bail!(
-                "{shown}:{}: a token has at least {MIN_TOKEN_LEN} characters; flip keygen prints one",
-                at + 1
+                "{shown}:{number}: a token has at least {MIN_TOKEN_LEN} characters; flip keygen prints one"
             );
         }
         tokens.push(ApiToken { name: name.to_owned(), role, hash: blake3::hash(token.as_bytes()) });
@@ -256,16 +251,13 @@ fn tls_server_config(tls: &AdminTls, dir: &Path) -> anyhow::Result<ServerConfig>
         None => builder.with_no_client_auth(),
         Some(file) => {
             let file = dir.join(file);
+            let unusable = || format!("cannot use the certificates in {}", file.display());
             let mut roots = RootCertStore::empty();
             for certificate in read_certificates(&file)? {
-                roots
-                    .add(certificate)
-                    .with_context(|| format!("cannot use the certificates in {}", file.display()))?;
+                roots.add(certificate).with_context(unusable)?;
             }
             let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider).build();
-            builder.with_client_cert_verifier(
-                verifier.with_context(|| format!("cannot use the certificates in {}", file.display()))?,
-            )
+            builder.with_client_cert_verifier(verifier.with_context(unusable)?)
         }
     };
     let mut server = builder

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use axum::extract::State;
+use axum::http::StatusCode;
 use axum::response::Response;
 use flip_core::Command;
 use flip_core::catalog::{Edit, Listing};
@@ -61,24 +62,19 @@ pub async fn edit(
     JsonBody(body): JsonBody<EditRequestBody>,
 ) -> Result<Response, ApiError> {
     let EditRequestBody { edits, local, force, timeout_ms } = body;
-    let invalid =
-        |message: String| ApiError::new(axum::http::StatusCode::UNPROCESSABLE_ENTITY, "invalid", message);
+    let invalid = |message: String| ApiError::new(StatusCode::UNPROCESSABLE_ENTITY, "invalid", message);
     if edits.is_empty() || edits.len() > MAX_EDITS_PER_COMMAND {
         return Err(invalid(format!("edits: found {}, expected 1 to {MAX_EDITS_PER_COMMAND}", edits.len())));
     }
     let timeout = timeout_ms.map_or(DEFAULT_EDIT_TIMEOUT, Duration::from_millis);
     if timeout.is_zero() || timeout > MAX_EDIT_TIMEOUT {
-        let message = format!(
-            "timeout_ms: found {}, expected 1 to {}",
-            timeout.as_millis(),
-            MAX_EDIT_TIMEOUT.as_millis()
-        );
-        return Err(invalid(message));
+        let max_ms = MAX_EDIT_TIMEOUT.as_millis();
+        return Err(invalid(format!("timeout_ms: found {}, expected 1 to {max_ms}", timeout.as_millis())));
     }
     if let Some(federation) = &api.federation
         && let Some(why) = federation.refusal_reason(&edits).await
     {
-        return Err(ApiError::new(axum::http::StatusCode::CONFLICT, "refused", why));
+        return Err(ApiError::new(StatusCode::CONFLICT, "refused", why));
     }
     let config = api.node.config();
     let me = &config.my().id;

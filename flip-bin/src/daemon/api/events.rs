@@ -64,7 +64,7 @@ pub async fn events(
         Some(Some(last)) => last.saturating_add(1),
         Some(None) => {
             let message = "the header Last-Event-ID is not the number of an event";
-            return Err(ApiError::new(axum::http::StatusCode::BAD_REQUEST, "bad_header", message)
+            return Err(ApiError::bad_request("bad_header", message)
                 .hint("leave it out, or send the id of the last event received"));
         }
         None => query.from.unwrap_or_else(|| api.node.newest() + 1),

@@ -2,7 +2,7 @@
 
 use axum::Extension;
 use axum::extract::State;
-use axum::http::HeaderValue;
+
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use flip_core::outages::FullOutageReport;
@@ -75,11 +75,8 @@ pub struct MovesResponse {
 )]
 pub async fn moves(State(api): State<ApiState>) -> Result<Response, ApiError> {
     query_response(async {
-        api.node
-            .moves()
-            .await
-            .map(|moves| MovesResponse { wall_ms: clock::wall_millis(), moves })
-            .ok_or(CommandError::Ended)
+        let moves = api.node.moves().await.ok_or(CommandError::Ended)?;
+        Ok(MovesResponse { wall_ms: clock::wall_millis(), moves })
     })
     .await
 }
@@ -142,15 +139,11 @@ pub async fn outages(
     State(api): State<ApiState>,
     QueryParams(OutagesQuery { since_ms }): QueryParams<OutagesQuery>,
 ) -> Result<Response, ApiError> {
-    query_response(async {
-        match &api.recorder {
-            Some(recorder) => Ok(recorder.report(since_ms).await),
-            None => {
-                Err(CommandError::Refused("the node of a site records nothing; ask its cluster".to_owned()))
-            }
-        }
-    })
-    .await
+    let Some(recorder) = &api.recorder else {
+        let why = "the node of a site records nothing; ask its cluster";
+        return Err(CommandError::Refused(why.to_owned()).into());
+    };
+    query_response(async { Ok(recorder.report(since_ms).await) }).await
 }
 
 /// The metrics of this server in Prometheus' text format.
@@ -167,16 +160,12 @@ pub async fn outages(
     ),
 )]
 pub async fn metrics(State(api): State<ApiState>) -> Result<Response, ApiError> {
-    let text =
-        with_timeout(NODE_RESPONSE_TIMEOUT, async { api.node.metrics().await.ok_or(CommandError::Ended) })
-            .await?;
+    let metrics = async { api.node.metrics().await.ok_or(CommandError::Ended) };
+    let text = with_timeout(NODE_RESPONSE_TIMEOUT, metrics).await?;
     let text = match &api.federation {
         // OpenMetrics text must end with this line.
         Some(federation) => text.replace("# EOF\n", &format!("{}# EOF\n", federation.metrics())),
         None => text,
     };
-    let mut response = text.into_response();
-    let kind = HeaderValue::from_static(flip_systems::flip::CONTENT_TYPE);
-    response.headers_mut().insert(CONTENT_TYPE, kind);
-    Ok(response)
+    Ok(([(CONTENT_TYPE, flip_systems::flip::CONTENT_TYPE)], text).into_response())
 }

@@ -70,12 +70,9 @@ fn is_json(headers: &HeaderMap) -> bool {
 /// Reads the whole body of a request.
 pub async fn read_body(request: Request) -> Result<Bytes, ApiError> {
     let too_large = || {
-        ApiError::new(
-            StatusCode::PAYLOAD_TOO_LARGE,
-            "too_large",
-            format!("the body has more than {MAX_BODY_BYTES} bytes"),
-        )
-        .hint("send fewer changes at a time")
+        let message = format!("the body has more than {MAX_BODY_BYTES} bytes");
+        ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "too_large", message)
+            .hint("send fewer changes at a time")
     };
     let length = request.headers().get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
     if length.is_some_and(|length: u64| length > MAX_BODY_BYTES as u64) {
@@ -85,11 +82,7 @@ pub async fn read_body(request: Request) -> Result<Bytes, ApiError> {
     match tokio::time::timeout(BODY_READ_TIMEOUT, body).await {
         Ok(Ok(body)) => Ok(body.to_bytes()),
         Ok(Err(error)) if error.is::<LengthLimitError>() => Err(too_large()),
-        Ok(Err(error)) => Err(ApiError::new(
-            StatusCode::BAD_REQUEST,
-            "bad_request",
-            format!("the body ended early: {error}"),
-        )),
+        Ok(Err(error)) => Err(ApiError::bad_request("bad_request", format!("the body ended early: {error}"))),
         Err(_) => {
             let message = format!("the body did not arrive within {BODY_READ_TIMEOUT:?}");
             Err(ApiError::new(StatusCode::REQUEST_TIMEOUT, "timeout", message))
@@ -110,15 +103,11 @@ pub fn parse<T: DeserializeOwned>(text: &[u8]) -> Result<T, ApiError> {
             ApiError::new(StatusCode::UNPROCESSABLE_ENTITY, "invalid", format!("{at}{error}"))
                 .hint("GET /openapi.json describes the expected body")
         } else {
-            ApiError::new(StatusCode::BAD_REQUEST, "bad_json", format!("the body is not JSON: {error}"))
+            ApiError::bad_request("bad_json", format!("the body is not JSON: {error}"))
         }
     })?;
     source.end().map_err(|error| {
-        ApiError::new(
-            StatusCode::BAD_REQUEST,
-            "bad_json",
-            format!("something follows the JSON of the body: {error}"),
-        )
+        ApiError::bad_request("bad_json", format!("something follows the JSON of the body: {error}"))
     })?;
     Ok(value)
 }
@@ -131,7 +120,7 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for QueryParams<T>
 
     async fn from_request_parts(parts: &mut Parts, _state: &S) -> Result<Self, ApiError> {
         Query::<T>::try_from_uri(&parts.uri).map(|Query(value)| Self(value)).map_err(|error| {
-            ApiError::new(StatusCode::BAD_REQUEST, "bad_query", error.body_text())
+            ApiError::bad_request("bad_query", error.body_text())
                 .hint("GET /openapi.json lists the parameters of each path")
         })
     }
@@ -149,7 +138,7 @@ impl<S: Send + Sync> FromRequestParts<S> for PathName {
                 let found: Vec<_> = found.into_iter().map(|(_, part)| part).collect();
                 Ok(Self(found.join("/")))
             }
-            Err(error) => Err(ApiError::new(StatusCode::BAD_REQUEST, "bad_path", error.body_text())
+            Err(error) => Err(ApiError::bad_request("bad_path", error.body_text())
                 .hint("write every character except letters, digits and . _ - ~ as % and two hexadecimal digits, in UTF-8")),
         }
     }

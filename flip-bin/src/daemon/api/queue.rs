@@ -68,15 +68,18 @@ mod tests {
 
     use super::*;
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_request_keeps_its_turn_after_its_client_hung_up_and_delays_no_other_cost() {
         let queues = ReaderQueues::default();
         let short = Duration::from_millis(20);
+        let began = Instant::now();
         let (finish, finished) = oneshot::channel::<()>();
         assert!(timeout(short, queues.run(RequestCost::Loop, finished)).await.is_err());
         assert!(timeout(short, queues.run(RequestCost::Loop, async {})).await.is_err(), "it overtook");
         queues.run(RequestCost::Liveness, async {}).await.unwrap();
+        assert_eq!(began.elapsed(), 2 * short, "another cost does not wait");
         finish.send(()).unwrap();
         queues.run(RequestCost::Loop, async {}).await.unwrap();
+        assert_eq!(began.elapsed(), 2 * short * (1 + BACKOFF_FACTOR), "the first request, then its pause");
     }
 }

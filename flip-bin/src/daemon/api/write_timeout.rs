@@ -92,7 +92,7 @@ mod tests {
     use super::*;
     use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_stalled_peer_times_out_and_a_slow_one_does_not() {
         let limit = Duration::from_millis(500);
         let (ours, mut theirs) = duplex(64);
@@ -112,6 +112,6 @@ mod tests {
         let began = Instant::now();
         let error = ours.write_all(&[7; 1]).await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
-        assert!(began.elapsed() >= limit);
+        assert_eq!(began.elapsed(), limit);
     }
 }

@@ -6,7 +6,7 @@ use ipnet::IpNet;
 use serde_json::{Map, Value, json};
 
 use super::super::address::{format_address, parse};
-use super::super::{ImportMessages, push_unique};
+use super::super::{ImportMessages, PushUnique};
 use super::blocks::ConfigBlock;
 
 /// A virtual address of one host.
@@ -46,7 +46,7 @@ pub fn read(
                     {
                         last.keys.insert("scope".into(), scope.into());
                     } else if scope != "global" {
-                        push_unique(comments, format!("{}: scope {scope} does not exist here", last.text));
+                        comments.push_unique(format!("{}: scope {scope} does not exist here", last.text));
                     }
                 }
                 "noprefixroute" => drop(last.keys.insert("noprefixroute".into(), true.into())),
@@ -56,7 +56,7 @@ pub fn read(
                         "{}: the address {} has the peer {peer}, which flip cannot set",
                         line.location, last.text
                     ));
-                    push_unique(comments, format!("{}: flip cannot set its peer {peer}", last.text));
+                    comments.push_unique(format!("{}: flip cannot set its peer {peer}", last.text));
                 }
                 "label" | "brd" | "broadcast" | "preferred_lft" | "track_group" => {
                     let value = next();
@@ -67,19 +67,19 @@ pub fn read(
                         }
                         _ => "flip does not need it",
                     };
-                    push_unique(comments, format!("{word} {value}: {why}"));
+                    comments.push_unique(format!("{word} {value}: {why}"));
                 }
                 "home" | "-nodad" | "nodad" | "mngtmpaddr" | "autojoin" | "no_track" | "use_vmac" => {
-                    push_unique(
-                        comments,
-                        format!("{word} of {}: flip has no such option for one address", last.text),
-                    );
+                    comments.push_unique(format!(
+                        "{word} of {}: flip has no such option for one address",
+                        last.text
+                    ));
                 }
                 "-" | "+" => {}
                 _ if parse(word).is_some() => {
                     found.push(parse_virtual_address(word, line, item, comments, report))
                 }
-                _ => push_unique(comments, format!("{word} of {}: not known to `flip import`", last.text)),
+                _ => comments.push_unique(format!("{word} of {}: not known to `flip import`", last.text)),
             }
         }
     }
@@ -100,10 +100,9 @@ fn parse_virtual_address(
             report.lost_address(format!(
                 "{location}: `{word}` of {item} is not an address; expected one such as 10.0.0.9/24"
             ));
-            push_unique(
-                comments,
-                format!("{word} ({location}) is not an address: write the right one, or remove it."),
-            );
+            comments.push_unique(format!(
+                "{word} ({location}) is not an address: write the right one, or remove it."
+            ));
             (word.to_owned(), None)
         }
     };

@@ -101,11 +101,8 @@ pub fn parse(lines: &[ConfigLine], problems: &mut Vec<String>) -> Vec<ConfigBloc
                             || LEAF_BLOCKS.contains(&block.keyword())
                                 && LEAF_BLOCKS.contains(&outer.keyword())
                     };
-                    while open.last().is_some_and(is_unclosed) {
-                        let problem = open.last().map(|outer| {
-                            format!("{}: `{}` has no closing brace", outer.location, outer.text())
-                        });
-                        problems.extend(problem);
+                    while let Some(outer) = open.last().filter(|outer| is_unclosed(outer)) {
+                        problems.push(format!("{}: `{}` has no closing brace", outer.location, outer.text()));
                         close_block(&mut open, &mut done);
                     }
                     open.push(block);

@@ -3,14 +3,14 @@
 //! All servers have the same checks. Where hosts check in different ways, one shell command selects
 //! the check by `$FLIP_NODE`.
 
-use serde_json::{Value, json};
+use serde_json::Value;
 
-use super::super::{ImportMessages, push_unique};
+use super::super::{ImportMessages, PushUnique};
 use super::blocks::ConfigBlock;
 use super::host::KeepalivedHost;
 use super::instance::VrrpUnit;
 use super::merge::ItemDraft;
-use super::scripts::{self, SHELL};
+use super::scripts;
 
 /// The maximum number of checks of one item.
 const MAX_CHECKS: usize = 16;
@@ -44,7 +44,7 @@ pub fn read_track_block(
             let (value, default_weight, is_inverted) = if block.keyword() == "track_interface" {
                 (scripts::carrier_check(name), 0, false)
             } else if let Some(script) = host.scripts.iter().find(|script| script.name == *name) {
-                script.comments.iter().for_each(|comment| push_unique(&mut unit.comments, comment.clone()));
+                unit.comments.extend_unique(script.comments.clone());
                 (script.check.clone(), script.weight, script.inverted)
             } else {
                 (Value::Null, 0, false)
@@ -52,20 +52,14 @@ pub fn read_track_block(
             let must_invert = inverted.is_some_and(|inverted| inverted != is_inverted) && !value.is_null();
             let value = if must_invert { scripts::invert_check(&value) } else { value };
             if value.is_null() {
-                report.note(format!(
-                    "{}: `{name}` is tracked, but no file says how to check it",
-                    line.location
-                ));
-                push_unique(
-                    &mut unit.comments,
-                    format!("{} {name}: no file says how to check it", block.keyword()),
-                );
+                let location = &line.location;
+                report.note(format!("{location}: `{name}` is tracked, but no file says how to check it"));
+                unit.comments
+                    .push_unique(format!("{} {name}: no file says how to check it", block.keyword()));
                 continue;
             }
             let check = InstanceCheck { name: name.clone(), value, weight: weight.unwrap_or(default_weight) };
-            if !unit.checks.contains(&check) {
-                unit.checks.push(check);
-            }
+            unit.checks.push_unique(check);
         }
     }
 }
@@ -99,7 +93,7 @@ pub fn item_checks(
             named.join(", "),
             if keep { "if all others fail too" } else { "when it succeeds again" }
         );
-        push_unique(comments, comment);
+        comments.push_unique(comment);
     }
     let mut checks: Vec<Value> =
         found.iter().map(|(name, of)| merge_check(name, of, draft.len(), hosts, comments)).collect();
@@ -110,10 +104,10 @@ pub fn item_checks(
             checks.len()
         ));
         let rest: Vec<_> = found[MAX_CHECKS..].iter().map(|(name, _)| *name).collect();
-        push_unique(
-            comments,
-            format!("An item has at most {MAX_CHECKS} checks. These are missing: {}.", rest.join(", ")),
-        );
+        comments.push_unique(format!(
+            "An item has at most {MAX_CHECKS} checks. These are missing: {}.",
+            rest.join(", ")
+        ));
         checks.truncate(MAX_CHECKS);
     }
     (checks, keep)
@@ -127,11 +121,11 @@ fn merge_check(
     hosts: &[KeepalivedHost],
     comments: &mut Vec<String>,
 ) -> Value {
-    let mut value = of[0].1.value.clone();
+    let value = of[0].1.value.clone();
     for (host, check) in &of[1..] {
         for key in ["interval", "timeout", "rise", "fall"] {
             if let Some(theirs) = check.value.get(key).filter(|theirs| value.get(key) != Some(theirs)) {
-                push_unique(comments, format!("{name} has another {key} on {}: {theirs}", hosts[*host].id));
+                comments.push_unique(format!("{name} has another {key} on {}: {theirs}", hosts[*host].id));
             }
         }
     }
@@ -151,11 +145,5 @@ fn merge_check(
     let cases: Vec<_> =
         cases.iter().map(|(ids, command)| format!("{}) {command};;", ids.join("|"))).collect();
     let line = format!("case \"$FLIP_NODE\" in {} esac", cases.join(" "));
-    for key in ["port", "host"] {
-        value.as_object_mut().map(|keys| keys.shift_remove(key));
-    }
-    value["type"] = "exec".into();
-    value["command"] = SHELL.into();
-    value["args"] = json!(["-c", line]);
-    value
+    scripts::with_shell_command(value, &line)
 }

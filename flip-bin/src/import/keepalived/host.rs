@@ -7,7 +7,7 @@ use serde_json::{Map, Value};
 
 use super::super::address::{parse, seconds_to_millis};
 use super::super::write::comment_ignored_settings;
-use super::super::{ImportMessages, push_unique};
+use super::super::{ImportMessages, PushUnique};
 use super::blocks::ConfigBlock;
 use super::instance::{self, VrrpUnit};
 use super::scripts::{self, TrackScript};
@@ -97,24 +97,18 @@ fn report_unsupported_block(
                 "{location}: `{text}`{remark} is not imported: flip is not a load balancer. Keep keepalived for it, without \
                  its vrrp_instance blocks"
             ));
-            push_unique(
-                &mut host.comments,
-                format!("{text} ({location}) is not here: flip is not a load balancer."),
-            );
+            host.comments
+                .push_unique(format!("{text} ({location}) is not here: flip is not a load balancer."));
         }
-        "virtual_server_group" => push_unique(
-            &mut host.comments,
-            format!("{text} ({location}) is not here: flip is not a load balancer."),
-        ),
+        "virtual_server_group" => host
+            .comments
+            .push_unique(format!("{text} ({location}) is not here: flip is not a load balancer.")),
         "static_ipaddress" => {
             let why =
                 "keepalived sets it on this host for good; put it into the host's network configuration";
             for line in &block.children {
                 report.lost_address(format!("{}: {} is not imported: {why}", line.location, line.keyword()));
-                push_unique(
-                    &mut host.comments,
-                    format!("{} ({}) is not here: {why}.", line.text(), line.location),
-                );
+                host.comments.push_unique(format!("{} ({}) is not here: {why}.", line.text(), line.location));
             }
         }
         "virtual_ipaddress" | "virtual_ipaddress_excluded" => {}
@@ -145,13 +139,8 @@ impl KeepalivedHost {
     fn collect_addresses(&mut self) {
         for unit in &self.units {
             self.virtual_ips.extend(unit.addresses.iter().filter_map(|address| address.ip));
-            for (from, to) in [(&unit.own_ips, &mut self.own_ips), (&unit.peers, &mut self.peers)] {
-                for ip in from {
-                    if !to.contains(ip) {
-                        to.push(*ip);
-                    }
-                }
-            }
+            self.own_ips.extend_unique(unit.own_ips.iter().copied());
+            self.peers.extend_unique(unit.peers.iter().copied());
         }
     }
 }

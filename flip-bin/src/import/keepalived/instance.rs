@@ -6,7 +6,7 @@ use serde_json::{Map, Value, json};
 
 use super::super::address::{parse, seconds_to_millis};
 use super::super::write::comment_ignored_settings;
-use super::super::{ImportMessages, push_unique};
+use super::super::{ImportMessages, PushUnique};
 use super::address::{self, VirtualAddress};
 use super::blocks::ConfigBlock;
 use super::checks::{self, InstanceCheck};
@@ -64,7 +64,7 @@ pub fn read(block: &ConfigBlock, host: &KeepalivedHost, report: &mut ImportMessa
             "priority" if value.parse::<u32>().is_ok() => {}
             "priority" => {
                 report.note(format!("{}: the priority `{value}` is not a number; using 100", line.location));
-                push_unique(&mut unit.comments, format!("priority {value}: not a number; using 100"));
+                unit.comments.push_unique(format!("priority {value}: not a number; using 100"));
             }
             "virtual_ipaddress" | "virtual_ipaddress_excluded" => {
                 let found = address::read(line, &name, &mut unit.comments, report);
@@ -74,9 +74,7 @@ pub fn read(block: &ConfigBlock, host: &KeepalivedHost, report: &mut ImportMessa
             "virtual_rules" => unit.rules.extend(line.children.iter().cloned()),
             "unicast_src_ip" | "mcast_src_ip" => unit.own_ips.extend(parse(value).map(|(ip, _)| ip)),
             "unicast_peer" => unit.peers.extend(scripts::read_peers(line)),
-            "nopreempt" if unit.is_master => push_unique(
-                &mut unit.comments,
-                "nopreempt: keepalived ignores it if the state is MASTER; here it would be \"failback\": \"never\"".into(),
+            "nopreempt" if unit.is_master => unit.comments.push_unique("nopreempt: keepalived ignores it if the state is MASTER; here it would be \"failback\": \"never\"".into(),
             ),
             "nopreempt" => drop(unit.keys.insert("failback".into(), "never".into())),
             "preempt_delay" => {
@@ -132,10 +130,9 @@ fn interface_name(
     report.note(format!(
         "{location}: `{name}` is not the name of an interface; `auto` chooses the one in the same network"
     ));
-    push_unique(
-        comments,
-        format!("{name} is not the name of an interface; `auto` chooses the one in the same network."),
-    );
+    comments.push_unique(format!(
+        "{name} is not the name of an interface; `auto` chooses the one in the same network."
+    ));
     "auto".to_owned()
 }
 
@@ -166,12 +163,9 @@ fn attach_to_address(
             && address.keys.get(key).and_then(Value::as_array).is_none_or(|list| list.len() < 16)
     });
     let Some(target) = target else { return false };
-    let new = Value::from(keys);
-    let list = target.keys.entry(key).or_insert_with(|| json!([])).as_array_mut();
-    if let Some(list) = list
-        && !list.contains(&new)
-    {
-        list.push(new);
+
+    if let Some(list) = target.keys.entry(key).or_insert_with(|| json!([])).as_array_mut() {
+        list.push_unique(Value::from(keys));
     }
     true
 }
@@ -180,16 +174,13 @@ fn attach_to_address(
 pub fn report_unattached(unit: &mut VrrpUnit, report: &mut ImportMessages) {
     let VrrpUnit { comments, name, routes, rules, .. } = unit;
     let routes = routes.iter().map(|line| ("route", line, address::parse_route(line).0));
-    for (what, line, found) in
-        routes.chain(rules.iter().map(|line| ("rule", line, address::parse_rule(line))))
-    {
+    let rules = rules.iter().map(|line| ("rule", line, address::parse_rule(line)));
+    for (what, line, found) in routes.chain(rules) {
         let no_address = "it needs an address on the same interface in this item".to_owned();
         let (why, text) = (found.err().unwrap_or(no_address), line.text());
-        report.note(format!(
-            "{}: the {what} `{text}` of {name} is missing in the result: {why}",
-            line.location
-        ));
-        push_unique(comments, format!("The {what} `{text}` is missing here: {why}."));
+        let location = &line.location;
+        report.note(format!("{location}: the {what} `{text}` of {name} is missing in the result: {why}"));
+        comments.push_unique(format!("The {what} `{text}` is missing here: {why}."));
     }
 }
 
@@ -246,18 +237,16 @@ pub fn read_sync_group(
     }
     for (member, line) in names {
         let Some(at) = units.iter().position(|unit| unit.name == member) else {
-            report.note(format!(
-                "{}: the group {name} names `{member}`, which is not an instance",
-                line.location
-            ));
-            push_unique(&mut group.comments, format!("{member} is not an instance in these files"));
+            let location = &line.location;
+            report.note(format!("{location}: the group {name} names `{member}`, which is not an instance"));
+            group.comments.push_unique(format!("{member} is not an instance in these files"));
             continue;
         };
-        let mut unit = units.remove(at);
+        let unit = units.remove(at);
         if group.instances.is_empty() {
             (group.priority, group.is_master) = (unit.priority, unit.is_master);
         }
-        group.merge(&mut unit);
+        group.merge(unit);
     }
     let mut ignored = Vec::new();
     for line in rest {
@@ -275,31 +264,22 @@ pub fn read_sync_group(
 
 impl VrrpUnit {
     /// Adds another unit of the same host, which moves with this one from now on.
-    pub fn merge(&mut self, other: &mut Self) {
+    pub fn merge(&mut self, other: Self) {
         if !self.instances.is_empty() && self.keys.contains_key("mac") != other.keys.contains_key("mac") {
             let with = if self.keys.contains_key("mac") { &self.name } else { &other.name };
-            push_unique(
-                &mut self.comments,
-                format!("use_vmac of {with} counts for all addresses of the item."),
-            );
+            self.comments.push_unique(format!("use_vmac of {with} counts for all addresses of the item."));
         }
-        self.instances.append(&mut other.instances);
-        self.addresses.append(&mut other.addresses);
-        self.routes.append(&mut other.routes);
-        self.rules.append(&mut other.rules);
-        for check in std::mem::take(&mut other.checks) {
-            if !self.checks.contains(&check) {
-                self.checks.push(check);
-            }
-        }
-        self.own_ips.append(&mut other.own_ips);
-        self.peers.append(&mut other.peers);
-        self.ignored_settings.append(&mut other.ignored_settings);
-        self.notify.merge(std::mem::take(&mut other.notify));
-        for comment in other.comments.drain(..) {
-            push_unique(&mut self.comments, comment);
-        }
-        for (key, value) in std::mem::take(&mut other.keys) {
+        self.instances.extend(other.instances);
+        self.addresses.extend(other.addresses);
+        self.routes.extend(other.routes);
+        self.rules.extend(other.rules);
+        self.checks.extend_unique(other.checks);
+        self.own_ips.extend(other.own_ips);
+        self.peers.extend(other.peers);
+        self.ignored_settings.extend(other.ignored_settings);
+        self.notify.merge(other.notify);
+        self.comments.extend_unique(other.comments);
+        for (key, value) in other.keys {
             match self.keys.get_mut(&key) {
                 None => drop(self.keys.insert(key, value)),
                 Some(Value::Array(own)) => {
@@ -309,10 +289,7 @@ impl VrrpUnit {
                     own.extend(new);
                 }
                 Some(own) if *own != value => {
-                    push_unique(
-                        &mut self.comments,
-                        format!("{}: {key} was {value} for {}", self.name, other.name),
-                    );
+                    self.comments.push_unique(format!("{}: {key} was {value} for {}", self.name, other.name));
                 }
                 Some(_) => {}
             }

@@ -7,9 +7,9 @@ use serde_json::{Map, Value, json};
 use super::super::groups::{MAX_GROUP_ADDRESSES, most_frequent};
 use super::super::model::{ConfigSetting, ImportedItem, ImportedServer, ImportedSystem};
 use super::super::source::sanitize_id;
-use super::super::{ImportMessages, push_unique};
+use super::super::{ImportMessages, PushUnique};
 use super::host::KeepalivedHost;
-use super::merge::{ItemDraft, comment_entry, empty_system};
+use super::merge::ItemDraft;
 use super::notify;
 use super::settings::{add_item_settings, ensure_unique_mac};
 use super::union::merge_addresses;
@@ -29,7 +29,7 @@ pub fn build_systems(
             server.interface = Some(interface.clone());
         }
     }
-    let mut addresses = empty_system("ip");
+    let mut addresses = ImportedSystem::new("ip");
     addresses.config.push(ConfigSetting::new("interface", main));
     let mut others = Vec::new();
     let mut seen: HashSet<(String, Option<String>)> = HashSet::new();
@@ -48,18 +48,12 @@ pub fn build_systems(
         let found = merge_addresses(&draft, hosts, &default_interfaces, &mut comments, report);
         let mut new = Vec::new();
         for (ip, interface, value) in found {
-            let place = (ip, interface);
-            if seen.contains(&place) {
-                let ip = place.0;
+            if !seen.insert((ip.clone(), interface)) {
                 report.note(format!(
                     "{ip} is listed in {name} and in an earlier item; only the first one counts"
                 ));
-                push_unique(
-                    &mut comments,
-                    format!("{ip} is listed before this, and can be in one place only."),
-                );
+                comments.push_unique(format!("{ip} is listed before this, and can be in one place only."));
             } else {
-                seen.insert(place);
                 new.push(value);
             }
         }
@@ -70,7 +64,8 @@ pub fn build_systems(
         if new.is_empty() {
             if notify.is_none() {
                 report.note(format!("{name} has neither addresses nor scripts, and is not imported"));
-                addresses.items.push(comment_entry(vec![format!("{name} has no address.")]));
+                let comments = vec![format!("{name} has no address.")];
+                addresses.items.push(ImportedItem { comments, value: Value::Null });
             } else {
                 let system_name = unique_name(&mut system_names, &sanitize_id(&name));
                 others.push(script_only_system(system_name, &name, &scripts, comments, keys));
@@ -80,7 +75,7 @@ pub fn build_systems(
         if notify.is_some() && !std::mem::replace(&mut write_hint_added, true) {
             let note = "notify: the systemd unit of flip lets scripts write below /var/lib/flip only. For a log in \
                         /var/log, add `ReadWritePaths=/var/log` with `systemctl edit flip`.";
-            push_unique(&mut comments, note.to_owned());
+            comments.push_unique(note.to_owned());
         }
         keys.extend(notify.map(|notify| ("notify".to_owned(), notify)));
         if new.len() > MAX_GROUP_ADDRESSES {
@@ -88,12 +83,9 @@ pub fn build_systems(
                 "{name} has {} addresses; an item has at most {MAX_GROUP_ADDRESSES}, so they are several items",
                 new.len()
             ));
-            push_unique(
-                &mut comments,
-                format!(
-                    "An item has at most {MAX_GROUP_ADDRESSES} addresses. These may be on different servers."
-                ),
-            );
+            comments.push_unique(format!(
+                "An item has at most {MAX_GROUP_ADDRESSES} addresses. These may be on different servers."
+            ));
         }
         for (number, part) in new.chunks(MAX_GROUP_ADDRESSES).enumerate() {
             let name = if number == 0 { name.clone() } else { unique_name(&mut names, &name) };
@@ -130,7 +122,7 @@ fn script_only_system(
     mut comments: Vec<String>,
     mut keys: Map<String, Value>,
 ) -> ImportedSystem {
-    let mut found = empty_system(&system_name);
+    let mut found = ImportedSystem::new(&system_name);
     let what = format!("{name} has no address. Its notify_master and notify_backup start and stop it here.");
     comments.insert(0, what);
     found.comments = comments;

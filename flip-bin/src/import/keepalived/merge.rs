@@ -3,11 +3,9 @@
 use std::collections::HashMap;
 use std::net::IpAddr;
 
-use super::super::model::{
-    ConfigSetting, ImportedCluster, ImportedItem, ImportedSystem, hoist_common_settings,
-};
+use super::super::model::{ConfigSetting, ImportedCluster, hoist_common_settings};
 use super::super::write::comment_ignored_settings;
-use super::super::{ImportMessages, push_unique};
+use super::super::{ImportMessages, PushUnique};
 use super::host::KeepalivedHost;
 use super::instance::{self, VrrpUnit};
 use super::items;
@@ -67,11 +65,8 @@ enum UnitIdentity {
 
 fn identities(unit: &VrrpUnit) -> Vec<UnitIdentity> {
     let instances = unit.instances.iter().map(|(name, id)| UnitIdentity::Instance(name.clone(), id.clone()));
-    unit.addresses
-        .iter()
-        .filter_map(|address| address.ip.map(UnitIdentity::Address))
-        .chain(instances)
-        .collect()
+    let addresses = unit.addresses.iter().filter_map(|address| address.ip.map(UnitIdentity::Address));
+    addresses.chain(instances).collect()
 }
 
 /// Puts together the units of several hosts that are the same item. Units that one host moves
@@ -92,10 +87,10 @@ fn group_units(hosts: &mut [KeepalivedHost]) -> Vec<ItemDraft> {
             let index = same.first().copied().unwrap_or(drafts.len());
             let before: Vec<_> = same.iter().filter_map(|&index| drafts[index].take()).flatten().collect();
             let mut draft: ItemDraft = Vec::new();
-            for (of, mut other) in before.into_iter().chain([(at, unit)]) {
+            for (of, other) in before.into_iter().chain([(at, unit)]) {
                 draft_indexes.extend(identities(&other).into_iter().map(|identity| (identity, index)));
                 match draft.iter_mut().find(|(known, _)| *known == of) {
-                    Some((_, known)) => known.merge(&mut other),
+                    Some((_, known)) => known.merge(other),
                     None => draft.push((of, other)),
                 }
             }
@@ -114,16 +109,6 @@ pub fn merge_comments(hosts: &[(&str, &Vec<String>)], comments: &mut Vec<String>
         let with = hosts.iter().filter(|(_, host_comments)| host_comments.contains(comment));
         let ids: Vec<_> = with.map(|(id, _)| *id).collect();
         let all = ids.len() == hosts.len();
-        push_unique(comments, if all { comment.clone() } else { format!("{}: {comment}", ids.join(", ")) });
+        comments.push_unique(if all { comment.clone() } else { format!("{}: {comment}", ids.join(", ")) });
     }
-}
-
-/// Returns an entry of `data` that has only comments.
-pub fn comment_entry(comments: Vec<String>) -> ImportedItem {
-    ImportedItem { comments, ..ImportedItem::default() }
-}
-
-/// Returns a system without items.
-pub fn empty_system(name: &str) -> ImportedSystem {
-    ImportedSystem { name: name.to_owned(), ..ImportedSystem::default() }
 }

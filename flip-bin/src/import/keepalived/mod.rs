@@ -24,7 +24,7 @@ mod unsupported;
 
 use super::model::ImportedCluster;
 use super::source::{SourceFile, sanitize_id};
-use super::{ImportMessages, push_unique};
+use super::{ImportMessages, PushUnique};
 use host::KeepalivedHost;
 
 /// Reads the files of all hosts.
@@ -67,11 +67,11 @@ fn read_host(
     let mut host = host::read(&blocks, file.path.display().to_string(), report);
     strays::report_stray_addresses(&blocks, &mut host, report);
     for missing in lines.missing_includes {
-        push_unique(&mut host.comments, format!("{missing}. Its addresses are not here."));
+        host.comments.push_unique(format!("{missing}. Its addresses are not here."));
         report.lost_address(missing);
     }
     for problem in lines.problems {
-        push_unique(&mut host.comments, problem.clone());
+        host.comments.push_unique(problem.clone());
         report.note(problem);
     }
     host.id = match (&name, &host.router_id) {

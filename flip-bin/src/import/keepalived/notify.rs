@@ -3,7 +3,7 @@
 use flip_core::hint::shell_quote;
 use serde_json::{Value, json};
 
-use super::super::push_unique;
+use super::super::PushUnique;
 use super::blocks::ConfigBlock;
 use super::scripts::SHELL;
 use super::unsupported;
@@ -85,20 +85,17 @@ impl NotifyScripts {
         }
         if line.words.len() > 2 {
             let user = line.words[2..].join(" ");
-            push_unique(
-                comments,
-                format!("{} for the user {user}: {}", line.keyword(), unsupported::reason("user")),
-            );
+            comments.push_unique(format!(
+                "{} for the user {user}: {}",
+                line.keyword(),
+                unsupported::reason("user")
+            ));
         }
         true
     }
 
     pub fn merge(&mut self, other: Self) {
-        for call in other.calls {
-            if !self.calls.contains(&call) {
-                self.calls.push(call);
-            }
-        }
+        self.calls.extend_unique(other.calls);
     }
 
     /// Returns the same scripts without the argument in which hosts always differ.
@@ -110,13 +107,9 @@ impl NotifyScripts {
         let mut line = String::new();
         for call in self.calls.iter().filter(|call| call.state == state) {
             // `;` may not follow `&`.
-            line.push_str(if line.is_empty() {
-                ""
-            } else if line.ends_with('&') {
-                " "
-            } else {
-                "; "
-            });
+            if !line.is_empty() {
+                line.push_str(if line.ends_with('&') { " " } else { "; " });
+            }
             line.push_str(&call.command);
             if let Some(priority) = call.priority {
                 line.push_str(&format!(" {priority}"));
@@ -152,10 +145,8 @@ pub fn hook_keys(hosts: &ScriptsByHost) -> Vec<(&'static str, Value)> {
     let run =
         |state| shell_program(hosts, |notify| notify.commands(state)).unwrap_or_else(|| json!(["/bin/true"]));
     let mut keys = vec![("alive", run(NotifyState::Master)), ("down", run(NotifyState::Backup))];
-    keys.extend(
-        shell_program(hosts, |notify| notify.shell_case(&NON_HOOK_EVENT_STATES))
-            .map(|notify| ("notify", notify)),
-    );
+    let notify = shell_program(hosts, |notify| notify.shell_case(&NON_HOOK_EVENT_STATES));
+    keys.extend(notify.map(|notify| ("notify", notify)));
     keys
 }
 

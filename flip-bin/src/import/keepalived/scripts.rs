@@ -3,8 +3,8 @@
 use flip_core::hint::shell_quote;
 use serde_json::{Value, json};
 
+use super::super::PushUnique;
 use super::super::address::{self, seconds_to_millis};
-use super::super::push_unique;
 use super::blocks::ConfigBlock;
 use super::unsupported;
 
@@ -12,7 +12,7 @@ use super::unsupported;
 pub const SHELL: &str = "/bin/sh";
 
 /// A `vrrp_script` or a `vrrp_track_process`.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct TrackScript {
     pub name: String,
     pub check: Value,
@@ -25,13 +25,8 @@ pub struct TrackScript {
 
 /// Reads a `vrrp_script`.
 pub fn read_vrrp_script(block: &ConfigBlock) -> TrackScript {
-    let mut found = TrackScript {
-        name: block.word(1).unwrap_or_default().to_owned(),
-        check: Value::Null,
-        comments: Vec::new(),
-        weight: 0,
-        inverted: false,
-    };
+    let name = block.word(1).unwrap_or_default().to_owned();
+    let mut found = TrackScript { name, ..TrackScript::default() };
     let (mut interval, mut timeout, mut rise, mut fall) = (1000, None, 1, 1);
     let mut command = String::new();
     for line in &block.children {
@@ -46,16 +41,11 @@ pub fn read_vrrp_script(block: &ConfigBlock) -> TrackScript {
                 found.weight = value.parse().unwrap_or(0);
                 found.inverted = line.word(2) == Some("reverse");
             }
-            "init_fail" => push_unique(
-                &mut found.comments,
-                "init_fail: no check counts as good before its first run".into(),
-            ),
-            "user" => {
-                push_unique(&mut found.comments, format!("{}: {}", line.text(), unsupported::reason("user")))
+            "init_fail" => {
+                found.comments.push_unique("init_fail: no check counts as good before its first run".into())
             }
-            other => {
-                push_unique(&mut found.comments, format!("{}: {}", line.text(), unsupported::reason(other)))
-            }
+
+            other => found.comments.push_unique(format!("{}: {}", line.text(), unsupported::reason(other))),
         }
     }
     let mut check = command_check(&command, found.inverted);
@@ -74,8 +64,7 @@ pub fn read_vrrp_script(block: &ConfigBlock) -> TrackScript {
 /// Reads a `vrrp_track_process`.
 pub fn read_track_process(block: &ConfigBlock) -> TrackScript {
     let name = block.word(1).unwrap_or_default().to_owned();
-    let mut found =
-        TrackScript { name, check: Value::Null, comments: Vec::new(), weight: 0, inverted: false };
+    let mut found = TrackScript { name, ..TrackScript::default() };
     let mut match_flag = "-x";
     let mut process = None;
     for line in &block.children {
@@ -86,10 +75,9 @@ pub fn read_track_process(block: &ConfigBlock) -> TrackScript {
                 found.inverted = line.word(2) == Some("reverse");
             }
             "full_command" => match_flag = "-f",
-            _ => push_unique(
-                &mut found.comments,
-                format!("{}: flip only checks whether the process runs", line.text()),
-            ),
+            _ => found
+                .comments
+                .push_unique(format!("{}: flip only checks whether the process runs", line.text())),
         }
     }
     if let Some(process) = process {
@@ -107,13 +95,18 @@ pub fn invert_check(check: &Value) -> Value {
     let line = shell_command(check);
     let inner = line.strip_prefix("! { ").and_then(|rest| rest.strip_suffix("; }"));
     let line = inner.map_or_else(|| format!("! {{ {line}; }}"), str::to_owned);
-    let mut inverted = check.clone();
+    with_shell_command(check.clone(), &line)
+}
+
+/// Makes `check` run the shell command `line`, with the same timing.
+pub fn with_shell_command(mut check: Value, line: &str) -> Value {
     for key in ["port", "host"] {
-        inverted.as_object_mut().map(|keys| keys.shift_remove(key));
+        check.as_object_mut().map(|keys| keys.shift_remove(key));
     }
-    (inverted["type"], inverted["command"]) = ("exec".into(), SHELL.into());
-    inverted["args"] = json!(["-c", line]);
-    inverted
+    check["type"] = "exec".into();
+    check["command"] = SHELL.into();
+    check["args"] = json!(["-c", line]);
+    check
 }
 
 /// Returns the check that an interface has a carrier.
@@ -170,8 +163,6 @@ pub fn shell_command(check: &Value) -> String {
 /// Reads the addresses of a `unicast_peer` block, from lines such as `10.0.0.2 min_ttl 5`.
 pub fn read_peers(block: &ConfigBlock) -> Vec<std::net::IpAddr> {
     let words = block.children.iter().flat_map(|line| &line.words);
-    words
-        .filter_map(|word| address::parse(word).filter(|(_, prefix)| prefix.is_none()))
-        .map(|(ip, _)| ip)
-        .collect()
+    let addresses = words.filter_map(|word| address::parse(word));
+    addresses.filter(|(_, prefix)| prefix.is_none()).map(|(ip, _)| ip).collect()
 }

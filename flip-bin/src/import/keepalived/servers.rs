@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use super::super::model::ImportedServer;
 use super::super::source::{SourceFile, sanitize_id};
-use super::super::{ImportMessages, push_unique};
+use super::super::{ImportMessages, PushUnique};
 use super::host::KeepalivedHost;
 
 /// Gives each host an id of its own. Files that were copied from a sample share a `router_id`.
@@ -86,20 +86,18 @@ fn server_for_host(
     for &ip in &host.own_ips {
         let file = &host.file;
         if let Some(other) = before.iter().find(|server| server.ip == Some(ip)) {
-            push_unique(
-                &mut server.comments,
-                format!("{file} names {ip} as its own address, as {} does.", other.id),
-            );
+            server
+                .comments
+                .push_unique(format!("{file} names {ip} as its own address, as {} does.", other.id));
         } else if !known.is_usable_server_ip(ip) {
             let why = "cannot be the `ip` of a server";
-            push_unique(&mut server.comments, format!("{ip}, which {file} names as its own address, {why}."));
+            server.comments.push_unique(format!("{ip}, which {file} names as its own address, {why}."));
         } else if server.ip.is_none() {
             server.ip = Some(ip);
         } else {
-            push_unique(
-                &mut server.comments,
-                format!("{file} also names {ip} as its own address; flip needs one."),
-            );
+            server
+                .comments
+                .push_unique(format!("{file} also names {ip} as its own address; flip needs one."));
         }
     }
     server
@@ -124,7 +122,7 @@ fn add_peer_only_servers(
                         "{} names {ip}, which is taken for another address of this server.",
                         unit.name
                     );
-                    push_unique(&mut server.comments, comment);
+                    server.comments.push_unique(comment);
                 }
             }
             continue;

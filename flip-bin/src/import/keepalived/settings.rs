@@ -3,7 +3,7 @@
 use serde_json::{Map, Value, json};
 
 use super::super::model::ImportedServer;
-use super::super::{ImportMessages, push_unique};
+use super::super::{ImportMessages, PushUnique};
 use super::checks;
 use super::host::KeepalivedHost;
 use super::merge::{ItemDraft, merge_comments};
@@ -28,36 +28,25 @@ pub fn add_item_settings(
     let is_peer = |server: &ImportedServer| {
         draft.iter().any(|(_, unit)| unit.peers.iter().any(|peer| server.ip == Some(*peer)))
     };
-    let allowed: Vec<_> = servers
-        .iter()
-        .filter(|server| ids.contains(&server.id) || is_peer(server))
-        .map(|server| &server.id)
-        .collect();
+    let allowed = servers.iter().filter(|server| ids.contains(&server.id) || is_peer(server));
+    let allowed: Vec<_> = allowed.map(|server| &server.id).collect();
     if allowed.len() < servers.len() && hosts.len() > 1 {
         keys.insert("servers".into(), json!(allowed));
     }
-    let differ =
-        draft.iter().any(|(_, unit)| (unit.priority, unit.is_master) != (main.priority, main.is_master));
+    let priority = main.priority;
+    let differ = draft.iter().any(|(_, unit)| (unit.priority, unit.is_master) != (priority, main.is_master));
     if differ {
         keys.insert("prefer".into(), json!(ids));
     } else if draft.len() > 1 {
-        push_unique(
-            comments,
-            format!(
-                "Its servers have the same priority, {}. flip assigns such items round-robin.",
-                main.priority
-            ),
-        );
+        comments.push_unique(format!(
+            "Its servers have the same priority, {priority}. flip assigns such items round-robin."
+        ));
     } else if main.is_master {
         keys.insert("prefer".into(), json!(ids[0]));
     } else {
-        push_unique(
-            comments,
-            format!(
-                "State BACKUP and priority {} in the only file: name its usual server in `prefer`.",
-                main.priority
-            ),
-        );
+        comments.push_unique(format!(
+            "State BACKUP and priority {priority} in the only file: name its usual server in `prefer`."
+        ));
     }
     keys.extend(main.keys.clone());
     let (checks, keep) = checks::item_checks(draft, hosts, comments, report);
@@ -70,10 +59,7 @@ pub fn add_item_settings(
     let host_comments: Vec<_> =
         draft.iter().map(|(host, unit)| (hosts[*host].id.as_str(), &unit.comments)).collect();
     merge_comments(&host_comments, comments);
-    for (host, unit) in draft {
-        if host == first {
-            continue;
-        }
+    for (host, unit) in draft.iter().filter(|(host, _)| host != first) {
         let mut named: Vec<&String> = main.keys.keys().chain(unit.keys.keys()).collect();
         named.sort();
         named.dedup();
@@ -82,11 +68,11 @@ pub fn add_item_settings(
                 // It is about a server that could take the item back, which is the first one here.
                 let setting =
                     if unit.keys.contains_key(key) { "nopreempt or preempt_delay" } else { "no nopreempt" };
-                push_unique(comments, format!("{} has {setting}; that of {} counts.", id(host), id(first)));
+                comments.push_unique(format!("{} has {setting}; that of {} counts.", id(host), id(first)));
                 continue;
             }
             let theirs = unit.keys.get(key).map_or_else(|| "nothing".to_owned(), Value::to_string);
-            push_unique(comments, format!("{} has other settings for `{key}`: {theirs}", id(host)));
+            comments.push_unique(format!("{} has other settings for `{key}`: {theirs}", id(host)));
             let (one, other) = (display_name(first), display_name(host));
             report.note(format!("{one} and {other} differ in `{key}` of {}; {one} counts", main.name));
         }
@@ -107,18 +93,16 @@ pub fn ensure_unique_mac(
         report.note(format!(
             "only {MAX_VIRTUAL_MACS} items can have a virtual MAC address; the others get none"
         ));
-        push_unique(
-            comments,
-            format!("All {MAX_VIRTUAL_MACS} virtual MAC addresses are in use: this one has none."),
-        );
+        comments.push_unique(format!(
+            "All {MAX_VIRTUAL_MACS} virtual MAC addresses are in use: this one has none."
+        ));
         return;
     }
     if macs.contains(mac) {
         let text = mac.as_str().unwrap_or_default();
-        push_unique(
-            comments,
-            format!("{text} belongs to an item above; this one gets the next free MAC address."),
-        );
+        comments.push_unique(format!(
+            "{text} belongs to an item above; this one gets the next free MAC address."
+        ));
         *mac = "virtual".into();
     }
     macs.push(mac.clone());

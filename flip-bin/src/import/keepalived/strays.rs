@@ -1,7 +1,7 @@
 //! Addresses that a file has where keepalived does not look for them, as after a missing brace.
 
 use super::super::address::parse;
-use super::super::{ImportMessages, push_unique};
+use super::super::{ImportMessages, PushUnique};
 use super::blocks::ConfigBlock;
 use super::host::KeepalivedHost;
 
@@ -34,7 +34,7 @@ pub fn report_stray_addresses(
             if stray && (word == block.keyword() || block.keyword().starts_with("virtual_ipaddress")) {
                 let why = "it is outside of the `virtual_ipaddress` of a vrrp_instance";
                 report.lost_address(format!("{}: {word} is not imported: {why}", block.location));
-                push_unique(&mut host.comments, format!("{word} ({}) is not here: {why}.", block.location));
+                host.comments.push_unique(format!("{word} ({}) is not here: {why}.", block.location));
             }
         }
         report_stray_addresses(&block.children, host, report);

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use serde_json::{Map, Value, json};
 
-use super::super::{ImportMessages, push_unique};
+use super::super::{ImportMessages, PushUnique};
 use super::address::VirtualAddress;
 use super::host::KeepalivedHost;
 use super::merge::ItemDraft;
@@ -31,10 +31,10 @@ pub fn merge_addresses(
                 Some((other, of)) => {
                     of.push(*host);
                     if other.text != address.text {
-                        push_unique(
-                            comments,
-                            format!("{} writes {} as {}", hosts[*host].id, other.text, address.text),
-                        );
+                        comments.push_unique(format!(
+                            "{} writes {} as {}",
+                            hosts[*host].id, other.text, address.text
+                        ));
                     }
                 }
             }
@@ -49,7 +49,7 @@ pub fn merge_addresses(
                 "{first} has {} in {}, and {other} has not; all servers get it",
                 address.text, draft[0].1.name
             ));
-            push_unique(comments, format!("{} is not in {other}.", address.text));
+            comments.push_unique(format!("{} is not in {other}.", address.text));
         }
         let on = |host: usize| {
             let units = draft.iter().filter(|(of, _)| *of == host).flat_map(|(_, unit)| &unit.addresses);
@@ -65,14 +65,11 @@ pub fn merge_addresses(
         } else {
             let places: Vec<_> =
                 of.iter().filter_map(|&host| Some(format!("{} on {}", on(host)?, hosts[host].id))).collect();
-            push_unique(
-                comments,
-                format!(
-                    "{}: {}. `auto` finds the interface in the same network.",
-                    address.text,
-                    places.join(", ")
-                ),
-            );
+            comments.push_unique(format!(
+                "{}: {}. `auto` finds the interface in the same network.",
+                address.text,
+                places.join(", ")
+            ));
             Some("auto".to_owned())
         };
         // Every interface has the network of such an address, so `auto` cannot choose.

@@ -111,10 +111,8 @@ impl NewLinkEndpoint {
         let new: Self = ip::parse_body(body)?;
         let invalid = |msg: String| LinkApiError::Msg(StatusCode::UNPROCESSABLE_ENTITY, msg);
         if new.plugin != ARP_PLUGIN {
-            return Err(invalid(format!(
-                "there is no plugin {:?}: flip only has {ARP_PLUGIN:?}",
-                new.plugin
-            )));
+            let plugin = &new.plugin;
+            return Err(invalid(format!("there is no plugin {plugin:?}: flip only has {ARP_PLUGIN:?}")));
         }
         let ip = new.plugin_config.map(|config| config.ip).unwrap_or_default();
         NewLinkIp::new(&ip, new.checks, Some(new.healthcheck_interval)).map_err(|error| match error {

@@ -118,12 +118,8 @@ impl LinkCheckInterval {
 
     /// Returns the interval of an item's checks.
     fn of(item: &Item) -> Self {
-        Self(
-            item.checks
-                .first()
-                .map(|check| check.interval)
-                .filter(|interval| *interval != DEFAULT_CHECK_INTERVAL),
-        )
+        let interval = item.checks.first().map(|check| check.interval);
+        Self(interval.filter(|interval| *interval != DEFAULT_CHECK_INTERVAL))
     }
 
     /// Returns the seconds that LINK shows.

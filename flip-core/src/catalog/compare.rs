@@ -196,12 +196,9 @@ impl Listing {
         let mut changes = EntryChanges::default();
         let mut other: BTreeMap<CatalogKey, Option<&Value>> =
             other.iter().map(|entry| (entry.key(), entry.value.as_ref())).collect();
-        let mut new: BTreeMap<&CatalogKey, Value> = file
-            .parts
-            .by_key
-            .iter()
-            .map(|(key, value)| (key, serde_json::from_str(value).unwrap_or_default()))
-            .collect();
+        let parts = file.parts.by_key.iter();
+        let mut new: BTreeMap<&CatalogKey, Value> =
+            parts.map(|(key, value)| (key, serde_json::from_str(value).unwrap_or_default())).collect();
         let moved: BTreeMap<CatalogKey, Value> = self.moved_items().collect();
         for (key, entry) in self.entries() {
             let running = other.remove(&key).unwrap_or(Some(&entry.value));
@@ -304,13 +301,9 @@ fn format_names(names: &[String]) -> String {
 
 impl fmt::Display for EntryChanges {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { added, removed, changed, taken_back, interface: _ } = self;
-        let kinds = [
-            ("add", added),
-            ("remove", removed),
-            ("change", changed),
-            ("revert runtime edits of", taken_back),
-        ];
+        let Self { added, removed, changed, taken_back: edits, interface: _ } = self;
+        let kinds =
+            [("add", added), ("remove", removed), ("change", changed), ("revert runtime edits of", edits)];
         let kinds = kinds.iter().filter(|(_, names)| !names.is_empty());
         let kinds: Vec<_> = kinds.map(|(what, names)| format!("{what} {}", format_names(names))).collect();
         f.write_str(&kinds.join("; "))

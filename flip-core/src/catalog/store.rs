@@ -391,11 +391,8 @@ impl Catalog {
         self.file = file;
         self.file_conflicts.clear();
         let tombstones = self.records.values().filter(|record| self.is_tombstone(record));
-        self.max_tombstone_count = tombstones
-            .map(|record| record.stamp.count)
-            .max()
-            .unwrap_or_default()
-            .max(self.max_tombstone_count);
+        let counts = tombstones.map(|record| record.stamp.count);
+        self.max_tombstone_count = counts.fold(self.max_tombstone_count, Ord::max);
         self.purge_tombstones();
     }
 

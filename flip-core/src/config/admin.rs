@@ -110,11 +110,7 @@ fn check_remote_access(listen: &LocatedValue<SocketAddr>, token: bool, tls: bool
         ),
     };
     let message = format!("{} can be reached from other hosts, and {lacks}", listen.value);
-    problems.error_with_help(
-        &listen.at,
-        message,
-        format!("{help}, or listen at 127.0.0.1:{}", listen.value.port()),
-    );
+    problems.error(&listen.at, message, format!("{help}, or listen at 127.0.0.1:{}", listen.value.port()));
 }
 
 fn read_tls(node: &JsonNode, problems: &mut Problems) -> Option<AdminTls> {
@@ -134,7 +130,7 @@ fn read_hosts(node: &JsonNode, problems: &mut Problems) -> Option<Vec<String>> {
         } else {
             let message =
                 format!("found \"{}\", expected the name of a host without a port", abbreviate(&name.value));
-            problems.error(&name.at, message);
+            problems.plain_error(&name.at, message);
         }
     }
     Some(hosts)

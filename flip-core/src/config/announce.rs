@@ -57,15 +57,9 @@ impl AnnounceSchedule {
         if let Some(interval) = number("interval") {
             read.interval = Duration::from_millis(interval);
         }
-        match given.get("again_after") {
-            Some(Value::Array(times)) => {
-                read.again_after =
-                    times.iter().filter_map(Value::as_u64).map(Duration::from_millis).collect();
-            }
-            Some(time) => {
-                read.again_after = time.as_u64().map(Duration::from_millis).into_iter().collect();
-            }
-            None => {}
+        if let Some(value) = given.get("again_after") {
+            let times = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
+            read.again_after = times.iter().filter_map(Value::as_u64).map(Duration::from_millis).collect();
         }
         if let Some(refresh) = number("refresh") {
             read.refresh = Duration::from_millis(refresh);
@@ -175,7 +169,7 @@ impl ValueForm<Vec<Duration>> for AgainAfterForm {
         let times: Vec<_> = times.collect::<Option<_>>()?;
         if !times.is_sorted() {
             let message = "found a time that is earlier than the one before it, expected them in order";
-            problems.error(&node.at, message);
+            problems.plain_error(&node.at, message);
         }
         Some(times)
     }
@@ -227,7 +221,7 @@ fn read_networks(node: &JsonNode, problems: &mut Problems) -> Option<Vec<IpNet>>
                 let most = 1 << bounds::NOTIFY_BITS;
                 let help =
                     format!("each host gets a unicast announcement, so a network may have at most {most}");
-                problems.error_with_help(&element.at, message, help);
+                problems.error(&element.at, message, help);
             }
             Ok(net) => networks.push(net),
             Err(_) if text == ARP_CACHE_KEYWORD => {}

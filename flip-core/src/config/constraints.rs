@@ -220,7 +220,7 @@ impl<'p> ConstraintResolver<'p> {
             let message = format!("found \"{}\", expected {what} {purpose}", abbreviate(&id.value));
             if in_list {
                 // It may be a mistyped address.
-                problems.error_with_help(&id.at, message, help);
+                problems.error(&id.at, message, help);
             } else {
                 problems.dangling_reference(&id.at, message, help);
             }
@@ -246,11 +246,10 @@ impl<'p> ConstraintResolver<'p> {
                 items.get(&address.to_string())
             });
             if known.is_none() {
-                let message = format!(
-                    "system `{}` has no item \"{}\", so nothing is kept apart from it",
-                    abbreviate(&self.system.name.value),
-                    abbreviate(&name.value)
-                );
+                let system = abbreviate(&self.system.name.value);
+                let found = abbreviate(&name.value);
+                let message =
+                    format!("system `{system}` has no item \"{found}\", so nothing is kept apart from it");
                 problems.warning(&name.at, message, "name an item of the same system as in `flip status`");
             } else if known.is_some_and(|known| *known == item.name.value) {
                 let message = "the item names itself in `apart`; expected another item";

@@ -61,7 +61,7 @@ fn read_ip(node: &JsonNode, problems: &mut Problems) -> Option<IpAddr> {
     let ip = node.text("the address of this site", problems)?.value.parse().ok();
     if ip.is_none() {
         let help = "write the address of an item without its prefix, such as \"192.0.2.99\"";
-        problems.error_with_help(&node.at, "found no IP address, expected that of this site", help);
+        problems.error(&node.at, "found no IP address, expected that of this site", help);
     }
     ip
 }

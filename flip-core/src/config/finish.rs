@@ -21,10 +21,9 @@ pub(super) fn check_system(system: &ParsedSystem, problems: &mut Problems) {
     let given = system.config.iter().find(|setting| setting.key.value == IP_FINISH);
     let Some(given) = given.filter(|setting| setting.value.value != 0) else { return };
     if system.policy.isolated == IsolationPolicy::Drop {
-        problems.error_with_help(
-            &given.key.at,
-            "`finish` cannot be used with \"isolated\": \"drop\"",
-            "remove it: draining connections could write to the old server while the new one is active",
-        );
+        let message = "`finish` cannot be used with \"isolated\": \"drop\"";
+        let help =
+            "remove it: draining connections could write to the old server while the new one is active";
+        problems.error(&given.key.at, message, help);
     }
 }

@@ -88,6 +88,6 @@ pub(super) fn check_lease(parsed: &ParsedConfig, problems: &mut Problems) {
     if needs_time && millis < u128::from(bounds::MIN_HOOK_LEASE_MS) {
         let message = format!("a lease of {millis} ms leaves the commands of `first` no time to stop");
         let help = format!("set `lease` to at least {}, or remove it", bounds::MIN_HOOK_LEASE_MS);
-        problems.error_with_help(&lease.at, message, help);
+        problems.error(&lease.at, message, help);
     }
 }

@@ -58,12 +58,10 @@ pub(super) fn apply_default_isolation(parsed: &mut ParsedConfig, scripts: &[Name
 
 /// Returns whether a name under `alive` is a native handler or a valid script.
 pub(super) fn is_known(alive: &str, scripts: &[NamedScript]) -> bool {
+    let script = scripts::find(alive, scripts);
     is_program(alive)
         || HANDLERS.iter().any(|(up, _)| *up == alive)
-        || matches!(
-            scripts::find(alive, scripts),
-            Some(ScriptFileStatus::Body | ScriptFileStatus::Functions(_))
-        )
+        || matches!(script, Some(ScriptFileStatus::Body | ScriptFileStatus::Functions(_)))
 }
 
 /// Returns the scripts that systems name and this server does not have.
@@ -94,11 +92,9 @@ pub(super) fn check(system: &ParsedSystem, scripts: &[NamedScript], problems: &m
     }
     match &system.down {
         Some(handler) => {
-            let message = format!(
-                "found \"{}\", expected \"{partner}\", which belongs to `{alive}`",
-                abbreviate(&handler.name)
-            );
-            problems.error(&handler.at, message);
+            let found = abbreviate(&handler.name);
+            let message = format!("found \"{found}\", expected \"{partner}\", which belongs to `{alive}`");
+            problems.plain_error(&handler.at, message);
         }
         None => reject_default_handler(system, "down", &down, [*partner], problems),
     }
@@ -111,13 +107,13 @@ fn check_program(system: &ParsedSystem, down: &str, problems: &mut Problems) {
         Some(handler) => {
             let message =
                 format!("found \"{}\", expected the path of a program, as under `alive`", abbreviate(down));
-            problems.error(&handler.at, message);
+            problems.plain_error(&handler.at, message);
         }
         None => {
             let message = format!("system `{}` has no `down`", abbreviate(&system.name.value));
             let help =
                 "name the program that takes an item down, for instance \"down\": \"/etc/flip/down.sh\"";
-            problems.error_with_help(&system.name.at, message, help);
+            problems.error(&system.name.at, message, help);
         }
     }
 }
@@ -138,11 +134,9 @@ fn report_unknown_handler(
     if let (Some(handler), Some(down)) = (&system.alive, &system.down)
         && is_program(&down.name)
     {
-        let message = format!(
-            "found \"{}\", expected the path of a program, as under `down`",
-            abbreviate(&handler.name)
-        );
-        return problems.error_with_help(
+        let found = abbreviate(&handler.name);
+        let message = format!("found \"{found}\", expected the path of a program, as under `down`");
+        return problems.error(
             &handler.at,
             message,
             "write the whole path, for instance \"/etc/flip/up.sh\"",
@@ -170,18 +164,12 @@ fn check_scripts(system: &ParsedSystem, scripts: &[NamedScript], problems: &mut 
             Some(ScriptFileStatus::Body) => {}
             Some(ScriptFileStatus::Functions(functions)) if functions.iter().any(|known| known == role) => {}
             Some(ScriptFileStatus::Functions(functions)) => {
-                let message = format!(
-                    "script `{}` has no function `{role}`; it has {}",
-                    abbreviate(&name),
-                    format_names(functions.iter().map(String::as_str))
-                );
-                problems.error_with_help(
-                    at,
-                    message,
-                    format!("add the function, or name another script for `{role}`"),
-                );
+                let names = format_names(functions.iter().map(String::as_str));
+                let message =
+                    format!("script `{}` has no function `{role}`; it has {names}", abbreviate(&name));
+                problems.error(at, message, format!("add the function, or name another script for `{role}`"));
             }
-            Some(ScriptFileStatus::Wrong(why)) => problems.error(at, why.to_owned()),
+            Some(ScriptFileStatus::Wrong(why)) => problems.plain_error(at, why.to_owned()),
             Some(ScriptFileStatus::Missing(_)) | None => {
                 report_missing_down_script(system, &name, given.as_ref(), scripts, problems)
             }
@@ -206,7 +194,7 @@ fn report_missing_down_script(
         let message = format!("system `{}` has no `down`", abbreviate(&system.name.value));
         let help =
             format!("add \"down\": \"{}\": that script has the function `down` too", abbreviate(&alive));
-        return problems.error_with_help(&system.name.at, message, help);
+        return problems.error(&system.name.at, message, help);
     }
     let path_hint = match scripts::find(name, scripts) {
         Some(ScriptFileStatus::Missing(path)) => format!("; there is no {path}"),
@@ -217,7 +205,7 @@ fn report_missing_down_script(
             let message =
                 format!("found \"{}\", expected a script, as under `alive`{path_hint}", abbreviate(name));
             if is_native(name) {
-                return problems.error(&handler.at, message);
+                return problems.plain_error(&handler.at, message);
             }
             problems.dangling_reference(&handler.at, message, "write it, and run `flip reload`");
         }
@@ -227,7 +215,7 @@ fn report_missing_down_script(
                 abbreviate(&system.name.value),
                 abbreviate(name)
             );
-            problems.error_with_help(&system.name.at, message, "name the script that takes an item down");
+            problems.error(&system.name.at, message, "name the script that takes an item down");
         }
     }
 }
@@ -240,29 +228,23 @@ fn reject_handler<'k>(
     scripts: &[NamedScript],
     problems: &mut Problems,
 ) {
-    let message = format!(
-        "found \"{}\", expected a handler for `{role}`: {}",
-        abbreviate(found),
-        format_names(known.clone())
-    );
+    let names = format_names(known.clone());
+    let message = format!("found \"{}\", expected a handler for `{role}`: {names}", abbreviate(found));
     match (nearest(found, known), scripts::find(found, scripts)) {
-        (Some(near), _) => problems.error_with_help(at, message, format!("did you mean \"{near}\"?")),
+        (Some(near), _) => problems.error(at, message, format!("did you mean \"{near}\"?")),
         (None, Some(ScriptFileStatus::Missing(path))) => {
-            problems.dangling_reference(
-                at,
-                format!("{message}, or a script"),
-                format!("write the script {path}"),
-            );
+            let message = format!("{message}, or a script");
+            problems.dangling_reference(at, message, format!("write the script {path}"));
         }
-        (None, Some(ScriptFileStatus::Wrong(why))) => problems.error(at, why.to_owned()),
+        (None, Some(ScriptFileStatus::Wrong(why))) => problems.plain_error(at, why.to_owned()),
         (None, _) if found.contains('/') => {
-            problems.error_with_help(at, message, "write the whole path of a program: it begins with /");
+            problems.error(at, message, "write the whole path of a program: it begins with /");
         }
         (None, None) if !is_native(found) => {
             let help = format!("a script `{}` is known once `flip reload` has read it", abbreviate(found));
             problems.dangling_reference(at, message, help);
         }
-        (None, _) => problems.error(at, message),
+        (None, _) => problems.plain_error(at, message),
     }
 }
 
@@ -280,9 +262,5 @@ fn reject_default_handler<'k>(
         abbreviate(default),
         format_names(known.iter().copied())
     );
-    problems.error_with_help(
-        &system.name.at,
-        message,
-        format!("add for instance \"{role}\": \"{}\"", known[0]),
-    );
+    problems.error(&system.name.at, message, format!("add for instance \"{role}\": \"{}\"", known[0]));
 }

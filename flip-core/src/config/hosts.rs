@@ -209,32 +209,23 @@ impl ResolvedHosts {
         let answer = self.of(found);
         let first = answer.first()?;
         let items = item_addresses(config);
+        let subject = format!("{found} of server {}", spec.id);
         if let Some((ip, item)) = answer.iter().find_map(|ip| Some((ip, items.get(ip)?))) {
-            return Some((
-                format!(
-                    "{found} of server {} resolves to {ip}, which is the address of item {item}",
-                    spec.id
-                ),
-                "give each server a name of its own, which resolves to the host and not to an item"
-                    .to_owned(),
-            ));
+            let message = format!("{subject} resolves to {ip}, which is the address of item {item}");
+            let help = "give each server a name of its own, which resolves to the host and not to an item";
+            return Some((message, help.to_owned()));
         }
         let taken = |ip: &IpAddr| config.servers.with_addr(SocketAddr::new(*ip, spec.addr.port()));
         if let Some((ip, other)) = answer.iter().find_map(|ip| Some((ip, taken(ip)?))) {
             let other = &config.servers[other].id;
-            return Some((
-                format!(
-                    "{found} of server {} resolves to {ip}, which is the address of server {other}",
-                    spec.id
-                ),
-                "correct the name that resolves to the wrong host, in DNS or in /etc/hosts".to_owned(),
-            ));
+            let message = format!("{subject} resolves to {ip}, which is the address of server {other}");
+            let help = "correct the name that resolves to the wrong host, in DNS or in /etc/hosts";
+            return Some((message, help.to_owned()));
         }
         Some((
-            format!("{found} of server {} resolves to {first} on this host, which is not routable", spec.id),
+            format!("{subject} resolves to {first} on this host, which is not routable"),
             format!(
-                "make {found} resolve to an address at which other hosts reach it, in DNS or in \
-                     /etc/hosts"
+                "make {found} resolve to an address at which other hosts reach it, in DNS or in /etc/hosts"
             ),
         ))
     }

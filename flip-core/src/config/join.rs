@@ -144,11 +144,8 @@ fn read(
         (Some(id), ..) | (None, None, Some(id)) => LocatedValue { value: id.to_owned(), at: root.at.clone() },
         (None, Some(named), _) => named,
         (None, None, None) => {
-            problems.error_with_help(
-                &root.at,
-                "which server is this? found neither `id` nor --id, and the host name is unknown",
-                "add for instance \"id\": \"web3\"",
-            );
+            let message = "which server is this? found neither `id` nor --id, and the host name is unknown";
+            problems.error(&root.at, message, "add for instance \"id\": \"web3\"");
             return None;
         }
     };
@@ -195,7 +192,7 @@ fn read_seeds(node: &JsonNode, problems: &mut Problems) -> Option<Vec<SeedAddres
         let Some(text) = element.text("a member, as HOST or HOST:PORT", problems) else { continue };
         match text.value.parse() {
             Ok(member) => members.push(member),
-            Err(why) => problems.error(&text.at, &why),
+            Err(why) => problems.plain_error(&text.at, &why),
         }
     }
     Some(members)

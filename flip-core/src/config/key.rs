@@ -29,40 +29,27 @@ pub(super) fn select_secret<'a>(
             Some(_) | None => {
                 let at = parsed.local.key.as_ref().map_or(&parsed.at, |key| &key.at);
                 let message = "no key: everyone on the network can forge messages of this cluster";
-                problems.warning(
-                    at,
-                    message,
-                    "set `key` or `key_file` on all servers to one key that `flip keygen` prints",
-                );
+                let help = "set `key` or `key_file` on all servers to one key that `flip keygen` prints";
+                problems.warning(at, message, help);
                 ClusterSecret::None
             }
         };
     };
     if parsed.key_given {
         let message = "found `key` and `key_file`, expected one of them";
-        problems.error_with_help(
-            &path.at,
-            message,
-            "remove `key`, so that the config may be readable by others",
-        );
+        problems.error(&path.at, message, "remove `key`, so that the config may be readable by others");
         return ClusterSecret::None;
     }
     let Some(content) = key_file.map(<[u8]>::trim_ascii) else {
         let message = format!("the key file {} was not read", abbreviate(&path.value));
-        problems.error_with_help(
-            &path.at,
-            message,
-            "it must exist and be readable by the user that runs flip",
-        );
+        problems.error(&path.at, message, "it must exist and be readable by the user that runs flip");
         return ClusterSecret::None;
     };
     if content.is_empty() || content.len() > bounds::PASSPHRASE {
-        let message = format!(
-            "the key file {} holds {} bytes, expected 64 hexadecimal digits",
-            abbreviate(&path.value),
-            content.len(),
-        );
-        problems.error_with_help(&path.at, message, "write into it what `flip keygen` prints");
+        let file = abbreviate(&path.value);
+        let bytes = content.len();
+        let message = format!("the key file {file} holds {bytes} bytes, expected 64 hexadecimal digits");
+        problems.error(&path.at, message, "write into it what `flip keygen` prints");
         return ClusterSecret::None;
     }
     read(content, &path.at, problems)

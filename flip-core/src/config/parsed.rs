@@ -357,7 +357,7 @@ pub(super) fn check_name(name: &LocatedValue<String>, what: &str, problems: &mut
         abbreviate(&name.value),
         bounds::NAME_LENGTH,
     );
-    problems.error(&name.at, message);
+    problems.plain_error(&name.at, message);
     false
 }
 
@@ -385,17 +385,13 @@ fn read_quorum(node: &JsonNode, problems: &mut Problems) -> Option<LocatedValue<
 fn read_key(node: &JsonNode, problems: &mut Problems) -> Option<LocatedValue<String>> {
     let Value::StringLit(text) = node.value else {
         let help = "`flip keygen` prints a key; put it into double quotes";
-        problems.error_with_help(&node.at, "expected a string of 64 hexadecimal digits", help);
+        problems.error(&node.at, "expected a string of 64 hexadecimal digits", help);
         return None;
     };
     if text.value.len() > bounds::PASSPHRASE {
         let message =
             format!("the key has {} bytes, expected at most {}", text.value.len(), bounds::PASSPHRASE);
-        problems.error_with_help(
-            &node.at,
-            message,
-            "use 64 hexadecimal digits, as `flip keygen` prints them",
-        );
+        problems.error(&node.at, message, "use 64 hexadecimal digits, as `flip keygen` prints them");
         return None;
     }
     Some(node.spanned(text.value.clone().into_owned()))
@@ -410,7 +406,7 @@ fn read_servers(node: &JsonNode, problems: &mut Problems) -> Option<Vec<ParsedSe
     let entries = node.entries("an object with one entry for each server", problems)?;
     if entries.is_empty() {
         let help = r#"for instance "servers": {"web1": {"ip": "10.0.0.1"}}"#;
-        problems.error_with_help(&node.at, "found no server, expected at least one", help);
+        problems.error(&node.at, "found no server, expected at least one", help);
     }
     node.at_most(entries.len(), bounds::SERVERS, "servers", problems)?;
     Some(entries.iter().map(|entry| read_server(entry, problems)).collect())
@@ -437,7 +433,7 @@ pub(super) fn read_addresses(node: &JsonNode, problems: &mut Problems) -> Option
     let elements = node.one_or_many(problems);
     if elements.is_empty() || elements.len() > MAX_NETWORKS {
         let message = format!("found {} addresses, expected 1 to {MAX_NETWORKS}", elements.len());
-        problems.error_with_help(&node.at, message, "name one address for each network between the servers");
+        problems.error(&node.at, message, "name one address for each network between the servers");
         return None;
     }
     let mut ips = elements.iter().map(|node| ip::read_server_address(node, problems));
@@ -504,7 +500,7 @@ fn read_items(node: &JsonNode, system: &ParsedSystem, problems: &mut Problems) -
     let elements = node.elements("an array with one entry for each item", problems).unwrap_or_default();
     if elements.len() > bounds::ITEMS {
         let message = format!("found {} items, expected at most {}", elements.len(), bounds::ITEMS);
-        problems.error_with_help(&node.at, message, "split them across several systems");
+        problems.error(&node.at, message, "split them across several systems");
         return Vec::new();
     }
     let read = if ip::is_ip(system) { ip::item::read } else { policy::read_named_item };

@@ -109,7 +109,7 @@ pub(super) fn read(node: &JsonNode, problems: &mut Problems) -> Option<EtcdPool>
             (None, Some(node)) => (node, other, one),
             _ => continue,
         };
-        problems.error(&node.at, format!("found `{given}` alone, expected `{missing}` beside it"));
+        problems.plain_error(&node.at, format!("found `{given}` alone, expected `{missing}` beside it"));
     }
     fields.get("etcd")?;
     Some(EtcdPool {
@@ -135,7 +135,7 @@ fn read_members(node: &JsonNode, problems: &mut Problems) -> Option<Vec<String>>
             Err(help) => {
                 let message =
                     format!("found \"{}\", expected the URL of a member of etcd", abbreviate(&text.value));
-                problems.error_with_help(&text.at, message, help);
+                problems.error(&text.at, message, help);
             }
         }
     }
@@ -168,11 +168,10 @@ fn read_service(node: &JsonNode, problems: &mut Problems) -> Option<String> {
 pub(super) fn check(parsed: &ParsedConfig, problems: &mut Problems) {
     for system in parsed.cluster.systems.iter().filter(|system| !ip::is_ip(system)) {
         if let Some(pool) = &system.pool {
-            let message = format!(
-                "a pool lists addresses, and the items of system `{}` are not addresses",
-                abbreviate(&system.name.value)
-            );
-            problems.error_with_help(&pool.at, message, "remove it, or set `alive` to \"ip_up\"");
+            let name = abbreviate(&system.name.value);
+            let message =
+                format!("a pool lists addresses, and the items of system `{name}` are not addresses");
+            problems.error(&pool.at, message, "remove it, or set `alive` to \"ip_up\"");
         }
     }
 }

@@ -293,7 +293,7 @@ pub(super) fn check(settings: &PrivilegeSettings, given: &GivenKeys, problems: &
         && settings.keep == PrivilegeMode::All
     {
         let message = format!("the daemon becomes `{}`, which has no privileges to keep", abbreviate(user));
-        problems.error_with_help(at, message, "remove `user`, or set \"privileges\": \"least\"");
+        problems.error(at, message, "remove `user`, or set \"privileges\": \"least\"");
     }
 }
 

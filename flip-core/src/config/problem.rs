@@ -65,10 +65,8 @@ impl ConfigProblem {
             text.redact(raw::secret_spans(root));
             let mut node = JsonNode::root(root);
             for key in path {
-                match node.child(key) {
-                    Some(child) => node = child,
-                    None => break,
-                }
+                let Some(child) = node.child(key) else { break };
+                node = child;
             }
             at = node.at;
         }
@@ -119,24 +117,16 @@ const MAX_REPORTED_PROBLEMS: usize = 100;
 
 impl<'a> Problems<'a> {
     pub(super) fn new(source: &ConfigSource<'a>) -> Self {
-        Self {
-            text: SourceText::new(source),
-            errors: ProblemList::default(),
-            warnings: ProblemList::default(),
-        }
+        let text = SourceText::new(source);
+        Self { text, errors: ProblemList::default(), warnings: ProblemList::default() }
     }
 
-    pub(super) fn error(&mut self, at: &SourceLocation, message: impl Into<String>) {
-        self.add(Severity::Error, at, message, None);
+    pub(super) fn plain_error(&mut self, at: &SourceLocation, message: impl Into<String>) {
+        self.add(Severity::Error, at, message.into(), None);
     }
 
-    pub(super) fn error_with_help(
-        &mut self,
-        at: &SourceLocation,
-        message: impl Into<String>,
-        help: impl Into<String>,
-    ) {
-        self.add(Severity::Error, at, message, Some(help.into()));
+    pub(super) fn error(&mut self, at: &SourceLocation, message: impl Into<String>, help: impl Into<String>) {
+        self.add(Severity::Error, at, message.into(), Some(help.into()));
     }
 
     pub(super) fn warning(
@@ -145,7 +135,7 @@ impl<'a> Problems<'a> {
         message: impl Into<String>,
         help: impl Into<String>,
     ) {
-        self.add(Severity::Warning, at, message, Some(help.into()));
+        self.add(Severity::Warning, at, message.into(), Some(help.into()));
     }
 
     /// Warns of a name that refers to nothing. The name is ignored, and the config stays valid.
@@ -175,13 +165,7 @@ impl<'a> Problems<'a> {
         !self.errors.list.is_empty()
     }
 
-    fn add(
-        &mut self,
-        severity: Severity,
-        at: &SourceLocation,
-        message: impl Into<String>,
-        help: Option<String>,
-    ) {
+    fn add(&mut self, severity: Severity, at: &SourceLocation, message: String, help: Option<String>) {
         let problems = match severity {
             Severity::Error => &mut self.errors,
             Severity::Warning => &mut self.warnings,

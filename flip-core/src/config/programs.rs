@@ -91,7 +91,7 @@ fn read_executable(node: &JsonNode, problems: &mut Problems) -> Option<Executabl
     if args.len() > bounds::ARGS || args.iter().any(|arg| arg.contains('\0')) {
         let message =
             format!("{} has {} arguments, expected at most {}", abbreviate(&path), args.len(), bounds::ARGS);
-        problems.error(&node.at, message);
+        problems.plain_error(&node.at, message);
         return None;
     }
     Some(Executable { path, args })

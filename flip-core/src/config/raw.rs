@@ -107,11 +107,11 @@ impl<'t> JsonNode<'t> {
     }
 
     pub(super) fn reject(&self, expected: &str, problems: &mut Problems) {
-        problems.error(&self.at, format!("found {}, expected {expected}", self.describe()));
+        problems.plain_error(&self.at, format!("found {}, expected {expected}", self.describe()));
     }
 
     pub(super) fn reject_with_help(&self, expected: &str, help: impl Into<String>, problems: &mut Problems) {
-        problems.error_with_help(&self.at, format!("found {}, expected {expected}", self.describe()), help);
+        problems.error(&self.at, format!("found {}, expected {expected}", self.describe()), help);
     }
 
     /// Returns the entries of an object, in order. If a key is there twice, the first one counts.
@@ -125,17 +125,13 @@ impl<'t> JsonNode<'t> {
         for property in &object.properties {
             let key = property.name.as_str();
             let range = property.name.range();
-            let at = SourceLocation {
-                span: Span::new(range.start, range.end),
-                path: join_path(&self.at.path, key),
-            };
+            let span = Span::new(range.start, range.end);
+            let at = SourceLocation { span, path: join_path(&self.at.path, key) };
             if let Some(first) = seen.get(key) {
                 let line = problems.text.line(*first);
-                let message = format!(
-                    "the key `{}` is there twice, first on line {line}; expected once",
-                    abbreviate(key)
-                );
-                problems.error_with_help(&at, message, "remove or rename one of the two");
+                let name = abbreviate(key);
+                let message = format!("the key `{name}` is there twice, first on line {line}; expected once");
+                problems.error(&at, message, "remove or rename one of the two");
                 continue;
             }
             seen.insert(key, at.span.start);
@@ -147,11 +143,8 @@ impl<'t> JsonNode<'t> {
 
     /// Reads an object with any keys.
     pub(super) fn any_fields(&self, expected: &str, problems: &mut Problems) -> Option<Fields<'t>> {
-        Some(Fields {
-            at: self.at.clone(),
-            entries: self.entries(expected, problems)?,
-            misspelled: Vec::new(),
-        })
+        let entries = self.entries(expected, problems)?;
+        Some(Fields { at: self.at.clone(), entries, misspelled: Vec::new() })
     }
 
     /// Reads an object that may have the keys of these sections of the [`reference`].
@@ -176,12 +169,8 @@ impl<'t> JsonNode<'t> {
             self.reject(expected, problems);
             return None;
         };
-        let numbered = array.elements.iter().enumerate();
-        Some(
-            numbered
-                .map(|(index, value)| self.child_at(value, format!("{}[{index}]", self.at.path)))
-                .collect(),
-        )
+        let child = |(index, value)| self.child_at(value, format!("{}[{index}]", self.at.path));
+        Some(array.elements.iter().enumerate().map(child).collect())
     }
 
     /// Returns the elements of an array, or else this value alone.
@@ -202,7 +191,7 @@ impl<'t> JsonNode<'t> {
         problems: &mut Problems,
     ) -> Option<()> {
         if found > most {
-            problems.error(&self.at, format!("found {found} {what}, expected at most {most}"));
+            problems.plain_error(&self.at, format!("found {found} {what}, expected at most {most}"));
             return None;
         }
         Some(())
@@ -327,7 +316,7 @@ pub(super) fn report_unknown_key(
         (None, Some(near)) => format!("did you mean `{near}`?"),
         (None, None) => format!("the keys here are {}", format_names(known.iter().copied())),
     };
-    problems.error_with_help(&key.at, format!("unknown key `{}`", abbreviate(key.value)), help);
+    problems.error(&key.at, format!("unknown key `{}`", abbreviate(key.value)), help);
     near
 }
 
@@ -352,7 +341,7 @@ impl<'t> Fields<'t> {
     /// Reports that a required key is missing, unless a typo of it has been reported.
     pub(super) fn report_missing(&self, key: &str, what: &str, help: String, problems: &mut Problems) {
         if !self.misspelled.contains(&key) {
-            problems.error_with_help(&self.at, format!("found no `{key}`, expected {what}"), help);
+            problems.error(&self.at, format!("found no `{key}`, expected {what}"), help);
         }
     }
 
@@ -375,7 +364,7 @@ impl<'t> Fields<'t> {
     ) -> Option<&JsonNode<'t>> {
         if let (Some(_), Some(second)) = (self.get(key), self.get(other)) {
             let message = format!("`{key}` and `{other}` are two spellings of one key; expected one of them");
-            problems.error_with_help(&second.at, message, "move everything under one of the two");
+            problems.error(&second.at, message, "move everything under one of the two");
         }
         self.get(key).or_else(|| self.get(other))
     }

@@ -177,7 +177,7 @@ fn read_root<T>(
     if text.len() > max_bytes {
         let mib = max_bytes >> 20;
         let message = format!("the file has {} bytes, expected at most {max_bytes} ({mib} MiB)", text.len());
-        problems.error_with_help(&start, message, "is this really a flip config?");
+        problems.error(&start, message, "is this really a flip config?");
         return None;
     }
     let root = match raw::parse(text) {
@@ -189,7 +189,7 @@ fn read_root<T>(
                 "servers" => "write at least {\"servers\": {\"web1\": {\"ip\": \"10.0.0.1\"}}}",
                 _ => "write at least {\"id\": \"web1\", \"bind\": \"10.0.0.1\"}",
             };
-            problems.error_with_help(&start, message, help);
+            problems.error(&start, message, help);
             return None;
         }
         Err(error) => {

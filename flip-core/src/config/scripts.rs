@@ -86,8 +86,7 @@ pub(crate) fn script_names_in(text: &str) -> ScriptNames {
             names.names.push(name);
         }
     };
-    let cluster = root.child("cluster");
-    let systems = cluster.and_then(|cluster| cluster.child("system").or_else(|| cluster.child("systems")));
+    let systems = root.descendant(&["cluster", "system"]);
     if let Some(Value::Object(systems)) = systems.map(|node| node.value) {
         for property in &systems.properties {
             let name = property.name.as_str();
@@ -105,10 +104,8 @@ pub(crate) fn script_names_in(text: &str) -> ScriptNames {
         add(used.name.value);
     }
     if let Some(Value::Array(plugins)) = root.child("plugins").map(|node| node.value) {
-        for plugin in &plugins.elements {
-            if let Some(name) = text_of(JsonNode::root(plugin)) {
-                add(name);
-            }
+        for name in plugins.elements.iter().map(JsonNode::root).filter_map(text_of) {
+            add(name);
         }
     }
     names
@@ -180,7 +177,7 @@ pub(super) struct ScriptUse {
 /// Returns the scripts under `post` and in checks of type `lua`.
 pub(super) fn find_uses(root: &JsonNode) -> Vec<ScriptUse> {
     let mut uses = Vec::new();
-    let Some(systems) = root.child("cluster").and_then(|cluster| cluster.child("system")) else {
+    let Some(systems) = root.descendant(&["cluster", "system"]) else {
         return uses;
     };
     let Value::Object(object) = systems.value else { return uses };
@@ -225,12 +222,10 @@ pub(super) fn check_uses(uses: &[ScriptUse], scripts: &[NamedScript], problems: 
             Some(ScriptFileStatus::Functions(functions))
                 if functions.iter().any(|given| given == function) => {}
             Some(ScriptFileStatus::Functions(functions)) => {
-                let message = format!(
-                    "script \"{}\" returns {}, expected a function `{function}`",
-                    abbreviate(&name.value),
-                    raw::format_names(functions.iter().map(String::as_str)),
-                );
-                problems.error(&name.at, message);
+                let found = abbreviate(&name.value);
+                let names = raw::format_names(functions.iter().map(String::as_str));
+                let message = format!("script \"{found}\" returns {names}, expected a function `{function}`");
+                problems.plain_error(&name.at, message);
             }
             other => reject_script(name, other, problems),
         }
@@ -238,22 +233,13 @@ pub(super) fn check_uses(uses: &[ScriptUse], scripts: &[NamedScript], problems: 
 }
 
 fn reject_script(name: &LocatedValue<String>, found: Option<ScriptFileStatus>, problems: &mut Problems) {
-    match found {
-        Some(ScriptFileStatus::Wrong(why)) => problems.error(&name.at, why.to_owned()),
-        Some(ScriptFileStatus::Missing(path)) => problems.error(
-            &name.at,
-            format!(
-                "found \"{}\", expected the name of a script; there is no {path}",
-                abbreviate(&name.value)
-            ),
-        ),
-        Some(ScriptFileStatus::Body | ScriptFileStatus::Functions(_)) | None => {
-            problems.error(
-                &name.at,
-                format!("found \"{}\", expected the name of a script", abbreviate(&name.value)),
-            );
-        }
-    }
+    let expected = format!("found \"{}\", expected the name of a script", abbreviate(&name.value));
+    let message = match found {
+        Some(ScriptFileStatus::Wrong(why)) => why.to_owned(),
+        Some(ScriptFileStatus::Missing(path)) => format!("{expected}; there is no {path}"),
+        Some(ScriptFileStatus::Body | ScriptFileStatus::Functions(_)) | None => expected,
+    };
+    problems.plain_error(&name.at, message);
 }
 
 /// Returns the file that was found under a name.
@@ -270,7 +256,7 @@ pub(super) fn check_lua(lua: &ParsedLua, scripts: &[NamedScript], problems: &mut
     for (at, name) in lua.plugins.iter().enumerate() {
         if lua.plugins[..at].iter().any(|other| other.value == name.value) {
             let message = format!("plugin \"{}\" is named twice", abbreviate(&name.value));
-            problems.error_with_help(&name.at, message, "remove one of the two");
+            problems.error(&name.at, message, "remove one of the two");
             continue;
         }
         match find(&name.value, scripts) {

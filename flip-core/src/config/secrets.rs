@@ -28,11 +28,8 @@ const SECRET_SUFFIXES: [&str; 10] = [
 pub fn secret_paths(source: &ConfigSource) -> Vec<Vec<String>> {
     let text = raw::without_bom(source.text);
     let Ok(Some(root)) = raw::parse(text) else { return Vec::new() };
-    find(&root)
-        .into_iter()
-        .filter(|(_, span)| &text[span.start..span.end] != "\"\"")
-        .map(|(path, _)| path)
-        .collect()
+    let secrets = find(&root).into_iter().filter(|(_, span)| &text[span.start..span.end] != "\"\"");
+    secrets.map(|(path, _)| path).collect()
 }
 
 /// Returns the key path and the span of each secret.

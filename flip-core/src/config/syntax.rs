@@ -85,7 +85,7 @@ pub(super) fn report(error: &ParseError, problems: &mut Problems) {
             (format!("found {found}, which is not JSON"), "remove it")
         }
     };
-    problems.error_with_help(&SourceLocation { span, path: String::new() }, message, help);
+    problems.error(&SourceLocation { span, path: String::new() }, message, help);
 }
 
 /// Returns the first character of the invalid part, and no more, because the part may contain the

@@ -185,10 +185,8 @@ fn warn_unused(parsed: &ParsedConfig, problems: &mut Problems) {
     }
     for server in parsed.servers.iter().filter(|server| server.member.systems.is_empty()) {
         if let Some(setting) = server.config.first() {
-            let message = format!(
-                "this has no effect: server `{}` takes part in no system",
-                abbreviate(&server.id.value)
-            );
+            let id = abbreviate(&server.id.value);
+            let message = format!("this has no effect: server `{id}` takes part in no system");
             problems.warning(&setting.key.at, message, "remove its `config`, or add `systems`");
         }
     }

@@ -105,11 +105,8 @@ impl<'a> TrialSwitchover<'a> {
     #[must_use]
     pub fn against_flip(&self) -> Vec<String> {
         let wrong = |item: &&&ItemStatus| active_holders(item).count() != 1;
-        self.items
-            .iter()
-            .filter(wrong)
-            .map(|item| format!("flip does not hold {} on exactly one server", item.item))
-            .collect()
+        let items = self.items.iter().filter(wrong);
+        items.map(|item| format!("flip does not hold {} on exactly one server", item.item)).collect()
     }
 
     /// Returns the items that flip does not yet hold on the same servers as the other tool.

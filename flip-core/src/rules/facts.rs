@@ -174,12 +174,8 @@ impl FactStore {
         let old = self.servers.insert(server, facts).unwrap_or_default();
         let new = &self.of(server).held;
         let state = |map: &BTreeMap<ItemId, (ItemState, Time)>, item| map.get(item).map(|(state, _)| *state);
-        let mut changes: ItemStateChanges = old
-            .held
-            .iter()
-            .filter(|(item, (was, _))| state(new, item) != Some(*was))
-            .map(|(item, (was, _))| (*item, Some(*was), state(new, item)))
-            .collect();
+        let held = old.held.iter().map(|(item, (was, _))| (*item, Some(*was), state(new, item)));
+        let mut changes: ItemStateChanges = held.filter(|(_, was, is)| was != is).collect();
         changes.extend(
             new.iter()
                 .filter(|(item, _)| !old.held.contains_key(item))

@@ -39,11 +39,7 @@ pub(super) fn read(node: &JsonNode, problems: &mut Problems) -> Option<ParsedMac
         && (given[0] & 1 != 0 || given == [0; 6])
     {
         let message = format!("found \"{}\", which is not the address of a host", abbreviate(&text.value));
-        problems.error_with_help(
-            &node.at,
-            message,
-            "the first byte must be even; 02:… is locally administered",
-        );
+        problems.error(&node.at, message, "the first byte must be even; 02:… is locally administered");
         return None;
     }
     Some(mac)
@@ -106,11 +102,7 @@ pub(in crate::config) fn assign(
                     format_mac(given),
                     policy::describe_location(first, problems),
                 );
-                problems.error_with_help(
-                    &mac.at,
-                    message,
-                    "give one of them another, or make them one group",
-                );
+                problems.error(&mac.at, message, "give one of them another, or make them one group");
                 continue;
             }
             taken.insert(given, &mac.at);
@@ -123,7 +115,7 @@ pub(in crate::config) fn assign(
         let mut numbers = (0..255u64).filter_map(|step| u8::try_from((id % 255 + step) % 255 + 1).ok());
         let Some(mac) = numbers.find_map(|n| Some(vrrp_mac(n)).filter(|mac| !taken.contains_key(mac))) else {
             let message = "found more than 255 items with virtual MAC addresses";
-            problems.error_with_help(at, message, "give the others an address each: \"mac\": \"02:…\"");
+            problems.error(at, message, "give the others an address each: \"mac\": \"02:…\"");
             return;
         };
         taken.insert(mac, at);

@@ -75,10 +75,7 @@ settings! {
 /// # Errors
 /// Returns the expectation, as a fragment that fits after "found …, expected ".
 pub fn parse_vip(text: &str) -> Result<IpNet, String> {
-    let (address, prefix) = match text.split_once('/') {
-        Some((address, prefix)) => (address, Some(prefix)),
-        None => (text, None),
-    };
+    let (address, prefix) = text.split_once('/').map_or((text, None), |(ip, prefix)| (ip, Some(prefix)));
     let example = "an IP address such as 192.168.0.1, 192.168.0.1/24 or fd00::1";
     let address: IpAddr = address.parse().map_err(|_| example.to_owned())?;
     if let Some(why) = unusable_reason(address) {
@@ -172,7 +169,7 @@ fn read_host_address(
     let why = unusable_reason(address).or(link_local.then_some("a link-local address"));
     if let Some(why) = why {
         let message = format!("found \"{address}\", which is {why}, expected {}", hints.expected);
-        problems.error_with_help(&node.at, message, hints.help);
+        problems.error(&node.at, message, hints.help);
         return None;
     }
     Some(node.spanned(address))
@@ -231,11 +228,7 @@ fn check_config(root: &JsonNode, path: &[&str], only_for_ip: bool, problems: &mu
     for JsonEntry { key, .. } in fields.all().iter().filter(|entry| !known.contains(&entry.key.value)) {
         let name = abbreviate(key.value);
         if let Some(near) = nearest(key.value, known.iter().copied()) {
-            problems.error_with_help(
-                &key.at,
-                format!("unknown key `{name}`"),
-                format!("did you mean `{near}`?"),
-            );
+            problems.error(&key.at, format!("unknown key `{name}`"), format!("did you mean `{near}`?"));
         } else {
             let help = format!("an ip system reads {}; remove this key", format_names(known.iter().copied()));
             problems.warning(&key.at, format!("`{name}` has no effect here"), help);
@@ -268,7 +261,7 @@ fn read_interface(node: &JsonNode, problems: &mut Problems) -> Option<Interface>
             bounds::INTERFACE
         )
     };
-    problems.error_with_help(&name.at, message, help);
+    problems.error(&name.at, message, help);
     None
 }
 
@@ -294,12 +287,9 @@ fn check_has_interface(parsed: &ParsedConfig, system: &ParsedSystem, problems: &
         return;
     }
     let name = abbreviate(&system.name.value);
-    let without: Vec<_> = parsed
-        .servers
-        .iter()
-        .filter(|server| takes_part(server, system) && !has_interface(&server.config))
-        .map(|server| server.id.value.as_str())
-        .collect();
+    let members = parsed.servers.iter().filter(|server| takes_part(server, system));
+    let without = members.filter(|server| !has_interface(&server.config));
+    let without: Vec<_> = without.map(|server| server.id.value.as_str()).collect();
     let Some(first) = without.first() else { return };
     let message = format!(
         "system `{name}` names no `interface` for {}, expected one for each server that takes part",
@@ -309,7 +299,7 @@ fn check_has_interface(parsed: &ParsedConfig, system: &ParsedSystem, problems: &
         "add \"config\": {{\"interface\": \"eth0\"}} to `{name}`, or to `{}` for that server alone",
         abbreviate(first)
     );
-    problems.error_with_help(&system.name.at, message, help);
+    problems.error(&system.name.at, message, help);
 }
 
 /// Reports the address of a server's daemon among the items, because the daemon would remove it
@@ -328,7 +318,7 @@ fn reject_server_address(
     let message = format!("found {address}, the address of server `{id}` itself, expected one that may move");
     let help = format!("remove it from `data`, or correct `ip` of `{id}`");
     if server.address.ip.iter().any(is_same) {
-        problems.error_with_help(at, message, help);
+        problems.error(at, message, help);
     } else {
         // Edits that add it are rejected, but a released config that has it stays valid.
         problems.dangling_reference(at, message, help);

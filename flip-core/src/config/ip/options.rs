@@ -72,7 +72,7 @@ pub(super) fn reject_in_group(fields: &Fields, problems: &mut Problems) {
         if let Some(node) = fields.get(key) {
             let message = format!("`{key}` applies to one address, but this is a group");
             let help = format!("write {{\"ip\": …, \"{key}\": …}} within the group");
-            problems.error_with_help(&node.at, message, help);
+            problems.error(&node.at, message, help);
         }
     }
 }
@@ -86,7 +86,7 @@ pub(super) fn check_scope(scope: &LocatedValue<Ipv4Scope>, net: IpNet, problems:
             let message = format!("found a scope for {net}, expected one for IPv4 addresses only");
             let help = "remove it: the scope of an IPv6 address is implied, and flip's are never a source \
                  address";
-            problems.error_with_help(&scope.at, message, help);
+            problems.error(&scope.at, message, help);
         }
         IpNet::V4(v4) if v4.prefix_len() < 32 => {
             let message = format!(
@@ -169,11 +169,9 @@ fn check_same_family(node: &JsonNode, address: IpAddr, of: IpNet, problems: &mut
     let same = address.is_ipv4() == of.addr().is_ipv4();
     if !same {
         let family = if of.addr().is_ipv4() { "an IPv4" } else { "an IPv6" };
-        let message = format!(
-            "found {address} beside {}, expected {family} address like that one",
-            abbreviate(&of.to_string())
-        );
-        problems.error(&node.at, message);
+        let other = abbreviate(&of.to_string());
+        let message = format!("found {address} beside {other}, expected {family} address like that one");
+        problems.plain_error(&node.at, message);
     }
     same
 }

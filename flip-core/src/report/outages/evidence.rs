@@ -178,11 +178,8 @@ impl<'a> OutageEvidence<'a> {
     fn extend_past_daemon_exit(&mut self) {
         for run in self.of_kind(EvidenceKind::Recording).collect::<Vec<_>>() {
             let (server, end) = (run.server, run.to);
-            let next = self
-                .of_kind_for_server(EvidenceKind::Recording, server)
-                .map(|next| next.from)
-                .filter(|from| *from >= end)
-                .min();
+            let recordings = self.of_kind_for_server(EvidenceKind::Recording, server);
+            let next = recordings.map(|next| next.from).filter(|from| *from >= end).min();
             let latest = next.unwrap_or(u64::MAX).min(end + ORPHAN_TTL_MS);
             let restarted = next.filter(|next| {
                 self.of_kind_for_server(EvidenceKind::NoDaemon, server)

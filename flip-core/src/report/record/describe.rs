@@ -3,10 +3,14 @@
 use std::borrow::Cow;
 
 use super::EventLevel::{Debug, Error, Info, Warning};
-use super::{Record, fractional_millis};
+use super::{EventLevel, Record, fractional_millis};
 use crate::base::event::{AbstainReason, CaseCause, Event, ItemState, Reason, Refusal};
 use crate::config::{Config, IsolationPolicy, format_mac};
 use crate::io::HookAction;
+
+fn plain(event: &'static str, level: EventLevel, text: impl Into<Cow<'static, str>>) -> Record {
+    Record { text: text.into(), ..Record::with_text(event, level, "") }
+}
 
 pub(super) fn site_record(name: &str, up: bool) -> Record {
     let record = match up {
@@ -21,8 +25,7 @@ pub(super) fn standby_record(text: String, is_fault: bool) -> Record {
         let text = "if a server dies, others can take its items again";
         return Record { on: Some(false), ..Record::with_text("standby", Info, text) };
     }
-    let record = Record::with_text("standby", if is_fault { Warning } else { Info }, "");
-    Record { text: Cow::Owned(text), on: Some(true), ..record }
+    Record { on: Some(true), ..plain("standby", if is_fault { Warning } else { Info }, text) }
 }
 
 pub(super) fn event_record(event: &Event, config: &Config) -> Record {
@@ -87,7 +90,6 @@ pub(crate) fn describe_clock_drift(ppm: i64) -> String {
 
 /// Returns the record of an event about members.
 fn member_record(event: &Event, config: &Config) -> Record {
-    let plain = Record::with_text;
     match event {
         Event::Started { generation } => {
             let record = plain("started", Info, "started").with_server(config, config.me);
@@ -129,8 +131,7 @@ fn member_record(event: &Event, config: &Config) -> Record {
         Event::ClockDiffers { server, ppm } => {
             let text =
                 format!("its clock runs {}, which is more than leases allow", describe_clock_drift(*ppm));
-            let text = Cow::Owned(text);
-            Record { text, ..plain("clock_differs", Warning, "").with_server(config, *server) }
+            plain("clock_differs", Warning, text).with_server(config, *server)
         }
         Event::Transport { server, transport, blocked } => {
             let spec = &config.servers[*server];
@@ -139,22 +140,15 @@ fn member_record(event: &Event, config: &Config) -> Record {
             } else {
                 (Info, transport.open(&spec.id, spec.addr))
             };
-            let record = plain("transport", level, "").with_server(config, *server);
-            Record {
-                text: Cow::Owned(text),
-                on: Some(*blocked),
-                address: Some(spec.addr.to_string()),
-                ..record
-            }
+            let record = plain("transport", level, text).with_server(config, *server);
+            Record { on: Some(*blocked), address: Some(spec.addr.to_string()), ..record }
         }
         Event::ConfigDiffers { server } => {
             let text = "runs a different config: it may place items differently; if its servers or quorum \
                         differ, its votes do not count";
             plain("config_differs", Error, text).with_server(config, *server)
         }
-        Event::ConfigChanged { what } => {
-            Record { text: Cow::Owned(format!("new config: {what}")), ..plain("config_changed", Info, "") }
-        }
+        Event::ConfigChanged { what } => plain("config_changed", Info, format!("new config: {what}")),
         Event::Outcast => {
             let text = "this server is no longer in the config: it releases all items and leaves the cluster";
             plain("outcast", Warning, text)
@@ -186,7 +180,6 @@ fn member_record(event: &Event, config: &Config) -> Record {
 
 /// Returns the record of an event of failure detection.
 fn case_record(event: &Event, config: &Config) -> Record {
-    let plain = Record::with_text;
     match event {
         Event::CaseOpened { server, cause } => {
             let record = plain("case_opened", Debug, "case opened").with_server(config, *server);
@@ -213,7 +206,6 @@ fn case_record(event: &Event, config: &Config) -> Record {
 
 /// Returns the record of an event about an item.
 fn item_record(event: &Event, config: &Config) -> Record {
-    let plain = Record::with_text;
     match event {
         Event::Item { item, from, to, reason } => {
             let record = match to {
@@ -286,7 +278,7 @@ fn item_record(event: &Event, config: &Config) -> Record {
                     "item may still be on that server, so no other server takes it; make sure that it is \
                      released, then run: flip confirm-released {name}"
                 );
-                Record { text: Cow::Owned(text), ..plain("unclean", Error, "") }
+                plain("unclean", Error, text)
             } else {
                 plain("unclean", Info, "item is released there")
             };
@@ -315,7 +307,6 @@ fn item_record(event: &Event, config: &Config) -> Record {
 
 /// Returns the record of an event about the catalog.
 fn catalog_record(event: &Event, config: &Config) -> Record {
-    let plain = Record::with_text;
     match event {
         Event::CatalogFile { version, from, ended } => {
             let text = "this version of the config file applies to all servers now";
@@ -343,7 +334,6 @@ fn catalog_record(event: &Event, config: &Config) -> Record {
 
 /// Returns the record of an event about items on the network.
 fn network_record(event: &Event, config: &Config) -> Record {
-    let plain = Record::with_text;
     match event {
         Event::Reannounced { item } => plain("reannounced", Info, "announced again").with_item(config, *item),
         Event::Kept { item } => {
@@ -392,23 +382,19 @@ fn network_record(event: &Event, config: &Config) -> Record {
 
 /// Returns the record of an event about this process.
 fn process_record(event: &Event) -> Record {
-    let plain = Record::with_text;
     match event {
         Event::Reloaded { result: Ok(what) } => {
-            let text = Cow::Owned(format!("reloaded: {what}"));
-            Record { text, on: Some(true), ..plain("reloaded", Info, "") }
+            Record { on: Some(true), ..plain("reloaded", Info, format!("reloaded: {what}")) }
         }
         Event::Reloaded { result: Err(why) } => {
-            let text = Cow::Owned(format!("not reloaded: {why}"));
-            Record { text, on: Some(false), ..plain("reloaded", Error, "") }
+            Record { on: Some(false), ..plain("reloaded", Error, format!("not reloaded: {why}")) }
         }
         Event::Asked { by, from, what, result } => {
             let (level, text) = match result {
                 Ok(done) => (Info, format!("request done: {done}")),
                 Err(why) => (Warning, format!("request failed: {why}")),
             };
-            let record =
-                Record { text: Cow::Owned(text), on: Some(result.is_ok()), ..plain("asked", level, "") };
+            let record = Record { on: Some(result.is_ok()), ..plain("asked", level, text) };
             let action = Some(Cow::Owned(what.clone()));
             Record { by: Some(by.clone()), address: Some(from.clone()), action, ..record }
         }

@@ -57,8 +57,7 @@ pub(super) fn draw(case: &mut SimCase) {
             some.sort_unstable();
             some
         };
-        let (mut own, next) =
-            (Limits { servers: some(3), ..Limits::default() }, some(2));
+        let (mut own, next) = (Limits { servers: some(3), ..Limits::default() }, some(2));
         own.next = next;
         if at > 0 && rng.random_ratio(1, 3) {
             own.apart.push(rng.random_range(0..at));

@@ -69,9 +69,9 @@ fn code_and_docs_use_the_terms_of_the_field() {
     assert_no_line(&files, |line| {
         let line = line.to_lowercase();
         let comment = line.split_once("//").map_or("", |(_, comment)| comment);
-        let (word, better) = BANNED.iter().find(|(word, _)| {
-            has_word(if RELEASED_NAMES.contains(word) { comment } else { &line }, word)
-        })?;
+        let (word, better) = BANNED
+            .iter()
+            .find(|(word, _)| has_word(if RELEASED_NAMES.contains(word) { comment } else { &line }, word))?;
         Some(format!("write \"{better}\" for \"{word}\""))
     });
 }

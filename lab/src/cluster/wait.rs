@@ -62,8 +62,11 @@ impl Cluster {
             watches.push((n, watch));
         }
         loop {
+            // One status of each daemon in turn: a daemon ends a stream that nobody reads.
+            let mut any_arrived = false;
             for (n, watch) in &mut watches {
-                while let Some(status) = watch.take().with_context(|| format!("{} is gone", name(*n)))? {
+                if let Some(status) = watch.take().with_context(|| format!("{} is gone", name(*n)))? {
+                    any_arrived = true;
                     last.insert(*n, status);
                     // Every status counts, even if the next one follows at once.
                     if last.len() == daemons.len() && wanted(last) {
@@ -74,6 +77,9 @@ impl Cluster {
             let left = end.saturating_duration_since(Instant::now());
             if left.is_zero() {
                 bail!("it did not come to that");
+            }
+            if any_arrived {
+                continue;
             }
             let mut fds: Vec<_> = watches.iter().map(|(_, w)| PollFd::new(w, PollFlags::IN)).collect();
             match poll(&mut fds, Some(&Timespec::try_from(left)?)) {

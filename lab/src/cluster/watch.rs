@@ -1,6 +1,6 @@
 //! Reads the status of a daemon from its Unix socket.
 
-use std::io::{ErrorKind, Read as _, Write as _};
+use std::io::{BufRead as _, BufReader, ErrorKind, Write as _};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
@@ -17,7 +17,7 @@ const PATIENCE: Duration = Duration::from_secs(60);
 /// The status of a daemon: the current one, and every later one.
 #[derive(Debug)]
 pub struct Watch {
-    stream: UnixStream,
+    stream: BufReader<UnixStream>,
     /// The bytes after the last complete line.
     pending: Vec<u8>,
     /// True once the head of the answer has been read.
@@ -42,7 +42,7 @@ impl Watch {
         let mut stream = UnixStream::connect(socket)?;
         write!(stream, "GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n")?;
         stream.set_nonblocking(true)?;
-        Ok(Self { stream, pending: Vec::new(), begun: false })
+        Ok(Self { stream: BufReader::new(stream), pending: Vec::new(), begun: false })
     }
 
     /// Returns the next status if it has arrived already.
@@ -51,30 +51,26 @@ impl Watch {
     /// When the daemon closed the connection, or sent something else.
     pub fn take(&mut self) -> anyhow::Result<Option<Status>> {
         loop {
-            if let Some(end) = self.pending.iter().position(|byte| *byte == b'\n') {
-                let line: Vec<_> = self.pending.drain(..=end).collect();
-                if !self.begun {
-                    self.begun = line == b"\r\n";
-                    continue;
-                }
-                let line = line.strip_prefix(b"data: ").unwrap_or(&line);
-                // These lines separate events, and show that the stream is alive.
-                if line == b"\n" || line.starts_with(b":") {
-                    continue;
-                }
-                let status = serde_json::from_slice(line);
-                return status
-                    .with_context(|| format!("this is no status: {}", String::from_utf8_lossy(line)))
-                    .map(Some);
-            }
-            let mut buffer = [0; 16 * 1024];
-            match self.stream.read(&mut buffer) {
-                Ok(0) => bail!("the daemon closed its socket"),
-                Ok(length) => self.pending.extend_from_slice(&buffer[..length]),
+            match self.stream.read_until(b'\n', &mut self.pending) {
+                Ok(_) if self.pending.ends_with(b"\n") => {}
+                Ok(_) => bail!("the daemon closed its socket"),
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(None),
-                Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) => return Err(error).context("cannot read from the daemon"),
             }
+            let line = std::mem::take(&mut self.pending);
+            if !self.begun {
+                self.begun = line == b"\r\n";
+                continue;
+            }
+            let line = line.strip_prefix(b"data: ").unwrap_or(&line);
+            // These lines separate events, and show that the stream is alive.
+            if line == b"\n" || line.starts_with(b":") {
+                continue;
+            }
+            let status = serde_json::from_slice(line);
+            return status
+                .with_context(|| format!("this is no status: {}", String::from_utf8_lossy(line)))
+                .map(Some);
         }
     }
 
@@ -92,7 +88,7 @@ impl Watch {
             if left.is_zero() {
                 return Ok(None);
             }
-            wait_readable(self.stream.as_fd(), left)?;
+            wait_readable(self.as_fd(), left)?;
         }
     }
 }
@@ -108,6 +104,6 @@ impl Iterator for Watch {
 
 impl AsFd for Watch {
     fn as_fd(&self) -> BorrowedFd<'_> {
-        self.stream.as_fd()
+        self.stream.get_ref().as_fd()
     }
 }

@@ -108,10 +108,6 @@ renamed_items! {
     }
     wire_replay = wire::replay { ReplayWindow as Window }
     wire_ring = wire::ring { KeyRing as Ring, RingStamp as Stamp }
-    wire_seal = wire::seal {
-        HEADER_LEN as HEADER, NEXT_WIRE_VERSION as NEXT_WIRE, PacketHeader as Header, PacketSealer as Seals,
-        WIRE_VERSION as WIRE,
-    }
 }
 
 pub(crate) mod root {
@@ -230,6 +226,16 @@ pub(crate) mod wire {
     moved_modules! {
         pieces = wire::fragments { Fragment as Piece, FragmentRequest as MorePieces }
     }
+}
+
+pub(crate) mod wire_seal {
+    #[cfg(any(test, feature = "sim"))]
+    #[doc(hidden)]
+    pub use crate::wire::seal::NEXT_WIRE_VERSION as NEXT_WIRE;
+    #[doc(hidden)]
+    pub use crate::wire::seal::{
+        HEADER_LEN as HEADER, PacketHeader as Header, PacketSealer as Seals, WIRE_VERSION as WIRE,
+    };
 }
 
 /// Released methods, which call their successors.

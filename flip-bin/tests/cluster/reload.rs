@@ -126,7 +126,8 @@ fn scripts_are_read_again_all_or_none() {
     one.plugin("4");
     one.local.signal(0, Signal::HUP).unwrap();
     let done = "reloaded: 2 of 2 scripts changed: job, watch; plugins started again: watch";
-    wait("the log says so", || one.local.log(0).contains(done));
+    // The first reload has logged the same line.
+    wait("the log says so", || one.local.log(0).matches(done).count() == 2);
     one.write("well", "");
     wait("the new hook runs", || one.notes("notes") == "alive 1\ndown 2\nalive 3\n");
 

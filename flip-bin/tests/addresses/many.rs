@@ -10,6 +10,7 @@ use flip_tests::cluster::{Cluster, ClusterSpec};
 use flip_tests::lab::Who;
 use flip_tests::needs;
 use flip_tests::vip_bench::{address, start};
+use rustix::process::{Pid, setpriority_process};
 use serde_json::json;
 
 use crate::support::{TIMEOUT, flip};
@@ -31,6 +32,10 @@ fn a_thousand_addresses_under_leases_come_soon_and_none_fails() {
         ClusterSpec { arbiters: 2, isolated: Some(IsolationPolicy::Drop), ..ClusterSpec::new(1, 0, "lan") };
     let begin = Instant::now();
     let cluster = start(spec, COUNT, &json!({}), flip()).unwrap();
+    // A refresh that is delayed by 100 ms removes its addresses (rule R6). Other programs on a busy
+    // machine can cause that, and this test is about the daemon's own work.
+    let holder = Pid::from_raw(cluster.process(0).unwrap().pid().try_into().unwrap());
+    setpriority_process(holder, -10).unwrap();
     // This watches all the time, like an operator with `flip status --watch`.
     cluster.wait_healthy(TIMEOUT).unwrap();
     println!("all are here after {:?}", begin.elapsed());

@@ -438,10 +438,7 @@ fn describe(error: &tokio_postgres::Error) -> String {
         return format!("{} ({})", db_error.message(), db_error.code().code());
     }
     match error.source() {
-        Some(cause) => {
-            let text = cause.to_string();
-            text.split(" (os error").next().unwrap_or_default().to_owned()
-        }
+        Some(cause) => describe_os_error(cause),
         None => error.to_string(),
     }
 }

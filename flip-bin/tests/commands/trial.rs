@@ -178,8 +178,8 @@ fn there_and_back(spec: &Spec) {
 }
 
 /// Two addresses with different homes. The hosts start one after the other, so their priorities are
-/// far apart: if two become master at the same moment, the loser's gratuitous ARP may come last, and
-/// keepalived corrects that only five seconds later.
+/// far apart: if two become master at the same moment, the loser's gratuitous ARP may come last,
+/// and keepalived corrects that only five seconds later.
 fn two_homes() -> Spec {
     Spec { vips: 2, priority_step: 100, ..Spec::default() }
 }

@@ -1,7 +1,8 @@
 //! The Internet checksum (RFC 1071) of IPv4 headers, ICMP and TCP.
 
-/// Returns the checksum of the concatenated `parts`, such as a pseudo-header and a message. Only the
-/// last part may have an odd length. The result is zero for data that contains its correct checksum.
+/// Returns the checksum of the concatenated `parts`, such as a pseudo-header and a message. Only
+/// the last part may have an odd length. The result is zero for data that contains its correct
+/// checksum.
 pub(crate) fn internet_checksum(parts: &[&[u8]]) -> u16 {
     let words = parts.iter().flat_map(|part| part.chunks(2));
     let words = words.map(|word| u16::from_be_bytes([word[0], word.get(1).copied().unwrap_or(0)]));

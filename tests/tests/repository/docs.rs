@@ -9,7 +9,8 @@ use std::path::{Path, PathBuf};
 use flip_core::config::reference::{ConfigSection, sections};
 use flip_core::config::{self, ConfigOverrides, ConfigSource, Profile};
 
-const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
+use super::ROOT;
+
 const CONFIGURATION: &str = "docs/configuration.md";
 /// If this variable is set, the test writes the generated parts into the docs.
 const WRITE: &str = "FLIP_WRITE_DOCS";

@@ -123,7 +123,8 @@ impl Folder {
             for import in imports(product, &module) {
                 found += 1;
                 let Some([used, ..]) = import.strip_prefix(self.path) else { continue };
-                // The simulator replaces the cipher and reads tables; aliases point back to their module.
+                // The simulator replaces the cipher and reads tables. Aliases point back to their
+                // module.
                 if [name, "sim", "aliases"].contains(used) {
                     continue;
                 }
@@ -137,7 +138,8 @@ impl Folder {
     }
 }
 
-/// Returns the paths in the code of `module` that begin with `crate` or `super`, from the crate's root.
+/// Returns the paths in the code of `module` that begin with `crate` or `super`, from the
+/// crate's root.
 fn imports<'a>(text: &'a str, module: &[&'a str]) -> Vec<Vec<&'a str>> {
     let is_path = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == ':';
     let mut paths = Vec::new();

@@ -6,6 +6,7 @@ use std::time::Duration;
 use crate::base::event::ItemState;
 use crate::base::id::ItemRef;
 use crate::base::time::Time;
+use crate::node::items::base::LowerLayers;
 use crate::node::parts::NodeParts;
 use crate::sim::trace::TraceDigest;
 
@@ -35,17 +36,13 @@ impl NodeParts {
     /// nothing.
     pub(crate) fn fingerprint(&self) -> u64 {
         let mut trace = TraceDigest::default();
-        (
-            self.base.cx.generation,
-            self.base.members.has_quorum,
-            &self.base.gossip.sync,
-            self.base.members.last_heard_and_broadcasts(),
-        )
+        let LowerLayers { cx, members, gossip, .. } = &self.base;
+        (cx.generation, members.has_quorum, &gossip.sync, members.last_heard_and_broadcasts())
             .hash(&mut trace);
-        (self.base.members.ballots(), &self.base.members.leaving, &self.base.members.cases).hash(&mut trace);
+        (members.ballots(), &members.leaving, &members.cases).hash(&mut trace);
         self.items.table.trace(&mut trace);
-        trace.word(self.base.members.view.digest());
-        trace.word(self.base.gossip.facts.digest());
+        trace.word(members.view.digest());
+        trace.word(gossip.facts.digest());
         trace.digest()
     }
 
@@ -97,10 +94,7 @@ impl NodeParts {
 
     /// True if no item is here.
     pub(crate) fn holds_nothing(&self) -> bool {
-        self.base
-            .cx
-            .item_refs()
-            .all(|at| self.items.item_state(at).0 == crate::base::event::ItemState::Standby)
+        self.base.cx.item_refs().all(|at| self.items.item_state(at).0 == ItemState::Standby)
     }
 
     /// Returns whether the cluster continues without this server.

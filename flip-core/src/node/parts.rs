@@ -186,7 +186,7 @@ impl NodeParts {
             NodeTimer::Flags => gossip.send_flags(cx, members),
             NodeTimer::ScriptFacts => gossip.send_script_facts_to_all(cx, members),
             NodeTimer::Keys => gossip.retransmit_ring(cx, members),
-            NodeTimer::RetireKeys => cx.retire_keys(),
+            NodeTimer::RetireKeys => cx.channel.seals.retire(),
             NodeTimer::Fragments => cx.run_fragment_timer(),
             NodeTimer::Digest => {
                 if let Some(server) = gossip.on_digest_timer(cx, members) {
@@ -212,7 +212,8 @@ impl NodeParts {
             }
             NodeTimer::DropLeftovers => replica.run_adoption_timer(base, items),
             NodeTimer::Catalog => {
-                replica.retransmit_catalog(base);
+                replica.retransmit_pushes(base);
+                replica.drive_pull(base);
                 self.adopt_due_config();
                 self.replica.continue_catalog(&mut self.base);
             }
@@ -226,8 +227,7 @@ impl NodeParts {
         }
     }
 
-    /// Runs a command and answers it. Script facts, key changes and edits are answered by their
-    /// parts.
+    /// Runs a command and answers it. Key changes and edits are answered later, by their parts.
     fn on_command(&mut self, asker: u64, command: &Command) {
         let Self { base, items, replica } = self;
         let LowerLayers { cx, members, gossip, .. } = base;
@@ -238,11 +238,13 @@ impl NodeParts {
             Command::ConfirmReleased { item } => gossip.confirm_released(cx, members, item),
             Command::SetFact { key, value } => {
                 let fact = ScriptFactUpdate::Fact { key: key.clone(), value: value.clone() };
-                return gossip.on_script_fact_update(cx, members, asker, fact);
+                let result = gossip.apply_script_fact_update(cx, members, fact);
+                return cx.complete_command(asker, result);
             }
             Command::SetActive { active, reason } => {
                 let active = ScriptFactUpdate::Active { active: *active, reason: reason.clone() };
-                return gossip.on_script_fact_update(cx, members, asker, active);
+                let result = gossip.apply_script_fact_update(cx, members, active);
+                return cx.complete_command(asker, result);
             }
             Command::Retry { item } => items.retry(base, item),
             Command::Reloaded { result } => {
@@ -295,7 +297,7 @@ impl NodeParts {
             Err(_) => None,
         };
         if let (Some(path), Some(arrival)) = (path, arrival) {
-            if cx.channel.paths.on_datagram((from, path), arrival, cx.now) {
+            if cx.channel.paths.on_datagram(from, path, arrival, cx.now) {
                 cx.send_path_report(from);
             }
             if arrival == DatagramArrival::Duplicate {
@@ -331,13 +333,16 @@ impl NodeParts {
             return Ok(());
         }
         let hello = message::hello(body);
-        let proof = match hello.filter(|_| status != SessionStatus::Duplicate) {
-            Some(hello) => cx.channel.sessions.verify_proof(header, &hello, Some(from), cx.now),
-            None => ProofOutcome::Unchanged,
+        let proof = match hello {
+            Some(hello) if status != SessionStatus::Duplicate => {
+                cx.channel.sessions.verify_proof(header, &hello, Some(from), cx.now)
+            }
+            _ => ProofOutcome::Unchanged,
         };
         let proved = !matches!(proof, ProofOutcome::Unchanged);
         if proved {
-            cx.forget_keys(server);
+            // Another process runs there, which may have other keys.
+            cx.channel.keys.peer_keys.remove(&server);
             self.replica.clear_in_sync(cx, server);
         }
         if let ProofOutcome::DuplicateDaemon { second, from } = proof {
@@ -464,10 +469,7 @@ impl NodeParts {
             },
             Message::MorePieces(request) => cx.on_fragment_request(server, request),
             Message::Level(version) => members.on_feature_version(cx, server, version),
-            Message::Ways(report) => {
-                let addr = cx.addr_of(server);
-                cx.channel.paths.on_report(addr, report);
-            }
+            Message::Ways(report) => cx.channel.paths.on_report(cx.addr_of(server), report),
             // A datagram is too short for these.
             Message::State(_) | Message::Exchange(_) => {}
             // These were handled when the datagram was opened.
@@ -488,7 +490,7 @@ impl NodeParts {
             let path = base.cx.open_stream_path(header.server);
             if self.on_decrypted(from, data.len(), &header, status, &body).is_ok() {
                 let cx = &mut self.base.cx;
-                if cx.channel.paths.on_datagram((from, path), first_arrival(&body), cx.now) {
+                if cx.channel.paths.on_datagram(from, path, first_arrival(&body), cx.now) {
                     cx.send_path_report(from);
                 }
             }
@@ -516,7 +518,7 @@ impl NodeParts {
         }
         if let Some((server, message)) = members.open_frame(cx, data) {
             members.on_stream_succeeded(cx, server, data.len());
-            cx.on_stream_response(server, message.kind());
+            cx.channel.long_messages.end_request(server, message.kind());
             self.on_response(server, message);
         }
     }
@@ -678,8 +680,7 @@ impl NodeParts {
         let LowerLayers { cx, members, gossip, .. } = &mut self.base;
         match output {
             SwimOutput::Send(peer, data) => {
-                let to = cx.config.server_index(peer.id).filter(|to| *to != cx.config.me);
-                if let Some(to) = to {
+                if let Some(to) = cx.config.server_index(peer.id).filter(|to| *to != cx.config.me) {
                     cx.send(to, &Message::Swim(data));
                     if gossip.take_piggyback_digest(members, to) {
                         self.send_digest(to);

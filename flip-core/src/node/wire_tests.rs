@@ -538,7 +538,10 @@ fn a_rewritten_port_is_heard_and_named() {
     }
     assert!(lan.refused.is_empty() && (0..3).all(|n| lan.duplicates(n) == 0), "{:?}", lan.events);
     let hints = lan.nodes[1].1.status(lan.now).hints;
-    let named = format!("messages of server a come from port 50123 instead of port {}", inside.port());
+    let named = format!(
+        "messages from server a are accepted, but come from port 50123 instead of port {}",
+        inside.port()
+    );
     assert!(matches!(&hints[..], [one] if one.starts_with(&named)), "{hints:?}");
 }
 
@@ -560,7 +563,7 @@ fn the_address_that_datagrams_were_sealed_for_is_found() {
         lan.feed(0, Input::Datagram { from: b, data: &data });
     }
     let hints = lan.nodes[0].1.status(lan.now).hints;
-    let named = format!("were sent to port 40000 and arrive at port {}", here.port());
+    let named = format!("were sent to port 40000 but arrived on port {}", here.port());
     assert!(hints.iter().any(|hint| hint.contains(&named)), "{hints:?}");
 }
 
@@ -730,9 +733,11 @@ fn a_wrong_key_is_hinted_at() {
     let hints = lan.nodes[0].1.status(lan.now).hints;
     assert_eq!(
         hints,
-        ["datagrams from 127.0.0.1 (server d) do not open: its key or cluster_id differs from this \
-          server's; copy the key file of a server that works (on a first install, of any) to those with another key, and \
-          restart them"]
+        [
+            "datagrams from 127.0.0.1 (server d) cannot be decrypted: key or cluster_id mismatch; copy the key \
+          file of a working server (any server in a new cluster) to the servers with a different key, and \
+          restart them"
+        ]
     );
     assert_eq!(lan.nodes[d].1.status(lan.now).hints.len(), 3, "and on the other side");
     assert!(lan.count(0, Refusal::Cluster) > 2);

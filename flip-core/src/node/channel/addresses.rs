@@ -106,7 +106,7 @@ impl Ctx {
         if at == self.config.servers[server].addr {
             self.channel.addresses.observed.remove(&server);
         } else {
-            // A host name stays in the config. Whoever runs the DNS changes its address.
+            // A host name stays in the config: its address has to be changed in DNS.
             let is_named = self.config.servers[server].host.is_some();
             let moved = self.channel.sessions.is_live(server) && !is_named;
             let observed = ObservedAddress { addr: at, moved, reported: false };
@@ -140,15 +140,15 @@ impl Ctx {
             let (id, addr) = (&self.config.servers[server].id, self.config.servers[server].addr);
             let has_moved = at.ip() != addr.ip();
             let edit = Edit::set_server_address(id, at);
-            let hint =
-                OperatorHint::new(format!("server {id} listens at {at}, and the config has {addr} for it"));
+            let hint = OperatorHint::new(format!("server {id} listens on {at}, but is configured as {addr}"));
             let correct = Command::from_edits(vec![edit], false);
             if has_moved {
-                hint.run(StepPrecondition::Moved(id.clone(), at), correct)
-                    .act(format!("if {addr} is right, give its host that address, and restart the daemon"))
+                hint.run(StepPrecondition::Moved(id.clone(), at), correct).act(format!(
+                    "if {addr} is correct, assign that address to the host and restart the daemon"
+                ))
             } else {
                 hint.step(HintStep::Restart(id.clone()))
-                    .run(StepPrecondition::Wish(format!("if {at} is right")), correct)
+                    .run(StepPrecondition::Wish(format!("if {at} is correct")), correct)
             }
         };
         let has_literal_address = |server: usize| self.config.servers[server].host.is_none();

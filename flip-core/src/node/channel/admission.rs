@@ -10,6 +10,8 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
+use rand::RngExt;
+
 use crate::base::coverage::reached;
 use crate::base::event::{Event, Refusal};
 use crate::base::limits;
@@ -17,6 +19,7 @@ use crate::base::time::Time;
 use crate::config::Config;
 use crate::config::index_map::IndexMap;
 use crate::node::channel::ctx::Ctx;
+use crate::node::channel::outbox::encode;
 use crate::node::channel::sessions::{SessionStatus, pass_rate_limit};
 use crate::wire::message::{self, DuplicateNotice, Hello, Message};
 use crate::wire::seal::{OVERHEAD, PacketHeader};
@@ -25,7 +28,7 @@ use crate::wire::seal::{OVERHEAD, PacketHeader};
 pub(crate) const UNDECRYPTABLE_HINT_THRESHOLD: u32 = 3;
 
 /// The refused datagrams: how many, and from which servers.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct RefusedDatagrams {
     /// By position in `Refusal::ALL`: the number of datagrams, and when the last one was reported.
     counts: [(u64, Option<Time>); Refusal::ALL.len()],
@@ -38,8 +41,8 @@ pub(crate) struct RefusedDatagrams {
     duplicate_reported_at: Option<Time>,
 }
 
-/// Datagrams of one server that did not open.
-#[derive(Debug)]
+/// Datagrams of one server that could not be decrypted.
+#[derive(Clone, Copy, Debug)]
 pub(crate) struct UndecryptableDatagrams {
     pub(crate) reason: Refusal,
     pub(crate) count: u32,
@@ -48,15 +51,6 @@ pub(crate) struct UndecryptableDatagrams {
 }
 
 impl RefusedDatagrams {
-    pub(crate) fn new() -> Self {
-        Self {
-            counts: [(0, None); Refusal::ALL.len()],
-            undecryptable: BTreeMap::new(),
-            seen_at_other_address: BTreeMap::new(),
-            duplicate_reported_at: None,
-        }
-    }
-
     /// Returns the number of refused datagrams, by position in `Refusal::ALL`.
     pub(crate) fn by_reason(&self) -> [u64; Refusal::ALL.len()] {
         self.counts.map(|(count, _)| count)
@@ -73,8 +67,7 @@ impl RefusedDatagrams {
         self.undecryptable.contains_key(&server) || self.seen_at_other_address.contains_key(&server)
     }
 
-    /// Returns whether such datagrams came recently, so that the server runs, whatever is wrong
-    /// with them.
+    /// Returns whether such datagrams came recently. They show that the server is running.
     pub(crate) fn has_recent_from(&self, server: usize, now: Time) -> bool {
         let undecryptable = self.undecryptable.get(&server).map(|undecryptable| undecryptable.last_at);
         let elsewhere = self.seen_at_other_address.get(&server).map(|(_, last, _)| *last);
@@ -83,11 +76,8 @@ impl RefusedDatagrams {
 
     /// Returns the number of refused datagrams for each reason that occurred.
     pub(crate) fn counts(&self) -> BTreeMap<String, u64> {
-        let counts = Refusal::ALL.iter().zip(self.counts);
-        counts
-            .filter(|(_, (count, _))| *count > 0)
-            .map(|(why, (count, _))| (format!("{why:?}").to_lowercase(), count))
-            .collect()
+        let occurred = Refusal::ALL.iter().zip(self.by_reason()).filter(|(_, count)| *count > 0);
+        occurred.map(|(why, count)| (format!("{why:?}").to_lowercase(), count)).collect()
     }
 
     /// Counts a refused datagram. Returns true if it is to be reported.
@@ -105,7 +95,7 @@ impl RefusedDatagrams {
         let fresh = UndecryptableDatagrams { reason: why, count: 0, first_at: now, last_at: now };
         let entry = self.undecryptable.entry(server).or_insert(fresh);
         if now.since(entry.last_at) > limits::HINT_TTL || entry.reason != why {
-            *entry = UndecryptableDatagrams { reason: why, count: 0, first_at: now, last_at: now };
+            *entry = fresh;
         }
         entry.count = entry.count.saturating_add(1);
         entry.last_at = now;
@@ -114,10 +104,8 @@ impl RefusedDatagrams {
     /// Returns whether so many datagrams from an address did not open that the operator gets a
     /// hint.
     pub(crate) fn exceeds_hint_threshold(&self, config: &Config, from: SocketAddr) -> bool {
-        let server = config.servers.speaking_from(from);
-        server
-            .and_then(|server| self.undecryptable.get(&server))
-            .is_some_and(|entry| entry.count >= UNDECRYPTABLE_HINT_THRESHOLD)
+        let entry = config.servers.speaking_from(from).and_then(|server| self.undecryptable.get(&server));
+        entry.is_some_and(|entry| entry.count >= UNDECRYPTABLE_HINT_THRESHOLD)
     }
 }
 
@@ -165,9 +153,8 @@ impl Ctx {
             let known_ms = u32::try_from(known.as_millis()).unwrap_or(u32::MAX).max(1);
             let other = self.addr_of(server);
             self.reply_now(at, &Message::Duplicate(DuplicateNotice { session, known_ms, other }), header);
-            let mut body = Vec::new();
-            Message::Duplicate(DuplicateNotice { session: first, known_ms: 0, other: at }).encode(&mut body);
-            self.seal_and_send(server, body);
+            let notice = DuplicateNotice { session: first, known_ms: 0, other: at };
+            self.seal_and_send(server, encode(&Message::Duplicate(notice)));
         }
     }
 
@@ -178,8 +165,7 @@ impl Ctx {
 
     /// Sends a message to an address in a datagram of its own, bypassing the outbox.
     pub(super) fn send_now(&mut self, to: SocketAddr, message: &Message, wire: u8, key: u8) {
-        let mut body = Vec::new();
-        message.encode(&mut body);
+        let mut body = encode(message);
         message::pad(&mut body);
         let random = self.random_number();
         let data = self.channel.seals.seal(to, wire, key, &body, random);
@@ -263,7 +249,7 @@ impl Ctx {
         if self.channel.sessions.admit_challenge(server, self.now) {
             let proof = hello.map_or([0; 8], |hello| hello.challenge);
             // An earlier session of the sender may have proven itself, but not this one.
-            let random = rand::RngExt::random(&mut self.rng);
+            let random = self.rng.random();
             let challenge = self.channel.sessions.challenge(server, random, self.now);
             let hello = Hello { challenge, proof, wire: self.channel.seals.newest() };
             self.reply_now(addr, &Message::Hello(hello), header);
@@ -286,7 +272,7 @@ impl Ctx {
         let bind = |number: [u8; 8]| bind_to_address(number, at);
         let answer = hello.map(|hello| Hello { proof: bind(hello.proof), ..hello });
         if !self.channel.sessions.verify_other_address(header, answer, self.now) {
-            let random = rand::RngExt::random(&mut self.rng);
+            let random = self.rng.random();
             if let Some(challenge) = self.channel.sessions.challenge_address(server, random, self.now) {
                 let proof = if vacant && let Some(hello) = hello { hello.challenge } else { [0; 8] };
                 let hello = Hello { challenge: bind(challenge), proof, wire: self.channel.seals.newest() };

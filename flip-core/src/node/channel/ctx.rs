@@ -1,4 +1,7 @@
-//! The context that every part of a node works in.
+//! The context of a node, [`Ctx`]: the time, the config, timers, outputs and the channel to the other
+//! servers. Every part of the node gets it as `cx`. A server is named by its position in `config.servers`.
+//!
+//! Parts ask to be woken with a [`NodeTimer`], and notify the item layer through [`PendingChanges`].
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -81,6 +84,16 @@ impl Ctx {
 
     pub(crate) fn is_voter(&self) -> bool {
         self.config.voters.binary_search(&self.config.me).is_ok()
+    }
+
+    /// Returns the short id of a server. Unlike its position, it is the same in every config.
+    pub(crate) fn short_of(&self, server: usize) -> ShortId {
+        self.config.servers[server].short
+    }
+
+    /// Returns all voters but this server.
+    pub(crate) fn other_voters(&self) -> impl Iterator<Item = usize> {
+        self.config.voters.iter().copied().filter(|voter| *voter != self.config.me)
     }
 
     /// Returns all servers but this one.

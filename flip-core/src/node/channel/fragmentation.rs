@@ -25,6 +25,7 @@ use crate::base::limits;
 use crate::base::time::Time;
 use crate::io::Output;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
+use crate::node::channel::outbox::encode;
 use crate::wire::fragments::{Fragment, FragmentRequest};
 use crate::wire::message::{Message, decode_all};
 
@@ -81,7 +82,7 @@ pub(crate) struct OutgoingFragments {
 }
 
 /// A message that is received in fragments.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct ReassemblyBuffer {
     pub(crate) from: usize,
     pub(crate) id: u32,
@@ -120,25 +121,25 @@ impl ReassemblyBuffer {
 }
 
 impl LongMessages {
-    /// Forgets all long messages, because the positions of servers change. Open requests are made
-    /// again.
-    pub(crate) fn clear(&mut self) {
-        *self = Self::default();
+    /// Forgets the open request of this kind to a server, and stops sending its fragments.
+    pub(crate) fn end_request(&mut self, server: usize, kind: u8) {
+        if let Some(request) = self.requests.remove(&(server, kind))
+            && let LongTransport::Fragments(id) = request.transport
+        {
+            self.outgoing.retain(|transfer| (transfer.to, transfer.id) != (server, id));
+        }
     }
 
     /// Returns when the next step of a long message is due.
     fn next_deadline(&self) -> Option<Time> {
-        let request =
-            self.requests.values().map(|request| match (&request.transport, request.fallback_delay) {
-                (LongTransport::Stream(_), Some(fallback_delay)) => request.sent_at + fallback_delay,
-                _ => request.sent_at + LONG_REQUEST_TIMEOUT,
-            });
-        let transfers = self
-            .outgoing
-            .iter()
-            .map(|transfer| transfer.due)
-            .chain(self.incoming.iter().map(|transfer| transfer.due));
-        request.chain(transfers).min()
+        let requests = self.requests.values().map(|request| match request.transport {
+            LongTransport::Stream(_) => {
+                request.sent_at + request.fallback_delay.unwrap_or(LONG_REQUEST_TIMEOUT)
+            }
+            LongTransport::Fragments(_) => request.sent_at + LONG_REQUEST_TIMEOUT,
+        });
+        let outgoing = self.outgoing.iter().map(|transfer| transfer.due);
+        requests.chain(outgoing).chain(self.incoming.iter().map(|transfer| transfer.due)).min()
     }
 }
 
@@ -146,8 +147,7 @@ impl Ctx {
     /// Sends a long message, or one with a long response. `answered` is true if there will be a
     /// response.
     pub(crate) fn send_long_request(&mut self, server: usize, message: &Message, answered: bool) {
-        let mut body = Vec::new();
-        message.encode(&mut body);
+        let body = encode(message);
         self.counters.sent.add(message.kind(), body.len());
         let by_stream = self.admit_stream(server);
         if by_stream {
@@ -155,23 +155,18 @@ impl Ctx {
             self.open_stream(server, data);
         }
         let items = u32::try_from(self.config.item_count()).unwrap_or(u32::MAX);
-        let fallback_delay = limits::STREAM_FALLBACK_DELAY + limits::PER_ITEM_STREAM_FALLBACK_DELAY * items;
-        let fallback_delay =
-            if by_stream { answered.then_some(fallback_delay) } else { Some(Duration::ZERO) };
+        let delay = limits::STREAM_FALLBACK_DELAY + limits::PER_ITEM_STREAM_FALLBACK_DELAY * items;
+        let fallback_delay = if by_stream { answered.then_some(delay) } else { Some(Duration::ZERO) };
         let request =
             LongRequest { sent_at: self.now, fallback_delay, transport: LongTransport::Stream(body) };
-        if let Some(LongRequest { transport: LongTransport::Fragments(id), .. }) =
-            self.channel.long_messages.requests.insert((server, message.kind()), request)
-        {
-            self.channel.long_messages.outgoing.retain(|transfer| (transfer.to, transfer.id) != (server, id));
-        }
+        self.channel.long_messages.end_request(server, message.kind());
+        self.channel.long_messages.requests.insert((server, message.kind()), request);
         self.run_fragment_timer();
     }
 
     /// Answers a request by the transport on which it came.
     pub(crate) fn send_long_response(&mut self, conn: u64, server: usize, message: &Message) {
-        let mut body = Vec::new();
-        message.encode(&mut body);
+        let body = encode(message);
         self.counters.sent.add(message.kind(), body.len());
         if conn >= FRAGMENTED_CONN_BASE {
             let in_reply_to = u32::try_from(conn - FRAGMENTED_CONN_BASE).unwrap_or_default();
@@ -179,15 +174,6 @@ impl Ctx {
         } else {
             let data = self.seal(server, &body);
             self.outputs.push_back(Output::StreamReply { conn, data });
-        }
-    }
-
-    /// Completes the request whose response has arrived by stream.
-    pub(crate) fn on_stream_response(&mut self, server: usize, kind: u8) {
-        if let Some(LongRequest { transport: LongTransport::Fragments(id), .. }) =
-            self.channel.long_messages.requests.remove(&(server, kind))
-        {
-            self.channel.long_messages.outgoing.retain(|transfer| (transfer.to, transfer.id) != (server, id));
         }
     }
 
@@ -229,21 +215,13 @@ impl Ctx {
     /// `limits::FRAGMENTS_PER_BURST`.
     pub(crate) fn send_fragments(&mut self, outgoing: &OutgoingFragments, from: usize, to: usize) {
         let len = u32::try_from(outgoing.body.len()).unwrap_or(u32::MAX);
-        let mut at = from;
         let rest = outgoing.body.get(from..).unwrap_or_default();
-        for data in rest.chunks(outgoing.fragment_len).take(limits::FRAGMENTS_PER_BURST) {
-            if at >= to {
-                break;
-            }
-            let fragment = Fragment {
-                id: outgoing.id,
-                answers: outgoing.in_reply_to,
-                len,
-                at: u32::try_from(at).unwrap_or(u32::MAX),
-                data: data.to_vec(),
-            };
+        let fragments = (from..to).step_by(outgoing.fragment_len).zip(rest.chunks(outgoing.fragment_len));
+        for (at, data) in fragments.take(limits::FRAGMENTS_PER_BURST) {
+            let at = u32::try_from(at).unwrap_or(u32::MAX);
+            let fragment =
+                Fragment { id: outgoing.id, answers: outgoing.in_reply_to, len, at, data: data.to_vec() };
             self.send(outgoing.to, &Message::Piece(fragment));
-            at += data.len();
         }
     }
 
@@ -283,9 +261,7 @@ impl Ctx {
             if self.now.since(request.sent_at) >= LONG_REQUEST_TIMEOUT {
                 self.channel.long_messages.requests.remove(&key);
             } else if let LongTransport::Stream(body) = &mut request.transport
-                && request
-                    .fallback_delay
-                    .is_some_and(|fallback_delay| request.sent_at + fallback_delay <= self.now)
+                && request.fallback_delay.is_some_and(|delay| request.sent_at + delay <= self.now)
             {
                 let body = std::mem::take(body);
                 let id = self.send_fragmented(key.0, 0, body);
@@ -382,14 +358,12 @@ impl Ctx {
         if in_reply_to == 0 {
             return Some(ReassembledMessage::Request(FRAGMENTED_CONN_BASE + u64::from(id), message));
         }
-        let key = (from, message.kind());
-        let is_answered = |request: &LongRequest| matches!(request.transport, LongTransport::Fragments(id) if id == in_reply_to);
         let long = &mut self.channel.long_messages;
-        if !long.requests.get(&key).is_some_and(is_answered) {
+        let request = long.requests.get(&(from, message.kind()))?;
+        if !matches!(request.transport, LongTransport::Fragments(id) if id == in_reply_to) {
             return None;
         }
-        long.requests.remove(&key);
-        long.outgoing.retain(|buffer| (buffer.to, buffer.id) != (from, in_reply_to));
+        long.end_request(from, message.kind());
         Some(ReassembledMessage::Response(message))
     }
 }
@@ -413,12 +387,8 @@ impl LongMessages {
             id: fragment.id,
             in_reply_to: fragment.answers,
             len: fragment.len as usize,
-            data: Vec::new(),
-            out_of_order: BTreeMap::new(),
-            requested_up_to: 0,
-            requested_at: Time::ZERO,
-            tries: 0,
             due: now,
+            ..ReassemblyBuffer::default()
         }
     }
 }

@@ -1,5 +1,5 @@
-//! The last moves of items and the last refusals of leases, recorded for the operator. No rule
-//! reads them.
+//! Recent moves of items and recent lease refusals, recorded for `flip why` and the status. No decision
+//! depends on them.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;

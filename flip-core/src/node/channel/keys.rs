@@ -2,8 +2,8 @@
 //! servers.
 //!
 //! ```text
-//!  add:           ring + key ───────────────▶ sent to all who are up ──▶ all have it: done
-//!  use, remove:   all who are up have the present ring? ──▶ the changed ring, sent as above
+//!  add:           ring + key ───────────────▶ sent to all live servers ─▶ all have it: done
+//!  use, remove:   all live servers have the current ring? ──▶ the changed ring, sent as above
 //! ```
 //!
 //! A node piggybacks its key ids on everything it sends to a member that is not known to have the
@@ -120,11 +120,6 @@ impl Ctx {
             .then(|| Message::Keys(self.own_keys(true)))
     }
 
-    /// Forgets the keys of a server, because another process runs there and may have others.
-    pub(crate) fn forget_keys(&mut self, server: usize) {
-        self.channel.keys.peer_keys.remove(&server);
-    }
-
     /// Sends the whole ring to a server.
     pub(crate) fn send_ring(&mut self, to: usize) {
         let ring = self.channel.seals.ring();
@@ -141,10 +136,6 @@ impl Ctx {
         self.channel.seals.set_ring(ring);
         // A server that has not learned about the change may still use a removed key.
         self.timers.set(NodeTimer::RetireKeys, self.now + limits::KEY_GRACE_PERIOD);
-    }
-
-    pub(crate) fn retire_keys(&mut self) {
-        self.channel.seals.retire();
     }
 
     /// Returns the keys, and which servers are known to have each of them.

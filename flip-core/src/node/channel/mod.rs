@@ -14,6 +14,7 @@ pub(crate) mod relay;
 pub(crate) mod sessions;
 pub(crate) mod transports;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::config::Config;
@@ -26,7 +27,7 @@ use crate::node::channel::nat::NatDetector;
 use crate::node::channel::outbox::Outbox;
 use crate::node::channel::paths::PathTable;
 use crate::node::channel::sessions::Sessions;
-use crate::node::channel::transports::PeerTransports;
+use crate::node::channel::transports::TransportState;
 use crate::wire::seal::PacketSealer;
 
 /// The state of the channel.
@@ -38,7 +39,8 @@ pub(crate) struct Channel {
     pub(crate) refused: RefusedDatagrams,
     pub(crate) nat: NatDetector,
     pub(crate) long_messages: LongMessages,
-    pub(crate) transports: PeerTransports,
+    /// Only for the servers to which a transport may be blocked.
+    pub(crate) transports: BTreeMap<usize, TransportState>,
     pub(crate) addresses: PeerAddresses,
     pub(crate) paths: PathTable,
     /// Number of datagrams sent, and their total length in bytes.
@@ -52,10 +54,10 @@ impl Channel {
             sessions: Sessions::default(),
             keys: KeyDistribution::default(),
             outbox: Outbox::default(),
-            refused: RefusedDatagrams::new(),
+            refused: RefusedDatagrams::default(),
             nat: NatDetector::default(),
             long_messages: LongMessages::default(),
-            transports: PeerTransports::default(),
+            transports: BTreeMap::new(),
             addresses: PeerAddresses::default(),
             paths: PathTable::new(config, PathTable::default()),
             sent: (0, 0),
@@ -92,7 +94,8 @@ impl Channel {
         keys.reindex(to);
         refused.reindex(to);
         nat.reindex(to);
-        long_messages.clear();
-        transports.reindex(to);
+        // Open requests are made again.
+        *long_messages = LongMessages::default();
+        to.by_server(transports);
     }
 }

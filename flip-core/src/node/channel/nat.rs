@@ -97,8 +97,8 @@ impl Ctx {
         let Some(port) = search.next_port else { return };
         if matches!(search.mismatch, SealMismatch::OtherKey | SealMismatch::FileKey) {
             search.mismatch = SealMismatch::SameKey;
-            let others = self.config.servers.iter().map(|server| server.addr);
-            if let Some(addr) = others.into_iter().find(|addr| filter.is_sealed_for(head, *addr)) {
+            let mut others = self.config.servers.iter().map(|server| server.addr);
+            if let Some(addr) = others.find(|addr| filter.is_sealed_for(head, *addr)) {
                 (search.mismatch, search.next_port) = (SealMismatch::Address(addr), None);
                 return;
             }
@@ -114,29 +114,30 @@ impl Ctx {
     /// Returns why datagrams of a server do not open, as the end of a hint that begins with
     /// "datagrams from … (server …) ".
     pub(crate) fn describe_seal_mismatch(&self, server: usize) -> String {
-        let (here, id) = (self.channel.seals.filter().local_addr(), &self.config.servers[server].id);
+        let (here, id) = (self.local_addr(), &self.config.servers[server].id);
         match self.channel.nat.seal_mismatch(server) {
-            Some(SealMismatch::Address(addr)) if addr.ip() == here.ip() => format!(
-                "were sent to port {} and arrive at port {}: a NAT rule on the way rewrites it; exempt UDP port {} from \
-                 NAT on both hosts, or correct the port in the config of {id}",
-                addr.port(),
-                here.port(),
-                here.port()
-            ),
+            Some(SealMismatch::Address(addr)) if addr.ip() == here.ip() => {
+                let (sent_to, port) = (addr.port(), here.port());
+                format!(
+                    "were sent to port {sent_to} but arrived on port {port}: a NAT rule rewrites the port; \
+                     exempt UDP port {port} from NAT on both hosts, or correct the port in the config of {id}"
+                )
+            }
             Some(SealMismatch::Address(addr)) => format!(
-                "were sent to {addr} and arrive at {here}: a NAT rule on the way rewrites the address, or the config of \
-                 {id} has another one for this server"
+                "were sent to {addr} but arrived on {here}: a NAT rule rewrites the address, or {id} is \
+                 configured with a different address for this server"
             ),
             Some(SealMismatch::SameKey) => format!(
-                "do not open, though the key is the same: {id} has another address for this server than {here}, or \
-                 another cluster_id; compare the configs"
+                "cannot be decrypted although the key matches: {id} is configured with a different \
+                 cluster_id, or with an address other than {here} for this server; compare the configs"
             ),
             Some(SealMismatch::FileKey) => format!(
-                "do not open: {id} uses the key in this server's config file, which was removed from the cluster"
+                "cannot be decrypted: {id} uses the key in this server's config file, which was removed from \
+                 the cluster"
             ),
             Some(SealMismatch::OtherKey) | None => {
-                "do not open: its key or cluster_id differs from this server's; copy the key file of a server that \
-                 works (on a first install, of any) to those with another key, and restart them"
+                "cannot be decrypted: key or cluster_id mismatch; copy the key file of a working server (any \
+                 server in a new cluster) to the servers with a different key, and restart them"
                     .to_owned()
             }
         }
@@ -155,11 +156,11 @@ impl Ctx {
                 false => (from.to_string(), addr.to_string()),
             };
             OperatorHint::new(format!(
-                "messages of server {id} come from {actual} instead of {expected}: a NAT rule on the way rewrites \
-                 it. They are still accepted"
+                "messages from server {id} are accepted, but come from {actual} instead of {expected}: a NAT \
+                 rule rewrites the source"
             ))
             .act(format!(
-                "to exempt them, run on the host with the rule: iptables -t nat -I POSTROUTING -p udp --sport \
+                "to exempt flip from NAT, run on the NAT host: iptables -t nat -I POSTROUTING -p udp --sport \
                  {port} -j ACCEPT"
             ))
         };

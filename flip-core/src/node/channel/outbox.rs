@@ -27,6 +27,13 @@ pub(crate) struct Outbox {
     pinged: Vec<usize>,
 }
 
+/// Encodes a message into a buffer of its own.
+pub(crate) fn encode(message: &Message) -> Vec<u8> {
+    let mut body = Vec::new();
+    message.encode(&mut body);
+    body
+}
+
 impl Outbox {
     pub(super) fn is_empty(&self) -> bool {
         self.bodies.is_empty()
@@ -58,12 +65,7 @@ impl Outbox {
         std::mem::take(&mut self.pinged)
     }
 
-    /// Takes all bodies, in the order of their destinations.
-    pub(crate) fn take(&mut self) -> Vec<(usize, Vec<u8>)> {
-        std::mem::take(&mut self.bodies)
-    }
-
-    /// Takes back the list that [`Self::take`] returned, so that its memory is used again.
+    /// Takes back the list of bodies after a flush, so that its memory is used again.
     pub(crate) fn recycle_list(&mut self, mut list: Vec<(usize, Vec<u8>)>) {
         if list.capacity() <= MAX_SPARE_BUFFERS && self.bodies.is_empty() {
             list.clear();
@@ -128,7 +130,7 @@ impl Ctx {
     /// Sends all queued messages. This node's keys go along if the receiver may not have them and
     /// there is room.
     pub(crate) fn flush(&mut self) {
-        let mut list = self.channel.outbox.take();
+        let mut list = std::mem::take(&mut self.channel.outbox.bodies);
         for (to, mut body) in list.drain(..) {
             if let Some(keys) = self.piggybacked_keys(to) {
                 let before = body.len();
@@ -206,8 +208,7 @@ impl Ctx {
         let server = self.server_at(addr).filter(|server| self.channel.sessions.is_live(*server));
         let Some(server) = server else { return };
         let mask = self.channel.paths.report(addr, self.now);
-        let mut body = Vec::new();
-        Message::Ways(mask).encode(&mut body);
+        let mut body = encode(&Message::Ways(mask));
         message::pad(&mut body);
         let data = self.seal(server, &body);
         let paths: Vec<_> = self.channel.paths.targets(addr).collect();
@@ -236,7 +237,7 @@ mod tests {
             bodies.body_for(to).push(byte);
         }
         assert!(bodies.has(9) && !bodies.has(3));
-        let mut list = bodies.take();
+        let mut list = std::mem::take(&mut bodies.bodies);
         let taken = std::mem::take(&mut list);
         assert_eq!(taken, [(2, vec![2]), (5, vec![1, 4]), (9, vec![3])]);
         bodies.recycle_list(list);

@@ -38,7 +38,7 @@ pub(crate) struct PathTable {
 }
 
 /// The paths to one server.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct PeerPaths {
     paths: Vec<NetworkPath>,
     best: usize,
@@ -203,7 +203,8 @@ impl PathTable {
     /// because the server was suspected and the last reports to it were empty.
     pub(crate) fn on_datagram(
         &mut self,
-        (server, index): (SocketAddr, usize),
+        server: SocketAddr,
+        index: usize,
         arrival: DatagramArrival,
         now: Time,
     ) -> bool {
@@ -217,13 +218,9 @@ impl PathTable {
             peer.last_silence = Some((since, now));
             peer.await_report_until = now + 2 * PATH_REPORT_INTERVAL;
         }
-        let is_steady =
-            peer.paths[index].stable_since.is_some_and(|since| now.since(since) >= PATH_FAILBACK_DELAY);
-        let is_better = index < peer.best && is_steady && peer.reaches_peer(index);
-        if index != peer.best
-            && arrival != DatagramArrival::Duplicate
-            && (is_better || suspected_since.is_some())
-        {
+        let is_better = index < peer.best && peer.paths[index].is_stable(now) && peer.reaches_peer(index);
+        let is_preferred = is_better || suspected_since.is_some();
+        if index != peer.best && arrival != DatagramArrival::Duplicate && is_preferred {
             peer.paths[peer.best].stable_since = None;
             peer.best = index;
         }
@@ -239,11 +236,9 @@ impl PathTable {
     /// After a recent suspicion, only datagrams since its start count.
     pub(crate) fn report(&self, server: SocketAddr, now: Time) -> u8 {
         let Some(peer) = self.servers.get(&server) else { return 0 };
-        let past = peer
-            .last_silence
-            .filter(|(_, until)| now.since(*until) < PATH_IDLE_TIMEOUT)
-            .map(|(since, _)| since);
-        let is_heard = |path: &NetworkPath| match peer.suspected_since.or(past) {
+        let recent_silence = peer.last_silence.filter(|(_, until)| now.since(*until) < PATH_IDLE_TIMEOUT);
+        let silent_since = peer.suspected_since.or(recent_silence.map(|(since, _)| since));
+        let is_heard = |path: &NetworkPath| match silent_since {
             Some(since) => path.last_heard.is_some_and(|heard| heard > since),
             None => path.is_alive(now),
         };
@@ -273,10 +268,7 @@ impl PathTable {
         let mut dead = Vec::new();
         // Where UDP is blocked, another hint reports that.
         for (server, peer) in self.servers.iter().filter(|(_, peer)| peer.stream_index().is_none()) {
-            let is_stable = |path: &NetworkPath| {
-                path.stable_since.is_some_and(|since| now.since(since) >= PATH_FAILBACK_DELAY)
-            };
-            if !peer.paths.iter().any(|path| path.is_alive(now) && is_stable(path)) {
+            if !peer.paths.iter().any(|path| path.is_alive(now) && path.is_stable(now)) {
                 continue;
             }
             for (at, path) in peer.paths.iter().enumerate() {
@@ -293,14 +285,7 @@ impl PathTable {
 impl PeerPaths {
     fn new(addresses: &[SocketAddr]) -> Self {
         let path = |address: &SocketAddr| NetworkPath::new(PathTarget::by_udp(*address));
-        Self {
-            paths: addresses.iter().map(path).collect(),
-            best: 0,
-            suspected_since: None,
-            last_silence: None,
-            await_report_until: Time::ZERO,
-            reported_mask: None,
-        }
+        Self { paths: addresses.iter().map(path).collect(), ..Self::default() }
     }
 
     /// Returns the index of the TCP path.
@@ -324,6 +309,11 @@ impl NetworkPath {
             self.stable_since = Some(now);
         }
         self.last_heard = Some(now);
+    }
+
+    /// Returns whether the path has worked for long enough to fail back to it.
+    fn is_stable(&self, now: Time) -> bool {
+        self.stable_since.is_some_and(|since| now.since(since) >= PATH_FAILBACK_DELAY)
     }
 
     fn is_alive(&self, now: Time) -> bool {

@@ -11,16 +11,14 @@ impl Ctx {
     /// Passes on a message from a system of another server, unless it is too long or that server
     /// sends too many.
     pub(crate) fn on_relayed(&mut self, server: usize, message: UserMessage) {
-        let allowed = if message.data.len() > limits::MAX_USER_MESSAGE_LEN {
+        let UserMessage { topic, data } = message;
+        let allowed = if data.len() > limits::MAX_USER_MESSAGE_LEN {
             Err(Refusal::Malformed)
         } else {
             self.channel.sessions.charge_user_message(server, self.now)
         };
         match allowed {
-            Ok(()) => {
-                let UserMessage { topic, data } = message;
-                self.outputs.push_back(Output::Heard { from: server, topic, data });
-            }
+            Ok(()) => self.outputs.push_back(Output::Heard { from: server, topic, data }),
             Err(why) => self.refuse(self.addr_of(server), why),
         }
     }

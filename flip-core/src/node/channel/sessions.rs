@@ -169,9 +169,8 @@ impl Sessions {
     }
 
     pub(crate) fn reindex(&mut self, to: &IndexMap) {
-        let Self { peers } = self;
-        peers.resize_with(to.servers().max(peers.len()), || None);
-        to.row_of_servers(peers, || None);
+        self.peers.resize_with(to.servers().max(self.peers.len()), || None);
+        to.row_of_servers(&mut self.peers, || None);
     }
 
     fn get(&self, server: usize) -> Option<&PeerSessions> {
@@ -189,11 +188,8 @@ impl Sessions {
             (true, false) => 1,
             (false, _) => 2,
         };
-        if peer.buckets[source].take(limits::DECRYPT_RATE, limits::DECRYPT_BURST, now) {
-            Ok(())
-        } else {
-            Err(Refusal::Budget)
-        }
+        let taken = peer.buckets[source].take(limits::DECRYPT_RATE, limits::DECRYPT_BURST, now);
+        if taken { Ok(()) } else { Err(Refusal::Budget) }
     }
 
     /// Takes a token for a message from a system of another server.
@@ -230,11 +226,8 @@ impl Sessions {
         {
             former.window.mark(header.counter);
         }
-        if self.is_duplicate_session(header, now) {
-            SessionStatus::Duplicate
-        } else {
-            SessionStatus::Unproven
-        }
+        let is_duplicate = self.is_duplicate_session(header, now);
+        if is_duplicate { SessionStatus::Duplicate } else { SessionStatus::Unproven }
     }
 
     /// Returns whether this session is the second of two that are alive. The first one must have

@@ -3,12 +3,9 @@
 //! [`membership::transports`](crate::node::membership::transports) probes them and reports what is
 //! blocked.
 
-use std::collections::BTreeMap;
-
 use crate::base::event::Transport;
 use crate::base::limits;
 use crate::base::time::Time;
-use crate::config::index_map::IndexMap;
 use crate::node::channel::ctx::Ctx;
 
 /// Number of equal results in a row after which they are more than a short disturbance.
@@ -16,10 +13,6 @@ const CONFIRMATION_COUNT: u32 = 2;
 
 /// Length in bytes from which an exchange needed at least one full packet.
 pub(crate) const FULL_PACKET_LEN: usize = 1_500;
-
-/// The state of the transports, for servers where one may be blocked.
-#[derive(Debug, Default)]
-pub(crate) struct PeerTransports(pub(crate) BTreeMap<usize, TransportState>);
 
 /// The protocols between this node and one server.
 #[derive(Debug, Default)]
@@ -58,6 +51,11 @@ impl TransportState {
         }
     }
 
+    /// Returns whether the last stream failed or stalled.
+    pub(crate) fn is_tcp_failing(&self) -> bool {
+        self.tcp.is_some_and(|(tcp, _)| tcp != StreamOutcome::Passes)
+    }
+
     /// Returns whether it is time for the next try.
     pub(crate) fn is_due(&self, now: Time) -> bool {
         let is_confirmed = self.tcp.is_some_and(|(_, count)| count >= CONFIRMATION_COUNT);
@@ -76,20 +74,12 @@ impl TransportState {
     }
 }
 
-impl PeerTransports {
-    pub(crate) fn reindex(&mut self, to: &IndexMap) {
-        let Self(paths) = self;
-        to.by_server(paths);
-    }
-}
-
 impl Ctx {
     /// Returns whether to try a stream for a long message, and records the attempt. While streams
     /// fail, they are retried with a backoff.
     pub(crate) fn admit_stream(&mut self, server: usize) -> bool {
-        let Some(state) = self.channel.transports.0.get_mut(&server) else { return true };
-        let fails = state.tcp.is_some_and(|(tcp, _)| tcp != StreamOutcome::Passes);
-        let may = !fails || state.is_due(self.now);
+        let Some(state) = self.channel.transports.get_mut(&server) else { return true };
+        let may = !state.is_tcp_failing() || state.is_due(self.now);
         if may {
             state.last_attempt = Some(self.now);
         }

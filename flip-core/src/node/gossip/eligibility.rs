@@ -1,5 +1,5 @@
-//! Decides which servers have to release their items, and which of them may keep an item that
-//! belongs elsewhere.
+//! Decides which servers must release all their items (drained, inactive or leaving ones), and which
+//! holder keeps an item while servers run different configs and so disagree about its placement.
 
 use crate::node::channel::ctx::Ctx;
 use crate::node::gossip::Gossip;

@@ -39,7 +39,7 @@ impl FlagStore {
         let before = known.1;
         *known = (*known).max((flag.version, flag.set));
         let changed = known.1 != before;
-        if let (Some(item), true) = (flag.item, changed) {
+        if changed && let Some(item) = flag.item {
             let set = self.by_subject.iter().any(|((_, other), (_, set))| *other == Some(item) && *set);
             if set {
                 self.unclean.insert(item)
@@ -51,20 +51,14 @@ impl FlagStore {
     }
 
     /// Returns all flags as they are sent and stored.
-    fn all(&self) -> Vec<Flag> {
-        let flag = |((server, item), (version, set)): (&(u16, Option<u64>), &(u32, bool))| Flag {
-            server: *server,
-            item: *item,
-            version: *version,
-            set: *set,
-        };
-        self.by_subject.iter().map(flag).collect()
+    pub(crate) fn all(&self) -> Vec<Flag> {
+        let flags = self.by_subject.iter();
+        flags.map(|(&(server, item), &(version, set))| Flag { server, item, version, set }).collect()
     }
 
     /// Forgets the flags of servers and items that are not `known`.
     pub(crate) fn retain(&mut self, known: impl Fn(ShortId, Option<ItemId>) -> bool) {
-        let is_known = |server: &u16, item: &Option<u64>| known(ShortId(*server), item.map(ItemId));
-        self.by_subject.retain(|(server, item), _| is_known(server, item));
+        self.by_subject.retain(|(server, item), _| known(ShortId(*server), item.map(ItemId)));
         let remaining = &self.by_subject;
         self.unclean.retain(|item| remaining.iter().any(|((_, of), (_, set))| *set && *of == Some(*item)));
     }
@@ -94,8 +88,7 @@ impl Gossip {
         if !self.flags.unclean.contains(&item.0) {
             return None;
         }
-        (0..cx.config.servers.len())
-            .find(|server| self.flags.is_set(cx.config.servers[*server].short.0, Some(item.0)))
+        cx.config.servers.iter().position(|server| self.flags.is_set(server.short.0, Some(item.0)))
     }
 
     /// Restores the last content of `Output::StoreMarks` from an earlier generation, except for
@@ -114,10 +107,6 @@ impl Gossip {
         if std::mem::take(&mut self.flags.dirty) {
             cx.outputs.push_back(Output::StoreMarks(StoredFlags(self.flags.all())));
         }
-    }
-
-    pub(crate) fn all_flags(&self) -> Vec<Flag> {
-        self.flags.all()
     }
 
     /// Sets or clears a flag of a server, or of an item on it, and sends it to all servers.
@@ -155,14 +144,14 @@ impl Gossip {
     /// Merges flags, and reports those that change. Ignores servers and items that are not in the
     /// config.
     pub(crate) fn merge_flags(&mut self, cx: &mut Ctx, flags: &[Flag]) {
-        let mut changed = false;
         for flag in flags {
             let Some(server) = cx.config.server_index(ShortId(flag.server)) else { continue };
             let item = flag.item.map(|id| cx.item_index.find(ItemId(id)));
             if item == Some(None) || !self.flags.merge(flag) {
                 continue;
             }
-            changed = true;
+            self.flags.dirty = true;
+            cx.changes.needs_placement = true;
             match item.flatten() {
                 None => cx.event(Event::Drained { server, drained: flag.set }),
                 Some(at) => {
@@ -173,10 +162,6 @@ impl Gossip {
                     }
                 }
             }
-        }
-        if changed {
-            self.flags.dirty = true;
-            cx.changes.needs_placement = true;
         }
     }
 
@@ -190,7 +175,7 @@ impl Gossip {
     ) -> Result<String, String> {
         let Some(server) = cx.config.servers.iter().position(|server| server.id == id) else {
             let known: Vec<_> = cx.config.servers.iter().map(|server| server.id.as_str()).collect();
-            return Err(format!("there is no server {id}; the servers are {}", known.join(", ")));
+            return Err(format!("there is no server {id}; known servers: {}", known.join(", ")));
         };
         let is_unchanged = self.is_drained(cx, server) == set;
         // A server that is down may have "drained" on its disk, so an undrain always gets a newer
@@ -198,12 +183,13 @@ impl Gossip {
         if !is_unchanged || !set {
             self.set_flag(cx, members, server, None, set);
         }
-        Ok(if is_unchanged {
-            format!("{id} was {}drained already", if set { "" } else { "not " })
-        } else if set {
-            format!("{id} is drained: its items move away, and it gets none until `flip undrain {id}`")
-        } else {
-            format!("{id} gets items again")
+        Ok(match (set, is_unchanged) {
+            (true, true) => format!("{id} is already drained"),
+            (false, true) => format!("{id} is not drained"),
+            (true, false) => {
+                format!("{id} is drained: items move off it and stay off until `flip undrain {id}`")
+            }
+            (false, false) => format!("{id} can take items again"),
         })
     }
 
@@ -223,16 +209,14 @@ impl Gossip {
         if found.is_empty() {
             return Err(format!("there is no item {name}; `flip status` lists them"));
         }
-        let unclean: Vec<_> =
-            found.into_iter().filter_map(|id| Some((id, self.unclean_on(cx, id)?))).collect();
-        if unclean.is_empty() {
-            return Err(format!("{name} is not unclean: nothing needs to be confirmed"));
+        if found.iter().all(|id| self.unclean_on(cx, *id).is_none()) {
+            return Err(format!("{name} is not marked unclean; nothing to confirm"));
         }
-        for (id, _) in &unclean {
+        for id in &found {
             while let Some(server) = self.unclean_on(cx, *id) {
                 self.set_flag(cx, members, server, Some(*id), false);
             }
         }
-        Ok(format!("{name} counts as released: another server may take it"))
+        Ok(format!("{name} is marked as released; another server can now take it over"))
     }
 }

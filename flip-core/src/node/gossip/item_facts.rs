@@ -85,8 +85,7 @@ impl Gossip {
     pub(crate) fn run_path_timer(&mut self, cx: &mut Ctx, members: &mut Membership) {
         let Some(doubtful) = members.probe_transports(cx) else { return };
         for server in doubtful {
-            let state = self.full_state(cx, members, true, cx.now);
-            cx.send_long_request(server, &state, true);
+            cx.send_long_request(server, &self.full_state(cx, members, true, cx.now), true);
         }
         members.report_all_transports(cx);
     }
@@ -107,8 +106,7 @@ impl Gossip {
     /// Sends this node's facts to one server, if it has published any.
     pub(crate) fn send_facts(&mut self, cx: &mut Ctx, to: usize) {
         if self.facts.of(cx.config.me).seq > 0 {
-            let facts = self.facts.to_wire(cx.config.me, cx.now, false);
-            cx.send(to, &Message::Facts(facts));
+            cx.send(to, &Message::Facts(self.facts.to_wire(cx.config.me, cx.now, false)));
         }
     }
 
@@ -121,33 +119,32 @@ impl Gossip {
         server: usize,
         facts: &FactsMessage,
     ) {
-        if facts.held.is_none() {
-            if self.note_facts_version(server, facts.generation, facts.seq, cx.now) {
-                self.request_state(cx, members, server);
-            }
-            return;
+        if facts.held.is_some() {
+            self.merge_facts(cx, server, facts);
+        } else if self.note_facts_version(server, facts.generation, facts.seq, cx.now) {
+            self.request_state(cx, members, server);
         }
-        self.merge_facts(cx, server, facts);
     }
 
     /// Merges the facts of a server if they are newer, and queues the resulting changes for the
     /// items.
     pub(crate) fn merge_facts(&mut self, cx: &mut Ctx, server: usize, facts: &FactsMessage) {
         debug_assert_ne!(server, cx.config.me, "only this node changes its own facts");
-        let was_departing = self.facts.of(server).departing;
-        let host_had = self.facts.of(server).host_has.clone();
-        let before = (self.facts.of(server).generation, self.facts.of(server).unfit.clone());
+        let old = self.facts.of(server);
+        let (old_generation, was_departing) = (old.generation, old.departing);
+        let (old_unfit, host_had) = (old.unfit.clone(), old.host_has.clone());
         let Some(changes) = self.facts.update(server, facts, cx.now) else { return };
         self.note_facts_received(server, cx.now);
         // A successor may have confirmed an item that this node was keeping until then.
         cx.changes.step_all_items = true;
         let published = self.facts.of(server);
         let may_differ = cx.has_health_checks || !published.unfit.is_empty();
-        let unfit_changed = before.1 != published.unfit || may_differ && before.0 != published.generation;
-        let mut affects_placement =
+        let unfit_changed =
+            old_unfit != published.unfit || may_differ && old_generation != published.generation;
+        cx.changes.needs_placement |=
             was_departing != facts.departing || unfit_changed || host_had != published.host_has;
         for (id, before, after) in &changes {
-            affects_placement |= [before, after].contains(&&Some(ItemState::Failing));
+            cx.changes.needs_placement |= [before, after].contains(&&Some(ItemState::Failing));
             // A server that was about to take the item may have announced it meanwhile, even if its
             // facts about that were overtaken by newer ones.
             let was_held =
@@ -161,9 +158,6 @@ impl Gossip {
         }
         cx.changes.fitness_changed |= unfit_changed;
         cx.changes.fact_changes.push((server, changes));
-        if affects_placement {
-            cx.changes.needs_placement = true;
-        }
     }
 
     /// Compares the sequence number of a server's newest facts, from a ping or a pong, with the
@@ -185,10 +179,8 @@ impl Gossip {
             reached!("facts: asked for again");
             cx.send(server, &Message::FactsWanted);
             // Datagrams of that length may get lost on this path.
-            if self
-                .facts_missing_for(server, cx.now)
-                .is_some_and(|span| span >= limits::STREAM_FALLBACK_DELAY)
-            {
+            let missing_for = self.facts_missing_for(server, cx.now);
+            if missing_for.is_some_and(|span| span >= limits::STREAM_FALLBACK_DELAY) {
                 self.request_state(cx, members, server);
             }
         }
@@ -243,8 +235,7 @@ impl Gossip {
         }
         self.sync.state_requested_at = Some(cx.now);
         self.sync.state_requested_from = Some(server);
-        let state = self.full_state(cx, members, true, cx.now);
-        cx.send_long_request(server, &state, true);
+        cx.send_long_request(server, &self.full_state(cx, members, true, cx.now), true);
     }
 
     /// Repeats a request for the state at once: `server` may have refused the last one because it
@@ -267,7 +258,7 @@ impl Gossip {
                 .filter(|server| self.facts.of(*server).generation > 0)
                 .map(|server| (cx.config.servers[server].short.0, self.facts.to_wire(server, now, true)))
                 .collect(),
-            marks: self.all_flags(),
+            marks: self.flags.all(),
         })
     }
 
@@ -311,8 +302,7 @@ impl Gossip {
 
     /// Sends a server the digest of what this node knows, and the versions of the script facts.
     pub(crate) fn send_digest(&mut self, cx: &mut Ctx, members: &Membership, to: usize) {
-        let digest = Message::Digest(self.digest(cx, members, to));
-        cx.send(to, &digest);
+        cx.send(to, &Message::Digest(self.digest(cx, members, to)));
         self.send_script_versions(cx, to);
     }
 }

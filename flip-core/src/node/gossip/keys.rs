@@ -1,6 +1,6 @@
-//! Spreads changes of the key ring to all servers.
-
-use std::collections::BTreeSet;
+//! Key rotation: runs the `flip key` commands and spreads the changed key ring to all servers. The ring is
+//! the set of cluster keys, one of which is active. [`channel::keys`](crate::node::channel::keys) has the
+//! protocol.
 
 use crate::base::limits;
 use crate::config::ClusterKey;
@@ -40,7 +40,7 @@ impl Gossip {
         if stamp > cx.ring_stamp() {
             cx.adopt_ring(ring);
             if let Some(change) = cx.channel.keys.change.take() {
-                let error = "another server has changed the keys meanwhile: see `flip key list`";
+                let error = "the keys were changed concurrently on another server; see `flip key list`";
                 cx.complete_command(change.requester, Err(error.into()));
             }
         }
@@ -66,7 +66,7 @@ impl Gossip {
             Command::KeyAdd { key } => add(key),
             Command::KeyAddOwn => add(&cx.config.key),
             Command::KeyUse { id } if *id == ring.active() => {
-                return cx.complete_command(asker, Ok(format!("key {id:02x} is in use already")));
+                return cx.complete_command(asker, Ok(format!("key {id:02x} is already in use")));
             }
             Command::KeyUse { id } => ring.using(*id).map(|ring| (format!("key {id:02x} is in use"), ring)),
             Command::KeyRemove { id } => {
@@ -90,7 +90,8 @@ impl Gossip {
             Err(error) => {
                 let next = match (command, &error) {
                     (Command::KeyAddOwn, RingError::Present(_)) => {
-                        "; to let in a server with another key, copy this server's key file to it, and restart it"
+                        "; to admit a server with a different key, copy this server's key file to that \
+                         server and restart it"
                     }
                     _ => "",
                 };
@@ -98,12 +99,12 @@ impl Gossip {
             }
         };
         if cx.channel.keys.change.is_some() {
-            let error = "this server is already changing the keys; wait until that is done";
+            let error = "a key change is already in progress on this server; wait for it to finish";
             return cx.complete_command(asker, Err(error.into()));
         }
         if !members.has_quorum && !force {
-            let error = "this server sees no quorum, and a change that only a part of the servers knows \
-                         would split the cluster. If the others are gone for good, use --force";
+            let error = "no quorum: changing the keys on only some servers would split the cluster; if the \
+                         other servers are permanently lost, use --force";
             return cx.complete_command(asker, Err(error.into()));
         }
         let mut change = RingChange { requester: asker, description, next: Some(next), since: cx.now };
@@ -144,15 +145,11 @@ impl Gossip {
         if let Some(change) = cx.channel.keys.change.take() {
             cx.timers.cancel(NodeTimer::Keys);
             let absent = cx.joined_ids_where(|server| !members.view.is_up(server));
-            let absent = if absent.is_empty() {
-                String::new()
-            } else {
-                format!("; {absent} will learn it on return, if one of its keys is still valid then")
-            };
-            cx.complete_command(
-                change.requester,
-                Ok(format!("{} on all servers that are up{absent}", change.description)),
-            );
+            let mut answer = format!("{} on all servers that are up", change.description);
+            if !absent.is_empty() {
+                answer += &format!("; {absent} will be updated on reconnect, if a shared key is still valid");
+            }
+            cx.complete_command(change.requester, Ok(answer));
         }
     }
 
@@ -166,18 +163,14 @@ impl Gossip {
             // A server that did not confirm the ring may have been declared down meanwhile.
             return self.continue_key_change(cx, members);
         }
-        let missing: BTreeSet<_> = self.servers_missing_ring(cx, members).into_iter().collect();
-        let missing = cx.joined_ids_where(|server| missing.contains(&server));
-        if let Some(change) = cx.channel.keys.change.take() {
-            let error = if change.next.is_some() {
-                format!("nothing was changed: {missing} did not confirm the present keys")
+        let missing = cx.ids(&self.servers_missing_ring(cx, members)).join(", ");
+        if let Some(RingChange { requester, description, next, .. }) = cx.channel.keys.change.take() {
+            let error = if next.is_some() {
+                format!("nothing was changed: {missing} did not confirm the current keys")
             } else {
-                format!(
-                    "{}, but {missing} did not confirm it, and will learn it from the others",
-                    change.description
-                )
+                format!("{description}, but {missing} did not confirm the change; it will spread by gossip")
             };
-            cx.complete_command(change.requester, Err(error));
+            cx.complete_command(requester, Err(error));
         }
     }
 }

@@ -32,26 +32,23 @@ pub(crate) struct MissingFactsVersion {
 
 impl MissingFacts {
     pub(crate) fn reindex(&mut self, to: &IndexMap) {
-        let Self(missing) = self;
-        to.by_server(missing);
+        to.by_server(&mut self.0);
     }
 
     /// Records that a server has advertised its newest facts, and that they are missing here.
     fn note_advertised(&mut self, server: usize, generation: u64, seq: u32, now: Time) {
-        let missing_version =
-            self.0.entry(server).or_insert(MissingFactsVersion { generation, seq, since: now });
-        if generation > missing_version.generation {
-            missing_version.since = now;
+        let missing = self.0.entry(server).or_insert(MissingFactsVersion { generation, seq, since: now });
+        if generation > missing.generation {
+            missing.since = now;
         }
-        (missing_version.generation, missing_version.seq) =
-            (missing_version.generation, missing_version.seq).max((generation, seq));
+        (missing.generation, missing.seq) = (missing.generation, missing.seq).max((generation, seq));
     }
 
     /// Records that facts of a server have arrived. They may be older than the newest ones.
     fn note_received(&mut self, server: usize, generation: u64, seq: u32, now: Time) {
-        let Some(missing_version) = self.0.get_mut(&server) else { return };
-        missing_version.since = now;
-        if (generation, seq) >= (missing_version.generation, missing_version.seq) {
+        let Some(missing) = self.0.get_mut(&server) else { return };
+        missing.since = now;
+        if (generation, seq) >= (missing.generation, missing.seq) {
             self.0.remove(&server);
         }
     }
@@ -77,19 +74,17 @@ impl Gossip {
     /// Returns for how long facts of a server have been missing without any arriving; none if none
     /// are missing.
     pub(crate) fn facts_missing_for(&self, server: usize, now: Time) -> Option<std::time::Duration> {
-        self.missing.0.get(&server).map(|missing_version| now.since(missing_version.since))
+        self.missing.0.get(&server).map(|missing| now.since(missing.since))
     }
 
     /// Returns whether a live server may hold items that this node does not know of.
     pub(crate) fn has_stale_facts(&self, cx: &Ctx, members: &Membership, server: usize, now: Time) -> bool {
-        let Some(missing_version) = self.missing.0.get(&server) else { return false };
+        let Some(missing) = self.missing.0.get(&server) else { return false };
         let generation = members.view.get(server).generation;
-        members.view.is_up(server)
-            && members.is_responsive(server)
-            && missing_version.generation == generation
-            && (self.facts.of(server).generation != generation
-                || now.since(missing_version.since)
-                    >= limits::STALE_FACTS_TIMEOUT.max(cx.config.timing.digest_interval))
+        let timeout = limits::STALE_FACTS_TIMEOUT.max(cx.config.timing.digest_interval);
+        let is_overdue =
+            self.facts.of(server).generation != generation || now.since(missing.since) >= timeout;
+        members.is_up_and_responsive(server) && missing.generation == generation && is_overdue
     }
 }
 

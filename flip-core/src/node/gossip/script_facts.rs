@@ -86,9 +86,7 @@ impl Gossip {
 
     /// Returns the reasons for which a server is inactive.
     pub(crate) fn inactive_reasons(&self, members: &Membership, server: usize) -> Vec<String> {
-        self.script_facts_of(members, server)
-            .map(|published| published.inactive.iter().cloned().collect())
-            .unwrap_or_default()
+        self.script_facts_of(members, server).into_iter().flat_map(|facts| facts.inactive.clone()).collect()
     }
 
     /// True while a server has published a reason for being inactive.
@@ -103,21 +101,9 @@ impl Gossip {
         self.scripts.servers.get(&server).filter(|published| published.generation == current)
     }
 
-    /// Handles a script's update of this node's facts, and answers it.
-    pub(crate) fn on_script_fact_update(
-        &mut self,
-        cx: &mut Ctx,
-        members: &Membership,
-        asker: u64,
-        update: ScriptFactUpdate,
-    ) {
-        let result = self.apply_script_fact_update(cx, members, update);
-        cx.complete_command(asker, result);
-    }
-
     /// Applies an update to this node's script facts, and sends them to all servers if they
     /// changed. Returns the answer.
-    fn apply_script_fact_update(
+    pub(crate) fn apply_script_fact_update(
         &mut self,
         cx: &mut Ctx,
         members: &Membership,
@@ -130,10 +116,10 @@ impl Gossip {
             ScriptFactUpdate::Active { reason, .. } => reason,
         };
         if !is_valid_name(name) {
+            let max = limits::MAX_SCRIPT_FACT_NAME_LEN;
+            let name: String = name.chars().take(max).collect();
             return Err(format!(
-                "{:?} is not a valid name; expected 1 to {} letters, digits, spaces or . _ - /",
-                name.chars().take(limits::MAX_SCRIPT_FACT_NAME_LEN).collect::<String>(),
-                limits::MAX_SCRIPT_FACT_NAME_LEN
+                "{name:?} is not a valid name; expected 1 to {max} letters, digits, spaces or . _ - /"
             ));
         }
         let is_daemon_fact = name == PROBLEMS_FACT;
@@ -242,9 +228,7 @@ impl Gossip {
             let inactive = after.contains(reason);
             cx.event(Event::Inactive { server, reason: reason.clone(), inactive });
         }
-        if before.is_empty() != after.is_empty() {
-            cx.changes.needs_placement = true;
-        }
+        cx.changes.needs_placement |= before.is_empty() != after.is_empty();
     }
 
     /// Sends the list of known versions that goes with each digest.

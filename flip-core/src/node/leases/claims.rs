@@ -1,6 +1,8 @@
-//! Claims, grants and releases of single items: a claim has a unique epoch (rule R1), a voter
-//! promises an item to one server at a time (R2), and the release follows after the item is down
-//! (R8).
+//! Acquires and releases the lease of a single item. A holder sends a *claim* to the voters, each voter
+//! *grants* or refuses it, and the grants of a quorum are a lease.
+//!
+//! A claim has a unique epoch (rule R1), a voter promises an item to one server at a time (R2), and the
+//! release is sent only after the item is down (R8). Items are named by their position in the item index.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -65,43 +67,30 @@ impl NodeLeases {
     /// Sends the claims that are due to the voters that have not granted them, and all claims to
     /// voters that disagreed with a renewal.
     pub(crate) fn send_claims(&mut self, cx: &mut Ctx) {
-        let due: Vec<_> = self
-            .pending_claims
-            .iter()
-            .filter(|(at, pending)| pending.retry_at <= cx.now && self.holder.epoch(**at).is_some())
-            .map(|(at, _)| *at)
-            .collect();
         let tick = self.tick_interval();
-        for at in &due {
-            if let Some(pending) = self.pending_claims.get_mut(at) {
+        let mut due = Vec::new();
+        for (at, pending) in &mut self.pending_claims {
+            if pending.retry_at <= cx.now && self.holder.epoch(*at).is_some() {
                 pending.retry_at = cx.now + if pending.fast_retries > 0 { FAST_RETRY_INTERVAL } else { tick };
                 pending.fast_retries = pending.fast_retries.saturating_sub(1);
+                due.push(*at);
             }
         }
         let claimed: Vec<_> =
             if self.voters_to_resync.is_empty() { Vec::new() } else { self.holder.claimed().collect() };
         for voter in std::mem::take(&mut self.voters_to_resync) {
-            if voter == cx.config.me {
-                self.claim_from_self(cx, &claimed);
-            } else {
-                self.claim_from(cx, voter, &claimed);
-            }
+            self.claim_from(cx, voter, &claimed);
         }
         if due.is_empty() {
             return;
         }
-        let me = cx.config.me;
         for voter in cx.lease_granters() {
             let missing: Vec<_> = due.iter().copied().filter(|at| !self.holder.has(voter, *at)).collect();
-            if voter == me {
-                self.claim_from_self(cx, &missing);
-            } else {
-                self.claim_from(cx, voter, &missing);
-            }
+            self.claim_from(cx, voter, &missing);
         }
         // A claim that all voters granted is not sent again, and one that a quorum granted only
         // rarely.
-        let voters = cx.config.voters.clone();
+        let voters = &cx.config.voters;
         let slow_retry = self.lease / 4;
         let holder = &self.holder;
         self.pending_claims.retain(|at, _| !voters.iter().all(|voter| holder.has(*voter, *at)));
@@ -112,26 +101,19 @@ impl NodeLeases {
         }
     }
 
-    /// Sends claims on items to another voter.
+    /// Claims items from a voter, which may be this node.
     pub(crate) fn claim_from(&mut self, cx: &mut Ctx, voter: usize, items: &[usize]) {
-        let session = self.holder.session();
-        let lease_ms = self.lease_ms();
-        let entry = |at: &usize| {
-            let epoch = self.holder.epoch(*at)?;
-            Some((cx.item_index.id(*at).0, epoch.counter))
-        };
+        if voter == cx.config.me {
+            return self.claim_from_self(cx, items);
+        }
+        let entry = |at: &usize| self.holder.epoch(*at).map(|epoch| (cx.item_index.id(*at).0, epoch.counter));
         let items: Vec<_> = items.iter().filter_map(entry).collect();
         if items.is_empty() {
             return;
         }
+        let (session, sent, lease_ms) = (self.holder.session(), cx.now.as_nanos(), self.lease_ms());
         for part in items.chunks(limits::CLAIMS_PER_DATAGRAM) {
-            let claim = Claim {
-                electorate: cx.voters_hash,
-                session,
-                sent: cx.now.as_nanos(),
-                lease_ms,
-                items: part.to_vec(),
-            };
+            let claim = Claim { electorate: cx.voters_hash, session, sent, lease_ms, items: part.to_vec() };
             cx.send(voter, &Message::Claim(claim));
         }
         self.renewals.entry(voter).or_default().claims_sent_at = Some(cx.now);
@@ -177,11 +159,7 @@ impl NodeLeases {
                 && self.holder.epoch(at).is_some()
                 && self.holder.deadline(at).is_none_or(|deadline| deadline <= now)
         };
-        self.pending_claims
-            .iter()
-            .filter(|(at, pending)| is_split(**at, pending))
-            .map(|(at, _)| *at)
-            .collect()
+        self.pending_claims.iter().filter_map(|(at, pending)| is_split(*at, pending).then_some(*at)).collect()
     }
 
     /// Gives up a claim, and claims the item again after a random pause.
@@ -195,8 +173,7 @@ impl NodeLeases {
     /// Handles a holder's claim, as a voter.
     pub(crate) fn on_claim(&mut self, cx: &mut Ctx, members: &mut Membership, from: usize, claim: &Claim) {
         if claim.electorate != cx.voters_hash {
-            members.report_config_skew(cx, from);
-            return;
+            return members.report_config_skew(cx, from);
         }
         if !cx.grants_leases(cx.config.me) || claim.items.len() > limits::CLAIMS_PER_DATAGRAM {
             return;
@@ -231,36 +208,21 @@ impl NodeLeases {
         }
         self.renewals.entry(voter).or_default().claims_sent_at = None;
         let sent = Time::from_nanos(grant.sent);
-        for (id, counter) in &grant.granted {
-            if let Some(at) = cx.item_index.find(ItemId(*id)) {
-                self.holder.answered(
-                    voter,
-                    (at, ItemId(*id)),
-                    *counter,
-                    sent,
-                    ClaimResponse::Granted,
-                    cx.now,
-                );
-                self.note_grant(at, ClaimResponse::Granted, cx.now);
-                cx.history.record_claim_response(ItemId(*id), cx.config.servers[voter].short, None, cx.now);
-                cx.counters.leases.got += 1;
-            }
+        for &(id, counter) in &grant.granted {
+            let Some(at) = cx.item_index.find(ItemId(id)) else { continue };
+            self.holder.answered(voter, (at, ItemId(id)), counter, sent, ClaimResponse::Granted, cx.now);
+            self.note_grant(at, ClaimResponse::Granted, cx.now);
+            cx.history.record_claim_response(ItemId(id), cx.short_of(voter), None, cx.now);
+            cx.counters.leases.got += 1;
         }
-        let max_pause = self.lease / 16;
-        for (id, counter, wait) in &grant.refused {
-            let Some(at) = cx.item_index.find(ItemId(*id)) else { continue };
-            self.holder.answered(voter, (at, ItemId(*id)), *counter, sent, ClaimResponse::Refused, cx.now);
+        for &(id, counter, wait_ms) in &grant.refused {
+            let Some(at) = cx.item_index.find(ItemId(id)) else { continue };
+            self.holder.answered(voter, (at, ItemId(id)), counter, sent, ClaimResponse::Refused, cx.now);
             cx.counters.leases.denied += 1;
-            let retry_after = Some(Duration::from_millis(u64::from(*wait)));
-            cx.history.record_claim_response(
-                ItemId(*id),
-                cx.config.servers[voter].short,
-                retry_after,
-                cx.now,
-            );
+            let wait = Duration::from_millis(wait_ms.into());
+            cx.history.record_claim_response(ItemId(id), cx.short_of(voter), Some(wait), cx.now);
             if self.holder.epoch(at).is_some() {
-                let pause = Duration::from_millis(u64::from(*wait)).min(max_pause);
-                let retry_at = cx.now + pause;
+                let retry_at = cx.now + wait.min(self.lease / 16);
                 let pending = self.pending_claims.entry(at).or_insert(PendingClaim::new(retry_at));
                 if pending.fast_retries == 0 {
                     pending.retry_at = pending.retry_at.max(retry_at);
@@ -275,14 +237,14 @@ impl NodeLeases {
     /// announces those that this node holds again.
     pub(crate) fn on_release(&mut self, cx: &mut Ctx, from: usize, release: &LeaseRelease) {
         for (id, counter) in &release.items {
-            if let Some(at) = cx.item_index.find(ItemId(*id)) {
+            let id = ItemId(*id);
+            let Some(at) = cx.item_index.find(id) else { continue };
+            if *counter > 0 {
                 let epoch = ClaimEpoch { session: release.session, counter: *counter };
-                if *counter > 0 {
-                    self.voter.release((at, ItemId(*id)), from, epoch);
-                    self.expedite_claim(cx, ItemId(*id));
-                }
-                cx.changes.reannounce.push(ItemId(*id));
+                self.voter.release((at, id), from, epoch);
+                self.expedite_claim(cx, id);
             }
+            cx.changes.reannounce.push(id);
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Decides whether this node may hold an item under its lease.
+//! Decides whether this node may take or keep an item that needs a lease (`"isolated": "drop"`), and starts
+//! and ends its claim. An item is given up a safety margin before its lease expires.
 
 use std::time::Duration;
 
@@ -48,10 +49,8 @@ impl NodeLeases {
 
     /// Returns whether an item has the lease that it needs. True if it needs none.
     pub(crate) fn is_leased(&self, cx: &Ctx, at: ItemRef, now: Time) -> bool {
-        cx.isolation_policy(at) != IsolationPolicy::Drop
-            || self
-                .lease_deadline(cx, at)
-                .is_some_and(|deadline| now + self.release_margin(cx, at, now) < deadline)
+        let is_valid = |deadline| now + self.release_margin(cx, at, now) < deadline;
+        cx.isolation_policy(at) != IsolationPolicy::Drop || self.lease_deadline(cx, at).is_some_and(is_valid)
     }
 
     /// Returns whether an item may be brought up now. Its lease must last long enough to use it.
@@ -65,9 +64,8 @@ impl NodeLeases {
         if self.holder.epoch(position).is_some() {
             return;
         }
-        if let Some(pending) = self.pending_claims.get(&position).filter(|pending| pending.retry_at > cx.now)
-        {
-            return cx.timers.set_earlier(NodeTimer::Item(at), pending.retry_at);
+        if let Some(claim) = self.pending_claims.get(&position).filter(|claim| claim.retry_at > cx.now) {
+            return cx.timers.set_earlier(NodeTimer::Item(at), claim.retry_at);
         }
         self.holder.claim(position);
         self.pending_claims.insert(position, PendingClaim::new(cx.now));
@@ -84,7 +82,7 @@ impl NodeLeases {
         let deadline = Deadline { until, lease: self.lease };
         match state {
             _ if cx.config.systems[at.system].trial => LeaseStatus::Away,
-            // It has only just become "drop".
+            // The config has just changed it to "drop", and it has no lease yet.
             _ if until.is_none() && cx.isolation_policy(at) == IsolationPolicy::Drop => LeaseStatus::Away,
             ItemState::Acquiring => LeaseStatus::Coming(deadline),
             ItemState::Active => LeaseStatus::Here(deadline),
@@ -120,7 +118,8 @@ impl NodeLeases {
     pub(crate) fn clock_hints(&self, cx: &Ctx, now: Time) -> impl Iterator<Item = OperatorHint> {
         self.clock_drift.out(now).map(|(server, ppm)| {
             OperatorHint::new(format!(
-                "the clock of {} runs {}: leases allow 1 %, so two servers may hold a \"drop\" item",
+                "the clock of {} runs {}: leases tolerate only 1 % drift, so a \"drop\" item could be \
+                 active on two servers",
                 cx.config.servers[server].id,
                 crate::report::record::describe_clock_drift(ppm),
             ))
@@ -149,8 +148,7 @@ impl NodeLeases {
     pub(crate) fn note_held(&mut self, cx: &mut Ctx, position: usize, held: bool) {
         let changed = if held { self.held.insert(position) } else { self.held.remove(&position) };
         if changed {
-            let item = cx.item_index.item(position);
-            cx.event(Event::Lease { item, held });
+            cx.event(Event::Lease { item: cx.item_index.item(position), held });
         }
     }
 }

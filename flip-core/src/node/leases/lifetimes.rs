@@ -96,8 +96,7 @@ impl NodeLeases {
             0 => KernelLifetime::Until(given.latest.unwrap_or(cx.now)),
             seconds => KernelLifetime::Until(cx.now + Duration::from_secs(u64::from(seconds))),
         };
-        let at = cx.item_index.at(at);
-        self.kernel_lifetimes[at] = Some(expiry);
+        self.kernel_lifetimes[cx.item_index.at(at)] = Some(expiry);
     }
 
     /// Gives items of one system a new lifetime.

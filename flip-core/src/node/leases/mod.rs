@@ -254,13 +254,8 @@ impl NodeLeases {
         voter.reindex(to, (items, &new_position), |before| old.id(before));
         clock_drift.reindex(to);
         let claims = holder.count();
-        holder.reindex(
-            to,
-            (items, &new_position),
-            ((&config.voters, granters), lease_quorum(config)),
-            lease,
-            now,
-        );
+        let voters = ((&config.voters[..], granters), lease_quorum(config));
+        holder.reindex(to, (items, &new_position), voters, lease, now);
         debug_assert_eq!(holder.count(), claims, "a claimed item must stay in the config");
         rekey(pending_claims, new_position);
         to.by_server(renewals);

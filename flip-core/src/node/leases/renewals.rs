@@ -86,13 +86,8 @@ impl NodeLeases {
         let renewal = self.renewals.entry(voter).or_default();
         renewal.unanswered = if renewal.is_acknowledged() { 0 } else { renewal.unanswered.saturating_add(1) };
         renewal.sent = Some(cx.now);
-        let renew = RenewRequest {
-            electorate: cx.voters_hash,
-            session: self.holder.session(),
-            sent: cx.now.as_nanos(),
-            lease_ms,
-            digest,
-        };
+        let (session, sent) = (self.holder.session(), cx.now.as_nanos());
+        let renew = RenewRequest { electorate: cx.voters_hash, session, sent, lease_ms, digest };
         cx.send(voter, &Message::Renew(renew));
         cx.timers.set_earlier(NodeTimer::Lease, cx.now + self.tick_interval());
     }
@@ -106,8 +101,7 @@ impl NodeLeases {
         renew: &RenewRequest,
     ) {
         if renew.electorate != cx.voters_hash {
-            members.report_config_skew(cx, from);
-            return;
+            return members.report_config_skew(cx, from);
         }
         if !cx.grants_leases(cx.config.me) {
             return;
@@ -135,15 +129,11 @@ impl NodeLeases {
             self.holder.renewed(voter, sent, cx.now);
             // The lease timer passes the new deadline on to the fence. With few items that is
             // cheap, so it runs at once, while the process is awake anyway.
-            let pause = if self.holder.count() > SLOW_REFRESH_THRESHOLD {
-                self.tick_interval()
-            } else {
-                Duration::ZERO
-            };
+            let has_many = self.holder.count() > SLOW_REFRESH_THRESHOLD;
+            let pause = if has_many { self.tick_interval() } else { Duration::ZERO };
             cx.timers.set_earlier(NodeTimer::Lease, cx.now + pause);
         } else if self.voters_to_resync.insert(voter) {
-            let pause = self.tick_interval();
-            cx.timers.set_earlier(NodeTimer::Lease, cx.now + pause);
+            cx.timers.set_earlier(NodeTimer::Lease, cx.now + self.tick_interval());
         }
     }
 }

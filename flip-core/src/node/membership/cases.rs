@@ -221,7 +221,8 @@ impl Membership {
         if case.is_silent() {
             self.on_contact_restored(cx, server);
         }
-        self.settle_after_case(cx);
+        // The placement may continue, unless another case is near a verdict.
+        cx.changes.cases_settled = !self.others_near_verdict(cx, cx.now);
     }
 
     /// Drops all cases after a stall, because this node's own absence may have caused them. A
@@ -261,18 +262,15 @@ impl Membership {
         let (interval, window) = (timing.case_ping_interval(), timing.window());
         let per_round = self.contact_pings_per_round(cx);
         let Some(case) = self.cases.get(&server) else { return };
-        let loss = self
-            .pings
-            .losses()
-            .filter(|(other, _)| self.view.is_up(*other))
-            .fold(case.contact_loss(per_round, cx.config.quorum), |most, (_, loss)| most.max(loss));
+        let losses = self.pings.losses().filter(|(other, _)| self.view.is_up(*other));
+        let loss =
+            losses.map(|(_, loss)| loss).fold(case.contact_loss(per_round, cx.config.quorum), f64::max);
         if case.pings_sent >= pings_needed(loss, cx.config.timing.case_pings) {
             self.conclude_window(cx, server);
         }
         let suspect_after =
             if self.is_full_mesh(cx) { PINGS_BEFORE_SUSPICION } else { cx.config.timing.case_pings / 4 };
-        let is_voter = cx.is_voter();
-        let others = if is_voter { self.contact_candidates(cx, server) } else { Vec::new() };
+        let others = if cx.is_voter() { self.contact_candidates(cx, server) } else { Vec::new() };
         let Some(case) = self.cases.get_mut(&server) else { return };
         // The pauses grow while the subject stays silent without a verdict.
         let pause = (interval * 2u32.pow(case.silent_windows.min(6))).min(window);
@@ -280,12 +278,10 @@ impl Membership {
         let sends_suspicion = !case.suspicion_sent && case.pings_sent >= suspect_after.max(1);
         case.suspicion_sent |= sends_suspicion;
         let mut contacts = Vec::new();
-        if !others.is_empty() {
-            for _ in 0..per_round.min(u32::try_from(others.len()).unwrap_or(u32::MAX)) {
-                contacts.push(others[case.next_contact % others.len()]);
-                case.next_contact += 1;
-                case.contact_sent += 1;
-            }
+        for _ in 0..others.len().min(per_round as usize) {
+            contacts.push(others[case.next_contact % others.len()]);
+            case.next_contact += 1;
+            case.contact_sent += 1;
         }
         let repeat = case.ballot_sent_at.is_some_and(|cast| cx.now.since(cast) >= window / 2);
         let pause = if case.ballot_sent_at.is_some() { pause.min(window / 2) } else { pause };
@@ -387,8 +383,7 @@ impl Membership {
     pub(crate) fn on_ballot(&mut self, cx: &mut Ctx, voter: usize, ballot: Ballot) {
         let Some(server) = cx.server_of(ballot.about) else { return };
         if ballot.electorate != cx.voters_hash {
-            self.report_config_skew(cx, voter);
-            return;
+            return self.report_config_skew(cx, voter);
         }
         if cx.config.voters.binary_search(&voter).is_err() || server == cx.config.me {
             return;
@@ -402,15 +397,13 @@ impl Membership {
             // The ballot may have waited in the socket while this node was stopped, and may have
             // been withdrawn since. A voter that still suspects the server repeats it.
             reached!("ballot: too soon after a stall to count");
-            self.open_case(cx, server, CaseCause::Ballot);
-            return;
+            return self.open_case(cx, server, CaseCause::Ballot);
         }
         if !self.ballots.record(server, voter, &ballot, cx.now) || !ballot.down {
             return;
         }
         if ballot.about.generation < known_generation {
-            self.send_verdict(cx, voter, server);
-            return;
+            return self.send_verdict(cx, voter, server);
         }
         self.open_case(cx, server, CaseCause::Ballot);
         if ballot.about.generation > known_generation
@@ -451,11 +444,8 @@ impl Membership {
     /// and their generations.
     pub(crate) fn down_ballots(&self, cx: &Ctx, server: usize, now: Time) -> Vec<(usize, u64)> {
         let generation = self.view.get(server).generation;
-        let validity = cx.config.timing.window() * 3;
-        self.ballots
-            .standing(server, generation, now, validity)
-            .filter(|(voter, _)| *voter != server)
-            .collect()
+        let ballots = self.ballots.standing(server, generation, now, cx.config.timing.window() * 3);
+        ballots.filter(|(voter, _)| *voter != server).collect()
     }
 
     /// Returns the voters that report that a server answers them, although it does not answer here.
@@ -480,15 +470,10 @@ impl Membership {
             ballots_down.iter().all(|(voter, _)| cx.config.voters.contains(voter)),
             "a verdict counts only ballots of current voters"
         );
-        let ids = ballots_down
-            .into_iter()
-            .map(|(voter, generation)| (cx.config.servers[voter].short.0, generation));
-        let verdict = Verdict {
-            electorate: cx.voters_hash,
-            about: self.member_id(cx, server),
-            ballots: evidence(ids),
-            ack: true,
-        };
+        let ballots =
+            evidence(ballots_down.into_iter().map(|(voter, generation)| (cx.short_of(voter).0, generation)));
+        let verdict =
+            Verdict { electorate: cx.voters_hash, about: self.member_id(cx, server), ballots, ack: true };
         self.accept_verdict(cx, server, verdict);
     }
 
@@ -546,9 +531,7 @@ impl Membership {
 
     /// Returns the other voters that are up, except for `except`.
     pub(crate) fn up_voters(&self, cx: &Ctx, except: usize) -> Vec<usize> {
-        let me = cx.config.me;
-        let voters = cx.config.voters.iter().copied();
-        voters.filter(|voter| *voter != me && *voter != except && self.view.is_up(*voter)).collect()
+        cx.other_voters().filter(|voter| *voter != except && self.view.is_up(*voter)).collect()
     }
 
     /// Returns true while a case may soon become a verdict. The placement waits for it.

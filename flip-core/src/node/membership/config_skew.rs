@@ -20,10 +20,8 @@ impl ServerRecords {
     /// Returns the servers whose digest differs from that of this node's config.
     pub(super) fn with_other_config(&self, cx: &Ctx) -> BTreeSet<usize> {
         let is_other = |digest: u32| !cx.is_config_digest(digest);
-        self.iter()
-            .filter(|(_, record)| record.config.digest.is_some_and(is_other))
-            .map(|(at, _)| at)
-            .collect()
+        let skewed = self.iter().filter(|(_, record)| record.config.digest.is_some_and(is_other));
+        skewed.map(|(server, _)| server).collect()
     }
 }
 

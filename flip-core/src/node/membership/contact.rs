@@ -1,4 +1,5 @@
-//! Finds out whether this node sees a quorum.
+//! Decides whether this node sees a quorum: enough voters are up and answer it. Also decides whether a
+//! server that shows up at a new address has moved, and tells the operator how to recover a lost quorum.
 
 use std::net::SocketAddr;
 
@@ -78,7 +79,7 @@ impl Membership {
     }
 
     /// Returns whether servers that are up may not have been heard yet.
-    fn is_in_startup_grace(&self, cx: &Ctx) -> bool {
+    pub(super) fn is_in_startup_grace(&self, cx: &Ctx) -> bool {
         cx.now.since(cx.started) < cx.startup_grace()
     }
 
@@ -108,28 +109,29 @@ impl Membership {
         let ids: Vec<String> = cx.ids(&gone).into_iter().map(str::to_owned).collect();
         let verb = pluralize(up, "is", "are");
         let problem = format!("no quorum: {up} of {total} voters {verb} up, and {required} are needed; ");
-        let hint = OperatorHint::unreachable_servers(&problem, &ids);
-        // Without a voter, the others are no cluster, so this server becomes one.
+        let mut hint = OperatorHint::unreachable_servers(&problem, &ids);
+        // If no voter is up, this server has to become a voter before the others can be removed.
         let added = usize::from(up == 0);
         if up + added < quorum::majority(total + added - gone.len()) {
             return Some(hint);
         }
-        let hint = if added == 0 {
-            hint
-        } else {
+        if added > 0 {
             let change = Map::from_iter([("votes".to_owned(), true.into())]);
             let vote = Edit::ChangeServer { id: cx.config.my().id.clone(), change };
-            hint.run(StepPrecondition::Gone(ids.clone()), Command::from_edits(vec![vote], true))
-        };
+            hint = hint.run(StepPrecondition::Gone(ids.clone()), Command::from_edits(vec![vote], true));
+        }
         let hint = hint.with_removal_step(&ids, true);
-        Some(OperatorHint { cost: Some("Changes that only they had saved are lost then".into()), ..hint })
+        Some(OperatorHint {
+            cost: Some("This discards changes that were saved only on the removed servers".into()),
+            ..hint
+        })
     }
 
     /// Returns why the voters cannot agree to a change of the voters at the moment; none if they
     /// can.
     pub(crate) fn voter_change_refusal(&self, cx: &Ctx) -> Option<String> {
         let hint = OperatorHint { global: cx.is_federation, ..self.no_quorum_hint(cx)? };
-        Some(format!("nothing was changed, because a majority has to agree to a change of voters; {hint}"))
+        Some(format!("nothing was changed: changing the voters requires a majority; {hint}"))
     }
 
     /// Starts a new session if this node has seen no quorum for a while. A machine that resumes
@@ -145,11 +147,11 @@ impl Membership {
     /// Updates whether this node sees a quorum, and reports a change.
     pub(crate) fn update_quorum(&mut self, cx: &mut Ctx) {
         let contacts = self.reachable_voter_count(cx);
+        self.evaluate_duplicate_reports(cx);
+        let is_connected = self.check_connectivity(cx, contacts);
         // With `quorum: 1`, this node needs no other voter. But after a start it asks the other one
         // first, which may hold the item, know that this server is drained, or know another daemon
         // with its id.
-        self.evaluate_duplicate_reports(cx);
-        let is_connected = self.check_connectivity(cx, contacts);
         let is_discovery_done =
             contacts > 0 || cx.config.voters.len() < 2 || self.is_discovery_done(cx, cx.now);
         let has_contact = match cx.is_voter() {
@@ -167,9 +169,7 @@ impl Membership {
         if has_quorum {
             // Members that did not hear this node may have taken its items over, and neighbours may
             // have learned their addresses.
-            if self.ever_had_quorum {
-                cx.changes.reannounce_all = true;
-            }
+            cx.changes.reannounce_all |= self.ever_had_quorum;
             self.ever_had_quorum = true;
             self.first_quorum_at.get_or_insert(cx.now);
             cx.changes.quorum_gained = true;
@@ -183,16 +183,11 @@ impl Membership {
 
     /// Returns the number of other voters that are up and answer. It stops counting at a quorum.
     pub(crate) fn reachable_voter_count(&self, cx: &Ctx) -> usize {
-        cx.config
-            .voters
-            .iter()
-            .filter(|voter| {
-                **voter != cx.config.me && self.view.is_up(**voter) && self.is_responsive(**voter)
-            })
-            // If all servers probe each other, this node must have heard the voter itself.
-            .filter(|voter| !self.is_full_mesh(cx) || self.last_heard(**voter).is_some())
-            .take(cx.config.quorum)
-            .count()
+        // If all servers probe each other, this node must have heard the voter itself.
+        let is_heard = |voter| !self.is_full_mesh(cx) || self.last_heard(voter).is_some();
+        let reachable =
+            cx.other_voters().filter(|voter| self.is_up_and_responsive(*voter) && is_heard(*voter));
+        reachable.take(cx.config.quorum).count()
     }
 
     /// Returns whether all servers probe each other. In larger clusters the SWIM layer probes them.

@@ -54,9 +54,7 @@ impl Membership {
                 record.note_flap(*generation, cx.now - age);
             }
         }
-        if record.flap_count(cx.now) != before {
-            cx.changes.needs_placement = true;
-        }
+        cx.changes.needs_placement |= record.flap_count(cx.now) != before;
     }
 
     /// Merges the time since which another server has seen this generation alive. Without that, a

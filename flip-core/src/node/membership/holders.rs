@@ -1,4 +1,6 @@
-//! Pings to the holders of items, to see whether they are alive before a planned move.
+//! Liveness checks before a planned move of an item. This node pings the item's holder, or the server that
+//! is to take it over, and waits for the pong: only the answer to a recent ping proves that a server is
+//! alive now.
 
 use crate::base::id::ItemRef;
 use crate::base::time::Time;

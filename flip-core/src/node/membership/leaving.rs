@@ -1,4 +1,5 @@
-//! Graceful leave: the leave messages of this node and of other servers.
+//! Graceful leave. A node that stops first releases its items, then repeats a leave message until every
+//! member that is up has acknowledged it. The others mark it as left at once, without failure detection.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -61,16 +62,12 @@ impl Membership {
     /// another daemon has this id, this node reports that and sends no leave message.
     pub(crate) fn start_leave(&mut self, cx: &mut Ctx) {
         let up: BTreeSet<_> = self.up_others(cx).into_iter().collect();
-        if let Some(leaving) = &mut self.leaving
-            && let Some(other) = leaving.duplicate_at
-        {
+        let Some(leaving) = &mut self.leaving else { return };
+        if let Some(other) = leaving.duplicate_at {
             if !std::mem::replace(&mut leaving.done, true) {
                 cx.outputs.push_back(Output::Refused { other });
             }
-        } else if let Some(leaving) = &mut self.leaving
-            && leaving.unacknowledged.is_none()
-            && !leaving.awaits_edit
-        {
+        } else if leaving.unacknowledged.is_none() && !leaving.awaits_edit {
             leaving.unacknowledged = Some(up);
             self.retransmit_leave(cx);
         }
@@ -80,7 +77,6 @@ impl Membership {
     /// none, or after the last retransmission.
     pub(crate) fn retransmit_leave(&mut self, cx: &mut Ctx) {
         let gone: BTreeSet<_> = cx.others().filter(|server| self.is_gone(*server)).collect();
-        let generation = cx.generation;
         let Some(leaving) = &mut self.leaving else { return };
         let Some(waiting) = &mut leaving.unacknowledged else { return };
         waiting.retain(|server| !gone.contains(server));
@@ -99,7 +95,7 @@ impl Membership {
         let pause = Duration::from_millis(10) * leaving.attempts;
         let (tries, waiting) = (leaving.attempts, waiting.clone());
         for server in &waiting {
-            cx.send(*server, &Message::Leave(Leave { generation }));
+            cx.send(*server, &Message::Leave(Leave { generation: cx.generation }));
         }
         if tries % 4 == 3 {
             self.report_release(cx, &waiting);

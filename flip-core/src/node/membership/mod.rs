@@ -1,4 +1,9 @@
-//! The membership: which servers are up, and whether this node sees a quorum of them.
+//! Cluster membership: which servers are up, and whether this node sees a quorum of them.
+//!
+//! Servers ping each other: in a full mesh if the cluster is small, otherwise by SWIM. A missed pong opens a
+//! *case* about that server, and Down ballots from a quorum of voters are a *verdict* that it is down
+//! ([`cases`]). A *generation* is SWIM's incarnation number: it grows when a server restarts or was
+//! declared down.
 
 pub(crate) mod cases;
 pub(crate) mod config_skew;
@@ -32,7 +37,7 @@ use crate::config::Config;
 use crate::config::index_map::IndexMap;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::membership::cases::Case;
-use crate::node::membership::duplicate::DuplicateReports;
+use crate::node::membership::duplicate::DuplicateReport;
 use crate::node::membership::leaving::LeaveState;
 use crate::node::membership::probe_schedule::ProbeSchedule;
 use crate::node::membership::records::ServerRecords;
@@ -69,7 +74,7 @@ impl Membership {
             first_quorum_at: None,
             leaving: None,
             removal: RemovalDetector::new(seed),
-            duplicate_reports: DuplicateReports::default(),
+            duplicate_reports: BTreeMap::new(),
             former_voter_sets: FormerVoterSets::default(),
         }
     }
@@ -112,7 +117,7 @@ impl Membership {
         if let Some(waiting) = leaving.as_mut().and_then(|leaving| leaving.unacknowledged.as_mut()) {
             to.set_of_servers(waiting);
         }
-        duplicate_reports.reindex(to);
+        to.by_server(duplicate_reports);
     }
 
     /// Starts the discovery of the other servers. `full_mesh` is true if all servers probe each
@@ -202,6 +207,7 @@ pub(crate) struct Membership {
     pub(crate) first_quorum_at: Option<Time>,
     pub(crate) leaving: Option<LeaveState>,
     pub(crate) removal: RemovalDetector,
-    duplicate_reports: DuplicateReports,
+    /// By the member that sent the report.
+    duplicate_reports: BTreeMap<usize, DuplicateReport>,
     pub(crate) former_voter_sets: FormerVoterSets,
 }

@@ -26,7 +26,7 @@ pub(crate) struct ProbeSchedule {
 }
 
 /// The turns with one peer.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 struct PeerProbeState {
     /// When one of the two last pinged the other.
     last_ping: Time,
@@ -59,11 +59,7 @@ impl ProbeTiming {
 impl ProbeSchedule {
     /// Records that one of the two pings the other.
     fn record_ping(&mut self, server: usize, now: Time) -> &mut PeerProbeState {
-        let peer = self.peers.entry(server).or_insert(PeerProbeState {
-            last_ping: now,
-            last_received: None,
-            oldest_unchecked: None,
-        });
+        let peer = self.peers.entry(server).or_default();
         peer.last_ping = now;
         peer
     }
@@ -86,9 +82,8 @@ impl ProbeSchedule {
     /// Records that a peer answered a ping that was sent at `sent`. Returns true if its timeout can
     /// be cancelled.
     pub(crate) fn on_pong(&mut self, server: usize, sent: Time) -> bool {
-        self.peers
-            .get_mut(&server)
-            .is_some_and(|peer| peer.oldest_unchecked.take_if(|asked| *asked <= sent).is_some())
+        let Some(peer) = self.peers.get_mut(&server) else { return false };
+        peer.oldest_unchecked.take_if(|asked| *asked <= sent).is_some()
     }
 
     /// Records that a peer pings this node. `proven` is the time of the newest ping of this node
@@ -111,9 +106,8 @@ impl ProbeSchedule {
             // If each ping was answered by another ping at once, that would never end.
             return Some(due);
         }
-        if previous_ping.is_some_and(|previous_ping| now.since(previous_ping) < interval / 2)
-            && now.since(proven) > interval / 2
-        {
+        let is_early = previous_ping.is_some_and(|previous| now.since(previous) < interval / 2);
+        if is_early && now.since(proven) > interval / 2 {
             return Some(now);
         }
         // A peer that pings but does not answer must still be pinged at least every two intervals.
@@ -136,8 +130,7 @@ impl ProbeSchedule {
 
     /// Remaps positions after a config change.
     pub(crate) fn reindex(&mut self, to: &IndexMap) {
-        let Self { peers } = self;
-        to.by_server(peers);
+        to.by_server(&mut self.peers);
     }
 
     /// Forgets all outstanding pings after a stall. Returns the peers that had one.

@@ -1,4 +1,6 @@
-//! Sends pings to discover and probe servers, and handles the pongs.
+//! Sends pings and handles the pongs. Discovery pings go to servers that are not up. Probes go to those
+//! that are, in turns ([`probe_schedule`](super::probe_schedule)); an unanswered probe opens a
+//! [case](super::cases), which decides whether the server is down.
 
 use std::time::Duration;
 
@@ -29,8 +31,7 @@ impl Membership {
         }
         let nonce = cx.rng.random();
         self.pings.sent(nonce, PendingPing { to, sent: cx.now, purpose });
-        let message = Message::Ping(self.build_ping(cx, to, nonce));
-        cx.send(to, &message);
+        cx.send(to, &Message::Ping(self.build_ping(cx, to, nonce)));
         self.request_feature_version(cx, to);
         cx.channel.outbox.record_ping(to);
     }
@@ -91,13 +92,11 @@ impl Membership {
     /// Records the ping of another server, which proves that it is alive, and schedules the next
     /// turn.
     pub(crate) fn note_ping(&mut self, cx: &mut Ctx, server: usize) {
-        if cx.timers.has(&NodeTimer::ProbeTurn(server)) {
-            let proven = self.last_proven_alive(server);
-            if let Some(due) =
-                self.probe_schedule.on_ping_received(server, self.probe_timing(cx, server), proven, cx.now)
-            {
-                cx.timers.set(NodeTimer::ProbeTurn(server), due);
-            }
+        let (timing, proven) = (self.probe_timing(cx, server), self.last_proven_alive(server));
+        if cx.timers.has(&NodeTimer::ProbeTurn(server))
+            && let Some(due) = self.probe_schedule.on_ping_received(server, timing, proven, cx.now)
+        {
+            cx.timers.set(NodeTimer::ProbeTurn(server), due);
         }
     }
 
@@ -154,19 +153,13 @@ impl Membership {
         }
         let record = self.records.get_mut(server);
         record.last_proven_alive = record.last_proven_alive.max(Some(ping.sent));
-        if record.holder_pinged_at.take().is_some() {
-            cx.changes.step_all_items = true;
-        }
-        match ping.purpose {
-            PingPurpose::Probe | PingPurpose::Case => {}
-            PingPurpose::Contact(subject) => {
-                // The server may have lost its vote since it was pinged.
-                if cx.config.voters.contains(&server)
-                    && let Some(case) = self.cases.get_mut(&subject)
-                {
-                    case.contact_answered(server, ping.sent);
-                }
-            }
+        cx.changes.step_all_items |= record.holder_pinged_at.take().is_some();
+        // The server may have lost its vote since it got a contact ping.
+        if let PingPurpose::Contact(subject) = ping.purpose
+            && cx.config.voters.contains(&server)
+            && let Some(case) = self.cases.get_mut(&subject)
+        {
+            case.contact_answered(server, ping.sent);
         }
         // Only a pong to a nonce of this node proves liveness, and only for the generation that
         // sent it.

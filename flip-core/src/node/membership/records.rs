@@ -1,4 +1,4 @@
-//! What this node remembers of each other server, beside its liveness in the
+//! Per-server bookkeeping (last contact, flaps, config digest), in addition to the liveness in the
 //! [`view`](crate::rules::view).
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -60,6 +60,7 @@ pub(crate) struct RemovalDetector {
 }
 
 /// The state of the queries to one server.
+#[derive(Default)]
 struct RemovalQuery {
     attempt: [u8; 16],
     challenge: [u8; 16],
@@ -110,9 +111,8 @@ impl Membership {
 
     /// Asks the silent voters whether they have removed this server, although it sees a quorum.
     pub(crate) fn query_silent_voters(&mut self, cx: &mut Ctx) {
-        let silent = cx.config.voters.iter().filter(|voter| **voter != cx.config.me);
-        let silent = silent.filter(|voter| !self.view.is_up(**voter));
-        let shorts: BTreeSet<_> = silent.map(|voter| cx.config.servers[*voter].short).collect();
+        let silent = cx.other_voters().filter(|voter| !self.view.is_up(*voter));
+        let shorts: BTreeSet<_> = silent.map(|voter| cx.short_of(voter)).collect();
         for short in shorts.into_iter().chain(self.removal.proven_by) {
             let last = self.removal.queries.get(&short).and_then(|query| query.last_sent);
             if last.is_none_or(|last| cx.now.since(last) >= limits::MEMBERSHIP_RESPONSE_TTL) {
@@ -126,8 +126,8 @@ impl Membership {
 
     /// Asks the voters if so many of them are silent that this server may have been removed.
     pub(crate) fn suspect_removal(&mut self, cx: &mut Ctx) {
-        let is_heard = |voter: &&usize| **voter != cx.config.me && !self.cases.contains_key(*voter);
-        let heard = cx.config.voters.iter().filter(is_heard).filter(|voter| self.view.is_up(**voter));
+        let heard =
+            cx.other_voters().filter(|voter| !self.cases.contains_key(voter) && self.view.is_up(*voter));
         if heard.count() + usize::from(cx.is_voter()) < cx.config.quorum {
             self.query_removal(cx);
         }
@@ -136,8 +136,7 @@ impl Membership {
     /// Asks the voters whether they know this server. The query also reports that items were
     /// released, if the receiver has not learned that yet.
     pub(crate) fn query_removal(&mut self, cx: &mut Ctx) {
-        let voters = cx.config.voters.iter().filter(|voter| **voter != cx.config.me);
-        let mut receivers: BTreeSet<_> = voters.map(|voter| cx.config.servers[*voter].short).collect();
+        let mut receivers: BTreeSet<_> = cx.other_voters().map(|voter| cx.short_of(voter)).collect();
         receivers.extend(&self.removal.release_unreported);
         for short in receivers {
             self.send_removal_query(cx, short);
@@ -152,14 +151,7 @@ impl Membership {
         };
         let let_go = self.removal.release_unreported.contains(&short);
         let rng = &mut self.removal.rng;
-        let fresh = || RemovalQuery {
-            attempt: rng.random(),
-            challenge: [0; 16],
-            release_reported: false,
-            is_known: false,
-            wants_proof: false,
-            last_sent: None,
-        };
+        let fresh = || RemovalQuery { attempt: rng.random(), ..RemovalQuery::default() };
         let query = self.removal.queries.entry(short).or_insert_with(fresh);
         query.release_reported = let_go;
         let id = cx.config.my().id.clone();
@@ -184,12 +176,8 @@ impl Membership {
         cx: &mut Ctx,
         frame: &[u8],
     ) -> Option<(ShortId, CatalogExchange)> {
-        let opened = open::<JoinResponseFrame>(
-            cx.channel.seals.ring().keys(),
-            &cx.config.cluster_id,
-            JoinDirection::Answer,
-            frame,
-        );
+        let keys = cx.channel.seals.ring().keys();
+        let opened = open::<JoinResponseFrame>(keys, &cx.config.cluster_id, JoinDirection::Answer, frame);
         let (_, JoinResponseFrame { attempt, said: response }) = opened?;
         let mut all = self.removal.queries.iter_mut();
         let (short, query) = all.find(|(_, query)| query.attempt == attempt)?;
@@ -229,10 +217,8 @@ impl Membership {
                 }
                 // A single voter may have a wrong config, so the recent answer of another one
                 // prevails.
-                let recently_known = self
-                    .removal
-                    .reported_known_at
-                    .is_some_and(|at| cx.now.since(at) < limits::MEMBERSHIP_RESPONSE_TTL);
+                let is_recent = |at| cx.now.since(at) < limits::MEMBERSHIP_RESPONSE_TTL;
+                let recently_known = self.removal.reported_known_at.is_some_and(is_recent);
                 if quorum && !recently_known && self.leaving.is_none() {
                     let was_removed = self.is_removed();
                     self.removal.reported_unknown_at = Some(cx.now);
@@ -286,8 +272,7 @@ impl Membership {
     /// and have to announce the item again, because neighbours still send to this host.
     pub(crate) fn note_release(&mut self, cx: &mut Ctx) {
         if self.is_removed() {
-            self.removal.release_unreported =
-                cx.others().map(|server| cx.config.servers[server].short).collect();
+            self.removal.release_unreported = cx.others().map(|server| cx.short_of(server)).collect();
             self.schedule_discovery(cx);
         }
     }

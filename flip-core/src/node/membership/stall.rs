@@ -18,16 +18,10 @@ use crate::rules::loss::PingPurpose;
 const MIN_STALL_BACKOFF: Duration = Duration::from_millis(100);
 
 /// When the others were last pinged after a stall, and how soon they may be pinged again.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct StallBackoff {
     last: Option<Time>,
     delay: Duration,
-}
-
-impl Default for StallBackoff {
-    fn default() -> Self {
-        Self { last: None, delay: MIN_STALL_BACKOFF }
-    }
 }
 
 impl StallBackoff {
@@ -102,8 +96,8 @@ impl Membership {
     /// and restarts the discovery of the servers that are not up.
     pub(crate) fn probe_voters_after_stall(&mut self, cx: &mut Ctx) {
         self.stall_backoff.note_probed(cx.now);
-        for voter in cx.config.voters.clone() {
-            if voter != cx.config.me && self.view.is_up(voter) && !self.heard_since_stall(voter) {
+        for voter in self.up_voters(cx, cx.config.me) {
+            if !self.heard_since_stall(voter) {
                 self.ping(cx, voter, PingPurpose::Probe);
             }
         }

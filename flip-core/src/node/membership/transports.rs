@@ -15,10 +15,11 @@ use crate::base::limits;
 use crate::base::time::Time;
 use crate::io::StreamFault;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
+use crate::node::channel::outbox::encode;
 use crate::node::channel::paths::DeadPath;
 use crate::node::channel::transports::{FULL_PACKET_LEN, StreamOutcome, TransportState};
 use crate::node::membership::Membership;
-use crate::report::hint::{OperatorHint, join_names, pluralize};
+use crate::report::hint::{OperatorHint, join_names};
 use crate::rules::loss::PingPurpose;
 use crate::rules::view::Liveness;
 use crate::wire::message::{FullState, Message};
@@ -27,7 +28,7 @@ impl Membership {
     /// Records that a stream to a server has brought an answer of `bytes` bytes.
     pub(crate) fn on_stream_succeeded(&mut self, cx: &mut Ctx, server: usize, bytes: usize) {
         let is_heard = self.is_up_and_responsive(server);
-        let Some(state) = cx.channel.transports.0.get_mut(&server) else { return };
+        let Some(state) = cx.channel.transports.get_mut(&server) else { return };
         // Short exchanges pass even if full packets do not.
         if state.tcp.is_none_or(|(tcp, _)| tcp != StreamOutcome::Stuck) || bytes >= FULL_PACKET_LEN {
             state.record_success(is_heard);
@@ -40,14 +41,12 @@ impl Membership {
     pub(crate) fn on_stream_failed(&mut self, cx: &mut Ctx, to: SocketAddr, fault: &StreamFault) {
         let Some(server) = cx.server_at(to) else { return };
         let closed = *fault == StreamFault::Closed;
-        let is_conclusive = self
-            .records
-            .get(server)
-            .contact_restored_at
-            .is_none_or(|back| cx.now.since(back) >= limits::STREAM_TIMEOUT)
-            && !self.has_recent_stall(cx.now);
+        // The stream may have begun during a network outage, or have failed because of a stall.
+        let restored_at = self.records.get(server).contact_restored_at;
+        let may_predate_contact = restored_at.is_some_and(|at| cx.now.since(at) < limits::STREAM_TIMEOUT);
+        let is_conclusive = !may_predate_contact && !self.has_recent_stall(cx.now);
         let is_heard = self.is_up_and_responsive(server);
-        let state = cx.channel.transports.0.entry(server).or_default();
+        let state = cx.channel.transports.entry(server).or_default();
         state.last_attempt.get_or_insert(cx.now);
         match fault {
             StreamFault::Closed if state.tcp.is_some_and(|(tcp, _)| tcp == StreamOutcome::Stuck) => {}
@@ -64,7 +63,7 @@ impl Membership {
     /// during the silence are no evidence of a firewall, so they are discarded.
     pub(crate) fn on_contact_restored(&mut self, cx: &mut Ctx, server: usize) {
         self.records.get_mut(server).contact_restored_at = Some(cx.now);
-        if let Some(state) = cx.channel.transports.0.get_mut(&server) {
+        if let Some(state) = cx.channel.transports.get_mut(&server) {
             state.tcp = None;
         }
     }
@@ -74,10 +73,10 @@ impl Membership {
         if cx.channel.paths.has_stream(cx.addr_of(server)) {
             return;
         }
-        if let Some(state) = cx.channel.transports.0.get_mut(&server) {
+        if let Some(state) = cx.channel.transports.get_mut(&server) {
             state.tcp = None;
             self.report_transports(cx, server);
-            cx.channel.transports.0.remove(&server);
+            cx.channel.transports.remove(&server);
         }
     }
 
@@ -85,7 +84,7 @@ impl Membership {
     /// another try because streams to them failed.
     pub(crate) fn probe_transports(&mut self, cx: &mut Ctx) -> Option<Vec<usize>> {
         cx.timers.set(NodeTimer::TransportProbe, cx.now + limits::PATH_RETRY_BACKOFF[0]);
-        let all_healthy = self.view.all_up() && self.cases.is_empty() && cx.channel.transports.0.is_empty();
+        let all_healthy = self.view.all_up() && self.cases.is_empty() && cx.channel.transports.is_empty();
         if all_healthy || self.leaving.is_some() || self.is_removed() {
             return None;
         }
@@ -93,14 +92,13 @@ impl Membership {
             !self.is_up_and_responsive(*server)
                 && self.view.get(*server).life != Liveness::Left
                 && !cx.config.servers[*server].retired
-                && cx.channel.transports.0.get(server).is_none_or(|state| state.is_due(cx.now))
+                && cx.channel.transports.get(server).is_none_or(|state| state.is_due(cx.now))
         };
         let mut unheard: Vec<_> = cx.others().filter(unheard).collect();
-        unheard
-            .sort_by_key(|server| cx.channel.transports.0.get(server).and_then(|state| state.last_attempt));
+        unheard.sort_by_key(|server| cx.channel.transports.get(server).and_then(|state| state.last_attempt));
         unheard.truncate(limits::MAX_PATH_PROBES_PER_TURN);
         for server in unheard {
-            cx.channel.transports.0.entry(server).or_default().last_attempt = Some(cx.now);
+            cx.channel.transports.entry(server).or_default().last_attempt = Some(cx.now);
             let empty_state = FullState {
                 answer: false,
                 generation: cx.generation,
@@ -108,21 +106,19 @@ impl Membership {
                 facts: Vec::new(),
                 marks: Vec::new(),
             };
-            let mut body = Vec::new();
-            Message::State(empty_state).encode(&mut body);
-            let data = cx.seal(server, &body);
+            let data = cx.seal(server, &encode(&Message::State(empty_state)));
             cx.open_stream(server, data);
         }
         let fails = |(server, state): (&usize, &TransportState)| {
-            let fails = state.tcp.is_some_and(|(tcp, _)| tcp != StreamOutcome::Passes);
-            (fails && self.is_up_and_responsive(*server) && state.is_due(cx.now)).then_some(*server)
+            let is_due = state.is_tcp_failing() && state.is_due(cx.now);
+            (is_due && self.is_up_and_responsive(*server)).then_some(*server)
         };
-        Some(cx.channel.transports.0.iter().filter_map(fails).collect())
+        Some(cx.channel.transports.iter().filter_map(fails).collect())
     }
 
     /// Reports all paths whose state has changed.
     pub(crate) fn report_all_transports(&mut self, cx: &mut Ctx) {
-        let known: Vec<_> = cx.channel.transports.0.keys().copied().collect();
+        let known: Vec<_> = cx.channel.transports.keys().copied().collect();
         for server in known {
             self.report_transports(cx, server);
         }
@@ -150,7 +146,7 @@ impl Membership {
         // Refused datagrams have hints of their own.
         let refused = !heard
             && (cx.channel.refused.has_any_from(server) || self.view.get(server).life == Liveness::Left);
-        if refused { None } else { cx.channel.transports.0.get(&server)?.blocked(heard) }
+        if refused { None } else { cx.channel.transports.get(&server)?.blocked(heard) }
     }
 
     /// Describes the blocked protocol in one line for the operator, with its remedy.
@@ -159,7 +155,7 @@ impl Membership {
     }
 
     pub(crate) fn transport_hints(&self, cx: &Ctx) -> impl Iterator<Item = String> {
-        let is_well = cx.channel.transports.0.is_empty() && cx.channel.paths.is_empty();
+        let is_well = cx.channel.transports.is_empty() && cx.channel.paths.is_empty();
         let suspects = (!is_well).then(|| cx.others());
         suspects.into_iter().flatten().filter_map(|server| self.describe_blocked_transport(cx, server))
     }
@@ -173,7 +169,7 @@ impl Membership {
         };
         let hint = |(server, loss): (usize, f64)| {
             let (me, id) = (&cx.config.my().id, &cx.config.servers[server].id);
-            OperatorHint::new(format!("{:.0} % of the packets between {me} and {id} are lost", loss * 100.0))
+            OperatorHint::new(format!("{:.0} % packet loss between {me} and {id}", loss * 100.0))
                 .act("check the cable, the switch port and the load on the link")
         };
         self.pings.losses().filter(is_lossy).map(hint).collect()
@@ -189,10 +185,9 @@ impl Membership {
                 return None;
             }
             let id = &cx.config.servers[*server].id;
-            let hear = pluralize(by.len(), "hears", "hear");
-            let problem =
-                format!("{id} does not answer this server, but {} {hear} it", join_names(&cx.ids(&by)));
-            Some(OperatorHint::new(problem).act(format!("fix the path between {me} and {id}")))
+            let others = join_names(&cx.ids(&by));
+            let problem = format!("{id} does not answer this server, but is reachable from {others}");
+            Some(OperatorHint::new(problem).act(format!("check the network between {me} and {id}")))
         };
         self.cases.keys().filter_map(hint).collect()
     }
@@ -203,13 +198,15 @@ impl Membership {
             let server = &cx.config.servers[cx.server_at(dead.server)?].id;
             let (at, first) = (dead.address.ip(), dead.server.ip());
             let what = match dead.one_way {
-                true => format!(
-                    "{server} receives nothing from this server at {at}, although its own packets arrive"
-                ),
+                true => {
+                    format!("one-way connectivity: packets from this server do not reach {server} at {at}")
+                }
                 false => format!("no packets arrive from {server} at {at}"),
             };
-            let rest = if at == first { "its other address" } else { "its first address" };
-            Some(format!("{what}: {rest} carries all traffic. Fix that network before the other one fails"))
+            let rest = if at == first { "secondary" } else { "primary" };
+            Some(format!(
+                "{what}; all traffic uses its {rest} address. Repair the network to restore redundancy"
+            ))
         };
         cx.channel.paths.dead_paths(cx.now).into_iter().filter_map(hint).collect()
     }
@@ -228,7 +225,7 @@ impl Membership {
             }
             return;
         }
-        let Some(state) = cx.channel.transports.0.get_mut(&server) else { return };
+        let Some(state) = cx.channel.transports.get_mut(&server) else { return };
         let reported = std::mem::replace(&mut state.reported, blocked);
         if reported == blocked {
             return;
@@ -271,7 +268,8 @@ mod tests {
         }
         let path = |one, other| {
             format!(
-                "{other} does not answer this server, but c hears it. Fix the path between {one} and {other}"
+                "{other} does not answer this server, but is reachable from c. Check the network between {one} \
+                 and {other}"
             )
         };
         assert_eq!(hints(&cluster, 0), [path("a", "b")]);

@@ -1,7 +1,6 @@
 //! Verdicts (a quorum's decision that a server is down): when a node accepts them, and how they
 //! spread until every voter has acknowledged them.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use rand::seq::SliceRandom;
@@ -90,11 +89,6 @@ impl Membership {
         }
     }
 
-    /// Lets the placement continue after a case has ended, unless another one is near a verdict.
-    pub(crate) fn settle_after_case(&mut self, cx: &mut Ctx) {
-        cx.changes.cases_settled = !self.others_near_verdict(cx, cx.now);
-    }
-
     /// Sends the newest verdict on `server` to every voter, and gossips it to a few other servers.
     pub(crate) fn broadcast_verdict(&mut self, cx: &mut Ctx, server: usize) {
         let (voters, mut rest): (Vec<_>, Vec<_>) =
@@ -115,23 +109,19 @@ impl Membership {
     /// `limits::MAX_RETRANSMITS` times.
     pub(crate) fn retransmit_verdict(&mut self, cx: &mut Ctx, server: usize) {
         let Some(verdict) = self.view.get(server).verdict.clone() else { return };
-        let up: BTreeSet<_> = self.up_others(cx).into_iter().collect();
-        let Some(VerdictBroadcast { unacknowledged: mut waiting, attempts: tries }) =
-            self.records.get_mut(server).verdict_broadcast.take()
-        else {
-            return;
-        };
-        waiting.retain(|voter| up.contains(voter));
-        let tries = tries + 1;
-        if waiting.is_empty() || tries > limits::MAX_RETRANSMITS {
+        let up = self.up_others(cx);
+        let record = self.records.get_mut(server);
+        let Some(mut broadcast) = record.verdict_broadcast.take() else { return };
+        broadcast.unacknowledged.retain(|voter| up.contains(voter));
+        broadcast.attempts += 1;
+        if broadcast.unacknowledged.is_empty() || broadcast.attempts > limits::MAX_RETRANSMITS {
             return;
         }
-        let pause = (cx.config.timing.window() / 2).min(Duration::from_millis(100)) * tries;
-        for voter in &waiting {
+        let pause = (cx.config.timing.window() / 2).min(Duration::from_millis(100)) * broadcast.attempts;
+        for voter in &broadcast.unacknowledged {
             cx.send(*voter, &Message::Verdict(Verdict { ack: true, ..(*verdict).clone() }));
         }
-        self.records.get_mut(server).verdict_broadcast =
-            Some(VerdictBroadcast { unacknowledged: waiting, attempts: tries });
+        record.verdict_broadcast = Some(broadcast);
         cx.timers.set(NodeTimer::Verdict(server), cx.now + pause);
     }
 

@@ -149,10 +149,8 @@ impl ReplicaManager {
     ) {
         let config = Arc::clone(&base.cx.config);
         let retired = config.servers.iter().filter(|server| server.retired).map(|server| server.short);
-        let since: BTreeMap<_, _> = retired
-            .map(|short| (short, self.adoption.retired.get(&short).copied().unwrap_or(base.cx.now)))
-            .collect();
-        self.adoption.retired = since;
+        let since = |short| (short, self.adoption.retired.get(&short).copied().unwrap_or(base.cx.now));
+        self.adoption.retired = retired.map(since).collect();
         let retired_items = config.systems.iter().any(|s| s.items.last().is_some_and(|item| item.retired));
         items.table.adopting =
             retired_items || !self.adoption.retired.is_empty() || !items.table.outdated.is_empty();
@@ -163,10 +161,8 @@ impl ReplicaManager {
                 let many = u32::try_from(items).unwrap_or(u32::MAX);
                 self.adoption.next_cleanup = base.cx.now + limits::PER_ITEM_CLEANUP_DELAY * many;
             }
-            base.cx.timers.set(
-                NodeTimer::DropLeftovers,
-                self.adoption.next_cleanup.max(base.cx.now + self.leftover_check_interval(base)),
-            );
+            let at = self.adoption.next_cleanup.max(base.cx.now + self.leftover_check_interval(base));
+            base.cx.timers.set(NodeTimer::DropLeftovers, at);
         }
         for at in items.obsolete_items(base) {
             items.table.cancel_waits(at);
@@ -281,20 +277,9 @@ const MAX_LISTED_NAMES: usize = 4;
 
 /// Describes the difference between two configs for the operator.
 fn describe_difference(old: &Config, new: &Config) -> String {
-    let servers =
-        |config: &Config| config.servers.iter().map(|server| server.id.clone()).collect::<BTreeSet<_>>();
-    let systems =
-        |config: &Config| config.systems.iter().map(|system| system.name.clone()).collect::<BTreeSet<_>>();
-    let without =
-        |some: &BTreeSet<String>, others: &BTreeSet<String>| some.difference(others).cloned().collect();
-    let (server, system) = ((servers(old), servers(new)), (systems(old), systems(new)));
-    let kinds: [(&str, BTreeSet<String>, BTreeSet<String>); 3] = [
-        ("server", without(&server.1, &server.0), without(&server.0, &server.1)),
-        ("system", without(&system.1, &system.0), without(&system.0, &system.1)),
-        ("item", items_missing_from(new, old), items_missing_from(old, new)),
-    ];
+    let kinds = missing_from(new, old).into_iter().zip(missing_from(old, new));
     let mut parts = Vec::new();
-    for (kind, added, removed) in &kinds {
+    for ((kind, added), (_, removed)) in kinds {
         for (done, names) in [("added", added), ("removed", removed)] {
             let names: Vec<_> = names.iter().map(String::as_str).collect();
             let (first, rest) = names.split_at(names.len().min(MAX_LISTED_NAMES));
@@ -324,14 +309,20 @@ fn describe_resolved_changes(old: &Config, new: &Config) -> Vec<String> {
     moved.take(MAX_LISTED_NAMES).collect()
 }
 
-/// Returns the items of a config that the other one does not have.
-fn items_missing_from(config: &Config, other: &Config) -> BTreeSet<String> {
-    let of = |system: &System| {
+/// Returns the names of the servers, systems and items of a config that the other one does not have.
+fn missing_from(config: &Config, other: &Config) -> [(&'static str, BTreeSet<String>); 3] {
+    let servers = |config: &Config| BTreeSet::from_iter(config.servers.iter().map(|it| it.id.clone()));
+    let systems = |config: &Config| BTreeSet::from_iter(config.systems.iter().map(|it| it.name.clone()));
+    let items = |system: &System| {
         let name = system.name.clone();
         let known = other.systems.iter().find(|known| known.name == name);
         let places = item_positions(&system.items, known.map_or(&[], |known| &known.items));
         let new = places.into_iter().zip(&system.items).filter(|(place, _)| place.is_none());
         new.map(|(_, item)| format!("{name}/{}", item.name)).collect::<Vec<_>>()
     };
-    config.systems.iter().flat_map(of).collect()
+    [
+        ("server", &servers(config) - &servers(other)),
+        ("system", &systems(config) - &systems(other)),
+        ("item", config.systems.iter().flat_map(items).collect()),
+    ]
 }

@@ -1,5 +1,8 @@
 //! Edits of the catalog. They are applied together, refused one by one, and acknowledged once a
 //! majority of the voters has stored them.
+//!
+//! Queued requests form a *batch*, which is one write to the local disk. Its entries then go to the other
+//! servers as a *push*, repeated until they acknowledge it. A *waiter* is a requester that awaits that.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -10,7 +13,7 @@ use crate::catalog::{
     self, CatalogEntry, CatalogKey, CatalogTransaction, ComposedConfig, Edit, EntryWarning, FileLayer,
     HomeKey, LamportStamp, LocalSettings, ResolvedScript, VoterSnapshot, homes,
 };
-use crate::config::{Config, ConfigSource};
+use crate::config::{Config, ConfigSource, Severity};
 use crate::io::Command;
 use crate::node::items::base::LowerLayers;
 use crate::node::items::failback::StayUpdate;
@@ -60,10 +63,12 @@ impl ReplicaManager {
         force: bool,
     ) -> Result<(), String> {
         let Some(replica) = &mut self.replica else {
-            return Err("this server has no catalog to change; change its config file and restart it".into());
+            return Err(
+                "this server does not support runtime changes; edit its config file and restart it".into()
+            );
         };
         if base.members.leaving.is_some() {
-            return Err("this server is shutting down; ask another one".into());
+            return Err("this server is shutting down; try another server".into());
         }
         // A server without others is a majority by itself.
         if self.adoption.wanted.servers.len() == 1 {
@@ -82,7 +87,7 @@ impl ReplicaManager {
         let (change, local, timeout) = match command {
             Command::Edit { edits, .. } if edits.len() > limits::MAX_EDITS_PER_COMMAND => {
                 let max = limits::MAX_EDITS_PER_COMMAND;
-                return Err(format!("found {} edits, expected at most {max} at once", edits.len()));
+                return Err(format!("too many edits in one request: {}, the limit is {max}", edits.len()));
             }
             Command::Edit { edits, local, timeout, .. } => {
                 (RequestedChange::Edits(edits.clone()), *local, *timeout)
@@ -144,7 +149,7 @@ impl ReplicaManager {
     ) {
         let (local, waiters): (Vec<_>, Vec<_>) = waiters.into_iter().partition(|waiter| waiter.local);
         // Without entries, only the file changed, and the description says where it applies.
-        let suffix = if own.is_empty() { "" } else { " (saved on this server; the others get it from here)" };
+        let suffix = if own.is_empty() { "" } else { " (saved on this server; replicating to the others)" };
         for waiter in local {
             self.answer_edit(base, waiter.requester, Ok(waiter.description + suffix));
         }
@@ -251,23 +256,23 @@ impl ReplicaManager {
         let is_done = acked_by_all && push.waiters.is_empty();
         let not_applied: Vec<_> =
             push.not_applied_by.iter().filter_map(|server| base.cx.config.server_index(*server)).collect();
-        let freezes = push
-            .entries
-            .iter()
-            .any(|(key, record)| key.as_home() == Some(HomeKey::Freeze) && record.value.is_some());
+        let is_freeze =
+            |(key, record): &CatalogEntry| key.as_home() == Some(HomeKey::Freeze) && record.value.is_some();
+        let freezes = push.entries.iter().any(is_freeze);
         if is_done {
             replica.pushes.remove(&id);
         }
-        let mut caveats = match &base.cx.ids(&not_applied)[..] {
-            [] => String::new(),
-            not_applied => format!(
-                ", but {} cannot apply it and still runs the previous config: see `flip status` there",
-                not_applied.join(" and ")
-            ),
-        };
+        let mut caveats = String::new();
+        if !not_applied.is_empty() {
+            let ids = base.cx.ids(&not_applied).join(" and ");
+            caveats = format!(
+                ", but applying it failed on {ids}: the previous config is still active there; see \
+                 `flip status`"
+            );
+        }
         if freezes && !older.is_empty() {
             let older = base.cx.ids(&older).join(", ");
-            caveats.push_str(&format!("; an older release, which may still move items, runs on {older}"));
+            caveats += &format!("; warning: an older release on {older} may still move items");
         }
         for EditWaiter { requester, description, .. } in waiters {
             let answer = format!("{description} (saved on a majority: {acks} of {voters} voters){caveats}");
@@ -287,7 +292,7 @@ impl ReplicaManager {
         for EditWaiter { requester, description, .. } in late {
             let how_far = format!(
                 "{description}, but saved on {acks} of {voters} voters only ({needed} are needed); the \
-                 others get it when they are back"
+                 other servers will be updated when they reconnect"
             );
             self.answer_late(base, requester, how_far);
         }
@@ -322,8 +327,8 @@ impl ReplicaManager {
             let waiters = std::mem::take(&mut push.waiters);
             replica.pushes.remove(&ack.push);
             for EditWaiter { requester, description, .. } in waiters {
-                let why = "but another server changed the same entry at the same time, and its change \
-                           won; check it and try again";
+                let why = "but another server changed the same entry concurrently and overwrote this change; \
+                           check the entry and retry";
                 self.answer_edit(base, requester, Err(format!("{description}, {why}")));
             }
         } else {
@@ -345,8 +350,8 @@ fn check_scripts_present(before: &Config, after: &Config) -> Result<(), String> 
     };
     match after.lua.missing.iter().find(is_lost) {
         Some(name) => Err(format!(
-            "nothing was changed: the script \"{name}\" is missing on this server, and items here need it; \
-             restore it, or use --force"
+            "nothing was changed: the script \"{name}\" is missing on this server, but is required by its \
+             items; restore the script, or use --force"
         )),
         None => Ok(()),
     }
@@ -370,17 +375,10 @@ impl Replica {
         let mut changes = CatalogTransaction::default();
         let mut batch = WriteBatch {
             id: self.next_id,
-            entries: Vec::new(),
-            own_entries: Vec::new(),
-            file: None,
-            file_sender: None,
-            local: None,
             synced_from: queued.synced_from,
             acks: queued.acks,
-            waiters: Vec::new(),
             saves_completeness: std::mem::take(&mut self.completeness_unsaved),
-            composed: None,
-            former_voters: None,
+            ..WriteBatch::default()
         };
         for (key, record) in &queued.entries {
             changes.merge(&mut self.catalog, key, record);
@@ -527,7 +525,7 @@ impl Replica {
                 }
                 Ok(match &edits[..] {
                     [edit @ Edit::SetServer { id, .. }] if self.catalog.promises_vote(id) => {
-                        format!("{}; it votes as soon as it runs", edit.describe_done())
+                        format!("{}; it becomes a voter once it is running", edit.describe_done())
                     }
                     [edit, notes @ ..] if notes.iter().all(|note| matches!(note, Edit::SetNote { .. })) => {
                         edit.describe_done()
@@ -556,15 +554,13 @@ impl Replica {
                 let own = changes.len();
                 let cleaned =
                     changes.remove_dangling_references(&mut self.catalog, snapshot.servers(), own, stamp);
+                if cleaned.is_empty() {
+                    return Ok(description);
+                }
                 let named: Vec<_> = cleaned.iter().take(MAX_WARNINGS).map(ToString::to_string).collect();
-                Ok(match (&named[..], cleaned.len() - named.len()) {
-                    ([], _) => description,
-                    (_, 0) => format!("{description}; removed dangling references from {}", named.join(", ")),
-                    (_, more) => format!(
-                        "{description}; removed dangling references from {} and {more} more",
-                        named.join(", ")
-                    ),
-                })
+                let more = cleaned.len() - named.len();
+                let more = if more > 0 { format!(" and {more} more") } else { String::new() };
+                Ok(format!("{description}; removed dangling references from {}{more}", named.join(", ")))
             }
         }
     }
@@ -580,20 +576,15 @@ impl Replica {
         let local = staged.local.as_ref().unwrap_or(&self.local).clone().with_scripts(scripts.to_vec());
         let source = ConfigSource { file: "the config file", text };
         let (file, own) = local.read(&source).map_err(|problems| {
-            let errors = problems.iter().filter(|problem| problem.severity == crate::config::Severity::Error);
-            let errors: Vec<_> = errors
-                .map(|problem| {
-                    format!("line {}, column {}: {}", problem.line, problem.column, problem.message)
-                })
-                .collect();
-            format!("nothing was changed: {}", errors.join("; "))
+            let errors = problems.iter().filter(|problem| problem.severity == Severity::Error);
+            let errors = errors
+                .map(|error| format!("line {}, column {}: {}", error.line, error.column, error.message));
+            format!("nothing was changed: {}", errors.collect::<Vec<_>>().join("; "))
         })?;
         let current = self.catalog.file();
+        let (version, before) = (file.version, current.version);
         if !file.is_empty() && file.rank() < current.rank() {
-            let older = format!(
-                "the file has version {}, and the cluster runs version {}",
-                file.version, current.version
-            );
+            let older = format!("the file has version {version}, but the cluster runs version {before}");
             if local.resolved_scripts() == self.local.resolved_scripts() {
                 return Err(format!("nothing was changed: {older}; raise `version`"));
             }
@@ -608,14 +599,11 @@ impl Replica {
         };
         staged.local = Some(own);
         if file.is_empty() {
-            return Ok(format!(
-                "the config file is applied; it has settings of this server only{restart_note}"
-            ));
+            return Ok(format!("config file applied; it contains only local settings{restart_note}"));
         }
         if file.hash == current.hash && file.text == current.text {
             return Ok(format!("the config file is the same as the cluster's{restart_note}"));
         }
-        let (version, before) = (file.version, current.version);
         self.catalog.set_file_tentatively(file.clone());
         staged.file = Some(file);
         Ok(if version > before {
@@ -634,11 +622,6 @@ impl Replica {
         let servers = self.composed.as_ref().map(|composed| &composed.config().servers);
         let own = servers.and_then(|servers| Some(servers[servers.with_id(&self.local.id)?].short));
         own.unwrap_or_else(|| ShortId::of(&self.local.id))
-    }
-
-    /// Returns the config file of the cluster.
-    pub(crate) const fn file(&self) -> &FileLayer {
-        self.catalog.file()
     }
 
     /// Returns the stamp for the next edit of a batch.

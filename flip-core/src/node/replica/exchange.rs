@@ -237,13 +237,12 @@ impl ReplicaManager {
         let Some(replica) = &mut self.replica else { return };
         let delay = disk_busy_delay(replica.is_busy());
         let pulls = &mut replica.pulls;
+        let if_up = |short| base.cx.config.server_index(short).filter(|at| base.members.view.is_up(*at));
         if let Some(request) = &mut pulls.in_flight {
             if base.cx.now < request.sent_at + PULL_TIMEOUT {
                 return;
             }
-            let server =
-                base.cx.config.server_index(request.server).filter(|server| base.members.view.is_up(*server));
-            if let Some(server) = server
+            if let Some(server) = if_up(request.server)
                 && request.tries < MAX_PULL_ATTEMPTS
             {
                 return self.send_pull(base, server);
@@ -253,19 +252,14 @@ impl ReplicaManager {
             pulls.in_flight = None;
         }
         // The longest wait comes first, because some servers may differ again and again.
-        let due =
-            pulls.scheduled.iter().filter(|(_, at)| **at + delay <= base.cx.now).min_by_key(|(_, at)| **at);
-        let Some(server) = due.map(|(server, _)| *server) else {
-            return;
-        };
+        let due = pulls.scheduled.iter().filter(|(_, at)| **at + delay <= base.cx.now);
+        let Some((&server, _)) = due.min_by_key(|(_, at)| **at) else { return };
         if pulls.last_started.is_some_and(|last| base.cx.now < last + MIN_PULL_INTERVAL) {
             return;
         }
         pulls.scheduled.remove(&server);
         pulls.last_started = Some(base.cx.now);
-        if let Some(server) =
-            base.cx.config.server_index(server).filter(|server| base.members.view.is_up(*server))
-        {
+        if let Some(server) = if_up(server) {
             let full =
                 pulls.needs_full_sync.then(|| FullSyncProgress { keys: BTreeSet::new(), floor: u64::MAX });
             self.pull(base, server, None, full);
@@ -298,10 +292,8 @@ impl ReplicaManager {
         let Some(request) = &mut replica.pulls.in_flight else { return };
         request.sent_at = base.cx.now;
         request.tries += 1;
-        let mut exchange = CatalogExchange {
-            asker: request.id,
-            ..CatalogExchange::question(&replica.catalog, request.after.clone())
-        };
+        let mut exchange = CatalogExchange::question(&replica.catalog, request.after.clone());
+        exchange.asker = request.id;
         if request.full.is_some() {
             // Compared with nothing, every record differs.
             exchange.sums.fill(0);
@@ -322,8 +314,7 @@ impl ReplicaManager {
         // If it is also too long for a frame, the digest makes the other server fetch the records.
         let size: usize = entries.iter().map(size_of_entry).sum();
         if size > 2 * limits::MAX_CATALOG_PAGE_LEN {
-            base.cx.send(server, &Message::Catalog(brief));
-            return;
+            return base.cx.send(server, &Message::Catalog(brief));
         }
         let entries = entries.to_vec();
         let exchange =
@@ -490,10 +481,7 @@ impl Replica {
         // The file takes a part of the frame.
         let max_size =
             limits::MAX_CATALOG_RESPONSE_LEN - page.file.as_ref().map_or(0, |(_, text)| text.len());
-        let (first, mut after) = match &request.after {
-            Some((bucket, key)) => (*bucket, key.clone()),
-            None => (0, None),
-        };
+        let (first, mut after) = request.after.clone().unwrap_or_default();
         let mut size = 0;
         let differing = (first..).take(BUCKETS.saturating_sub(usize::from(first))).filter(|bucket| {
             // A bucket that was begun is finished, even if its sums agree by now.

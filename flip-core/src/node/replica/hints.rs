@@ -1,4 +1,5 @@
-//! Hints about the catalog for the operator.
+//! Hints for the operator about the catalog, the cluster's replicated config: config files that conflict,
+//! changes that cannot be applied or saved, items that no server may hold, and dangling references.
 
 use std::collections::BTreeMap;
 
@@ -33,22 +34,26 @@ fn file_conflict_hint(catalog: &Catalog, me: &str, name: impl Fn(&ShortId) -> St
     let known = by_hash.values().filter_map(|(ids, changes)| Some((ids, changes.as_ref()?)));
     let changes = describe_changes_by_server(known);
     if !changes.is_empty() {
-        problem += &format!(". With \"version\": {}, that of {me} would, {changes}", version + 1);
+        problem += &format!(". With \"version\": {}, the file on {me} would, {changes}", version + 1);
     }
-    let hint = OperatorHint::new(problem).act("raise `version` in the right one and run `flip reload` there");
+    let hint = OperatorHint::new(problem)
+        .act("raise `version` in the correct file and run `flip reload` on that server");
     let has_interface = by_hash.values().any(|(_, changes)| changes.as_ref().is_some_and(|it| it.interface));
     if has_interface { hint.act(PER_HOST_INTERFACE_HINT) } else { hint }
 }
 
 fn no_eligible_server_hint(system: &str, item: &str) -> OperatorHint {
     let problem =
-        format!("no server may hold {item}, by its `servers` or because none takes part in system {system}");
+        format!("no server may hold {item}: no server both matches its `servers` and runs system {system}");
     let change = Map::from_iter([("servers".to_owned(), Value::Null)]);
     let allow_all = Edit::ChangeItem { system: system.into(), item: item.into(), change };
     let remove = Edit::RemoveItem { system: system.into(), item: item.into() };
     let command = |edit| Command::from_edits(vec![edit], false);
     OperatorHint::new(problem)
-        .run(StepPrecondition::Wish("to allow it on all servers of the system".into()), command(allow_all))
+        .run(
+            StepPrecondition::Wish("to allow the item on all servers of the system".into()),
+            command(allow_all),
+        )
         .run(StepPrecondition::Wish("to remove it".into()), command(remove))
 }
 
@@ -64,22 +69,20 @@ impl ReplicaManager {
         if !replica.catalog.file_conflicts().is_empty() {
             hints.push(file_conflict_hint(&replica.catalog, &base.cx.config.my().id, name));
         }
-        let mut refused = replica.pulls.unmergeable.iter();
-        if let Some((server, key)) =
-            refused.find(|(server, _)| base.cx.config.server_index(**server).is_some())
+        let is_configured = |short: &ShortId| base.cx.config.server_index(*short).is_some();
+        if let Some((server, key)) = replica.pulls.unmergeable.iter().find(|(short, _)| is_configured(short))
         {
             let server = name(server);
-            let problem =
-                format!("{key} is missing here, but {server} has it, and flip cannot tell which is correct");
-            hints
-                .push(OperatorHint::new(problem).act(format!("add it again here, or remove it on {server}")));
+            let problem = format!("{key} is missing here but exists on {server}; cannot merge automatically");
+            hints.push(OperatorHint::new(problem).act(format!("re-add it here, or remove it on {server}")));
         }
-        hints.extend(replica.config_error.iter().map(|why| {
-            OperatorHint::new(format!(
-                "cannot apply the latest changes here: {why}; still running the previous config"
-            ))
-            .act("if a script is missing, put it there and run `flip reload`")
-        }));
+        if let Some(why) = &replica.config_error {
+            let problem =
+                format!("cannot apply the latest changes here: {why}; still running the previous config");
+            hints.push(
+                OperatorHint::new(problem).act("if a script is missing, install it and run `flip reload`"),
+            );
+        }
         let unplaceable = base.cx.item_refs().filter(|at| base.cx.has_no_eligible_server(*at));
         for at in unplaceable.take(MAX_HINTS_PER_KIND) {
             let system = &base.cx.config.systems[at.system];
@@ -87,9 +90,7 @@ impl ReplicaManager {
         }
         let dangling =
             || replica.composed.iter().flat_map(|it| it.warnings()).filter(|warning| warning.is_dangling);
-        hints.extend(
-            dangling().take(MAX_HINTS_PER_KIND).map(|warning| OperatorHint::new(warning.text.clone())),
-        );
+        hints.extend(dangling().take(MAX_HINTS_PER_KIND).map(|warning| OperatorHint::new(&warning.text)));
         if let Some(more @ 1..) = dangling().count().checked_sub(MAX_HINTS_PER_KIND) {
             hints.push(OperatorHint::new(format!("{more} more dangling references: see `flip check`")));
         }

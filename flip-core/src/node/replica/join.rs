@@ -118,11 +118,8 @@ impl ReplicaManager {
         attempt: [u8; 16],
         epoch: u64,
     ) -> [u8; 16] {
-        let secret = *self.joins.secret.get_or_insert_with(|| base.cx.rng.random());
-        let mut hasher = blake3::Hasher::new_keyed(&secret);
-        hasher.update(&attempt);
-        hasher.update(&epoch.to_be_bytes());
-        let hash = hasher.finalize();
+        let secret = self.joins.secret.get_or_insert_with(|| base.cx.rng.random());
+        let hash = blake3::Hasher::new_keyed(secret).update(&attempt).update(&epoch.to_be_bytes()).finalize();
         std::array::from_fn(|at| hash.as_bytes()[at])
     }
 
@@ -158,10 +155,10 @@ impl ReplicaManager {
             }
             let running = base.cx.config.servers.with_id(&id);
             if let Some(again) = running.and_then(|server| base.members.may_be_up(&base.cx, server)) {
+                let at = known.addr;
                 let why = format!(
-                    "the cluster has a server {id} at {}, and not at {addr}: it is up there, so choose another id, or stop \
-                     that one first",
-                    known.addr
+                    "server {id} is already running at {at}, not at {addr}; stop that server, or choose \
+                     another id"
                 );
                 return refused(why, again);
             }
@@ -171,7 +168,7 @@ impl ReplicaManager {
             }
         }
         if let Some(other) = servers.iter().find(|server| server.addr == addr && !server.retired) {
-            return refused(format!("server {} of the cluster has the address {addr}", other.id), false);
+            return refused(format!("address {addr} is already used by server {}", other.id), false);
         }
         if self.joins.attempts.len() >= limits::MAX_CONCURRENT_JOINS {
             return refused("too many servers are joining at once".into(), true);
@@ -215,7 +212,7 @@ impl ReplicaManager {
         let mut edits = Vec::new();
         for (server, at) in own.then_some((me, here)).into_iter().chain(other.map(|at| (server, at))) {
             let id = base.cx.config.servers[server].id.clone();
-            let done = format!("the address of {id} in the config is {at} now");
+            let done = format!("updated the address of {id} in the config to {at}");
             let (by, from) = (format!("server {id}"), at.to_string());
             base.cx.event(Event::Asked { by, from, what: "move".into(), result: Ok(done) });
             edits.push(Edit::set_server_address(&id, at));
@@ -233,7 +230,7 @@ impl ReplicaManager {
     fn join_edits(&self, base: &LowerLayers, id: &str, mut value: Map<String, Value>) -> Vec<Edit> {
         let mut edits = Vec::new();
         if !value.contains_key(VOTES) {
-            let listed = self.replica.as_ref().is_some_and(|replica| replica.file().lists_voters());
+            let listed = self.replica.as_ref().is_some_and(|replica| replica.catalog.file().lists_voters());
             let voters = self.adoption.wanted.voters.len() + base.cx.pending_voters.len();
             let votes = !listed && voters < limits::AUTO_VOTER_TARGET;
             value.insert(VOTES.into(), votes.into());
@@ -270,10 +267,8 @@ impl ReplicaManager {
 
     /// Records the result of the edit for an attempt to join.
     fn on_join_done(&mut self, base: &mut LowerLayers, requester: u64, result: Result<String, String>) {
-        let Some(attempt) = self.joins.attempts.values_mut().find(|attempt| attempt.requester == requester)
-        else {
-            return;
-        };
+        let mut attempts = self.joins.attempts.values_mut();
+        let Some(attempt) = attempts.find(|attempt| attempt.requester == requester) else { return };
         attempt.result = Some(result.clone().map(drop));
         let (by, from) = (format!("server {}", attempt.id), attempt.addr.clone());
         base.cx.event(Event::Asked { by, from, what: "join".into(), result });
@@ -282,10 +277,8 @@ impl ReplicaManager {
     /// Returns a page of the catalog for a server that is not in the cluster yet.
     pub(crate) fn page_for_non_member(&self, after: Option<(u16, Option<CatalogKey>)>) -> JoinResponse {
         let Some(replica) = &self.replica else {
-            return JoinResponse::Refused {
-                why: "this server has no catalog; ask another server".into(),
-                again: false,
-            };
+            let why = "this server does not accept joins; try another server".into();
+            return JoinResponse::Refused { why, again: false };
         };
         // Compared with an empty catalog, every record differs.
         JoinResponse::Page(replica.build_page(&CatalogExchange::question(&Catalog::default(), after)))

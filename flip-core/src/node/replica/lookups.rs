@@ -45,27 +45,17 @@ impl HostLookups {
 }
 
 /// The lookups of one name.
+#[derive(Default)]
 struct NameLookup {
     in_flight: bool,
     /// True if this generation of the node got an answer.
     resolved: bool,
     /// Why the last lookup failed.
     last_error: Option<String>,
-    /// When the next one may begin, and the pause after it.
+    /// When the next one may begin.
     next_at: Time,
+    /// The pause after the last one; zero while the name needs no lookup.
     backoff: Duration,
-}
-
-impl Default for NameLookup {
-    fn default() -> Self {
-        Self {
-            in_flight: false,
-            resolved: false,
-            last_error: None,
-            next_at: Time::ZERO,
-            backoff: INITIAL_LOOKUP_BACKOFF,
-        }
-    }
 }
 
 impl ReplicaManager {
@@ -73,12 +63,10 @@ impl ReplicaManager {
     /// the node started to listen.
     pub(crate) fn start_due_lookups(&mut self, base: &LowerLayers) {
         let (cx, members) = (&base.cx, &base.members);
-        let own = cx.config.servers.get(cx.config.me).and_then(|me| me.host.as_ref());
+        let own = cx.config.servers.get(cx.config.me).and_then(|me| me.host.as_ref()).map(|host| &host.name);
         let mut names: BTreeMap<Arc<str>, bool> = BTreeMap::new();
-        for (server, host) in
-            cx.config.hosts().filter(|(_, host)| Some(&host.name) != own.map(|own| &own.name))
-        {
-            let is_responsive = members.view.is_up(server) && members.is_responsive(server);
+        for (server, host) in cx.config.hosts().filter(|(_, host)| Some(&host.name) != own) {
+            let is_responsive = members.is_up_and_responsive(server);
             let is_at_resolved_address = cx.config.servers[server].has_address(cx.addr_of(server));
             *names.entry(Arc::clone(&host.name)).or_default() |= !is_responsive || !is_at_resolved_address;
         }
@@ -88,7 +76,7 @@ impl ReplicaManager {
         for (name, needs_lookup) in names {
             let lookup = by_name.entry(Arc::clone(&name)).or_default();
             if lookup.resolved && !needs_lookup {
-                (lookup.next_at, lookup.backoff) = (cx.now, INITIAL_LOOKUP_BACKOFF);
+                (lookup.next_at, lookup.backoff) = (cx.now, Duration::ZERO);
             } else if !lookup.in_flight
                 && lookup.next_at <= cx.now
                 && running < limits::MAX_CONCURRENT_LOOKUPS
@@ -120,10 +108,10 @@ impl ReplicaManager {
         let HostLookups { answers, by_name, .. } = &mut self.lookups;
         let lookup = by_name.get_mut(name)?;
         lookup.in_flight = false;
+        lookup.backoff = (lookup.backoff * 2).clamp(INITIAL_LOOKUP_BACKOFF, limits::MAX_LOOKUP_BACKOFF);
         lookup.next_at = base.cx.now + lookup.backoff;
-        lookup.backoff = (lookup.backoff * 2).min(limits::MAX_LOOKUP_BACKOFF);
         let result = match result {
-            Ok(found) if found.is_empty() => Err("it has no address".to_owned()),
+            Ok(found) if found.is_empty() => Err("no addresses found".to_owned()),
             result => result,
         };
         lookup.last_error = result.as_ref().err().cloned();
@@ -152,23 +140,24 @@ impl ReplicaManager {
             let id = &spec.id;
             let error = self.lookups.by_name.get(name).and_then(|lookup| lookup.last_error.as_ref());
             let failed = || {
-                let help =
-                    format!("correct {name} in DNS or in /etc/hosts, or give server {id} an address as `ip`");
-                error.map(|why| (format!("cannot find {name} of server {id}: {why}"), help))
+                let help = format!(
+                    "correct {name} in DNS or in /etc/hosts, or set `ip` of server {id} to an IP address"
+                );
+                error.map(|why| (format!("cannot resolve {name} (server {id}): {why}"), help))
             };
             let problem = self.lookups.answers.problem(&cx.config, server).or_else(failed);
             if is_up && spec.is_resolved() {
                 let what =
-                    format!("server {id} is at {}, and {name} resolves to {}", addr.ip(), spec.addr.ip());
+                    format!("server {id} is at {}, but {name} resolves to {}", addr.ip(), spec.addr.ip());
                 return Some(OperatorHint::new(what).act(format!("correct {name} in DNS or in /etc/hosts")));
             }
             let (what, help) = problem?;
             let consequence = if is_up {
                 format!("; it contacted this server from {}", addr.ip())
             } else if spec.is_resolved() {
-                format!("; its last address {} stays in use", spec.addr.ip())
+                format!("; still using its last known address {}", spec.addr.ip())
             } else if !members.has_quorum {
-                "; until it is found, this server takes no items alone".to_owned()
+                "; until the name resolves, this server takes no items without a quorum".to_owned()
             } else {
                 String::new()
             };
@@ -208,12 +197,10 @@ pub(super) fn dns_unsupported(
     }?;
     let up = base.members.up_others(&base.cx).into_iter();
     let older: Vec<_> = up.filter(|server| base.members.runs_older_release(*server)).collect();
-    (!older.is_empty()).then(|| {
-        format!(
-            "nothing was changed: {} {} an older release, which cannot look up {name}; upgrade first, or give the \
-             address",
-            join_names(&base.cx.ids(&older)),
-            pluralize(older.len(), "runs", "run"),
-        )
-    })
+    if older.is_empty() {
+        return None;
+    }
+    let (ids, run) = (join_names(&base.cx.ids(&older)), pluralize(older.len(), "runs", "run"));
+    let why = format!("{ids} {run} an older release, which cannot look up {name}");
+    Some(format!("nothing was changed: {why}; upgrade first, or use an IP address"))
 }

@@ -1,5 +1,7 @@
 //! The node's replica of the catalog: which changes it accepts, when they take effect, and which
-//! servers have stored them.
+//! servers have stored them. The *catalog* is the cluster's replicated config: the config file plus the
+//! edits made at runtime. It is *complete* if it is known to contain every acknowledged edit. Its
+//! *floor* is the counter up to which all servers have all entries, so older tombstones can be purged.
 //!
 //! ```text
 //!  edits, files ───┐             ┌─ refused: Done                     ┌─► the node runs it
@@ -186,6 +188,7 @@ pub(crate) struct EditWaiter {
 }
 
 /// The changes that are being written to disk.
+#[derive(Default)]
 struct WriteBatch {
     id: u64,
     entries: Vec<CatalogEntry>,
@@ -265,10 +268,8 @@ impl ReplicaManager {
 
     /// Returns whether an edit that is stored here still waits for other servers.
     pub(crate) fn awaits_majority(&self) -> bool {
-        let has_waiters = |push: &EntryPush| !push.waiters.is_empty();
-        self.replica
-            .as_ref()
-            .is_some_and(|replica| replica.push_pending || replica.pushes.values().any(has_waiters))
+        let Some(replica) = &self.replica else { return false };
+        replica.push_pending || replica.pushes.values().any(|push| !push.waiters.is_empty())
     }
 
     /// Begins to write the changes that wait, unless a write is under way.
@@ -397,8 +398,7 @@ impl ReplicaManager {
             }
             Err(invalid) => {
                 let why = invalid.to_string();
-                let before = replica.config_error.replace(why.clone());
-                if before.as_ref() != Some(&why) {
+                if replica.config_error.replace(why.clone()).as_ref() != Some(&why) {
                     base.cx.event(Event::CatalogInvalid { why });
                 }
                 None
@@ -414,12 +414,6 @@ impl ReplicaManager {
             return Duration::ZERO;
         }
         limits::PER_ITEM_ADOPTION_DELAY * u32::try_from(items).unwrap_or(u32::MAX)
-    }
-
-    /// Retransmits unanswered pushes and pull requests, and answers edits that timed out.
-    pub(crate) fn retransmit_catalog(&mut self, base: &mut LowerLayers) {
-        self.retransmit_pushes(base);
-        self.drive_pull(base);
     }
 
     /// Continues with proposals, digests and writes that may have waited for the config.

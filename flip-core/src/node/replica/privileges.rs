@@ -25,16 +25,14 @@ impl ReplicaManager {
 impl Replica {
     /// Returns an error if a change of the running config could not be carried out.
     pub(super) fn check_privileges(&self, running: &Config, wanted: &Config) -> Result<(), String> {
-        self.retained_privileges
-            .as_ref()
-            .map_or(Ok(()), |retained| check_privileges(retained, running, wanted))
+        let Some(retained) = &self.retained_privileges else { return Ok(()) };
+        check_privileges(retained, running, wanted)
     }
 
     /// Returns the part of an answer that names the servers to restart after a change.
     pub(super) fn restart_warning(&self, running: &Config, wanted: &Config) -> String {
-        self.retained_privileges
-            .as_ref()
-            .map_or_else(String::new, |retained| restart_warning(retained, running, wanted))
+        let Some(retained) = &self.retained_privileges else { return String::new() };
+        restart_warning(retained, running, wanted)
     }
 }
 
@@ -66,13 +64,8 @@ fn server_plans<'a>(own: &PrivilegePlan, running: &Config, wanted: &'a Config) -
         let before = running.privilege_plan_of(position);
         let is_own = server == wanted.me;
         let retained = if is_own { own.clone() } else { before.clone() };
-        all.push(ServerPrivileges {
-            id: &spec.id,
-            is_own,
-            before,
-            retained,
-            needed: wanted.privilege_plan_of(server),
-        });
+        let needed = wanted.privilege_plan_of(server);
+        all.push(ServerPrivileges { id: &spec.id, is_own, before, retained, needed });
     }
     all
 }
@@ -90,8 +83,8 @@ fn check_privileges(own: &PrivilegePlan, running: &Config, wanted: &Config) -> R
     let missing: Vec<_> = missing.iter().map(ToString::to_string).collect();
     let ids: Vec<_> = lacking.iter().map(|server| server.id).collect();
     Err(format!(
-        "nothing was changed: it needs {}, which flip gave up when it was started on {}. Repeat the command \
-         with --force, then restart flip there, on one server after the other",
+        "nothing was changed: the change requires {}, which flip dropped at startup on {}. Repeat the \
+         command with --force, then restart flip on those servers, one at a time",
         missing.join(" and "),
         ids.join(", ")
     ))
@@ -106,10 +99,8 @@ fn restart_warning(own: &PrivilegePlan, running: &Config, wanted: &Config) -> St
     if ids.is_empty() {
         return String::new();
     }
-    format!(
-        "; warning: this needs privileges that flip may have given up at its start: restart flip on {}",
-        join_first_names(&ids)
-    )
+    let ids = join_first_names(&ids);
+    format!("; warning: required privileges may have been dropped at startup: restart flip on {ids}")
 }
 
 #[cfg(test)]
@@ -131,9 +122,11 @@ mod tests {
     fn answer(started: &Config, running: &Config, wanted: &Config) -> String {
         let retained = started.privilege_plan();
         match check_privileges(&retained, running, wanted) {
-            Ok(()) => restart_warning(&retained, running, wanted).split("start: ").last().unwrap().to_owned(),
+            Ok(()) => {
+                restart_warning(&retained, running, wanted).split("startup: ").last().unwrap().to_owned()
+            }
             Err(why) => {
-                format!("refused for {}", why.split("started on ").last().unwrap().split('.').next().unwrap())
+                format!("refused for {}", why.split("startup on ").last().unwrap().split('.').next().unwrap())
             }
         }
     }

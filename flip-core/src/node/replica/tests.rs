@@ -219,7 +219,7 @@ impl ClusterWorld {
                     assert!(self.answers.insert(asker, result).is_none(), "answered once");
                 }
                 Output::Late { asker, how_far } => {
-                    assert!(how_far.contains("the others get it"), "{how_far}");
+                    assert!(how_far.contains("will be updated when they reconnect"), "{how_far}");
                     assert!(self.answers.insert(asker, Err(how_far)).is_none(), "answered once");
                 }
                 Output::Event(event) => self.events.push((at, event)),

@@ -47,6 +47,7 @@ use crate::base::{limits, quorum};
 use crate::catalog::{Edit, VOTES};
 use crate::config::{Config, System};
 use crate::node::items::base::LowerLayers;
+use crate::node::membership::voter_sets::VoterSet;
 use crate::node::replica::{EditRequest, Replica, ReplicaManager, RequestedChange};
 use crate::rules::lease::{max_requested_lease, quarantine_duration};
 use crate::wire::message::{Message, ProposalRequest, ProposalResponse};
@@ -165,8 +166,7 @@ pub(crate) fn describe_new_voters(before: &Config, after: &Config) -> String {
 
 /// Returns the previous voters if they change.
 pub(crate) fn former_voters(before: &Config, after: &Config) -> Option<BTreeSet<ShortId>> {
-    let ids = before.voters.iter().map(|voter| before.servers[*voter].short);
-    (!changed_voters(before, after).is_empty()).then(|| ids.collect())
+    (!changed_voters(before, after).is_empty()).then(|| VoterSet::of(before).voters)
 }
 
 impl Replica {
@@ -199,14 +199,13 @@ impl Replica {
             return Ok(false);
         }
         if changed.len() > 1 {
+            let (count, ids) = (changed.len(), changed.join(", "));
             return Err(format!(
-                "this changes {} voters at once ({}); change one at a time, or use --force",
-                changed.len(),
-                changed.join(", ")
+                "cannot change {count} voters at once ({ids}); change one at a time, or use --force"
             ));
         }
         if self.voter_changes.proposal.is_some() || self.storing.is_some() {
-            return Err("this server is already changing the voters; wait until that is done".into());
+            return Err("a voter change is already in progress on this server; wait for it to finish".into());
         }
         Ok(!request.voters_agreed)
     }
@@ -319,8 +318,8 @@ impl ReplicaManager {
             let (agreed, all) = (proposal.accepted.len(), base.cx.config.voters.len());
             let needed = quorum::majority(all);
             let result = Err(format!(
-                "nothing was changed: only {agreed} of {all} voters agreed to a change of voters, and \
-                 {needed} have to: {why}"
+                "nothing was changed: only {agreed} of {all} voters accepted the voter change \
+                 ({needed} required): {why}"
             ));
             replica.voter_changes.proposal = None;
             return self.answer_edit(base, requester, result);
@@ -338,10 +337,8 @@ impl ReplicaManager {
             proposal.accepted.insert(me);
         }
         let message = Message::Propose(ProposalRequest { electorate: voters_hash, id });
-        for voter in base.cx.config.voters.clone() {
-            if voter != base.cx.config.me && base.members.view.is_up(voter) {
-                base.cx.send(voter, &message);
-            }
+        for voter in base.members.up_voters(&base.cx, base.cx.config.me) {
+            base.cx.send(voter, &message);
         }
         self.commit_if_accepted(base);
     }
@@ -395,8 +392,7 @@ impl ReplicaManager {
     /// Carries out this node's proposal once a majority has accepted it.
     pub(crate) fn commit_if_accepted(&mut self, base: &mut LowerLayers) {
         let needed = quorum::majority(base.cx.config.voters.len());
-        let voters: BTreeSet<_> =
-            base.cx.config.voters.iter().map(|voter| base.cx.config.servers[*voter].short).collect();
+        let voters = VoterSet::of(&base.cx.config).voters;
         let Some(replica) = &mut self.replica else { return };
         let has_majority =
             |proposal: &mut VoterProposal| proposal.accepted.intersection(&voters).count() >= needed;
@@ -410,13 +406,13 @@ impl ReplicaManager {
 /// Returns the reasons for refusals, for the operator.
 fn describe_refusals(refused: &BTreeSet<u8>) -> String {
     let why = |code: &u8| match *code {
-        OTHER_VOTER_SET => "an earlier change has not reached all of them",
+        OTHER_VOTER_SET => "an earlier change has not reached all voters",
         OTHER_PROPOSAL => "another server is changing the voters",
-        JUST_STARTED => "some have just started",
-        _ => "some refuse",
+        JUST_STARTED => "some voters have just started",
+        _ => "some voters rejected the change",
     };
     if refused.is_empty() {
-        return "the others do not answer".into();
+        return "the other voters are not responding".into();
     }
     format!("{}; {}", refused.iter().map(why).collect::<Vec<_>>().join(", "), quorum::RETRY_LATER_SUFFIX)
 }

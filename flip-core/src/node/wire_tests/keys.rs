@@ -78,10 +78,7 @@ fn a_returning_server_learns_the_keys() {
     lan.run(5 * SECOND);
     assert!(!lan.nodes[0].1.parts.base.members.view.is_up(4));
     let answer = lan.command(0, Command::KeyAdd { key: NEW.clone() }).expect("added");
-    assert!(
-        answer.ends_with("e will learn it on return, if one of its keys is still valid then"),
-        "{answer}"
-    );
+    assert!(answer.ends_with("e will be updated on reconnect, if a shared key is still valid"), "{answer}");
     assert!(lan.command(0, Command::KeyUse { id: new }).is_ok());
     let alone = lan.command(4, Command::KeyAdd { key: ClusterKey([43; 32]) });
     assert!(alone.is_err_and(|error| error.contains("no quorum")));
@@ -138,7 +135,7 @@ fn a_server_that_missed_a_key_rotation_is_let_in_by_a_command() {
     lan.cut.clear();
     lan.run(5 * SECOND);
     let hints = lan.nodes[0].1.status(lan.now).hints;
-    let text = "datagrams from 127.0.0.1 (server c) do not open: c uses the key in this server's config file, which \
+    let text = "datagrams from 127.0.0.1 (server c) cannot be decrypted: c uses the key in this server's config file, which \
                 was removed from the cluster. To let c in, run `flip key add config`";
     assert!(hints.iter().any(|hint| hint == text), "{hints:?}");
     let hints = lan.nodes[2].1.status(lan.now).hints;
@@ -147,10 +144,10 @@ fn a_server_that_missed_a_key_rotation_is_let_in_by_a_command() {
         "{hints:?}"
     );
     let before = hints.iter().find_map(|hint| hint.split_once("run `flip key add config`"));
-    assert!(before.is_some_and(|(before, _)| before.contains("copy the key file of a server that works")));
+    assert!(before.is_some_and(|(before, _)| before.contains("copy the key file of a working server")));
     lan.command(0, Command::KeyAddOwn).expect("added");
     let again = lan.command(0, Command::KeyAddOwn).expect_err("it is there");
-    assert!(again.contains("copy this server's key file to it, and restart it"), "{again}");
+    assert!(again.contains("copy this server's key file to that server and restart it"), "{again}");
     lan.run(5 * SECOND);
     assert!(lan.nodes[2].1.has_quorum());
     lan.command(1, Command::KeyRemove { id: old }).expect("c has the new key by now");
@@ -166,7 +163,7 @@ fn a_key_that_somebody_lacks_is_not_used() {
     // The other servers hear both, so neither is declared down.
     lan.cut = vec![(lan.nodes[0].0, lan.nodes[2].0)];
     let error = lan.command(0, Command::KeyAdd { key: NEW.clone() }).expect_err("c cannot confirm");
-    assert!(error.contains("but c did not confirm it"), "{error}");
+    assert!(error.contains("but c did not confirm the change"), "{error}");
     let error = lan.command(0, Command::KeyUse { id: key_id(&NEW) }).expect_err("c cannot confirm");
     assert!(error.starts_with("nothing was changed: c did not confirm"), "{error}");
     assert!(

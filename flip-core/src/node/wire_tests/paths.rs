@@ -122,7 +122,7 @@ fn a_path_that_carries_one_direction_only_is_avoided() {
     lan.lose(0, 1, 0, 1.0);
     lan.run(60 * SECOND);
     assert!(lan.all_up() && lan.verdicts() == 0);
-    assert!(lan.hints(0).contains("receives nothing"), "{}", lan.hints(0));
+    assert!(lan.hints(0).contains("one-way connectivity"), "{}", lan.hints(0));
 }
 
 #[test]
@@ -157,7 +157,7 @@ fn where_udp_is_blocked_servers_stay_members_by_tcp() {
         lan.events.clear();
         lan.run(60 * SECOND);
         assert!(lan.all_up() && lan.verdicts() == 0, "{from} to {to}");
-        assert!(lan.hints(to).starts_with("UDP does not pass"), "{}", lan.hints(to));
+        assert!(lan.hints(to).starts_with("UDP is blocked"), "{}", lan.hints(to));
         lan.loss.clear();
         lan.run(120 * SECOND);
         assert!(lan.all_up() && lan.hints(to).is_empty(), "{}", lan.hints(to));
@@ -181,6 +181,6 @@ fn a_server_that_refuses_this_one_is_not_taken_for_a_firewall() {
     lan.add(theirs, None);
     lan.run(60 * SECOND);
     let hints = lan.hints(0);
-    assert!(hints.contains("either its daemon refuses this server"), "{hints}");
-    assert!(!hints.contains("UDP does not pass"), "{hints}");
+    assert!(hints.contains("either its daemon rejects this server"), "{hints}");
+    assert!(!hints.contains("UDP is blocked"), "{hints}");
 }

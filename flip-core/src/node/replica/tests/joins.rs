@@ -52,10 +52,7 @@ fn a_server_joins_with_its_id_the_key_and_an_address() {
             node.handle(Input::Stored { id, result: Ok(()) }, cluster.now);
         } else if let Output::Done { result, .. } = output {
             let reply = result.expect("it is good");
-            assert!(
-                reply.contains("has settings of this server only") && reply.contains("log_level"),
-                "{reply}"
-            );
+            assert!(reply.contains("contains only local settings") && reply.contains("log_level"), "{reply}");
             return;
         }
     }
@@ -67,8 +64,8 @@ fn a_refused_join_gets_the_reason() {
     let mut cluster = ClusterWorld::new(12);
     cluster.run(SECOND * 2);
     for (id, bind, rest, expected, time_mends) in [
-        ("a", "10.0.0.4", "", "has a server a at 10.0.0.1:2200, and not at 10.0.0.4:2200", false),
-        ("d", "10.0.0.2", "", "server b of the cluster has the address 10.0.0.2:2200", false),
+        ("a", "10.0.0.4", "", "server a is already running at 10.0.0.1:2200, not at 10.0.0.4:2200", false),
+        ("d", "10.0.0.2", "", "address 10.0.0.2:2200 is already used by server b", false),
         (
             "d",
             "10.0.0.4",
@@ -101,7 +98,10 @@ fn a_server_that_is_entered_in_advance_costs_no_quorum() {
     cluster.run(SECOND * 2);
     let reply =
         cluster.answer(0, r#"[{"set_server": {"id": "b", "value": {"ip": "10.0.0.22"}, "new": true}}]"#);
-    assert!(reply.as_ref().is_ok_and(|reply| reply.contains("it votes as soon as it runs")), "{reply:?}");
+    assert!(
+        reply.as_ref().is_ok_and(|reply| reply.contains("it becomes a voter once it is running")),
+        "{reply:?}"
+    );
     cluster.run(SECOND * 5);
     assert!(cluster.node(0).has_quorum() && cluster.held(0) == ["x", "y"]);
     cluster.answer(0, r#"[{"remove_server": {"id": "b"}}]"#).expect("the typo can be undone");
@@ -184,7 +184,7 @@ fn a_server_that_is_down_comes_back_at_another_address() {
     cluster.run(SECOND * 11);
     let (moved, _) = joining("c", "10.0.0.33", "");
     let (why, _) = cluster.join(0, &mut attempt_of(&moved, [1; 16])).expect_err("it is up");
-    assert!(why.contains("it is up there"), "{why}");
+    assert!(why.contains("is already running at"), "{why}");
     cluster.kill(2);
     cluster.run(SECOND * 5);
     let catalog = cluster.join(0, &mut attempt_of(&moved, [2; 16])).expect("nobody is there any more");

@@ -22,7 +22,7 @@ impl Status {
         let items = items.into_iter().map(|item| {
             let name = &item.item;
             match item.silent_on.is_empty() || is_active(item) {
-                true => format!("{name} is not where it belongs yet"),
+                true => format!("{name} has not moved to its assigned server yet"),
                 false => format!("{name} was on {}, which does not answer", item.silent_on.join(", ")),
             }
         });
@@ -30,7 +30,7 @@ impl Status {
         let unhealthy =
             self.items.iter().filter(|item| is_correctly_placed(item)).filter_map(describe_unhealthy_holders);
         let leases = self.grants_in_ms.map(|left| {
-            format!("this server has just started, and grants leases in {} s", left.div_ceil(1000))
+            format!("this server has just started, and will grant leases in {} s", left.div_ceil(1000))
         });
         let exposed = self.exposed.iter().flatten().filter(|exposed| exposed.by == ExposureCause::Trouble);
         let exposed = exposed.map(|exposed| exposed.text.clone());
@@ -49,10 +49,8 @@ impl Status {
     /// Describes the items held here whose checks keep being inconclusive.
     fn unmonitored_items(&self) -> impl Iterator<Item = String> + '_ {
         self.items.iter().filter(|item| is_active_on(item, &self.node)).filter_map(|item| {
-            let check = item
-                .checks
-                .iter()
-                .find(|check| check.unanswered && check.failures >= UNMONITORED_AFTER_FAILURES)?;
+            let mut inconclusive = item.checks.iter().filter(|check| check.unanswered);
+            let check = inconclusive.find(|check| check.failures >= UNMONITORED_AFTER_FAILURES)?;
             let why = check.error.as_deref().unwrap_or("the check is inconclusive");
             Some(format!("{} is not checked on {}: {why}", item.item, self.node))
         })
@@ -126,8 +124,9 @@ impl ItemStatus {
     pub fn conflict(&self) -> Option<String> {
         let announced = self.announced.as_ref()?;
         let other = announced.other.as_ref();
-        let other =
-            other.map(|mac| format!("another host answers for it, too ({mac}): remove it from that host"));
+        let other = other.map(|mac| {
+            format!("another host answers for it ({mac}): remove the duplicate address from that host")
+        });
         other.or_else(|| announced.same_mac.clone())
     }
 
@@ -154,7 +153,7 @@ impl ItemStatus {
 fn member_problem(member: &MemberStatus) -> Option<String> {
     let id = &member.id;
     match member.state {
-        MemberState::Unknown => Some(format!("{id} was not heard yet")),
+        MemberState::Unknown => Some(format!("{id} has not been seen yet")),
         MemberState::Suspect => Some(format!("{id} does not answer")),
         MemberState::Down => Some(format!("{id} is down")),
         MemberState::Up | MemberState::Left if member.config_differs => {
@@ -162,7 +161,7 @@ fn member_problem(member: &MemberStatus) -> Option<String> {
         }
         MemberState::Up | MemberState::Left => {
             let wait = member.immature_ms?.div_ceil(1000);
-            Some(format!("{id} has not been up long enough, and gets items in {wait} s"))
+            Some(format!("{id} is in hold-down, and can take items in {wait} s"))
         }
     }
 }
@@ -203,10 +202,8 @@ fn describe_unfit_servers(item: &ItemStatus) -> String {
 fn describe_unhealthy_holders(item: &ItemStatus) -> Option<String> {
     let active = servers_in_state(item, ItemState::Active);
     let servers: Vec<_> = active.filter(|server| item.unhealthy_on.contains(server)).collect();
-    (!servers.is_empty()).then(|| {
-        let has = pluralize(servers.len(), "has", "have");
-        format!("{} is unhealthy on {}, which {has} it", item.item, join_names(&servers))
-    })
+    (!servers.is_empty())
+        .then(|| format!("{} is active but unhealthy on {}", item.item, join_names(&servers)))
 }
 
 /// Returns the servers on which an item is in this state.

@@ -176,7 +176,7 @@ impl fmt::Display for OperatorHint {
         // the status.
         let unit = if ends.as_secs() > 3600 { 3600 } else { 60 };
         let rounded = Duration::from_secs(ends.as_secs().div_ceil(unit).max(1).saturating_mul(unit));
-        write!(f, ". It ends by itself within {}", format_duration(rounded))
+        write!(f, ". This clears automatically within {}", format_duration(rounded))
     }
 }
 
@@ -198,7 +198,7 @@ impl fmt::Display for StepPrecondition {
         match self {
             Self::Always => Ok(()),
             Self::Gone(ids) => {
-                write!(f, "if {} {} gone for good", join_names(ids), pluralize(ids.len(), "is", "are"))
+                write!(f, "if {} {} permanently gone", join_names(ids), pluralize(ids.len(), "is", "are"))
             }
             Self::Moved(id, to) => write!(f, "if {id} is at {to} now"),
             Self::Wish(what) => f.write_str(what),
@@ -245,13 +245,13 @@ mod tests {
         let mut hint = OperatorHint::new("web2 and vote do not answer")
             .act("start them")
             .run(StepPrecondition::Gone(ids.to_vec()), Command::from_edits(edits, true));
-        let text = "web2 and vote do not answer. Start them. If web2 and vote are gone for good, run `flip server \
+        let text = "web2 and vote do not answer. Start them. If web2 and vote are permanently gone, run `flip server \
                     remove web2 vote --force`";
         assert_eq!(hint.to_string(), text);
         let detail = hint.detail();
         assert_eq!(detail.steps[0].command, None);
         assert_eq!(detail.steps[1].command.as_deref(), Some("flip server remove web2 vote --force"));
-        assert_eq!(detail.steps[1].only_if.as_deref(), Some("if web2 and vote are gone for good"));
+        assert_eq!(detail.steps[1].only_if.as_deref(), Some("if web2 and vote are permanently gone"));
         hint.global = true;
         assert_eq!(hint.to_string(), format!("{} --global`", text.trim_end_matches('`')));
         hint = OperatorHint { ends: Some(Duration::from_secs(90)), ..OperatorHint::new("frozen") }.run_on(

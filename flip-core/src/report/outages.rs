@@ -203,14 +203,11 @@ impl FullOutageReport {
             let own = evidence.item_spans.get(item.as_str()).map_or(&[][..], Vec::as_slice);
             let intervals = ItemEvidence { evidence: &evidence, item_spans: own, trial: *trial }
                 .intervals(from_ms, to_ms);
-            let gaps = intervals
-                .iter()
-                .filter(|one| (one.view, one.kind) == (OutageView::Actual, OutageKind::Unknown));
-            unknown.extend(gaps.map(|gap| EvidenceGap {
-                item: item.clone(),
-                from_ms: gap.from,
-                to_ms: gap.to,
-            }));
+            for gap in &intervals {
+                if (gap.view, gap.kind) == (OutageView::Actual, OutageKind::Unknown) {
+                    unknown.push(EvidenceGap { item: item.clone(), from_ms: gap.from, to_ms: gap.to });
+                }
+            }
             for (outage, end) in merge_into_outages(item, *trial, &intervals) {
                 outages.push(Outage { saw: evidence.causes(outage.from_ms, end, to_ms), ..outage });
             }
@@ -439,7 +436,7 @@ mod tests {
                        b: watched 0-1000, has 101-1000";
         assert_eq!(judged(stopped, false), []);
         let saw = &outages(&records(killed), &[("ip/x".to_owned(), false)], 0, 100_000)[0].saw;
-        assert_eq!(saw, &["the daemon of a did not run for 8 s"]);
+        assert_eq!(saw, &["the daemon on a was not running for 8 s"]);
         // The daemon of a has no processor time for a moment.
         let busy = "a: watched 0-1000, has 0-1000, blind 100-105\n b: watched 0-1000";
         assert_eq!(judged(busy, false), []);
@@ -469,7 +466,7 @@ mod tests {
                     c: watched 0-1000, asks 0-1000, silent 100-130";
         assert_eq!(judged(text, true), [(100, times(30, 0, 0), Some(times(6, 0, 0)))]);
         let saw = &outages(&records(text), &[("ip/x".to_owned(), true)], 0, 100_000)[0].saw;
-        assert_eq!(saw, &["a has recorded nothing since"]);
+        assert_eq!(saw, &["a stopped recording"]);
     }
 
     /// Returns a report in words, with times in tenths of a second.
@@ -585,7 +582,7 @@ mod tests {
     #[test]
     fn a_pair_knows_only_what_both_kernels_show() {
         let both = |ms: &str| {
-            format!("(a saw no quorum or was stalled for {ms}; b saw no quorum or was stalled for {ms})")
+            format!("(a had no quorum or was stalled for {ms}; b had no quorum or was stalled for {ms})")
         };
         // The cable of the master is out, and keepalived gives up the address.
         let master = "a: watched 0-1000, has 0-100, flip 0-100, blind 100-350, asks 0-1000, silent 100-350\n \
@@ -605,7 +602,7 @@ mod tests {
         assert_eq!(report_text(dead, false), "unknown 0-1000", "b may be the one that is cut off");
         assert_eq!(
             report_text(&format!("{dead}, has 507-1000"), false),
-            "nobody 7 (a has no record of that time; b saw no quorum or was stalled for 50 s) unknown 0-500"
+            "nobody 7 (a has no record of that time; b had no quorum or was stalled for 50 s) unknown 0-500"
         );
         let rebooted =
             "a: watched 0-500, has 0-500, watched 800-1000, has 810-1000\n b: watched 0-1000, blind 500-802";

@@ -1,5 +1,8 @@
-//! The switchover between another tool and flip, as far as the status shows it: `flip trial end`
-//! and `flip trial begin`.
+//! The preconditions and catalog edits of `flip trial end` and `flip trial begin`, computed from a status.
+//!
+//! In a trial, another failover tool (such as keepalived) manages the addresses, and flip only reports
+//! what it would do. The switchover passes through `"both"`, in which both tools have each address on
+//! the same server. The `against_*` methods return the reasons not to switch.
 //!
 //! ```text
 //!                     flip trial end                 the other tool is stopped
@@ -25,10 +28,8 @@ impl<'a> TrialSwitchover<'a> {
     #[must_use]
     pub fn new(status: &'a Status, select: impl Fn(&ItemStatus) -> bool) -> Self {
         let has_addresses = |item: &&ItemStatus| !item.addresses.is_empty() && !item.retired;
-        Self {
-            status,
-            items: status.items.iter().filter(has_addresses).filter(|item| select(item)).collect(),
-        }
+        let items = status.items.iter().filter(has_addresses).filter(|item| select(item)).collect();
+        Self { status, items }
     }
 
     /// Returns whether there is nothing to change.
@@ -130,10 +131,8 @@ impl<'a> TrialSwitchover<'a> {
 
 /// Returns the servers on which flip has an item.
 fn active_holders(item: &ItemStatus) -> impl Iterator<Item = &str> {
-    item.holders
-        .iter()
-        .filter(|holder| holder.state == ItemState::Active)
-        .map(|holder| holder.server.as_str())
+    let active = item.holders.iter().filter(|holder| holder.state == ItemState::Active);
+    active.map(|holder| holder.server.as_str())
 }
 
 fn member_problem(member: &MemberStatus) -> Option<String> {

@@ -104,6 +104,8 @@ impl Observer<'_> {
         let twice: Vec<ItemId> =
             active.windows(2).filter(|pair| pair[0] == pair[1]).map(|pair| pair[0]).collect();
         let is_in = |item: ItemId, list: &[ItemId]| list.binary_search(&item).is_ok();
+        let draining = gossip.draining_connections.values().flatten();
+        let draining_here = draining.filter(|(server, ..)| *server == cx.config.my().short);
         let mut gauges = Gauges {
             members: servers.clone().map(|server| self.member_state(server)).collect(),
             items,
@@ -112,12 +114,7 @@ impl Observer<'_> {
             drained: servers.filter(|server| gossip.is_drained(cx, *server)).count(),
             config_differs: members.servers_with_reported_skew().count(),
             leases: self.base.leases.held_count(),
-            older_connections: {
-                let all = gossip.draining_connections.values().flatten();
-                all.filter(|(server, ..)| *server == cx.config.my().short)
-                    .map(|(_, connections, _)| connections)
-                    .sum()
-            },
+            older_connections: draining_here.map(|(_, connections, _)| connections).sum(),
             ..Gauges::default()
         };
         for exposed in self.exposed_items(now).into_iter().flatten() {

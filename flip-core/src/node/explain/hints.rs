@@ -74,8 +74,7 @@ impl Observer<'_> {
             }
             let spec = &cx.config.servers[*server];
             let what = if failures.reason == Refusal::Version {
-                "have a protocol version that this server does not know: update the older of the two"
-                    .to_owned()
+                "use an unsupported protocol version: upgrade the server with the older release".to_owned()
             } else {
                 cx.describe_seal_mismatch(*server)
             };
@@ -87,7 +86,7 @@ impl Observer<'_> {
                     hint.run(intent, Command::KeyAddOwn)
                 }
                 Some(SealMismatch::OtherKey) if !members.has_quorum => {
-                    let changed = "or, if the key was changed while this server was off".to_owned();
+                    let changed = "or, if the key was changed while this server was offline".to_owned();
                     hint.run_on(vec![spec.id.clone()], StepPrecondition::Wish(changed), Command::KeyAddOwn)
                 }
                 _ => hint,
@@ -108,11 +107,12 @@ impl Observer<'_> {
             let id = &spec.id;
             let addr = self.base.cx.addr_of(*server);
             hints.push(if *is_duplicate {
-                let problem = format!("a second daemon runs as server {id} at {at}, in addition to the one at {addr}");
-                OperatorHint::new(problem).act("stop one of them")
+                let problem =
+                    format!("duplicate server id {id}: daemons are running at both {at} and {addr}");
+                OperatorHint::new(problem).act("stop one of the two daemons")
             } else if let Some(host) = &spec.host {
                 OperatorHint::new(format!(
-                    "messages of server {id} come from {at} and are refused, because {} resolves to {addr}",
+                    "refusing messages from server {id} at {at}, because {} resolves to {addr}",
                     host.name
                 ))
                 .act(format!("correct {} in DNS or in /etc/hosts", host.name))
@@ -121,13 +121,12 @@ impl Observer<'_> {
                 if at.port() != addr.port() {
                     change.insert("port".to_owned(), at.port().into());
                 }
-                let problem = format!(
-                    "messages of server {id} come from {at} and are refused, because the config has {addr} for it"
-                );
+                let problem =
+                    format!("refusing messages from server {id} at {at}: its configured address is {addr}");
                 let edit = Edit::ChangeServer { id: id.clone(), change };
                 OperatorHint::new(problem)
                     .run(StepPrecondition::Moved(id.clone(), *at), Command::from_edits(vec![edit], false))
-                    .act(format!("if {addr} is right, restart the daemon of {id}"))
+                    .act(format!("if {addr} is correct, restart the daemon on {id}"))
             });
         }
         hints
@@ -146,11 +145,9 @@ impl Observer<'_> {
             return hints;
         }
         let problem =
-            "this server was stopped or too busy a moment ago, and missed responses from other servers";
-        vec![
-            OperatorHint::new(problem)
-                .act("if this recurs, give flip more CPU time, or reduce the load on this host"),
-        ]
+            "this server was recently paused or overloaded, and missed responses from other servers";
+        let act = "if this recurs, give flip more CPU time, or reduce the load on this host";
+        vec![OperatorHint::new(problem).act(act)]
     }
 
     /// Returns a hint if the config has a key, but the cluster still uses the default key.
@@ -159,11 +156,10 @@ impl Observer<'_> {
         let ring = cx.channel.seals.ring();
         let keyless = default_key(&cx.config.cluster_id);
         (*ring.active_key() == keyless && cx.config.key != keyless).then(|| {
-            OperatorHint::new(
-                "the config has a key, but the cluster still works without one, so anybody may join",
-            )
-            .run(StepPrecondition::Always, Command::KeyUse { id: key_id(&cx.config.key) })
-            .run(StepPrecondition::Always, Command::KeyRemove { id: ring.active() })
+            let problem = "a key is configured but not in use yet, so any host can join the cluster";
+            OperatorHint::new(problem)
+                .run(StepPrecondition::Always, Command::KeyUse { id: key_id(&cx.config.key) })
+                .run(StepPrecondition::Always, Command::KeyRemove { id: ring.active() })
         })
     }
 
@@ -182,13 +178,10 @@ impl Observer<'_> {
                 value.insert("systems".to_owned(), systems.into());
             }
             let edit = Edit::SetServer { id: me.id.clone(), value, new: true };
-            OperatorHint::new("this server is not in the cluster's config, so it holds nothing")
-                .act("if that is right, stop this daemon")
-                .run_on(
-                    cx.other_ids(),
-                    StepPrecondition::Wish("to use it again".into()),
-                    Command::from_edits(vec![edit], false),
-                )
+            let intent = StepPrecondition::Wish("to add this server again".into());
+            OperatorHint::new("this server is not in the cluster's config, so it holds no items")
+                .act("if the removal is intended, stop this daemon")
+                .run_on(cx.other_ids(), intent, Command::from_edits(vec![edit], false))
         })
     }
 
@@ -228,30 +221,33 @@ impl Observer<'_> {
             && members.needs_witness(cx)
         {
             let problem = format!(
-                "neither another voter nor the witness {witness} answers, so this server takes nothing: its own \
-                 network may be down"
+                "cannot reach another voter or the witness {witness}, so this server takes over no items; \
+                 its network may be down"
             );
-            return Some(OperatorHint::new(problem).act(format!("check its link, and ping {witness}")));
+            return Some(
+                OperatorHint::new(problem).act(format!("check the network link, and ping {witness}")),
+            );
         }
         let mut hint = members.no_quorum_hint(cx)?;
         let lost = cx.item_refs().filter(|at| !self.silent_holders(*at).is_empty());
         let lost: Vec<_> = lost.map(|at| cx.config.systems[at.system].items[at.item].name.as_str()).collect();
         if !lost.is_empty() {
             let verb = pluralize(lost.len(), "was", "were");
-            hint.trouble +=
-                &format!(". {} {verb} held there, and probably went down with them", join_first_names(&lost));
+            hint.trouble += &format!(
+                ". {} {verb} active on unreachable servers, and may be down",
+                join_first_names(&lost)
+            );
         }
         Some(hint)
     }
 
     /// Returns the servers that last reported holding an item and are now unreachable.
     pub(crate) fn silent_holders(&self, at: ItemRef) -> Vec<usize> {
-        let LowerLayers { cx, members, gossip, .. } = self.base;
-        let id = cx.item_id(at);
+        let LowerLayers { cx, members, .. } = self.base;
         let had = |server: &usize| {
             members.view.is_up(*server)
                 && members.is_unreachable(*server)
-                && gossip.has_published_state(members, *server, id, ItemState::Active)
+                && self.base.published_state(*server, at) == Some(ItemState::Active)
         };
         cx.others().filter(had).collect()
     }
@@ -286,12 +282,11 @@ impl Observer<'_> {
 
     /// Returns whether a server that answers has an item.
     fn is_held(&self, at: ItemRef) -> bool {
-        let LowerLayers { cx, members, gossip, .. } = self.base;
-        let id = cx.item_id(at);
+        let LowerLayers { cx, members, .. } = self.base;
         let has = |server: usize| {
             members.view.is_up(server)
                 && !members.is_unreachable(server)
-                && gossip.has_published_state(members, server, id, ItemState::Active)
+                && self.base.published_state(server, at) == Some(ItemState::Active)
         };
         self.items.item_state(at).0 == ItemState::Active || cx.others().any(has)
     }
@@ -317,7 +312,7 @@ impl Observer<'_> {
                 pluralize(items.len(), "it", "them"),
             ));
             for id in drained {
-                let intent = StepPrecondition::Wish("when its maintenance is done".into());
+                let intent = StepPrecondition::Wish("when maintenance is finished".into());
                 hint = hint.run(intent, Command::Undrain { server: id.to_owned() });
             }
             return Some(hint);
@@ -333,7 +328,8 @@ impl Observer<'_> {
             join_names(&down),
             pluralize(down.len(), "that server is", "those servers are"),
         );
-        let mut hint = OperatorHint::new(problem).act(pluralize(down.len(), "start it", "start one of them"));
+        let mut hint =
+            OperatorHint::new(problem).act(pluralize(down.len(), "start it", "start one of these servers"));
         // Voters are removed one at a time. Before the last of these servers goes, the config must
         // name another one for the items.
         for id in down {
@@ -347,15 +343,14 @@ impl Observer<'_> {
     fn role_hints(&self) -> Vec<OperatorHint> {
         let follows = |at: &ItemRef| {
             let system = &self.base.cx.config.systems[at.system];
-            let checks = system.checks.iter().chain(&system.items[at.item].checks);
-            checks.into_iter().any(crate::config::Check::asks_for_one)
+            system.checks.iter().chain(&system.items[at.item].checks).any(crate::config::Check::asks_for_one)
         };
         self.base.cx.item_refs().filter(follows).filter_map(|at| self.role_hint(at)).collect()
     }
 
     /// Returns the split-brain hint for one item; none if at most one server is fit for it.
     fn role_hint(&self, at: ItemRef) -> Option<OperatorHint> {
-        let LowerLayers { cx, members, gossip, .. } = self.base;
+        let LowerLayers { cx, members, .. } = self.base;
         let is_fit = |server: &usize| {
             cx.config.takes_part(*server, at.system)
                 && members.view.is_up(*server)
@@ -365,11 +360,7 @@ impl Observer<'_> {
         if servers.len() < 2 {
             return None;
         }
-        let id = cx.item_id(at);
-        let holds = |server: &&usize| match **server == cx.config.me {
-            true => self.items.item_state(at).0 == ItemState::Active,
-            false => gossip.has_published_state(members, **server, id, ItemState::Active),
-        };
+        let holds = |server: &&usize| self.items.state_on(self.base, **server, at) == ItemState::Active;
         let name = |server: &usize| cx.config.servers[*server].id.as_str();
         let item = &cx.config.systems[at.system].items[at.item];
         let stays = match servers.iter().find(holds) {
@@ -383,7 +374,7 @@ impl Observer<'_> {
         let both = if names.len() == 2 { "both" } else { "all" };
         let problem =
             format!("{} {both} claim to be the primary of the database; {stays}", join_names(&names));
-        let act = "find out which of them has the newest data, and stop the others or make them standbys";
+        let act = "find the server with the newest data, then stop the others or demote them to standby";
         Some(OperatorHint::new(problem).act(act))
     }
 
@@ -404,16 +395,14 @@ impl Observer<'_> {
                 let name = &item.name;
                 let problem =
                     format!("item {name} stays on {stay}, and its home is {home} (\"failback\": \"manual\")");
-                OperatorHint::new(problem).run(
-                    StepPrecondition::Wish("to send it home".into()),
-                    Command::from_edits(vec![edit], false),
-                )
+                let intent = StepPrecondition::Wish("to move the item back".into());
+                OperatorHint::new(problem).run(intent, Command::from_edits(vec![edit], false))
             })
         };
         let mut hints: Vec<_> = self.items.sticky_items(self.base).filter_map(away).collect();
         if self.cluster.replica.is_none() && self.items.sticky_items(self.base).next().is_some() {
             hints.push(OperatorHint::new(
-                "`failback` has no effect: this program keeps no catalog, so it cannot store where an item stays",
+                "`failback` has no effect: this program has no catalog in which to store item locations",
             ));
         }
         hints

@@ -77,7 +77,7 @@ impl Observer<'_> {
                 against.into_iter().map(|(server, obstacle)| (server, obstacle.reason)).collect();
             let has_standby = why.iter().any(|(server, _)| self.items.may_be_standby(self.base, *server, at));
             if has_standby && let Some((_, last)) = why.last_mut() {
-                last.push_str(r#"; if that is normal for a standby, give the check "passes_on": "one""#);
+                last.push_str(r#"; if this is expected on a standby, set "passes_on": "one" in the check"#);
             }
             groups.entry((by, why)).or_default().push(at);
         }
@@ -130,13 +130,13 @@ impl Observer<'_> {
         let why: Vec<_> = others.map(why).collect();
         let next = match &why.iter().map(String::as_str).collect::<Vec<_>>()[..] {
             [] if lost.has_quorum => "The config allows no other holder".to_owned(),
-            [] => "With this config, there is no quorum without it".to_owned(),
+            [] => "With this config, the server is required for a quorum".to_owned(),
             others => format!("Wait for {}", join_first_names(others)),
         };
         let names = lost.lost_items.iter().map(|at| config.systems[at.system].items[at.item].name.as_str());
         let names = join_first_names(&names.collect::<Vec<_>>());
         let id = &config.servers[server].id;
-        Some(format!("{id} may not stop now: no server would have {names}. {next}"))
+        Some(format!("{id} may not stop now: no server would hold {names}. {next}"))
     }
 
     /// Returns why a server is absent; none unless it is down or has left.
@@ -145,9 +145,11 @@ impl Observer<'_> {
         match record.life {
             Liveness::Down => Some(StandbyObstacle::fault("down")),
             // Somebody may have forgotten it, or its service does not start at boot.
-            Liveness::Left if self.base.cx.now.since(record.since) >= PLANNED_STOP_PERIOD => Some(
-                StandbyObstacle::fault("stopped over 15 minutes ago; run there: systemctl enable --now flip"),
-            ),
+            Liveness::Left if self.base.cx.now.since(record.since) >= PLANNED_STOP_PERIOD => {
+                Some(StandbyObstacle::fault(
+                    "stopped over 15 minutes ago; on that server, run: systemctl enable --now flip",
+                ))
+            }
             Liveness::Left => Some(StandbyObstacle::planned("stopped")),
             Liveness::Up | Liveness::Unknown => None,
         }
@@ -161,10 +163,8 @@ impl Observer<'_> {
             return gone;
         }
         if gossip.is_drained(cx, server) {
-            return StandbyObstacle::planned(format!(
-                "drained until `flip undrain {}`",
-                cx.config.servers[server].id
-            ));
+            let id = &cx.config.servers[server].id;
+            return StandbyObstacle::planned(format!("drained until `flip undrain {id}`"));
         }
         if gossip.is_departing(cx, members, server) {
             return StandbyObstacle::planned("shutting down");
@@ -177,16 +177,14 @@ impl Observer<'_> {
             return StandbyObstacle::planned(reported.unwrap_or_else(|| "unhealthy".to_owned()));
         }
         if items.has_only_hook_failure(base, server, at) {
-            return StandbyObstacle::fault(reported.unwrap_or_else(|| "its hooks fail there".to_owned()));
+            return StandbyObstacle::fault(reported.unwrap_or_else(|| "hooks are failing".to_owned()));
         }
         match items.fitness_on(base, server, at) {
             Fitness::Unhealthy => StandbyObstacle::fault(reported.unwrap_or_else(|| "unhealthy".to_owned())),
             Fitness::Young | Fitness::Unproven if self.may_be_preparing(at, server) => {
-                StandbyObstacle::planned("its checks or its program under `notify` have not finished yet")
+                StandbyObstacle::planned("waiting for health checks or the `notify` program")
             }
-            Fitness::Young | Fitness::Unproven => {
-                StandbyObstacle::planned("its checks have not finished yet")
-            }
+            Fitness::Young | Fitness::Unproven => StandbyObstacle::planned("waiting for health checks"),
             Fitness::Fit => StandbyObstacle::fault("not eligible"),
         }
     }

@@ -1,4 +1,4 @@
-//! The status of a node, of its members and of its items.
+//! Builds the answer to `flip status` ([`Status`]) from this node's view of its members and items.
 
 use crate::base::event::ItemState;
 use crate::base::fitness::Fitness;
@@ -79,6 +79,12 @@ impl Observer<'_> {
         Some(millis(leases.quarantine_remaining(now))).filter(|left| needed && *left > 0)
     }
 
+    /// Returns the ids of the voters whose ballots to declare a server down count now.
+    pub(crate) fn down_voters(&self, server: usize, now: Time) -> Vec<String> {
+        let LowerLayers { cx, members, .. } = self.base;
+        members.down_ballots(cx, server, now).into_iter().map(|(voter, _)| cx.server_name(voter)).collect()
+    }
+
     pub(crate) fn member_status(&self, server: usize, now: Time) -> MemberStatus {
         let LowerLayers { cx, members, gossip, .. } = self.base;
         let spec = &cx.config.servers[server];
@@ -86,14 +92,13 @@ impl Observer<'_> {
         let case = members.cases.get(&server).map(|case| CaseStatus {
             cause: format!("{:?}", case.cause()),
             since_ms: millis(now.since(case.opened())),
-            down_ballots: members
-                .down_ballots(cx, server, now)
-                .into_iter()
-                .map(|(voter, _)| cx.config.servers[voter].id.clone())
-                .collect(),
+            down_ballots: self.down_voters(server, now),
             quorum: cx.config.quorum,
         });
         let state = self.member_state(server);
+        let round_trip = members.pings.round_trip(server);
+        let mut facts = gossip.script_facts(members, server);
+        facts.remove(PROBLEMS_FACT);
         MemberStatus {
             id: spec.id.clone(),
             address: match cx.addr_of(server) {
@@ -108,21 +113,14 @@ impl Observer<'_> {
             generation: record.generation,
             since_ms: millis(now.since(record.since)),
             loss: members.pings.loss(server),
-            rtt_us: members
-                .pings
-                .round_trip(server)
-                .map(|took| u32::try_from(took.as_micros()).unwrap_or(u32::MAX)),
+            rtt_us: round_trip.map(|took| u32::try_from(took.as_micros()).unwrap_or(u32::MAX)),
             case,
             retired: spec.retired,
             config_differs: members.servers_with_reported_skew().any(|other| other == server),
             older_release: server != cx.config.me && members.runs_older_release(server),
             drained: gossip.is_drained(cx, server),
             inactive: gossip.inactive_reasons(members, server),
-            facts: {
-                let mut facts = gossip.script_facts(members, server);
-                facts.remove(PROBLEMS_FACT);
-                facts
-            },
+            facts,
             troubles: self.reported_problems(server),
             immature_ms: (state == MemberState::Up)
                 .then(|| millis(members.hold_down_end(cx, server, now).since(now)))
@@ -145,26 +143,21 @@ impl Observer<'_> {
             } else {
                 None
             };
-            let Some((state, since)) = published else { continue };
-            if state != ItemState::Standby {
-                holders.push(HolderStatus {
-                    server: name(server),
-                    state,
-                    since_ms: millis(now.since(since)),
-                });
+            if let Some((state, since)) = published
+                && state != ItemState::Standby
+            {
+                let since_ms = millis(now.since(since));
+                holders.push(HolderStatus { server: name(server), state, since_ms });
             }
         }
         let policy = cx.isolation_policy(at);
-        let keyword = IsolationPolicy::NAMES
-            .iter()
-            .find(|(_, known)| *known == policy)
-            .map_or("", |(keyword, _)| keyword);
+        let keyword = IsolationPolicy::NAMES.iter().find(|(_, known)| *known == policy);
         ItemStatus {
             system: system.name.clone(),
             item: system.items[at.item].name.clone(),
             addresses: system.items[at.item].addresses(),
             prefer: system.items[at.item].prefer.map(name),
-            isolated: keyword.to_owned(),
+            isolated: keyword.map_or("", |(keyword, _)| keyword).to_owned(),
             lease_ms: self.base.leases.lease_deadline(cx, at).map(|deadline| millis(deadline.since(now))),
             unclean_on: gossip.unclean_on(cx, id).map(name),
             retired: system.items[at.item].retired,

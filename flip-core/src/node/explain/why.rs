@@ -1,5 +1,5 @@
-//! Explains to the operator why an item is where it is, and what would become of it after a change.
-//! No rule depends on it.
+//! Builds the answers to `flip why` (why an item is where it is, and what it waits for) and `flip plan`
+//! (where the items would go after a change). Read-only: no decision depends on this module.
 
 #[cfg(test)]
 mod tests;
@@ -77,7 +77,7 @@ impl Observer<'_> {
             outside.map(|at| cx.config.systems[at.system].items[at.item].name.as_str()).collect();
         if !names.is_empty() {
             plan.notes.push(format!(
-                "set up outside of flip at present: {}. The plan shows what flip would do with them",
+                "currently set up outside of flip: {}. The plan assumes that flip manages these items",
                 abbreviated_list(&names)
             ));
         }
@@ -124,10 +124,7 @@ impl Observer<'_> {
                 preferred: spec.prefer == Some(home),
                 kept: spec.prefer != Some(home) && spec.home == Some(home),
                 place: at.item + 1,
-                dealt_over: placement::members(&cx.config, at.system)
-                    .into_iter()
-                    .map(|server| cx.server_name(server))
-                    .collect(),
+                dealt_over: self.server_names(placement::members(&cx.config, at.system)),
             }),
             stay: spec.stay.filter(|server| home != Some(*server)).map(|server| StayExplanation {
                 server: cx.server_name(server),
@@ -138,7 +135,7 @@ impl Observer<'_> {
             trial: system.trial,
             because,
             waits: self.wait_reasons(at, &wanted, now),
-            wanted: wanted.iter().map(|server| cx.server_name(*server)).collect(),
+            wanted: self.server_names(wanted),
             lease: (cx.isolation_policy(at) == IsolationPolicy::Drop).then(|| self.explain_lease(at, now)),
             cases: self.explain_cases(at, now),
             moves: self.moves_of(at, now),
@@ -176,7 +173,7 @@ impl Observer<'_> {
         };
         let found: Vec<_> = self.base.cx.item_refs().filter(named).collect();
         match &found[..] {
-            [] => Err(format!("there is no item {name}; `flip status` lists them")),
+            [] => Err(format!("there is no item {name}; run `flip status` to list the items")),
             [one] => Ok(*one),
             several => {
                 let whole = |at: &ItemRef| {
@@ -184,9 +181,13 @@ impl Observer<'_> {
                     format!("{}/{}", system.name, system.items[at.item].name)
                 };
                 let names: Vec<_> = several.iter().map(whole).collect();
-                Err(format!("{name} is the name of several items: write {}", names.join(" or ")))
+                Err(format!("item name {name} is ambiguous: use {}", names.join(" or ")))
             }
         }
+    }
+
+    fn server_names(&self, servers: impl IntoIterator<Item = usize>) -> Vec<String> {
+        servers.into_iter().map(|server| self.base.cx.server_name(server)).collect()
     }
 
     /// Returns how many items of a system placement gives to each server.
@@ -213,9 +214,7 @@ impl Observer<'_> {
             return vec![PlacementObstacle::NotListed];
         }
         let is_there = |item: &usize| {
-            self.items
-                .assigned_holders(self.base, ItemRef { system: at.system, item: *item })
-                .contains(&server)
+            self.items.assigned_holders(self.base, ItemRef { item: *item, ..at }).contains(&server)
         };
         let rivals = placement::apart_from(items, at.item).into_iter().filter(is_there);
         against.extend(rivals.map(|item| PlacementObstacle::Apart { from: items[item].name.clone() }));
@@ -223,11 +222,9 @@ impl Observer<'_> {
         let since_ms = millis(now.since(record.since));
         match record.life {
             Liveness::Down => {
-                let ballots = record.verdict.as_ref().map(|verdict| verdict.ballots.clone());
-                let voters = ballots.unwrap_or_default().into_iter();
-                let voters =
-                    voters.filter_map(|ballot| cx.server_of(ballot)).map(|voter| cx.server_name(voter));
-                against.push(PlacementObstacle::Down { since_ms, voters: voters.collect() });
+                let ballots = record.verdict.iter().flat_map(|verdict| verdict.ballots.clone());
+                let voters = self.server_names(ballots.filter_map(|ballot| cx.server_of(ballot)));
+                against.push(PlacementObstacle::Down { since_ms, voters });
             }
             Liveness::Left => against.push(PlacementObstacle::Left { since_ms }),
             Liveness::Up | Liveness::Unknown
@@ -319,12 +316,7 @@ impl Observer<'_> {
         let LowerLayers { cx, members, gossip, .. } = self.base;
         let id = cx.item_id(at);
         let me = cx.config.me;
-        let state_on = |server: usize| match server == me {
-            true => self.items.item_state(at).0,
-            false => {
-                gossip.published_state(members, server, id).map_or(ItemState::Standby, |(state, _)| state)
-            }
-        };
+        let state_on = |server: usize| self.items.state_on(self.base, server, at);
         let has = |server: usize| {
             (server == me || members.view.is_up(server)) && state_on(server) == ItemState::Active
         };
@@ -349,10 +341,8 @@ impl Observer<'_> {
         }
         if !waits.is_empty() || is_misplaced {
             let shares = |server: &usize| !members.has_quorum || cx.config.takes_part(*server, at.system);
-            let blocked = cx
-                .others()
-                .filter(shares)
-                .filter_map(|server| members.describe_blocked_transport(cx, server));
+            let peers = cx.others().filter(shares);
+            let blocked = peers.filter_map(|server| members.describe_blocked_transport(cx, server));
             waits.extend(blocked.map(|what| WaitReason::PathBlocked { what }));
         }
         // The present holder may be the server that does not answer.
@@ -363,11 +353,7 @@ impl Observer<'_> {
                     server: cx.server_name(server),
                     ballots,
                     quorum: cx.config.quorum,
-                    heard_by: members
-                        .heard_by(cx, server, now)
-                        .into_iter()
-                        .map(|voter| cx.server_name(voter))
-                        .collect(),
+                    heard_by: self.server_names(members.heard_by(cx, server, now)),
                 });
             }
         }
@@ -496,11 +482,7 @@ impl Observer<'_> {
             server: cx.server_name(*server),
             cause: case.cause().name().to_owned(),
             since_ms: millis(now.since(case.opened())),
-            ballots: members
-                .down_ballots(cx, *server, now)
-                .into_iter()
-                .map(|(voter, _)| cx.server_name(voter))
-                .collect(),
+            ballots: self.down_voters(*server, now),
             quorum: cx.config.quorum,
             abstains: case.abstains(),
         });
@@ -516,14 +498,8 @@ impl Observer<'_> {
         let named = |moved: &PastMove| {
             let (system, item) = names.get(&moved.item)?;
             let MoveSummary { ago_ms, server, what, trigger } = self.summarize_move(moved, now)?;
-            Some(ItemMoveSummary {
-                system: system.name.clone(),
-                item: item.name.clone(),
-                ago_ms,
-                server,
-                what,
-                trigger,
-            })
+            let (system, item) = (system.name.clone(), item.name.clone());
+            Some(ItemMoveSummary { system, item, ago_ms, server, what, trigger })
         };
         // Moves of items and servers that have left the config are not shown.
         self.base.cx.history.all_moves().filter_map(named).collect()
@@ -542,12 +518,7 @@ impl Observer<'_> {
 
     /// Returns the last moves of one item, oldest first.
     pub(crate) fn moves_of(&self, at: ItemRef, now: Time) -> Vec<MoveSummary> {
-        self.base
-            .cx
-            .history
-            .moves_of(self.base.cx.item_id(at))
-            .iter()
-            .filter_map(|moved| self.summarize_move(moved, now))
-            .collect()
+        let moves = self.base.cx.history.moves_of(self.base.cx.item_id(at));
+        moves.iter().filter_map(|moved| self.summarize_move(moved, now)).collect()
     }
 }

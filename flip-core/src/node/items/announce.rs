@@ -38,24 +38,22 @@ impl AnnouncementState {
 impl Items {
     /// Announces an item that is here again, or all such items, because an operator asked for it.
     pub(crate) fn announce_now(&mut self, base: &LowerLayers, name: Option<&str>) -> Result<String, String> {
-        let named = |at: &ItemRef| {
-            name.is_none_or(|name| base.cx.config.systems[at.system].items[at.item].is_called(name))
+        let found = match name {
+            Some(name) => self.items_called(base, name)?,
+            None => self.table.refs().collect(),
         };
-        let found: Vec<_> = self.table.refs().filter(named).collect();
         let mut here: Vec<_> =
             found.iter().copied().filter(|at| self.table.at(*at).state == ItemState::Active).collect();
         let me = base.cx.config.my().id.clone();
-        match name {
-            Some(name) if found.is_empty() => {
-                return Err(format!("there is no item {name}; `flip status` lists them"));
-            }
-            Some(name) if here.is_empty() => return Err(self.not_held_here_error(base, name, &found)),
-            _ => {}
+        if let Some(name) = name
+            && here.is_empty()
+        {
+            return Err(self.not_held_here_error(base, name, &found));
         }
         let no_arp_link = here.iter().find_map(|at| self.no_arp_link(base, *at)).map(str::to_owned);
         here.retain(|at| self.no_arp_link(base, *at).is_none());
         if let (Some(name), Some(link), true) = (name, no_arp_link, here.is_empty()) {
-            return Ok(format!("{name} is on `{link}`, where announcements reach no neighbour"));
+            return Ok(format!("{name} was not announced: interface `{link}` does not use ARP or NDP"));
         }
         for at in &here {
             let item = self.table.at_mut(*at);
@@ -69,6 +67,16 @@ impl Items {
         })
     }
 
+    /// Returns the items with this name or address, or an error for the operator if there are none.
+    pub(crate) fn items_called(&self, base: &LowerLayers, name: &str) -> Result<Vec<ItemRef>, String> {
+        let named = |at: &ItemRef| base.cx.config.systems[at.system].items[at.item].is_called(name);
+        let found: Vec<_> = self.table.refs().filter(named).collect();
+        if found.is_empty() {
+            return Err(format!("there is no item {name}; run `flip status` to list the items"));
+        }
+        Ok(found)
+    }
+
     /// Returns the error for an item that is not here, with the servers that hold it.
     pub(crate) fn not_held_here_error(&self, base: &LowerLayers, name: &str, found: &[ItemRef]) -> String {
         let me = &base.cx.config.my().id;
@@ -80,7 +88,7 @@ impl Items {
         if holders.is_empty() {
             format!("{name} is not on {me}, and no live server reports holding it")
         } else {
-            format!("{name} is not on {me} but on {}: run this there", holders.join(" and "))
+            format!("{name} is not active on {me}: run this command on {}", holders.join(" and "))
         }
     }
 
@@ -96,11 +104,8 @@ impl Items {
         if !known || self.table.at(at).state != ItemState::Active {
             return;
         }
-        let before = self.table.at_mut(at).announcement.confirmation.replace(AnnouncementReport {
-            by,
-            answered,
-            at: base.cx.now,
-        });
+        let report = AnnouncementReport { by, answered, at: base.cx.now };
+        let before = self.table.at_mut(at).announcement.confirmation.replace(report);
         let same = |before: AnnouncementReport| before.answered == answered && before.by == by;
         match answered {
             AddressResponder::Here if before.is_some_and(same) => {}
@@ -132,13 +137,11 @@ impl Items {
             return None;
         }
         let by = |report: AnnouncementReport| Some(base.cx.config.servers[report.by].id.clone());
-        if let Some(link) = self.no_arp_link(base, at) {
-            return Some(AnnouncementStatus {
-                no_arp_on: Some(link.to_owned()),
-                ..AnnouncementStatus::default()
-            });
-        }
         let mut status = AnnouncementStatus::default();
+        if let Some(link) = self.no_arp_link(base, at) {
+            status.no_arp_on = Some(link.to_owned());
+            return Some(status);
+        }
         let report = item.announcement.confirmation;
         match report.map(|report| (report, report.answered)) {
             Some((report, AddressResponder::Here)) => status.confirmed_by = by(report),
@@ -267,7 +270,7 @@ mod tests {
         let on = |interface| IpItem::parse("192.0.2.1", &Interface::of(interface)).unwrap();
         for (interface, expected, hooks) in [
             ("eth0", "0 is announced again by a", 1),
-            ("lo", "0 is on `lo`, where announcements reach no neighbour", 0),
+            ("lo", "0 was not announced: interface `lo` does not use ARP or NDP", 0),
         ] {
             let mut single = SingleNode::with(1, Some(on(interface)));
             assert_eq!(single.announce(Some("0")), Ok(expected.into()));
@@ -285,7 +288,7 @@ mod tests {
         };
         single.feed(Input::Quiet { item, on: Some("wg0".to_owned()) });
         assert_eq!(link(&single).as_deref(), Some("wg0"));
-        let expected = "0 is on `wg0`, where announcements reach no neighbour";
+        let expected = "0 was not announced: interface `wg0` does not use ARP or NDP";
         assert_eq!(single.announce(Some("0")), Ok(expected.into()));
         assert_eq!(single.hooks.len(), 0);
         single.feed(Input::Quiet { item, on: None });
@@ -326,8 +329,7 @@ mod tests {
         assert_eq!((status.confirmed_by, status.seen_by.as_deref()), (None, Some("b")));
         let problems =
             |single: &SingleNode| single.node.status(single.now).problems().collect::<Vec<_>>().join("\n");
-        let problem =
-            "0 on a: another host answers for it, too (02:00:00:00:00:07): remove it from that host";
+        let problem = "0 on a: another host answers for it (02:00:00:00:00:07): remove the duplicate address from that host";
         assert!(problems(&single).contains(problem), "{}", problems(&single));
         assert_eq!(single.confirmed(0, AddressResponder::Here), [Event::Confirmed { item, by: 1 }]);
         assert_eq!(single.confirmed(0, AddressResponder::Here), [], "nothing new");

@@ -1,4 +1,8 @@
-//! Placement of the items: over the live servers or, without a quorum, over the reachable ones.
+//! Assigns items to servers: feeds this node's view of the cluster into the pure rules of
+//! [`crate::placement`], and stores the result.
+//!
+//! With a quorum, items are placed over all live servers. Without one, a second placement over only
+//! the reachable servers ([`ReachablePlacement`]) applies to items with `"isolated": "take"`.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +27,7 @@ impl Items {
         self.table.member_batch = Some(false);
     }
 
-    /// Ends the batch, and computes placement if one of them has come up.
+    /// Ends the batch, and computes placement if a member has come up.
     pub(crate) fn finish_member_batch(&mut self, base: &mut LowerLayers) {
         if self.table.member_batch.take() == Some(true) {
             self.reannounce_all(base);
@@ -72,7 +76,7 @@ impl Items {
             let spec = &base.cx.config.systems[system];
             let is_host_owned = |item: &crate::config::Item| host_owners.has(item.id);
             if spec.trial || !spec.items.iter().any(is_host_owned) {
-                assert_eq!(self.table.placement[system], planned, "flip plan places {} otherwise", spec.name);
+                assert_eq!(self.table.placement[system], planned, "flip plan disagrees on {}", spec.name);
             }
         }
     }
@@ -101,9 +105,8 @@ impl Items {
         if reachable == self.reachable.servers && !std::mem::take(&mut self.reachable.stale) {
             return;
         }
-        self.reachable.placement = (0..base.cx.config.systems.len())
-            .map(|system| self.place_over(base, system, &reachable))
-            .collect();
+        let systems = 0..base.cx.config.systems.len();
+        self.reachable.placement = systems.map(|system| self.place_over(base, system, &reachable)).collect();
         self.reachable.servers = reachable;
     }
 
@@ -252,16 +255,11 @@ impl EligibilitySource for NodeEligibilitySource<'_> {
     }
 
     fn is_failing(&self, server: usize, at: ItemRef) -> bool {
-        self.base.gossip.has_published_state(
-            &self.base.members,
-            server,
-            self.base.cx.item_id(at),
-            ItemState::Failing,
-        )
+        self.base.published_state(server, at) == Some(ItemState::Failing)
     }
 
     fn holds(&self, server: usize, at: ItemRef) -> bool {
-        self.items.holds_or_acquires(self.base, server, at)
+        matches!(self.items.state_on(self.base, server, at), ItemState::Active | ItemState::Acquiring)
     }
 
     fn is_barred(&self, server: usize, at: ItemRef) -> bool {

@@ -1,5 +1,7 @@
-//! The parts of a node below the items.
+//! The layers of a node on which the item state machine builds, bundled so that they can be borrowed
+//! separately from [`Items`](super::Items).
 
+use crate::base::event::ItemState;
 use crate::base::id::ItemRef;
 use crate::base::time::Time;
 use crate::config::IsolationPolicy;
@@ -21,6 +23,11 @@ impl LowerLayers {
     /// Returns whether an item may only be held under a lease (`"isolated": "drop"`).
     pub(crate) fn needs_lease(&self, at: ItemRef) -> bool {
         self.cx.isolation_policy(at) == IsolationPolicy::Drop
+    }
+
+    /// Returns the state that a server has published for an item in its current generation.
+    pub(crate) fn published_state(&self, server: usize, at: ItemRef) -> Option<ItemState> {
+        self.gossip.published_state(&self.members, server, self.cx.item_id(at)).map(|(state, _)| state)
     }
 
     /// Returns whether the leases allow this node to hold an item now.

@@ -1,4 +1,5 @@
-//! Changes of an item's state, and their reasons.
+//! State transitions of an item on this node ([`Items::set_state`]), and the [`Reason`] that events
+//! and hooks report for a move.
 
 use crate::base::event::{Event, ItemState, Reason};
 use crate::base::fitness::Fitness;
@@ -39,9 +40,8 @@ impl Items {
 
     /// Returns whether an item is kept from a server by nothing but failed hooks.
     pub(crate) fn has_only_hook_failure(&self, base: &LowerLayers, server: usize, at: ItemRef) -> bool {
-        let id = base.cx.item_id(at);
         base.members.view.is_up(server)
-            && base.gossip.has_published_state(&base.members, server, id, ItemState::Failing)
+            && base.published_state(server, at) == Some(ItemState::Failing)
             && self.fitness_on(base, server, at) == Fitness::Fit
     }
 
@@ -65,11 +65,11 @@ impl Items {
         if to == ItemState::Standby {
             (item.holding.duplicate_holder, item.holding.maybe_displaced) = (None, false);
         }
-        let why = item.reason;
+
         if (from, to) == (ItemState::Releasing, ItemState::Standby) {
             base.members.note_release(&mut base.cx);
         }
-        self.note_change_for_post(base, at, from, to, why);
+        self.note_change_for_post(base, at, from);
         self.table.facts_dirty = true;
         self.table.placement_dirty |= from == ItemState::Failing || to == ItemState::Failing;
         self.table.schedule(at);
@@ -78,7 +78,7 @@ impl Items {
             // before it exits. Once the item is being acquired, that wait is over.
             self.on_preparing(base, at, to == ItemState::Standby);
         }
-        self.record_local_move(base, at, from, to, reason);
+        self.record_own_move(base, at, from, reason);
         base.cx.event(Event::Item { item: at, from, to, reason });
         if to == ItemState::Active {
             self.schedule_stay_check_for(base, at);

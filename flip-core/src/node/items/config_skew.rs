@@ -1,12 +1,13 @@
-//! Items while servers work with different configs (config skew): for a moment while a change
-//! spreads, and for as long as a script is missing on one of them, or it has not reloaded its file.
-//! By the config of such servers, an item may belong elsewhere than by this one:
+//! Config skew: servers run different configs, and so may disagree on where an item belongs. Skew is
+//! brief while a change spreads, and lasts while a server lacks a script or has not reloaded its file.
+//!
+//! With "a skewed server" for one whose config differs from this node's, the rules are:
 //!
 //! ```text
-//!  it is wanted here, and one of them has it    ─▶ it stays there, unless that one must release all
-//!  it is here, and belongs to one of them       ─▶ it stays here
-//!  it belongs to one of them, and nobody has it ─▶ after a while it goes to one of the others
-//!  it is here, and one of them has it too       ─▶ one releases it, first one that does not want it
+//!  assigned here, held by a skewed server    ─▶ stays there, unless that server must release all items
+//!  held here, assigned to a skewed server    ─▶ stays here
+//!  assigned to a skewed server, and unheld   ─▶ "stranded": after a delay, another server inherits it
+//!  held both here and by a skewed server     ─▶ one releases it, preferably one it is not assigned to
 //! ```
 //!
 //! Each ping and pong contains a digest of its sender's config. So the pong that proves that a
@@ -34,9 +35,8 @@ impl Items {
 
     /// Returns whether another server has an item, and may keep it.
     pub(crate) fn is_held_by_another(&self, base: &LowerLayers, at: ItemRef) -> bool {
-        let id = base.cx.item_id(at);
         base.cx.others().any(|server| {
-            let state = base.gossip.published_state(&base.members, server, id).map(|(state, _)| state);
+            let state = base.published_state(server, at);
             base.members.view.is_up(server)
                 && (base.members.has_quorum || base.members.is_responsive(server))
                 && matches!(state, Some(ItemState::Acquiring | ItemState::Active | ItemState::Releasing))
@@ -49,7 +49,7 @@ impl Items {
     /// conclusion, so one side waits longer than the other.
     pub(crate) fn try_inherit(&mut self, base: &mut LowerLayers, at: ItemRef) -> bool {
         let wins_tiebreak = base.gossip.wins_config_tiebreak(&base.cx, &base.members);
-        let since = *self.table.stranded_since_mut(at).get_or_insert(base.cx.now);
+        let since = *self.table.at_mut(at).acquisition.stranded_since.get_or_insert(base.cx.now);
         let until = since + CONFIG_SKEW_DELAY * if wins_tiebreak { 2 } else { 4 };
         self.poll_successor_configs(base, at);
         if base.cx.now < until {
@@ -82,7 +82,7 @@ impl Items {
             && base.cx.config.systems[at.system].kind == SystemKind::Shard
             && self.item_state(at).0 == ItemState::Active
         {
-            self.table.duplicate_holder_mut(at).get_or_insert(None);
+            self.table.at_mut(at).holding.duplicate_holder.get_or_insert(None);
             self.table.schedule(at);
             // In a planned move, the former holder had it before the new one's hook began.
             let began = self.table.at(at).hooks.alive_started_at;
@@ -96,10 +96,10 @@ impl Items {
 
     /// Records the items here that a server reports to hold too.
     pub(crate) fn note_duplicates_on(&mut self, base: &LowerLayers, server: usize) {
-        let held = &base.gossip.facts.of(server).held;
-        let active = held.iter().filter(|(_, (state, _))| *state == ItemState::Active);
-        for id in active.map(|(id, _)| *id).collect::<Vec<_>>() {
-            self.note_duplicate_holder(base, id);
+        for (id, (state, _)) in &base.gossip.facts.of(server).held {
+            if *state == ItemState::Active {
+                self.note_duplicate_holder(base, *id);
+            }
         }
     }
 
@@ -150,7 +150,7 @@ impl Items {
     pub(crate) fn resolve_duplicate_holders(&mut self, base: &mut LowerLayers, at: ItemRef) -> bool {
         let now = base.cx.now;
         let outcome = self.duplicate_holder_outcome(base, at, now);
-        let rival = self.table.duplicate_holder_mut(at);
+        let rival = &mut self.table.at_mut(at).holding.duplicate_holder;
         *rival = match outcome {
             None => None,
             // A silent server may be heard again, and then both have the item.

@@ -33,7 +33,7 @@ const STAY_BATCH_DELAY: Duration = Duration::from_millis(20);
 /// recorded something else.
 const STAY_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Since when the home of each item that stays here could have had it back.
+/// For each item that stays here, the time since which its home has been eligible for it.
 #[derive(Debug, Default)]
 pub(crate) struct FailbackTimers(BTreeMap<ItemId, Time>);
 
@@ -75,11 +75,12 @@ impl Items {
         let here: Vec<_> = self.sticky_items(base).filter(|at| self.is_settled_here(base, *at)).collect();
         let since = std::mem::take(&mut self.failback.0);
         let live = base.members.usable_servers(&base.cx, true);
-        let (mut updates, mut next) = (Vec::new(), None);
+        let mut updates = Vec::new();
+        let mut recheck_times = Vec::new();
         for at in here {
             if base.gossip.other_holder(&base.cx, &base.members, at).is_some() {
                 // In a planned move, the former holder releases the item a moment later.
-                next = next.into_iter().chain([base.cx.now + limits::BROADCAST_RETRANSMIT_INTERVAL]).min();
+                recheck_times.push(base.cx.now + limits::BROADCAST_RETRANSMIT_INTERVAL);
                 continue;
             }
             let (id, me) = (base.cx.item_id(at), base.cx.config.me);
@@ -95,7 +96,7 @@ impl Items {
                 if base.cx.now.since(since) >= time {
                     wanted = None;
                 } else {
-                    next = next.into_iter().chain([since + time]).min();
+                    recheck_times.push(since + time);
                 }
             }
             if stay != wanted {
@@ -103,9 +104,9 @@ impl Items {
             }
         }
         if !updates.is_empty() {
-            next = next.into_iter().chain([base.cx.now + STAY_RETRY_INTERVAL]).min();
+            recheck_times.push(base.cx.now + STAY_RETRY_INTERVAL);
         }
-        if let Some(next) = next {
+        if let Some(next) = recheck_times.into_iter().min() {
             base.cx.timers.set_earlier(NodeTimer::Stay, next);
         }
         updates

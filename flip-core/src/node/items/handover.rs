@@ -1,5 +1,6 @@
-//! Planned moves: a holder keeps an item until its successor reports that it has it (rule K3, make
-//! before break).
+//! Planned moves (rule K3, make before break): the holder keeps an item until its successor, the
+//! server to which placement now assigns the item, reports that it holds it. [`ReleaseWait`] lists
+//! what the holder may have to wait for.
 
 use crate::base::event::ItemState;
 use crate::base::id::ItemRef;
@@ -47,9 +48,8 @@ impl Items {
 
     /// Returns whether another server to which an item belongs is up.
     pub(crate) fn has_successor_up(&self, base: &LowerLayers, at: ItemRef) -> bool {
-        self.assigned_holders(base, at)
-            .iter()
-            .any(|holder| *holder != base.cx.config.me && base.members.view.is_up(*holder))
+        let is_up = |server: &usize| *server != base.cx.config.me && base.members.view.is_up(*server);
+        self.assigned_holders(base, at).iter().any(is_up)
     }
 
     /// Returns whether another server may take an item. The one to which it belongs may be new and

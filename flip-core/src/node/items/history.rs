@@ -1,4 +1,5 @@
-//! The history of moves, which is there to explain them to the operator.
+//! Records the moves of items, both on this node and as other servers publish them. `flip why` shows
+//! this history; no decision depends on it.
 
 use crate::base::event::{ItemState, Reason};
 use crate::base::id::ItemRef;
@@ -9,19 +10,12 @@ use crate::report::why::MoveKind;
 use crate::rules::facts::ItemStateChanges;
 
 impl Items {
-    /// Records a change of an item here.
-    pub(crate) fn record_local_move(
-        &mut self,
-        base: &mut LowerLayers,
-        at: ItemRef,
-        from: ItemState,
-        to: ItemState,
-        reason: Reason,
-    ) {
-        if reason == Reason::LeaseLost {
+    /// Records that an item here has just changed from the state `from` to its current one.
+    pub(crate) fn record_own_move(&self, base: &mut LowerLayers, at: ItemRef, from: ItemState, why: Reason) {
+        if why == Reason::LeaseLost {
             base.cx.counters.leases.expired += 1;
         }
-        let kind = match (from, to) {
+        let kind = match (from, self.item_state(at).0) {
             (_, ItemState::Active) => MoveKind::Came,
             (ItemState::Releasing | ItemState::Unclean, ItemState::Standby) => MoveKind::Went,
             (_, ItemState::Failing) => MoveKind::Failed,
@@ -29,7 +23,7 @@ impl Items {
             _ => return,
         };
         // The end of a hook does not say why the hook was called.
-        let trigger = if reason == Reason::HookDone { self.table.trigger(at) } else { reason };
+        let trigger = if why == Reason::HookDone { self.table.at(at).reason } else { why };
         let (item, server) = (base.cx.item_id(at), base.cx.config.my().short);
         base.cx.history.record_move(PastMove { item, server, kind, trigger: Some(trigger), at: base.cx.now });
     }
@@ -52,13 +46,8 @@ impl Items {
                 Reason::Failback if !self.was_elsewhere(base, at, server) => Reason::Home,
                 reason => reason,
             });
-            base.cx.history.record_move(PastMove {
-                item: *item,
-                server: short,
-                kind,
-                trigger,
-                at: base.cx.now,
-            });
+            let moved = PastMove { item: *item, server: short, kind, trigger, at: base.cx.now };
+            base.cx.history.record_move(moved);
         }
     }
 

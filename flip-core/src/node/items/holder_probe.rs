@@ -52,7 +52,7 @@ pub(crate) struct HolderProbe {
     /// The previous probe did not finish either.
     is_retry: bool,
     /// The host that answers.
-    responder: Option<ObservedHolder>,
+    pub(crate) responder: Option<ObservedHolder>,
 }
 
 /// A host that answers for an item which is wanted here.
@@ -86,10 +86,6 @@ pub(crate) enum HolderProbeStep {
 }
 
 impl HolderProbe {
-    pub(crate) const fn responder(&self) -> Option<ObservedHolder> {
-        self.responder
-    }
-
     /// Returns the next step of the takeover. A host that answers can delay it for `max_delay`.
     fn step(&self, max_delay: Duration, now: Time) -> HolderProbeStep {
         match self.responder {
@@ -140,13 +136,8 @@ impl Items {
         // item. But a server also runs a `down` hook to undo an `alive` hook that has failed, while
         // one that is not seen may have the item. And without a quorum, nobody knows whether the
         // last holder still has it.
-        let id = base.cx.item_id(at);
-        let is_published = |state| {
-            base.cx.others().any(|other| {
-                base.members.view.is_up(other)
-                    && base.gossip.has_published_state(&base.members, other, id, state)
-            })
-        };
+        let peers_up = || base.cx.others().filter(|other| base.members.view.is_up(*other));
+        let is_published = |state| peers_up().any(|other| base.published_state(other, at) == Some(state));
         let takes_part = |other: &usize| base.cx.config.servers[*other].systems.contains(&at.system);
         let all_seen = base.cx.others().filter(takes_part).all(|other| base.members.view.is_up(other));
         if base.members.has_quorum
@@ -183,12 +174,11 @@ impl Items {
 
     /// Reports that an item is taken although another host still answers for it, if that is so.
     pub(crate) fn report_taken_anyway(&mut self, base: &mut LowerLayers, at: ItemRef) {
-        let max_delay = self.takeover_delay_limit(base, at);
-        if let Some(HolderProbeStep::TakeAnyway(holder)) =
-            max_delay.map(|max_delay| self.holder_probe_step(at, max_delay, base.cx.now))
+        if let Some(max_delay) = self.takeover_delay_limit(base, at)
+            && let HolderProbeStep::TakeAnyway(holder) = self.holder_probe_step(at, max_delay, base.cx.now)
         {
             reached!("wire: taken though somebody still answers");
-            self.report_responder(base, at, holder, true);
+            report_responder(base, at, holder, true);
         }
     }
 
@@ -197,7 +187,7 @@ impl Items {
     pub(crate) fn verify_sole_holder(&mut self, base: &mut LowerLayers, at: ItemRef) {
         let step = self.holder_probe_step(at, INFINITE_TIMEOUT, base.cx.now);
         let item = self.table.at_mut(at);
-        let answers = item.acquisition.holder_probe.and_then(|probe| probe.responder()).is_some();
+        let answers = item.acquisition.holder_probe.and_then(|probe| probe.responder).is_some();
         match step {
             HolderProbeStep::Take | HolderProbeStep::TakeAnyway(_) => {
                 item.acquisition.holder_probe = None;
@@ -227,7 +217,7 @@ impl Items {
                 let holder = ObservedHolder { server, mac, since, missed: false };
                 if before.is_none() {
                     reached!("wire: the former holder answers");
-                    self.report_responder(base, at, holder, false);
+                    report_responder(base, at, holder, false);
                 }
                 Some(holder)
             }
@@ -237,18 +227,12 @@ impl Items {
         self.table.at_mut(at).acquisition.holder_probe = Some(probe);
         self.table.schedule(at);
     }
+}
 
-    /// Reports that a host still answers for an item that is wanted here.
-    fn report_responder(
-        &mut self,
-        base: &mut LowerLayers,
-        item: ItemRef,
-        holder: ObservedHolder,
-        taken: bool,
-    ) {
-        let by = holder.server.and_then(|server| base.cx.config.server_index(server));
-        base.cx.event(Event::StillAnswered { item, by, mac: holder.mac, taken });
-    }
+/// Reports that a host still answers for an item that is wanted here.
+fn report_responder(base: &mut LowerLayers, item: ItemRef, holder: ObservedHolder, taken: bool) {
+    let by = holder.server.and_then(|server| base.cx.config.server_index(server));
+    base.cx.event(Event::StillAnswered { item, by, mac: holder.mac, taken });
 }
 
 #[cfg(test)]

@@ -1,4 +1,6 @@
-//! Calls the `alive`, `down` and announce hooks of items, and handles their results.
+//! Starts the hooks of an item and handles their results. A hook is an action that the driver runs:
+//! `alive` brings the item up, `down` releases it, and `announce` repeats its ARP or NDP announcement.
+//! A failed hook is retried with backoff; after `fall` failures of `alive`, the item is given up.
 
 use std::time::Duration;
 
@@ -35,24 +37,16 @@ impl Items {
     }
 
     /// Calls a hook of an item, without a change of its state.
-    pub(crate) fn call_hook(
-        &mut self,
-        base: &mut LowerLayers,
-        at: ItemRef,
-        action: HookAction,
-        reason: Reason,
-    ) {
+    pub(crate) fn call_hook(&mut self, base: &mut LowerLayers, at: ItemRef, action: HookAction, why: Reason) {
         let lifetime = match action {
-            HookAction::Alive => base
-                .leases
-                .hook_lifetime(&base.cx, &base.members, at, base.cx.now)
-                .unwrap_or(Lifetime::ENDLESS),
-            HookAction::Down | HookAction::Announce => Lifetime::ENDLESS,
+            HookAction::Alive => base.leases.hook_lifetime(&base.cx, &base.members, at, base.cx.now),
+            HookAction::Down | HookAction::Announce => None,
         };
+        let lifetime = lifetime.unwrap_or(Lifetime::ENDLESS);
         if action == HookAction::Alive && base.cx.released_by_kernel(at) {
             base.leases.note_lifetime(&mut base.cx, at, lifetime);
         }
-        let timeout = self.hook_timeout(base, at, action, base.cx.now);
+        let timeout = self.hook_timeout(base, at, action);
         let id = self.table.allocate_hook_id();
         self.table.hooks.insert(id, (at, action));
         self.table.queue.hook_started(at.system, action);
@@ -80,7 +74,8 @@ impl Items {
         item.announcement.stopped = false;
         (item.announcement.confirmation, item.announcement.same_mac) = (None, None);
         item.drift.stray = false;
-        base.cx.outputs.push_back(Output::Hook(HookCall { id, item: at, action, reason, timeout, lifetime }));
+        let call = HookCall { id, item: at, action, reason: why, timeout, lifetime };
+        base.cx.outputs.push_back(Output::Hook(call));
     }
 
     /// Handles the result of a hook: changes the state of its item, or schedules a retry.
@@ -96,7 +91,6 @@ impl Items {
         let exhausted = std::mem::take(&mut item.hooks.exhausted);
         let error = match result {
             Ok(()) => {
-                let item = self.table.at_mut(at);
                 item.announcement.failures = 0;
                 // The error explains why the item is `Failing`, so it stays until the item is here
                 // again.
@@ -120,7 +114,6 @@ impl Items {
             }
             Err(error) => error,
         };
-        let item = self.table.at_mut(at);
         // An item that cannot be announced is still here, so this is no reason to give it up.
         let count = if action == HookAction::Announce {
             &mut item.announcement.failures
@@ -201,19 +194,12 @@ impl Items {
 
     /// Returns the timeout of a hook. A `down` hook of an item that needs a lease has to end before
     /// the lease does.
-    pub(crate) fn hook_timeout(
-        &self,
-        base: &LowerLayers,
-        at: ItemRef,
-        action: HookAction,
-        now: Time,
-    ) -> Duration {
-        let own = base.cx.config.systems[at.system].hooks.timeout;
-        let timeout = own.unwrap_or(base.cx.config.timing.hook_timeout);
-        let leased = base.needs_lease(at)
-            && base.cx.config.systems[at.system].release == ReleaseMechanism::Hook
-            && action == HookAction::Down;
-        if leased { timeout.min(base.leases.down_hook_timeout(now)) } else { timeout }
+    fn hook_timeout(&self, base: &LowerLayers, at: ItemRef, action: HookAction) -> Duration {
+        let system = &base.cx.config.systems[at.system];
+        let timeout = system.hooks.timeout.unwrap_or(base.cx.config.timing.hook_timeout);
+        let leased =
+            base.needs_lease(at) && system.release == ReleaseMechanism::Hook && action == HookAction::Down;
+        if leased { timeout.min(base.leases.down_hook_timeout(base.cx.now)) } else { timeout }
     }
 
     /// Takes an item down at once, whatever else was planned.

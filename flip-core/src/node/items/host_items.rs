@@ -1,23 +1,23 @@
-//! Items that a host has outside of flip: something else has set up an address that is also an item
-//! of the config. flip leaves it alone, and no other server takes the item while that host has it.
+//! Addresses that are items of flip's config, but that something else has configured on a host: another
+//! failover tool such as keepalived, the host's network setup, or an operator.
 //!
-//! ```text
-//!              another tool adds it                         that tool removes it
-//!  placed ───────────────────────────────▶ left to the host ──────────────────────▶ placed
-//!                                          (nobody holds it for flip)
-//! ```
+//! Such an address is an *external copy* of the item (in the code: a "host item"), and that host is its
+//! *owner*. The address that flip itself configures is *flip's copy*. The driver reports the external
+//! copies on this host, and gossip spreads them as the fact `host_has`.
 //!
-//! A host can have both: the other tool sets up the address where flip already has it. Then flip's
-//! own copy stays, because that tool may take its removal for the loss of the address, and give up
-//! its own. While both copies exist, flip does not announce its own:
+//! The rules avoid a duplicate address, and never disturb the other tool:
 //!
-//! ```text
-//!          another tool adds it           that tool removes it           nobody else answers
-//!  active ─────────────────────▶ coexists ──────────────────────▶ probing ───────────────────▶ active
-//!                                   ▲                               │ another host answers
-//!                                   │                               ▼
-//!                                   └─────── (as above) ◀──────── released
-//! ```
+//! 1. flip never removes an external copy. While one exists, no server acquires the item.
+//! 2. If an external copy appears on the server that holds the item, both copies *coexist*. flip stops
+//!    announcing its copy but keeps it, because the other tool could take the removal for a loss of the
+//!    address and give up its own.
+//! 3. When that external copy disappears, the other tool may have moved the address to another host.
+//!    flip sends an ARP or NDP probe, and releases its copy if another host answers.
+//! 4. An external copy can outlive the daemon that reported it. If that daemon is gone, flip also
+//!    probes before it acquires the item.
+//!
+//! [`Items::host_demand`] applies rules 1 to 3, and [`Items::may_be_host_owned`] rule 4. A system in
+//! trial mode is exempt: there the other tool is expected to have every address.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,28 +32,27 @@ use crate::node::items::next::ItemDemand;
 use crate::report::hint::OperatorHint;
 use crate::rules::view::Liveness;
 
-/// What is known of items outside of flip.
+/// This node's record of external copies.
 #[derive(Debug, Default, Hash)]
 pub(crate) struct HostItems {
-    /// The items that this host has, each as it was found, for the operator: `10.0.0.9/24 on eth0`.
+    /// The external copies on this host, each with a description: `10.0.0.9/24 on eth0`.
     present: BTreeMap<ItemId, String>,
-    /// Items that this host had at some time.
+    /// Items that have had an external copy on this host since the daemon started.
     ever_present: BTreeSet<ItemId>,
-    /// Items that another host may have by now. This node probes the network before it takes them.
+    /// Items that may have an unreported external copy on another host. They need a probe first.
     maybe_elsewhere: BTreeSet<ItemId>,
-    /// Some host has an item outside of flip, or this one had. Otherwise no step depends on that.
+    /// False if no external copy is known or was ever seen here, so that steps can skip these rules.
     pub(crate) relevant: bool,
 }
 
 impl HostItems {
-    /// Returns the ids of these items, for the facts of this node.
+    /// Returns the items with an external copy on this host, to be published as `host_has`.
     pub(crate) fn ids(&self) -> BTreeSet<ItemId> {
         self.present.keys().copied().collect()
     }
 
-    /// Remaps positions after a config change, and forgets the items that are not in it with the
-    /// same addresses. The driver only reports the addresses of current items, and rescans new or
-    /// changed ones. Returns whether it forgot any.
+    /// After a config change, forgets the items that were removed or whose addresses changed; the driver
+    /// rescans those. Returns whether an external copy on this host was forgotten.
     pub(crate) fn reindex(&mut self, to: &IndexMap, old: &Config, new: &Config) -> bool {
         let systems = old.systems.iter().enumerate();
         let items = systems.flat_map(|(system, spec)| {
@@ -76,18 +75,17 @@ impl HostItems {
     }
 }
 
-/// The items that hosts have outside of flip, each with its server. Collected once for each
-/// placement.
+/// All external copies in the cluster, as (item, server). Collected once for each placement.
 pub(crate) struct HostItemOwners(BTreeSet<(ItemId, usize)>);
 
 impl HostItemOwners {
-    /// Returns whether any host has an item outside of flip.
+    /// Returns whether any host has an external copy of an item.
     pub(crate) fn has(&self, id: ItemId) -> bool {
         self.0.range((id, 0)..=(id, usize::MAX)).next().is_some()
     }
 
-    /// Returns whether a server must not get an item, because its host has the item outside of
-    /// flip, or any host has it and only one may.
+    /// Returns whether placement must keep an item off a server. An external copy of a sharded item
+    /// excludes all servers; one of a replicated item excludes only its own host.
     pub(crate) fn excludes(&self, kind: SystemKind, server: usize, id: ItemId) -> bool {
         match kind {
             SystemKind::Shard => self.has(id),
@@ -108,7 +106,7 @@ impl Items {
         HostItemOwners(others.chain(own).collect())
     }
 
-    /// Records that an item was set up on this host outside of flip, or is gone from it.
+    /// Handles the driver's report of an external copy on this host. `found` is none if it was removed.
     pub(crate) fn on_host_item(&mut self, base: &mut LowerLayers, at: ItemRef, found: Option<String>) {
         if !base.cx.config.has_item(at) {
             return;
@@ -122,13 +120,13 @@ impl Items {
             None => self.host_items.present.remove(&id),
         };
         if before != found {
-            // The other servers have to know, so that none takes the item beside this host.
+            // Publish the change, so that no other server acquires the item.
             self.table.fitness_changed();
             self.compute_placement(base);
         }
     }
 
-    /// Returns whether the host of a server has an item outside of flip.
+    /// Returns whether a server has an external copy of an item. A peer counts only while it is up.
     pub(crate) fn host_has(&self, base: &LowerLayers, server: usize, id: ItemId) -> bool {
         if server == base.cx.config.me {
             return self.host_items.present.contains_key(&id);
@@ -137,62 +135,54 @@ impl Items {
             && base.members.view.is_up(server)
     }
 
-    /// Finds out whether any step depends on items outside of flip. There may be very many steps.
+    /// Updates [`HostItems::relevant`]. Runs once before a round of steps, which may be very many.
     pub(crate) fn update_host_item_relevance(&mut self, base: &LowerLayers) {
         self.host_items.relevant = !self.host_items.ever_present.is_empty()
             || base.cx.others().any(|server| !base.gossip.facts.of(server).host_has.is_empty());
     }
 
-    /// Returns the server whose host has an item outside of flip, if only one server may have it.
+    /// Returns the first server with an external copy of a sharded item; none in a trial.
     pub(crate) fn host_owner(&self, base: &LowerLayers, at: ItemRef) -> Option<usize> {
-        let (id, kind) = (base.cx.item_id(at), base.cx.config.systems[at.system].kind);
-        let mut servers = 0..base.cx.config.servers.len();
-        // In a trial, the other tool has all items, and no rule depends on that.
-        let counts = kind == SystemKind::Shard && !base.cx.config.systems[at.system].trial;
-        servers.find(|server| counts && self.host_has(base, *server, id))
+        if is_exclusive(base, at) { self.hosts_with_item(base, at).next() } else { None }
     }
 
-    /// Returns whether a host whose daemon is silent may have an item outside of flip. It had it
-    /// when its daemon was last heard, and the tool that set it up may outlive that daemon.
+    /// Returns whether an external copy may exist that no live daemon reports (rule 4).
     pub(crate) fn may_be_host_owned(&self, base: &LowerLayers, at: ItemRef) -> bool {
         let id = base.cx.item_id(at);
-        let had = |server: usize| {
+        let has_stale_report = |server: usize| {
             base.gossip.facts.of(server).host_has.contains(&id) && !self.host_has(base, server, id)
         };
-        let system = &base.cx.config.systems[at.system];
-        system.kind == SystemKind::Shard
-            && !system.trial
-            && (self.host_items.maybe_elsewhere.contains(&id) || base.cx.others().any(had))
+        is_exclusive(base, at)
+            && (self.host_items.maybe_elsewhere.contains(&id) || base.cx.others().any(has_stale_report))
     }
 
-    /// Returns whether this host has an item twice: from flip, and by other means.
+    /// Returns whether this host has both flip's copy and an external copy of an item (rule 2).
     pub(crate) fn coexists_with_host(&self, base: &LowerLayers, at: ItemRef) -> bool {
-        let item = self.table.at(at);
         !base.cx.config.systems[at.system].trial
-            && item.state == ItemState::Active
-            && !item.holding.missing
             && self.host_has(base, base.cx.config.me, base.cx.item_id(at))
-            && !self.has_lost_lease(base, at)
+            && self.has_flip_copy(base, at)
     }
 
-    /// Returns whether flip's own copy of an item stays here when this node stops, because the host
-    /// has the item by other means too. The kernel removes it later. Nothing outlives a lease.
+    /// Returns whether flip's copy stays on the host at shutdown (rule 2), until its kernel lifetime
+    /// expires. An item that needs a lease never stays.
     pub(crate) fn outlives_node(&self, base: &LowerLayers, at: ItemRef) -> bool {
         self.coexists_with_host(base, at) && !base.needs_lease(at)
     }
 
-    /// Returns whether flip adds its own copy of an item that this host has by other means, so that
-    /// clients notice nothing when the other tool takes its own away (`"trial": "both"`). A copy
-    /// that needs a lease would end with it, and could take the other one along. One with a MAC
-    /// address of its own would give clients two.
+    /// Returns whether flip adds its copy beside an external one (`"trial": "both"`), so that the other
+    /// tool can be stopped without downtime. Not for a leased item, whose expiry could remove the
+    /// external copy too, nor for an item with its own MAC address: clients would see two.
     fn adds_copy_to_host(&self, base: &LowerLayers, at: ItemRef) -> bool {
         let system = &base.cx.config.systems[at.system];
         let item = &system.items[at.item];
         system.both && !item.retired && !item.has_own_mac() && !base.needs_lease(at)
     }
 
-    fn has_lost_lease(&self, base: &LowerLayers, at: ItemRef) -> bool {
-        base.needs_lease(at) && !base.may_hold(at, base.cx.now)
+    /// Returns whether flip's copy of an item is on this host, and has a valid lease if it needs one.
+    fn has_flip_copy(&self, base: &LowerLayers, at: ItemRef) -> bool {
+        let item = self.table.at(at);
+        let is_present = item.state == ItemState::Active && !item.holding.missing;
+        is_present && (!base.needs_lease(at) || base.may_hold(at, base.cx.now))
     }
 
     /// Returns what the copies of an item that hosts have outside of flip demand here.
@@ -208,51 +198,47 @@ impl Items {
         if here || self.host_owner(base, at).is_some() {
             return Some(ItemDemand::HostOwned);
         }
-        let item = self.table.at(at);
-        let may_be_elsewhere = item.holding.had_host_copy
-            && item.state == ItemState::Active
-            && !item.holding.missing
-            && !self.has_lost_lease(base, at);
-        may_be_elsewhere.then_some(ItemDemand::MaybeHostOwned)
+        // Rule 3: the external copy on this host has disappeared.
+        let may_have_moved = self.table.at(at).holding.had_host_copy && self.has_flip_copy(base, at);
+        may_have_moved.then_some(ItemDemand::MaybeHostOwned)
     }
 
-    /// Keeps flip's own copy of an item beside that of the host, without announcing it.
+    /// Keeps flip's copy beside an external copy, without announcing it (rule 2).
     pub(crate) fn keep_unannounced(&mut self, base: &mut LowerLayers, at: ItemRef) {
         let item = self.table.at_mut(at);
         item.holding.had_host_copy = true;
         if std::mem::take(&mut item.drift.adopted) {
-            // Its lifetime comes from an earlier generation.
+            // A previous run of the daemon set the address lifetime; the hook renews it.
             self.call_hook(base, at, HookAction::Alive, Reason::Adopted);
         }
         self.stop_announcing(base, at);
     }
 
-    /// Records that another host may have an item outside of flip.
+    /// Records that another host may have an external copy of an item.
     pub(crate) fn suspect_host_owned(&mut self, base: &LowerLayers, at: ItemRef) {
         self.host_items.maybe_elsewhere.insert(base.cx.item_id(at));
     }
 
-    /// Marks the items that this host once had as possibly elsewhere, when this node regains its
-    /// quorum. The other tool may have moved the items of this host meanwhile, and the others have
-    /// not published that yet.
+    /// Requires a probe for every item that ever had an external copy here. Called when quorum returns:
+    /// the other tool may have moved the address meanwhile, and its new owner may not have said so yet.
     pub(crate) fn suspect_former_host_items(&mut self) {
         let HostItems { ever_present, maybe_elsewhere, .. } = &mut self.host_items;
         maybe_elsewhere.extend(ever_present.iter());
     }
 
-    /// Forgets that another host may have an item, because it is here now.
+    /// Clears that suspicion, because flip has acquired the item here.
     pub(crate) fn clear_host_suspicion(&mut self, base: &LowerLayers, at: ItemRef) {
         self.host_items.maybe_elsewhere.remove(&base.cx.item_id(at));
     }
 
-    /// Returns the servers whose hosts have an item outside of flip.
+    /// Returns the servers that have an external copy of an item.
     pub(crate) fn hosts_with_item(&self, base: &LowerLayers, at: ItemRef) -> impl Iterator<Item = usize> {
         let id = base.cx.item_id(at);
         (0..base.cx.config.servers.len()).filter(move |server| self.host_has(base, *server, id))
     }
 
-    /// Returns the host that has an item outside of flip, as far as this node knows: the id of the
-    /// server, or the MAC address of an unknown host.
+    /// Returns the owner of an item's external copy, for the status: a server id, or the MAC address of
+    /// an unknown host.
     pub(crate) fn external_owner(&self, base: &LowerLayers, at: ItemRef) -> Option<String> {
         let name = |server: usize| base.cx.config.servers[server].id.clone();
         if base.cx.config.systems[at.system].trial {
@@ -264,29 +250,27 @@ impl Items {
         if !self.may_be_host_owned(base, at) {
             return None;
         }
-        // This node wants it, and that host answers its probes.
+        // No live daemon reports the copy, but a host answers this node's probes.
         if let Some(responder) = self.table.progress(at).responder {
             let server = responder.server.and_then(|server| base.cx.config.server_index(server));
             return Some(server.map_or_else(|| format_mac(responder.mac), name));
         }
-        // That host probably answers the probes of another node, which would have taken the item
-        // otherwise.
+        // Another server does the probing. If nobody has acquired the item, the probes are probably
+        // answered by a host whose daemon reported an external copy and then shut down.
         let id = base.cx.item_id(at);
         let has_left = |server: &usize| {
             base.members.view.get(*server).life == Liveness::Left
                 && base.gossip.facts.of(*server).host_has.contains(&id)
         };
-        let takes = |server: usize| {
-            server == base.cx.config.me && self.item_state(at).0 != ItemState::Standby
-                || base.members.view.is_up(server)
-                    && base.gossip.published_state(&base.members, server, id).is_some()
-        };
-        let wants_it = self.assigned_holders(base, at).contains(&base.cx.config.me);
-        let nobody_takes = !wants_it && !(0..base.cx.config.servers.len()).any(takes);
-        if nobody_takes { base.cx.others().find(has_left).map(name) } else { None }
+        let peer_has_it =
+            |server| base.members.view.is_up(server) && base.published_state(server, at).is_some();
+        let is_claimed = self.assigned_holders(base, at).contains(&base.cx.config.me)
+            || self.item_state(at).0 != ItemState::Standby
+            || (0..base.cx.config.servers.len()).any(peer_has_it);
+        if is_claimed { None } else { base.cx.others().find(has_left).map(name) }
     }
 
-    /// Returns a hint for the operator about the items that are left to their hosts.
+    /// Returns a hint about an unfinished handover from another tool, or else about the external copies.
     pub(crate) fn host_item_hint(&self, base: &LowerLayers) -> Option<OperatorHint> {
         if base.cx.config.systems.iter().any(|system| system.both) {
             let problem = "the handover between flip and another tool is not finished";
@@ -294,7 +278,7 @@ impl Items {
                        that tool";
             return Some(OperatorHint::new(problem).act(act));
         }
-        let left = |at: ItemRef| {
+        let describe = |at: ItemRef| {
             if base.cx.config.systems[at.system].trial {
                 return None;
             }
@@ -303,15 +287,22 @@ impl Items {
             let what = found.map_or_else(String::new, |found| format!(" ({found})"));
             Some(format!("{} on {host}{what}", base.cx.config.systems[at.system].items[at.item].name))
         };
-        let left: Vec<_> = base.cx.item_refs().filter_map(left).collect();
-        let problem = format!("set up outside of flip, which leaves it alone: {}", abbreviated_list(&left));
-        let act = "flip takes an address when the tool that set it up has removed it, for instance because \
-                   you stopped that tool. If you added it by hand, run `ip address del` there";
-        (!left.is_empty()).then(|| OperatorHint::new(problem).act(act))
+        let copies: Vec<_> = base.cx.item_refs().filter_map(describe).collect();
+        let problem = format!("set up outside of flip and left unmanaged: {}", abbreviated_list(&copies));
+        let act = "to let flip manage an address, stop the tool that configured it, or remove it with \
+                   `ip address del` on that host if it was added manually";
+        (!copies.is_empty()).then(|| OperatorHint::new(problem).act(act))
     }
 }
 
-/// How many names a text for the operator lists.
+/// Returns whether an external copy on one host keeps an item off all servers: the item is sharded,
+/// and its system is not in a trial.
+fn is_exclusive(base: &LowerLayers, at: ItemRef) -> bool {
+    let system = &base.cx.config.systems[at.system];
+    system.kind == SystemKind::Shard && !system.trial
+}
+
+/// Maximum number of names in a list for the operator.
 const MAX_LISTED_NAMES: usize = 5;
 
 /// Returns the first of these names, and how many more there are.

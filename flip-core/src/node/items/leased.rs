@@ -1,4 +1,9 @@
-//! Items that need a lease: their deadlines, and the lifetimes of their addresses.
+//! Items that need a lease (`"isolated": "drop"`): this node may hold one only while a quorum of voters
+//! grants it. [`crate::node::leases`] implements the protocol; this module drives it from one timer,
+//! and releases an item whose lease ends.
+//!
+//! It also refreshes the kernel lifetime of addresses (`valid_lft`), so that the kernel removes an
+//! address if the daemon dies. A `position` is an item's index in `ItemIndex`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -55,12 +60,8 @@ impl Items {
             let until = until + by;
             base.leases.kernel_lifetimes[position] = Some(KernelLifetime::Until(until));
             let at = base.cx.item_index.item(position);
-            if base.needs_lease(at)
-                && base
-                    .leases
-                    .lease_deadline(&base.cx, at)
-                    .is_none_or(|deadline| until + MAX_KERNEL_EXPIRY_DELAY > deadline)
-            {
+            let outlives = |deadline| until + MAX_KERNEL_EXPIRY_DELAY > deadline;
+            if base.needs_lease(at) && base.leases.lease_deadline(&base.cx, at).is_none_or(outlives) {
                 self.release_now(base, at, Reason::LeaseLost);
             }
         }
@@ -245,10 +246,8 @@ impl Items {
                 continue;
             }
             if may_hold {
-                let end = base
-                    .leases
-                    .lease_deadline(&base.cx, at)
-                    .map(|deadline| deadline - base.leases.release_margin(&base.cx, at, base.cx.now));
+                let deadline = base.leases.lease_deadline(&base.cx, at);
+                let end = deadline.map(|end| end - base.leases.release_margin(&base.cx, at, base.cx.now));
                 next_expiry = [next_expiry, end].into_iter().flatten().min();
             } else {
                 self.table.schedule_all();
@@ -287,10 +286,8 @@ impl Items {
                 let needed_lease = before.policy.isolated == IsolationPolicy::Drop;
                 match (needed_lease, base.needs_lease(at)) {
                     (false, true) if self.item_state(at).0 == ItemState::Active => {
-                        base.leases.first_lease_deadlines.insert(
-                            position,
-                            base.cx.now + quarantine_duration(max_requested_lease(&base.cx.config)),
-                        );
+                        let wait = quarantine_duration(max_requested_lease(&base.cx.config));
+                        base.leases.first_lease_deadlines.insert(position, base.cx.now + wait);
                         // The lease will give the address a lifetime, however long the kernel was
                         // to keep it before.
                         if let Some(expiry) = &mut base.leases.kernel_lifetimes[position] {

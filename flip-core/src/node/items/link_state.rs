@@ -99,24 +99,19 @@ impl LinkFaults {
     /// Handles the kernel's report about an item: a problem, or none.
     fn apply_report(&mut self, at: ItemRef, report: Option<String>, now: Time) -> LinkTransition {
         match (self.faults.get_mut(&at), report) {
-            (None, None) => LinkTransition::Unchanged,
-            (None, Some(problem)) => {
-                self.faults.insert(at, ItemLinkFault { problem, since: now, recovering: false });
-                LinkTransition::Lost
-            }
-            (Some(fault), Some(problem)) if fault.recovering => {
-                *fault = ItemLinkFault { problem, since: now, recovering: false };
-                LinkTransition::Lost
-            }
-            (Some(fault), Some(problem)) => {
+            (Some(fault), Some(problem)) if !fault.recovering => {
                 fault.problem = problem;
                 LinkTransition::Unchanged
             }
-            (Some(fault), None) if fault.recovering => LinkTransition::Unchanged,
-            (Some(fault), None) => {
+            (_, Some(problem)) => {
+                self.faults.insert(at, ItemLinkFault { problem, since: now, recovering: false });
+                LinkTransition::Lost
+            }
+            (Some(fault), None) if !fault.recovering => {
                 (fault.since, fault.recovering) = (now, true);
                 LinkTransition::Recovering
             }
+            (_, None) => LinkTransition::Unchanged,
         }
     }
 
@@ -162,11 +157,9 @@ impl Items {
     /// Records whether an item is on an interface without ARP or NDP.
     pub(crate) fn on_no_arp_link(&mut self, base: &LowerLayers, at: ItemRef, on: Option<String>) {
         match on {
-            Some(interface) if base.cx.config.has_item(at) => {
-                drop(self.links.no_arp_links.insert(at, interface))
-            }
-            _ => drop(self.links.no_arp_links.remove(&at)),
-        }
+            Some(interface) if base.cx.config.has_item(at) => self.links.no_arp_links.insert(at, interface),
+            _ => self.links.no_arp_links.remove(&at),
+        };
     }
 
     /// Returns the interface of an item, if announcements reach nobody there.
@@ -219,7 +212,7 @@ impl Items {
                 continue;
             }
             let problem = config.missing_script(system).map(|name| {
-                format!("there is no script {name} on this server: put it there, and run `flip reload`")
+                format!("script {name} is missing on this server: install it and run `flip reload`")
             });
             if problem.is_none() && !self.links.faults.keys().any(|at| at.system == system) {
                 continue;
@@ -255,7 +248,7 @@ impl Items {
 
     /// Returns the items for which this node is not fit.
     pub(crate) fn unfit(&self, base: &LowerLayers) -> BTreeMap<ItemId, Fitness> {
-        let mut unfit = self.health.unfit(&base.cx.config);
+        let mut unfit = self.health.unfit(&base.cx);
         for at in self.links.faults.keys().chain(self.links.preparing.keys()) {
             unfit.insert(base.cx.item_id(*at), self.own_fitness(*at));
         }
@@ -286,7 +279,7 @@ impl Items {
         let Some(fault) = self.links.faults.get(&at) else {
             let (since, end) = self.links.preparing.get(&at)?;
             return Some(UnusableStatus {
-                why: "its `notify` program is still running".to_owned(),
+                why: "the `notify` program is still running".to_owned(),
                 since_ms: millis(now.since(*since)),
                 returns_in_ms: Some(millis(end.since(now))),
             });

@@ -70,7 +70,7 @@ impl Items {
             // It is only being announced, and the driver reports the conflict again.
             return;
         }
-        item.hooks.error = Some(format!("{with}, which is not in the cluster, uses it too"));
+        item.hooks.error = Some(format!("address is also in use by {with}, which is not in the cluster"));
         item.hooks.exhausted = true;
         self.start_transition(base, at, HookAction::Down, Reason::Conflict);
     }

@@ -1,4 +1,6 @@
-//! Items that have to go from here because the config has changed.
+//! Items that must be released because the config changed. A *retired* item was removed from the
+//! config, and stays listed until nothing refers to it. An *outdated* item was redefined, and its old
+//! form must be released first.
 
 use crate::base::event::{ItemState, Reason};
 use crate::base::id::ItemRef;
@@ -25,15 +27,12 @@ impl Items {
     /// Returns whether another server may have an item, this voter is bound to a promise of it, or
     /// a `post` hook still has to report it.
     pub(crate) fn is_still_referenced(&self, base: &LowerLayers, at: ItemRef, now: Time) -> bool {
-        let id = base.cx.item_id(at);
         let holds = |server: usize| {
+            let state = base.published_state(server, at);
             base.members.view.is_up(server)
-                && base
-                    .gossip
-                    .published_state(&base.members, server, id)
-                    .is_some_and(|(state, _)| !matches!(state, ItemState::Standby | ItemState::Failing))
+                && !matches!(state, None | Some(ItemState::Standby | ItemState::Failing))
         };
-        self.table.has_pending_post(at)
+        self.table.post_hooks.has_pending_change(at)
             || base.leases.is_promised(base.cx.item_index.at(at), now)
             || base.cx.others().any(holds)
     }

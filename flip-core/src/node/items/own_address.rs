@@ -57,18 +57,16 @@ impl Items {
         let id = &base.cx.config.my().id;
         if has_other_network(base) {
             let problem =
-                format!("this server's own address {addr} is gone from the host; it uses its other network");
-            return Some(
-                OperatorHint::new(problem).act("put the address back before that network fails too"),
-            );
+                format!("this server's own address {addr} is no longer on the host; using the other network");
+            return Some(OperatorHint::new(problem).act("restore the address to regain network redundancy"));
         }
         let problem = format!(
-            "this server's own address {addr} is gone from the host, so the others cannot hear it: it \
-             releases the items that they take"
+            "this server's own address {addr} is no longer on the host, so other servers cannot reach it; \
+             releasing the items that they take over"
         );
         Some(OperatorHint::new(problem).act(format!(
-            "put the address back, or give the server its new one (flip server set {id} ip=ADDRESS on \
-             another server, then start this daemon again)"
+            "restore the address, or configure the new one (flip server set {id} ip=ADDRESS on \
+             another server, then restart this daemon)"
         )))
     }
 }

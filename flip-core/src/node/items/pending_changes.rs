@@ -1,4 +1,5 @@
-//! Changes in the parts below the items, and their effects on the items.
+//! Reacts to changes in membership, gossip and leases. Those layers cannot call the items, so they queue
+//! their changes in `Ctx::changes`, and [`Items::apply_pending_changes`] applies them in a fixed order.
 
 use crate::base::event::{ItemState, Reason};
 use crate::base::id::ItemRef;
@@ -22,10 +23,8 @@ impl Items {
             self.reannounce(base, item);
             base.leases.expedite_claim(&mut base.cx, item);
         }
-        let misplaced = pending
-            .fact_changes
-            .iter()
-            .any(|(server, changes)| self.has_misplaced_item(base, *server, changes));
+        let mut published = pending.fact_changes.iter();
+        let misplaced = published.any(|(server, changes)| self.has_misplaced_item(base, *server, changes));
         for (server, changes) in pending.fact_changes {
             for (id, _, state) in changes {
                 if let (Some(ItemState::Active), Some(at)) = (state, base.cx.find_item(id)) {
@@ -68,7 +67,7 @@ impl Items {
             self.compute_placement(base);
         }
         if let Some(until) = pending.placement_deadline {
-            self.table.set_stale();
+            self.table.stale = true;
             base.cx.timers.set_earlier(NodeTimer::DeferredPlacement, until);
         }
         if let Some(generation) = pending.declared_down {

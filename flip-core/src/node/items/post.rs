@@ -10,7 +10,7 @@ use crate::config::index_map::IndexMap;
 use crate::io::{Change, Output, PostCall};
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
-use crate::node::items::table::ItemTable;
+use crate::node::items::table::LocalItem;
 
 /// The changes that `post` hooks have to report, by system.
 #[derive(Debug)]
@@ -34,21 +34,18 @@ impl PendingPostHooks {
     /// Remaps positions after a config change. If a system is gone, the result of its hook is
     /// ignored.
     pub(crate) fn reindex(&mut self, to: &IndexMap, systems: usize) {
-        let mut states = vec![SystemPostState::default(); systems];
-        let Self { systems: before } = self;
-        for (system, state) in std::mem::take(before).into_iter().enumerate() {
+        let Self { systems: before } = std::mem::replace(self, Self::new(systems));
+        for (system, state) in before.into_iter().enumerate() {
             let Some(after) = to.system(system) else { continue };
             let place = |item| to.item(ItemRef { system, item }).map(|at| at.item);
-            states[after] = SystemPostState {
+            let changed = state.changed.into_iter();
+            self.systems[after] = SystemPostState {
                 moving: state.moving,
                 here: state.here.into_iter().filter_map(place).collect(),
-                changed: (state.changed.into_iter())
-                    .filter_map(|(item, change)| Some((place(item)?, change)))
-                    .collect(),
+                changed: changed.filter_map(|(item, change)| Some((place(item)?, change))).collect(),
                 running: state.running,
             };
         }
-        *before = states;
     }
 
     /// Returns whether a change of an item still has to be reported.
@@ -71,24 +68,10 @@ const fn is_in_transition(state: ItemState) -> bool {
     matches!(state, ItemState::Acquiring | ItemState::Releasing)
 }
 
-impl ItemTable {
-    pub(crate) const fn allocate_hook_id(&mut self) -> u64 {
-        let id = self.next_hook_id;
-        self.next_hook_id += 1;
-        id
-    }
-}
-
 impl Items {
-    /// Records a change of an item's state for the `post` hook of its system.
-    pub(crate) fn note_change_for_post(
-        &mut self,
-        base: &LowerLayers,
-        at: ItemRef,
-        from: ItemState,
-        to: ItemState,
-        reason: Reason,
-    ) {
+    /// Records for the `post` hook that an item has just changed from the state `from` to its current one.
+    pub(crate) fn note_change_for_post(&mut self, base: &LowerLayers, at: ItemRef, from: ItemState) {
+        let &LocalItem { state: to, reason, .. } = self.table.at(at);
         let state = &mut self.table.post_hooks.systems[at.system];
         state.moving = state.moving + usize::from(is_in_transition(to)) - usize::from(is_in_transition(from));
         if base.cx.config.systems[at.system].hooks.post.is_none() {
@@ -102,13 +85,10 @@ impl Items {
             return;
         }
         // An item that came and went again has not changed.
-        match state.changed.get(&at.item) {
-            Some((before, _)) if *before != here => {
-                state.changed.remove(&at.item);
-            }
-            _ => {
-                state.changed.insert(at.item, (here, reason));
-            }
+        if state.changed.get(&at.item).is_some_and(|(before, _)| *before != here) {
+            state.changed.remove(&at.item);
+        } else {
+            state.changed.insert(at.item, (here, reason));
         }
     }
 

@@ -7,7 +7,7 @@ use crate::base::event::ItemState;
 use crate::base::id::ItemRef;
 use crate::base::limits;
 use crate::base::time::Time;
-use crate::config::index_map::{IndexMap, vec_from_positions};
+use crate::config::index_map::IndexMap;
 use crate::io::HookAction;
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
@@ -15,7 +15,7 @@ use crate::node::items::base::LowerLayers;
 use crate::node::items::steps::is_release_likely;
 
 /// The items that need a step. If there are many, each turn takes only some of them.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct StepQueue {
     /// All items need a step, for a reason that is not the change of a single one.
     all_due: bool,
@@ -44,31 +44,18 @@ struct SystemHookQueue {
 
 impl StepQueue {
     pub(crate) fn new(systems: usize) -> Self {
-        let systems = vec![SystemHookQueue::default(); systems];
-        Self {
-            all_due: true,
-            due: BTreeSet::new(),
-            sweep_remaining: VecDeque::new(),
-            next_batch_due: false,
-            systems,
-        }
+        Self { all_due: true, systems: vec![SystemHookQueue::default(); systems], ..Self::default() }
     }
 
     /// Remaps positions after a config change. All items have a step again, so none has to wait.
     pub(crate) fn reindex(&mut self, to: &IndexMap, systems: usize) {
         let Self { all_due, due, sweep_remaining, next_batch_due: _, systems: system_queues } = self;
-        let before = std::mem::take(system_queues).into_iter().enumerate();
-        let before = before.filter_map(|(before, queue)| Some((to.system(before)?, queue)));
-        let hooks = |SystemHookQueue { running, waiting: _, announcing, unannounced: _ }| SystemHookQueue {
-            running,
-            announcing,
-            ..SystemHookQueue::default()
-        };
-        *system_queues = vec_from_positions(
-            systems,
-            before.map(|(at, queue)| (at, hooks(queue))),
-            SystemHookQueue::default,
-        );
+        let before = std::mem::replace(system_queues, vec![SystemHookQueue::default(); systems]);
+        for (system, queue) in before.into_iter().enumerate() {
+            let Some(after) = to.system(system) else { continue };
+            let SystemHookQueue { running, waiting: _, announcing, unannounced: _ } = queue;
+            system_queues[after] = SystemHookQueue { running, announcing, ..SystemHookQueue::default() };
+        }
         due.clear();
         sweep_remaining.clear();
         *all_due = true;

@@ -82,11 +82,7 @@ impl Items {
 
     /// Runs the failed hooks of an item again at once, because an operator has fixed the cause.
     pub(crate) fn retry(&mut self, base: &mut LowerLayers, name: &str) -> Result<String, String> {
-        let named = |at: &ItemRef| base.cx.config.systems[at.system].items[at.item].is_called(name);
-        let found: Vec<_> = self.table.refs().filter(named).collect();
-        if found.is_empty() {
-            return Err(format!("there is no item {name}; `flip status` lists them"));
-        }
+        let found = self.items_called(base, name)?;
         let waits = |at: &ItemRef| {
             let item = self.table.at(*at);
             item.hooks.running.is_none()
@@ -107,25 +103,16 @@ impl Items {
 
     /// Returns the error for an item that waits for no retry here, with the servers where it does.
     pub(crate) fn nothing_to_retry_error(&self, base: &LowerLayers, name: &str, found: &[ItemRef]) -> String {
-        let failing = |server: &usize| {
-            *server != base.cx.config.me
-                && found.iter().any(|at| {
-                    let id = base.cx.item_id(*at);
-                    base.gossip.has_published_state(&base.members, *server, id, ItemState::Failing)
-                })
+        let me = &base.cx.config.my().id;
+        let is_failing = |server: &usize| {
+            found.iter().any(|at| base.published_state(*server, *at) == Some(ItemState::Failing))
         };
-        let elsewhere: Vec<_> = (0..base.cx.config.servers.len())
-            .filter(failing)
-            .map(|server| base.cx.config.servers[server].id.as_str())
-            .collect();
+        let elsewhere: Vec<_> = base.cx.others().filter(is_failing).collect();
         if elsewhere.is_empty() {
-            format!(
-                "no hook of {name} has failed on {}, so there is nothing to retry",
-                base.cx.config.my().id
-            )
+            format!("no hook of {name} has failed on {me}, so there is nothing to retry")
         } else {
-            let list = elsewhere.join(" and ");
-            format!("no hook of {name} failed on {}, but on {list}: run this there", base.cx.config.my().id)
+            let list = base.cx.ids(&elsewhere).join(" and ");
+            format!("no hook of {name} has failed on {me}: run this command on {list}")
         }
     }
 }

@@ -95,7 +95,7 @@ impl Items {
         }
         let demand = self.demand(base, at);
         if demand != ItemDemand::Unclaimed {
-            *self.table.stranded_since_mut(at) = None;
+            self.table.at_mut(at).acquisition.stranded_since = None;
         }
         match next(self.situation(base, at), demand) {
             NextStep::Stay => {}

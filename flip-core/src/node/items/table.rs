@@ -1,12 +1,15 @@
-//! The state of each item here.
+//! The item table: this node's state for each item of the config ([`LocalItem`]), and the placement,
+//! hooks and work queue that all items share ([`ItemTable`]). It only stores state; the sibling modules
+//! make the decisions. "Here" means on this node.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::base::event::{ItemState, Reason};
 use crate::base::id::{ItemId, ItemRef, ShortId};
 use crate::base::time::Time;
-use crate::config::Config;
+
 use crate::config::index_map::IndexMap;
+use crate::config::{Config, System};
 use crate::io::HookAction;
 use crate::node::items::announce::AnnouncementReport;
 use crate::node::items::holder_probe::{HolderProbe, ObservedHolder};
@@ -99,7 +102,7 @@ pub(crate) struct AcquisitionState {
     pub(crate) holder_probe: Option<HolderProbe>,
     /// Since when no server has had the item, because it belongs only to servers with another
     /// config.
-    stranded_since: Option<Time>,
+    pub(crate) stranded_since: Option<Time>,
 }
 
 /// Reasons for which an active item may have to leave this server.
@@ -209,13 +212,9 @@ impl ItemTable {
 
     /// Returns the table for a config, with no item here.
     pub(crate) fn new(config: &Config, now: Time) -> Self {
-        let item = || LocalItem::new(now);
+        let row = |system: &System| system.items.iter().map(|_| LocalItem::new(now)).collect();
         Self {
-            items: config
-                .systems
-                .iter()
-                .map(|system| system.items.iter().map(|_| item()).collect())
-                .collect(),
+            items: config.systems.iter().map(row).collect(),
             placement: config.systems.iter().map(|system| vec![Vec::new(); system.items.len()]).collect(),
             homes: (0..config.systems.len()).map(|system| placement::homes(config, system)).collect(),
             hooks: BTreeMap::new(),
@@ -280,9 +279,10 @@ impl ItemTable {
         item.state != ItemState::Standby || item.hooks.running.is_some()
     }
 
-    /// Returns whether a `post` hook still has to report an item.
-    pub(crate) fn has_pending_post(&self, at: ItemRef) -> bool {
-        self.post_hooks.has_pending_change(at)
+    pub(crate) const fn allocate_hook_id(&mut self) -> u64 {
+        let id = self.next_hook_id;
+        self.next_hook_id += 1;
+        id
     }
 
     /// Ends every wait of an item that has to go from here for good. What failed was its old form.
@@ -296,11 +296,6 @@ impl ItemTable {
 
     pub(crate) const fn is_stale(&self) -> bool {
         self.stale
-    }
-
-    /// Records that the view has changed, and that placement waits for it to settle.
-    pub(crate) const fn set_stale(&mut self) {
-        self.stale = true;
     }
 
     /// Records that the fitness of this node has changed, so that its facts are published again.
@@ -350,31 +345,16 @@ impl ItemTable {
     /// the items for which `counts` is true matter.
     pub(crate) fn is_settled(&self, counts: impl Fn(ItemRef) -> bool) -> bool {
         let untried = |item: &LocalItem| item.state == ItemState::Acquiring && item.hooks.failures == 0;
-        let at = |system| move |(item, local)| (ItemRef { system, item }, local);
-        let mut items = self
-            .items
-            .iter()
-            .enumerate()
-            .flat_map(|(system, items)| items.iter().enumerate().map(at(system)));
+
         self.placed
             && !self.stale
             && !self.hooks.values().any(|(item, _)| counts(*item))
-            && !items.any(|(at, local)| untried(local) && counts(at))
-    }
-
-    /// Returns whether another server has an item too, and since when such a server has been heard.
-    pub(crate) fn duplicate_holder_mut(&mut self, at: ItemRef) -> &mut Option<Option<Time>> {
-        &mut self.at_mut(at).holding.duplicate_holder
+            && !self.refs().any(|at| untried(self.at(at)) && counts(at))
     }
 
     /// Returns since when an item has been here although it belongs elsewhere.
     pub(crate) fn unwanted_since(&self, at: ItemRef) -> Option<Time> {
         self.at(at).holding.unwanted_since
-    }
-
-    /// Returns since when no server has had an item that belongs only to those with another config.
-    pub(crate) fn stranded_since_mut(&mut self, at: ItemRef) -> &mut Option<Time> {
-        &mut self.at_mut(at).acquisition.stranded_since
     }
 
     /// Returns the hook that runs on an item.
@@ -396,9 +376,8 @@ impl ItemTable {
     /// Returns all items of the config.
     pub(crate) fn refs(&self) -> impl Iterator<Item = ItemRef> + use<> {
         let lens: Vec<_> = self.items.iter().map(Vec::len).collect();
-        lens.into_iter()
-            .enumerate()
-            .flat_map(|(system, len)| (0..len).map(move |item| ItemRef { system, item }))
+        let systems = lens.into_iter().enumerate();
+        systems.flat_map(|(system, len)| (0..len).map(move |item| ItemRef { system, item }))
     }
 
     pub(crate) fn at(&self, at: ItemRef) -> &LocalItem {
@@ -409,18 +388,13 @@ impl ItemTable {
         &mut self.items[at.system][at.item]
     }
 
-    /// Returns why the last `alive` or `down` hook of an item was started.
-    pub(crate) fn trigger(&self, at: ItemRef) -> Reason {
-        self.at(at).reason
-    }
-
     /// Returns the progress of an item here.
     pub(crate) fn progress(&self, at: ItemRef) -> ItemProgress {
         ItemProgress {
             hook: self.running_hook(at).map(|(_, action)| action),
             blocking_hooks: self.queue.blocking_hooks(at),
             wanted_since: self.at(at).acquisition.wanted_since,
-            responder: self.at(at).acquisition.holder_probe.and_then(|probe| probe.responder()),
+            responder: self.at(at).acquisition.holder_probe.and_then(|probe| probe.responder),
         }
     }
 

@@ -111,12 +111,9 @@ impl ItemEvidence<'_> {
             }
         }
         // All records may end before the report does.
-        intervals.extend(open.into_iter().map(|((view, kind), from)| OutageInterval {
-            from,
-            to,
-            view,
-            kind,
-        }));
+        for ((view, kind), from) in open {
+            intervals.push(OutageInterval { from, to, view, kind });
+        }
         intervals
             .retain(|one| one.to - one.from >= self.min_duration_ms(one) && !self.is_first_start(one, from));
         intervals.sort_unstable();
@@ -210,27 +207,24 @@ impl ItemEvidence<'_> {
     fn is_taken_over(&self, view: OutageView, at: u64) -> bool {
         let evidence = self.evidence;
         let isolations = evidence.of_kind(EvidenceKind::NoQuorumOrStalled);
-        isolations.filter(|span| (span.from..span.to).contains(&at)).any(
-            |EvidenceSpan { server, from, .. }| {
-                let took_address = self.item_spans.iter().any(|span| {
-                    span.kind == view.holder_evidence()
-                        && span.server == server
-                        && (at + 1..from + TAKEOVER_WINDOW_MS).contains(&span.from)
-                });
-                let was_starting =
-                    evidence.of_kind_for_server(EvidenceKind::Recording, server).any(|run| run.from == from);
-                took_address && !was_starting && !self.starts_near(EvidenceKind::Left, from)
-            },
-        )
+        let mut ongoing = isolations.filter(|span| (span.from..span.to).contains(&at));
+        ongoing.any(|EvidenceSpan { server, from, .. }| {
+            let took_address = self.item_spans.iter().any(|span| {
+                span.kind == view.holder_evidence()
+                    && span.server == server
+                    && (at + 1..from + TAKEOVER_WINDOW_MS).contains(&span.from)
+            });
+            let was_starting =
+                evidence.of_kind_for_server(EvidenceKind::Recording, server).any(|run| run.from == from);
+            took_address && !was_starting && !self.starts_near(EvidenceKind::Left, from)
+        })
     }
 
     /// Returns how long an interval must last to count. The clocks of servers differ, and release
     /// 0.1.0 polled its kernel only five times a second.
     fn min_duration_ms(&self, interval: &OutageInterval) -> u64 {
-        let ends_by_takeover = self
-            .item_spans
-            .iter()
-            .any(|span| span.kind == EvidenceKind::HasAddress && span.from == interval.to);
+        let mut held = self.item_spans.iter().filter(|span| span.kind == EvidenceKind::HasAddress);
+        let ends_by_takeover = held.any(|span| span.from == interval.to);
         match (interval.view, interval.kind) {
             (OutageView::Actual, OutageKind::Unreachable)
                 if ends_by_takeover && self.starts_near(EvidenceKind::DeclaredDown, interval.from) =>

@@ -131,23 +131,17 @@ impl<'a> OutageEvidence<'a> {
     /// Release 0.1.0 recorded no members. For its time, every server that is known counts as one.
     fn add_members(&mut self, records: &'a [ServerSpans]) {
         for run in self.of_kind(EvidenceKind::Recording).collect::<Vec<_>>() {
-            if self
-                .of_kind_for_server(EvidenceKind::Member, run.recorded_by)
-                .any(|own| own.recorded_by == run.recorded_by && own.overlaps(run.from, run.to))
-            {
+            let is_own =
+                |span: EvidenceSpan| span.recorded_by == run.recorded_by && span.overlaps(run.from, run.to);
+            if self.of_kind_for_server(EvidenceKind::Member, run.recorded_by).any(is_own) {
                 continue;
             }
-            let lost = self
-                .of_kind(EvidenceKind::DeclaredDown)
-                .filter(|lost| lost.to > run.from)
-                .map(|lost| lost.server);
-            let known: BTreeSet<_> =
-                records.iter().map(|record| record.server.as_str()).chain(lost).collect();
-            self.server_spans.extend(known.into_iter().map(|server| EvidenceSpan {
-                kind: EvidenceKind::Member,
-                server,
-                ..run
-            }));
+            let lost = self.of_kind(EvidenceKind::DeclaredDown).filter(|lost| lost.to > run.from);
+            let mut known: BTreeSet<_> = lost.map(|lost| lost.server).collect();
+            known.extend(records.iter().map(|record| record.server.as_str()));
+            for server in known {
+                self.server_spans.push(EvidenceSpan { kind: EvidenceKind::Member, server, ..run });
+            }
         }
     }
 
@@ -186,12 +180,8 @@ impl<'a> OutageEvidence<'a> {
                     .any(|host| host.from <= end && host.to >= *next)
             });
             if let (Some(next), None) = (next, restarted) {
-                self.server_spans.push(EvidenceSpan {
-                    kind: EvidenceKind::Rebooted,
-                    from: end,
-                    to: next,
-                    ..run
-                });
+                let reboot = EvidenceSpan { kind: EvidenceKind::Rebooted, from: end, to: next, ..run };
+                self.server_spans.push(reboot);
             }
             let lost = self.of_kind_for_server(EvidenceKind::DeclaredDown, server).map(|lost| lost.from);
             let lost = lost.filter(|from| (end..latest).contains(from)).min();
@@ -247,13 +237,13 @@ impl<'a> OutageEvidence<'a> {
             let concerns = near(span.from) || span.overlaps(from, to);
             let text = match span.kind {
                 EvidenceKind::NoDaemon if concerns => {
-                    format!("the daemon of {server} did not run for {length}")
+                    format!("the daemon on {server} was not running for {length}")
                 }
                 EvidenceKind::CutOff if concerns => {
                     format!("{server} was cut off or stalled for {length}")
                 }
                 EvidenceKind::NoQuorumOrStalled if concerns && !is_also(EvidenceKind::CutOff, span.from) => {
-                    format!("{server} saw no quorum or was stalled for {length}")
+                    format!("{server} had no quorum or was stalled for {length}")
                 }
                 EvidenceKind::Recording
                     if near(span.to)
@@ -264,7 +254,7 @@ impl<'a> OutageEvidence<'a> {
                     match runs.filter(|next| *next >= span.to).min() {
                         Some(back) if back == span.to => continue,
                         Some(back) => format!("{server} recorded nothing for {}", between(span.to, back)),
-                        None => format!("{server} has recorded nothing since"),
+                        None => format!("{server} stopped recording"),
                     }
                 }
                 _ => continue,

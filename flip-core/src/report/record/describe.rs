@@ -1,4 +1,5 @@
-//! The text and the fields for each kind of event.
+//! Converts each [`Event`] into a [`Record`]: its kind, level, log message and fields. Also defines the
+//! stable names of reasons and states that records, the status and metrics use.
 
 use std::borrow::Cow;
 
@@ -22,7 +23,7 @@ pub(super) fn site_record(name: &str, up: bool) -> Record {
 
 pub(super) fn standby_record(text: String, is_fault: bool) -> Record {
     if text.is_empty() {
-        let text = "if a server dies, others can take its items again";
+        let text = "redundancy restored: items can fail over again";
         return Record { on: Some(false), ..Record::with_text("standby", Info, text) };
     }
     Record { on: Some(true), ..plain("standby", if is_fault { Warning } else { Info }, text) }
@@ -109,28 +110,30 @@ fn member_record(event: &Event, config: &Config) -> Record {
             Record { generation: Some(*generation), ..record }
         }
         Event::DeclaredDown { old, new } => {
-            let text = "the others declared this node down; rejoining with a new generation";
+            let text = "the cluster declared this node down; rejoining with a new generation";
             let record = plain("declared_down", Warning, text).with_server(config, config.me);
             Record { generation: Some(*new), old_generation: Some(*old), ..record }
         }
         Event::Isolated => {
-            let text = Cow::Owned(format!("sees no quorum: {}", describe_isolation_policy(config)));
-            let record = plain("isolated", Warning, "").with_server(config, config.me);
-            Record { text, quorum: Some(config.quorum as u64), ..record }
+            let text = format!("sees no quorum: {}", describe_isolation_policy(config));
+            let record = plain("isolated", Warning, text).with_server(config, config.me);
+            Record { quorum: Some(config.quorum as u64), ..record }
         }
         Event::QuorumSeen => {
             let record = plain("quorum_seen", Info, "sees a quorum").with_server(config, config.me);
             Record { quorum: Some(config.quorum as u64), ..record }
         }
         Event::DuplicateId { server, from } => {
-            let text = "a second daemon runs under this id";
+            let text = "another daemon is running with the same server id";
             let record = plain("duplicate_id", Error, text).with_server(config, *server);
             let expected = Some(config.servers[*server].addr.to_string());
             Record { address: Some(from.to_string()), expected, ..record }
         }
         Event::ClockDiffers { server, ppm } => {
-            let text =
-                format!("its clock runs {}, which is more than leases allow", describe_clock_drift(*ppm));
+            let text = format!(
+                "the member's clock runs {}, which exceeds the drift that leases allow",
+                describe_clock_drift(*ppm)
+            );
             plain("clock_differs", Warning, text).with_server(config, *server)
         }
         Event::Transport { server, transport, blocked } => {
@@ -144,32 +147,32 @@ fn member_record(event: &Event, config: &Config) -> Record {
             Record { on: Some(*blocked), address: Some(spec.addr.to_string()), ..record }
         }
         Event::ConfigDiffers { server } => {
-            let text = "runs a different config: it may place items differently; if its servers or quorum \
-                        differ, its votes do not count";
+            let text = "member runs a different config and may place items differently; its votes are \
+                        ignored if the server list or quorum differs";
             plain("config_differs", Error, text).with_server(config, *server)
         }
         Event::ConfigChanged { what } => plain("config_changed", Info, format!("new config: {what}")),
         Event::Outcast => {
-            let text = "this server is no longer in the config: it releases all items and leaves the cluster";
+            let text = "this server is no longer in the config: releasing all items and leaving the cluster";
             plain("outcast", Warning, text)
         }
         Event::Outside => {
-            let text = "this server is not in the cluster's config, so it holds nothing";
+            let text = "this server is not in the cluster's config, so it holds no items";
             plain("outside", Warning, text)
         }
         Event::Drained { server, drained } => {
             let text = if *drained {
-                "drained: gets no items until flip undrain"
+                "drained: no items are assigned until flip undrain"
             } else {
-                "undrained: gets items again"
+                "undrained: eligible for items again"
             };
             Record { on: Some(*drained), ..plain("drained", Info, text).with_server(config, *server) }
         }
         Event::Inactive { server, reason, inactive } => {
             let record = if *inactive {
-                plain("inactive", Warning, "reports that it is not fit for items: it gets none")
+                plain("inactive", Warning, "member is inactive: no items are assigned to it")
             } else {
-                plain("inactive", Info, "cleared this reason for being inactive")
+                plain("inactive", Info, "member cleared an inactive reason")
             };
             let reason = Some(Cow::Owned(reason.clone()));
             Record { on: Some(*inactive), reason, ..record.with_server(config, *server) }
@@ -186,17 +189,17 @@ fn case_record(event: &Event, config: &Config) -> Record {
             Record { reason: Some(Cow::Borrowed(cause.name())), ..record }
         }
         Event::CaseClosed { server, after } => {
-            let record =
-                plain("case_closed", Debug, "case closed: the member answers").with_server(config, *server);
+            let record = plain("case_closed", Debug, "suspicion cleared: member is responding")
+                .with_server(config, *server);
             Record { after_ms: Some(fractional_millis(*after)), ..record }
         }
         Event::BallotCast { server, ballots, quorum } => {
-            let record = plain("ballot_cast", Info, "no answer from this server: voting that it is down")
+            let record = plain("ballot_cast", Info, "member is not responding: voting to declare it down")
                 .with_server(config, *server);
             Record { ballots: Some(*ballots as u64), quorum: Some(*quorum as u64), ..record }
         }
         Event::Abstained { server, reason } => {
-            let text = "no answer from this server, but the fault may be here: not voting against it";
+            let text = "member is not responding, but the fault may be local: abstaining from the vote";
             let record = plain("abstained", Info, text).with_server(config, *server);
             Record { reason: Some(Cow::Borrowed(reason.name())), ..record }
         }
@@ -212,11 +215,11 @@ fn item_record(event: &Event, config: &Config) -> Record {
                 // This is only a debug message, because the failed link has an event of its own,
                 // once for each interface.
                 ItemState::Failing if *reason == Reason::Unusable => {
-                    plain("item", Debug, "item cannot be held here")
+                    plain("item", Debug, "item failed on this server")
                 }
-                ItemState::Failing => plain("item", Error, "item cannot be held here"),
+                ItemState::Failing => plain("item", Error, "item failed on this server"),
                 ItemState::Unclean => {
-                    plain("item", Error, "item could not be released in time: it may still be here")
+                    plain("item", Error, "failed to release the item in time: it may still be active")
                 }
                 ItemState::Active => plain("item", Info, "item is active here"),
                 ItemState::Standby => plain("item", Info, "item is released here"),
@@ -243,44 +246,40 @@ fn item_record(event: &Event, config: &Config) -> Record {
         },
         Event::Drift { item, present, times } => {
             let text = if *present {
-                "item is here although it should not be: removing it"
+                "item is unexpectedly present on this host: removing it"
             } else {
-                "another program removed it: restoring it"
+                "item was removed by another program: restoring it"
             };
             let record = plain("drift", Warning, text).with_item(config, *item);
             Record { on: Some(*present), times: Some(u64::from(*times)), ..record }
         }
         Event::Usable { item, trouble: Some(problem) } => {
-            let record = plain("usable", Debug, "cannot be held here").with_item(config, *item);
+            let record = plain("usable", Debug, "item is unusable on this server").with_item(config, *item);
             Record { on: Some(false), error: Some(problem.clone()), ..record }
         }
         Event::Usable { item, trouble: None } => Record {
             on: Some(true),
-            ..plain("usable", Info, "can be held here again").with_item(config, *item)
+            ..plain("usable", Info, "item is usable on this server again").with_item(config, *item)
         },
         Event::Returning { item, after } => {
-            let record = plain("returning", Debug, "recovered: can be held here again after the hold-down")
+            let record = plain("returning", Debug, "fault cleared: item is usable after the hold-down")
                 .with_item(config, *item);
             Record { after_ms: Some(fractional_millis(*after)), ..record }
         }
         Event::Lease { item, held } => {
-            let text = if *held {
-                "lease acquired: the item may be held here"
-            } else {
-                "lease ended: the item may not be held here"
-            };
+            let text = if *held { "lease acquired" } else { "lease ended" };
             Record { on: Some(*held), ..plain("lease", Debug, text).with_item(config, *item) }
         }
         Event::Unclean { server, item, unclean } => {
             let record = if *unclean {
                 let name = &config.systems[item.system].items[item.item].name;
                 let text = format!(
-                    "item may still be on that server, so no other server takes it; make sure that it is \
+                    "item may still be active on the member, so failover is blocked; make sure that it is \
                      released, then run: flip confirm-released {name}"
                 );
                 plain("unclean", Error, text)
             } else {
-                plain("unclean", Info, "item is released there")
+                plain("unclean", Info, "item is confirmed as released")
             };
             Record { on: Some(*unclean), ..record.with_item(config, *item).with_server(config, *server) }
         }
@@ -288,7 +287,7 @@ fn item_record(event: &Event, config: &Config) -> Record {
             // Further failures of an unhealthy check are logged at debug level only.
             let level = if failures <= fall { Warning } else { Debug };
             let what = if *failures == 0 {
-                "health check was inconclusive: its last result still counts"
+                "health check was inconclusive: keeping the previous result"
             } else {
                 "health check failed"
             };
@@ -309,14 +308,14 @@ fn item_record(event: &Event, config: &Config) -> Record {
 fn catalog_record(event: &Event, config: &Config) -> Record {
     match event {
         Event::CatalogFile { version, from, ended } => {
-            let text = "this version of the config file applies to all servers now";
+            let text = "config file version now applies to all servers";
             let record = plain("catalog_file", Info, text);
             let by = from.map(|server| config.servers[server].id.clone());
             Record { version: Some(*version), by, ended: ended.clone(), ..record }
         }
         Event::CatalogConflict { server, version } => {
-            let text = "has a config file with the same `version` but different content; raise `version` in the \
-                        right one and run `flip reload` there";
+            let text = "member has a config file with the same `version` but different content; increase \
+                        `version` in the correct file and run `flip reload` on that server";
             let record = plain("catalog_conflict", Error, text).with_server(config, *server);
             Record { version: Some(*version), ..record }
         }
@@ -336,12 +335,10 @@ fn catalog_record(event: &Event, config: &Config) -> Record {
 fn network_record(event: &Event, config: &Config) -> Record {
     match event {
         Event::Reannounced { item } => plain("reannounced", Info, "announced again").with_item(config, *item),
-        Event::Kept { item } => {
-            plain("kept", Info, "item stays here; another server also held it for a while")
-                .with_item(config, *item)
-        }
+        Event::Kept { item } => plain("kept", Info, "keeping the item: another server held it temporarily")
+            .with_item(config, *item),
         Event::Confirmed { item, by } => {
-            let record = plain("confirmed", Info, "announced, and confirmed").with_item(config, *item);
+            let record = plain("confirmed", Info, "announcement confirmed").with_item(config, *item);
             Record { by: Some(config.servers[*by].id.clone()), ..record }
         }
         Event::AnsweredByOther { item, by, mac } => {
@@ -352,7 +349,7 @@ fn network_record(event: &Event, config: &Config) -> Record {
         Event::SameMac { item, with } => {
             let (level, text) = match with {
                 Some(_) => (Warning, "another host has the MAC address of this item"),
-                None => (Info, "no other host has the MAC address of this item any more"),
+                None => (Info, "MAC address conflict resolved"),
             };
             let record = plain("same_mac", level, text).with_item(config, *item);
             Record { on: Some(with.is_some()), error: with.clone(), ..record }
@@ -369,9 +366,9 @@ fn network_record(event: &Event, config: &Config) -> Record {
         }
         Event::Conflict { item, with, give_up } => {
             let text = if *give_up {
-                "address conflict: a host outside the cluster uses it, too; it is released here"
+                "address conflict with a host outside the cluster: releasing the address"
             } else {
-                "address conflict: a host outside the cluster uses it, too; it is announced again"
+                "address conflict with a host outside the cluster: announced again"
             };
             let record = plain("conflict", Error, text).with_item(config, *item);
             Record { on: Some(*give_up), mac: Some(with.clone()), ..record }
@@ -409,7 +406,7 @@ fn process_record(event: &Event) -> Record {
         Event::KeysChanged { ids, active } => {
             let others = ids.iter().filter(|id| *id != active);
             let keys = std::iter::once(active).chain(others).map(|id| format!("{id:02x}")).collect();
-            Record { keys, ..plain("keys_changed", Info, "keys changed: the first one is in use") }
+            Record { keys, ..plain("keys_changed", Info, "keys changed: the first listed key is in use") }
         }
         Event::Refused { from, why } => Record {
             address: Some(from.to_string()),
@@ -427,12 +424,12 @@ fn describe_isolation_policy(config: &Config) -> &'static str {
         items.any(|item| item.policy.isolated == policy)
     };
     match (any(IsolationPolicy::Drop), any(IsolationPolicy::Take)) {
-        (false, false) => "keeps what it holds, takes nothing",
-        (true, false) => "releases items with \"isolated\": \"drop\", keeps others, takes nothing",
+        (false, false) => "keeping current items, taking over none",
+        (true, false) => "releasing items with \"isolated\": \"drop\", keeping the rest, taking over none",
         (false, true) => {
-            "keeps what it holds, takes items with \"isolated\": \"take\" that no reachable server holds"
+            "keeping current items, taking over \"isolated\": \"take\" items that no reachable server holds"
         }
-        (true, true) => "each item follows its \"isolated\": keep, take or drop",
+        (true, true) => "applying the \"isolated\" policy of each item: keep, take or drop",
     }
 }
 

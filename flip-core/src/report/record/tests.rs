@@ -176,7 +176,7 @@ fn names_instead_of_positions_and_numbers_with_units() {
         ),
         (
             Event::CaseClosed { server: 1, after: Duration::from_nanos(1_234_567_499) },
-            "case closed: the member answers server=b after_ms=1234.567",
+            "suspicion cleared: member is responding server=b after_ms=1234.567",
         ),
         (
             Event::Item { item, from: ItemState::Acquiring, to: ItemState::Active, reason: Reason::HookDone },
@@ -184,12 +184,12 @@ fn names_instead_of_positions_and_numbers_with_units() {
         ),
         (
             Event::Usable { item, trouble: Some("eth0 has no carrier".into()) },
-            "cannot be held here system=test item=1 \
+            "item is unusable on this server system=test item=1 \
              error=\"eth0 has no carrier\" on=false",
         ),
         (
             Event::KeysChanged { ids: vec![1, 0xab], active: 0xab },
-            "keys changed: the first one is in use keys=ab,01",
+            "keys changed: the first listed key is in use keys=ab,01",
         ),
     ];
     for (event, expected) in table {

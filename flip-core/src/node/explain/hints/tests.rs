@@ -30,8 +30,9 @@ fn with_two_of_three_dead_it_is_clear_what_is_lost_and_what_to_do() {
     let y = &shown.items[1];
     assert_eq!((&y.item[..], y.holders.len(), &y.silent_on[..]), ("y", 0, &["b".to_owned()][..]));
     assert!(shown.problems().any(|problem| problem == "y was on b, which does not answer"));
-    let expected = "no quorum: 1 of 3 voters is up, and 2 are needed; b and c do not answer. y was held there, and \
-                    probably went down with them. Start them, or fix the network. If b and c are gone for good, run \
+    let expected = "no quorum: 1 of 3 voters is up, and 2 are needed; b and c do not answer. y was active on \
+                    unreachable servers, and may be down. Start them, or fix the network. \
+                    If b and c are permanently gone, run \
                     `flip server remove b c --force`. Changes that only they had saved are lost then";
     assert_eq!(shown.hints, [expected]);
     assert_eq!(commands(&shown), ["flip server remove b c --force"]);
@@ -50,8 +51,8 @@ fn an_item_that_only_a_dead_server_may_have_is_named() {
     cluster.kill(2);
     cluster.run(SECOND * 5);
     let shown = status(&cluster, 0);
-    let expected = "x is active nowhere: the config allows it only on c, and that server is down. Start it. If c is gone for \
-                    good, run `flip server remove c`";
+    let expected = "x is active nowhere: the config allows it only on c, and that server is down. Start it. If c is permanently \
+                    gone, run `flip server remove c`";
     assert_eq!(shown.hints, [expected]);
     cluster
         .answer(0, r#"[{"change_item": {"system": "job", "item": "x", "change": {"servers": null}}}]"#)
@@ -70,7 +71,7 @@ fn a_server_that_was_stopped_and_forgotten_is_a_problem() {
     assert!(status(&cluster, 0).healthy(), "{:?}", status(&cluster, 0).problems().next());
     cluster.run(SECOND * 60 * 15);
     let problems: Vec<_> = status(&cluster, 0).problems().collect();
-    let forgotten = "(b: stopped over 15 minutes ago; run there: systemctl enable --now flip)";
+    let forgotten = "(b: stopped over 15 minutes ago; on that server, run: systemctl enable --now flip)";
     assert!(problems.iter().any(|problem| problem.contains(forgotten)), "{problems:?}");
 }
 

@@ -45,6 +45,7 @@ use crate::base::limits;
 use crate::base::time::Time;
 use crate::config::index_map::IndexMap;
 use crate::config::{Check, Config, SystemKind, WhenAllFail};
+use crate::node::channel::ctx::Ctx;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
 
@@ -179,19 +180,11 @@ impl HealthChecks {
         config: &Config,
         now: Time,
     ) -> (Vec<Option<usize>>, Vec<usize>) {
-        let Self {
-            trackers: old_trackers,
-            systems: _,
-            items: _,
-            running,
-            waiting,
-            next_id,
-            has_checks: _,
-            warming_up,
-        } = std::mem::replace(self, Self::new(config, now));
+        let Self { trackers, systems: _, items: _, running, waiting, next_id, has_checks: _, warming_up } =
+            std::mem::replace(self, Self::new(config, now));
         let mut fresh: BTreeSet<_> = (0..self.trackers.len()).collect();
-        let mut moved = Vec::with_capacity(old_trackers.len());
-        for tracker in old_trackers {
+        let mut moved = Vec::with_capacity(trackers.len());
+        for tracker in trackers {
             let CheckRef { system, item, .. } = tracker.at;
             let range = match item {
                 None => to.system(system).map(|system| self.systems[system].clone()),
@@ -240,22 +233,12 @@ impl HealthChecks {
     }
 
     /// Returns the items for which this node is not fit, by their health checks.
-    pub(crate) fn unfit(&self, config: &Config) -> BTreeMap<ItemId, Fitness> {
-        let mut unfit = BTreeMap::new();
+    pub(crate) fn unfit(&self, cx: &Ctx) -> BTreeMap<ItemId, Fitness> {
         if self.trackers.is_empty() {
-            return unfit;
+            return BTreeMap::new();
         }
-        for (system, spec) in config.systems.iter().enumerate() {
-            for (item, spec) in spec.items.iter().enumerate() {
-                match self.fitness(ItemRef { system, item }) {
-                    Fitness::Fit => {}
-                    fitness => {
-                        unfit.insert(spec.id, fitness);
-                    }
-                }
-            }
-        }
-        unfit
+        let all = cx.item_refs().map(|at| (cx.item_id(at), self.fitness(at)));
+        all.filter(|(_, fitness)| *fitness != Fitness::Fit).collect()
     }
 }
 
@@ -296,15 +279,12 @@ impl Items {
         facts.unfit.get(&base.cx.item_id(at)).copied().unwrap_or_default()
     }
 
-    /// Returns whether a server has an item or is about to have it, by its own facts.
-    pub(crate) fn holds_or_acquires(&self, base: &LowerLayers, server: usize, at: ItemRef) -> bool {
-        let state = if server == base.cx.config.me {
-            Some(self.item_state(at).0)
-        } else {
-            let id = base.cx.item_id(at);
-            base.gossip.published_state(&base.members, server, id).map(|(state, _)| state)
-        };
-        matches!(state, Some(ItemState::Active | ItemState::Acquiring))
+    /// Returns the state of an item on a server: the local state, or the one that the server published.
+    pub(crate) fn state_on(&self, base: &LowerLayers, server: usize, at: ItemRef) -> ItemState {
+        if server == base.cx.config.me {
+            return self.item_state(at).0;
+        }
+        base.published_state(server, at).unwrap_or(ItemState::Standby)
     }
 
     /// Returns whether another server to which an item belongs has published that it is fit for it.
@@ -322,11 +302,10 @@ impl Items {
     /// Returns whether another server that is fit has an item or gets it.
     pub(crate) fn is_placed_on_fit_peer(&self, base: &LowerLayers, at: ItemRef) -> bool {
         let me = base.cx.config.me;
+        let is_fit_peer =
+            |server: &usize| *server != me && self.fitness_on(base, *server, at) == Fitness::Fit;
         base.cx.config.systems[at.system].kind == SystemKind::Shard
-            && self
-                .assigned_holders(base, at)
-                .iter()
-                .any(|server| *server != me && self.fitness_on(base, *server, at) == Fitness::Fit)
+            && self.assigned_holders(base, at).iter().any(is_fit_peer)
     }
 
     /// Returns whether another server has published that it is fit for an item. A server that has

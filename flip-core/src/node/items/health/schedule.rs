@@ -1,4 +1,7 @@
-//! The schedule of the health checks, and the evaluation of their results.
+//! Runs the health checks and counts their results; the parent module describes the rules.
+//!
+//! A check is identified by its index in `HealthChecks::trackers`, and has one timer: it starts the next
+//! run, or times out the current one. The driver executes a run and reports to [`Items::on_check_done`].
 
 use std::time::Duration;
 
@@ -67,14 +70,12 @@ impl Items {
     /// Returns whether a check cannot succeed here, because its item is not active here.
     fn check_needs_absent_item(&self, index: usize) -> bool {
         let tracker = &self.health.trackers[index];
-        let system = tracker.at.system;
-        tracker
-            .required_item
-            .is_some_and(|item| self.item_state(ItemRef { system, item }).0 != ItemState::Active)
+        let Some(item) = tracker.required_item else { return false };
+        self.item_state(ItemRef { system: tracker.at.system, item }).0 != ItemState::Active
     }
 
-    /// Skips such a check and counts it as healthy. If this server has had the item and failed,
-    /// another one keeps it for a while.
+    /// Skips a check whose item is not active here, and counts it as healthy. Exception: if the check
+    /// failed here recently, a fit peer keeps the item for now.
     fn skip_check(&mut self, base: &mut LowerLayers, index: usize) {
         let tracker = &mut self.health.trackers[index];
         base.cx.timers.set(NodeTimer::Check(index), base.cx.now + tracker.spec.interval);
@@ -224,10 +225,9 @@ impl Items {
                 && base.cx.now < since + wait
                 && self.items_of_check(base, index).all(|at| self.is_placed_on_fit_peer(base, at))
             {
-                let why = format!(
-                    "it succeeds again, but {why}: it counts as healthy after {} s without a failure",
-                    wait.as_secs()
-                );
+                let secs = wait.as_secs();
+                let why =
+                    format!("check is passing again, but {why}: healthy after {secs} s without a failure");
                 self.health.trackers[index].error = Some((why, since));
                 return;
             }
@@ -241,7 +241,7 @@ impl Items {
         let tracker = &self.health.trackers[index];
         let wait = tracker.hold_down(base.cx.config.timing.mature, base.cx.now);
         if !wait.is_zero() {
-            return Some((wait, format!("has failed {} times lately", tracker.flaps.0)));
+            return Some((wait, format!("has failed {} times recently", tracker.flaps.0)));
         }
         let has_moved = self.items_of_check(base, index).any(|at| self.has_unrecorded_stay(base, at));
         has_moved.then(|| (limits::CHECK_HOLD_DOWN_PERIOD, "another server has just taken over".to_owned()))
@@ -254,11 +254,8 @@ impl Items {
         let ends = |index: usize| {
             Some(self.health.trackers[index].recovering_since? + self.recovery_hold_down(base, index)?.0)
         };
-        (0..self.health.trackers.len())
-            .filter_map(ends)
-            .filter(|end| *end > now)
-            .map(|end| end.since(now))
-            .max()
+        let last = (0..self.health.trackers.len()).filter_map(ends).max()?;
+        (last > now).then(|| last.since(now))
     }
 
     /// If no other server may have the item, stops waiting for things that are no evidence against

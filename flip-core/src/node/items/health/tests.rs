@@ -315,7 +315,7 @@ fn a_flapping_service_keeps_its_item_away() {
     }
     assert_eq!((arrivals(&cluster), cluster.holders()), (2, vec![1]), "at the start, and once more");
     let own = &cluster.nodes[0].status(cluster.now).items[0].checks[0];
-    assert!(own.error.as_ref().is_some_and(|why| why.contains("it succeeds again")), "{own:?}");
+    assert!(own.error.as_ref().is_some_and(|why| why.contains("passing again")), "{own:?}");
 
     // It comes back at once if no other server is fit.
     cluster.answers = vec![CheckAnswer::Well, CheckAnswer::Sick, CheckAnswer::Sick];
@@ -344,7 +344,7 @@ fn where_all_fail_nobody_holds_it_unless_the_config_says_keep() {
         let status = cluster.nodes[2].status(cluster.now);
         assert_eq!(status.items[0].unhealthy_on, ["a", "b", "c"]);
         let problem = if keeps {
-            "0 is unhealthy on b, which has it"
+            "0 is active but unhealthy on b"
         } else {
             "0 is active nowhere: unhealthy on a, b and c"
         };

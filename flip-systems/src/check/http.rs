@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use flip_core::CheckFault;
-use flip_core::config::checks::{CheckTls, HttpCheck};
+use flip_core::config::checks::{CheckEndpoint, CheckTls, HttpCheck};
 use hyper::Response;
 use hyper::header::{HeaderValue, USER_AGENT};
 use rustls::ClientConfig;
@@ -46,11 +46,9 @@ fn tls_config(tls: &CheckTls) -> Result<ClientConfig, String> {
 
 fn host_header(check: &HttpCheck) -> String {
     let default_port = if check.tls.is_some() { 443 } else { 80 };
-    let host = match check.to.host.contains(':') {
-        true => format!("[{}]", check.to.host),
-        false => check.to.host.clone(),
-    };
-    if check.to.port == default_port { host } else { format!("{host}:{}", check.to.port) }
+    let CheckEndpoint { host, port } = &check.to;
+    let host = if host.contains(':') { format!("[{host}]") } else { host.clone() };
+    if *port == default_port { host } else { format!("{host}:{port}") }
 }
 
 async fn verify_response(check: &HttpCheck, response: Response<ResponseBody>) -> Result<(), String> {
@@ -60,25 +58,25 @@ async fn verify_response(check: &HttpCheck, response: Response<ResponseBody>) ->
             if from == to { from.to_string() } else { format!("{from} to {to}") }
         };
         let expected: Vec<_> = check.status.iter().map(range).collect();
-        return Err(format!("answered {code}, expected {}", expected.join(" or ")));
+        return Err(format!("HTTP status {code}, expected {}", expected.join(" or ")));
     }
     if check.body_equals.is_none() && check.body_contains.is_none() {
         return Ok(());
     }
     let body = http::read_body(response.into_body(), MAX_BODY_LEN).await?;
-    let body_start = || {
-        let text = String::from_utf8_lossy(&body);
-        one_line(&text.chars().take(60).collect::<String>())
-    };
+    let body_start = || one_line(&String::from_utf8_lossy(&body).chars().take(60).collect::<String>());
     if let Some(expected) = &check.body_equals
         && body != expected.as_bytes()
     {
-        return Err(format!("the body is not what was expected; it begins with \"{}\"", body_start()));
+        return Err(format!("unexpected response body, starting with \"{}\"", body_start()));
     }
     if let Some(part) = &check.body_contains
         && !body.windows(part.len()).any(|window| window == part.as_bytes())
     {
-        return Err(format!("the body does not contain \"{part}\"; it begins with \"{}\"", body_start()));
+        return Err(format!(
+            "the response body does not contain \"{part}\"; it starts with \"{}\"",
+            body_start()
+        ));
     }
     Ok(())
 }

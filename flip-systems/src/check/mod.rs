@@ -53,20 +53,18 @@ impl Checks {
     pub fn new(config: Arc<Config>, scripts: Option<Arc<dyn Scripts>>) -> Result<Self, String> {
         let missing_feature = |kind: &CheckKind| match kind {
             CheckKind::Lua { .. } if scripts.is_none() => {
-                Some("a check of type \"lua\", and this program runs no scripts: use \"exec\"")
+                Some("a check of type \"lua\", but this program does not support scripts: use \"exec\"")
             }
             CheckKind::Http(_) | CheckKind::Postgres { .. } | CheckKind::Pgbouncer { .. }
                 if !cfg!(feature = "checks") =>
             {
-                Some("a check that needs the feature `checks`: build this program with it")
+                Some("a check that requires the feature `checks`: rebuild this program with that feature")
             }
             _ => None,
         };
         for system in &config.systems {
-            let item_checks = system.items.iter().flat_map(|item| &item.checks);
-            if let Some(what) =
-                system.checks.iter().chain(item_checks).find_map(|check| missing_feature(&check.kind))
-            {
+            let mut checks = system.checks.iter().chain(system.items.iter().flat_map(|item| &item.checks));
+            if let Some(what) = checks.find_map(|check| missing_feature(&check.kind)) {
                 return Err(format!("system `{}` has {what}", system.name));
             }
         }
@@ -113,7 +111,7 @@ impl Checks {
             }
             CheckKind::Lua { script } => match &self.scripts {
                 Some(scripts) => Ok(scripts.check(script, call.check, call.timeout).await?),
-                None => Err("this program runs no scripts".to_owned().into()),
+                None => Err("this program does not support scripts".to_owned().into()),
             },
             #[cfg(feature = "checks")]
             CheckKind::Postgres { login, query, role } => {

@@ -13,7 +13,7 @@ const NONCE: u16 = 1;
 pub(super) async fn probe(ip: IpAddr) -> Result<(), String> {
     let socket = Witness::open(ip).map_err(|error| match error.kind() {
         io::ErrorKind::PermissionDenied => {
-            "cannot open an ICMP socket: give flip CAP_NET_RAW, or allow ping sockets to its group \
+            "cannot open an ICMP socket: grant flip CAP_NET_RAW, or allow ping sockets for its group \
              (sysctl net.ipv4.ping_group_range)"
                 .to_owned()
         }

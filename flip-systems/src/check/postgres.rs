@@ -7,20 +7,20 @@ use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::task::{Context, Poll};
+
 use std::time::Duration;
 
 use flip_core::CheckFault;
 use flip_core::config::checks::{CheckEndpoint, DatabaseLogin, DatabaseTlsMode, PostgresRole};
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixStream;
-use tokio::task::JoinHandle;
+use tokio::task::JoinSet;
 use tokio_postgres::config::SslMode;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::tls::{ChannelBinding, TlsConnect, TlsStream};
-use tokio_postgres::{CancelToken, Client, NoTls, SimpleQueryMessage, SimpleQueryRow};
+use tokio_postgres::{CancelToken, Client, Config, NoTls, SimpleQueryMessage, SimpleQueryRow};
 use tokio_rustls::TlsConnector;
 
 use super::tcp;
@@ -34,8 +34,6 @@ const CANCEL_TIMEOUT: Duration = Duration::from_secs(1);
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(200);
 /// How long pgbouncer may take to accept or refuse the first client of a database.
 const FIRST_CLIENT_TIMEOUT: Duration = Duration::from_secs(1);
-/// The beginning of every login error.
-const LOGIN_ERROR_PREFIX: &str = "cannot log in: ";
 
 /// A connection, over TCP or a Unix socket.
 trait AsyncStream: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -43,7 +41,7 @@ trait AsyncStream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> AsyncStream for T {}
 
 /// A connection, plain or wrapped in TLS.
-struct PostgresStream(Box<dyn AsyncStream>);
+type PostgresStream<'a> = Box<dyn AsyncStream + 'a>;
 
 /// How to reach a server. It is used to run a query, and again to cancel it.
 #[derive(Clone)]
@@ -75,19 +73,16 @@ impl PostgresConnector {
         Ok(Self { login: login.clone(), source, tls })
     }
 
-    async fn connect(&self) -> Result<PostgresStream, CheckFault> {
+    async fn connect(&self) -> Result<PostgresStream<'static>, CheckFault> {
         let DatabaseLogin { host, port, .. } = &self.login;
         if host.starts_with('/') {
             let path = format!("{host}/.s.PGSQL.{port}");
             let connected = UnixStream::connect(&path).await;
-            let refused = |error| format!("{LOGIN_ERROR_PREFIX}{path}: {}", describe_os_error(&error));
-            return Ok(PostgresStream(Box::new(connected.map_err(refused)?)));
+            let stream = connected.map_err(|error| format!("{path}: {}", describe_os_error(&error)))?;
+            return Ok(Box::new(stream));
         }
         let to = CheckEndpoint { host: host.clone(), port: *port };
-        let opened = tcp::open(&to, self.source).await;
-        Ok(PostgresStream(Box::new(
-            opened.map_err(|fault| fault.map(|why| format!("{LOGIN_ERROR_PREFIX}{why}")))?,
-        )))
+        Ok(Box::new(tcp::open(&to, self.source).await?))
     }
 
     fn ssl_mode(&self) -> SslMode {
@@ -131,47 +126,23 @@ struct PostgresTls {
     started: Arc<AtomicBool>,
 }
 
-impl TlsConnect<PostgresStream> for PostgresTls {
-    type Stream = PostgresStream;
+impl<'a> TlsConnect<PostgresStream<'a>> for PostgresTls {
+    type Stream = PostgresStream<'a>;
     type Error = io::Error;
-    type Future = Pin<Box<dyn Future<Output = io::Result<PostgresStream>> + Send>>;
+    type Future = Pin<Box<dyn Future<Output = io::Result<PostgresStream<'a>>> + Send + 'a>>;
 
-    fn connect(self, stream: PostgresStream) -> Self::Future {
+    fn connect(self, stream: PostgresStream<'a>) -> Self::Future {
         self.started.store(true, Relaxed);
         let connected = TlsConnector::from(self.client).connect(self.server, stream);
         Box::pin(async move {
             let stream =
                 connected.await.map_err(|error| io::Error::new(error.kind(), tls::explain(&error)))?;
-            Ok(PostgresStream(Box::new(stream)))
+            Ok(Box::new(stream) as PostgresStream<'a>)
         })
     }
 }
 
-impl AsyncRead for PostgresStream {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_read(cx, buffer)
-    }
-}
-
-impl AsyncWrite for PostgresStream {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_write(cx, data)
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_flush(cx)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_shutdown(cx)
-    }
-}
-
-impl TlsStream for PostgresStream {
+impl TlsStream for PostgresStream<'_> {
     /// Returns none: SCRAM proves passwords without channel binding, and libpq does the same when
     /// the certificate is verified.
     fn channel_binding(&self) -> ChannelBinding {
@@ -182,17 +153,9 @@ impl TlsStream for PostgresStream {
 /// A session for one run of a check. Dropping it closes the connection and cancels its query.
 struct PostgresSession {
     client: Client,
-    connection: ConnectionTask,
+    /// The one task that reads and writes for the session. Dropping the set aborts it.
+    connection: JoinSet<()>,
     running: RunningQuery,
-}
-
-/// The task that reads and writes for a session.
-struct ConnectionTask(JoinHandle<()>);
-
-impl Drop for ConnectionTask {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
 }
 
 /// The query that the server is working on for a session.
@@ -217,7 +180,7 @@ impl Drop for RunningQuery {
 impl PostgresSession {
     async fn open(login: &DatabaseLogin, source: Option<IpAddr>) -> Result<Self, CheckFault> {
         let connector = PostgresConnector::new(login, source).await?;
-        let mut config = tokio_postgres::Config::new();
+        let mut config = Config::new();
         config.user(&login.user).dbname(&login.database).application_name("flip");
         if let Some(file) = &login.password_file {
             let path = file.clone();
@@ -227,27 +190,24 @@ impl PostgresSession {
             })?;
             config.password(content.trim_ascii());
         }
-        let error = match Self::log_in(connector.clone(), &mut config).await {
-            Err(error) if connector.may_fall_back() => error,
-            result => return result,
-        };
-        let error = error.text();
-        Self::log_in(connector.without_tls(), &mut config).await.map_err(|second| {
-            second.map(|second| {
-                let second = second.strip_prefix(LOGIN_ERROR_PREFIX).unwrap_or(&second);
-                if error.ends_with(second) { error } else { format!("{error}; without TLS: {second}") }
-            })
-        })
+        let mut result = Self::log_in(connector.clone(), &mut config).await;
+        if let Err(fault) = &result
+            && connector.may_fall_back()
+        {
+            let first = fault.clone().text();
+            let both =
+                |second| if first == second { first } else { format!("{first}; without TLS: {second}") };
+            result =
+                Self::log_in(connector.without_tls(), &mut config).await.map_err(|fault| fault.map(both));
+        }
+        result.map_err(|fault| fault.map(|why| format!("cannot log in: {why}")))
     }
 
-    async fn log_in(
-        connector: PostgresConnector,
-        config: &mut tokio_postgres::Config,
-    ) -> Result<Self, CheckFault> {
+    async fn log_in(connector: PostgresConnector, config: &mut Config) -> Result<Self, CheckFault> {
         config.ssl_mode(connector.ssl_mode());
         let stream = connector.connect().await?;
         let failed = |error: tokio_postgres::Error| {
-            let why = format!("{LOGIN_ERROR_PREFIX}{}", describe(&error));
+            let why = describe(&error);
             // A server at its connection limit still works for its existing clients.
             match error.code() == Some(&SqlState::TOO_MANY_CONNECTIONS) {
                 true => CheckFault::NotAsked(why),
@@ -255,18 +215,17 @@ impl PostgresSession {
             }
         };
         // The client also gets the errors of the connection.
-        let (client, connection) = match connector.tls.clone() {
-            None => {
-                let (client, connection) = config.connect_raw(stream, NoTls).await.map_err(failed)?;
-                (client, tokio::spawn(async move { drop(connection.await) }))
-            }
-            Some(tls) => {
-                let (client, connection) = config.connect_raw(stream, tls).await.map_err(failed)?;
-                (client, tokio::spawn(async move { drop(connection.await) }))
-            }
+        let mut task = JoinSet::new();
+        let client = if let Some(tls) = connector.tls.clone() {
+            let (client, connection) = config.connect_raw(stream, tls).await.map_err(failed)?;
+            task.spawn(async move { drop(connection.await) });
+            client
+        } else {
+            let (client, connection) = config.connect_raw(stream, NoTls).await.map_err(failed)?;
+            task.spawn(async move { drop(connection.await) });
+            client
         };
-        let running = RunningQuery { connector, cancel_token: None };
-        Ok(Self { client, connection: ConnectionTask(connection), running })
+        Ok(Self { client, connection: task, running: RunningQuery { connector, cancel_token: None } })
     }
 
     async fn rows(&mut self, query: &str) -> Result<Vec<SimpleQueryRow>, String> {
@@ -286,7 +245,7 @@ impl PostgresSession {
         let Self { client, mut connection, running: _running } = self;
         // The connection sends its Terminate message once the client is dropped.
         drop(client);
-        let _elapsed = tokio::time::timeout(CLOSE_TIMEOUT, &mut connection.0).await;
+        let _elapsed = tokio::time::timeout(CLOSE_TIMEOUT, connection.join_next()).await;
     }
 }
 
@@ -318,7 +277,7 @@ async fn check_role_and_query(
         let name =
             |role| PostgresRole::NAMES.iter().find(|(_, known)| *known == role).map_or("", |(name, _)| name);
         if found != expected {
-            let why = format!("it is a {}, expected a {}", name(found), name(expected));
+            let why = format!("the database is a {}, expected a {}", name(found), name(expected));
             return Err(CheckFault::OtherRole(why));
         }
     }
@@ -370,7 +329,7 @@ async fn check_pooler(
             }
         }
         if let Some(state) = paused_state(console, &version, pool).await? {
-            return Err(format!("pgbouncer is {state}, with all its databases"));
+            return Err(format!("pgbouncer is {state} for all databases"));
         }
     }
     if let Some(max_waiting) = max_waiting {
@@ -406,7 +365,8 @@ async fn paused_state(
     if waiting == 0 || sum(&pools, Some(pool), |column| column.starts_with("sv_")) > 0 {
         return Ok(None);
     }
-    // The console's own database cannot be paused: this changes nothing.
+    // The console's own database cannot be paused: this changes nothing. pgbouncer gives all console
+    // errors the same SQLSTATE (08P01), so only the text tells the reasons apart.
     let refused = console.rows("PAUSE pgbouncer").await.err().unwrap_or_default();
     Ok(refused.contains("already suspended/paused").then(|| "paused".to_owned()))
 }

@@ -44,10 +44,10 @@ pub(super) async fn open(to: &CheckEndpoint, source: Option<IpAddr>) -> Result<T
     Err(match (last_fault, source) {
         (Some(fault), None) => fault,
         (Some(fault), Some(source)) => fault.map(|why| format!("{why} (from {source})")),
-        (None, None) => CheckFault::NotAsked(format!("{} has no address", to.host)),
-        (None, Some(source)) => {
-            CheckFault::Failed(format!("{to} cannot be reached from {source}: one is IPv4, the other IPv6"))
-        }
+        (None, None) => CheckFault::NotAsked(format!("{} does not resolve to any address", to.host)),
+        (None, Some(source)) => CheckFault::Failed(format!(
+            "{to} cannot be reached from {source}: address family mismatch (IPv4 and IPv6)"
+        )),
     })
 }
 

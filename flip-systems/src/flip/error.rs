@@ -69,15 +69,15 @@ impl fmt::Display for Error {
             Self::File(why) | Self::Checks(why) => f.write_str(why),
             Self::Witness { addr, .. } => write!(
                 f,
-                "cannot open an ICMP socket to ping the witness {addr}; give flip CAP_NET_RAW, or allow ping \
-                 sockets to its group (sysctl net.ipv4.ping_group_range), or remove \"witness\" from the config"
+                "cannot open an ICMP socket to ping the witness {addr}; grant flip CAP_NET_RAW, or allow \
+                 ping sockets for its group (sysctl net.ipv4.ping_group_range), or remove \"witness\" from the config"
             ),
             Self::Kernel { doing, .. } => write!(f, "cannot {doing}"),
             Self::Observe(why) => write!(f, "cannot determine which items are on this server: {why}"),
             Self::Refused { id, other } => write!(
                 f,
-                "another daemon runs as server {id:?}, heard from {other}: stop that one, or start this one with \
-                 its own server id (--id); no item was taken here"
+                "server id {id:?} is already in use by the daemon at {other}: stop that daemon, or start \
+                 this daemon with a different server id (--id); no items were acquired"
             ),
             Self::Late => {
                 f.write_str("could not release all items in time: some may be left behind on this host")
@@ -107,12 +107,7 @@ impl std::error::Error for Error {
             Self::Listen { source, .. } | Self::Witness { source, .. } | Self::Kernel { source, .. } => {
                 Some(source)
             }
-            Self::File(_)
-            | Self::Config(_)
-            | Self::Checks(_)
-            | Self::Observe(_)
-            | Self::Refused { .. }
-            | Self::Late => None,
+            _ => None,
         }
     }
 }

@@ -1,4 +1,9 @@
-//! The loop that drives a node. It handles one input with all its outputs before it takes the next.
+//! The event loop that drives a node.
+//!
+//! The [`Node`] of flip-core is a state machine without I/O. This loop waits for sockets, timers and
+//! finished tasks (a [`Wakeup`]), passes each to the node as an [`Input`], and carries out the
+//! resulting [`Output`]s, such as sending a datagram or starting a hook. It handles one input with
+//! all its outputs before it takes the next. One pass through the loop is a *turn*.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::net::{IpAddr, SocketAddr};
@@ -15,7 +20,7 @@ use flip_core::view::Liveness;
 use flip_core::wire::filter::HeaderFilter;
 use flip_core::{CheckFault, Command, HookAction, HookCall, Input, Neighbour, Node, Output, Time};
 use tokio::net::TcpListener;
-use tokio::sync::{broadcast, mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 
 use super::alarm::Alarm;
 use super::handle::{CommandError, LifecycleRequest, LoopInbox, LoopRequest, NodeEvent, RequestOrigin};
@@ -45,6 +50,9 @@ const SHUTDOWN_MARGIN: Duration = Duration::from_secs(5);
 /// How old a status for a script may be. Many hooks may ask at once, and each new status costs the
 /// loop time.
 const STATUS_CACHE_TTL: Duration = Duration::from_millis(50);
+
+/// The channel for the result of an operator's or a script's command.
+type CommandReply = oneshot::Sender<Result<String, CommandError>>;
 
 /// The result of a hook, sent from its task to the loop.
 struct HookCompletion {
@@ -124,7 +132,7 @@ pub(super) struct EventLoop {
     stream_replies: HashMap<u64, oneshot::Sender<Vec<u8>>>,
     last_connection_id: u64,
     /// The callers that wait for `Output::Done` or `Output::Late`.
-    pending_commands: HashMap<u64, oneshot::Sender<Result<String, CommandError>>>,
+    pending_commands: HashMap<u64, CommandReply>,
     last_command_id: u64,
     /// The last status that was made for a script.
     cached_status: Option<(Time, Arc<Status>)>,
@@ -370,7 +378,7 @@ impl EventLoop {
             Wakeup::LookupDone(name, result) => {
                 match &result {
                     Err(why) if self.unresolved_names.insert(name.clone()) => {
-                        tracing::warn!("cannot find the address of {name}: {why}; trying again");
+                        tracing::warn!("cannot resolve {name}: {why}; retrying");
                     }
                     Ok(_) if self.unresolved_names.remove(&name) => tracing::info!("resolved {name}"),
                     _ => {}
@@ -408,7 +416,7 @@ impl EventLoop {
             self.handle_wakeup(done);
         }
         if let Ok(frame) = self.frames.1.try_recv() {
-            self.handle_wakeup(Wakeup::Frame(frame));
+            self.handle_frame(frame);
         }
     }
 
@@ -492,10 +500,11 @@ impl EventLoop {
             LoopRequest::RegisterCommand(item, registration, reply) => {
                 let handle = self.node.find(&item).and_then(|id| match registration.first {
                     Some(_) if !self.commands.has_first(id) => Err(format!(
-                        "{item} has no `first`: name a command, as in `flip run {item} -- COMMAND`"
+                        "{item} has no `first` commands: specify a command, as in `flip run {item} -- \
+                         COMMAND`"
                     )),
                     Some(_) if !registration.runs && self.commands.has_first_runner(id) => {
-                        Err(format!("another `flip run {item}` runs on this server"))
+                        Err(format!("`flip run {item}` is already running on this server"))
                     }
                     _ => Ok(self.commands.register(id, registration)),
                 });
@@ -543,12 +552,7 @@ impl EventLoop {
         }
     }
 
-    fn handle_command(
-        &mut self,
-        origin: RequestOrigin,
-        command: Command,
-        reply: oneshot::Sender<Result<String, CommandError>>,
-    ) {
+    fn handle_command(&mut self, origin: RequestOrigin, command: Command, reply: CommandReply) {
         match origin {
             RequestOrigin::Operator => tracing::info!("asked to {command}"),
             RequestOrigin::Script => tracing::debug!("a script asks to {command}"),
@@ -730,7 +734,7 @@ impl EventLoop {
                 biased;
                 result = run => result,
                 // Dropping the hook's future cancels it.
-                _ = cancelled => Err("cancelled: the lease of the item is expiring".to_owned()),
+                _ = cancelled => Err("hook cancelled: the item's lease is expiring".to_owned()),
             }
         });
     }
@@ -750,11 +754,13 @@ impl EventLoop {
         self.checks.adopt(&config);
         if config.witness != self.config.witness {
             self.witness = config.witness.map(Witness::open).transpose().unwrap_or_else(|error| {
-                    tracing::error!(%error, "cannot ping the new witness: the votes of this node do not count until it can"); None });
+                    tracing::error!(%error, "cannot ping the new witness: this node's votes are ignored meanwhile");
+                None
+            });
         }
         if config.my().addr != self.config.my().addr {
             let (old, new) = (self.config.my().addr, config.my().addr);
-            tracing::warn!(%old, %new, "this server's address has changed: restart the daemon, which still listens on the old one");
+            tracing::warn!(%old, %new, "this server's address has changed: restart the daemon to apply it");
         }
         self.inbox.set_config(&config);
         self.commands.configure(&config);
@@ -808,7 +814,7 @@ impl EventLoop {
         self.program.event(&event, &self.config, now);
         self.program.record(&event, &record, now);
         history.push(record);
-        let events: &broadcast::Sender<NodeEvent> = &self.inbox.events;
+        let events = &self.inbox.events;
         if events.receiver_count() > 0 {
             // The last receiver may have gone just now.
             let _ = events.send(NodeEvent { event, config: Arc::clone(&self.config) });

@@ -1,8 +1,13 @@
 //! Reading a config from disk: its file, the key file that it names, and the scripts next to it.
+//!
+//! flip-core parses and validates the text; this module does the I/O. [`read`] returns a
+//! [`ConfigBundle`] with everything that a node needs to start. Its [`ConfigFiles`] remembers the
+//! paths, so that `flip reload` can read them again ([`ConfigFiles::again`]).
 
 use std::fmt;
 use std::fs::Metadata;
-use std::io::ErrorKind;
+use std::io::{ErrorKind, Read as _};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use flip_core::catalog::{self, Catalog, FileLayer, LocalSettings, ResolvedScript};
@@ -172,9 +177,9 @@ fn read_config(
 ) -> Result<ConfigBundle, ReadError> {
     let text = reader(path).map_err(ReadError::File)?;
     trust::trust_owner_of(path);
-    let native: Vec<_> = registry.known().map(str::to_owned).collect();
+    let native_handlers: Vec<_> = registry.known().map(str::to_owned).collect();
     let source = ConfigSource { file: "", text: &text };
-    let names = script_names(&source, &native);
+    let script_names = script_names(&source, &native_handlers);
     let host_name = host_name();
     let id =
         id.map(str::to_owned).or_else(|| config::find_local_server(&source, &host_name, is_local_address));
@@ -186,15 +191,15 @@ fn read_config(
     let translated = path.is_file() && self::read_text(path).is_ok_and(|own| own != text);
     let dir = install_path.parent().unwrap_or(Path::new("")).to_owned();
     let path = path.to_owned();
-    let mut files = ConfigFiles {
+    let files = ConfigFiles {
         path,
         dir,
         reader,
         translated,
         id,
         host_name,
-        script_names: names,
-        native_handlers: native,
+        script_names,
+        native_handlers,
         text,
         key: None,
     };
@@ -203,23 +208,23 @@ fn read_config(
         None => None,
     };
     let key = key_file.as_ref().map(|(content, _)| content.as_slice());
-    let ParsedConfigFile { config, mut warnings, joining, members, scripts, known, file, local } =
-        files.load(key).map_err(ReadError::Config)?;
-    files.key = Some(config.key.clone());
+    let mut bundle = ConfigBundle { elsewhere, ..files.load(key).map_err(ReadError::Config)? };
+    bundle.files.key = Some(bundle.config.key.clone());
     if let Some((_, Some(message))) = &key_file {
-        let help = "chmod 600 the file, unless every member of the group may be trusted not to forge cluster messages";
+        let help = "run chmod 600 on the file, unless you trust all group members: the key allows forging \
+         cluster messages";
         let source = files.file();
         let source = files.source(&source);
-        warnings.push(ConfigProblem::at(&source, Severity::Warning, &["key_file"], message, Some(help)));
+        let warning = ConfigProblem::at(&source, Severity::Warning, &["key_file"], message, Some(help));
+        bundle.warnings.push(warning);
     }
-    warnings.extend(exposed_secret_warning(&files));
-    Ok(ConfigBundle { config, warnings, scripts, known, file, local, files, joining, members, elsewhere })
+    bundle.warnings.extend(exposed_secret_warning(&files));
+    Ok(bundle)
 }
 
 /// Warns about a secret in a config that every user of this host can read. It is not an error,
 /// because earlier releases accepted such a config.
 fn exposed_secret_warning(files: &ConfigFiles) -> Option<ConfigProblem> {
-    use std::os::unix::fs::PermissionsExt as _;
     let metadata = std::fs::metadata(&files.path).ok().filter(Metadata::is_file)?;
     let mode = Some(metadata.permissions().mode() & 0o777).filter(|mode| mode & 0o004 != 0)?;
     let file = files.file();
@@ -227,10 +232,10 @@ fn exposed_secret_warning(files: &ConfigFiles) -> Option<ConfigProblem> {
     let secrets = config::secret_paths(&source);
     let path: Vec<_> = secrets.first()?.iter().map(String::as_str).collect();
     let (secret, alternative) = match path[..] {
-        ["key"] => ("the key in it, and so forge messages of this cluster", ", or use `key_file`"),
-        _ => ("the password or token in it", ""),
+        ["key"] => ("the cluster key, which allows forging cluster messages", ", or use `key_file`"),
+        _ => ("a password or token", ""),
     };
-    let message = format!("everybody on this host can read this config (mode {mode:03o}) and {secret}");
+    let message = format!("the config is world-readable (mode {mode:03o}) and contains {secret}");
     let help = format!("chmod o-r {}{alternative}", files.path.display());
     Some(ConfigProblem::at(&source, Severity::Warning, &path, &message, Some(&help)))
 }
@@ -288,7 +293,7 @@ impl ConfigFiles {
             names.names.extend(others.collect::<Vec<_>>());
         }
         let files = Self { text, script_names: names, ..self.clone() };
-        let ParsedConfigFile { config, scripts, known, file, .. } =
+        let ConfigBundle { config, scripts, known, file, .. } =
             files.load(Some(&key)).map_err(error_lines)?;
         let other_key = is_key_known && self.key.as_ref() != Some(&config.key);
         let key_id = is_key_known.then(|| key_id(&config.key));
@@ -307,8 +312,7 @@ impl ConfigFiles {
     ) -> Result<Scripts, Vec<String>> {
         self.script_names = catalog::script_names(catalog, local);
         self.script_names.names.retain(|name| !self.native_handlers.contains(name));
-        let ParsedConfigFile { scripts, known, .. } =
-            self.load(Some(PLACEHOLDER_KEY)).map_err(error_lines)?;
+        let ConfigBundle { scripts, known, .. } = self.load(Some(PLACEHOLDER_KEY)).map_err(error_lines)?;
         *local = local.clone().with_scripts(known);
         Ok(scripts)
     }
@@ -329,23 +333,21 @@ impl ConfigFiles {
         self.dir.join(path)
     }
 
-    fn load(&self, key_file: Option<&[u8]>) -> Result<ParsedConfigFile, Vec<ConfigProblem>> {
+    fn load(&self, key_file: Option<&[u8]>) -> Result<ConfigBundle, Vec<ConfigProblem>> {
         let file = self.file();
         let dir = self.resolve_path(self.script_names.dir.as_deref().unwrap_or(DEFAULT_SCRIPTS_DIR));
         let mut scripts = Scripts::default();
         // Edits of the catalog, earlier or later ones, may name scripts that the file does not. So
         // all scripts of the directory are loaded.
-        let others = script::list(&dir).into_iter().filter(|name| {
-            let names = [&self.script_names.names, &self.native_handlers];
-            !names.iter().any(|names| names.contains(name))
-        });
+        let mut others = script::list(&dir);
+        others.retain(|name| !self.script_names.names.contains(name) && !self.native_handlers.contains(name));
         let names: Vec<_> = self.script_names.names.iter().cloned().chain(others).collect();
         let mut lookups = Vec::new();
         for name in &names {
             lookups.push(match load_script(&dir, name, &mut scripts) {
                 // Without the feature, the name can only be meant as a handler of this program.
                 ScriptLookup::Invalid(why) if !cfg!(feature = "lua") => ScriptLookup::Invalid(format!(
-                    "{why}; its handlers are {}",
+                    "{why}; available handlers: {}",
                     self.native_handlers.join(", ")
                 )),
                 lookup => lookup,
@@ -374,20 +376,9 @@ impl ConfigFiles {
         };
         let (file, local) = catalog::open(source.text, &config, &named_scripts);
         let known = named_scripts.iter().map(ResolvedScript::of).collect();
-        Ok(ParsedConfigFile { config, warnings, joining, members, scripts, known, file, local })
+        let (files, elsewhere) = (self.clone(), false);
+        Ok(ConfigBundle { config, warnings, scripts, known, file, local, files, joining, members, elsewhere })
     }
-}
-
-/// The result of loading a config's file.
-struct ParsedConfigFile {
-    config: Config,
-    warnings: Vec<ConfigProblem>,
-    joining: Option<Map<String, Value>>,
-    members: Vec<SeedAddress>,
-    scripts: Scripts,
-    known: Vec<ResolvedScript>,
-    file: FileLayer,
-    local: LocalSettings,
 }
 
 /// The content of the files when they are read again.
@@ -474,12 +465,12 @@ pub fn read_text(path: &Path) -> Result<String, String> {
 
 /// Returns the content of the key file, and a warning if its permissions are too open.
 fn read_key(path: &Path) -> Result<(Vec<u8>, Option<String>), String> {
-    use std::io::Read as _;
     let unreadable = |error: std::io::Error| {
         let path = path.display();
         let help = match error.kind() {
             ErrorKind::NotFound => format!(
-                "\n  help: copy it from another server of the cluster; on the first one, `flip keygen --out {path}` makes it"
+                "\n  help: copy it from another server of the cluster; on the first server, create it with \
+                 `flip keygen --out {path}`"
             ),
             ErrorKind::PermissionDenied => "\n  help: run this as root, or as the daemon's user".to_owned(),
             _ => String::new(),
@@ -489,7 +480,7 @@ fn read_key(path: &Path) -> Result<(Vec<u8>, Option<String>), String> {
     let file = std::fs::File::open(path).map_err(unreadable)?;
     let metadata = file.metadata().map_err(unreadable)?;
     if metadata.is_dir() {
-        return Err(format!("`key_file` is the folder {}: name the file in it", path.display()));
+        return Err(format!("`key_file` must be a file, but {} is a directory", path.display()));
     }
     let warning = check_mode(path, &metadata)?;
     let mut content = Vec::new();
@@ -500,16 +491,15 @@ fn read_key(path: &Path) -> Result<(Vec<u8>, Option<String>), String> {
 /// Refuses a key that every user of this host can read. A group may be allowed to read it on
 /// purpose (root:flip 0640), so this only returns a warning for that.
 fn check_mode(path: &Path, metadata: &Metadata) -> Result<Option<String>, String> {
-    use std::os::unix::fs::PermissionsExt as _;
     let mode = metadata.permissions().mode() & 0o777;
     let path = path.display();
     if mode & 0o004 != 0 {
         return Err(format!(
-            "everybody on this host can read the key file {path} (mode {mode:03o}), and so forge messages of this \
-             cluster; chmod 600 {path}"
+            "the key file {path} is world-readable (mode {mode:03o}), so any local user can forge cluster \
+             messages; run: chmod 600 {path}"
         ));
     }
-    Ok((mode & 0o040 != 0).then(|| format!("its group can read the key file {path} (mode {mode:03o})")))
+    Ok((mode & 0o040 != 0).then(|| format!("the key file {path} is group-readable (mode {mode:03o})")))
 }
 
 #[cfg(test)]

@@ -176,7 +176,7 @@ pub enum CommandError {
 impl fmt::Display for CommandError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Ended => f.write_str("the daemon is ending"),
+            Self::Ended => f.write_str("the daemon is shutting down"),
             Self::Refused(why) | Self::Late(why) => f.write_str(why),
         }
     }

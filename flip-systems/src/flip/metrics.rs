@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use flip_core::config::Config;
 use flip_core::event::{AbstainReason, CaseCause, Event, ItemState, Reason, Refusal};
-use flip_core::record::Record;
+use flip_core::record::{EventLevel, Record};
 use flip_core::status::{ExposureCause, MemberState};
 use flip_core::tally::{RTT_BUCKETS_US, RttHistogram};
 use flip_core::{HookAction, Node, Time};
@@ -131,7 +131,7 @@ impl Metrics {
         let metrics = Self {
             events: register(r, "events", "Events by kind and level, as flip events shows them"),
             verdicts: register(r, "verdicts", "Times a quorum declared a server down, by server"),
-            ballots: register(r, "ballots_cast", "Votes of this node that a server is down, by server"),
+            ballots: register(r, "ballots_cast", "Down votes cast by this node, by server"),
             abstained: register(
                 r,
                 "ballots_abstained",
@@ -145,12 +145,13 @@ impl Metrics {
             cases_closed: register(
                 r,
                 "cases_closed",
-                "Suspicions of a server failure (cases) that were closed, by outcome (refuted, verdict, left, replaced)",
+                "Suspicions of a server failure (cases) that were closed, by outcome (refuted, verdict, \
+                 left, replaced)",
             ),
             false_suspicions: register(
                 r,
                 "false_suspicions",
-                "Times this node voted that a server is down and the server then answered",
+                "False suspicions: servers that responded after this node voted them down",
             ),
             view_changes: register(r, "view_changes", "Changes of the set of live members"),
             moves: register(
@@ -159,21 +160,13 @@ impl Metrics {
                 "Item moves to or from this node that were started, by direction (in, out) and cause",
             ),
             hook_failures: register(r, "hook_failures", "Hooks that failed, by system and action"),
-            stalls: register(r, "stalls", "Times when this process was stopped, suspended or starved"),
+            stalls: register(r, "stalls", "Times this process was stopped, suspended or CPU-starved"),
             drifts: register(r, "drifts", "Items that were added or removed outside of flip"),
-            conflicts: register(
-                r,
-                "conflicts",
-                "Times when a host outside the cluster used an item of this node",
-            ),
-            check_failures: register(r, "check_failures", "Health checks that failed here, by system"),
+            conflicts: register(r, "conflicts", "Conflicts over an item with a host outside the cluster"),
+            check_failures: register(r, "check_failures", "Failed health checks on this node, by system"),
             datagrams_refused: register(r, "datagrams_refused", "Datagrams that were refused, by reason"),
             messages: register(r, "messages", "Messages by kind and direction (sent, received)"),
-            message_bytes: register(
-                r,
-                "message_bytes",
-                "Message bytes before encryption, by kind and direction",
-            ),
+            message_bytes: register(r, "message_bytes", "Plaintext message bytes, by kind and direction"),
             datagrams: register(r, "datagrams", "Datagrams by direction (sent, received)"),
             datagram_bytes: register(r, "datagram_bytes", "Bytes of datagrams by direction"),
             leases: register(
@@ -193,17 +186,13 @@ impl Metrics {
             items_exposed: register(
                 r,
                 "items_exposed",
-                "Items that no server could take if their holder died, by cause (trouble, \
+                "Items that no server could take over if their holder failed, by cause (trouble, \
                  operator, config)",
             ),
             quorum: register(r, "quorum_seen", "1 when this node sees a quorum, 0 when it is isolated"),
             voters_needed: register(r, "quorum_size", "Votes needed to declare a server down"),
             cases_open: register(r, "cases_open", "Open suspicions of a server failure (cases)"),
-            ballots_standing: register(
-                r,
-                "ballots_standing",
-                "Votes that a server is down, in all open cases",
-            ),
+            ballots_standing: register(r, "ballots_standing", "Down votes for currently suspected servers"),
             drained: register(r, "members_drained", "Servers that an operator drained"),
             config_differs: register(
                 r,
@@ -226,11 +215,7 @@ impl Metrics {
                 "config_info",
                 "Always 1; the label is the hash of the config that must be the same on all servers",
             ),
-            catalog_version: register(
-                r,
-                "catalog_version",
-                "Version of the config file on which the catalog is based",
-            ),
+            catalog_version: register(r, "catalog_version", "Config file version that the catalog uses"),
             catalog_edits: register(r, "catalog_edits", "Edit records in the catalog"),
             catalog_conflicts: register(
                 r,
@@ -306,10 +291,10 @@ impl Metrics {
         now: Time,
     ) -> Option<Duration> {
         let level = match record.level {
-            flip_core::record::EventLevel::Debug => "debug",
-            flip_core::record::EventLevel::Info => "info",
-            flip_core::record::EventLevel::Warning => "warning",
-            flip_core::record::EventLevel::Error => "error",
+            EventLevel::Debug => "debug",
+            EventLevel::Info => "info",
+            EventLevel::Warning => "warning",
+            EventLevel::Error => "error",
         };
         increment(&self.events, &[("kind", &record.kind), ("level", level)]);
         let server = record.server.as_deref().unwrap_or_default();
@@ -511,19 +496,13 @@ fn set_gauge(gauge: &Gauge, value: usize) {
 }
 
 /// The round trips as counted by the node.
-#[derive(Clone, Default)]
+#[derive(Clone, Debug, Default)]
 struct RoundTripHistogram(Arc<Mutex<RttHistogram>>);
 
 impl RoundTripHistogram {
     fn set(&self, round_trips: &RttHistogram) {
         // The value is replaced as a whole, so a panic leaves no partial one.
         *lock(&self.0) = round_trips.clone();
-    }
-}
-
-impl fmt::Debug for RoundTripHistogram {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("RoundTripHistogram")
     }
 }
 

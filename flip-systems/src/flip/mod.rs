@@ -65,7 +65,8 @@ use crate::lua::{Engine, LuaChecks};
 #[doc(hidden)]
 pub use crate::net::http::exchange as http_exchange;
 use crate::net::lookup::resolve_host;
-use crate::net::udp::{UdpPort, is_local_address};
+use crate::net::stream::listen_freebind;
+use crate::net::udp::{UdpPort, first_local_address, is_local_address};
 use crate::net::witness::Witness;
 use event_loop::{EventLoop, EventLoopSetup};
 use handle::LoopInbox;
@@ -351,12 +352,9 @@ impl Builder {
     #[cfg(feature = "lua")]
     pub fn scripts(mut self, scripts: crate::lua::Scripts) -> Result<Self, Error> {
         use crate::lua::EngineSetup;
-        let setup = EngineSetup {
-            host: Arc::new(self.handle.clone()),
-            account: false,
-            ..EngineSetup::of(&self.config, scripts)
-        };
-        let kernel = |source| Error::Kernel { doing: "start the threads of scripts", source };
+        let host = Arc::new(self.handle.clone());
+        let setup = EngineSetup { host, account: false, ..EngineSetup::of(&self.config, scripts) };
+        let kernel = |source| Error::Kernel { doing: "start the script threads", source };
         self.engine = Some(Arc::new(Engine::new(setup).map_err(kernel)?));
         Ok(self)
     }
@@ -447,7 +445,7 @@ impl Builder {
     /// If the config was not read by [`Flip::node`], [`Flip::from_text`] or [`Flip::from_file`].
     pub fn editable(mut self) -> Result<Self, Error> {
         let Some((file, local)) = self.parsed_config.take() else {
-            let why = "this node can only be editable if flip has read the text of its config";
+            let why = "an editable node must be built from a config file or config text";
             return Err(Error::File(why.to_owned()));
         };
         let startup =
@@ -473,11 +471,8 @@ impl Builder {
         let Some(host) = self.config.my().host.clone() else { return Ok(()) };
         let addresses = resolve_host(&host.name).await.unwrap_or_default();
         let Some(local) = addresses.into_iter().find(|ip| is_routable(ip) && is_local_address(*ip)) else {
-            let why = format!(
-                "{} does not resolve to an address of this host that other servers can reach",
-                host.name
-            );
-            return Err(Error::File(why));
+            let why = "does not resolve to an address of this host that other servers can reach";
+            return Err(Error::File(format!("{} {why}", host.name)));
         };
         let mut config = Config::clone(&self.config);
         ResolvedHosts::in_config(&config).at(local).apply(&mut config);
@@ -496,14 +491,10 @@ impl Builder {
             let addr = self.config.my().addr;
             // A server with several networks may start while the first one is down. It then binds
             // to that address with `IP_FREEBIND`.
-            let needs_freebind = crate::net::udp::first_local_address(self.config.my()) != addr.ip();
+            let needs_freebind = first_local_address(self.config.my()) != addr.ip();
             let port = if needs_freebind { UdpPort::bind_freebind(addr) } else { UdpPort::bind(addr) };
             let port = port.map_err(Error::Bind)?;
-            let listener = if needs_freebind {
-                crate::net::stream::listen_freebind(addr)
-            } else {
-                TcpListener::bind(addr).await
-            };
+            let listener = if needs_freebind { listen_freebind(addr) } else { TcpListener::bind(addr).await };
             let listener = listener.map_err(|source| Error::Listen { addr, source })?;
             self.ports = Some((port, listener));
         }
@@ -536,25 +527,9 @@ impl Builder {
     /// # Panics
     /// When [`Builder::generation`] was zero, which is reserved for "never seen".
     pub async fn start(self) -> Result<Flip, Error> {
-        let Self {
-            config,
-            mut registry,
-            engine,
-            mut checks,
-            program,
-            generation,
-            keys,
-            longest_lease,
-            commands_left,
-            retained_privileges,
-            flags,
-            catalog,
-            parsed_config: _,
-            ports,
-            handle,
-            inbox,
-        } = self.bind().await?;
-        if let Some(engine) = engine {
+        let builder = self.bind().await?;
+        let Self { config, mut registry, mut checks, program, ports, handle, inbox, .. } = builder;
+        if let Some(engine) = builder.engine {
             checks.get_or_insert_with(|| Arc::new(LuaChecks::new(Arc::clone(&engine), Arc::clone(&config))));
             registry.scripts(engine);
         }
@@ -562,7 +537,7 @@ impl Builder {
         let systems = Systems::open_with(&registry, &config).map_err(Error::Systems)?;
         for leftover in systems.leftovers() {
             let done = if leftover.adopted { "kept" } else { "removed" };
-            tracing::info!(what = leftover.what, done, "left behind by an earlier run");
+            tracing::info!(what = leftover.what, done, "found a resource left by a previous run");
         }
         let witness =
             config.witness.map(|addr| Witness::open(addr).map_err(|source| Error::Witness { addr, source }));
@@ -571,22 +546,23 @@ impl Builder {
         let mut seed = [0; 32];
         crate::linux::entropy::entropy(&mut seed)
             .map_err(|source| Error::Kernel { doing: "get random bytes", source })?;
-        let generation = generation.unwrap_or_else(clock::generation);
-        let mut node = Node::new(Arc::clone(&config), Start { generation, seed, keys }, clock::now());
+        let generation = builder.generation.unwrap_or_else(clock::generation);
+        let start = Start { generation, seed, keys: builder.keys };
+        let mut node = Node::new(Arc::clone(&config), start, clock::now());
         node.set_global(program.is_global());
-        if let Some(lease) = longest_lease {
+        if let Some(lease) = builder.longest_lease {
             node.set_longest_lease(lease);
         }
-        if commands_left {
+        if builder.commands_left {
             node.set_commands_left();
         }
-        if let Some(flags) = flags {
+        if let Some(flags) = builder.flags {
             node.set_flags(&flags);
         }
-        if let Some((catalog, local)) = catalog {
+        if let Some((catalog, local)) = builder.catalog {
             node.set_catalog(catalog, local);
         }
-        if let Some(kept) = retained_privileges {
+        if let Some(kept) = builder.retained_privileges {
             node.set_retained_privileges(kept);
         }
         let setup = EventLoopSetup {

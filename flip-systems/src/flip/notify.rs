@@ -188,23 +188,18 @@ impl ItemNotification {
         let Self { program, event, item, environment, timeout } = self;
         let args = [&program.args[..], &[event.to_owned(), item.clone()]].concat();
         let run = external::run(&program.path, &args, &environment, "");
-        let timeout_message = format!("{} took longer than {timeout:?} and was ended", program.path);
+        let timeout_message = format!("{} timed out after {timeout:?}", program.path);
         let error = match external::with_timeout(timeout, &timeout_message, run).await {
             Ok(Ok(None)) => return,
             Ok(Ok(Some(said))) => {
                 // A shell script that continues after a failed command still exits with 0, so this
                 // may be the only trace.
-                return tracing::info!(
-                    item,
-                    event,
-                    said,
-                    "the program under `notify` wrote to standard error"
-                );
+                return tracing::info!(item, event, said, "the `notify` program wrote to stderr");
             }
             Ok(Err(fault)) => fault.text(),
             Err(why) => why,
         };
-        tracing::warn!(item, event, error, "the program under `notify` failed");
+        tracing::warn!(item, event, error, "the `notify` program failed");
     }
 }
 

@@ -1,7 +1,9 @@
-//! The registry: the handlers that a config may name.
+//! The registry of handlers. A system in the config names a handler under `alive` and `down`, such
+//! as `memory_up` and `memory_down`. The registry maps these names to their implementation: built
+//! in, registered by the embedding program, or a Lua script.
 
 use std::collections::BTreeMap;
-use std::future::Future;
+
 use std::sync::Arc;
 
 use flip_core::config::{Config, HANDLERS, RUN_HANDLERS, System as Spec};
@@ -12,7 +14,7 @@ use crate::system::bus::Bus;
 use crate::system::memory::Memory;
 use crate::system::post::{Post, SystemPostHook};
 use crate::system::program_hooks::ProgramSystem;
-use crate::system::tasks::{Task, TaskHandler};
+use crate::system::tasks::{self, Task};
 use crate::system::{Drift, Handler, OpenError, OpenedSystems, System, SystemAssignment};
 
 /// The handlers that a config may name.
@@ -53,7 +55,8 @@ impl Registry {
         down: &str,
         make: impl Fn(&SystemAssignment<'_>) -> S + Send + Sync + 'static,
     ) {
-        self.register(FnHandler { alive: alive.to_owned(), down: down.to_owned(), factory: make });
+        let factory = move |assigned: &SystemAssignment<'_>, _: &Arc<Drift>| make(assigned);
+        self.register(FnHandler { alive: alive.to_owned(), down: down.to_owned(), factory });
     }
 
     /// Adds a system whose items are tasks: each is a future that runs on the server where its item
@@ -68,7 +71,8 @@ impl Registry {
         name: &str,
         make: impl Fn(Task) -> F + Send + Sync + 'static,
     ) {
-        self.register(TaskHandler::new(name, make));
+        let factory = tasks::system_factory(make);
+        self.register(FnHandler { alive: format!("{name}_up"), down: format!("{name}_down"), factory });
     }
 
     /// Uses the scripts of this engine for names that no handler has.
@@ -174,14 +178,16 @@ impl Registry {
     }
 }
 
-/// The handler that [`Registry::register_with`] adds.
+/// A handler that creates each of its systems with a function.
 struct FnHandler<F> {
     alive: String,
     down: String,
     factory: F,
 }
 
-impl<S: System + 'static, F: Fn(&SystemAssignment<'_>) -> S + Send + Sync> Handler for FnHandler<F> {
+impl<S: System + 'static, F: Fn(&SystemAssignment<'_>, &Arc<Drift>) -> S + Send + Sync> Handler
+    for FnHandler<F>
+{
     fn alive(&self) -> &str {
         &self.alive
     }
@@ -193,10 +199,10 @@ impl<S: System + 'static, F: Fn(&SystemAssignment<'_>) -> S + Send + Sync> Handl
     fn open(
         &self,
         systems: &[SystemAssignment<'_>],
-        _: &Arc<Drift>,
+        drift: &Arc<Drift>,
         _: &Arc<Bus>,
     ) -> Result<OpenedSystems, OpenError> {
-        let opened = systems.iter().map(|assigned| Arc::new((self.factory)(assigned)) as Arc<dyn System>);
-        Ok(OpenedSystems { systems: opened.collect(), leftovers: Vec::new() })
+        let open = |assigned| Arc::new((self.factory)(assigned, drift)) as Arc<dyn System>;
+        Ok(OpenedSystems { systems: systems.iter().map(open).collect(), leftovers: Vec::new() })
     }
 }

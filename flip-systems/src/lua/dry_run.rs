@@ -28,20 +28,14 @@ impl Log for NullLog {
 /// Returns the form, and whether the chunk finished without a side effect and returned nothing.
 pub(super) fn detect_form(bytecode: &[u8], file: &str, libraries: StdLib) -> (Form, bool) {
     match run_chunk(bytecode, file, libraries) {
-        Some(ChunkResult::Functions(names)) => (Form::Functions(names), false),
-        Some(ChunkResult::Nothing) => (Form::Body, true),
-        None => (Form::Body, false),
+        Some(Form::Body) => (Form::Body, true),
+        form => (form.unwrap_or(Form::Body), false),
     }
 }
 
-/// The result of a chunk that had no side effect.
-enum ChunkResult {
-    Nothing,
-    /// It returned a table with functions of these names.
-    Functions(Vec<String>),
-}
-
-fn run_chunk(bytecode: &[u8], file: &str, libraries: StdLib) -> Option<ChunkResult> {
+/// Returns the form of a chunk that returned nothing or a table; `None` if it failed, tried to
+/// have a side effect, or returned another value.
+fn run_chunk(bytecode: &[u8], file: &str, libraries: StdLib) -> Option<Form> {
     let setup =
         EngineSetup { log: Arc::new(NullLog), limits: ScriptLimits::default(), ..EngineSetup::new("") };
     let shared = Arc::new(EngineContext::new(&setup).ok()?);
@@ -63,7 +57,7 @@ fn run_chunk(bytecode: &[u8], file: &str, libraries: StdLib) -> Option<ChunkResu
         return None;
     }
     let table = match returned.front() {
-        None | Some(Value::Nil) => return Some(ChunkResult::Nothing),
+        None | Some(Value::Nil) => return Some(Form::Body),
         Some(Value::Table(table)) => table,
         Some(_) => return None,
     };
@@ -76,5 +70,5 @@ fn run_chunk(bytecode: &[u8], file: &str, libraries: StdLib) -> Option<ChunkResu
         }
     }
     names.sort();
-    Some(ChunkResult::Functions(names))
+    Some(Form::Functions(names))
 }

@@ -1,17 +1,15 @@
 //! Runs the hooks of scripts. Each call gets a new Lua state, and runs on the engine's own threads.
 
-use std::future::Future;
-use std::pin::Pin;
 use std::sync::{Arc, OnceLock, PoisonError, RwLock};
-use std::task::{Context, Poll};
+
 use std::time::{Duration, Instant};
 
 use flip_core::config::Config;
-use mlua::{StdLib, Table, Value};
+use mlua::{LuaString, StdLib, Table, Value};
 use serde_json::Map;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::Semaphore;
-use tokio::task::JoinHandle;
+use tokio::task::JoinSet;
 
 use super::api::ApiContext;
 use super::host::{Host, Log, NullHost, TracingLog};
@@ -127,13 +125,13 @@ pub struct CallReport {
 }
 
 /// Everything that calls share.
-pub(in crate::lua) struct EngineContext {
-    pub(in crate::lua) host: Arc<dyn Host>,
-    pub(in crate::lua) log: Arc<dyn Log>,
-    pub(in crate::lua) limits: ScriptLimits,
+pub(super) struct EngineContext {
+    pub(super) host: Arc<dyn Host>,
+    pub(super) log: Arc<dyn Log>,
+    pub(super) limits: ScriptLimits,
     /// The id of this server.
-    pub(in crate::lua) node: String,
-    pub(in crate::lua) measure_cpu: bool,
+    pub(super) node: String,
+    pub(super) measure_cpu: bool,
     siblings: usize,
     addresses: OnceLock<Result<ScriptAddresses, String>>,
     prelude: Vec<u8>,
@@ -142,7 +140,7 @@ pub(in crate::lua) struct EngineContext {
 
 impl EngineContext {
     /// Returns the addresses for `flip.ip`, which are opened when a script first uses them.
-    pub(in crate::lua) fn addresses(&self) -> Result<&ScriptAddresses, String> {
+    pub(super) fn addresses(&self) -> Result<&ScriptAddresses, String> {
         self.addresses.get_or_init(|| ScriptAddresses::open(self.siblings)).as_ref().map_err(Clone::clone)
     }
 }
@@ -199,7 +197,7 @@ impl EngineSetup {
 pub struct Engine {
     /// Set until the engine is dropped.
     runtime: Option<Runtime>,
-    pub(in crate::lua) shared: Arc<EngineContext>,
+    pub(super) shared: Arc<EngineContext>,
     /// The scripts for new calls; running calls keep theirs.
     scripts: RwLock<Scripts>,
 }
@@ -220,11 +218,8 @@ impl Engine {
     /// When threads cannot be started.
     pub fn new(setup: EngineSetup) -> std::io::Result<Self> {
         let threads = std::thread::available_parallelism().map_or(2, usize::from).clamp(2, 16);
-        let runtime = Builder::new_multi_thread()
-            .worker_threads(threads)
-            .thread_name("flip-lua")
-            .enable_all()
-            .build()?;
+        let mut builder = Builder::new_multi_thread();
+        let runtime = builder.worker_threads(threads).thread_name("flip-lua").enable_all().build()?;
         let shared =
             Arc::new(EngineContext::new(&setup).map_err(|error| std::io::Error::other(error.to_string()))?);
         Ok(Self { runtime: Some(runtime), shared, scripts: RwLock::new(setup.scripts) })
@@ -256,54 +251,32 @@ impl Engine {
             let _permit = shared.call_permits.clone().acquire_owned().await;
             execute_call(&shared, &call).await
         };
-        RunningCall(self.spawn(work))
-    }
-
-    pub(in crate::lua) fn spawn<T: Send + 'static>(
-        &self,
-        work: impl Future<Output = T> + Send + 'static,
-    ) -> Option<JoinHandle<T>> {
-        self.runtime.as_ref().map(|runtime| runtime.spawn(work))
-    }
-}
-
-/// A call on the engine's threads, which is aborted when this is dropped.
-struct RunningCall(Option<JoinHandle<CallReport>>);
-
-impl Future for RunningCall {
-    type Output = CallReport;
-
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<CallReport> {
-        let why = match &mut self.0 {
-            Some(handle) => match Pin::new(handle).poll(cx) {
-                Poll::Pending => return Poll::Pending,
-                Poll::Ready(Ok(report)) => return Poll::Ready(report),
-                Poll::Ready(Err(error)) => format!("internal error: {error}"),
-            },
-            None => "flip is shutting down".to_owned(),
-        };
-        let none = Duration::ZERO;
-        Poll::Ready(CallReport {
-            result: Err(why),
-            wall: none,
-            cpu: none,
-            overrun: none,
-            memory: 0,
-            steps: 0,
+        // Dropping the set aborts its task.
+        let mut task = JoinSet::new();
+        if let Some(runtime) = &self.runtime {
+            task.spawn_on(work, runtime.handle());
+        }
+        Box::pin(async move {
+            let why = match task.join_next().await {
+                Some(Ok(report)) => return report,
+                Some(Err(error)) => format!("internal error: {error}"),
+                None => "flip is shutting down".to_owned(),
+            };
+            let zero = Duration::ZERO;
+            CallReport { result: Err(why), wall: zero, cpu: zero, overrun: zero, memory: 0, steps: 0 }
         })
     }
-}
 
-impl Drop for RunningCall {
-    fn drop(&mut self) {
-        if let Some(handle) = &self.0 {
-            handle.abort();
+    /// Runs a future in the background, on the engine's threads.
+    pub(super) fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
+        if let Some(runtime) = &self.runtime {
+            runtime.spawn(work);
         }
     }
 }
 
 impl EngineContext {
-    pub(in crate::lua) fn new(setup: &EngineSetup) -> mlua::Result<Self> {
+    pub(super) fn new(setup: &EngineSetup) -> mlua::Result<Self> {
         Ok(Self {
             host: Arc::clone(&setup.host),
             log: Arc::clone(&setup.log),
@@ -318,11 +291,7 @@ impl EngineContext {
     }
 
     /// Creates a new state for one script.
-    pub(in crate::lua) fn sandbox(
-        &self,
-        libraries: StdLib,
-        context: &Arc<ApiContext>,
-    ) -> mlua::Result<Sandbox> {
+    pub(super) fn sandbox(&self, libraries: StdLib, context: &Arc<ApiContext>) -> mlua::Result<Sandbox> {
         Sandbox::new(&self.prelude, &self.limits, libraries, context)
     }
 }
@@ -337,11 +306,11 @@ async fn execute_call(shared: &Arc<EngineContext>, call: &ScriptCall) -> CallRep
     });
     let (result, memory) = match shared.sandbox(call.script.libraries, &context) {
         Ok(sandbox) => {
-            let result = run_in_sandbox(shared, &sandbox, call).await;
+            let result = run_in_sandbox(&context, &sandbox, call).await;
             meter.finish();
             (result, meter.memory())
         }
-        Err(error) => (Err(describe_error(&error, &call.script.file, &meter, &shared.limits)), 0),
+        Err(error) => (Err(describe_error(&error, &context)), 0),
     };
     CallReport {
         result,
@@ -354,17 +323,16 @@ async fn execute_call(shared: &Arc<EngineContext>, call: &ScriptCall) -> CallRep
 }
 
 async fn run_in_sandbox(
-    shared: &EngineContext,
+    context: &ApiContext,
     sandbox: &Sandbox,
     call: &ScriptCall,
 ) -> Result<ScriptOutcome, String> {
     if let Some(why) = call.script.problem() {
         return Err(why);
     }
-    let meter = &sandbox.meter;
-    let file = &call.script.file;
+    let ApiContext { shared, meter, file, .. } = context;
     let describe = |error: mlua::Error| {
-        let why = describe_error(&error, file, meter, &shared.limits);
+        let why = describe_error(&error, context);
         if shared.limits.unsafe_lua { why } else { call.script.with_hint(why) }
     };
     meter.start(call.timeout);
@@ -381,29 +349,27 @@ async fn run_in_sandbox(
     // Not a Lua thread of our own: dropping this future also drops the futures that it awaits
     // within the state.
     let future =
-        sandbox.run.call_async::<(Option<bool>, Option<mlua::LuaString>)>(arguments().map_err(describe)?);
+        sandbox.run.call_async::<(Option<bool>, Option<LuaString>, bool)>(arguments().map_err(describe)?);
     let future = MeteredCall { call: future, meter: Arc::clone(meter), lua: sandbox.lua.clone() };
     let result = tokio::time::timeout_at(meter.deadline().into(), future).await;
     match result {
         // A script that was stopped counts as stopped, whatever it returns.
         Ok(result) if meter.stop_reason().is_none() => {
-            let (verdict, why) = result.map_err(describe)?;
+            let (verdict, why, is_absent) = result.map_err(describe)?;
             let why = why.map(|why| truncate_message(why.to_string_lossy())).unwrap_or_default();
             match verdict {
-                Some(true) if why == "absent" => Ok(ScriptOutcome::Absent),
+                Some(true) if is_absent => Ok(ScriptOutcome::Absent),
                 Some(true) => Ok(ScriptOutcome::Yes),
                 Some(false) => Ok(ScriptOutcome::No(format!("{file}: {why}"))),
                 None => Err(format!("{file}: {why}")),
             }
         }
-        stopped => {
-            let stopped_computing = describe_error(&mlua::Error::runtime(""), file, meter, &shared.limits);
+        result => {
+            let stopped = if result.is_ok() { stop_message(context) } else { None };
             meter.finish();
-            Err(match wait_timeout_message(sandbox, call.timeout) {
-                Some(stopped_waiting) => stopped_waiting,
-                None if stopped.is_ok() => stopped_computing,
-                None => format!("{file}: took longer than {:?} and was stopped", call.timeout),
-            })
+            let message = wait_timeout_message(sandbox, call.timeout).or(stopped);
+            Err(message
+                .unwrap_or_else(|| format!("{file}: took longer than {:?} and was stopped", call.timeout)))
         }
     }
 }
@@ -437,30 +403,30 @@ fn globals_table(shared: &EngineContext, sandbox: &Sandbox, call: &ScriptCall) -
     Ok(table)
 }
 
+/// Returns why the meter stopped the script, and where; `None` if it did not.
+pub(super) fn stop_message(ApiContext { shared, meter, file, .. }: &ApiContext) -> Option<String> {
+    let why = match meter.stop_reason()? {
+        StopReason::Time => format!("took longer than {:?}", meter.timeout()),
+        StopReason::Steps => format!("ran more than {} steps (`lua_steps`)", shared.limits.steps),
+    };
+    Some(format!("{}: {why} and was stopped", meter.stop_location().as_ref().unwrap_or(file)))
+}
+
 /// Describes an error in one line for the operator, with the script's file and line if they are
-/// known.
-pub(in crate::lua) fn describe_error(
-    error: &mlua::Error,
-    file: &str,
-    meter: &Meter,
-    limits: &ScriptLimits,
-) -> String {
-    if let Some(stop) = meter.stop_reason() {
-        let location = meter.stop_location().unwrap_or_else(|| file.to_owned());
-        return match stop {
-            StopReason::Time => format!("{location}: took longer than {:?} and was stopped", meter.timeout()),
-            StopReason::Steps => {
-                format!("{location}: made more than {} steps (`lua_steps`) and was stopped", limits.steps)
-            }
-        };
+/// known. The kind of error comes from its type. Luau reports the location only as text, at the
+/// start of the message or in the traceback, so that part has to be parsed.
+pub(super) fn describe_error(error: &mlua::Error, context: &ApiContext) -> String {
+    if let Some(message) = stop_message(context) {
+        return message;
     }
+    let (file, limits) = (context.file.as_str(), &context.shared.limits);
     match error {
         mlua::Error::MemoryError(_) => {
-            format!("{file}: needs more memory than {} MiB (`lua_memory`)", limits.memory >> 20)
+            format!("{file}: exceeded the memory limit of {} MiB (`lua_memory`)", limits.memory >> 20)
         }
         mlua::Error::RuntimeError(text) => prefix_with_file(text, file),
         mlua::Error::CallbackError { traceback, cause } => {
-            let cause = describe_error(cause, file, meter, limits);
+            let cause = describe_error(cause, context);
             let has_location = cause.strip_prefix(file).is_some_and(|rest| rest.starts_with(':'));
             match traceback.lines().find(|line| line.starts_with(file)) {
                 Some(line) if !has_location => {
@@ -477,8 +443,7 @@ pub(in crate::lua) fn describe_error(
 
 /// Returns the message without its stack, beginning with the file.
 fn prefix_with_file(text: &str, file: &str) -> String {
-    let message = text.split("\nstack traceback:").next().unwrap_or(text);
-    let message = message.strip_prefix("runtime error: ").unwrap_or(message).trim_end();
+    let message = text.split("\nstack traceback:").next().unwrap_or(text).trim_end();
     let message: String = message.chars().map(|c| if c.is_control() { ' ' } else { c }).collect();
     truncate_message(if message.starts_with(file) { message } else { format!("{file}: {message}") })
 }

@@ -1,4 +1,5 @@
-//! Scripts as a system of the config.
+//! [`LuaSystem`]: a system whose `alive` and `down` name Lua scripts. It turns each hook into a
+//! [`ScriptCall`] on the engine.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -121,7 +122,11 @@ impl System for LuaSystem {
                     Ok(ScriptOutcome::Yes) => here.push(item),
                     Ok(ScriptOutcome::No(_) | ScriptOutcome::Absent) => {}
                     Err(error) => {
-                        tracing::warn!(item = name, error, "observe failed: counting the item as not here")
+                        tracing::warn!(
+                            item = name,
+                            error,
+                            "observe failed: assuming that the item is not on this server"
+                        )
                     }
                 }
             }

@@ -1,6 +1,5 @@
 //! The interfaces through which scripts read the cluster, change it and write to the log.
 
-use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 
@@ -99,4 +98,4 @@ impl Host for NullHost {
     }
 }
 
-const NO_CLUSTER: &str = "there is no cluster here";
+const NO_CLUSTER: &str = "the script is not connected to a cluster";

@@ -20,7 +20,7 @@ pub(super) fn to_lua(lua: &Lua, json: &Json, meter: &Meter) -> mlua::Result<Valu
         Json::Number(number) => Value::Number(number.as_f64().unwrap_or_default()),
         Json::String(text) => Value::String(lua.create_string(text)?),
         Json::Array(_) | Json::Object(_) if meter.expired() => {
-            return Err(mlua::Error::runtime("the time is over"));
+            return Err(mlua::Error::runtime("the script timed out"));
         }
         Json::Array(values) => {
             let table = lua.create_table_with_capacity(values.len(), 0)?;
@@ -76,11 +76,11 @@ impl JsonReader<'_> {
             return Err(format!("more than {} values", limits::MAX_JSON_VALUES));
         }
         if self.values.is_multiple_of(64) && self.meter.expired() {
-            return Err("the time is over".to_owned());
+            return Err("the script timed out".to_owned());
         }
         if depth > limits::MAX_JSON_DEPTH {
             return Err(format!(
-                "deeper than {} levels, or a table that holds itself",
+                "nested deeper than {} levels, or a table contains itself",
                 limits::MAX_JSON_DEPTH
             ));
         }
@@ -92,7 +92,7 @@ impl JsonReader<'_> {
             Value::Number(number) => self.number(*number),
             Value::String(text) => self.text(text).map(Json::String),
             Value::Table(table) => self.table(table, depth),
-            other => Err(format!("a {} has no form in JSON", other.type_name())),
+            other => Err(format!("cannot encode a {} as JSON", other.type_name())),
         }
     }
 
@@ -102,7 +102,7 @@ impl JsonReader<'_> {
         if number.fract() == 0.0 && number.abs() <= MAX_EXACT_INTEGER {
             return Ok(Json::from(number as i64));
         }
-        Number::from_f64(number).map(Json::Number).ok_or_else(|| format!("{number} has no form in JSON"))
+        Number::from_f64(number).map(Json::Number).ok_or_else(|| format!("cannot encode {number} as JSON"))
     }
 
     fn text(&mut self, text: &mlua::LuaString) -> Result<String, String> {
@@ -111,7 +111,7 @@ impl JsonReader<'_> {
         if self.bytes > limits::MAX_TEXT_BYTES {
             return Err(format!("more than {} bytes of text", limits::MAX_TEXT_BYTES));
         }
-        let text = std::str::from_utf8(&bytes).map_err(|_| "a string that is not UTF-8".to_owned())?;
+        let text = std::str::from_utf8(&bytes).map_err(|_| "the string is not valid UTF-8".to_owned())?;
         Ok(text.to_owned())
     }
 
@@ -131,7 +131,7 @@ impl JsonReader<'_> {
                 pair.map_err(describe)?;
                 keys += 1;
                 if keys > len {
-                    return Err("a table that is a list and has other keys too".to_owned());
+                    return Err("cannot encode a table that mixes list entries and other keys".to_owned());
                 }
             }
             return Ok(Json::Array(values));
@@ -143,11 +143,11 @@ impl JsonReader<'_> {
                 Value::String(text) => self.text(text)?,
                 Value::Integer(number) => number.to_string(),
                 Value::Number(number) => number.to_string(),
-                other => return Err(format!("a {} as a key has no form in JSON", other.type_name())),
+                other => return Err(format!("cannot encode a {} as a JSON key", other.type_name())),
             };
             let value = self.read(&value, depth + 1)?;
             if map.contains_key(&key) {
-                return Err(format!("a table with two keys that are both {key:?} in JSON"));
+                return Err(format!("duplicate JSON key {key:?} in a table"));
             }
             map.insert(key, value);
         }

@@ -8,7 +8,7 @@ use super::engine::ScriptHook;
 const UNAVAILABLE_FUNCTIONS: [(&str, &str); 7] = [
     ("os.execute", "use flip.exec"),
     ("io.popen", "use flip.exec"),
-    ("io.open", "use flip.read, or a program to write"),
+    ("io.open", "use flip.read to read, or flip.exec to write"),
     ("os.getenv", "use flip.env"),
     ("os.exit", "return false and a reason"),
     ("require", "copy what you need into the script, or set `\"unsafe_lua\": true`"),
@@ -20,7 +20,7 @@ pub(super) fn hints_by_line(text: &str) -> BTreeMap<usize, String> {
     let remedy = |line: &str| {
         let (name, instead) =
             UNAVAILABLE_FUNCTIONS.iter().find(|(name, _)| word_matches(line, name).next().is_some())?;
-        Some(format!("scripts have no `{name}`: {instead}"))
+        Some(format!("`{name}` is not available in scripts: {instead}"))
     };
     code_lines(text).zip(1..).filter_map(|(line, number)| Some((number, remedy(line)?))).collect()
 }
@@ -90,7 +90,7 @@ mod tests {
         let found = hints_by_line("local a = required\nos.execute('x')\n-- io.open\nlocal c = require 'c'\n");
         let found: Vec<_> = found.iter().map(|(line, remedy)| format!("{line}: {remedy}")).collect();
         assert_eq!(found.len(), 2, "{found:?}");
-        assert_eq!(found[0], "2: scripts have no `os.execute`: use flip.exec");
-        assert!(found[1].starts_with("4: scripts have no `require`: "), "{found:?}");
+        assert_eq!(found[0], "2: `os.execute` is not available in scripts: use flip.exec");
+        assert!(found[1].starts_with("4: `require` is not available in scripts: "), "{found:?}");
     }
 }

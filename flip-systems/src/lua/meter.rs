@@ -1,6 +1,9 @@
-//! Measures and limits the time and the steps of a call, and remembers where it was stopped.
+//! Enforces the time limit and the step limit of a script.
+//!
+//! A *step* is a function call or a loop iteration. Luau calls [`Meter::interrupt`] at each step,
+//! which lets the script continue, makes it yield its thread to other scripts, or stops it and
+//! records the line. [`MeteredCall`] wraps the future of the call, and measures its CPU time.
 
-use std::future::Future;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
@@ -159,12 +162,10 @@ impl Meter {
             OUT_OF_STEPS
         } else if now - self.slice_start.load(Relaxed) >= limits::YIELD_INTERVAL.as_nanos() as u64 {
             self.slice_start.store(now, Relaxed);
-            return Ok(if self.in_main_coroutine(lua) && !between_poll_and_yield(lua) {
-                VmState::Yield
-            } else {
-                VmState::Continue
-            });
+            let may_yield = self.in_main_coroutine(lua) && !between_poll_and_yield(lua);
+            return Ok(if may_yield { VmState::Yield } else { VmState::Continue });
         } else {
+            // The first step records which coroutine is the call's own.
             if self.main_coroutine.load(Relaxed) == 0 {
                 self.in_main_coroutine(lua);
             }
@@ -224,10 +225,9 @@ fn script_location(lua: &Lua) -> Option<String> {
             let source = debug.source();
             let file = source.short_src?;
             let line = debug.current_line()?;
-            (source.what == "Lua" || source.what == "main")
-                .then(|| file.into_owned())
-                .filter(|file| file != super::sandbox::PRELUDE_NAME && !file.starts_with("__mlua"))
-                .map(|file| format!("{file}:{line}"))
+            let is_lua = source.what == "Lua" || source.what == "main";
+            let is_internal = file == super::sandbox::PRELUDE_NAME || file.starts_with("__mlua");
+            (is_lua && !is_internal).then(|| format!("{file}:{line}"))
         })?
     })
 }

@@ -11,8 +11,8 @@ use mlua::{Function, Lua, Value};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-use super::api::{ApiContext, cluster, millis, text, to_lua_result};
-use super::engine::{Engine, EngineContext, describe_error};
+use super::api::{ApiContext, NativeLookup, cluster, millis, text, to_lua_result};
+use super::engine::{Engine, EngineContext, describe_error, stop_message};
 use super::host::{ScriptLogLevel, ScriptLogLine};
 use super::limits;
 use super::meter::{Meter, MeteredCall};
@@ -85,11 +85,7 @@ struct PluginTimer {
 }
 
 /// Creates `flip.every` and `flip.on`, which only plugins have.
-pub(in crate::lua) fn create_function(
-    lua: &Lua,
-    name: &str,
-    context: &Arc<ApiContext>,
-) -> mlua::Result<Option<(Value, bool)>> {
+pub(super) fn create_function(lua: &Lua, name: &str, context: &Arc<ApiContext>) -> NativeLookup {
     let Some(registry) = context.plugin.clone() else { return Ok(None) };
     let f = match name {
         "every" => lua.create_function(move |lua, (ms, function): (Value, Value)| {
@@ -122,7 +118,7 @@ fn register_timer(registry: &PluginRegistry, ms: &Value, function: Value) -> Res
 fn register_handler(registry: &PluginRegistry, event: &Value, function: Value) -> Result<(), String> {
     let event = text("on", event)?;
     let Some(event) = EVENT_NAMES.iter().find(|known| **known == event) else {
-        return Err(format!("on: unknown event {event:?}; there are: {}", EVENT_NAMES.join(", ")));
+        return Err(format!("on: unknown event {event:?}; available: {}", EVENT_NAMES.join(", ")));
     };
     let Value::Function(function) = function else {
         return Err(format!("on: expected a function, found {}", function.type_name()));
@@ -152,7 +148,7 @@ struct RunningPlugin {
     is_dropping_events: bool,
 }
 
-/// The plugin's ends of its channels.
+/// The receiving ends of a plugin's channels.
 struct PluginInbox {
     events: mpsc::Receiver<PluginEvent>,
     stop_request: oneshot::Receiver<oneshot::Sender<()>>,
@@ -364,8 +360,7 @@ impl Plugin {
         let meter = Arc::new(Meter::new(shared.limits.steps, false));
         let plugin = Some(Arc::clone(&registry));
         let context = Arc::new(ApiContext { plugin, ..ApiContext::new(&shared, meter, &script.file) });
-        let describe =
-            |error: mlua::Error| describe_error(&error, &script.file, &context.meter, &shared.limits);
+        let describe = |error: mlua::Error| describe_error(&error, &context);
         let sandbox = shared.sandbox(script.libraries, &context).map_err(describe)?;
         let chunk = sandbox.load(script).map_err(describe)?;
         let globals = sandbox.lua.create_table().map_err(describe)?;
@@ -385,9 +380,8 @@ impl Plugin {
         let call = self.sandbox.enter.call_async::<Value>((function, argument));
         let call = MeteredCall { call, meter: Arc::clone(meter), lua: self.sandbox.lua.clone() };
         let result = match tokio::time::timeout_at(meter.deadline().into(), call).await {
-            Ok(Ok(_)) if meter.stop_reason().is_none() => Ok(()),
-            Ok(Err(error)) => Err(describe_error(&error, file, meter, &shared.limits)),
-            Ok(Ok(_)) => Err(describe_error(&mlua::Error::runtime(""), file, meter, &shared.limits)),
+            Ok(Ok(_)) => stop_message(&self.context).map_or(Ok(()), Err),
+            Ok(Err(error)) => Err(describe_error(&error, &self.context)),
             Err(_) => Err(format!("{file}: took longer than {:?} and was stopped", self.timeout)),
         };
         meter.finish();
@@ -409,9 +403,7 @@ impl Plugin {
                 self.call_handlers(event.name(), make_argument).await;
             }
             PluginEvent::View => {
-                let has_handler =
-                    lock(&self.registry.callbacks).handlers.iter().any(|(name, _)| *name == "view");
-                if !has_handler {
+                if !lock(&self.registry.callbacks).handlers.iter().any(|(name, _)| *name == "view") {
                     return;
                 }
                 match self.context.shared.host.status().await {

@@ -34,7 +34,7 @@ impl LuaPost {
 impl Post for LuaPost {
     fn run(&self, system: &flip_core::config::System, call: &PostCall) -> HookFuture {
         let Some(script) = self.engine.script(&self.name) else {
-            return Box::pin(std::future::ready(Err(format!("there is no script {}", self.name))));
+            return Box::pin(std::future::ready(Err(format!("script {} does not exist", self.name))));
         };
         let change = |change: &flip_core::Change| {
             let item = &system.items[change.item];
@@ -80,7 +80,7 @@ impl Scripts for LuaChecks {
         let system = &config.systems[at.system];
         let item = at.item.map(|item| &system.items[item]);
         let Some(compiled) = self.engine.script(script) else {
-            let error = format!("there is no script {script}");
+            let error = format!("script {script} does not exist");
             return Box::pin(std::future::ready(Err(error)));
         };
         let name = item.map_or(&system.name, |item| &item.name);

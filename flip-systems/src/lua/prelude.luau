@@ -153,6 +153,7 @@ end
 
 -- Runs one call: the chunk, and then the function for this hook if the chunk returned a table.
 -- Returns true; false and the reason for a failure; or nil and the mistake in the script.
+-- A third result is true if the script has no function for an optional hook.
 local function run(chunk, hook, optional, item, config, globals)
 	main, context = running(), globals
 	local result, why = chunk(item, config)
@@ -160,7 +161,7 @@ local function run(chunk, hook, optional, item, config, globals)
 		local f = result[hook]
 		if f == nil then
 			if optional then
-				return true, "absent"
+				return true, nil, true
 			end
 			return nil, "the script has no function `" .. hook .. "`"
 		end

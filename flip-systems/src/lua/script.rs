@@ -13,7 +13,8 @@ use rustix::fs::{CWD, Mode, OFlags, ResolveFlags};
 use rustix::io::Errno;
 
 use super::engine::ScriptHook;
-use super::{dry_run, limits, lint, sandbox};
+use super::limits::{self, MAX_SCRIPT_BYTES};
+use super::{dry_run, lint, sandbox};
 pub use crate::aliases::lua_script::*;
 use crate::process::trust;
 
@@ -56,12 +57,8 @@ impl Script {
     /// # Errors
     /// One line for the operator, with file and line.
     pub fn compile(name: &str, file: &str, text: &[u8]) -> Result<Self, String> {
-        if text.len() > limits::MAX_SCRIPT_BYTES {
-            return Err(format!(
-                "{file}: {} bytes, expected at most {}",
-                text.len(),
-                limits::MAX_SCRIPT_BYTES
-            ));
+        if text.len() > MAX_SCRIPT_BYTES {
+            return Err(format!("{file}: {} bytes, expected at most {MAX_SCRIPT_BYTES}", text.len()));
         }
         let text = std::str::from_utf8(text).map_err(|error| {
             let line = text[..error.valid_up_to()].iter().filter(|byte| **byte == b'\n').count() + 1;
@@ -96,13 +93,13 @@ impl Script {
     pub fn problem(&self) -> Option<String> {
         let (file, name) = (&self.file, self.unreturned_hook?);
         Some(format!(
-            "{file}: nothing runs, because the function `{name}` is not returned; end the script with `return {{ \
+            "{file}: the function `{name}` is never called because it is not returned; end the script with `return {{ \
              {name} = {name} }}`, or with `return M` if the function belongs to a table M"
         ))
     }
 
     /// Adds the remedy to an error that begins with file and line, if the line uses a function that
-    /// scripts do not have.
+    /// scripts do not have. Luau reports the line number only as part of the message.
     pub(super) fn with_hint(&self, error: String) -> String {
         let line = error.strip_prefix(&self.file).and_then(|rest| rest.strip_prefix(':'));
         let line = line.and_then(|rest| rest.split(':').next()?.parse::<usize>().ok());
@@ -222,7 +219,8 @@ pub fn find(dir: &Path, name: &str) -> Result<Option<Script>, String> {
     let file = path.display().to_string();
     if !is_valid_name(name) {
         return Err(format!(
-            "\"{}\" is not a plain name; expected letters, digits, `.`, `_` and `-`: scripts are looked for in {} only",
+            "\"{}\" is not a valid script name; expected letters, digits, `.`, `_` and `-`: scripts are \
+             loaded only from {}",
             name.escape_default(),
             dir.display()
         ));
@@ -231,9 +229,9 @@ pub fn find(dir: &Path, name: &str) -> Result<Option<Script>, String> {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) if error.raw_os_error() == Some(Errno::XDEV.raw_os_error()) => {
+            let dir = dir.display();
             return Err(format!(
-                "{file} is a link that leaves {}; put the script itself there",
-                dir.display()
+                "{file} is a symlink that points outside {dir}; replace it with the script itself"
             ));
         }
         Err(error) => return Err(format!("cannot read {file}: {error}")),
@@ -262,7 +260,7 @@ fn read_beneath(dir: &Path, name: &str) -> io::Result<Vec<u8>> {
         return Err(io::Error::new(io::ErrorKind::InvalidInput, "not a regular file"));
     }
     let mut text = Vec::new();
-    file.take(limits::MAX_SCRIPT_BYTES as u64 + 1).read_to_end(&mut text)?;
+    file.take(MAX_SCRIPT_BYTES as u64 + 1).read_to_end(&mut text)?;
     Ok(text)
 }
 
@@ -318,14 +316,14 @@ mod tests {
         assert_eq!(plain("none.lua"), Err(Errno::NOENT));
         for name in ["leaves", "absolute"] {
             let error = find(&scripts, name).unwrap_err();
-            assert!(error.contains("is a link that leaves"), "{error}");
+            assert!(error.contains("is a symlink that points outside"), "{error}");
         }
         for name in ["folder", "fifo"] {
             let error = find(&scripts, name).unwrap_err();
             assert!(error.contains("not a regular file"), "{error}");
         }
         let error = find(&scripts, "../outside").unwrap_err();
-        assert!(error.contains("is not a plain name"), "{error}");
+        assert!(error.contains("is not a valid script name"), "{error}");
     }
 
     #[test]
@@ -351,7 +349,7 @@ mod tests {
         let problem = |text: &str| Script::compile("x", "x.lua", text.as_bytes()).unwrap().problem();
         let why = problem("function alive(item) return true end").unwrap();
         assert!(
-            why.starts_with("x.lua: nothing runs, because the function `alive` is not returned"),
+            why.starts_with("x.lua: the function `alive` is never called because it is not returned"),
             "{why}"
         );
         assert!(problem("local M = {} function M.down() end").is_some());

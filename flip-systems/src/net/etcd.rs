@@ -1,6 +1,7 @@
 //! A client for address pools in etcd: directories that list the addresses of a system.
 //!
-//! etcd keeps the entries of its two APIs apart, so both are queried.
+//! etcd stores the keys of its v2 and v3 APIs separately, so both are queried. A server *marks* an
+//! address that it holds by writing its name below the address's key.
 //!
 //! | | version 3 | version 2, if the server has it |
 //! | --- | --- | --- |
@@ -166,7 +167,10 @@ impl Etcd {
             return Ok(value.to_owned());
         }
         let entries = done.responses.into_iter().filter_map(|response| response.response_range);
-        let entry = entries.flat_map(|found| found.kvs).next().ok_or("etcd answered without the entry")?;
+        let entry = entries
+            .flat_map(|found| found.kvs)
+            .next()
+            .ok_or("the etcd response does not contain the requested key")?;
         decode(&entry.value)
     }
 
@@ -238,11 +242,9 @@ impl Etcd {
         let folder = format!("{}ips/", self.pool.service);
         let range = self.range(&folder).await?;
         let number =
-            |text: &str| text.parse().map_err(|_| format!("etcd answered {text}, expected a number"));
-        let at = Revision {
-            cluster: number(&range.header.cluster_id)?,
-            revision: number(&range.header.revision)?,
-        };
+            |text: &str| text.parse().map_err(|_| format!("etcd returned {text}, expected a number"));
+        let EtcdResponseHeader { cluster_id, revision } = &range.header;
+        let at = Revision { cluster: number(cluster_id)?, revision: number(revision)? };
         let mut listing = PoolListing { at, ..PoolListing::default() };
         for EtcdKeyValue { key, value } in range.kvs {
             let (key, value) = (decode(&key)?, decode(&value)?);
@@ -366,19 +368,17 @@ impl Etcd {
         let Some([user, file]) = self.pool.login.clone() else {
             return Err("no etcd user is configured".to_owned());
         };
-        let content = tokio::task::spawn_blocking(move || {
-            std::fs::read_to_string(&file)
-                .map_err(|error| format!("cannot read the password file {file}: {error}"))
-        });
-        let password = content.await.map_err(|error| error.to_string())??;
+        let path = file.clone();
+        let content = tokio::task::spawn_blocking(|| std::fs::read_to_string(path)).await;
+        let content = content.map_err(|error| error.to_string())?;
+        let password = content.map_err(|error| format!("cannot read the password file {file}: {error}"))?;
         let password = password.trim_end_matches(['\r', '\n']);
         let body = json!({ "name": user, "password": password });
         let response = self.request("POST", "/v3/auth/authenticate", body.to_string()).await?;
         // 412 means that authentication is disabled for version 3. Version 2 may still need it.
-        let token = if response.status == 412 {
-            None
-        } else {
-            Some(parse_response::<AuthenticateResponse>(&response)?.token)
+        let token = match response.status {
+            412 => None,
+            _ => Some(parse_response::<AuthenticateResponse>(&response)?.token),
         };
         let basic = format!("Basic {}", STANDARD.encode(format!("{user}:{password}")));
         Ok(EtcdCredentials { token, basic })
@@ -432,12 +432,9 @@ impl PoolListing {
         let only_in_2 = self.in_2.iter().filter(|address| !self.in_3.contains_key(*address));
         let copies = self.in_3.iter().filter(|(_, is_copy)| **is_copy).map(|(address, _)| address);
         let lost = copies.filter(|address| !self.in_2.contains(*address) && was_in_2(address));
-        only_in_2
-            .map(|address| {
-                (*address, if was_in_3(address) { SyncStep::RemoveOriginal } else { SyncStep::Copy })
-            })
-            .chain(lost.map(|address| (*address, SyncStep::RemoveCopy)))
-            .collect()
+        let step = |address| if was_in_3(address) { SyncStep::RemoveOriginal } else { SyncStep::Copy };
+        let steps = only_in_2.map(|address| (*address, step(address)));
+        steps.chain(lost.map(|address| (*address, SyncStep::RemoveCopy))).collect()
     }
 
     /// Adds an entry of the folder: `10.0.0.9`, or something below it. Returns its address.
@@ -498,7 +495,7 @@ fn parse_response<T: serde::de::DeserializeOwned>(response: &HttpResponse) -> Re
 
 /// Returns a key or value of version 3 as text.
 fn decode(encoded: &str) -> Result<String, String> {
-    let bytes = STANDARD.decode(encoded).map_err(|_| "etcd answered a text that is not base64".to_owned())?;
+    let bytes = STANDARD.decode(encoded).map_err(|_| "etcd returned invalid base64".to_owned())?;
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
@@ -509,11 +506,12 @@ fn describe_unexpected(response: &HttpResponse) -> String {
     let help = match (response.status, serde_json::from_slice::<Value>(&response.body)) {
         // Without the JSON gateway, etcd responds with a plain 404 page.
         (404, Err(_)) => {
-            "; it has no JSON gateway: set `enable-grpc-gateway: true` in its config file, and use etcd 3.4 or later"
+            "; the etcd JSON gateway is not available: set `enable-grpc-gateway: true` in its config file, \
+             and use etcd 3.4 or later"
         }
         _ => "",
     };
-    format!("etcd answered {}: {}{help}", response.status, one_line(&excerpt))
+    format!("etcd returned HTTP {}: {}{help}", response.status, one_line(&excerpt))
 }
 
 #[cfg(test)]

@@ -72,7 +72,7 @@ fn origin(url: &str) -> String {
 async fn fetch(request: HttpRequest) -> Result<HttpResponse, String> {
     let HttpRequest { method, url, headers, body, ca_file, identity, max_response_len, .. } = request;
     let uri: Uri = url.parse().map_err(|error| format!("not a URL: {error}"))?;
-    let host = uri.host().ok_or("expected a whole URL, like http://host/path")?;
+    let host = uri.host().ok_or("expected an absolute URL, such as http://host/path")?;
     let host = host.trim_start_matches('[').trim_end_matches(']');
     let tls = match uri.scheme_str() {
         Some("http") => false,
@@ -182,8 +182,8 @@ pub(crate) async fn read_body(body: ResponseBody, max_len: usize) -> Result<Vec<
 /// Describes an error of [`exchange`] with its cause, which is more specific than hyper's text.
 pub(crate) fn describe_error(error: hyper::Error) -> String {
     match std::error::Error::source(&error) {
-        Some(cause) => format!("no HTTP answer: {error}: {cause}"),
-        None => format!("no HTTP answer: {error}"),
+        Some(cause) => format!("no HTTP response: {error}: {cause}"),
+        None => format!("no HTTP response: {error}"),
     }
 }
 

@@ -22,8 +22,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Added after a round in which no member has answered: they may all wait for each other.
-const NO_CLUSTER_HINT: &str =
-    ". If there is no cluster yet, begin it on one server, whose config has `servers` and `cluster`";
+const NO_CLUSTER_HINT: &str = ". If the cluster does not exist yet, bootstrap it on one server whose config \
+ has `servers` and `cluster`";
 
 /// Joins a cluster through one of `members`, which are tried in turn, and returns the catalog to
 /// start with. `config` and `entry` come from the server's own file
@@ -94,15 +94,16 @@ pub async fn ask_program(
                     has_key = true;
                     continue;
                 }
-                Ok(ProgramQueryStep::Wait) => "it has not answered in time".to_owned(),
-                Err(InvalidResponse) => "it sent an invalid response".to_owned(),
+                Ok(ProgramQueryStep::Wait) => "timed out waiting for the server's response".to_owned(),
+                Err(InvalidResponse) => "the server sent an invalid response".to_owned(),
             },
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof && !has_key => {
                 return Err(
-                    "it closed the connection: it has another key, or runs an older release".to_owned()
+                    "the server closed the connection: it uses a different key, or runs an older release"
+                        .to_owned(),
                 );
             }
-            Err(error) => format!("it does not answer: {error}"),
+            Err(error) => format!("the server does not answer: {error}"),
         };
         if Instant::now() + POLL_INTERVAL >= deadline {
             return Err(why);
@@ -128,7 +129,7 @@ impl SeedMembers<'_> {
         for SeedAddress { host, port } in *members {
             match resolve_with_port(host, *port).await {
                 Ok(found) => all.extend(found),
-                Err(why) => errors.push(format!("cannot find the address of {host}: {why}")),
+                Err(why) => errors.push(format!("cannot resolve {host}: {why}")),
             }
         }
         if all.is_empty() && !errors.is_empty() { Err(errors.join("; ")) } else { Ok(all) }
@@ -153,7 +154,7 @@ async fn try_members(
             last_round_was_silent = !std::mem::take(&mut answered_in_round);
             match timeout_at(deadline.into(), seeds.resolve()).await {
                 Ok(Ok(found)) if found.is_empty() => {
-                    return Err("no address of a member was given".to_owned());
+                    return Err("no member address was specified".to_owned());
                 }
                 Ok(Ok(found)) => members = found.into(),
                 Ok(Err(why)) => resolve_error = why,
@@ -165,7 +166,7 @@ async fn try_members(
                 JoinAttempt::Joined(catalog) => return Ok(*catalog),
                 JoinAttempt::Unreachable(error) => {
                     let hint = if last_round_was_silent { NO_CLUSTER_HINT } else { "" };
-                    format!("{member}: it does not answer: {error}{hint}")
+                    format!("{member} does not answer: {error}{hint}")
                 }
                 JoinAttempt::Failed(why) => {
                     answered_in_round = true;
@@ -206,8 +207,8 @@ async fn try_member(
         let response = match stream::exchange(None, member, &joiner.question(random()?)).await {
             Ok(response) => response,
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
-                break "it closed the connection: `key` or `cluster_id` differs from its own, or it runs an \
-                       older release"
+                break "the member closed the connection: it has a different `key` or `cluster_id`, or runs \
+                 an older release"
                     .to_owned();
             }
             Err(error) if StuckExchange::is(&error) => break error.to_string(),
@@ -216,11 +217,11 @@ async fn try_member(
         match joiner.answer(&response) {
             Ok(JoinStep::Ask) => {}
             Ok(JoinStep::Wait) if Instant::now() < deadline => sleep(POLL_INTERVAL).await,
-            Ok(JoinStep::Wait) => break "it is still adding this server".to_owned(),
+            Ok(JoinStep::Wait) => break "timed out while the member was adding this server".to_owned(),
             Ok(JoinStep::Refused { why, again: true }) => break why,
             Ok(JoinStep::Refused { why, again: false }) => return Err(format!("{member}: {why}")),
             Ok(JoinStep::Joined(catalog)) => return Ok(JoinAttempt::Joined(catalog)),
-            Err(InvalidResponse) => break "it sent an invalid response".to_owned(),
+            Err(InvalidResponse) => break "the server sent an invalid response".to_owned(),
         }
     };
     Ok(JoinAttempt::Failed(why))

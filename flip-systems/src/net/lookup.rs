@@ -22,19 +22,20 @@ pub async fn resolve_host(name: &str) -> Result<Vec<IpAddr>, String> {
         // Capabilities are per thread, so this one would keep them if the daemon drops its own
         // meanwhile.
         let none = CapabilitySet::empty();
-        let _ =
-            set_capabilities(None, CapabilitySets { effective: none, permitted: none, inheritable: none });
+        let sets = CapabilitySets { effective: none, permitted: none, inheritable: none };
+        let _ = set_capabilities(None, sets);
+        let found = (name.as_str(), 0).to_socket_addrs();
         // The caller may be gone.
-        let _ =
-            sender.send((name.as_str(), 0).to_socket_addrs().map(|all| all.map(|addr| addr.ip()).collect()));
+        let _ = sender.send(found.map(|all| all.map(|addr| addr.ip()).collect()));
     });
     let thread = thread.map_err(|error| format!("cannot start a thread: {}", describe_os_error(&error)))?;
-    let result: io::Result<Vec<IpAddr>> =
-        result.await.unwrap_or_else(|_| Err(io::ErrorKind::Interrupted.into()));
+    let result = result.await.unwrap_or_else(|_| Err(io::ErrorKind::Interrupted.into()));
     // The thread has finished its work. It is joined because the caller may need a single-threaded
     // process.
     let _ = thread.join();
     result.map_err(|error| {
+        // The standard library has no error kinds for getaddrinfo(3), only a text. Its prefix is cut
+        // off for display; no decision depends on it.
         let text = describe_os_error(&error);
         text.strip_prefix("failed to lookup address information: ").unwrap_or(&text).to_owned()
     })

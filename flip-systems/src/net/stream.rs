@@ -51,8 +51,8 @@ impl StuckExchange {
 impl fmt::Display for StuckExchange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(
-            "it is reached, but its answer gets stuck: if full packets vanish on the way, lower the MTU of \
-             the interfaces to what the path takes",
+            "connected, but the response stalled; if large packets are dropped, lower the interface MTU to \
+             the path MTU",
         )
     }
 }
@@ -135,7 +135,7 @@ async fn serve_connection(
     let (len, head) = first.split_first_chunk().expect("the length comes first");
     let (len, head) = (u32::from_be_bytes(*len) as usize, head.first_chunk().expect("the header follows"));
     let admitted = filter.borrow().frame(head, len);
-    admitted.map_err(|why| io::Error::other(format!("a frame of {len} bytes is refused: {why:?}")))?;
+    admitted.map_err(|why| io::Error::other(format!("rejected a frame of {len} bytes: {why:?}")))?;
     let exchange = async {
         let _slot = permit.acquire_slot().await;
         let data = read_frame_rest(&mut stream, head.to_vec(), len).await?;
@@ -218,7 +218,9 @@ async fn round_trip(stream: &mut TcpStream, data: &[u8]) -> io::Result<Vec<u8>> 
         write_frame(stream, data).await?;
         let len = stream.read_u32().await? as usize;
         if len > MAX_FRAME_LEN {
-            return Err(io::Error::other(format!("a frame of {len} bytes, the limit is {MAX_FRAME_LEN}")));
+            return Err(io::Error::other(format!(
+                "frame too large: {len} bytes, the limit is {MAX_FRAME_LEN}"
+            )));
         }
         read_frame_rest(stream, Vec::new(), len).await
     };

@@ -7,6 +7,8 @@ use std::fmt;
 use std::io;
 use std::sync::{Arc, OnceLock};
 
+use rustls::CertificateError::{InvalidPurpose, InvalidPurposeContext, NotValidForNameContext};
+use rustls::Error::InvalidCertificate;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{WebPkiServerVerifier, verify_server_name};
 use rustls::crypto::{CryptoProvider, verify_tls13_signature_with_raw_key};
@@ -24,6 +26,10 @@ use tokio_rustls::client::TlsStream;
 
 use self::certificate::Certificate;
 use crate::linux::privileges::why_unreadable;
+
+type Der<'a> = CertificateDer<'a>;
+type Signature = DigitallySignedStruct;
+type SignatureResult = Result<HandshakeSignatureValid, rustls::Error>;
 
 /// The certificates to accept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,8 +49,9 @@ pub(crate) fn client_config(trust: TrustAnchors<'_>) -> Result<ClientConfig, Str
         TrustAnchors::File(file) => {
             file_verifier(file).map_err(|error| format!("cannot use the certificates of {file}: {error}"))?
         }
-        TrustAnchors::Host => cached_host_verifier()
-            .ok_or("this host trusts no certificates: install ca-certificates, or set `ca_file`")?,
+        TrustAnchors::Host => cached_host_verifier().ok_or(
+            "no trusted CA certificates found on this host: install ca-certificates, or set `ca_file`",
+        )?,
     };
     let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
     let builder = builder.map_err(|error| error.to_string())?;
@@ -59,9 +66,9 @@ pub(crate) fn with_identity(
     key: &str,
 ) -> Result<ClientConfig, String> {
     let chain = CertificateDer::pem_file_iter(certificate).and_then(Iterator::collect);
-    let chain: Vec<_> = chain.map_err(|error| {
-        format!("cannot use the certificate {certificate}: {}", describe_pem_error(&error))
-    })?;
+    let unusable =
+        |error| format!("cannot use the certificate {certificate}: {}", describe_pem_error(&error));
+    let chain: Vec<_> = chain.map_err(unusable)?;
     let wrong = |error: String| format!("cannot use the key {key}: {error}");
     let private = PrivateKeyDer::from_pem_file(key).map_err(|error| wrong(describe_pem_error(&error)))?;
     let identity = CertifiedKey::from_der(chain, private, &provider()).map_err(|e| wrong(e.to_string()))?;
@@ -87,13 +94,13 @@ pub(crate) async fn handshake<S: AsyncRead + AsyncWrite + Unpin>(
 ) -> Result<TlsStream<S>, String> {
     let server = server_name(name)?;
     let connected = TlsConnector::from(client).connect(server, stream).await;
-    connected.map_err(|error| format!("no TLS with {name}: {}", explain(&error)))
+    connected.map_err(|error| format!("TLS handshake with {name} failed: {}", explain(&error)))
 }
 
 /// The end of hints that say where to put a trusted certificate.
 const CA_FILE_HINT: &str = "into `ca_file` (or --ca)";
 /// The remedy for a certificate without a subjectAltName; [`CA_FILE_HINT`] follows.
-const REISSUE_HINT: &str = "reissue it with one, or put the server's certificate itself";
+const REISSUE_HINT: &str = "reissue the certificate with a subjectAltName, or put the server certificate";
 
 /// Explains why a TLS handshake failed, and how to fix it.
 #[must_use]
@@ -104,23 +111,21 @@ pub fn explain(error: &io::Error) -> String {
     let remedy = match cause {
         rustls::Error::AlertReceived(AlertDescription::HandshakeFailure) => {
             return format!(
-                "{cause}: the server offers no protocol or cipher that flip supports; flip needs TLS 1.2 or later and a key of RSA, \
-                 P-256, P-384 or Ed25519 (others with TLS 1.3, where no certificate is verified)"
+                "{cause}: the server offers no protocol or cipher that flip supports; flip requires TLS 1.2 \
+                 or later and an RSA, P-256, P-384 or Ed25519 key (other key types require TLS 1.3 with verification disabled)"
             );
         }
-        rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer) => {
+        InvalidCertificate(CertificateError::UnknownIssuer) => {
             format!(
-                "no trusted authority signed it; put that authority's certificate, or the server's own, {CA_FILE_HINT}"
+                "signed by an unknown authority; put the CA certificate or the server certificate \
+                 {CA_FILE_HINT}"
             )
         }
-        rustls::Error::InvalidCertificate(CertificateError::NotValidForNameContext {
-            expected,
-            presented,
-        }) => match presented.as_slice() {
-            [] => format!("it has no subjectAltName; {REISSUE_HINT} {CA_FILE_HINT}"),
+        InvalidCertificate(NotValidForNameContext { expected, presented }) => match presented.as_slice() {
+            [] => format!("the certificate has no subjectAltName; {REISSUE_HINT} {CA_FILE_HINT}"),
             names => wrong_name(names.iter().map(|name| bare_name(name)), expected),
         },
-        rustls::Error::InvalidCertificate(CertificateError::Other(OtherError(other))) => {
+        InvalidCertificate(CertificateError::Other(OtherError(other))) => {
             match other.downcast_ref::<CertificateRejection>() {
                 Some(CertificateRejection(remedy)) => remedy.clone(),
                 None => return cause.to_string(),
@@ -140,7 +145,10 @@ fn bare_name(name: &str) -> &str {
 fn wrong_name<'a>(names: impl Iterator<Item = &'a str>, expected: &ServerName<'_>) -> String {
     let names: Vec<_> = names.take(3).collect();
     let (names, expected) = (names.join(", "), expected.to_str());
-    format!("it is for {names}, not for {expected}; connect by one of its names (in a check, set `tls_name`)")
+    format!(
+        "the certificate is valid for {names}, not for {expected}; connect using one of its names (in a \
+         check, set `tls_name`)"
+    )
 }
 
 /// Returns a verifier with the certificates that this host trusts, which are read once; `None` if
@@ -204,7 +212,7 @@ struct TrustStoreVerifier {
 impl TrustStoreVerifier {
     fn new(roots: RootCertStore, trusted: Vec<CertificateDer<'static>>) -> Result<Self, String> {
         if roots.is_empty() {
-            return Err("there is none".to_owned());
+            return Err("no certificates found".to_owned());
         }
         let authorities = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider()).build();
         let authorities = authorities.map_err(|error| error.to_string())?;
@@ -219,7 +227,7 @@ impl TrustStoreVerifier {
         now: UnixTime,
     ) -> Result<(), rustls::Error> {
         if !parsed.is_valid_at(now) {
-            return Err(rejection("it is expired, or not valid yet"));
+            return Err(rejection("the certificate has expired or is not yet valid"));
         }
         if parsed.has_alt_names {
             return verify_server_name(&ParsedCertificate::try_from(der)?, name);
@@ -244,35 +252,24 @@ impl ServerCertVerifier for TrustStoreVerifier {
             self.authorities.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now);
         let Err(error) = verified else { return verified };
         let Some(parsed) = Certificate::parse(end_entity) else { return Err(error) };
-        let has_wrong_purpose = matches!(
-            error,
-            rustls::Error::InvalidCertificate(
-                CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. }
-            )
-        );
+        let has_wrong_purpose =
+            matches!(error, InvalidCertificate(InvalidPurpose | InvalidPurposeContext { .. }));
         if self.trusted.contains(end_entity) && !has_wrong_purpose {
             Self::verify_trusted(end_entity, &parsed, server_name, now)?;
             return Ok(ServerCertVerified::assertion());
         }
         // These errors come from webpki, the library below rustls, without a readable message.
-        let rustls::Error::InvalidCertificate(CertificateError::Other(_)) = error else { return Err(error) };
+        let InvalidCertificate(CertificateError::Other(_)) = error else { return Err(error) };
         Err(if parsed.is_pre_v3 {
-            rejection(format!(
-                "it is of X.509 version 1, without a subjectAltName; {REISSUE_HINT} {CA_FILE_HINT}"
-            ))
+            rejection(format!("X.509 version 1 has no subjectAltName; {REISSUE_HINT} {CA_FILE_HINT}"))
         } else if parsed.self_issued {
-            rejection(format!("it is self-signed, and not trusted; put it {CA_FILE_HINT}"))
+            rejection(format!("the certificate is self-signed and not trusted; put it {CA_FILE_HINT}"))
         } else {
             error
         })
     }
 
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+    fn verify_tls12_signature(&self, message: &[u8], cert: &Der<'_>, dss: &Signature) -> SignatureResult {
         let Some(pre_v3) = Certificate::parse(cert).filter(|parsed| parsed.is_pre_v3) else {
             return self.authorities.verify_tls12_signature(message, cert, dss);
         };
@@ -283,19 +280,10 @@ impl ServerCertVerifier for TrustStoreVerifier {
             verify.public_key_alg_id().as_ref() == algorithm
                 && verify.verify_signature(key, message, dss.signature()).is_ok()
         });
-        if signed {
-            Ok(HandshakeSignatureValid::assertion())
-        } else {
-            Err(CertificateError::BadSignature.into())
-        }
+        signed.then(HandshakeSignatureValid::assertion).ok_or_else(|| CertificateError::BadSignature.into())
     }
 
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+    fn verify_tls13_signature(&self, message: &[u8], cert: &Der<'_>, dss: &Signature) -> SignatureResult {
         match Certificate::parse(cert).filter(|parsed| parsed.is_pre_v3) {
             None => self.authorities.verify_tls13_signature(message, cert, dss),
             Some(pre_v3) => {
@@ -343,21 +331,11 @@ impl ServerCertVerifier for AcceptAnyVerifier {
         Ok(ServerCertVerified::assertion())
     }
 
-    fn verify_tls12_signature(
-        &self,
-        _message: &[u8],
-        _cert: &CertificateDer<'_>,
-        _dss: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+    fn verify_tls12_signature(&self, _: &[u8], _: &Der<'_>, _: &Signature) -> SignatureResult {
         Ok(HandshakeSignatureValid::assertion())
     }
 
-    fn verify_tls13_signature(
-        &self,
-        _message: &[u8],
-        _cert: &CertificateDer<'_>,
-        _dss: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+    fn verify_tls13_signature(&self, _: &[u8], _: &Der<'_>, _: &Signature) -> SignatureResult {
         Ok(HandshakeSignatureValid::assertion())
     }
 
@@ -392,13 +370,13 @@ mod tests {
         let (early, good, late) = (1_546_300_800, 1_735_689_600, 1_924_992_000);
         for (certificate, name, seconds, refusal) in [
             (&plain, "db.test", good, None),
-            (&plain, "db.test", early, Some("it is expired, or not valid yet")),
-            (&plain, "db.test", late, Some("it is expired, or not valid yet")),
-            (&plain, "other.test", good, Some("it is for db.test, not for other.test")),
+            (&plain, "db.test", early, Some("has expired or is not yet valid")),
+            (&plain, "db.test", late, Some("has expired or is not yet valid")),
+            (&plain, "other.test", good, Some("is valid for db.test, not for other.test")),
             (&other, "other.test", good, None),
             (&other, "10.0.0.1", good, None),
-            (&other, "db.test", good, Some("it is for other.test, 10.0.0.1, not for db.test")),
-            (&unknown, "db.test", good, Some("it is self-signed")),
+            (&other, "db.test", good, Some("is valid for other.test, 10.0.0.1, not for db.test")),
+            (&unknown, "db.test", good, Some("is self-signed")),
         ] {
             let now = UnixTime::since_unix_epoch(std::time::Duration::from_secs(seconds));
             let name = server_name(name).unwrap();

@@ -8,13 +8,14 @@ use std::fmt;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::AsFd;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::Mutex;
 
 use rustix::io::Errno;
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
+use crate::linux::sync::lock;
 use crate::linux::sys;
 
 /// A size for the receive buffer, in bytes. No datagram of flip is longer.
@@ -53,7 +54,7 @@ const PRIORITY: u32 = 6;
 pub struct UdpPort {
     /// Registered for reading only: otherwise each datagram that has left would wake the process.
     socket: AsyncFd<Socket>,
-    counters: AtomicUdpCounters,
+    counters: Mutex<UdpCounters>,
 }
 
 // It has no state that a panic could leave half changed, but `AsyncFd` does not implement these
@@ -102,23 +103,6 @@ pub struct UdpCounters {
     pub other_errors: u64,
 }
 
-#[derive(Debug, Default)]
-struct AtomicUdpCounters {
-    sent: AtomicU64,
-    received: AtomicU64,
-    send_full: AtomicU64,
-    send_unreachable: AtomicU64,
-    send_denied: AtomicU64,
-    send_failed: AtomicU64,
-    send_retried: AtomicU64,
-    port_unreachable: AtomicU64,
-    other_errors: AtomicU64,
-}
-
-fn count(counter: &AtomicU64) {
-    counter.fetch_add(1, Ordering::Relaxed);
-}
-
 /// Returns whether this host has an address on which it can listen. If the attempt fails for
 /// another reason, the address counts as local.
 #[must_use]
@@ -164,16 +148,17 @@ impl fmt::Display for BindError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "cannot listen on UDP {}", self.addr)?;
         match self.source.kind() {
-            io::ErrorKind::AddrInUse => f.write_str(": another process, perhaps another flip, is using the port"),
+            io::ErrorKind::AddrInUse => f.write_str(": the port is in use by another process, possibly another flip daemon"),
             // The address exists, but cannot be used.
             io::ErrorKind::AddrNotAvailable if self.source.get_ref().is_some() => {
                 write!(f, ": {}", self.source)
             }
             io::ErrorKind::AddrNotAvailable => f.write_str(
-                ": no interface of this machine has this address; give it one, or correct the `ip` of this server in the config",
+                ": no interface of this machine has this address; add the address, or correct the `ip` of \
+                 this server in the config",
             ),
             io::ErrorKind::PermissionDenied if self.addr.port() < 1024 => f.write_str(
-                ": a port below 1024 needs CAP_NET_BIND_SERVICE: run flip as root, or give it the capability \
+                ": a port below 1024 requires CAP_NET_BIND_SERVICE: run flip as root, grant it the capability \
                  (systemd: AmbientCapabilities=CAP_NET_BIND_SERVICE), or configure a higher port",
             ),
             _ => Ok(()),
@@ -202,7 +187,7 @@ impl UdpPort {
             _ => source,
         };
         let socket = Self::open(addr, false).map_err(|source| BindError { addr, source: explain(source) })?;
-        Ok(Self { socket, counters: AtomicUdpCounters::default() })
+        Ok(Self { socket, counters: Mutex::default() })
     }
 
     /// Binds a socket with `IP_FREEBIND`, to an address that this machine may only get later.
@@ -211,7 +196,7 @@ impl UdpPort {
     /// As [`UdpPort::bind`].
     pub(crate) fn bind_freebind(addr: SocketAddr) -> Result<Self, BindError> {
         let socket = Self::open(addr, true).map_err(|source| BindError { addr, source })?;
-        Ok(Self { socket, counters: AtomicUdpCounters::default() })
+        Ok(Self { socket, counters: Mutex::default() })
     }
 
     fn open(addr: SocketAddr, freebind: bool) -> io::Result<AsyncFd<Socket>> {
@@ -231,11 +216,10 @@ impl UdpPort {
         }
         // Must follow the traffic class, which sets a priority too.
         drop(socket.set_priority(PRIORITY));
-        if !freebind && !is_on_interface(addr.ip()) {
-            return Err(io::ErrorKind::AddrNotAvailable.into());
-        }
         if freebind {
             if addr.is_ipv6() { socket.set_freebind_v6(true) } else { socket.set_freebind_v4(true) }?;
+        } else if !is_on_interface(addr.ip()) {
+            return Err(io::ErrorKind::AddrNotAvailable.into());
         }
         socket.bind(&addr.into())?;
         sys::register_readable(socket)
@@ -274,7 +258,7 @@ impl UdpPort {
         for _ in 0..4 {
             match self.socket.try_io(Interest::READABLE, |socket| recv_from(socket, buffer)) {
                 Ok((len, from)) => {
-                    count(&self.counters.received);
+                    lock(&self.counters).received += 1;
                     return Some(UdpEvent::Datagram { from, len });
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return None,
@@ -310,11 +294,11 @@ impl UdpPort {
         );
         match error.to {
             Some(addr) if port_unreachable && error.offender == Some(addr.ip()) => {
-                count(&self.counters.port_unreachable);
+                lock(&self.counters).port_unreachable += 1;
                 Some(UdpEvent::Unreachable { addr })
             }
             Some(_) | None => {
-                count(&self.counters.other_errors);
+                lock(&self.counters).other_errors += 1;
                 None
             }
         }
@@ -331,38 +315,27 @@ impl UdpPort {
         {
             // This may be the error of an earlier datagram, perhaps to another address (ip(7),
             // IP_RECVERR). Reporting it has cleared it.
-            count(&self.counters.send_retried);
+            lock(&self.counters).send_retried += 1;
             result = socket.send_to(data, &address);
         }
-        count(match result {
-            Ok(_) => &self.counters.sent,
-            Err(error) if is_full(&error) => &self.counters.send_full,
+        let mut counters = lock(&self.counters);
+        match result {
+            Ok(_) => counters.sent += 1,
+            Err(error) if is_full(&error) => counters.send_full += 1,
             Err(error) => match Errno::from_io_error(&error) {
                 Some(Errno::NETUNREACH | Errno::HOSTUNREACH | Errno::NETDOWN) => {
-                    &self.counters.send_unreachable
+                    counters.send_unreachable += 1
                 }
-                Some(Errno::PERM | Errno::ACCESS) => &self.counters.send_denied,
-                Some(_) | None => &self.counters.send_failed,
+                Some(Errno::PERM | Errno::ACCESS) => counters.send_denied += 1,
+                Some(_) | None => counters.send_failed += 1,
             },
-        });
+        }
     }
 
     /// Returns the counters since the socket was bound.
     #[must_use]
     pub fn counters(&self) -> UdpCounters {
-        let get = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        let c = &self.counters;
-        UdpCounters {
-            sent: get(&c.sent),
-            received: get(&c.received),
-            send_full: get(&c.send_full),
-            send_unreachable: get(&c.send_unreachable),
-            send_denied: get(&c.send_denied),
-            send_failed: get(&c.send_failed),
-            send_retried: get(&c.send_retried),
-            port_unreachable: get(&c.port_unreachable),
-            other_errors: get(&c.other_errors),
-        }
+        *lock(&self.counters)
     }
 }
 

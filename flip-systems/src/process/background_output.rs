@@ -21,8 +21,8 @@ where
     let Some(pipe) = pipe else { return };
     let Ok(permit) = PIPE_PERMITS.try_acquire() else {
         tracing::warn!(
-            "{MAX_BACKGROUND_PIPES} background processes of scripts and checks are already running: closing the \
-             output of another one, which gets SIGPIPE at its next write"
+            "scripts and checks have left {MAX_BACKGROUND_PIPES} background processes running: closing the \
+             output of the newest process, which will get SIGPIPE on its next write"
         );
         return;
     };

@@ -150,12 +150,10 @@ fn reap_zombies() {
     // A start in progress notifies `OWN_PIDS_CHANGED` when it is done.
     let Ok(_nobody_starts) = SPAWN_LOCK.try_write() else { return };
     while let Ok(Some(raw_pid)) = sys::peek_exited_child() {
-        let is_own = lock(&OWN_PIDS).contains_key(&raw_pid);
-        let pid = i32::try_from(raw_pid).ok().and_then(Pid::from_raw);
-        if is_own {
+        if lock(&OWN_PIDS).contains_key(&raw_pid) {
             return;
         }
-        let Some(pid) = pid else { return };
+        let Some(pid) = i32::try_from(raw_pid).ok().and_then(Pid::from_raw) else { return };
         if let Err(error) = waitpid(Some(pid), WaitOptions::NOHANG) {
             tracing::debug!(%error, number = raw_pid, "cannot reap an orphaned process");
             return;

@@ -1,6 +1,5 @@
 //! Runs programs for checks, hooks and `notify`. A program succeeds if it exits with code 0.
 
-use std::future::Future;
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::Path;
 use std::process::Stdio;
@@ -46,7 +45,7 @@ impl StderrTail {
 }
 
 tokio::task_local! {
-    /// Where [`run`] puts the output, so that [`with_timeout`] still has it after the program was
+    /// The buffer for [`run`]'s stderr, so that [`with_timeout`] still has it after the program was
     /// killed.
     static STDERR_TAIL: StderrTail;
 }
@@ -111,13 +110,12 @@ pub(crate) async fn run(
         return Err(CheckFault::NotAsked(format!("cannot run {command}: {why}")));
     }
     let how = match (status.code(), status.signal()) {
-        (Some(code), _) => format!("ended with exit code {code}"),
-        (None, Some(signal)) => format!("was ended by signal {signal}"),
+        (Some(code), _) => format!("failed with exit code {code}"),
+        (None, Some(signal)) => format!("was killed by signal {signal}"),
         (None, None) => "ended".to_owned(),
     };
-    Err(last_line
-        .map_or_else(|| format!("{command} {how}"), |line| format!("{command} {how}: {line}"))
-        .into())
+    let detail = last_line.map(|line| format!(": {line}")).unwrap_or_default();
+    Err(format!("{command} {how}{detail}").into())
 }
 
 /// Returns the key under which a killed run is recorded. It is equal for runs of the same program
@@ -133,12 +131,12 @@ async fn still_running_fault(command: &str, group: Pid) -> CheckFault {
     if in_disk_sleep.unwrap_or(false) {
         // Another run would hang as well.
         return CheckFault::Failed(format!(
-            "cannot run {command}: its last run is blocked on a disk or network file system that does not respond: \
-             fix that first"
+            "cannot run {command}: the previous run is blocked on an unresponsive disk or network file system"
         ));
     }
     CheckFault::NotAsked(format!(
-        "cannot run {command}: this server is too busy, and its last run was killed but has not exited yet"
+        "cannot run {command}: the previous run was killed but has not exited yet, because this server is \
+         too busy"
     ))
 }
 
@@ -170,8 +168,8 @@ mod tests {
         let dir = std::env::temp_dir().join(format!("flip-not-started-{}", std::process::id()));
         std::fs::create_dir_all(&dir).unwrap();
         for (name, text, mode, expected) in [
-            ("windows", "#!/bin/sh\r\nexit 1\r\n", 0o755, "Windows line ends"),
-            ("windows-env", "#!/usr/bin/env sh\r\nexit 1\r\n", 0o755, "Windows line ends"),
+            ("windows", "#!/bin/sh\r\nexit 1\r\n", 0o755, "Windows line endings"),
+            ("windows-env", "#!/usr/bin/env sh\r\nexit 1\r\n", 0o755, "Windows line endings"),
             ("interpreter", "#!/no/such/shell\nexit 1\n", 0o755, "/no/such/shell"),
             ("mode", "#!/bin/sh\nexit 1\n", 0o644, "ermission"),
             ("gone", "", 0, "No such file"),

@@ -81,7 +81,9 @@ pub(crate) async fn run(
             }
         }
     }
-    status.map_err(|error| RunError::Aborted(format!("cannot wait for it: {}", describe_os_error(&error))))
+    status.map_err(|error| {
+        RunError::Aborted(format!("cannot wait for the process: {}", describe_os_error(&error)))
+    })
 }
 
 async fn read_pipe(

@@ -28,21 +28,22 @@ fn check_shebang(head: &[u8], path: &Path, exists: &dyn Fn(&str) -> bool) -> Opt
     let path = path.display();
     let Some(rest) = head.strip_prefix(b"#!") else {
         // A file with a zero byte is not a script, and the kernel supports several binary formats.
-        return (!head.contains(&0)).then(|| {
-            "it has no first line that names its interpreter; begin it with #!/bin/sh or another one"
-                .to_owned()
-        });
+        return (!head.contains(&0))
+            .then(|| "the script has no shebang line; add one, such as #!/bin/sh".to_owned());
     };
     let line = rest.split(|byte| *byte == b'\n').next().unwrap_or_default();
     if line.ends_with(b"\r") {
         return Some(format!(
-            "it has Windows line ends, so its interpreter is not found; run: sed -i 's/\\r$//' {path}"
+            "the script has Windows line endings, so its interpreter is not found; run: sed -i 's/\\r$//' \
+             {path}"
         ));
     }
     let interpreter = String::from_utf8_lossy(line);
     let interpreter = interpreter.split_whitespace().next().unwrap_or_default();
     (!exists(interpreter)).then(|| {
-        format!("its first line names the interpreter \"{interpreter}\", which is not on this host; install or correct it")
+        format!(
+            "the interpreter \"{interpreter}\" is not on this host; install it, or correct the shebang line"
+        )
     })
 }
 
@@ -56,10 +57,10 @@ mod tests {
             (b"#!/bin/sh\nexit 0\n", None),
             (b"#! /bin/sh -e\nexit 0\n", None),
             (b"\x7fELF\x02\x01\x01\0\0", None),
-            (b"#!/bin/sh\r\nexit 0\r\n", Some("Windows line ends")),
+            (b"#!/bin/sh\r\nexit 0\r\n", Some("Windows line endings")),
             (b"#!/bin/sh\r\n", Some("sed -i 's/\\r$//' /x")),
-            (b"exit 0\n", Some("begin it with #!/bin/sh")),
-            (b"", Some("no first line")),
+            (b"exit 0\n", Some("such as #!/bin/sh")),
+            (b"", Some("no shebang line")),
             (b"#!/usr/bin/pyhton\n", Some("interpreter \"/usr/bin/pyhton\"")),
         ];
         for (head, expected) in table {

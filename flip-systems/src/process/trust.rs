@@ -9,7 +9,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use rustix::process::{getegid, geteuid};
 use rustix::thread::capabilities;
 
-/// The owner of the config, who decides anyway which programs run. Before a config was read, this
+/// The UID of the config's owner, who is trusted because the config decides which programs run.
+/// Before a config was read, this
 /// is a number that no user has.
 static CONFIG_OWNER: AtomicU32 = AtomicU32::new(u32::MAX);
 /// The owner that the kernel reports for files whose UID is not mapped in this user namespace.
@@ -70,9 +71,9 @@ fn others_may_write(file: &Path) -> Option<String> {
     let mut violations =
         paths.filter_map(|(path, permissions)| check_permissions(&path, permissions, &trusted));
     let (culprit, command) = violations.next()?;
-    let what = if culprit == file { "it".to_owned() } else { culprit.display().to_string() };
+    let what = if culprit == file { "the file".to_owned() } else { culprit.display().to_string() };
     Some(format!(
-        "{} is not run with the rights of this process, because other users may change {what}; run: {command}",
+        "refusing to run {} with elevated privileges: other users can modify {what}; run: {command}",
         file.display()
     ))
 }
@@ -167,7 +168,10 @@ mod tests {
         assert_eq!(others_may_write(&file), None);
         mode(&file, 0o757);
         let text = others_may_write(&file).unwrap();
-        assert!(text.contains("change it; run: chmod go-w /") && text.ends_with("/inner/job.sh"), "{text}");
+        assert!(
+            text.contains("modify the file; run: chmod go-w /") && text.ends_with("/inner/job.sh"),
+            "{text}"
+        );
         mode(&file, 0o755);
         mode(&inner, 0o777);
         let text = others_may_write(&file).unwrap();

@@ -1,5 +1,19 @@
-//! The daemon's record of the `flip run` commands on this server: whether each may run, and when
-//! all commands of an item are certain to have stopped.
+//! The daemon's registry of the `flip run` commands on this server.
+//!
+//! `flip run ITEM -- COMMAND` is a separate process that may run COMMAND only while this server
+//! holds ITEM. It connects to the daemon, which adds it to the [`CommandRegistry`] and gives its
+//! connection a [`CommandHandle`]. The registry has two jobs:
+//!
+//! 1. It forwards the item's [`LeaseStatus`] to each command, after every turn of the event loop.
+//!    `Here` means "run until this deadline", `Leaving` means "stop gracefully", and `Away` means
+//!    "do not run". `flip run` kills the command at the deadline unless the lease is renewed.
+//! 2. It delays the item's `down` hook until the commands have stopped, so that they never run on
+//!    two servers at once.
+//!
+//! The config key `first` lists prerequisites: commands that start before the item comes up and stop
+//! after it is down. The `flip run` that executes them is the *runner*; see the module [`first`].
+//!
+//! The daemon cannot see the processes, so it goes by their connections:
 //!
 //! | a command's connection | counts as running |
 //! | --- | --- |
@@ -18,6 +32,7 @@ use flip_core::id::ItemId;
 use flip_core::lease::{Deadline, LeaseStatus};
 use flip_core::limits::MAX_LEASE_TTL;
 use tokio::sync::watch;
+use tokio::time::timeout;
 
 pub use self::first::PrerequisiteProgress;
 use self::first::PrerequisiteState;
@@ -40,7 +55,16 @@ pub struct CommandRegistration {
     pub first: Option<PrerequisiteProgress>,
 }
 
-/// The commands of all items. Clones share them.
+/// The two kinds of `flip run`, which are stopped at different times.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum CommandKind {
+    /// Runs a command of the user, and stops before the `down` hook.
+    Ordinary,
+    /// Runs the prerequisites under `first`, and stops after the `down` hook.
+    Runner,
+}
+
+/// The commands of all items. Clones share the same state.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct CommandRegistry {
     state: Arc<Mutex<CommandTable>>,
@@ -52,16 +76,17 @@ pub(crate) struct CommandRegistry {
 struct CommandTable {
     last_id: u64,
     items: BTreeMap<ItemId, Vec<RegisteredCommand>>,
-    /// The lease expiry of commands that disconnected without reporting their exit, by item and by
-    /// whether they run `first`.
-    disconnected_until: BTreeMap<(ItemId, bool), Time>,
-    /// The items with `first`.
+    /// Commands that disconnected without reporting their exit may run until these times.
+    disconnected_until: BTreeMap<(ItemId, CommandKind), Time>,
+    /// The state of the prerequisites, for each item that has `first`.
     first: BTreeMap<ItemId, PrerequisiteState>,
 }
 
+/// One connected `flip run`.
 #[derive(Debug)]
 struct RegisteredCommand {
     id: u64,
+    /// The time that the command gets to stop gracefully, counted from `leaving_since`.
     grace: Duration,
     /// When the item began to leave this server.
     leaving_since: Option<Time>,
@@ -71,38 +96,38 @@ struct RegisteredCommand {
     lease_end: Option<Time>,
     /// The length of that lease.
     lease: Duration,
-    /// Its progress, if it runs the commands of `first`.
+    /// The last progress report of a runner; `None` for an ordinary command.
     first_progress: Option<PrerequisiteProgress>,
+    /// Sends the status to the command's [`CommandHandle`].
     status_sender: watch::Sender<LeaseStatus>,
 }
 
 impl RegisteredCommand {
-    /// Sends the command its current lease status. `first_started` is true while the item's `first`
-    /// commands are meant to run.
-    fn update_status(&mut self, status: LeaseStatus, first_started: bool, now: Time) {
-        let status = match self.effective_status(status, first_started) {
-            LeaseStatus::Here(deadline) => {
-                self.leaving_since = None;
-                LeaseStatus::Here(deadline)
-            }
-            // The lease is renewed only during the grace period, so that a command that does not
-            // stop cannot delay the move forever.
+    const fn kind(&self) -> CommandKind {
+        if self.first_progress.is_some() { CommandKind::Runner } else { CommandKind::Ordinary }
+    }
+
+    /// Derives the command's status from the status of its item, and sends it. `first_started` is
+    /// true while the item's prerequisites should run.
+    fn update_status(&mut self, item_status: LeaseStatus, first_started: bool, now: Time) {
+        let in_grace_period = self.leaving_since.is_some_and(|since| now < since + self.grace);
+        let status = match self.effective_status(item_status, first_started) {
+            // A command that has not started must not start while its item is leaving.
             LeaseStatus::Leaving(_) if !self.may_run => LeaseStatus::Away,
-            LeaseStatus::Leaving(deadline)
-                if self.leaving_since.is_some_and(|since| now < since + self.grace) =>
-            {
-                LeaseStatus::Leaving(deadline)
-            }
-            LeaseStatus::Leaving(deadline) => {
+            // After the grace period the lease is no longer renewed, so that a command that does
+            // not stop cannot delay the move forever.
+            LeaseStatus::Leaving(deadline) if !in_grace_period => {
                 LeaseStatus::Leaving(Deadline { until: self.lease_end, ..deadline })
             }
-            LeaseStatus::Unknown => LeaseStatus::Unknown,
-            LeaseStatus::Away | LeaseStatus::Coming(_) => LeaseStatus::Away,
+            LeaseStatus::Coming(_) => LeaseStatus::Away,
+            status => status,
         };
-        if let LeaseStatus::Here(Deadline { until, lease })
-        | LeaseStatus::Leaving(Deadline { until, lease }) = status
-        {
-            (self.may_run, self.lease_end, self.lease) = (true, until, lease);
+        if matches!(status, LeaseStatus::Here(_)) {
+            self.leaving_since = None;
+        }
+        // Remember the lease: the command may run until its end, even if the connection breaks.
+        if let LeaseStatus::Here(deadline) | LeaseStatus::Leaving(deadline) = status {
+            (self.may_run, self.lease_end, self.lease) = (true, deadline.until, deadline.lease);
         }
         self.status_sender.send_if_modified(|sent| {
             let is_significant = is_significant_change(*sent, status);
@@ -115,14 +140,16 @@ impl RegisteredCommand {
 }
 
 /// Returns whether a change has to be sent to a command. Leases are renewed constantly, so small
-/// extensions are skipped.
+/// extensions (under 1/16 of the lease) are skipped.
 fn is_significant_change(sent: LeaseStatus, current: LeaseStatus) -> bool {
+    use LeaseStatus::{Here, Leaving};
     match (sent, current) {
-        (LeaseStatus::Here(sent), LeaseStatus::Here(current))
-        | (LeaseStatus::Leaving(sent), LeaseStatus::Leaving(current)) => match (sent.until, current.until) {
-            (Some(old), Some(new)) => new.since(old) >= current.lease / 16 || new < old,
-            (old, new) => old != new,
-        },
+        (Here(sent), Here(current)) | (Leaving(sent), Leaving(current)) => {
+            match (sent.until, current.until) {
+                (Some(old), Some(new)) => new.since(old) >= current.lease / 16 || new < old,
+                (old, new) => old != new,
+            }
+        }
         _ => sent != current,
     }
 }
@@ -139,26 +166,21 @@ impl CommandRegistry {
         let mut table = self.lock();
         table.last_id += 1;
         let id = table.last_id;
-        let CommandRegistration { grace, runs, until, first } = registration;
-        // No command can know of a longer lease, and a wrong number must not keep the item here.
-        let until = until.map(|until| until.min(clock::now() + MAX_LEASE_TTL));
-        let grace = grace.min(MAX_GRACE_PERIOD);
-        let lease = Duration::ZERO;
-        let command = RegisteredCommand {
+        table.items.entry(item).or_default().push(RegisteredCommand {
             id,
-            grace,
+            grace: registration.grace.min(MAX_GRACE_PERIOD),
             leaving_since: None,
-            may_run: runs,
-            lease_end: until,
-            lease,
-            first_progress: first,
+            may_run: registration.runs,
+            // The client reports this time. It is capped, so that a wrong one cannot pin the item here.
+            lease_end: registration.until.map(|until| until.min(clock::now() + MAX_LEASE_TTL)),
+            lease: Duration::ZERO,
+            first_progress: registration.first,
             status_sender,
-        };
-        table.items.entry(item).or_default().push(command);
+        });
         CommandHandle { commands: self.clone(), item, id, status }
     }
 
-    /// Sends all commands their current lease status. Returns whether one may run under a lease.
+    /// Sends all commands their current lease status. Returns whether any may run under a lease.
     pub(crate) fn update(&self, status_of: impl Fn(ItemId) -> LeaseStatus) -> bool {
         let CommandTable { items, first, .. } = &mut *self.lock();
         let now = clock::now();
@@ -177,8 +199,7 @@ impl CommandRegistry {
     /// Returns how many commands of each item run.
     pub(crate) fn running_counts(&self) -> BTreeMap<ItemId, usize> {
         let table = self.lock();
-        let count =
-            |commands: &[RegisteredCommand]| commands.iter().filter(|command| command.may_run).count();
+        let count = |all: &[RegisteredCommand]| all.iter().filter(|command| command.may_run).count();
         let items = table.items.iter().map(|(item, commands)| (*item, count(commands)));
         items.filter(|(_, count)| *count > 0).collect()
     }
@@ -189,40 +210,36 @@ impl CommandRegistry {
         let now = clock::now();
         let mut table = self.lock();
         let all = table.items.get_mut(&item).into_iter().flatten();
-        for command in all.filter(|command| command.first_progress.is_none()) {
+        for command in all.filter(|command| command.kind() == CommandKind::Ordinary) {
             command.leaving_since.get_or_insert(now);
         }
         drop(table);
-        self.wait_until_stopped(item, false)
+        self.wait_until_stopped(item, CommandKind::Ordinary)
     }
 
-    /// Waits until no command of an item can run any more: those of `first`, or all others.
-    fn wait_until_stopped(&self, item: ItemId, first: bool) -> impl Future<Output = ()> + Send + use<> {
+    /// Waits until an item's commands of this kind have exited, or their leases have expired.
+    fn wait_until_stopped(&self, item: ItemId, kind: CommandKind) -> impl Future<Output = ()> + Send + use<> {
         let commands = self.clone();
         let mut changes = self.changed.subscribe();
         async move {
-            while let Some(until) = commands.runs_until(item, first) {
+            while let Some(until) = commands.runs_until(item, kind) {
                 let remaining = until.since(clock::now());
                 if remaining.is_zero() {
                     return;
                 }
-                tokio::select! {
-                    _ = changes.changed() => {}
-                    () = tokio::time::sleep(remaining) => {}
-                }
+                let _ = timeout(remaining, changes.changed()).await;
             }
         }
     }
 
     /// Returns the time by which all commands of an item are certain to have stopped; `None` if
     /// none runs under a lease.
-    fn runs_until(&self, item: ItemId, first: bool) -> Option<Time> {
+    fn runs_until(&self, item: ItemId, kind: CommandKind) -> Option<Time> {
         let table = self.lock();
         let commands = table.items.get(&item).into_iter().flatten();
-        let commands = commands
-            .filter(|command| command.first_progress.is_some() == first)
-            .filter_map(|command| command.lease_end);
-        commands.chain(table.disconnected_until.get(&(item, first)).copied()).max()
+        let lease_ends =
+            commands.filter(|command| command.kind() == kind).filter_map(|command| command.lease_end);
+        lease_ends.chain(table.disconnected_until.get(&(item, kind)).copied()).max()
     }
 
     /// Returns the longest grace period of the running commands.
@@ -232,7 +249,8 @@ impl CommandRegistry {
         running.map(|command| command.grace).max().unwrap_or_default()
     }
 
-    fn remove(&self, item: ItemId, id: u64, vanished: bool) {
+    /// Removes a command. `may_still_run` is true if it disconnected without reporting its exit.
+    fn remove(&self, item: ItemId, id: u64, may_still_run: bool) {
         let mut table = self.lock();
         let Some(commands) = table.items.get_mut(&item) else { return };
         let Some(at) = commands.iter().position(|command| command.id == id) else { return };
@@ -243,9 +261,8 @@ impl CommandRegistry {
         table.record_runner_exit(item, &command);
         let now = clock::now();
         table.disconnected_until.retain(|_, until| *until > now);
-        if vanished && let Some(until) = command.lease_end {
-            let last =
-                table.disconnected_until.entry((item, command.first_progress.is_some())).or_insert(until);
+        if may_still_run && let Some(until) = command.lease_end {
+            let last = table.disconnected_until.entry((item, command.kind())).or_insert(until);
             *last = until.max(*last);
         }
         self.changed.send_replace(());
@@ -268,13 +285,13 @@ impl CommandHandle {
         *self.status.borrow_and_update()
     }
 
-    /// Waits until that changes; `None` if the node has ended. Cancel safe.
+    /// Waits until the command's status changes; `None` if the node has ended. Cancel safe.
     pub async fn next(&mut self) -> Option<LeaseStatus> {
         self.status.changed().await.ok()?;
         Some(self.now())
     }
 
-    /// Notes that the command and everything that it started is gone.
+    /// Records that the command and all its child processes have exited.
     pub fn gone(self) {
         self.commands.remove(self.item, self.id, false);
     }
@@ -352,7 +369,7 @@ mod tests {
         let until = Some(Time::from_nanos(u64::MAX));
         let _handle = commands
             .register(ITEM, CommandRegistration { grace: Duration::MAX, runs: true, until, first: None });
-        assert!(commands.runs_until(ITEM, false).unwrap() <= clock::now() + MAX_LEASE_TTL);
+        assert!(commands.runs_until(ITEM, CommandKind::Ordinary).unwrap() <= clock::now() + MAX_LEASE_TTL);
         assert_eq!(commands.max_grace_period(), MAX_GRACE_PERIOD);
     }
 

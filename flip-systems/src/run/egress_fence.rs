@@ -12,7 +12,7 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::mem::size_of_val;
+
 use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd, RawFd};
 use std::path::{Path, PathBuf};
 
@@ -167,26 +167,15 @@ impl EgressFence {
     }
 
     fn attach_attr(&self, program: &OwnedFd, flags: u32) -> BpfAttr {
-        BpfAttr::new(&[
-            self.cgroup.as_raw_fd() as u32,
-            program.as_raw_fd() as u32,
-            BPF_CGROUP_INET_EGRESS,
-            flags,
-        ])
+        let cgroup = self.cgroup.as_raw_fd() as u32;
+        BpfAttr::new(&[cgroup, program.as_raw_fd() as u32, BPF_CGROUP_INET_EGRESS, flags])
     }
 
     /// Returns the programs that earlier commands left in the cgroup.
     fn stale_programs(&self) -> io::Result<Vec<OwnedFd>> {
         let mut ids = [0_u32; MAX_QUERIED_PROGRAMS];
-        let mut query = BpfAttr::new(&[
-            self.cgroup.as_raw_fd() as u32,
-            BPF_CGROUP_INET_EGRESS,
-            0,
-            0,
-            0,
-            0,
-            MAX_QUERIED_PROGRAMS as u32,
-        ]);
+        let cgroup = self.cgroup.as_raw_fd() as u32;
+        let mut query = BpfAttr::new(&[cgroup, BPF_CGROUP_INET_EGRESS, 0, 0, 0, 0, ids.len() as u32]);
         // `prog_ids` is at word 4, and the kernel updates `prog_cnt` at word 6.
         query = query.with_pointer(4, ids.as_mut_ptr());
         query.syscall(BPF_PROG_QUERY)?;

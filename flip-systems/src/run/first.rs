@@ -1,4 +1,6 @@
-//! Carries out the commands of `first`: each `start` in order, and each `stop` in reverse.
+//! Runs an item's prerequisites inside `flip run`. The config key `first` lists them as pairs of
+//! shell commands, such as mounting and unmounting a disk. Each `start` runs in order before the
+//! item comes up, and each `stop` in reverse order after it is down.
 //!
 //! ```text
 //!  starts ──all have succeeded──► ready ──SIGTERM──► stops ──► exits with 0
@@ -39,7 +41,7 @@ pub struct UndoLog {
 struct UndoLogContent {
     boot: String,
     first: Vec<StartStopCommands>,
-    /// True if the last `start` has not succeeded yet. Then its `stop` may fail.
+    /// True if the last `start` has not succeeded yet. A failure of its `stop` is then ignored.
     #[serde(default)]
     half: bool,
 }
@@ -245,7 +247,7 @@ impl PrerequisiteRunner {
             Ok(Some(CommandExit::Code(0))) => None,
             Ok(Some(exit)) => Some(format!("`{stop}` {exit}")),
             Ok(None) => Some(format!(
-                "`{stop}` has not ended after {limit:?}; `flip run --grace SECONDS` gives it more time"
+                "`{stop}` timed out after {limit:?}; use `flip run --grace SECONDS` to allow more time"
             )),
             Err(error) => Some(format!("cannot run `{stop}`: {error}")),
         }

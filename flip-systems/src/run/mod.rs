@@ -1,4 +1,4 @@
-//! Commands that run only where their item is (`flip run`).
+//! `flip run`: runs a command only on the server that holds its item.
 //!
 //! ```text
 //!  loop ──► CommandRegistry ──► CommandHandle ──► API stream ──► flip run

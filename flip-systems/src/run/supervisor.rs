@@ -21,7 +21,7 @@
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, Read as _, Write as _};
-use std::mem::{size_of, zeroed};
+use std::mem::zeroed;
 use std::os::fd::{AsRawFd as _, BorrowedFd, FromRawFd as _, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt as _;
@@ -108,7 +108,7 @@ pub fn detect_containment() -> io::Result<Containment> {
 /// # Errors
 /// As [`detect_containment`].
 pub fn detect_containment_for_first() -> io::Result<Containment> {
-    let systemd = std::path::Path::new("/run/systemd/system").exists();
+    let systemd = Path::new("/run/systemd/system").exists();
     if systemd && std::process::id() != 1 { Ok(Containment::Unit) } else { detect_containment() }
 }
 
@@ -270,8 +270,8 @@ impl CommandExit {
 impl std::fmt::Display for CommandExit {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Self::Code(code) => write!(f, "ended with code {code}"),
-            Self::Signal(signal) => write!(f, "was ended by signal {signal}"),
+            Self::Code(code) => write!(f, "exited with code {code}"),
+            Self::Signal(signal) => write!(f, "was killed by signal {signal}"),
         }
     }
 }
@@ -332,15 +332,14 @@ impl ProcessTree {
                 (child, Some(own))
             }
         };
-        let mut tree = Self { containment, child, init_socket, status: None };
-        if let Some(init_socket) = &mut tree.init_socket {
-            let mut handshake = [0];
-            // A handshake: after it, init is certain to die with this process.
-            if init_socket.read_exact(&mut handshake).is_err() || init_socket.write_all(&handshake).is_err() {
-                return Err(io::Error::other("the init process of the namespace exited immediately"));
-            }
+        // After this handshake, init is certain to die with this process.
+        let mut handshake = [0];
+        if let Some(mut socket) = init_socket.as_ref()
+            && socket.read_exact(&mut handshake).and_then(|()| socket.write_all(&handshake)).is_err()
+        {
+            return Err(io::Error::other("the init process of the namespace exited immediately"));
         }
-        Ok(tree)
+        Ok(Self { containment, child, init_socket, status: None })
     }
 
     /// Passes a signal on to the command.
@@ -380,10 +379,8 @@ impl ProcessTree {
                     return Ok(None);
                 }
                 let mut status = [0; 4];
-                let has_status = self
-                    .init_socket
-                    .take()
-                    .is_some_and(|mut init_socket| init_socket.read_exact(&mut status).is_ok());
+                let socket = self.init_socket.take();
+                let has_status = socket.is_some_and(|mut socket| socket.read_exact(&mut status).is_ok());
                 self.status = has_status.then_some(i32::from_ne_bytes(status));
             }
             Containment::Unit | Containment::Group => match wait_for_child(self.child, libc::WNOHANG)? {
@@ -412,11 +409,7 @@ impl ProcessTree {
 fn run_init(work: &dyn Fn() -> i32, mut parent: UnixStream, pid: libc::pid_t) -> ! {
     let dies_with_parent = set_parent_death_signal();
     // The handshake detects a parent that died before the parent-death signal was set.
-    let mut handshake = [0];
-    if !dies_with_parent
-        || parent.write_all(&handshake).is_err()
-        || parent.read_exact(&mut handshake).is_err()
-    {
+    if !dies_with_parent || parent.write_all(&[0]).and_then(|()| parent.read_exact(&mut [0])).is_err() {
         exit(1);
     }
     drop(set_round_robin(REALTIME_PRIORITY));
@@ -485,10 +478,8 @@ impl ShellProcess {
             set_parent_death_signal();
             // SAFETY: takes no pointer.
             unsafe { libc::setpgid(0, 0) };
-            exec_command(&CommandSpec {
-                command: ["/bin/sh", "-c", text].map(OsString::from).into(),
-                user: None,
-            });
+            let command = ["/bin/sh", "-c", text].map(OsString::from).into();
+            exec_command(&CommandSpec { command, user: None });
         }
         Ok(Self(child))
     }
@@ -521,7 +512,7 @@ fn exec_command(spec: &CommandSpec) -> ! {
     }
     if let Some(user) = &spec.user {
         if let Err(error) = privileges::become_user(user) {
-            print_error(&format!("cannot become {}: {error}", user.name));
+            print_error(&format!("cannot switch to user {}: {error}", user.name));
             exit(125);
         }
         command.envs(privileges::environment(user));

@@ -96,8 +96,7 @@ impl Bus {
     /// Returns the number of the server at this position of the current config.
     #[must_use]
     pub fn number(&self, position: usize) -> usize {
-        let numbers = lock(&self.numbers);
-        numbers.get(position).copied().unwrap_or(position)
+        lock(&self.numbers).get(position).copied().unwrap_or(position)
     }
 
     /// Returns the position of the server with this number; `None` if the config does not have it.
@@ -164,21 +163,11 @@ impl Bus {
     }
 
     pub(crate) async fn next_confirmation(&self) -> TakeoverCheckResult {
-        loop {
-            if let Some(next) = self.take_confirmation() {
-                return next;
-            }
-            self.confirmation_ready.notified().await;
-        }
+        super::wait_for(&self.confirmation_ready, || self.take_confirmation()).await
     }
 
     pub(crate) async fn next_message(&self) -> BusMessage {
-        loop {
-            if let Some(message) = self.take_message() {
-                return message;
-            }
-            self.message_ready.notified().await;
-        }
+        super::wait_for(&self.message_ready, || self.take_message()).await
     }
 }
 

@@ -1,4 +1,8 @@
-//! Systems: the traits that they implement, and what they report.
+//! The interface between a node and the resources that it manages.
+//!
+//! An *item* is a resource that fails over, such as an IP address. A [`System`] brings items of one
+//! kind up and down on this server; these calls are the *hooks*. A [`Handler`] creates the systems
+//! that a config names. Systems report changes that no hook made through [`Drift`].
 
 pub mod bus;
 pub mod memory;
@@ -9,7 +13,7 @@ pub(crate) mod trial;
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::future::Future;
+
 use std::io;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
@@ -260,22 +264,21 @@ impl Drift {
     }
 
     pub(crate) async fn next_report(&self) -> (ItemRef, SystemReport) {
-        loop {
-            if let Some(entry) = self.take_report() {
-                return entry;
-            }
-            self.report_ready.notified().await;
-        }
+        wait_for(&self.report_ready, || self.take_report()).await
     }
 
     pub(crate) async fn next_change(&self) -> (ItemRef, bool) {
-        loop {
-            let change = lock(&self.changes).pop_first();
-            if let Some(change) = change {
-                return change;
-            }
-            self.change_ready.notified().await;
+        wait_for(&self.change_ready, || lock(&self.changes).pop_first()).await
+    }
+}
+
+/// Waits until `take` returns an entry of a queue whose writers notify `ready`. Cancel safe.
+async fn wait_for<T>(ready: &Notify, take: impl Fn() -> Option<T>) -> T {
+    loop {
+        if let Some(entry) = take() {
+            return entry;
         }
+        ready.notified().await;
     }
 }
 
@@ -341,16 +344,14 @@ impl fmt::Display for OpenError {
         match self {
             Self::UnknownHandler { system, key, name, known } => {
                 let known = known.join(", ");
-                write!(f, "system {system}: unknown handler {name:?} under {key:?}; there are: {known}")
+                write!(f, "system {system}: unknown handler {name:?} under {key:?}; available: {known}")
             }
             Self::Mismatch { system, alive, down, expected } => write!(
                 f,
-                "system {system}: {down:?} under \"down\" does not belong to {alive:?} under \"alive\"; \
+                "system {system}: {down:?} under \"down\" does not match {alive:?} under \"alive\"; \
                  expected {expected:?}"
             ),
-            Self::Item { system, item, what } => {
-                write!(f, "system {system}: item {item:?}: expected {what}")
-            }
+            Self::Item { system, item, what } => write!(f, "system {system}: item {item:?}: expected {what}"),
             Self::Setting { system, key, what } => write!(f, "system {system}: config.{key}: {what}"),
             Self::Capability { missing } => write!(f, "{}", capability_missing(missing)),
             Self::Kernel { doing, source: _ } => write!(f, "cannot {doing}"),
@@ -360,21 +361,14 @@ impl fmt::Display for OpenError {
 
 impl std::error::Error for OpenError {
     fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
-            Self::Kernel { source, .. } => Some(source),
-            Self::UnknownHandler { .. }
-            | Self::Mismatch { .. }
-            | Self::Item { .. }
-            | Self::Setting { .. }
-            | Self::Capability { .. } => None,
-        }
+        if let Self::Kernel { source, .. } = self { Some(source) } else { None }
     }
 }
 
 /// Returns the message for a missing capability, with the remedy.
 pub(crate) fn capability_missing(missing: &str) -> String {
     format!(
-        "{missing} is missing: restart flip as root, or give it the capabilities (systemd: \
-         AmbientCapabilities=CAP_NET_ADMIN CAP_NET_RAW; else: setcap cap_net_admin,cap_net_raw+ep)"
+        "{missing} is missing: restart flip as root, or grant it the capabilities (systemd: \
+         AmbientCapabilities=CAP_NET_ADMIN CAP_NET_RAW; otherwise: setcap cap_net_admin,cap_net_raw+ep)"
     )
 }

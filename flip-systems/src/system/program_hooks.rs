@@ -26,13 +26,7 @@ impl ProgramSystem {
         Self { programs, node: node.to_owned(), system: system.clone() }
     }
 
-    fn run_hook(
-        &self,
-        action: &'static str,
-        program: &Executable,
-        item: usize,
-        context: &Context,
-    ) -> HookFuture {
+    fn run_hook(&self, action: &str, program: &Executable, item: usize, context: &Context) -> HookFuture {
         let Some(item) = self.system.items.get(item) else {
             return Box::pin(ready(Err(format!("no item {item}"))));
         };
@@ -58,7 +52,7 @@ impl ProgramSystem {
             let last_line =
                 external::run(&path, &args, &environment, &input).await.map_err(CheckFault::text)?;
             if let Some(said) = last_line {
-                tracing::info!(program = path, said, "a hook succeeded, and wrote to standard error");
+                tracing::info!(program = path, said, "a hook succeeded but wrote to standard error");
             }
             Ok(())
         })

@@ -21,9 +21,7 @@ use tokio::task::{AbortHandle, JoinHandle};
 
 pub use crate::aliases::system_tasks::*;
 use crate::linux::sync::lock;
-use crate::system::{
-    Context, Drift, Handler, HookFuture, ObserveFuture, OpenError, OpenedSystems, System, SystemAssignment,
-};
+use crate::system::{Context, Drift, HookFuture, ObserveFuture, System, SystemAssignment};
 
 /// The pause before a task that ended by itself is started again.
 pub const RESTART_DELAY: Duration = Duration::from_secs(1);
@@ -44,62 +42,31 @@ pub struct Task {
 type TaskFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
 type TaskFactory = dyn Fn(Task) -> TaskFuture + Send + Sync;
 
-/// The handler that [`Registry::register_tasks`](crate::flip::registry::Registry::register_tasks)
-/// adds.
-pub(crate) struct TaskHandler {
-    alive: String,
-    down: String,
-    factory: Arc<TaskFactory>,
-}
-
-impl TaskHandler {
-    pub(crate) fn new<F: Future<Output = ()> + Send + 'static>(
-        name: &str,
-        make: impl Fn(Task) -> F + Send + Sync + 'static,
-    ) -> Self {
-        let (alive, down) = (format!("{name}_up"), format!("{name}_down"));
-        Self { alive, down, factory: Arc::new(move |task| Box::pin(make(task))) }
+/// Returns the function that opens each system of
+/// [`Registry::register_tasks`](crate::flip::registry::Registry::register_tasks).
+pub(crate) fn system_factory<F: Future<Output = ()> + Send + 'static>(
+    make: impl Fn(Task) -> F + Send + Sync + 'static,
+) -> impl Fn(&SystemAssignment<'_>, &Arc<Drift>) -> TaskSystem + Send + Sync + 'static {
+    let factory: Arc<TaskFactory> = Arc::new(move |task| Box::pin(make(task)));
+    move |assigned, drift| {
+        let config = Arc::new(assigned.system.config.clone());
+        let tasks = assigned.system.items.iter().enumerate().map(|(position, item)| Task {
+            item: item.name.clone(),
+            position,
+            own: item.own.clone(),
+            config: Arc::clone(&config),
+        });
+        TaskSystem {
+            position: assigned.position,
+            tasks: tasks.collect(),
+            factory: Arc::clone(&factory),
+            drift: Arc::clone(drift),
+            running: Arc::default(),
+        }
     }
 }
 
-impl Handler for TaskHandler {
-    fn alive(&self) -> &str {
-        &self.alive
-    }
-
-    fn down(&self) -> &str {
-        &self.down
-    }
-
-    fn open(
-        &self,
-        systems: &[SystemAssignment<'_>],
-        drift: &Arc<Drift>,
-        _: &Arc<crate::system::bus::Bus>,
-    ) -> Result<OpenedSystems, OpenError> {
-        let open = |assigned: &SystemAssignment<'_>| {
-            let config = Arc::new(assigned.system.config.clone());
-            let items = assigned.system.items.iter().enumerate();
-            let tasks = items.map(|(position, item)| Task {
-                item: item.name.clone(),
-                position,
-                own: item.own.clone(),
-                config: Arc::clone(&config),
-            });
-            let running = Arc::default();
-            Arc::new(TaskSystem {
-                position: assigned.position,
-                tasks: tasks.collect(),
-                factory: Arc::clone(&self.factory),
-                drift: Arc::clone(drift),
-                running,
-            }) as Arc<dyn System>
-        };
-        Ok(OpenedSystems { systems: systems.iter().map(open).collect(), leftovers: Vec::new() })
-    }
-}
-
-struct TaskSystem {
+pub(crate) struct TaskSystem {
     position: usize,
     tasks: Vec<Task>,
     factory: Arc<TaskFactory>,
@@ -140,14 +107,13 @@ impl System for TaskSystem {
         Box::pin(async move {
             let all_tasks = Arc::downgrade(&running);
             let mut running = lock(&running.0);
-            if let Some(existing) = running.get(&item).filter(|existing| !existing.abort.is_finished()) {
-                return if existing.is_stopping {
-                    Err("its previous task has not stopped yet".to_owned())
-                } else {
-                    Ok(())
-                };
+            match running.get(&item).filter(|task| !task.abort.is_finished()) {
+                Some(task) if task.is_stopping => {
+                    return Err("the previous task is still stopping".to_owned());
+                }
+                Some(_) => return Ok(()),
+                None => drift.forget(at),
             }
-            drift.forget(at);
             let handle = tokio::spawn(supervise_task(factory, task, drift, at, all_tasks));
             let abort = handle.abort_handle();
             let join_handle = Arc::new(tokio::sync::Mutex::new(Some(handle)));

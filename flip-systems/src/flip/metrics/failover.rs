@@ -5,6 +5,7 @@
 //!       └─────────────────────────────total─────────────────────────────▶│
 //! ```
 //!
+//! A *ballot* is this node's vote that a server is down, and the *verdict* is the quorum's decision.
 //! A node that learned the verdict from others and cast no ballot reports neither of the first two
 //! phases.
 
@@ -46,19 +47,14 @@ pub(super) struct FailoverMetrics {
 impl FailoverMetrics {
     pub(super) fn new(registry: &mut Registry) -> Self {
         let phases = HistogramFamily::new_with_constructor(duration_histogram);
-        let help = "Duration of the phases of failovers as seen by this node (detection, agreement, hook, announce, total)";
+        let help = "Duration of the phases of failovers as seen by this node (detection, agreement, hook, \
+         announce, total)";
         registry.register_with_unit("failover", help, Unit::Seconds, phases.clone());
         for phase in PHASES {
             drop(phases.get_or_create(&labels(&[("part", phase)])));
         }
-        Self {
-            phases,
-            cases: BTreeMap::new(),
-            acquiring: BTreeMap::new(),
-            unconfirmed: BTreeMap::new(),
-            deaths: BTreeMap::new(),
-            outage: None,
-        }
+        let (cases, deaths, acquiring, unconfirmed) = Default::default();
+        Self { phases, cases, deaths, acquiring, unconfirmed, outage: None }
     }
 
     fn observe(&self, phase: &str, took: Duration) {
@@ -82,14 +78,11 @@ impl FailoverMetrics {
             }
             Event::BallotCast { server, .. } => {
                 let ballot = self.cases.entry(server_id).or_default();
-                if ballot.is_none()
-                    && let Some(last_seen) = node.last_heard(*server)
-                {
-                    self.phases
-                        .get_or_create(&labels(&[("part", "detection")]))
-                        .observe(now.since(last_seen).as_secs_f64());
-                }
+                let is_first_ballot = ballot.is_none();
                 ballot.get_or_insert(now);
+                if is_first_ballot && let Some(last_seen) = node.last_heard(*server) {
+                    self.observe("detection", now.since(last_seen));
+                }
                 None
             }
             Event::MemberDown { server, .. } => {

@@ -1,11 +1,13 @@
-//! All systems of a server, and the calls of their hooks.
+//! [`Systems`]: all systems of this server behind one interface. The event loop names an item by its
+//! position in the config; this module finds the [`System`](crate::system::System) that serves it,
+//! runs hooks with their timeouts, and maps the systems' reports back to config positions.
 
 mod table;
 #[cfg(test)]
 mod tests;
 
 use std::collections::BTreeMap;
-use std::future::Future;
+
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -170,7 +172,7 @@ impl Systems {
                 HookAction::Down => ("down", instance.down(item, &context)),
                 HookAction::Announce => ("announce", instance.announce(item, &context)),
             };
-            let timeout_message = format!("{name} took longer than {:?} and was ended", call.timeout);
+            let timeout_message = format!("{name} timed out after {:?}", call.timeout);
             external::with_timeout(call.timeout, &timeout_message, hook).await?
         }
     }
@@ -187,7 +189,7 @@ impl Systems {
                 return Err(format!("system {} of this server has no post hook", call.system));
             };
             let result = tokio::time::timeout(call.timeout, hook).await;
-            result.map_err(|_| format!("post took longer than {:?} and was ended", call.timeout))?
+            result.map_err(|_| format!("post timed out after {:?}", call.timeout))?
         }
     }
 

@@ -6,6 +6,10 @@
 //!        └──────────────── locate ◀─────────────────┘   (unsolicited reports of systems)
 //! ```
 //!
+//! An *instance* is one object that implements [`System`] for a fixed list of items. It identifies
+//! them by their index in that list, whereas the node uses their position in the current config.
+//! This table translates in both directions.
+//!
 //! A system of the config is served by one or more instances of `dyn System`: the first one, and
 //! another each time that items are added. An item stays with its instance as long as the settings
 //! that hooks see are unchanged, so adding or removing other items does not disturb it.

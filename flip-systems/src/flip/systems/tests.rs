@@ -52,17 +52,17 @@ fn handlers_are_found_by_name() {
         (
             ("memory-up", "memory_down"),
             Some(
-                "system s0: unknown handler \"memory-up\" under \"alive\"; there are: ip_up, memory_up, run_up",
+                "system s0: unknown handler \"memory-up\" under \"alive\"; available: ip_up, memory_up, run_up",
             ),
         ),
         (
             ("memory_up", ""),
-            Some("system s0: unknown handler \"\" under \"down\"; there are: ip_down, memory_down, run_down"),
+            Some("system s0: unknown handler \"\" under \"down\"; available: ip_down, memory_down, run_down"),
         ),
         (
             ("memory_up", "ip_down"),
             Some(
-                "system s0: \"ip_down\" under \"down\" does not belong to \"memory_up\" under \
+                "system s0: \"ip_down\" under \"down\" does not match \"memory_up\" under \
                  \"alive\"; expected \"memory_down\"",
             ),
         ),
@@ -149,7 +149,7 @@ async fn a_stuck_hook_is_ended() {
     registry.register(Stuck);
     let systems = Systems::open_with(&registry, &config(&[("stuck_up", "stuck_down")])).unwrap();
     let hook = tokio::spawn(systems.run(call(0, 0, HookAction::Alive)));
-    assert_eq!(hook.await.unwrap().unwrap_err(), "alive took longer than 20ms and was ended");
+    assert_eq!(hook.await.unwrap().unwrap_err(), "alive timed out after 20ms");
     assert_eq!(start.elapsed(), Duration::from_millis(20));
     // Only the last report about an item counts.
     assert_eq!(systems.drift().await, (ItemRef { system: 0, item: 0 }, false));

@@ -5,16 +5,12 @@ use std::sync::Arc;
 use ipnet::IpNet;
 use mlua::{Lua, Value};
 
-use super::{ApiContext, ApiResult, text, to_lua_result};
+use super::{ApiContext, ApiResult, NativeLookup, text, to_lua_result};
 use crate::ip::ScriptAddresses;
 
 type AddressOperation = fn(&ScriptAddresses, IpNet, &str) -> Result<(), String>;
 
-pub(super) fn create_function(
-    lua: &Lua,
-    name: &str,
-    context: &Arc<ApiContext>,
-) -> mlua::Result<Option<(Value, bool)>> {
+pub(super) fn create_function(lua: &Lua, name: &str, context: &Arc<ApiContext>) -> NativeLookup {
     let (function, operation): (&'static str, AddressOperation) = match name {
         "ip.add" => ("ip.add", ScriptAddresses::add),
         "ip.del" => ("ip.del", ScriptAddresses::remove),

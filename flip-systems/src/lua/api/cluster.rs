@@ -6,15 +6,11 @@ use std::sync::Arc;
 use flip_core::status::Status;
 use mlua::{Lua, Table, Value};
 
-use super::{ApiContext, ApiResult, text, to_lua_result};
+use super::{ApiContext, ApiResult, NativeLookup, text, to_lua_result};
 use crate::lua::json;
 use crate::lua::meter::Meter;
 
-pub(super) fn create_function(
-    lua: &Lua,
-    name: &str,
-    context: &Arc<ApiContext>,
-) -> mlua::Result<Option<(Value, bool)>> {
+pub(super) fn create_function(lua: &Lua, name: &str, context: &Arc<ApiContext>) -> NativeLookup {
     let host = Arc::clone(&context.shared.host);
     let context = Arc::clone(context);
     let f = match name {
@@ -27,68 +23,49 @@ pub(super) fn create_function(
                 }
             }
         })?,
-        "items" => {
-            let own_system = context.system.clone();
-            lua.create_async_function(move |lua, system: Value| {
-                let status = host.status();
-                let system = match &system {
-                    Value::Nil => Ok(own_system.clone()),
-                    other => text("items", other),
+        "items" => lua.create_async_function(move |lua, system: Value| {
+            let status = host.status();
+            let system = if system.is_nil() { Ok(context.system.clone()) } else { text("items", &system) };
+            async move {
+                let found = match (system, status.await) {
+                    (Ok(system), Ok(status)) => items(&lua, &system, &status)?,
+                    (Err(error), _) => Err(error),
+                    (_, Err(error)) => Err(format!("items: {error}")),
                 };
-                async move {
-                    let found = match (system, status.await) {
-                        (Ok(system), Ok(status)) => items(&lua, &system, &status)?,
-                        (Err(error), _) => Err(error),
-                        (_, Err(error)) => Err(format!("items: {error}")),
-                    };
-                    to_lua_result(&lua, found)
-                }
-            })?
-        }
+                to_lua_result(&lua, found)
+            }
+        })?,
         "get_facts" => lua.create_async_function(move |lua, server: Value| {
             let status = host.status();
-            let context = Arc::clone(&context);
+            let meter = Arc::clone(&context.meter);
+            let server = if server.is_nil() { Ok(None) } else { text("get_facts", &server).map(Some) };
             async move {
-                let server = match &server {
-                    Value::Nil => Ok(None),
-                    other => text("get_facts", other).map(Some),
+                let found = match (server, status.await) {
+                    (Ok(server), Ok(status)) => facts(&lua, server.as_deref(), &status, &meter)?,
+                    (Err(error), _) => Err(error),
+                    (_, Err(error)) => Err(format!("get_facts: {error}")),
                 };
-                match (server, status.await) {
-                    (Ok(server), Ok(status)) => {
-                        to_lua_result(&lua, facts(&lua, server.as_deref(), &status, &context.meter)?)
-                    }
-                    (Err(error), _) => to_lua_result::<()>(&lua, Err(error)),
-                    (_, Err(error)) => to_lua_result::<()>(&lua, Err(format!("get_facts: {error}"))),
-                }
+                to_lua_result(&lua, found)
             }
         })?,
         "set_fact" => lua.create_async_function(move |lua, (key, value): (Value, Value)| {
-            let read = || {
-                let key = text("set_fact", &key)?;
-                let value = match &value {
-                    Value::Nil => None,
-                    value => Some(
-                        json::from_lua(&lua, value, &context.meter)
-                            .map_err(|error| format!("set_fact: {error}"))?
-                            .to_string(),
-                    ),
-                };
-                Ok::<_, String>((key, value))
-            };
-            let request = read().map(|(key, value)| host.set_fact(key, value));
+            let request = text("set_fact", &key).and_then(|key| {
+                let json = (!value.is_nil()).then(|| json::from_lua(&lua, &value, &context.meter));
+                let json = json.transpose().map_err(|error| format!("set_fact: {error}"))?;
+                Ok(host.set_fact(key, json.map(|json| json.to_string())))
+            });
             async move {
                 let result = async { request?.await.map_err(|error| format!("set_fact: {error}")) }.await;
                 to_lua_result(&lua, result)
             }
         })?,
         "active" => lua.create_async_function(move |lua, (active, reason): (Value, Value)| {
-            let read = || {
-                let Value::Boolean(active) = active else {
-                    return Err(format!("active: expected true or false, found {}", active.type_name()));
-                };
-                Ok((active, text("active: reason", &reason)?))
+            let request = match active {
+                Value::Boolean(active) => {
+                    text("active: reason", &reason).map(|why| host.set_active(active, why))
+                }
+                other => Err(format!("active: expected true or false, found {}", other.type_name())),
             };
-            let request = read().map(|(active, reason)| host.set_active(active, reason));
             async move {
                 let result = async { request?.await.map_err(|error| format!("active: {error}")) }.await;
                 to_lua_result(&lua, result)
@@ -138,7 +115,7 @@ fn items(lua: &Lua, system: &str, status: &Status) -> mlua::Result<ApiResult<Tab
     if list.raw_len() == 0 {
         let known: BTreeSet<_> = status.items.iter().map(|item| item.system.as_str()).collect();
         let known = Vec::from_iter(known);
-        return Ok(Err(format!("items: no system {system:?} with items; there are: {}", known.join(", "))));
+        return Ok(Err(format!("items: no system {system:?} with items; available: {}", known.join(", "))));
     }
     Ok(Ok(list))
 }
@@ -159,7 +136,7 @@ fn facts(lua: &Lua, server: Option<&str>, status: &Status, meter: &Meter) -> mlu
         all.raw_set(member.id.as_str(), facts)?;
     }
     Ok(match server {
-        Some(server) => Err(format!("get_facts: there is no server {server:?}")),
+        Some(server) => Err(format!("get_facts: no server named {server:?}")),
         None => Ok(all),
     })
 }

@@ -41,7 +41,7 @@ pub(super) async fn run(request: ExecRequest) -> Result<ExecOutput, String> {
         Ok(Ok(status)) => status,
         Ok(Err(RunError::NotStarted(why))) => return Err(format!("exec: {why}")),
         Ok(Err(RunError::Aborted(why))) => return Err(format!("exec: {name}: {why}")),
-        Err(_) => return Err(format!("exec: {name} took longer than {timeout:?} and was ended")),
+        Err(_) => return Err(format!("exec: {name} timed out after {timeout:?}")),
     };
     let code = status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or_default());
     Ok(ExecOutput { code, stdout, stderr })
@@ -49,7 +49,7 @@ pub(super) async fn run(request: ExecRequest) -> Result<ExecOutput, String> {
 
 fn append_output(output: &mut Vec<u8>, chunk: &[u8]) -> Result<(), String> {
     if output.len() + chunk.len() > MAX_TEXT_BYTES {
-        return Err(format!("its output is longer than {MAX_TEXT_BYTES} bytes"));
+        return Err(format!("the output exceeds {MAX_TEXT_BYTES} bytes"));
     }
     output.extend_from_slice(chunk);
     Ok(())

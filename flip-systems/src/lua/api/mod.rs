@@ -3,12 +3,14 @@
 //! created when a script first uses its name, because most calls need none.
 
 mod address;
-pub(in crate::lua) mod cluster;
+pub(super) mod cluster;
 mod exec;
 mod strings;
 
 use std::ffi::OsString;
+use std::io::Read;
 use std::os::unix::ffi::OsStringExt;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
@@ -25,25 +27,25 @@ use super::plugin::PluginRegistry;
 use crate::net::http;
 
 /// The context for the functions of one state.
-pub(in crate::lua) struct ApiContext {
-    pub(in crate::lua) shared: Arc<EngineContext>,
-    pub(in crate::lua) meter: Arc<Meter>,
+pub(super) struct ApiContext {
+    pub(super) shared: Arc<EngineContext>,
+    pub(super) meter: Arc<Meter>,
     /// The script's file.
-    pub(in crate::lua) file: String,
+    pub(super) file: String,
     /// The system; empty for a plugin.
-    pub(in crate::lua) system: String,
+    pub(super) system: String,
     /// The item; empty for a plugin.
-    pub(in crate::lua) item: String,
-    pub(in crate::lua) logged_lines: AtomicU32,
+    pub(super) item: String,
+    pub(super) logged_lines: AtomicU32,
     /// True if the script is only inspected: then no function has an effect.
-    pub(in crate::lua) is_dry_run: bool,
+    pub(super) is_dry_run: bool,
     /// Collects the functions that a plugin registers.
-    pub(in crate::lua) plugin: Option<Arc<PluginRegistry>>,
+    pub(super) plugin: Option<Arc<PluginRegistry>>,
 }
 
 impl ApiContext {
     /// Returns the context of a script that runs for no system or item.
-    pub(in crate::lua) fn new(shared: &Arc<EngineContext>, meter: Arc<Meter>, file: &str) -> Self {
+    pub(super) fn new(shared: &Arc<EngineContext>, meter: Arc<Meter>, file: &str) -> Self {
         Self {
             shared: Arc::clone(shared),
             meter,
@@ -59,7 +61,7 @@ impl ApiContext {
 
 /// Creates the prelude's function `native`. It takes a name, and returns the function of that name
 /// and whether it is asynchronous.
-pub(in crate::lua) fn create_native_loader(lua: &Lua, context: Arc<ApiContext>) -> mlua::Result<Function> {
+pub(super) fn create_native_loader(lua: &Lua, context: Arc<ApiContext>) -> mlua::Result<Function> {
     lua.create_function(move |lua, name: String| {
         Ok(create_function(lua, &name, &context)?.unwrap_or((Value::Nil, false)))
     })
@@ -80,12 +82,14 @@ const PURE_FUNCTIONS: [&str; 10] = [
 ];
 
 /// The result of a function: its values, or one line for the operator.
-pub(in crate::lua) type ApiResult<T> = Result<T, String>;
+pub(super) type ApiResult<T> = Result<T, String>;
 
-pub(in crate::lua) fn to_lua_result<T: IntoLuaMulti>(
-    lua: &Lua,
-    result: ApiResult<T>,
-) -> mlua::Result<MultiValue> {
+/// The value of a name in the table `flip`, and whether it is an asynchronous function; `None` if
+/// there is no such name.
+pub(super) type NativeLookup = mlua::Result<Option<(Value, bool)>>;
+
+/// Converts a result to the values that the prelude expects.
+pub(super) fn to_lua_result<T: IntoLuaMulti>(lua: &Lua, result: ApiResult<T>) -> mlua::Result<MultiValue> {
     match result {
         Ok(values) => {
             let mut values = values.into_lua_multi(lua)?;
@@ -96,26 +100,21 @@ pub(in crate::lua) fn to_lua_result<T: IntoLuaMulti>(
     }
 }
 
-fn create_function(lua: &Lua, name: &str, context: &Arc<ApiContext>) -> mlua::Result<Option<(Value, bool)>> {
+fn create_function(lua: &Lua, name: &str, context: &Arc<ApiContext>) -> NativeLookup {
     let context = Arc::clone(context);
-    if let Some((_, level)) =
-        ScriptLogLevel::NAMES.iter().find(|(known, _)| name.strip_prefix("log.") == Some(known))
-    {
-        let level = *level;
-        let f = lua.create_function(move |lua, parts: MultiValue| {
-            to_lua_result(lua, log(&context, level, &parts))
-        })?;
-        return Ok(Some((Value::Function(f), false)));
-    }
-    if context.is_dry_run && !PURE_FUNCTIONS.contains(&name) {
-        let f = lua.create_function(|lua, _: MultiValue| {
-            let why = "this function is not available while the script is being loaded";
-            to_lua_result::<()>(lua, Err(why.to_owned()))
-        })?;
-        return Ok(Some((Value::Function(f), false)));
-    }
     let synchronous = |f: Function| Ok(Some((Value::Function(f), false)));
     let asynchronous = |f: Function| Ok(Some((Value::Function(f), true)));
+    let log_level = ScriptLogLevel::NAMES.iter().find(|(known, _)| name.strip_prefix("log.") == Some(known));
+    if let Some(&(_, level)) = log_level {
+        let write = move |lua: &Lua, parts: MultiValue| to_lua_result(lua, log(&context, level, &parts));
+        return synchronous(lua.create_function(write)?);
+    }
+    if context.is_dry_run && !PURE_FUNCTIONS.contains(&name) {
+        return synchronous(lua.create_function(|lua, _: MultiValue| {
+            let why = "this function is not available while the script is being loaded";
+            to_lua_result::<()>(lua, Err(why.to_owned()))
+        })?);
+    }
     match name {
         "string_find" => {
             synchronous(lua.create_function(move |_, arguments| strings::find(arguments, &context.meter))?)
@@ -171,21 +170,17 @@ fn create_function(lua: &Lua, name: &str, context: &Arc<ApiContext>) -> mlua::Re
                 Err(error) => to_lua_result::<()>(&lua, Err(error)),
             }
         })?),
-        "exec" => asynchronous(lua.create_async_function(
-            move |lua, (command, args, options): (Value, Value, Value)| {
-                let request = parse_exec_request(&command, &args, &options);
-                async move {
-                    match async { exec::run(request?).await }.await {
-                        Ok(output) => {
-                            let (out, err) =
-                                (lua.create_string(output.stdout)?, lua.create_string(output.stderr)?);
-                            to_lua_result(&lua, Ok((output.code, out, err)))
-                        }
-                        Err(error) => to_lua_result::<()>(&lua, Err(error)),
-                    }
-                }
-            },
-        )?),
+        "exec" => asynchronous(lua.create_async_function(|lua, (command, args, options)| {
+            let request = parse_exec_request(&command, &args, &options);
+            async move {
+                let output = match async { exec::run(request?).await }.await {
+                    Ok(output) => output,
+                    Err(error) => return to_lua_result::<()>(&lua, Err(error)),
+                };
+                let (stdout, stderr) = (lua.create_string(output.stdout)?, lua.create_string(output.stderr)?);
+                to_lua_result(&lua, Ok((output.code, stdout, stderr)))
+            }
+        })?),
         "http" => asynchronous(lua.create_async_function(move |lua, options: Value| {
             let request = parse_http_request(&options);
             async move {
@@ -218,10 +213,10 @@ fn log(context: &ApiContext, level: ScriptLogLevel, parts: &MultiValue) -> ApiRe
             (0..=limits::MAX_LOG_LINE_BYTES).rev().find(|at| text.is_char_boundary(*at)).unwrap_or_default();
         let omitted = text.len() - end;
         text.truncate(end);
-        text.push_str(&format!(" … ({omitted} bytes more)"));
+        text.push_str(&format!(" … ({omitted} more bytes)"));
     }
     if lines == limits::MAX_LOG_LINES {
-        text = format!("this call wrote {lines} lines; the rest is left out");
+        text = format!("the script logged {lines} lines in one call; suppressing further lines");
     }
     let ApiContext { shared, file, system, item, .. } = context;
     shared.log.line(&ScriptLogLine { level, script: file, system, item, text: &text });
@@ -232,7 +227,7 @@ fn encode(lua: &Lua, value: &Value, meter: &Meter) -> ApiResult<String> {
     let value = json::from_lua(lua, value, meter).map_err(|error| format!("json.encode: {error}"))?;
     let text = value.to_string();
     if text.len() > MAX_TEXT_BYTES {
-        return Err(format!("json.encode: more than {} bytes", MAX_TEXT_BYTES));
+        return Err(format!("json.encode: the result exceeds {} bytes", MAX_TEXT_BYTES));
     }
     Ok(text)
 }
@@ -254,12 +249,10 @@ fn env(lua: &Lua, name: &Value) -> ApiResult<Option<LuaString>> {
 async fn read(path: Vec<u8>) -> ApiResult<Vec<u8>> {
     let path = PathBuf::from(OsString::from_vec(path));
     let work = tokio::task::spawn_blocking(move || {
-        use std::io::Read;
-        use std::os::unix::fs::OpenOptionsExt;
         let failed = |error: std::io::Error| format!("read: {}: {error}", path.display());
         // Opened without blocking: a FIFO would occupy the thread forever.
-        let flags = i32::try_from(rustix::fs::OFlags::NONBLOCK.bits()).unwrap_or_default();
-        let file = std::fs::OpenOptions::new().read(true).custom_flags(flags).open(&path).map_err(failed)?;
+        let file = std::fs::File::options().read(true).custom_flags(libc::O_NONBLOCK).open(&path);
+        let file = file.map_err(failed)?;
         if !file.metadata().map_err(failed)?.is_file() {
             return Err(format!("read: {} is not a regular file", path.display()));
         }
@@ -283,12 +276,13 @@ fn bytes(function: &str, value: &Value) -> ApiResult<Vec<u8>> {
     }
 }
 
-pub(in crate::lua) fn text(function: &str, value: &Value) -> ApiResult<String> {
-    String::from_utf8(bytes(function, value)?).map_err(|_| format!("{function}: a string that is not UTF-8"))
+pub(super) fn text(function: &str, value: &Value) -> ApiResult<String> {
+    String::from_utf8(bytes(function, value)?)
+        .map_err(|_| format!("{function}: the string is not valid UTF-8"))
 }
 
 /// Parses a number of milliseconds.
-pub(in crate::lua) fn millis(function: &str, value: &Value) -> ApiResult<Duration> {
+pub(super) fn millis(function: &str, value: &Value) -> ApiResult<Duration> {
     const MAX_MILLIS: f64 = 365.0 * 24.0 * 3600.0 * 1000.0;
     let number = match value {
         #[expect(clippy::cast_precision_loss, reason = "a year of milliseconds is exact")]
@@ -350,7 +344,7 @@ fn reject_unknown_keys(function: &str, options: &Table, known: &[&str]) -> ApiRe
         let (key, _) = pair.map_err(|error| error.to_string())?;
         let key = text(function, &key)?;
         if !known.contains(&key.as_str()) {
-            return Err(format!("{function}: unknown option {key:?}; there are: {}", known.join(", ")));
+            return Err(format!("{function}: unknown option {key:?}; available: {}", known.join(", ")));
         }
     }
     Ok(())
@@ -388,9 +382,8 @@ fn parse_exec_request(command: &Value, args: &Value, options: &Value) -> ApiResu
 }
 
 fn parse_http_request(options: &Value) -> ApiResult<http::HttpRequest> {
-    let options = match options {
-        Value::Table(table) => table,
-        other => return Err(format!("http: expected a table with `url`, found {}", other.type_name())),
+    let Value::Table(options) = options else {
+        return Err(format!("http: expected a table with `url`, found {}", options.type_name()));
     };
     reject_unknown_keys("http", options, &["method", "url", "headers", "body", "timeout", "ca_file"])?;
     let ca_file = optional_field("http", options, "ca_file", text)?;

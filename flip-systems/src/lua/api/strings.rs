@@ -24,9 +24,8 @@ pub(super) fn find(
         _ => 0,
     };
     let Some(rest) = text.get(start..) else { return Ok((None, None)) };
-    Ok(KmpSearch::new(&needle, meter)
-        .find(rest)
-        .map_or((None, None), |at| (Some(start + at + 1), Some(start + at + needle.len()))))
+    let found = KmpSearch::new(&needle, meter).find(rest);
+    Ok(found.map_or((None, None), |at| (Some(start + at + 1), Some(start + at + needle.len()))))
 }
 
 /// `string.split(s, separator)`.

@@ -24,7 +24,9 @@ use flip_core::id::{ItemId, ItemRef};
 use flip_core::lease::{Deadline, LeaseStatus, fenced_lifetime, lifetime};
 use flip_core::{HookAction, HookCall, Lifetime, Time};
 
-use super::{CommandHandle, CommandRegistry, CommandTable, RegisteredCommand};
+use tokio::time::timeout;
+
+use super::{CommandHandle, CommandKind, CommandRegistry, CommandTable, RegisteredCommand};
 use crate::linux::clock;
 
 /// How long an item waits for its runner, which the service manager may be restarting.
@@ -107,7 +109,9 @@ impl PrerequisiteState {
 
     fn missing_runner_message(&self) -> String {
         let name = &self.name;
-        format!("`flip run {name}` does not run on this server: systemctl enable --now flip-run@{name}")
+        format!(
+            "`flip run {name}` is not running on this server; run: systemctl enable --now flip-run@{name}"
+        )
     }
 }
 
@@ -119,10 +123,7 @@ impl CommandTable {
     /// Returns the result of the `start` commands, once there is one. On success it has the expiry
     /// of the lease.
     fn start_result(&self, item: ItemId) -> Option<Result<Option<Time>, String>> {
-        let ready = |command: &&RegisteredCommand| {
-            command.first_progress == Some(PrerequisiteProgress::Ready) && command.leaving_since.is_none()
-        };
-        if let Some(command) = self.first_runners(item).find(ready) {
+        if let Some(command) = self.first_runners(item).find(|command| command.is_ready_runner()) {
             return Some(Ok(command.lease_end));
         }
         self.first.get(&item).and_then(|first| first.start_error.clone()).map(Err)
@@ -131,29 +132,28 @@ impl CommandTable {
     /// Records that a `flip run` has exited.
     pub(super) fn record_runner_exit(&mut self, item: ItemId, command: &RegisteredCommand) {
         if let Some(first) = self.first.get_mut(&item) {
-            first.runner_lost |= command.first_progress == Some(PrerequisiteProgress::Ready)
-                && command.leaving_since.is_none();
+            first.runner_lost |= command.is_ready_runner();
         }
     }
 }
 
 impl RegisteredCommand {
+    /// Returns whether this runner has started all prerequisites, and was not asked to stop them.
+    fn is_ready_runner(&self) -> bool {
+        self.first_progress == Some(PrerequisiteProgress::Ready) && self.leaving_since.is_none()
+    }
     /// Maps the lease status of the item to that of this command. A runner starts before the item
     /// is here, and stops only after it has left.
     pub(super) fn effective_status(&self, status: LeaseStatus, first_started: bool) -> LeaseStatus {
+        use LeaseStatus::{Away, Coming, Here, Leaving, Unknown};
         match status {
-            LeaseStatus::Coming(_) if self.first_progress.is_none() => LeaseStatus::Away,
-            _ if self.first_progress.is_none() => status,
-            LeaseStatus::Coming(deadline) | LeaseStatus::Here(deadline) | LeaseStatus::Leaving(deadline)
-                if self.leaving_since.is_some() =>
-            {
-                LeaseStatus::Leaving(deadline)
-            }
-            LeaseStatus::Coming(deadline) if first_started || self.may_run => LeaseStatus::Here(deadline),
+            _ if self.kind() == CommandKind::Ordinary => status,
+            Coming(lease) | Here(lease) | Leaving(lease) if self.leaving_since.is_some() => Leaving(lease),
+            Coming(lease) if first_started || self.may_run => Here(lease),
             // The address is still here.
-            LeaseStatus::Leaving(deadline) if self.may_run => LeaseStatus::Here(deadline),
-            LeaseStatus::Coming(_) | LeaseStatus::Leaving(_) => LeaseStatus::Away,
-            LeaseStatus::Unknown | LeaseStatus::Away | LeaseStatus::Here(_) => status,
+            Leaving(lease) if self.may_run => Here(lease),
+            Coming(_) | Leaving(_) => Away,
+            Unknown | Away | Here(_) => status,
         }
     }
 }
@@ -167,18 +167,14 @@ impl CommandRegistry {
             let is_for_others = spec.trial || !config.takes_part(config.me, system);
             for (item, entry) in spec.items.iter().enumerate().filter(|(_, item)| !item.first.is_empty()) {
                 let is_ineligible = is_for_others || !entry.may_be_on(config.me);
-                let at = ItemRef { system, item };
+                let item = ItemRef { system, item };
                 let commands = Arc::clone(&entry.first);
                 let first = match before.remove(&entry.id) {
-                    Some(previous) => PrerequisiteState {
-                        item: at,
-                        commands,
-                        is_ineligible,
-                        reported_problem: None,
-                        ..previous
-                    },
+                    Some(old) => {
+                        PrerequisiteState { item, commands, is_ineligible, reported_problem: None, ..old }
+                    }
                     None => PrerequisiteState {
-                        item: at,
+                        item,
                         system: spec.name.clone(),
                         name: entry.name.clone(),
                         commands,
@@ -223,7 +219,8 @@ impl CommandRegistry {
             let until = ready.await?;
             let (Some(until), Some(_)) = (until, call_lifetime.latest) else { return Ok(call_lifetime) };
             let lifetime = if call_lifetime.seconds == 0 { fenced_lifetime } else { lifetime };
-            lifetime(until, clock::now()).ok_or_else(|| "the lease ends too soon".to_owned())
+            lifetime(until, clock::now())
+                .ok_or_else(|| "the lease expires too soon to add the address".to_owned())
         }
     }
 
@@ -232,11 +229,8 @@ impl CommandRegistry {
         // Commands may still run although the config no longer has their `first`.
         let runs = || self.lock().first_runners(item).any(|command| command.may_run);
         let is_needed = call.action == HookAction::Down && (self.has_first(item) || runs());
-        is_needed.then(|| PrerequisiteStop {
-            commands: self.clone(),
-            item,
-            is_immediate: call.reason == Reason::LeaseLost,
-        })
+        let is_immediate = call.reason == Reason::LeaseLost;
+        is_needed.then(|| PrerequisiteStop { commands: self.clone(), item, is_immediate })
     }
 
     /// Lets the commands of an item start. The future completes when its address may be added, and
@@ -261,26 +255,18 @@ impl CommandRegistry {
                     return result;
                 }
                 let now = clock::now();
-                if let Some(why) = guard.commands.start_timeout_error(item, deadline, limit, now) {
+                if let Some(why) = guard.commands.start_error(item, deadline, limit, now) {
                     return Err(why);
                 }
-                tokio::select! {
-                    _ = changes.changed() => {}
-                    () = tokio::time::sleep(deadline.since(now).min(RUNNER_RESTART_TIMEOUT / 5)) => {}
-                }
+                let pause = deadline.since(now).min(RUNNER_RESTART_TIMEOUT / 5);
+                let _ = timeout(pause, changes.changed()).await;
             }
         }
     }
 
     /// Returns the error if the deadline has passed or the runner is overdue; `None` to keep
     /// waiting.
-    fn start_timeout_error(
-        &self,
-        item: ItemId,
-        deadline: Time,
-        limit: Duration,
-        now: Time,
-    ) -> Option<String> {
+    fn start_error(&self, item: ItemId, deadline: Time, limit: Duration, now: Time) -> Option<String> {
         let mut table = self.lock();
         let starting = table.first_runners(item).find_map(|command| match &command.first_progress {
             Some(PrerequisiteProgress::Starts(command)) => Some(command.clone()),
@@ -290,9 +276,9 @@ impl CommandRegistry {
         let first = table.first.get_mut(&item)?;
         let starting = starting.map(|command| {
             let system = &first.system;
-let suggested_ms = 5 * limit.as_millis();
+            let suggested_ms = 5 * limit.as_millis();
             format!(
-                "`{command}` has not ended after {limit:?}; to give it more time, run `flip system set {system} \
+                "`{command}` timed out after {limit:?}; to allow more time, run `flip system set {system} \
                  timeout={suggested_ms}`"
             )
         });
@@ -305,7 +291,7 @@ let suggested_ms = 5 * limit.as_millis();
     /// nothing of them runs any more.
     fn stop_first(&self, item: ItemId) -> impl Future<Output = ()> + Send + use<> {
         self.request_first_stop(item);
-        self.wait_until_stopped(item, true)
+        self.wait_until_stopped(item, CommandKind::Runner)
     }
 
     /// Waits until no failed `stop` is outstanding.
@@ -324,10 +310,7 @@ let suggested_ms = 5 * limit.as_millis();
                 if remaining.is_zero() {
                     return Err(why);
                 }
-                tokio::select! {
-                    _ = changes.changed() => {}
-                    () = tokio::time::sleep(remaining) => {}
-                }
+                let _ = timeout(remaining, changes.changed()).await;
             }
         }
     }
@@ -376,7 +359,7 @@ let suggested_ms = 5 * limit.as_millis();
             let problem = first.problem(status_of(id), now);
             if first.reported_problem.as_ref() != Some(&problem) {
                 if let Some(why) = &problem {
-                    tracing::warn!(item = first.name, "cannot be held here: {why}");
+                    tracing::warn!(item = first.name, "this server cannot hold the item: {why}");
                 }
                 first.reported_problem = Some(problem.clone());
                 changed.push((first.item, first.link_problem.clone().or(problem)));
@@ -439,9 +422,7 @@ impl CommandHandle {
                 PrerequisiteProgress::Failed(why) => first.start_error = Some(first.with_journal_hint(why)),
                 PrerequisiteProgress::Stuck(why) => first.stop_error = Some(first.with_journal_hint(why)),
                 PrerequisiteProgress::Clean => first.stop_error = None,
-                PrerequisiteProgress::Waits
-                | PrerequisiteProgress::Starts(_)
-                | PrerequisiteProgress::Ready => {}
+                _ => {}
             }
         }
         let mut commands = table.items.get_mut(&self.item).into_iter().flatten();

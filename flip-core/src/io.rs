@@ -403,7 +403,7 @@ impl fmt::Display for Command {
             Self::Announce { item: Some(item) } => write!(f, "announce {item}"),
             Self::Announce { item: None } => f.write_str("announce all items"),
             Self::KeyAdd { .. } => f.write_str("add a key"),
-            Self::KeyAddOwn => f.write_str("add the key of the config file"),
+            Self::KeyAddOwn => f.write_str("add the key from the config file"),
             Self::KeyUse { id } => write!(f, "use key {id:02x}"),
             Self::KeyRemove { id } => write!(f, "remove key {id:02x}"),
             Self::Edit { edits, .. } => {

@@ -31,7 +31,7 @@ pub struct CorruptFile;
 
 impl std::fmt::Display for CorruptFile {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("damaged, or written by a later release")
+        f.write_str("the file is corrupt or was written by a newer release")
     }
 }
 
@@ -42,8 +42,7 @@ const BINCODE_CONFIG: Configuration<LittleEndian, Varint, Limit<{ limits::MAX_FR
 
 /// Appends the encoding of `value`.
 pub fn encode(value: &impl Encode, out: &mut Vec<u8>) {
-    bincode::encode_into_std_write(value, out, BINCODE_CONFIG)
-        .expect("writing to memory within the limit cannot fail");
+    bincode::encode_into_std_write(value, out, BINCODE_CONFIG).expect("encoding into a Vec must not fail");
 }
 
 /// Decodes a value that fills `bytes` exactly.
@@ -91,18 +90,13 @@ impl VerdictGate {
     /// Converts a received member update for foca. A `Down` without a quorum becomes a suspicion.
     fn filter_member(&self, member: WireMember) -> Member<Peer> {
         let peer = Peer { id: ShortId(member.id), generation: member.generation };
-        let state = match member.state {
-            0 => State::Alive,
-            1 => State::Suspect,
-            _ => State::Down,
-        };
-        if state == State::Alive {
+        if member.state == WIRE_ALIVE {
             return Member::new(peer, member.incarnation, State::Alive);
         }
         let mut gate = self.lock();
         let agreed =
             gate.down_generations.get(&peer.id).is_some_and(|newest_down| peer.generation <= *newest_down);
-        if state == State::Down && agreed {
+        if member.state >= WIRE_DOWN && agreed {
             return Member::new(peer, member.incarnation, State::Down);
         }
         // One accuser is not enough: a Down without a quorum counts as a suspicion.
@@ -116,6 +110,11 @@ impl VerdictGate {
 /// foca's codec. An identity is a short id and a generation, and integers have variable length.
 #[derive(Clone, Debug)]
 pub struct SwimCodec(pub VerdictGate);
+
+// The values of `WireMember::state`. Any larger value also means down.
+const WIRE_ALIVE: u8 = 0;
+const WIRE_SUSPECT: u8 = 1;
+const WIRE_DOWN: u8 = 2;
 
 #[derive(Encode, Decode)]
 struct WireMember {
@@ -190,15 +189,8 @@ impl foca::Codec<Peer> for SwimCodec {
             // dead.
             Swim::TurnUndead => return Err(DecodeError),
         };
-        let wire = WireHeader {
-            src: peer_to_wire(&header.src),
-            incarnation: header.src_incarnation,
-            dst: peer_to_wire(&header.dst),
-            kind,
-            number,
-            other,
-        };
-        Self::write(&wire, buf)
+        let (src, dst) = (peer_to_wire(&header.src), peer_to_wire(&header.dst));
+        Self::write(&WireHeader { src, incarnation: header.src_incarnation, dst, kind, number, other }, buf)
     }
 
     fn decode_header(&mut self, buf: impl Buf) -> Result<Header<Peer>, DecodeError> {
@@ -217,27 +209,18 @@ impl foca::Codec<Peer> for SwimCodec {
             (9, None) => Swim::Broadcast,
             _ => return Err(DecodeError),
         };
-        Ok(Header {
-            src: peer_from_wire(wire.src),
-            src_incarnation: wire.incarnation,
-            dst: peer_from_wire(wire.dst),
-            message,
-        })
+        let (src, dst) = (peer_from_wire(wire.src), peer_from_wire(wire.dst));
+        Ok(Header { src, src_incarnation: wire.incarnation, dst, message })
     }
 
     fn encode_member(&mut self, member: &Member<Peer>, buf: impl BufMut) -> Result<(), DecodeError> {
         let state = match member.state() {
-            State::Alive => 0,
-            State::Suspect => 1,
-            State::Down => 2,
+            State::Alive => WIRE_ALIVE,
+            State::Suspect => WIRE_SUSPECT,
+            State::Down => WIRE_DOWN,
         };
-        let wire = WireMember {
-            id: member.id().id.0,
-            generation: member.id().generation,
-            incarnation: member.incarnation(),
-            state,
-        };
-        Self::write(&wire, buf)
+        let (id, generation) = peer_to_wire(member.id());
+        Self::write(&WireMember { id, generation, incarnation: member.incarnation(), state }, buf)
     }
 
     fn decode_member(&mut self, buf: impl Buf) -> Result<Member<Peer>, DecodeError> {

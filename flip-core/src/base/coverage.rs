@@ -14,7 +14,7 @@ macro_rules! reached {
         }
     }};
 }
-#[allow(unused_imports, reason = "only some builds have all of its users")]
+#[allow(unused_imports, reason = "the macro is unused in some builds")]
 pub(crate) use reached;
 
 #[cfg(feature = "harness")]
@@ -173,7 +173,7 @@ mod harness {
             }
             at += 1;
         }
-        panic!("this situation is not in NAMES")
+        panic!("unknown coverage mark: add it to NAMES")
     }
 
     /// Compares two slices in a `const fn`.

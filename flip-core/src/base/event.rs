@@ -380,19 +380,19 @@ impl Transport {
         let port = at.port();
         match self {
             Self::Udp => format!(
-                "UDP does not pass between this server and {server} ({at}), though TCP does: open UDP port {port} in the \
-                 firewalls of both"
+                "UDP is blocked between this server and {server} ({at}), but TCP works; open UDP port {port} \
+                 in both firewalls"
             ),
             Self::UdpOrRefused => format!(
-                "{server} ({at}) does not answer, though TCP connects: either its daemon refuses this server (its log \
-                 says why), or a firewall blocks UDP port {port}"
+                "{server} ({at}) accepts TCP connections but does not answer: either its daemon rejects this \
+                 server (see its log), or a firewall blocks UDP port {port}"
             ),
             Self::Tcp => format!(
-                "TCP does not pass from this server to {server} ({at}), though UDP does: open TCP port {port} in its firewall"
+                "TCP to {server} ({at}) is blocked, but UDP works; open TCP port {port} in its firewall"
             ),
             Self::LongPackets => format!(
-                "full-size TCP packets are lost between this server and {server} ({at}), small ones pass: lower the MTU of the \
-                 interfaces to the path MTU, or let ICMP through the firewalls"
+                "full-size TCP packets are lost between this server and {server} ({at}); lower the interface \
+                 MTU to the path MTU, or allow ICMP in the firewalls"
             ),
         }
     }
@@ -402,11 +402,11 @@ impl Transport {
     pub fn open(self, server: &str, at: SocketAddr) -> String {
         let protocol = match self {
             Self::Udp => "UDP",
-            Self::UdpOrRefused => return format!("{server} ({at}) answers now"),
+            Self::UdpOrRefused => return format!("{server} ({at}) is responding again"),
             Self::Tcp => "TCP",
             Self::LongPackets => "full-size TCP traffic",
         };
-        format!("{protocol} passes again between this server and {server} ({at})")
+        format!("{protocol} between this server and {server} ({at}) is working again")
     }
 }
 

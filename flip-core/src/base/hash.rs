@@ -2,7 +2,6 @@
 
 /// Returns the first eight bytes of a hash.
 pub(crate) fn finalize_u64(hasher: &blake3::Hasher) -> u64 {
-    let mut bytes = [0; 8];
-    bytes.copy_from_slice(&hasher.finalize().as_bytes()[..8]);
-    u64::from_be_bytes(bytes)
+    let hash = hasher.finalize();
+    u64::from_be_bytes(std::array::from_fn(|at| hash.as_bytes()[at]))
 }

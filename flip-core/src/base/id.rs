@@ -32,8 +32,7 @@ impl ShortId {
             let mut hasher = blake3::Hasher::new_derive_key("flip server id v1, where the first is taken");
             // The loop ends, because a list has far fewer servers than there are numbers.
             while !taken.insert(short) && taken.len() <= usize::from(u16::MAX) {
-                hasher.update(id.as_bytes());
-                let hash = hasher.finalize();
+                let hash = hasher.update(id.as_bytes()).finalize();
                 short = Self(u16::from_be_bytes([hash.as_bytes()[0], hash.as_bytes()[1]]));
             }
             all.push(short);
@@ -58,10 +57,8 @@ impl ItemId {
     #[must_use]
     pub fn of(system: &str, item: &str) -> Self {
         let mut hasher = blake3::Hasher::new_derive_key("flip item id v1");
-        hasher.update(&(system.len() as u64).to_be_bytes());
-        hasher.update(system.as_bytes());
-        hasher.update(item.as_bytes());
-        Self(finalize_u64(&hasher))
+        hasher.update(&(system.len() as u64).to_be_bytes()).update(system.as_bytes());
+        Self(finalize_u64(hasher.update(item.as_bytes())))
     }
 }
 

@@ -33,14 +33,9 @@ pub fn voters(servers: &[ShortId]) -> Vec<usize> {
     if servers.len() <= limits::MAX_ALL_VOTING_SERVERS {
         return (0..servers.len()).collect();
     }
-    let mut ranked: Vec<_> = servers
-        .iter()
-        .enumerate()
-        .map(|(index, short)| (blake3::derive_key("flip voter v1", &short.0.to_be_bytes()), index))
-        .collect();
-    ranked.sort_unstable();
-    let mut chosen: Vec<_> =
-        ranked.into_iter().take(limits::LARGE_CLUSTER_VOTERS).map(|(_, index)| index).collect();
+    let mut chosen: Vec<_> = (0..servers.len()).collect();
+    chosen.sort_by_cached_key(|at| blake3::derive_key("flip voter v1", &servers[*at].0.to_be_bytes()));
+    chosen.truncate(limits::LARGE_CLUSTER_VOTERS);
     chosen.sort_unstable();
     chosen
 }

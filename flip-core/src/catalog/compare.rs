@@ -1,13 +1,17 @@
-//! The running config and the config file: what a file would change, and the running config as a
-//! file.
+//! Compares a config file with the running config, for `flip reload` and its dry run, and exports the
+//! running config as a file.
+//!
+//! Servers may run different files with the same `version` (a file conflict). The same file then changes
+//! different entries on different servers, so a [`FileChange`] lists the changes by server.
 
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use serde_json::{Map, Value, json};
 
 use super::entry::CatalogKey;
-use super::file::{self, FileLayer, drop_interface};
+use super::file::{self, FileLayer, drop_interface, parse_value};
 use super::list::{
     ConflictingEntry, EntryOrigin, ListedFileConflict, ListedItem, ListedSystem, ListedValue, Listing,
 };
@@ -47,13 +51,7 @@ pub struct EntryChanges {
 
 impl EntryChanges {
     /// Records the change of one entry. `edited` is true if a command has changed it.
-    fn record_change(
-        &mut self,
-        key: &CatalogKey,
-        running: Option<&Value>,
-        new: Option<&Value>,
-        edited: bool,
-    ) {
+    fn record(&mut self, key: &CatalogKey, running: Option<&Value>, new: Option<&Value>, edited: bool) {
         match (running, new) {
             (None, None) => {}
             (None, Some(_)) => self.added.push(key.to_string()),
@@ -101,26 +99,24 @@ impl Catalog {
             servers.push(name(*server));
             *file = file.or(other.file.as_ref());
         }
-        let others = by_hash.into_values();
-        others
-            .map(|(servers, file)| {
-                let entries = file.map(|file| {
-                    let entry = |key: &CatalogKey| ConflictingEntry::new(key, file.value(key).as_deref());
-                    self.differing_keys(file).into_iter().map(entry).collect()
-                });
-                ListedFileConflict { servers, entries }
-            })
-            .collect()
+        let conflicts = by_hash.into_values().map(|(servers, file)| {
+            let entries = file.map(|file| {
+                let entry = |key: &CatalogKey| ConflictingEntry::new(key, file.value(key).as_deref());
+                self.differing_keys(file).into_iter().map(entry).collect()
+            });
+            ListedFileConflict { servers, entries }
+        });
+        conflicts.collect()
     }
 
     /// Returns the changes that this server's file would make where another one of the same version
     /// runs.
     pub(crate) fn changes_to(&self, theirs: &FileLayer) -> EntryChanges {
-        let parse = |text: &str| serde_json::from_str::<Value>(text).unwrap_or_default();
         let mut changes = EntryChanges::default();
         for key in self.differing_keys(theirs) {
-            let [running, new] = [theirs, self.file()].map(|file| file.value(key).as_deref().map(parse));
-            changes.record_change(key, running.as_ref(), new.as_ref(), false);
+            let [running, new] =
+                [theirs, self.file()].map(|file| file.value(key).as_deref().map(parse_value));
+            changes.record(key, running.as_ref(), new.as_ref(), false);
         }
         changes
     }
@@ -132,11 +128,9 @@ impl Catalog {
         let differs = |key: &&CatalogKey| match (here.get(*key), there.get(*key)) {
             (Some(here), Some(there)) if here == there => false,
             (Some(here), Some(there)) if matches!(key, CatalogKey::Server(_)) => {
-                let [here, there] = [here, there].map(|text| {
-                    let mut server: Value = serde_json::from_str(text).unwrap_or_default();
-                    drop_interface(&mut server);
-                    server
-                });
+                let (mut here, mut there) = (parse_value(here), parse_value(there));
+                drop_interface(&mut here);
+                drop_interface(&mut there);
                 here != there
             }
             (_, _) => true,
@@ -196,9 +190,8 @@ impl Listing {
         let mut changes = EntryChanges::default();
         let mut other: BTreeMap<CatalogKey, Option<&Value>> =
             other.iter().map(|entry| (entry.key(), entry.value.as_ref())).collect();
-        let parts = file.parts.by_key.iter();
         let mut new: BTreeMap<&CatalogKey, Value> =
-            parts.map(|(key, value)| (key, serde_json::from_str(value).unwrap_or_default())).collect();
+            file.parts.by_key.iter().map(|(key, value)| (key, parse_value(value))).collect();
         let moved: BTreeMap<CatalogKey, Value> = self.moved_items().collect();
         for (key, entry) in self.entries() {
             let running = other.remove(&key).unwrap_or(Some(&entry.value));
@@ -208,14 +201,14 @@ impl Listing {
             }
             if new.is_some() || !matches!(entry.from, EntryOrigin::Edit { until: None, .. }) {
                 let edited = matches!(entry.from, EntryOrigin::Edit { .. });
-                changes.record_change(&key, running, new.as_ref(), edited);
+                changes.record(&key, running, new.as_ref(), edited);
             }
         }
         for (key, running) in other {
-            changes.record_change(&key, running, new.remove(&key).as_ref(), false);
+            changes.record(&key, running, new.remove(&key).as_ref(), false);
         }
         for (key, value) in new {
-            changes.record_change(key, None, Some(&value), false);
+            changes.record(key, None, Some(&value), false);
         }
         changes
     }
@@ -292,11 +285,10 @@ impl Listing {
 const MAX_LISTED_NAMES: usize = 10;
 
 fn format_names(names: &[String]) -> String {
-    let more = match names.len().saturating_sub(MAX_LISTED_NAMES) {
-        0 => String::new(),
-        more => format!(" and {more} more"),
-    };
-    format!("{}{more}", names[..names.len().min(MAX_LISTED_NAMES)].join(", "))
+    match names.len().saturating_sub(MAX_LISTED_NAMES) {
+        0 => names.join(", "),
+        more => format!("{} and {more} more", names[..MAX_LISTED_NAMES].join(", ")),
+    }
 }
 
 impl fmt::Display for EntryChanges {
@@ -312,7 +304,7 @@ impl fmt::Display for EntryChanges {
 
 /// What to do if the files of two servers differ in the interface of a system.
 pub(crate) const PER_HOST_INTERFACE_HINT: &str =
-    "to keep another interface name on each host, set it in `servers.ID.config.interface`";
+    "to use a different interface on each host, set `servers.ID.config.interface`";
 
 /// Describes the changes by server. Servers with the same changes are listed together.
 pub(crate) fn describe_changes_by_server<'c>(
@@ -357,8 +349,7 @@ impl FileChange {
         for (servers, changes) in &self.elsewhere {
             if changes.is_none() {
                 let servers = servers.join(" and ");
-                text +=
-                    &format!(". What it would change on {servers} is unknown here: run the command there");
+                text += &format!(". The effect on {servers} is unknown; run this command on {servers}");
             }
         }
         if self.elsewhere.iter().any(|(_, changes)| changes.as_ref().is_some_and(|it| it.interface)) {
@@ -397,30 +388,25 @@ impl fmt::Display for FileChange {
         let remarks = self.remarks();
         let next = running + 1;
         if here.is_empty() && others.is_empty() {
-            return write!(f, "would change nothing: the file is what the cluster runs{remarks}");
+            return write!(f, "would change nothing: the file matches the running config{remarks}");
         }
         match version.cmp(running) {
-            std::cmp::Ordering::Greater => write!(f, "would, {}{remarks}", self.describe_all_servers()),
-            std::cmp::Ordering::Equal => {
-                match here.is_empty() {
-                    true => {
-                        f.write_str("would change nothing on this server, which runs the file already")?
-                    }
-                    false => write!(f, "would, on this server only, {here}")?,
+            Ordering::Greater => write!(f, "would, {}{remarks}", self.describe_all_servers()),
+            Ordering::Equal => {
+                if here.is_empty() {
+                    f.write_str("would change nothing on this server, which already uses this file")?;
+                } else {
+                    write!(f, "would, on this server only, {here}")?;
                 }
-                write!(f, ". For all servers set \"version\": {next}")?;
+                write!(f, ". To update all servers, set \"version\": {next}")?;
                 if !others.is_empty() {
                     write!(f, ", which would, {others}")?;
                 }
                 f.write_str(&remarks)
             }
-            std::cmp::Ordering::Less => {
-                write!(
-                    f,
-                    "would refuse this old file: the cluster runs version {running}. With \"version\": {next} it \
-                     would, {}{remarks}",
-                    self.describe_all_servers()
-                )
+            Ordering::Less => {
+                write!(f, "would reject this outdated file: the cluster runs version {running}. ")?;
+                write!(f, "With \"version\": {next} it would, {}{remarks}", self.describe_all_servers())
             }
         }
     }
@@ -467,10 +453,11 @@ mod tests {
         assert_eq!(edited, format!("would, on all servers, add item job/w; remove item job/y; {back}"));
         let same = file(7, "fast", "patient");
         let expected = format!(
-            "would, on this server only, change cluster (profile); {back}. For all servers set \"version\": 8"
+            "would, on this server only, change cluster (profile); {back}. \
+             To update all servers, set \"version\": 8"
         );
         assert_eq!(same, expected);
-        assert!(file(6, "", "").starts_with("would refuse this old file: the cluster runs version 7."));
+        assert!(file(6, "", "").starts_with("would reject this outdated file: the cluster runs version 7."));
     }
 
     /// Two people change the same file, each on another server. Then one of them raises `version`.
@@ -494,17 +481,17 @@ mod tests {
             let list: Listing = serde_json::from_str(&shown).expect("a listing");
             (list.compare(file).to_string(), list.compare(file).after())
         };
-        let unknown = ". What it would change on 0003 is unknown here: run the command there";
+        let unknown = ". The effect on 0003 is unknown; run this command on 0003";
         let elsewhere = "on 0002, add item job/here; remove item job/there";
         let back = "revert runtime edits of item job/x";
         let (higher, after) = describe(&file(8, r#"{"name": "x", "isolated": "drop"}, "y", "here""#));
         assert_eq!(higher, format!("would, {elsewhere}{unknown}"));
         assert_eq!(after, "; removed: item job/there");
         let (same, after) = describe(&file(7, r#"{"name": "x", "isolated": "drop"}, "y", "here""#));
-        let begin = "would change nothing on this server, which runs the file already";
+        let begin = "would change nothing on this server, which already uses this file";
         assert_eq!(
             same,
-            format!("{begin}. For all servers set \"version\": 8, which would, {elsewhere}{unknown}")
+            format!("{begin}. To update all servers, set \"version\": 8, which would, {elsewhere}{unknown}")
         );
         assert_eq!(after, format!("; \"version\": 8 would, {elsewhere}{unknown}"));
         let (higher, after) = describe(&file(8, r#""x", "y""#));
@@ -515,7 +502,7 @@ mod tests {
         // The last server of a roll-out: the others have the file already.
         let (last, after) = describe(&file(7, r#"{"name": "x", "isolated": "drop"}, "y", "there""#));
         let expected = "would, on this server only, add item job/there; remove item job/here";
-        assert_eq!(last, format!("{expected}. For all servers set \"version\": 8{unknown}"));
+        assert_eq!(last, format!("{expected}. To update all servers, set \"version\": 8{unknown}"));
         assert_eq!(after, "; removed: item job/here");
     }
 
@@ -551,6 +538,6 @@ mod tests {
         let root = file.as_object_mut().expect("an object");
         root.retain(|name, _| name != "version" && name != "key_file");
         let change = list.compare(&FileLayer::new(8, &file).expect("a file"));
-        assert_eq!(change.to_string(), "would change nothing: the file is what the cluster runs");
+        assert_eq!(change.to_string(), "would change nothing: the file matches the running config");
     }
 }

@@ -3,13 +3,14 @@
 //! removes something also removes the references to it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use serde_json::{Map, Value};
 
 use super::change::CatalogTransaction;
 use super::compose::EffectiveEntries;
 use super::entry::{CatalogKey, LamportStamp};
-use super::file;
+use super::file::{self, parse_value};
 use super::store::Catalog;
 use crate::base::limits;
 
@@ -17,7 +18,8 @@ use crate::base::limits;
 struct DefinedNames {
     /// The systems of each server.
     servers: BTreeMap<String, BTreeSet<String>>,
-    systems: BTreeSet<String>,
+    /// The settings of each system, as JSON.
+    systems: BTreeMap<String, Arc<str>>,
     removed_servers: BTreeSet<String>,
 }
 
@@ -51,18 +53,18 @@ impl CatalogTransaction {
     ) -> Vec<CatalogKey> {
         let written: BTreeSet<CatalogKey> = self.keys().skip(start).cloned().collect();
         let effective = catalog.effective();
-        let servers = effective.servers.iter().map(|(id, value)| (id.clone(), systems_of(value))).collect();
-        let systems = effective.systems.iter().map(|system| system.name.clone()).collect();
-        let mut names = DefinedNames { servers, systems, removed_servers: BTreeSet::new() };
-        names.removed_servers =
-            before.iter().filter(|id| !names.servers.contains_key(*id)).cloned().collect();
+        let servers: BTreeMap<_, _> =
+            effective.servers.iter().map(|(id, value)| (id.clone(), systems_of(value))).collect();
+        let systems = effective.systems.iter().map(|system| (system.name.clone(), system.value.clone()));
+        let removed_servers = before.iter().filter(|id| !servers.contains_key(*id)).cloned().collect();
+        let names = DefinedNames { servers, systems: systems.collect(), removed_servers };
         let mut changed = Vec::new();
         for (key, text) in entries_with_references(&effective) {
             if written.contains(&key) && key != CatalogKey::Cluster {
                 continue;
             }
             let Ok(mut value) = serde_json::from_str(&text) else { continue };
-            if clean_entry(&key, &mut value, &names, &effective) {
+            if clean_entry(&key, &mut value, &names) {
                 self.set(catalog, key.clone(), file::canonical_json(&value).into(), stamp);
                 changed.push(key);
             }
@@ -90,16 +92,11 @@ fn entries_with_references(effective: &EffectiveEntries) -> Vec<(CatalogKey, Str
 }
 
 /// Removes the dangling references from one entry. Returns whether there were any.
-fn clean_entry(
-    key: &CatalogKey,
-    value: &mut Value,
-    names: &DefinedNames,
-    effective: &EffectiveEntries,
-) -> bool {
+fn clean_entry(key: &CatalogKey, value: &mut Value, names: &DefinedNames) -> bool {
     match (key, value) {
         (CatalogKey::Cluster, Value::Object(settings)) => clean_settings(settings, names),
         (CatalogKey::Server(_), Value::Object(server)) => {
-            let known = |name: &Value| name.as_str().is_some_and(|name| names.systems.contains(name));
+            let known = |name: &Value| name.as_str().is_some_and(|name| names.systems.contains_key(name));
             let systems = retain_references(server, "systems", known);
             retain_references(server, "system", known) || systems
         }
@@ -107,9 +104,7 @@ fn clean_entry(
             retain_references(system, "servers", |id| names.takes_part(id, name))
         }
         (CatalogKey::Item(system, _), Value::Object(item)) => {
-            let settings = effective.systems.iter().find(|known| known.name == *system);
-            let settings = settings.and_then(|system| serde_json::from_str(&system.value).ok());
-            clean_item(item, system, file::is_ip(system, &settings.unwrap_or(Value::Null)), names)
+            clean_item(item, system, file::is_ip(system, &parse_value(&names.systems[system])), names)
         }
         // A group may begin with the id of its home.
         (CatalogKey::Item(..), Value::Array(group)) => {
@@ -182,13 +177,10 @@ fn retain_references(entry: &mut Map<String, Value>, key: &str, is_valid: impl F
 
 /// Returns the systems in which a server takes part, given its entry.
 pub(super) fn systems_of(server: &str) -> BTreeSet<String> {
-    let server: Value = serde_json::from_str(server).unwrap_or(Value::Null);
+    let server = parse_value(server);
     let given = ["systems", "system"].into_iter().filter_map(|key| server.get(key));
-    let names = given.flat_map(|value| match value {
-        Value::Array(names) => names.iter().filter_map(Value::as_str).collect(),
-        other => other.as_str().into_iter().collect::<Vec<_>>(),
-    });
-    names.map(str::to_owned).collect()
+    let names = given.flat_map(|value| value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice));
+    names.filter_map(Value::as_str).map(str::to_owned).collect()
 }
 
 #[cfg(test)]

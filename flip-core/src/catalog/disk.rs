@@ -6,8 +6,7 @@ use super::entry::CatalogEntry;
 use super::file::FileLayer;
 use super::store::Catalog;
 pub use crate::aliases::catalog_disk::*;
-use crate::base::codec;
-use crate::base::codec::CorruptFile;
+use crate::base::codec::{self, CorruptFile};
 use crate::base::limits;
 
 /// The first line of the file.
@@ -30,17 +29,13 @@ struct DiskPage {
 #[must_use]
 pub fn encode_file(catalog: &Catalog) -> Vec<u8> {
     let entries: Vec<_> = catalog.records().map(|(key, record)| (key.clone(), record.clone())).collect();
-    let mut bytes = MAGIC.to_vec();
-    bytes.extend(frame(Some(catalog.file()), catalog, entries));
-    bytes
+    [MAGIC, &frame(Some(catalog.file()), catalog, entries)].concat()
 }
 
 /// Returns a file with one frame that has this content and valid checksums, for fuzzers.
 #[must_use]
 pub fn file_with_raw_frame(content: &[u8]) -> Vec<u8> {
-    let mut bytes = MAGIC.to_vec();
-    bytes.extend(with_frame_header(content));
-    bytes
+    [MAGIC, &with_frame_header(content)].concat()
 }
 
 /// Returns a frame that adds these changes to a catalog's file.
@@ -130,8 +125,7 @@ fn read_frame<'b>(bytes: &'b [u8], catalog: &mut Catalog) -> Result<Option<&'b [
     while let Some((len, rest)) = pages.split_at_checked(4) {
         let len = u32::from_be_bytes(std::array::from_fn(|at| len[at])) as usize;
         let (page, rest) = rest.split_at_checked(len).ok_or(CorruptFile)?;
-        let page: DiskPage = codec::decode(page).map_err(|_| CorruptFile)?;
-        apply_page(page, catalog)?;
+        apply_page(codec::decode(page).map_err(|_| CorruptFile)?, catalog)?;
         pages = rest;
     }
     if pages.is_empty() { Ok(Some(after)) } else { Err(CorruptFile) }

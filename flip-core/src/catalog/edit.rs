@@ -142,12 +142,12 @@ impl Edit {
             Self::ChangeItem { system, item, .. } => format!("item {system}/{item} changed"),
             Self::RemoveItem { system, item } => format!("item {system}/{item} removed"),
             Self::MoveItem { system, item, to } => format!("item {system}/{item} moves to {to}"),
-            Self::Freeze(_) => "frozen: only failures move items until `flip unfreeze`".to_owned(),
+            Self::Freeze(_) => "frozen: items move only on failure until `flip unfreeze`".to_owned(),
             Self::FreezeChecks(_) => {
-                "frozen, without health checks: items move only if their server fails, until `flip unfreeze`"
+                "frozen with health checks paused: items move only on server failure until `flip unfreeze`"
                     .to_owned()
             }
-            Self::Unfreeze { .. } => "no longer frozen: items go home".to_owned(),
+            Self::Unfreeze { .. } => "no longer frozen: items return to their home servers".to_owned(),
             Self::SetNote { name, .. } => format!("note {name} set"),
         }
     }
@@ -216,7 +216,7 @@ impl fmt::Display for Edit {
             Self::RemoveItem { system, item } => write!(f, "remove item {system}/{item}"),
             Self::MoveItem { system, item, to } => write!(f, "move item {system}/{item} to {to}"),
             Self::Freeze(frozen) | Self::FreezeChecks(frozen) => {
-                write!(f, "freeze the cluster for {}", frozen.by)
+                write!(f, "freeze the cluster on behalf of {}", frozen.by)
             }
             Self::Unfreeze { .. } => f.write_str("unfreeze the cluster"),
             Self::SetNote { name, .. } => write!(f, "set note {name}"),

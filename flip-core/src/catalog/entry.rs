@@ -1,4 +1,5 @@
-//! The parts of a catalog: keys and stamped records, with the rule which of two records wins.
+//! The entries of a catalog. An entry is a key (a server, a system, an item, …) and a record: the key's
+//! value with a Lamport stamp. If two servers write the same key, the record with the later stamp wins.
 
 use std::fmt;
 use std::sync::Arc;
@@ -59,6 +60,16 @@ impl<'k> HomeKey<'k> {
             Self::Note(name) => ("", format!("{}{name}", Self::NOTE_PREFIX)),
         };
         CatalogKey::Home(system.to_owned(), name)
+    }
+
+    /// Returns the names of the system and the item; none if the key is not about an item.
+    pub(super) const fn item(self) -> Option<(&'k str, &'k str)> {
+        match self {
+            Self::Home { system, item } | Self::Stay { system, item } | Self::Chosen { system, item } => {
+                Some((system, item))
+            }
+            Self::Freeze | Self::Note(_) => None,
+        }
     }
 
     /// Accepts any names, because they may come from the network or the disk.
@@ -140,11 +151,8 @@ impl CatalogKey {
             Self::Item(system, item) => (3, system, item),
             Self::Home(system, item) => (4, system, item),
         };
-        hasher.update(&[kind]);
-        hasher.update(&(first.len() as u64).to_be_bytes());
-        hasher.update(first.as_bytes());
-        hasher.update(second.as_bytes());
-        finalize_u64(&hasher)
+        hasher.update(&[kind]).update(&(first.len() as u64).to_be_bytes());
+        finalize_u64(hasher.update(first.as_bytes()).update(second.as_bytes()))
     }
 
     /// Returns the length of its names in bytes.
@@ -218,13 +226,14 @@ impl CatalogRecord {
         let mut hasher = blake3::Hasher::new_derive_key("flip catalog record v1");
         hasher.update(&key.to_be_bytes());
         for stamp in [self.stamp, self.born] {
-            hasher.update(&stamp.count.to_be_bytes());
-            hasher.update(&stamp.writer.to_be_bytes());
+            hasher.update(&stamp.count.to_be_bytes()).update(&stamp.writer.to_be_bytes());
         }
-        hasher.update(&[u8::from(self.bound.is_some())]);
-        hasher.update(&self.bound.unwrap_or_default().to_be_bytes());
-        hasher.update(&[u8::from(self.value.is_some())]);
-        hasher.update(self.value.as_deref().unwrap_or_default().as_bytes());
+        hasher
+            .update(&[u8::from(self.bound.is_some())])
+            .update(&self.bound.unwrap_or_default().to_be_bytes());
+        hasher
+            .update(&[u8::from(self.value.is_some())])
+            .update(self.value.as_deref().unwrap_or_default().as_bytes());
         finalize_u64(&hasher)
     }
 

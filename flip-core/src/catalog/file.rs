@@ -1,5 +1,6 @@
-//! The file layer: splits a config file into the settings for the whole cluster and those for its
-//! own server.
+//! Splits a config file into two parts. The [`FileLayer`] has the settings of the whole cluster: it is
+//! the base layer of the catalog, and is replicated to all servers. [`LocalSettings`] apply only to the
+//! server that read the file, and never leave it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -16,7 +17,7 @@ use crate::config::{
 
 /// The layer of entries from a config file. The layer with the higher version replaces the other
 /// one as a whole.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FileLayer {
     /// The key `version`.
     pub version: u64,
@@ -46,12 +47,6 @@ pub(super) struct FileLayerSystem {
     pub name: String,
     pub value: Arc<str>,
     pub items: Vec<(String, Arc<str>)>,
-}
-
-impl Default for FileLayer {
-    fn default() -> Self {
-        Self { version: 0, hash: 0, text: Arc::from(""), parts: Arc::default() }
-    }
 }
 
 /// The settings that a config file or the command line has for its own server only.
@@ -332,20 +327,16 @@ fn hash_without_interfaces(version: u64, mut root: Value) -> u64 {
         servers.values_mut().for_each(drop_interface);
     }
     let mut hasher = blake3::Hasher::new_derive_key("flip catalog file v1");
-    hasher.update(&version.to_be_bytes());
-    hasher.update(canonical_json(&root).as_bytes());
-    finalize_u64(&hasher)
+    finalize_u64(hasher.update(&version.to_be_bytes()).update(canonical_json(&root).as_bytes()))
 }
 
 /// Splits a file. `federated` is true if global items of scripts belong to a federation.
 fn split_into_parts(root: &Value, federated: bool) -> Option<FileParts> {
     let mut root = root.as_object()?.clone();
-    let servers: Vec<(String, Arc<str>)> = match root.remove("servers") {
-        Some(Value::Object(servers)) => {
-            servers.iter().map(|(id, value)| (id.clone(), canonical_json(value).into())).collect()
-        }
-        _ => Vec::new(),
-    };
+    let mut servers: Vec<(String, Arc<str>)> = Vec::new();
+    if let Some(Value::Object(listed)) = root.remove("servers") {
+        servers.extend(listed.into_iter().map(|(id, value)| (id, canonical_json(&value).into())));
+    }
     let mut systems = Vec::new();
     let mut omits_global_script_items = false;
     if let Some(Value::Object(cluster)) = root.get_mut("cluster") {
@@ -397,10 +388,8 @@ fn split_system(name: &str, value: &Value, federated: bool) -> (FileLayerSystem,
             items.push((item_name, canonical_json(item).into()));
         }
     }
-    (
-        FileLayerSystem { name: name.to_owned(), value: canonical_json(&value).into(), items },
-        omits_global_script_items,
-    )
+    let value = canonical_json(&value).into();
+    (FileLayerSystem { name: name.to_owned(), value, items }, omits_global_script_items)
 }
 
 /// Returns the handler of a system with this name and these settings.
@@ -423,48 +412,24 @@ pub(super) fn item_name(value: &Value, is_ip: bool) -> Option<String> {
 /// Returns a JSON text that is equal for equal values: without white space, and with sorted keys,
 /// except for servers and systems, whose order matters.
 pub(super) fn canonical_json(value: &Value) -> String {
-    fn write(value: &Value, path: &mut Vec<String>, out: &mut String) {
-        match value {
-            Value::Object(map) => {
-                let listed = matches!(
-                    path.iter().map(String::as_str).collect::<Vec<_>>()[..],
-                    ["servers"] | ["cluster", "system" | "systems"]
-                );
-                let mut entries: Vec<_> = map.iter().collect();
-                if !listed {
-                    entries.sort_by_key(|(key, _)| *key);
-                }
-                out.push('{');
-                for (at, (key, value)) in entries.into_iter().enumerate() {
-                    if at > 0 {
-                        out.push(',');
-                    }
-                    out.push_str(&Value::from(key.as_str()).to_string());
-                    out.push(':');
-                    path.push(key.clone());
-                    write(value, path, out);
-                    path.pop();
-                }
-                out.push('}');
-            }
-            Value::Array(list) => {
-                out.push('[');
-                path.push(String::new());
-                for (at, value) in list.iter().enumerate() {
-                    if at > 0 {
-                        out.push(',');
-                    }
-                    write(value, path, out);
-                }
-                path.pop();
-                out.push(']');
-            }
-            Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => {
-                out.push_str(&value.to_string());
-            }
-        }
+    let mut value = value.clone();
+    sort_keys(&mut value, &[]);
+    value.to_string()
+}
+
+/// Sorts the keys of all objects for [`canonical_json`]. `path` has the keys above `value`.
+fn sort_keys(value: &mut Value, path: &[&str]) {
+    let Value::Object(object) = value else { return value.sort_all_objects() };
+    if !matches!(path, ["servers"] | ["cluster", "system" | "systems"]) {
+        object.sort_keys();
     }
-    let mut out = String::new();
-    write(value, &mut Vec::new(), &mut out);
-    out
+    for (key, value) in object {
+        sort_keys(value, &[path, &[key.as_str()]].concat());
+    }
+}
+
+/// Parses the value of an entry. It is valid JSON, because it was read as such before or written by
+/// this program.
+pub(super) fn parse_value(text: &str) -> Value {
+    serde_json::from_str(text).unwrap_or_default()
 }

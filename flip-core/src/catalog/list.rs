@@ -7,6 +7,7 @@ use serde_json::Value;
 use super::change::allowed_servers;
 use super::dangling::systems_of;
 use super::entry::CatalogKey;
+use super::file::parse_value;
 use super::store::Catalog;
 use crate::base::id::ShortId;
 
@@ -145,7 +146,7 @@ impl Catalog {
             known.map_or_else(|| format!("{writer:04x}"), |(_, id)| (*id).to_owned())
         };
         let entry = |key: &CatalogKey, value: &str| ListedValue {
-            value: serde_json::from_str(value).unwrap_or(Value::Null),
+            value: parse_value(value),
             from: match self.active(key) {
                 Some(record) if record.value.is_some() => EntryOrigin::Edit {
                     count: record.stamp.count,
@@ -157,33 +158,28 @@ impl Catalog {
         };
         // A home counts only where the item may be.
         let is_chosen = |system: &str, item: &str, home: &str| {
+            let server = self.value(&CatalogKey::Server(home.to_owned()));
             self.value(&CatalogKey::chosen(system, item)).is_some_and(|id| *id == *home)
-                && self
-                    .value(&CatalogKey::Server(home.to_owned()))
-                    .is_some_and(|server| systems_of(&server).contains(system))
+                && server.is_some_and(|server| systems_of(&server).contains(system))
                 && allowed_servers(self, system, item).is_none_or(|ids| ids.iter().any(|id| id == home))
         };
         let servers = effective.servers.iter().map(|(id, value)| ListedServer {
             id: id.clone(),
             entry: entry(&CatalogKey::Server(id.clone()), value),
         });
+        let item = |system: &str, item: &str, value: &str| {
+            let home = effective.homes.get(&(system.to_owned(), item.to_owned()));
+            ListedItem {
+                name: item.to_owned(),
+                entry: entry(&CatalogKey::Item(system.to_owned(), item.to_owned()), value),
+                home: home.map(ToString::to_string),
+                moved: home.is_some_and(|home| is_chosen(system, item, home)),
+            }
+        };
         let systems = effective.systems.iter().map(|system| ListedSystem {
             name: system.name.clone(),
             entry: entry(&CatalogKey::System(system.name.clone()), &system.value),
-            items: system
-                .items
-                .iter()
-                .map(|(item, value)| {
-                    let names = (system.name.clone(), item.clone());
-                    let home = effective.homes.get(&names);
-                    ListedItem {
-                        name: item.clone(),
-                        entry: entry(&CatalogKey::Item(names.0.clone(), names.1.clone()), value),
-                        home: home.map(ToString::to_string),
-                        moved: home.is_some_and(|home| is_chosen(&system.name, item, home)),
-                    }
-                })
-                .collect(),
+            items: system.items.iter().map(|(name, value)| item(&system.name, name, value)).collect(),
         });
         Listing {
             version: self.file().version,

@@ -1,4 +1,5 @@
-//! The catalog and config of a server at its start, from its own file and its disk.
+//! Determines the catalog and config with which a server starts, by merging its own config file with
+//! the catalog that its previous run stored on disk.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -45,8 +46,7 @@ impl StartupState {
         if addr != known {
             self.config.servers[me].addr = addr;
             self.notes.push(format!(
-                "the cluster's config has {known} for {}, which is not an address of this host: it listens at \
-                 {addr}",
+                "configured address {known} of {} is not an address of this host; using {addr} instead",
                 local.id
             ));
         }
@@ -83,7 +83,7 @@ pub fn load_at_start(
         let stored_file = catalog.file();
         if file.rank() < stored_file.rank() {
             notes.push(format!(
-                "the config file has version {}, and the cluster runs version {}: the file is ignored",
+                "ignoring the config file: its version {} is older than the cluster's version {}",
                 file.version, stored_file.version
             ));
         } else if file != stored_file {
@@ -125,13 +125,13 @@ fn multi_voter_change_warning(before: &Config, after: &Config) -> Option<String>
     };
     let (old, new) = (voters(before), voters(after));
     let changed: Vec<_> = old.symmetric_difference(&new).map(String::as_str).collect();
-    let items = after.systems.iter().flat_map(|system| &system.items);
-    let item = items.into_iter().find(|item| item.policy.isolated == IsolationPolicy::Drop)?;
+    let mut items = after.systems.iter().flat_map(|system| &system.items);
+    let item = items.find(|item| item.policy.isolated == IsolationPolicy::Drop)?;
     (changed.len() > 1).then(|| {
         format!(
-            "the config file changes several voters at once ({}), and {} is \"drop\": if the network splits \
-             before all servers have this file, both sides may hold it; `flip server add` and `flip server \
-             remove` change one voter at a time",
+            "the config file changes several voters at once ({}), and {} has \"isolated\": \"drop\": if the \
+             network is partitioned before all servers have this file, both sides may hold the item; use \
+             `flip server add` and `flip server remove` to change one voter at a time",
             changed.join(", "),
             item.name,
         )
@@ -186,7 +186,7 @@ mod tests {
         };
         assert_eq!(notes(&file(2, "abcd", "drop")), "", "one less");
         assert_eq!(notes(&file(2, "abcdefgh", "drop")), "", "those that are new have no vote yet");
-        assert!(notes(&file(2, "ab", "drop")).contains("several voters at once (c, d, e), and x is"));
+        assert!(notes(&file(2, "ab", "drop")).contains("several voters at once (c, d, e), and x has"));
         assert_eq!(notes(&file(2, "ab", "keep")), "");
         assert_eq!(notes(&file(1, "abcde", "drop")), "", "the same");
     }

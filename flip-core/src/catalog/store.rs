@@ -1,8 +1,13 @@
-//! The catalog as a CRDT. Merging is commutative, associative and idempotent, so all servers that
-//! have received the same entries have the same catalog, whatever the order and the number of
-//! messages.
+//! The catalog as a CRDT: a last-writer-wins map on top of a config file. Merging is commutative,
+//! associative and idempotent, so all servers that have received the same entries have the same catalog,
+//! whatever the order and the number of messages.
+//!
+//! A removed key leaves a *tombstone*. Once all servers have the tombstones up to some counter, the *floor*
+//! rises to that counter and they are purged. Keys are hashed into *buckets*, so that two servers can
+//! compare one sum per bucket and exchange only the buckets that differ.
 
 use std::collections::BTreeMap;
+use std::ops::Bound;
 use std::sync::OnceLock;
 
 use super::entry::{COUNT_MAX, CatalogEntry, CatalogKey, CatalogRecord, LamportStamp};
@@ -191,17 +196,13 @@ impl Catalog {
         bucket: u16,
         after: Option<&CatalogKey>,
     ) -> impl Iterator<Item = (&'c CatalogKey, &'c CatalogRecord)> + use<'c> {
-        use std::ops::Bound;
         let from = match after {
             Some(key) => Bound::Excluded((bucket, key.clone())),
             // The smallest of all keys.
             None => Bound::Included((bucket, CatalogKey::Cluster)),
         };
-        let to = match bucket.checked_add(1) {
-            Some(next) => Bound::Excluded((next, CatalogKey::Cluster)),
-            None => Bound::Unbounded,
-        };
-        self.records.range((from, to)).map(|((_, key), record)| (key, record))
+        let records = self.records.range((from, Bound::Unbounded));
+        records.take_while(move |((at, _), _)| *at == bucket).map(|((_, key), record)| (key, record))
     }
 
     /// Returns the sums by which two catalogs are compared.

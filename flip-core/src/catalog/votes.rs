@@ -1,17 +1,19 @@
-//! The key `votes` of a server in an edit. The catalog keeps it in the list `voters` of the
-//! cluster's settings, which every release understands.
+//! Changes of the voter set by edits. An edit sets `votes` on a server, but the catalog stores the list
+//! `voters` in the cluster's settings, which every release understands.
+//!
+//! A new server does not vote at once, because it could cost the others their quorum if it never starts.
+//! It gets a *promised vote*: a note in the catalog that becomes a vote once the server runs.
 
 use std::sync::Arc;
 
 use serde_json::{Map, Value};
 
-use super::change::CatalogTransaction;
+use super::change::{CatalogTransaction, EditResult};
 use super::entry::{CatalogKey, LamportStamp};
 use super::file::{self, FileLayer};
 use super::store::Catalog;
 use crate::base::id::ShortId;
-use crate::base::limits;
-use crate::base::quorum;
+use crate::base::{limits, quorum};
 use crate::config::VOTES;
 
 const VOTERS_KEY: &str = "voters";
@@ -21,7 +23,7 @@ pub(super) fn take_votes_setting(value: &mut Map<String, Value>) -> Result<Optio
     match value.shift_remove(VOTES) {
         None => Ok(None),
         Some(Value::Bool(votes)) => Ok(Some(votes)),
-        Some(other) => Err(format!("found {other} as `{VOTES}` of a server, expected true or false")),
+        Some(other) => Err(format!("`{VOTES}` must be true or false, found {other}")),
     }
 }
 
@@ -30,6 +32,18 @@ fn parse_settings(text: Option<Arc<str>>) -> Map<String, Value> {
 }
 
 impl Catalog {
+    /// Returns whether a server gets a vote as soon as it has stored the catalog.
+    #[must_use]
+    pub fn promises_vote(&self, id: &str) -> bool {
+        self.value(&promised_vote_key(id)).is_some()
+    }
+
+    /// Returns whether a server has no vote only because enough others had one when it joined.
+    #[must_use]
+    pub(crate) fn is_spare_voter(&self, id: &str) -> bool {
+        self.value(&CatalogKey::note(&spare_vote_note(id))).is_some() && !self.file().lists_voters()
+    }
+
     fn cluster_settings(&self) -> Map<String, Value> {
         parse_settings(self.value(&CatalogKey::Cluster))
     }
@@ -82,20 +96,6 @@ pub(crate) fn spare_vote_note(id: &str) -> String {
     format!("spare vote of {id}")
 }
 
-impl Catalog {
-    /// Returns whether a server gets a vote as soon as it has stored the catalog.
-    #[must_use]
-    pub fn promises_vote(&self, id: &str) -> bool {
-        self.value(&promised_vote_key(id)).is_some()
-    }
-
-    /// Returns whether a server has no vote only because enough others had one when it joined.
-    #[must_use]
-    pub(crate) fn is_spare_voter(&self, id: &str) -> bool {
-        self.value(&CatalogKey::note(&spare_vote_note(id))).is_some() && !self.file().lists_voters()
-    }
-}
-
 impl CatalogTransaction {
     /// Sets the voting state of a new server. It has no vote until it has stored the catalog, so a
     /// server that never starts cannot cost the others their quorum.
@@ -105,7 +105,7 @@ impl CatalogTransaction {
         id: &str,
         votes: Option<bool>,
         stamp: LamportStamp,
-    ) -> Result<(), String> {
+    ) -> EditResult {
         let ids = catalog.server_ids();
         let listed = catalog.listed_voters();
         let has_room = listed.as_ref().map_or(ids.len(), Vec::len) < limits::MAX_ALL_VOTING_SERVERS;
@@ -131,7 +131,7 @@ impl CatalogTransaction {
         id: &str,
         votes: bool,
         stamp: LamportStamp,
-    ) -> Result<(), String> {
+    ) -> EditResult {
         self.remove_promised_vote(catalog, id, stamp);
         let voters = catalog.listed_voters();
         let is_listed = voters.is_some();
@@ -154,7 +154,7 @@ impl CatalogTransaction {
         if votes {
             voters.push(id.to_owned());
         } else if voters.is_empty() {
-            return Err(format!("server {id} is the only voter; give another server a vote first"));
+            return Err(format!("server {id} is the only voter; make another server a voter first"));
         }
         self.set_voters(catalog, voters, stamp);
         Ok(())
@@ -242,7 +242,7 @@ mod tests {
         edit(&mut all, r#"{"remove_server": {"id": "f"}}"#).expect("removed");
         assert_eq!(["d", "e", "f"].map(|id| all.promises_vote(id)), [false; 3]);
         let wrong = edit(&mut all, r#"{"change_server": {"id": "a", "change": {"votes": 1}}}"#);
-        assert!(wrong.is_err_and(|why| why.contains("expected true or false")));
+        assert!(wrong.is_err_and(|why| why.contains("must be true or false")));
     }
 
     #[test]

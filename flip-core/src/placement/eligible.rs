@@ -121,7 +121,7 @@ impl<'a, L: EligibilitySource> SystemRules<'a, L> {
     }
 }
 
-/// Returns which servers are past their hold-down. `times` has the end of the hold-down for each
+/// Returns which servers are past their hold-down. `hold_down_ends` has the end of the hold-down for each
 /// server that may hold items at all. If none is past it, it is waived for all.
 fn servers_past_hold_down(hold_down_ends: &[Option<Time>], now: Time, hold_down: Duration) -> Vec<bool> {
     // If two servers declared each other down and met again, neither may take items from the other
@@ -152,7 +152,7 @@ pub struct ItemEligibility<'a> {
 
 impl ItemEligibility<'_> {
     /// Returns which servers may hold the item. `ready` has the servers that may hold items at all,
-    /// and `mature` those of them that are past their hold-down. None if the servers do not differ,
+    /// and `past_hold_down` those of them that are past their hold-down. None if the servers do not differ,
     /// so that only the item's hooks count.
     ///
     /// A server in hold-down is better than an unhealthy one. If no server passes, and none may

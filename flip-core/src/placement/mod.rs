@@ -80,10 +80,8 @@ fn assign_homes(config: &Config, system: usize, members: Vec<usize>) -> Vec<usiz
         let alone =
             |member: &usize| apart.conflicts_of(at).iter().all(|other| homes[*other] != Some(*member));
         let fewest = |member: &usize| (load[*member], *member);
-        let home = (0..members.len())
-            .filter(|member| may(member) && alone(member))
-            .min_by_key(fewest)
-            .or_else(|| (0..members.len()).filter(may).min_by_key(fewest));
+        let allowed = || (0..members.len()).filter(may);
+        let home = allowed().filter(alone).min_by_key(fewest).or_else(|| allowed().min_by_key(fewest));
         homes[at] = home;
         if let Some(member) = home {
             load[member] += 1;
@@ -259,12 +257,11 @@ impl ServersByLoad {
         eligible: impl Fn(usize, usize) -> bool,
     ) -> Option<usize> {
         let id = spec.items[item].id;
-        let found = self.buckets.iter().find_map(|(key, servers)| {
+        let ((load, priority), at) = self.buckets.iter().find_map(|(key, servers)| {
             let fit = servers.iter().enumerate().filter(|(_, (server, _))| eligible(*server, item));
             let (at, _) = fit.min_by_key(|(_, (_, short))| rendezvous_weight(id, *short))?;
             Some((*key, at))
-        });
-        let ((load, priority), at) = found?;
+        })?;
         let servers = self.buckets.get_mut(&(load, priority))?;
         let taken = servers.swap_remove(at);
         if servers.is_empty() {

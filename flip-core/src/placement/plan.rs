@@ -249,53 +249,45 @@ pub fn plan(config: &Config, cluster: impl Into<ClusterState>, what_if: Vec<What
     let before = place_all(config, &cluster);
     let quorum = quorum_after(config, &after.present);
     let placed = place_all(&grown, &after);
-    let mut answer = Plan {
-        what_if,
-        quorum,
-        moves: Vec::new(),
-        unheld: Vec::new(),
-        loads: Vec::new(),
-        notes,
-        against: Vec::new(),
-    };
     let name = |server: &usize| config.servers[*server].id.clone();
-    answer.loads = (0..config.servers.len())
-        .map(|server| ServerLoad { server: name(&server), before: 0, after: 0 })
-        .collect();
+    let no_load = |server| ServerLoad { server: name(&server), before: 0, after: 0 };
+    let mut loads: Vec<_> = (0..config.servers.len()).map(no_load).collect();
+    let mut moves = Vec::new();
+    let mut unheld = Vec::new();
     for (system, spec) in grown.systems.iter().enumerate() {
         for (item, item_spec) in spec.items.iter().enumerate() {
             let none = Holders::new();
             let was = before[system].get(item).unwrap_or(&none);
-            let is = match answer.quorum.seen {
+            let is = match quorum.seen {
                 true => placed[system][item].clone(),
                 false => holders_without_quorum(item_spec, was, &placed[system][item], &after.present),
             };
             let named = || ItemName { system: spec.name.clone(), item: item_spec.name.clone() };
             for server in was {
-                answer.loads[*server].before += 1;
+                loads[*server].before += 1;
             }
             for server in &is {
-                answer.loads[*server].after += 1;
+                loads[*server].after += 1;
             }
             if is.is_empty() {
-                answer.unheld.push(named());
+                unheld.push(named());
             }
             let set = |holders: &Holders| holders.iter().copied().collect::<BTreeSet<_>>();
             if set(was) != set(&is) {
                 let from = was.iter().map(name).collect();
                 let to = is.iter().map(name).collect();
-                answer.moves.push(PlannedMove { item: named(), from, to });
+                moves.push(PlannedMove { item: named(), from, to });
             }
         }
     }
-    if !answer.quorum.seen {
-        let QuorumAfter { live_voters, needed, .. } = answer.quorum;
-        answer.notes.push(format!(
-            "{live_voters} live voters are fewer than the quorum of {needed}, so each item follows its \
-             \"isolated\": keep stays where it is, take goes to a server that is left, drop is released"
+    if !quorum.seen {
+        let QuorumAfter { live_voters, needed, .. } = quorum;
+        notes.push(format!(
+            "no quorum ({live_voters} of {needed} required voters are up), so each item follows its \
+             \"isolated\" policy: keep stays in place, take moves to a remaining server, drop is released"
         ));
     }
-    Ok(answer)
+    Ok(Plan { what_if, quorum, moves, unheld, loads, notes, against: Vec::new() })
 }
 
 /// Returns the servers of every item, by system, then item.
@@ -405,7 +397,7 @@ fn apply_what_if(
     let find = |id: &str| {
         config.servers.iter().position(|server| server.id == id).ok_or_else(|| {
             let known: Vec<_> = config.servers.iter().map(|server| server.id.as_str()).collect();
-            format!("there is no server {id}; the servers are {}", known.join(", "))
+            format!("there is no server {id}; known servers: {}", known.join(", "))
         })
     };
     let present = &mut state.present;
@@ -430,7 +422,7 @@ fn apply_what_if(
                 present.servers[server] = ServerCondition { drained, ..ServerCondition::WELL };
                 state.mature[server] = state.now;
                 if drained {
-                    notes.push(format!("{id} is drained: it gets nothing until flip undrain {id}"));
+                    notes.push(format!("{id} is drained: it receives no items until flip undrain {id}"));
                 }
             }
         }
@@ -445,10 +437,10 @@ fn apply_what_if(
         WhatIf::AddItem { system, name } => {
             let Some(spec) = config.systems.iter_mut().find(|spec| spec.name == *system) else {
                 let known: Vec<_> = config.systems.iter().map(|spec| spec.name.as_str()).collect();
-                return Err(format!("there is no system {system}; the systems are {}", known.join(", ")));
+                return Err(format!("there is no system {system}; known systems: {}", known.join(", ")));
             };
             if spec.items.iter().any(|item| item.is_called(name)) {
-                return Err(format!("{name} is an item of {system} already"));
+                return Err(format!("item {name} already exists in system {system}"));
             }
             let like = spec.items.last().map_or(IsolationPolicy::default(), |item| item.policy.isolated);
             let mut item = Item::plain(system, name);

@@ -1,4 +1,5 @@
-//! Ballots: each voter's vote on whether a member answers its own pings.
+//! Stores ballots. A ballot is a voter's statement, based on its own pings, that a member (the subject)
+//! is up or down. A quorum of recent `Down` ballots about one generation of the subject is a verdict.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -54,9 +55,8 @@ impl BallotBox {
         now: Time,
         validity: Duration,
     ) -> impl Iterator<Item = (usize, u64)> {
-        self.recent(subject, generation, now, validity)
-            .filter(|(_, entry)| entry.down)
-            .map(|(voter, entry)| (voter, entry.voter_generation))
+        let recent = self.recent(subject, generation, now, validity);
+        recent.filter(|(_, entry)| entry.down).map(|(voter, entry)| (voter, entry.voter_generation))
     }
 
     /// Returns the voters whose unexpired ballots report that `subject` answers them.
@@ -67,9 +67,8 @@ impl BallotBox {
         now: Time,
         validity: Duration,
     ) -> impl Iterator<Item = usize> {
-        self.recent(subject, generation, now, validity)
-            .filter(|(_, entry)| !entry.down)
-            .map(|(voter, _)| voter)
+        let recent = self.recent(subject, generation, now, validity);
+        recent.filter(|(_, entry)| !entry.down).map(|(voter, _)| voter)
     }
 
     fn recent(

@@ -1,5 +1,6 @@
-//! Facts: small values that each member publishes about itself, such as the items that it holds,
-//! and those for which it is unfit.
+//! Facts: the state that each member publishes about itself, such as the items that it holds and the
+//! items whose health checks fail there. A member's facts are versioned by its generation and a sequence
+//! number, and a newer version replaces the older one as a whole.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
@@ -12,7 +13,7 @@ use crate::base::id::ItemId;
 use crate::base::limits;
 use crate::base::time::Time;
 use crate::config::index_map::IndexMap;
-use crate::wire::message::{self, ItemFact, STATES};
+use crate::wire::message::{self, FactsMessage, ItemFact, STATES};
 
 /// The newest facts of each server.
 #[derive(Debug)]
@@ -101,12 +102,8 @@ impl FactStore {
     /// Returns empty facts for that many servers.
     #[must_use]
     pub fn new(servers: usize) -> Self {
-        Self {
-            server_count: servers,
-            configured_count: servers,
-            servers: BTreeMap::new(),
-            digest: OnceLock::new(),
-        }
+        let digest = OnceLock::new();
+        Self { server_count: servers, configured_count: servers, servers: BTreeMap::new(), digest }
     }
 
     /// Remaps the indices for a new config.
@@ -133,17 +130,12 @@ impl FactStore {
 
     /// Applies received facts if they are newer. Returns what changed; none if they are old or
     /// their item list was left out, to be fetched over TCP.
-    pub fn update(
-        &mut self,
-        server: usize,
-        facts: &message::FactsMessage,
-        now: Time,
-    ) -> Option<ItemStateChanges> {
+    pub fn update(&mut self, server: usize, facts: &FactsMessage, now: Time) -> Option<ItemStateChanges> {
         let held = facts.held.as_ref()?;
         if !self.is_newer(server, facts.generation, facts.seq) || held.len() > limits::MAX_FACTS_PER_MEMBER {
             return None;
         }
-        let message::FactsMessage { generation, seq, departing, .. } = *facts;
+        let FactsMessage { generation, seq, departing, .. } = *facts;
         let mut new = MemberFacts { generation, seq, departing, ..MemberFacts::default() };
         for held in held {
             if held.state == WIRE_HOST_OWNED {
@@ -176,47 +168,30 @@ impl FactStore {
         let state = |map: &BTreeMap<ItemId, (ItemState, Time)>, item| map.get(item).map(|(state, _)| *state);
         let held = old.held.iter().map(|(item, (was, _))| (*item, Some(*was), state(new, item)));
         let mut changes: ItemStateChanges = held.filter(|(_, was, is)| was != is).collect();
-        changes.extend(
-            new.iter()
-                .filter(|(item, _)| !old.held.contains_key(item))
-                .map(|(item, (is, _))| (*item, None, Some(*is))),
-        );
+        let added = new.iter().filter(|(item, _)| !old.held.contains_key(item));
+        changes.extend(added.map(|(item, (is, _))| (*item, None, Some(*is))));
         changes
     }
 
     /// Returns the facts of a server for the wire. The list of items is missing if it is too long
     /// for a datagram and `by_stream` is false.
     #[must_use]
-    pub fn to_wire(&self, server: usize, now: Time, by_stream: bool) -> message::FactsMessage {
+    pub fn to_wire(&self, server: usize, now: Time, by_stream: bool) -> FactsMessage {
         let facts = self.of(server);
         let standby = facts.unfit.keys().filter(|item| !facts.held.contains_key(item));
         let count = facts.held.len() + standby.clone().count() + facts.host_has.len();
         let held = (by_stream || message::facts_fit(count)).then(|| {
             let age = |since: Time| u32::try_from(now.since(since).as_millis()).unwrap_or(u32::MAX);
             let fitness = |item| facts.unfit.get(item).copied().unwrap_or_default();
+            let fact = |item: &ItemId, state, age_ms| ItemFact { item: item.0, state, age_ms };
             let held = facts.held.iter().filter_map(|(item, (state, since))| {
-                Some(ItemFact {
-                    item: item.0,
-                    state: pack(Some(*state), fitness(item))?,
-                    age_ms: age(*since),
-                })
+                Some(fact(item, pack(Some(*state), fitness(item))?, age(*since)))
             });
-            let standby = standby.filter_map(|item| {
-                Some(ItemFact { item: item.0, state: pack(None, fitness(item))?, age_ms: 0 })
-            });
-            let of_host = facts.host_has.iter().map(|item| ItemFact {
-                item: item.0,
-                state: WIRE_HOST_OWNED,
-                age_ms: 0,
-            });
+            let standby = standby.filter_map(|item| Some(fact(item, pack(None, fitness(item))?, 0)));
+            let of_host = facts.host_has.iter().map(|item| fact(item, WIRE_HOST_OWNED, 0));
             held.chain(standby).chain(of_host).collect()
         });
-        message::FactsMessage {
-            generation: facts.generation,
-            seq: facts.seq,
-            departing: facts.departing,
-            held,
-        }
+        FactsMessage { generation: facts.generation, seq: facts.seq, departing: facts.departing, held }
     }
 
     /// Returns a digest of the versions of all facts.
@@ -228,8 +203,7 @@ impl FactStore {
     fn compute_digest(&self) -> u64 {
         let mut hasher = blake3::Hasher::new_derive_key("flip facts v1");
         for facts in (0..self.configured_count).map(|server| self.of(server)) {
-            hasher.update(&facts.generation.to_be_bytes());
-            hasher.update(&facts.seq.to_be_bytes());
+            hasher.update(&facts.generation.to_be_bytes()).update(&facts.seq.to_be_bytes());
         }
         finalize_u64(&hasher)
     }
@@ -277,7 +251,7 @@ mod tests {
     #[test]
     fn newer_facts_replace_older_ones_and_name_the_changes() {
         let mut facts = FactStore::new(2);
-        let wire = |generation, seq, held: &[(u64, u8)]| message::FactsMessage {
+        let wire = |generation, seq, held: &[(u64, u8)]| FactsMessage {
             generation,
             seq,
             departing: false,

@@ -118,33 +118,27 @@ impl SiteMembership {
     /// # Errors
     /// If the state does not allow the step: one line for the operator.
     pub fn after(self, step: &SiteTransition, own: &str, now_ms: u64) -> Result<Self, String> {
-        let state = self.at(now_ms);
-        match (state, step) {
-            (Self::Standalone, SiteTransition::Invite { name, .. }) if name != own => {
-                Err(format!("the site there is called {own}, not {name}"))
+        use SiteTransition::{Admitted, Found, Invite, Leave, Left, Over, Review};
+        match (self.at(now_ms), step) {
+            (Self::Standalone, Invite { name, .. }) if name != own => {
+                Err(format!("the remote site is named {own}, not {name}"))
             }
-            (Self::Standalone, SiteTransition::Invite { by, members, until_ms, .. }) => {
+            (Self::Standalone, Invite { by, members, until_ms, .. }) => {
                 Ok(Self::Invited { by: by.clone(), members: members.clone(), until_ms: *until_ms })
             }
-            (Self::Standalone | Self::Member, SiteTransition::Found)
-            | (Self::Invited { .. } | Self::Member | Self::Leaving, SiteTransition::Admitted) => {
-                Ok(Self::Member)
-            }
-            (Self::Member, SiteTransition::Review { candidate, until_ms }) => {
+            (Self::Standalone | Self::Member, Found)
+            | (Self::Invited { .. } | Self::Member | Self::Leaving, Admitted) => Ok(Self::Member),
+            (Self::Member, Review { candidate, until_ms }) => {
                 Ok(Self::CandidateReview { candidate: candidate.clone(), until_ms: *until_ms })
             }
-            (Self::Invited { .. }, SiteTransition::Over { candidate }) if candidate == own => {
-                Ok(Self::Standalone)
-            }
-            (Self::CandidateReview { candidate: known, .. }, SiteTransition::Over { candidate })
-                if known == *candidate =>
-            {
+            (Self::Invited { .. }, Over { candidate }) if candidate == own => Ok(Self::Standalone),
+            (Self::CandidateReview { candidate: known, .. }, Over { candidate }) if known == *candidate => {
                 Ok(Self::Member)
             }
             // A late or duplicate `Over` is ignored.
-            (state, SiteTransition::Over { .. }) => Ok(state),
-            (Self::Member | Self::Leaving, SiteTransition::Leave) => Ok(Self::Leaving),
-            (_, SiteTransition::Left) => Ok(Self::Standalone),
+            (state, Over { .. }) => Ok(state),
+            (Self::Member | Self::Leaving, Leave) => Ok(Self::Leaving),
+            (_, Left) => Ok(Self::Standalone),
             (state, _) => Err(format!("site {own} {}", state.reason())),
         }
     }
@@ -152,13 +146,13 @@ impl SiteMembership {
     /// Describes why a request must wait or is refused.
     fn reason(&self) -> String {
         match self {
-            Self::Standalone => "belongs to no federation".to_owned(),
+            Self::Standalone => "does not belong to a federation".to_owned(),
             Self::Invited { by, .. } => {
-                format!("is invited to a federation by {by}; the invitation expires within a minute")
+                format!("has a pending invitation from site {by}, which expires within a minute")
             }
-            Self::Member => "belongs to a federation already".to_owned(),
+            Self::Member => "already belongs to a federation".to_owned(),
             Self::CandidateReview { candidate, .. } => {
-                format!("is admitting site {candidate}; that takes at most a minute")
+                format!("is busy adding site {candidate}; try again in a minute")
             }
             Self::Leaving => "is leaving its federation".to_owned(),
         }
@@ -374,7 +368,7 @@ mod tests {
         let step =
             SiteTransition::Invite { name: "x".into(), by: "a".into(), members: Vec::new(), until_ms: NOW };
         let why = SiteMembership::Standalone.after(&step, "b", NOW).unwrap_err();
-        assert_eq!(why, "the site there is called b, not x");
+        assert_eq!(why, "the remote site is named b, not x");
     }
 
     /// A federation in which every message can be lost, and every coordinator can die.

@@ -98,6 +98,9 @@ pub struct HostFinding {
     pub help: String,
 }
 
+/// The `text` and the `help` of a [`HostFinding`].
+type Problem = (String, String);
+
 /// Number of findings that are reported at a time. If one item has a problem, usually all items
 /// have it.
 const MAX_FINDINGS: usize = 10;
@@ -120,32 +123,25 @@ pub fn findings(host: &HostNetwork, config: &Config) -> Vec<HostFinding> {
         };
         for (place, item) in system.items.iter().enumerate() {
             for part in item.ip.iter().flat_map(|ip| &ip.parts) {
+                let ip = part.net.addr();
                 let named = match &part.interface {
                     Interface::Name(name) => host.nic(name),
-                    Interface::Auto => host
-                        .nics
-                        .iter()
-                        .find(|nic| own_networks(nic, &items).any(|net| net.contains(&part.net.addr()))),
+                    Interface::Auto => host.nics.iter().find(|nic| is_on_link(nic, ip, &items)),
                 };
                 let Some(nic) = named else { continue };
-                let mut report = |problem: Option<(String, String)>| {
-                    found.extend(problem.map(|(text, help)| HostFinding {
-                        item: Some((at, place)),
-                        text,
-                        help,
-                    }));
-                };
+                let finding = |(text, help)| HostFinding { item: Some((at, place)), text, help };
+                let mut report = |problem: Option<Problem>| found.extend(problem.map(finding));
                 let is_routed = !part.routes.is_empty() || !part.rules.is_empty();
                 report(check_subnet(host, nic, part.net, &items, system, is_routed));
-                report(check_dad(nic, part.net.addr()));
+                report(check_dad(nic, ip));
                 report(check_ipv6_enabled(nic, part));
                 if part.mac.is_some() && !reported_sysctls {
-                    let lacking = check_macvlan_sysctls(host, nic, part.net.addr());
+                    let lacking = check_macvlan_sysctls(host, nic, ip);
                     reported_sysctls = lacking.is_some();
                     report(lacking);
                 }
                 if nics.insert(nic.name.as_str()) {
-                    report(check_arp_flux(host, nic, part.net.addr(), &items));
+                    report(check_arp_flux(host, nic, ip, &items));
                     report(check_proxy_arp(nic));
                 }
             }
@@ -171,12 +167,11 @@ pub fn check_firewall(
     let mut parts =
         items.flat_map(|(at, item)| item.ip.iter().flat_map(|ip| &ip.parts).map(move |part| (at, part)));
     let (at, part) = parts.find(|(_, part)| part.mac.is_some())?;
+    let ip = part.net.addr();
     let parent = match &part.interface {
         Interface::Name(name) => host.nic(name)?,
         Interface::Auto => {
-            let fits =
-                |nic: &&Nic| nic.addresses.iter().any(|address| address.net.contains(&part.net.addr()));
-            host.nics.iter().find(fits)?
+            host.nics.iter().find(|nic| nic.addresses.iter().any(|own| own.net.contains(&ip)))?
         }
     };
     let parent = parent.name.as_str();
@@ -185,15 +180,15 @@ pub fn check_firewall(
         None => name.starts_with(MACVLAN_NAME_PREFIX),
     };
     let firewall_interfaces = firewall_interfaces();
-    (firewall_interfaces.contains(parent) && !firewall_interfaces.iter().any(matches_macvlan)).then(|| HostFinding {
-        item: Some(at),
-        text: format!(
-            "the firewall of this host has rules for {parent}, but packets for {} arrive on a macvlan link \
-             (\"mac\"), so it drops them",
-            part.net.addr()
-        ),
-        help: format!("repeat the rules of {parent} for the links {MACVLAN_NAME_PREFIX}* (docs/addresses.md)"),
-    })
+    if !firewall_interfaces.contains(parent) || firewall_interfaces.iter().any(matches_macvlan) {
+        return None;
+    }
+    let text = format!(
+        "the firewall drops packets for {ip}: they arrive on a macvlan link (\"mac\"), but the rules \
+         only match {parent}"
+    );
+    let help = format!("copy the rules for {parent} to the links {MACVLAN_NAME_PREFIX}* (docs/addresses.md)");
+    Some(HostFinding { item: Some(at), text, help })
 }
 
 /// Name prefix of the macvlan links that flip creates for items with a virtual MAC address.
@@ -206,17 +201,20 @@ fn own_networks<'a>(nic: &'a Nic, items: &'a BTreeSet<IpAddr>) -> impl Iterator<
     own.filter(|net| !items.contains(&net.addr()) && net.prefix_len() < net.max_prefix_len())
 }
 
+/// Returns whether `ip` is in one of the [`own_networks`] of an interface.
+fn is_on_link(nic: &Nic, ip: IpAddr, items: &BTreeSet<IpAddr>) -> bool {
+    own_networks(nic, items).any(|net| net.contains(&ip))
+}
+
 fn check_own_address(host: &HostNetwork, config: &Config, found: &mut Vec<HostFinding>) {
     let own = config.my().addr.ip();
-    found.extend(nat_hint(host, own).map(|help| HostFinding {
-        item: None,
-        text: format!("{own} is not an address of this host"),
-        help,
-    }));
+    if let Some(help) = nat_hint(host, own) {
+        found.push(HostFinding { item: None, text: format!("{own} is not an address of this host"), help });
+    }
     for nic in &host.nics {
         for (text, help) in config.my().ips().filter_map(|own| check_dad(nic, own)) {
-            let there = if config.my().more.is_empty() { "" } else { " there" };
-            let text = format!("{text}; the other servers cannot reach {}{there}", config.my().id);
+            let suffix = if config.my().more.is_empty() { "" } else { " at this address" };
+            let text = format!("{text}; the other servers cannot reach {}{suffix}", config.my().id);
             found.push(HostFinding { item: None, text, help });
         }
     }
@@ -239,27 +237,26 @@ pub fn nat_hint(host: &HostNetwork, own: IpAddr) -> Option<String> {
     }
     let private = here.first()?;
     Some(format!(
-        "if a cloud translates {own} to {private}, flip cannot use it: give the servers addresses that need no \
-         NAT, by a VPN or peering (\"NAT\" in docs/network.md)"
+        "1:1 NAT from {own} to {private} is not supported; connect the servers through a VPN or peering \
+         (\"NAT\" in docs/network.md)"
     ))
 }
 
 /// Reports an IPv6 address that is set up but cannot be used.
-fn check_dad(nic: &Nic, ip: IpAddr) -> Option<(String, String)> {
+fn check_dad(nic: &Nic, ip: IpAddr) -> Option<Problem> {
     let NicAddress { net, duplicate } = nic.addresses.iter().find(|address| address.net.addr() == ip)?;
     let name = &nic.name;
     match duplicate {
         DadState::None => None,
         DadState::Tentative => Some((
             format!("{ip} on {name} is tentative: duplicate address detection has not finished"),
-            format!(
-                "wait a second; if it stays tentative, check whether {name} has a carrier: ip -6 addr show dev {name}"
-            ),
+            format!("if this persists, check that {name} has a carrier: ip -6 addr show dev {name}"),
         )),
         DadState::Failed => Some((
             format!("{ip} on {name} failed duplicate address detection: another host has this address"),
             format!(
-                "remove it from the other host, then run: ip addr del {net} dev {name}; ip addr add {net} dev {name}"
+                "remove the address from the other host, then run: ip addr del {net} dev {name}; \
+                 ip addr add {net} dev {name}"
             ),
         )),
     }
@@ -267,19 +264,17 @@ fn check_dad(nic: &Nic, ip: IpAddr) -> Option<(String, String)> {
 
 /// Reports an IPv6 address on an interface with IPv6 disabled. On an item's macvlan link, flip
 /// enables IPv6 itself.
-fn check_ipv6_enabled(nic: &Nic, part: &IpItemAddress) -> Option<(String, String)> {
+fn check_ipv6_enabled(nic: &Nic, part: &IpItemAddress) -> Option<Problem> {
     let ip = part.net.addr();
     let name = &nic.name;
     (nic.ipv6_off && ip.is_ipv6() && part.mac.is_none()).then(|| {
-        (
-            format!("IPv6 is disabled on {name}, so this server cannot have {ip}"),
-            format!("run: sysctl -w net.ipv6.conf.{}.disable_ipv6=0", name.replace('.', "/")),
-        )
+        let help = format!("run: sysctl -w net.ipv6.conf.{}.disable_ipv6=0", name.replace('.', "/"));
+        (format!("IPv6 is disabled on {name}, so this server cannot hold {ip}"), help)
     })
 }
 
 /// Reports the sysctls that an item with a virtual MAC address needs, if flip cannot set them.
-fn check_macvlan_sysctls(host: &HostNetwork, nic: &Nic, ip: IpAddr) -> Option<(String, String)> {
+fn check_macvlan_sysctls(host: &HostNetwork, nic: &Nic, ip: IpAddr) -> Option<Problem> {
     let defaults = host.fixed?;
     let ipv4 = [
         ("ipv4.conf.all.arp_ignore=1", defaults.arp_ignore.min(nic.arp_ignore) < 1),
@@ -291,13 +286,11 @@ fn check_macvlan_sysctls(host: &HostNetwork, nic: &Nic, ip: IpAddr) -> Option<(S
     let lacking = needed.iter().filter(|(_, lacks)| *lacks).map(|(setting, _)| format!(" net.{setting}"));
     let lacking: String = lacking.collect();
     (!lacking.is_empty()).then(|| {
-        (
-            format!(
-                "flip may not change the settings that {ip} needs for its own MAC address (/proc/sys is \
-                 read-only): clients may learn this host's MAC address instead, or not reach it"
-            ),
-            format!("run on the host, outside of the container: sysctl -w{lacking}"),
-        )
+        let text = format!(
+            "cannot set the sysctls for the virtual MAC address of {ip} (/proc/sys is read-only): clients \
+             may learn the host's MAC address instead, or fail to connect"
+        );
+        (text, format!("run on the host, outside the container: sysctl -w{lacking}"))
     })
 }
 
@@ -309,7 +302,7 @@ fn check_subnet(
     items: &BTreeSet<IpAddr>,
     system: &System,
     is_routed: bool,
-) -> Option<(String, String)> {
+) -> Option<Problem> {
     let ip = item.addr();
     let name = &nic.name;
     let same_family = |net: &IpNet| net.addr().is_ipv4() == ip.is_ipv4();
@@ -318,14 +311,11 @@ fn check_subnet(
         if item.trunc() == net.trunc() {
             return None;
         }
-        return reserved_address_kind(ip, net.trunc()).map(|what| {
-            (
-                format!("{ip} is {what} {} on {name}, not the address of a host", net.trunc()),
-                "choose another address".into(),
-            )
-        });
+        let what = reserved_address_kind(ip, net.trunc())?;
+        let text = format!("{ip} is {what} {} on {name}, not a host address", net.trunc());
+        return Some((text, "choose another address".into()));
     }
-    let other = host.nics.iter().find(|other| own_networks(other, items).any(|net| net.contains(&ip)));
+    let other = host.nics.iter().find(|other| is_on_link(other, ip, items));
     if is_routed {
         return None;
     }
@@ -334,7 +324,7 @@ fn check_subnet(
         && !nic.has_neighbours
     {
         let text = format!(
-            "{ip} is on {name}, and its clients are on {}: they learn of a move only after half a minute",
+            "{ip} is on {name}, but its clients are on {}: they need about 30 s to notice a failover",
             other.name
         );
         return Some((text, format!("set \"interface\": \"{}\"", other.name)));
@@ -347,16 +337,14 @@ fn check_subnet(
     if !needs_route || system.kind != SystemKind::Shard {
         return None;
     }
-    let text = format!(
-        "{ip} is in no network of {name} ({}): hosts there reach it only through a route",
-        networks.join(", ")
-    );
+    let networks = networks.join(", ");
+    let text = format!("{ip} is outside the subnets of {name} ({networks}): clients need a route to it");
     let help = match other {
-        Some(other) => {
-            format!("it fits the network of {}: name that interface, or correct the address", other.name)
+        Some(Nic { name, .. }) => {
+            format!("use interface {name}, whose subnet matches, or correct the address")
         }
-        None => "correct the address, or write it with the prefix of its network, as in 10.0.0.9/24; if the servers \
-                 are in different networks, see docs/routed.md"
+        None => "correct the address, or add its prefix length, as in 10.0.0.9/24; if the servers are in \
+                 different networks, see docs/routed.md"
             .into(),
     };
     Some((text, help))
@@ -364,34 +352,27 @@ fn check_subnet(
 
 /// Reports ARP flux: another interface in the same subnet also answers for the items of the first
 /// one.
-fn check_arp_flux(
-    host: &HostNetwork,
-    nic: &Nic,
-    ip: IpAddr,
-    items: &BTreeSet<IpAddr>,
-) -> Option<(String, String)> {
-    let holds = |nic: &Nic| nic.has_neighbours && own_networks(nic, items).any(|net| net.contains(&ip));
+fn check_arp_flux(host: &HostNetwork, nic: &Nic, ip: IpAddr, items: &BTreeSet<IpAddr>) -> Option<Problem> {
+    let holds = |nic: &Nic| nic.has_neighbours && is_on_link(nic, ip, items);
     if !ip.is_ipv4() || !holds(nic) {
         return None;
     }
     let other =
         host.nics.iter().find(|other| other.name != nic.name && other.arp_ignore == 0 && holds(other))?;
-    let text = format!(
-        "{} and {} are in the same network, and {} also answers for the addresses of {}: clients may send to either",
-        nic.name, other.name, other.name, nic.name
-    );
+    let (name, other) = (&nic.name, &other.name);
+    let text =
+        format!("ARP flux: {other} is in the same subnet as {name}, and answers ARP for its addresses");
     let help = "run: sysctl -w net.ipv4.conf.all.arp_ignore=1 net.ipv4.conf.all.arp_announce=2";
     Some((text, help.into()))
 }
 
 /// Reports an interface that answers for addresses of other hosts.
-fn check_proxy_arp(nic: &Nic) -> Option<(String, String)> {
+fn check_proxy_arp(nic: &Nic) -> Option<Problem> {
     let name = &nic.name;
     nic.proxy_arp.then(|| {
-        (
-            format!("{name} has proxy_arp: this host may answer for items that another server holds, and attract their traffic"),
-            format!("run: sysctl -w net.ipv4.conf.all.proxy_arp=0 net.ipv4.conf.{}.proxy_arp=0", name.replace('.', "/")),
-        )
+        let text = format!("proxy_arp is enabled on {name}: this host may attract traffic for other servers");
+        let name = name.replace('.', "/");
+        (text, format!("run: sysctl -w net.ipv4.conf.all.proxy_arp=0 net.ipv4.conf.{name}.proxy_arp=0"))
     })
 }
 

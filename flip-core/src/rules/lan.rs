@@ -195,16 +195,9 @@ impl LanWatch {
         let cut_off =
             self.indirect_neighbour.as_ref().is_some_and(|indirect| indirect.silent_rounds >= CUT_OFF_ROUNDS);
         let silent = self.silent_rounds > 3 * SILENT_ROUNDS && self.indirect_neighbour.is_none();
-        LanProblems {
-            cut_off,
-            dropped: dropped.map(|(item, _)| *item).collect(),
-            new: !self.answered_since_link_up
-                && !self.holds_items
-                && self.silent_rounds > 0
-                && !cut_off
-                && !silent,
-            silent,
-        }
+        let awaits_first_answer = !self.answered_since_link_up && !self.holds_items && self.silent_rounds > 0;
+        let new = awaits_first_answer && !cut_off && !silent;
+        LanProblems { cut_off, dropped: dropped.map(|(item, _)| *item).collect(), new, silent }
     }
 
     /// Finishes the round that timed out, and begins the next one when it is time. `neighbours`
@@ -341,10 +334,8 @@ impl LanWatch {
             self.unanswered_items.remove(&item);
             return None;
         }
-        let state = self
-            .unanswered_items
-            .entry(item)
-            .or_insert(UnansweredItem { since: now, ..UnansweredItem::default() });
+        let new = UnansweredItem { since: now, ..UnansweredItem::default() };
+        let state = self.unanswered_items.entry(item).or_insert(new);
         state.rounds = state.rounds.saturating_add(1);
         let was_dropped = state.dropped;
         state.dropped = !state.seen_by_peer
@@ -370,12 +361,9 @@ impl LanWatch {
         self.unanswered_items.retain(|item, state| {
             if is_here(item) {
                 if state.left_at.is_some() {
-                    // It is back, and gets as much time as before.
-                    *state = UnansweredItem {
-                        since: now,
-                        drop_count: state.drop_count,
-                        ..UnansweredItem::default()
-                    };
+                    // The item is back, so its timeout starts again.
+                    let drop_count = state.drop_count;
+                    *state = UnansweredItem { since: now, drop_count, ..UnansweredItem::default() };
                 }
                 return true;
             }

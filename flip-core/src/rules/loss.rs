@@ -92,10 +92,8 @@ impl PingTracker {
         update_loss(&mut path.loss, if was_there { path.timed_out } else { 0 });
         path.timed_out = 0;
         let took = now.since(ping.sent);
-        path.round_trip = Some(
-            path.round_trip
-                .map_or(took, |before| (before * (RTT_EWMA_DIVISOR - 1) + took) / RTT_EWMA_DIVISOR),
-        );
+        let smoothed = |before: Duration| (before * (RTT_EWMA_DIVISOR - 1) + took) / RTT_EWMA_DIVISOR;
+        path.round_trip = Some(path.round_trip.map_or(took, smoothed));
         if path.loss < NEGLIGIBLE_LOSS {
             self.lossy.remove(&from);
         } else {
@@ -106,10 +104,9 @@ impl PingTracker {
 
     /// Expires pings older than `timeout`.
     pub fn give_up(&mut self, timeout: Duration, now: Time) {
-        while let Some((sent, nonce)) = self.order.front().copied() {
-            if now.since(sent) <= timeout {
-                break;
-            }
+        while let Some((sent, nonce)) = self.order.front().copied()
+            && now.since(sent) > timeout
+        {
             self.order.pop_front();
             if let Some(ping) = self.in_flight.remove(&nonce) {
                 let path = self.paths.entry(ping.to).or_default();

@@ -14,7 +14,6 @@
 //! So neither a hung event loop nor one that is always late feeds it. After a single late turn, as
 //! after a suspend, the next one feeds again.
 
-use std::fmt::Write;
 use std::time::Duration;
 
 use crate::base::time::Time;
@@ -51,19 +50,19 @@ impl NodeSummary {
     /// Returns the state as one line for the operator.
     #[must_use]
     pub fn line(&self) -> String {
-        let mut line = String::new();
-        let items = if self.held == 1 { "item" } else { "items" };
-        // Writing to a string cannot fail.
-        let _ = match self.leaving {
-            true => write!(line, "leaving: {} {items} to hand over or release", self.held),
-            false => write!(line, "holds {} {items}", self.held),
+        let Self { up, servers, quorum, held, failing, .. } = *self;
+        let items = if held == 1 { "item" } else { "items" };
+        let mut line = if self.leaving {
+            format!("leaving: {held} {items} to hand over or release")
+        } else {
+            format!("holds {held} {items}")
         };
-        if self.failing > 0 {
-            let _ = write!(line, ", {} failing", self.failing);
+        if failing > 0 {
+            line += &format!(", {failing} failing");
         }
-        let _ = write!(line, "; {} of {} servers up", self.up, self.servers);
+        line += &format!("; {up} of {servers} servers up");
         if self.isolated && !self.leaving {
-            let _ = write!(line, ", NO QUORUM (needs {})", self.quorum);
+            line += &format!(", NO QUORUM (needs {quorum})");
         }
         line
     }

@@ -1,4 +1,4 @@
-//! The SWIM layer: foca behind a gate.
+//! The SWIM layer: wraps the crate `foca`, and keeps it from declaring members down on its own.
 //!
 //! foca disseminates updates and probes members, but never decides. For foca, one accuser is
 //! enough. In flip, it takes a quorum. Three things ensure that:
@@ -138,10 +138,9 @@ impl Swim {
     /// Runs the timers that are due.
     pub fn handle_timeout(&mut self, now: Time) {
         self.runtime.now = now;
-        while let Some(entry) = self.runtime.timers.first_entry() {
-            if entry.key().0 > now {
-                break;
-            }
+        while let Some(entry) = self.runtime.timers.first_entry()
+            && entry.key().0 <= now
+        {
             let (timer, submitted) = entry.remove();
             if let Timer::SendIndirectProbe { probed_id, .. } = &timer {
                 self.runtime.outputs.push(SwimOutput::ProbeFailed(*probed_id, submitted));
@@ -202,21 +201,18 @@ impl Swim {
     /// Marks a peer as down that gossip reported although the config does not name it. This is not
     /// spread.
     pub fn ignore(&mut self, peer: Peer, now: Time) {
-        self.runtime.now = now;
-        let member = Member::new(peer, 0, State::Down);
-        let _ = self.foca.apply_many(std::iter::once(member), false, &mut self.runtime);
-        self.collect_outputs();
+        self.apply(Member::new(peer, 0, State::Down), false, now);
     }
 
     /// Notes that this member is alive, which the node knows first-hand.
     pub fn declare_up(&mut self, peer: Peer, now: Time) {
-        self.apply(Member::new(peer, 0, State::Alive), now);
+        self.apply(Member::new(peer, 0, State::Alive), true, now);
     }
 
     /// Notes that a quorum declared this member down, or that it left.
     pub fn declare_down(&mut self, peer: Peer, now: Time) {
         self.gate.agree(peer);
-        self.apply(Member::new(peer, 0, State::Down), now);
+        self.apply(Member::new(peer, 0, State::Down), true, now);
     }
 
     /// Continues with a new generation of this node.
@@ -232,9 +228,9 @@ impl Swim {
         std::mem::take(&mut self.runtime.outputs)
     }
 
-    fn apply(&mut self, member: Member<Peer>, now: Time) {
+    fn apply(&mut self, member: Member<Peer>, broadcast: bool, now: Time) {
         self.runtime.now = now;
-        let _ = self.foca.apply_many(std::iter::once(member), true, &mut self.runtime);
+        let _ = self.foca.apply_many(std::iter::once(member), broadcast, &mut self.runtime);
         self.collect_outputs();
     }
 

@@ -21,6 +21,7 @@ use crate::config::index_map::IndexMap;
 use crate::wire::message::Verdict;
 
 /// The state of a server.
+// The order of the variants is part of the wire format: the digest contains their numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Liveness {
     /// It was not seen since this node started.
@@ -87,12 +88,8 @@ impl MembershipView {
     #[must_use]
     pub fn new(servers: usize, now: Time) -> Self {
         let record = ViewEntry { life: Liveness::Unknown, generation: 0, since: now, verdict: None, left: 0 };
-        Self {
-            records: vec![record; servers],
-            up_count: 0,
-            configured_count: servers,
-            digest: OnceLock::new(),
-        }
+        let records = vec![record; servers];
+        Self { records, up_count: 0, configured_count: servers, digest: OnceLock::new() }
     }
 
     /// Remaps the indices for a new config. New servers are unknown.
@@ -229,13 +226,7 @@ impl MembershipView {
     fn compute_digest(&self) -> u64 {
         let mut hasher = blake3::Hasher::new_derive_key("flip members v1");
         for record in &self.records[..self.configured_count] {
-            hasher.update(&record.generation.to_be_bytes());
-            hasher.update(&[match record.life {
-                Liveness::Unknown => 0,
-                Liveness::Up => 1,
-                Liveness::Down => 2,
-                Liveness::Left => 3,
-            }]);
+            hasher.update(&record.generation.to_be_bytes()).update(&[record.life as u8]);
         }
         finalize_u64(&hasher)
     }

@@ -270,7 +270,7 @@ fn packets_of_version_1_are_understood_and_made_again() {
             write_for_fuzzers(&message);
         }
         let name = name(&message);
-        assert_eq!(super::message::name(message.kind()), Some(name), "as its traffic is counted");
+        assert_eq!(super::message::name(message.kind()), Some(name), "the name in metrics differs");
         let golden = golden(name, &packet(&message));
         let mut b = seals("b");
         let header = b
@@ -303,7 +303,7 @@ fn the_fuzz_corpus_has_join_frames() {
     let answers = [
         ("join_challenge", join::JoinResponse::Challenge(challenge)),
         ("join_refused", join::JoinResponse::Refused { why: "no".into(), again: true }),
-        ("join_catalog", join::JoinResponse::Page(exchange.expect("one of the samples"))),
+        ("join_catalog", join::JoinResponse::Page(exchange.expect("a sample is an exchange"))),
         ("join_unknown", join::JoinResponse::Unknown { quorum: true }),
     ];
     let answers = answers.map(|(name, said)| (name, encoded(&join::JoinResponseFrame { attempt, said })));
@@ -313,7 +313,7 @@ fn the_fuzz_corpus_has_join_frames() {
             std::fs::write(&path, &bytes).expect("a file");
         }
         let there = std::fs::read(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
-        assert_eq!(there, bytes, "{name} is written differently: renew it with FLIP_GOLDEN=write");
+        assert_eq!(there, bytes, "the encoding of {name} has changed; regenerate it with FLIP_GOLDEN=write");
     }
 }
 

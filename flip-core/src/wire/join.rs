@@ -116,8 +116,7 @@ pub fn seal(
     content: &impl Encode,
     random: [u8; 24],
 ) -> Vec<u8> {
-    let mut frame = Vec::new();
-    frame.extend_from_slice(&[JOIN_MAGIC, key_id(key), direction as u8, 0]);
+    let mut frame = vec![JOIN_MAGIC, key_id(key), direction as u8, 0];
     frame.extend_from_slice(&cluster_tag(key, cluster_id));
     frame.extend_from_slice(&random);
     codec::encode(content, &mut frame);

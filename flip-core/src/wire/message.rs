@@ -653,10 +653,7 @@ pub fn pad(body: &mut Vec<u8>) {
 /// Returns the [`Hello`] at the start of a body.
 #[must_use]
 pub fn hello(body: &[u8]) -> Option<Hello> {
-    match first_message(body)? {
-        (HELLO_KIND, content) => codec::decode(content).ok(),
-        _ => None,
-    }
+    decode_first(body, HELLO_KIND)
 }
 
 /// Returns whether a body starts with a message that may be too long for a datagram.
@@ -674,10 +671,13 @@ pub fn is_path_report(body: &[u8]) -> bool {
 /// Returns the [`DuplicateNotice`] at the start of a body.
 #[must_use]
 pub fn duplicate(body: &[u8]) -> Option<DuplicateNotice> {
-    match first_message(body)? {
-        (DUPLICATE_KIND, content) => codec::decode(content).ok(),
-        _ => None,
-    }
+    decode_first(body, DUPLICATE_KIND)
+}
+
+/// Decodes the first message of a body, if it is of this kind.
+fn decode_first<T: Decode<()>>(body: &[u8], kind: u8) -> Option<T> {
+    let (_, content) = first_message(body).filter(|(first, _)| *first == kind)?;
+    codec::decode(content).ok()
 }
 
 /// Returns kind and content of the first message in a body.
@@ -713,11 +713,8 @@ pub fn decode_all(mut body: &[u8]) -> Result<Vec<Message>, DecodeError> {
     while let [kind, high, low, rest @ ..] = body {
         // A state or an exchange is the only message of its frame, and may be longer than the
         // length field can express.
-        let len = if matches!(*kind, STATE_KIND | EXCHANGE_KIND) {
-            rest.len()
-        } else {
-            usize::from(u16::from_be_bytes([*high, *low]))
-        };
+        let is_long = matches!(*kind, STATE_KIND | EXCHANGE_KIND);
+        let len = if is_long { rest.len() } else { usize::from(u16::from_be_bytes([*high, *low])) };
         let (content, after) = rest.split_at_checked(len).ok_or(DecodeError)?;
         body = after;
         messages.push(match kind {

@@ -7,7 +7,7 @@ use bincode::{Decode, Encode};
 
 pub use crate::aliases::wire_ring::*;
 use crate::base::hash::finalize_u64;
-use crate::base::limits;
+use crate::base::limits::MAX_RING_KEYS;
 use crate::config::ClusterKey;
 
 /// The keys that open messages, including the one that seals them.
@@ -52,17 +52,13 @@ pub enum RingError {
 impl fmt::Display for RingError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Full => write!(
-                f,
-                "there are already {} keys, which is the limit; remove one with `flip key remove`",
-                limits::MAX_RING_KEYS
-            ),
-            Self::Present(id) => write!(f, "key {id:02x} is there already"),
+            Self::Full => write!(f, "too many keys (maximum {MAX_RING_KEYS}); run `flip key remove` first"),
+            Self::Present(id) => write!(f, "key {id:02x} already exists"),
             Self::SameId(id) => {
-                write!(f, "another key has the id {id:02x} too, by chance; generate another one")
+                write!(f, "key id {id:02x} collides with an existing key; generate a new key")
             }
-            Self::Unknown(id) => write!(f, "there is no key {id:02x}; `flip key list` shows the keys"),
-            Self::InUse(id) => write!(f, "key {id:02x} is in use; use another one first"),
+            Self::Unknown(id) => write!(f, "key {id:02x} does not exist; run `flip key list` for a list"),
+            Self::InUse(id) => write!(f, "key {id:02x} is in use; switch to another key first"),
         }
     }
 }
@@ -93,7 +89,7 @@ impl KeyRing {
         let stamp = RingStamp { version, hash: (finalize_u64(&hasher) >> 32) as u32 };
         let ids: Vec<_> = keys.iter().map(key_id).collect();
         debug_assert!(ids.contains(&active), "a ring must contain its active key");
-        debug_assert!(keys.len() <= limits::MAX_RING_KEYS, "a ring of {} keys", keys.len());
+        debug_assert!(keys.len() <= MAX_RING_KEYS, "a ring of {} keys", keys.len());
         Self { version, keys, ids, active, stamp }
     }
 
@@ -103,7 +99,7 @@ impl KeyRing {
     pub fn from_parts(version: u32, active: u8, keys: Vec<[u8; 32]>) -> Option<Self> {
         let keys: Vec<_> = keys.into_iter().map(ClusterKey).collect();
         let mut ids: Vec<_> = keys.iter().map(key_id).collect();
-        let fits = (1..=limits::MAX_RING_KEYS).contains(&keys.len()) && ids.contains(&active);
+        let fits = (1..=MAX_RING_KEYS).contains(&keys.len()) && ids.contains(&active);
         ids.sort_unstable();
         ids.dedup();
         (fits && ids.len() == keys.len()).then(|| Self::build(version, keys, active))
@@ -151,7 +147,7 @@ impl KeyRing {
         if let Some(at) = self.position(id) {
             return Err(if self.keys[at] == key { RingError::Present(id) } else { RingError::SameId(id) });
         }
-        if self.keys.len() >= limits::MAX_RING_KEYS {
+        if self.keys.len() >= MAX_RING_KEYS {
             return Err(RingError::Full);
         }
         let mut keys = self.keys.clone();

@@ -127,17 +127,12 @@ impl PacketSealer {
     pub fn set_ring(&mut self, ring: KeyRing) {
         let old = std::mem::take(&mut self.keys);
         self.ring = ring;
-        let wires = WIRE_VERSION..=self.newest_version;
-        self.keys = wires
-            .flat_map(|wire| self.ring.keys().iter().map(move |key| (wire, key)))
-            .map(|(wire, key)| KeyMaterial {
-                wire,
-                id: key_id(key),
-                mac: HeaderMac::new(wire, key, &self.config.cluster_id),
-                key: key.clone(),
-                ciphers: BTreeMap::new(),
-            })
-            .collect();
+        for wire in WIRE_VERSION..=self.newest_version {
+            for key in self.ring.keys().iter().cloned() {
+                let mac = HeaderMac::new(wire, &key, &self.config.cluster_id);
+                self.keys.push(KeyMaterial { wire, id: key_id(&key), mac, key, ciphers: BTreeMap::new() });
+            }
+        }
         let ids: Vec<_> = self.ring.ids().collect();
         self.keys.extend(old.into_iter().filter(|material| !ids.contains(&material.id)));
         self.rebuild_filter();
@@ -166,12 +161,9 @@ impl PacketSealer {
             mac: material.mac.clone(),
             join_tag: cluster_tag(&material.key, &self.config.cluster_id),
         });
-        self.filter = Arc::new(HeaderFilter::new(
-            Arc::clone(&self.config),
-            self.local_addr,
-            known.collect(),
-            self.newest_version,
-        ));
+        let config = Arc::clone(&self.config);
+        self.filter =
+            Arc::new(HeaderFilter::new(config, self.local_addr, known.collect(), self.newest_version));
     }
 
     /// Returns the filter for headers.
@@ -275,7 +267,7 @@ impl PacketSealer {
         let find =
             |wire, key| self.keys.iter().position(|material| material.wire == wire && material.id == key);
         let active = self.ring.active();
-        debug_assert!(find(WIRE_VERSION, active).is_some(), "the active key must be able to seal");
+        debug_assert!(find(WIRE_VERSION, active).is_some(), "key material for the active key must exist");
         find(wire, key).or_else(|| find(wire, active)).or_else(|| find(WIRE_VERSION, active)).unwrap_or(0)
     }
 
@@ -299,10 +291,8 @@ impl Cipher {
     /// Derives the key for `context` from the cluster's key and id and the sender's id.
     pub(super) fn new(context: &str, key: &ClusterKey, cluster_id: &str, sender: &str) -> Self {
         let mut hasher = blake3::Hasher::new_derive_key(context);
-        hasher.update(&key.0);
-        hasher.update(&(cluster_id.len() as u64).to_be_bytes());
-        hasher.update(cluster_id.as_bytes());
-        hasher.update(sender.as_bytes());
+        hasher.update(&key.0).update(&(cluster_id.len() as u64).to_be_bytes());
+        hasher.update(cluster_id.as_bytes()).update(sender.as_bytes());
         let key: [u8; 32] = hasher.finalize().into();
         Self(XChaCha20Poly1305::new(&key.into()))
     }
@@ -311,7 +301,7 @@ impl Cipher {
     pub(super) fn seal(&self, header: &[u8], nonce: &[u8; 24], text: &mut [u8]) -> [u8; TAG_LEN] {
         let nonce = XNonce::from(*nonce);
         let tag = self.0.encrypt_inout_detached(&nonce, header, text.into());
-        tag.expect("a frame is far below the 256 GiB that the cipher allows").into()
+        tag.expect("a frame must not exceed the cipher's limit of 256 GiB").into()
     }
 
     /// Decrypts `text` in place. Its content must not be used after a failure.
@@ -334,9 +324,7 @@ pub(super) struct DecryptError;
 /// session yet that a flood could imitate.
 pub(super) fn cluster_tag(key: &ClusterKey, cluster_id: &str) -> [u8; 4] {
     let mut hasher = blake3::Hasher::new_derive_key("flip cluster tag v1");
-    hasher.update(&key.0);
-    hasher.update(cluster_id.as_bytes());
-    let hash = hasher.finalize();
+    let hash = hasher.update(&key.0).update(cluster_id.as_bytes()).finalize();
     std::array::from_fn(|at| hash.as_bytes()[at])
 }
 
@@ -348,9 +336,7 @@ impl HeaderMac {
     fn new(wire: u8, key: &ClusterKey, cluster_id: &str) -> Self {
         let context = if wire == WIRE_VERSION { "flip header v1" } else { "flip header v2, of tests alone" };
         let mut hasher = blake3::Hasher::new_derive_key(context);
-        hasher.update(&key.0);
-        hasher.update(cluster_id.as_bytes());
-        Self(hasher.finalize().into())
+        Self(hasher.update(&key.0).update(cluster_id.as_bytes()).finalize().into())
     }
 
     /// Returns the MAC of a header and its destination address. The bytes of the header MAC itself

@@ -68,12 +68,9 @@ impl StoredKeys {
     /// Returns the content of the file.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
-        let mut text = format!(
-            "{KEYS_HEADER}\nconfig {}\nversion {}\nuse {:02x}\n",
-            hex(&self.config_key_fingerprint),
-            self.ring.stamp().version,
-            self.ring.active(),
-        );
+        let config = hex(&self.config_key_fingerprint);
+        let (version, active) = (self.ring.stamp().version, self.ring.active());
+        let mut text = format!("{KEYS_HEADER}\nconfig {config}\nversion {version}\nuse {active:02x}\n");
         for key in self.ring.keys() {
             text.push_str(&format!("key {}\n", hex(&key.0)));
         }

@@ -29,17 +29,14 @@ pub(crate) fn impact_of_stop(config: &Config, cluster: &ClusterState, server: us
         other == server || !condition.live || condition.drained && !has_items(other)
     };
     let gone: Vec<_> = (0..config.servers.len()).filter(|other| is_gone(*other)).collect();
+    let had_quorum = quorum_after(config, present).seen;
     if !present.servers[server].live {
-        return StopImpact {
-            lost_items: Vec::new(),
-            stopped_servers: gone,
-            has_quorum: quorum_after(config, present).seen,
-        };
+        return StopImpact { lost_items: Vec::new(), stopped_servers: gone, has_quorum: had_quorum };
     }
-    let mut drained = cluster.clone();
-    drained.present.servers[server].drained = true;
-    let handed_over = quorum_after(config, present).seen.then(|| place_all(config, &drained));
-    let mut after = drained;
+    // First the server is drained and hands its items over. Then it stops.
+    let mut after = cluster.clone();
+    after.present.servers[server].drained = true;
+    let handed_over = had_quorum.then(|| place_all(config, &after));
     for server in &gone {
         after.present.servers[*server].live = false;
         clear_server_facts(&mut after.present, *server);

@@ -74,13 +74,13 @@ fn a_table_of_what_ifs() {
     assert!(gone.moves.is_empty() && gone.notes == ["a is already down"], "{gone:?}");
     for (text, names) in [
         ("down z", vec!["there is no server z", "a, b, c, d, e"]),
-        ("add 3", vec!["3 is an item of test already"]),
+        ("add 3", vec!["item 3 already exists in system test"]),
     ] {
         let why = ask(text, &well(&config)).unwrap_err();
         assert!(names.iter().all(|name| why.contains(name)), "{why}");
     }
     let nowhere = WhatIf::AddItem { system: "nope".into(), name: "x".into() };
-    assert!(plan(&config, &well(&config), vec![nowhere]).unwrap_err().contains("the systems are test"));
+    assert!(plan(&config, &well(&config), vec![nowhere]).unwrap_err().contains("known systems: test"));
 }
 
 #[test]

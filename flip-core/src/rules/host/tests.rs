@@ -42,7 +42,7 @@ fn a_firewall_that_names_interfaces_has_to_name_those_of_flip() {
         assert_eq!(reported(&config, fine), None, "{fine:?}");
     }
     let text = reported(&config, &["lo", "eth0"]).expect("packets are dropped");
-    assert!(text.contains("rules for eth0, but packets for 10.0.0.9"), "{text}");
+    assert!(text.contains("the firewall drops packets for 10.0.0.9"), "{text}");
     config.systems[0].items[0].ip.as_mut().unwrap().parts[0].mac = None;
     assert_eq!(reported(&config, &["lo", "eth0"]), None, "it comes in by eth0 itself");
 }
@@ -97,23 +97,23 @@ fn each_problem_is_reported_with_its_remedy() {
     let lo = || Nic { has_neighbours: false, ..nic("lo", &["127.0.0.1/8"]) };
     let off = || Nic { ipv6_off: true, ..eth0() };
     let table: [(&[Nic], &str, &str, &[&str]); 23] = [
-        (&[off()], "fd00::9", "eth0", &["so this server cannot have fd00::9; run: sysctl -w net.ipv6"]),
+        (&[off()], "fd00::9", "eth0", &["so this server cannot hold fd00::9; run: sysctl -w net.ipv6"]),
         (&[off()], "10.0.0.9", "eth0", &[]),
-        (&[eth0(), lo()], "10.0.0.9", "lo", &["they learn of a move only after half a minute"]),
+        (&[eth0(), lo()], "10.0.0.9", "lo", &["they need about 30 s to notice a failover"]),
         (&[eth0(), lo()], "198.51.100.9", "lo", &[]),
         (&[eth0()], "10.0.0.9", "eth0", &[]),
         (&[eth0()], "10.0.0.9/24", "eth0", &[]),
         (&[eth0()], "10.0.0.9", "auto", &[]),
         (&[eth0()], "fd00::9", "eth0", &[]),
-        (&[other_name], "10.9.0.9", "enp0s3", &["10.9.0.9 is in no network of eth0 (10.0.0.0/24)"]),
+        (&[other_name], "10.9.0.9", "enp0s3", &["10.9.0.9 is outside the subnets of eth0 (10.0.0.0/24)"]),
         (&[eth0()], "10.9.0.9", "eth0", &["if the servers are in different networks, see docs/routed.md"]),
-        (&[eth0(), eth1()], "10.1.0.9", "eth0", &["it fits the network of eth1: name that interface"]),
+        (&[eth0(), eth1()], "10.1.0.9", "eth0", &["use interface eth1, whose subnet matches"]),
         (&[eth0()], "10.9.0.9/24", "eth0", &[]),
         (&[nic("eth0", &[])], "10.9.0.9", "eth0", &[]),
         (&[eth0()], "10.0.0.0", "eth0", &["10.0.0.0 is the address of the network 10.0.0.0/24 on eth0"]),
         (&[eth0()], "10.0.0.255", "eth0", &["10.0.0.255 is the broadcast address of 10.0.0.0/24 on eth0"]),
         (&[eth0(), twin(1)], "10.0.0.9", "eth0", &[]),
-        (&[eth0(), twin(0)], "10.0.0.9", "eth0", &["eth1 also answers for the addresses of eth0"]),
+        (&[eth0(), twin(0)], "10.0.0.9", "eth0", &["eth1 is in the same subnet as eth0"]),
         (&[eth0(), twin(0)], "fd00::9", "eth0", &[]),
         (&[proxy], "10.0.0.9", "eth0", &["net.ipv4.conf.eth0.proxy_arp=0"]),
         (&[with(DadState::None)], "fd00::9", "eth0", &[]),

@@ -88,10 +88,8 @@ impl ClockDriftMonitor {
     /// that was not heard for long is left out: its clock may have been repaired.
     pub fn out(&self, now: Time) -> impl Iterator<Item = (usize, i64)> + '_ {
         let is_recent = move |peer: &PeerClock| now.since(peer.last_sample_at) < SAMPLE_WINDOW * 6;
-        self.peers
-            .iter()
-            .filter(move |(_, peer)| is_recent(peer))
-            .filter_map(|(server, peer)| Some((*server, peer.ppm?)))
+        let recent = self.peers.iter().filter(move |(_, peer)| is_recent(peer));
+        recent.filter_map(|(server, peer)| Some((*server, peer.ppm?)))
     }
 
     /// Remaps positions after a config change.

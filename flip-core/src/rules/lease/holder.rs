@@ -1,4 +1,6 @@
-//! The holder's side: what it claims, what it was granted, and until when it may hold it.
+//! The holder's side of leases. A node *claims* an item, and each voter answers with a *grant* or a
+//! refusal. The node may hold the item while a quorum of grants is valid. One renewal extends all grants
+//! of a voter, and identifies them by a digest. R1 to R10 are in `docs/internals/guarantees.md`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -43,10 +43,8 @@ impl LongestPromise {
             self.lengths.pop_back();
         }
         self.lengths.push_back((lease, now));
-        while self
-            .lengths
-            .front()
-            .is_some_and(|(length, last)| now.since(*last) >= quarantine_duration(*length))
+        while let Some(&(length, last)) = self.lengths.front()
+            && now.since(last) >= quarantine_duration(length)
         {
             self.lengths.pop_front();
         }

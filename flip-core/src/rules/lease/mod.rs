@@ -67,10 +67,8 @@ impl ClaimEpoch {
     /// Returns the share of this claim on `item` in the digest of a set of claims.
     fn digest(self, item: ItemId) -> u64 {
         let mut hasher = blake3::Hasher::new_derive_key("flip lease v1");
-        hasher.update(&item.0.to_be_bytes());
-        hasher.update(&self.session.to_be_bytes());
-        hasher.update(&self.counter.to_be_bytes());
-        finalize_u64(&hasher)
+        hasher.update(&item.0.to_be_bytes()).update(&self.session.to_be_bytes());
+        finalize_u64(hasher.update(&self.counter.to_be_bytes()))
     }
 }
 

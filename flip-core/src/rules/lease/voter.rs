@@ -1,4 +1,7 @@
-//! The voter's side: its promises to holders.
+//! The voter's side of leases. A voter that grants a claim *promises* the item to that node until the
+//! lease ends, and refuses all other nodes meanwhile. Promises are not stored, so after a restart the voter
+//! grants nothing for the length of a lease (*quarantine*). R1 to R10 are in
+//! `docs/internals/guarantees.md`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

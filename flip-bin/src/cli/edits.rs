@@ -64,8 +64,8 @@ pub struct MoveArgs {
     /// The item's name, one of its addresses, or SYSTEM/NAME.
     #[arg(value_name = "ITEM")]
     pub item: String,
-    /// Id of the server that becomes its home. `home` sends an item that stays elsewhere
-    /// (`failback`) back to its present home.
+    /// Id of the new home (preferred) server. The word `home` returns an item to its current home if
+    /// `failback` has left it elsewhere.
     #[arg(value_name = "SERVER")]
     pub server: String,
     /// Does not wait for the item to move.
@@ -77,35 +77,34 @@ pub struct MoveArgs {
 
 #[derive(Debug, Subcommand)]
 pub enum ServerCommand {
-    /// Adds a server to the end of the list. Start its daemon with `--join`, or with a config
-    /// file of a higher version that names it.
+    /// Adds a server to the end of the list. Start its daemon with `--join`, or with a config file
+    /// that lists the server and has a higher version.
     Add(ServerAddArgs),
     /// Changes settings of a server.
     Set(SetArgs),
     /// Removes servers. They release their items and lose their votes, and their daemons exit.
     ///
-    /// If so many voters are permanently lost that the rest have no quorum, name all of them and
-    /// add
-    /// --force.
+    /// If so many voters are permanently lost that the rest have no quorum, list all lost voters and
+    /// add --force.
     Remove(ServerRemoveArgs),
 }
 
 #[derive(Debug, Args)]
 pub struct ServerAddArgs {
-    /// Its id.
+    /// The server's id.
     #[arg(value_name = "ID")]
     pub server: String,
     /// HOST or HOST:PORT, such as 10.0.0.4, web4.example.net or 10.0.0.4:2201. An IPv6 address with
     /// a port is written in brackets.
     #[arg(value_name = "ADDRESS")]
     pub address: HostPortArg,
-    /// The systems whose items it may hold. Without any, it only votes.
+    /// The systems whose items the server may hold. Without any, the server only votes.
     #[arg(long, value_name = "LIST", value_delimiter = ',')]
     pub systems: Vec<String>,
     /// Servers with a lower number come first when items are distributed.
     #[arg(long, value_name = "N")]
     pub priority: Option<u64>,
-    /// Other keys of its entry in `servers`, such as config='{"interface":"eth1"}'.
+    /// Other keys of the server's entry in `servers`, such as config='{"interface":"eth1"}'.
     #[arg(long = "set", value_name = "KEY=VALUE")]
     pub settings: Vec<KeyValueArg>,
     #[command(flatten)]
@@ -114,9 +113,9 @@ pub struct ServerAddArgs {
 
 #[derive(Debug, Subcommand)]
 pub enum SystemCommand {
-    /// Adds a system without items. Servers take part if they have it in `systems`.
+    /// Adds a system without items. Servers participate if they list the system in `systems`.
     Add(SystemAddArgs),
-    /// Changes settings of a system. Its items stay.
+    /// Changes settings of a system. The items are not changed.
     Set(SetArgs),
     /// Removes a system with all its items.
     Remove(RemoveArgs),
@@ -124,14 +123,14 @@ pub enum SystemCommand {
 
 #[derive(Debug, Args)]
 pub struct SystemAddArgs {
-    /// Its name.
+    /// The system's name.
     #[arg(value_name = "NAME")]
     pub name: String,
-    /// The handler of its items: ip, memory, or the name of a script. It sets both `alive` and
+    /// The handler for the system's items: ip, memory, or the name of a script. Sets both `alive` and
     /// `down`.
     #[arg(long, value_name = "HANDLER")]
     pub handler: Option<String>,
-    /// Other keys of its entry in `cluster.system`, such as type=replicate, isolated=drop or
+    /// Other keys of the system's entry in `cluster.system`, such as type=replicate, isolated=drop or
     /// config='{"interface":"eth1"}'.
     #[arg(value_name = "KEY=VALUE")]
     pub settings: Vec<KeyValueArg>,
@@ -141,7 +140,7 @@ pub struct SystemAddArgs {
 
 #[derive(Debug, Args)]
 pub struct SetArgs {
-    /// Its id or name.
+    /// The server's id or the system's name.
     #[arg(value_name = "NAME")]
     pub name: String,
     /// New settings, such as priority=2 or systems='["ip"]'. The value is JSON or plain text; null
@@ -154,7 +153,7 @@ pub struct SetArgs {
 
 #[derive(Debug, Args)]
 pub struct RemoveArgs {
-    /// Its id or name.
+    /// The server's id or the system's name.
     #[arg(value_name = "NAME")]
     pub name: String,
     #[command(flatten)]
@@ -163,7 +162,7 @@ pub struct RemoveArgs {
 
 #[derive(Debug, Args)]
 pub struct ServerRemoveArgs {
-    /// Their ids.
+    /// The ids of the servers.
     #[arg(value_name = "ID", required = true)]
     pub ids: Vec<String>,
     #[command(flatten)]
@@ -173,13 +172,12 @@ pub struct ServerRemoveArgs {
 /// Options of all changes.
 #[derive(Debug, Args)]
 pub struct EditArgs {
-    /// Returns as soon as the contacted server has saved the change; it replicates it to the
-    /// others.
+    /// Returns as soon as the contacted server has saved the change, without waiting for replication.
     #[arg(long)]
     pub local: bool,
-    /// Overrides unreachable servers: changes voters without their agreement, and several at once.
-    /// Use it only if they are down; otherwise both sides of a split may have a majority. Also
-    /// makes a change that needs privileges which flip has only after a restart.
+    /// Changes voters without the agreement of unreachable servers, and allows changing several at
+    /// once. Use only if those servers are down; otherwise both sides of a partition may have a
+    /// majority. Also allows a change that requires a restart to gain privileges.
     #[arg(long)]
     pub force: bool,
     /// Time to wait until a majority of the voters has saved the change: 1 to 60.
@@ -195,7 +193,7 @@ pub struct EditArgs {
 /// Lets the operator override unreachable servers.
 #[derive(Clone, Copy, Debug, Args)]
 pub struct ForceArgs {
-    /// Proceeds even if servers that have to agree are unreachable. Use it only if they are down.
+    /// Proceeds even if required servers are unreachable. Use only if those servers are down.
     #[arg(long)]
     pub force: bool,
 }
@@ -220,8 +218,8 @@ pub struct ReloadArgs {
 
 #[derive(Debug, Args)]
 pub struct FreezeArgs {
-    /// Pauses the health checks as well, so that services can be restarted. For 4 h unless --for
-    /// says otherwise.
+    /// Pauses the health checks as well, so that services can be restarted. The default duration is 4
+    /// h; see --for.
     #[arg(long)]
     pub checks: bool,
     /// Ends the freeze after this time, such as 30m, 1h or 2d.

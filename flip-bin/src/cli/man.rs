@@ -66,12 +66,8 @@ fn render_option(arg: &Arg) -> String {
 /// The section about the keys in one section of the config.
 fn render_config_section(section: &ConfigSection) -> String {
     let keys: String = section.keys.iter().map(render_key).collect();
-    let text = if section.text.is_empty() {
-        String::new()
-    } else {
-        format!("{}\n", markdown_to_roff(&section.text))
-    };
-    format!(".SS {}\n{text}{keys}", escape_roff(section.title))
+    let newline = if section.text.is_empty() { "" } else { "\n" };
+    format!(".SS {}\n{}{newline}{keys}", escape_roff(section.title), markdown_to_roff(&section.text))
 }
 
 fn render_key(key: &Key) -> String {
@@ -105,14 +101,10 @@ fn markdown_to_roff(text: &str) -> String {
 }
 
 fn without_links(text: &str) -> String {
-    let mut plain = String::new();
-    let mut rest = text;
-    while let Some((before, label, after)) = split_at_link(rest) {
-        plain += before;
-        plain += label;
-        rest = after;
+    match split_at_link(text) {
+        Some((before, label, after)) => format!("{before}{label}{}", without_links(after)),
+        None => text.to_owned(),
     }
-    plain + rest
 }
 
 /// Splits a text at its first link: returns the text before it, its label, and the text after it.

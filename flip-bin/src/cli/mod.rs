@@ -56,16 +56,16 @@ pub struct DaemonArgs {
     /// Overrides `log_level` of the config.
     #[arg(long, value_name = "LEVEL")]
     pub log_level: Option<LogLevelArg>,
-    /// Joins a running cluster through this member; the default port is 2200. May be given several
-    /// times. The config then has `id`, `key` or `key_file`, and `bind`; it may name the members in
-    /// `join` instead. A server that has joined before just starts.
+    /// Joins a running cluster through this member; the default port is 2200. May be repeated, or set
+    /// as `join` in the config. The config must have `id`, `key` or `key_file`, and `bind`. Ignored
+    /// if the server has joined before.
     #[arg(long, value_name = "HOST[:PORT]")]
     pub join: Vec<SeedAddress>,
     /// Gives up joining after this many seconds, and exits with code 1. By default the daemon keeps
     /// trying.
     #[arg(long, value_name = "SECONDS")]
     pub join_timeout: Option<u64>,
-    /// Joins without items, even if the config has `systems`. To give it items later: `flip server
+    /// Joins without items, even if the config has `systems`. To assign items later: `flip server
     /// set ID 'systems=["ip"]'`.
     #[arg(long)]
     pub empty: bool,
@@ -83,12 +83,12 @@ pub struct ConfigArgs {
 
 #[derive(Clone, Debug, Args)]
 pub struct StateArgs {
-    /// The folder for the state of daemons; each server id has its own folder in it. Default:
-    /// /var/lib/flip, or for ordinary users flip in $XDG_STATE_HOME or ~/.local/state. Read-only
-    /// commands find a daemon in /var/lib/flip too.
+    /// The state directory, with one subdirectory for each server id. Default: /var/lib/flip, or for
+    /// non-root users flip in $XDG_STATE_HOME or ~/.local/state. Read-only commands also search
+    /// /var/lib/flip.
     #[arg(long, value_name = "DIR")]
     pub state_dir: Option<PathBuf>,
-    /// The daemon's Unix socket. Default: flip.sock in the server's folder of the state dir.
+    /// The daemon's Unix socket. Default: flip.sock in the server's state directory.
     #[arg(long, value_name = "PATH")]
     pub socket: Option<PathBuf>,
 }
@@ -97,14 +97,14 @@ pub struct StateArgs {
 pub enum CliCommand {
     /// Checks a config for errors and likely mistakes.
     ///
-    /// If the daemon of this server runs, it also shows what `flip reload` would change with this
-    /// file. Exit code: 0 fine, 1 warnings with --strict, 2 errors.
+    /// If the daemon is running, also shows what `flip reload` would change with this file. Exit
+    /// code: 0 valid, 1 warnings with --strict, 2 errors.
     Check(CheckArgs),
     /// Simulates faults in the cluster of a config and measures the outages.
     ///
-    /// It uses the rules of the daemon in virtual time, and touches nothing on this host. For each
-    /// item and kind of fault it prints the worst and the median time without a holder and with two
-    /// holders, and the number of moves.
+    /// Runs the daemon's logic in virtual time, and changes nothing on this host. For each item and
+    /// kind of fault, prints the worst and the median time without a holder and with two holders, and
+    /// the number of moves.
     ///
     /// Exit code: 0 done, 1 a guarantee of the config was violated, 2 errors in the config.
     Simulate(SimulateArgs),
@@ -126,36 +126,36 @@ pub enum CliCommand {
     /// shows how many older ones were discarded. With --json, each line is one event as in the
     /// manual, or {"lost": N}. Exit code: 0 done, 1 refused, 2 no daemon, or it exited.
     Events(EventsArgs),
-    /// Shows for how long addresses were unreachable or on two servers.
+    /// Shows how long addresses were unreachable or on two servers.
     ///
     /// The times are based on the addresses in the kernels of all servers, not on flip's own item
-    /// states. In a trial it also shows the outages that flip would have had. Exit code: 0 done, 1
+    /// states. In a trial, also shows the outages that flip would have had. Exit code: 0 done, 1
     /// refused, 2 no daemon.
     Outages(OutagesArgs),
     /// Checks whether this server holds an item, for scripts: `flip holds reports && run-reports`.
     ///
-    /// Prints nothing but errors. Exit code: 0 it does, 1 it does not, or there is no such item, 2
+    /// Prints only errors. Exit code: 0 held, 1 not held or no such item, 2
     /// no daemon.
     Holds(HoldsArgs),
     /// Runs a command only while this server holds an item: `flip run reports -- make-reports`.
     ///
-    /// It waits until this server holds the item, runs the command, and stops it when the item
-    /// moves away. If the item is "drop", the command and all that it started never run on two
+    /// Waits until this server holds the item, runs the command, and stops the command when the item
+    /// moves away. If the item is "drop", the command and its child processes never run on two
     /// servers, even if flip is killed or stopped (docs/run.md). Exit code: that of the command, or
-    /// 128 plus the number of the signal that killed it; 124 the item left, 125 flip run itself
-    /// failed, 126 the command cannot be run, 127 there is no such command.
+    /// 128 plus the number of the signal that killed it; 124 the item moved away, 125 flip run itself
+    /// failed, 126 the command cannot be executed, 127 command not found.
     Run(RunArgs),
-    /// Explains why an item is where it is.
+    /// Explains the placement of an item.
     ///
-    /// It shows the home of the item, which servers may have it, where it is placed, what is still
-    /// pending, its lease, servers that do not answer, and the last moves with their causes. This
-    /// is the view of the daemon on this host. Exit code: 0 done, 1 no such item, 2 no daemon.
+    /// Shows the item's home, eligible servers, placement, pending steps and lease, unresponsive
+    /// servers, and the last moves with their causes. This is the view of the daemon on this host.
+    /// Exit code: 0 done, 1 no such item, 2 no daemon.
     Why(WhyArgs),
     /// Shows what would move if servers failed, returned or were drained.
     ///
-    /// All options together describe one situation; --add also adds items to it. Nothing is
-    /// changed: the daemon computes where the items would be in the end. Exit code: 0 every item
-    /// would be held, 1 refused, 2 no daemon, 3 some items would be held by no server.
+    /// All options combine into one scenario. Nothing is changed: the daemon only computes the final
+    /// placement. Exit code: 0 every item would be held, 1 refused, 2 no daemon, 3 some items would
+    /// be held by no server.
     Plan(PlanArgs),
     /// Prints the metrics of the daemon on this host for Prometheus.
     ///
@@ -167,26 +167,26 @@ pub enum CliCommand {
     Top(TopArgs),
     /// Drains a server that is faulty or permanently lost, and reports where its items go.
     ///
-    /// This works while the server is down, too. It cannot declare a server down: only a quorum
-    /// that gets no answer from it can. Exit code: 0 done, 1 refused, 2 no daemon, 3 done, but it
-    /// is unknown whether the server is alive.
+    /// This works while the server is down, too. Only a quorum can declare a server down; this
+    /// command cannot. Exit code: 0 done, 1 refused, 2 no daemon, 3 done, but it is unknown whether
+    /// the server is alive.
     #[command(hide = true)]
     Evict(EvictArgs),
     /// Moves all items off a server, for instance before maintenance.
     ///
     /// The server stays a member and keeps its vote, and gets no items until `flip undrain`. Exit
-    /// code: 0 the server is empty and may stop (with --no-wait: the items are moving), 1 refused,
-    /// or some item would be on no server then, 2 no daemon. After a 1, the command has printed
-    /// what to wait for, and the server is not drained. So `flip drain && reboot` interrupts no
-    /// item, and `flip drain --wait 10m && reboot` no connection that ends within ten minutes, if
-    /// the addresses have the setting `finish`.
+    /// code: 0 the server is empty and safe to stop (with --no-wait: the items are moving), 1
+    /// refused, or an item would have no holder, 2 no daemon. With exit code 1, the command prints
+    /// what to wait for, and the server is not drained. So `flip drain && reboot` interrupts no item,
+    /// and `flip drain --wait 10m && reboot` no connection that ends within ten minutes, if `finish`
+    /// is set for the addresses.
     Drain(DrainArgs),
     /// Adds, changes and removes items of the running cluster.
     ///
     /// All servers apply the change and keep it when they restart. Exit code: 0 a majority of the
-    /// voters has saved the change (with --local: the server that was asked), 1 refused, 2 no
-    /// daemon, 3 changed, but not saved by a majority within --timeout: the others get it later, so
-    /// do not repeat it.
+    /// voters has saved the change (with --local: the server that was asked), 1 refused, 2 no daemon,
+    /// 3 changed, but not saved by a majority within --timeout: the change is replicated later, so do
+    /// not repeat the command.
     Item {
         #[command(subcommand)]
         command: ItemCommand,
@@ -206,30 +206,30 @@ pub enum CliCommand {
         #[command(subcommand)]
         command: SystemCommand,
     },
-    /// Gives an item another home, and waits until it is active there.
+    /// Changes an item's home server, and waits for the item to move.
     ///
     /// The item keeps this home until it is moved again, even if that server fails and returns.
     /// Exit code: 0 done, 1 refused, 2 no daemon, 3 the home is changed, but the server cannot take
     /// the item now, or a majority of the voters has not saved the change within --timeout.
     Move(MoveArgs),
-    /// Lets a drained server have items again.
+    /// Allows a drained server to hold items again.
     ///
     /// Exit code: 0 done, 1 refused, 2 no daemon.
     Undrain(ServerArgs),
-    /// Keeps items where they are while somebody works on the cluster.
+    /// Suspends failback and rebalancing during maintenance.
     ///
-    /// No item goes home or to a new server until `flip unfreeze`. If a server fails, others still
-    /// take over its items, and commands such as `flip move` and `flip drain` work. With
+    /// No item fails back or moves to a new server until `flip unfreeze`. If a server fails, others
+    /// still take over its items, and commands such as `flip move` and `flip drain` work. With
     /// `--checks`, an item also stays while its service is restarted. `flip status` shows all users
     /// who froze the cluster. Exit code: as for `flip item`.
     Freeze(FreezeArgs),
-    /// Ends `flip freeze`: items go home again.
+    /// Ends `flip freeze`: failback and rebalancing resume.
     ///
     /// Exit code: as for `flip item`.
     Unfreeze(EditArgs),
     /// Switches from another tool to flip, or back, without an outage.
     ///
-    /// In a trial, another tool has the addresses, and flip only watches (docs/coming-from.md).
+    /// In a trial, another tool holds the addresses, and flip only observes (docs/coming-from.md).
     Trial {
         #[command(subcommand)]
         command: TrialCommand,
@@ -243,22 +243,21 @@ pub enum CliCommand {
     },
     /// Confirms that an unclean item is released, so that another server may take it.
     ///
-    /// An item is unclean if its down hook did not finish in time: it may still be on its server.
-    /// Make sure that it is not, because flip does not check it. Exit code: 0 done, 1 refused, 2 no
-    /// daemon.
+    /// An item is unclean if its down hook did not finish in time: the item may still be active on
+    /// its server. Verify that it is released first; flip does not check. Exit code: 0 done, 1
+    /// refused, 2 no daemon.
     ConfirmReleased(ItemArgs),
-    /// Runs the failed hooks of an item on this server again, at once.
+    /// Retries the failed hooks of an item on this server immediately.
     ///
-    /// Use it when their cause is corrected. Exit code: 0 done, 1 refused, 2 no daemon.
+    /// Use after fixing the cause of the failure. Exit code: 0 done, 1 refused, 2 no daemon.
     Retry(ItemArgs),
     /// Removes the addresses that a killed daemon left on this host.
     ///
-    /// `ExecStopPost=` of the service runs it whenever the daemon has exited. It finds the
-    /// addresses by a mark that flip gives them, and needs no daemon. It refuses to run while a
-    /// daemon runs, even one that is suspended. Exit code: 0 nothing of flip is left, 1 something
-    /// could not be removed, 3 a daemon runs.
+    /// The service runs this command from `ExecStopPost=`. The addresses are identified by flip's
+    /// mark, so no daemon is required. Refuses to run while a daemon is running or suspended. Exit
+    /// code: 0 everything was removed, 1 something could not be removed, 3 a daemon is running.
     Release(ReleaseArgs),
-    /// Reads the config and the scripts again, and restarts plugins that changed.
+    /// Reloads the config and the scripts, and restarts plugins that changed.
     ///
     /// All files are checked first: if one has an error, nothing changes, and the error is shown
     /// with file and line. Hooks that are running finish with the old version. A changed config
@@ -267,15 +266,14 @@ pub enum CliCommand {
     Reload(ReloadArgs),
     /// Prints the running config as a config file, including changes made by commands.
     ///
-    /// `flip export > new.json` makes a file that can be loaded: its `version` is the next one.
-    /// Homes that `flip move` has set are `prefer` there. Comments are lost. Exit code: 0 done, 1
-    /// refused, 2 no daemon.
+    /// `flip export > new.json` writes a loadable file with the next `version`. Homes set by `flip
+    /// move` are exported as `prefer`. Comments are lost. Exit code: 0 done, 1 refused, 2 no daemon.
     Export(ExportArgs),
     /// Announces the addresses of an item on this server again.
     ///
-    /// Use it when a switch or a host still sends to another server. Without ITEM it announces all
-    /// items of this server, as SIGUSR1 does. Exit code: 0 done, 1 refused (the item is not here:
-    /// the answer names its holder), 2 no daemon.
+    /// Use when a switch or a host still sends traffic to another server. Without ITEM, announces all
+    /// items of this server, as SIGUSR1 does. Exit code: 0 done, 1 refused (another server holds the
+    /// item; the error names that server), 2 no daemon.
     Announce(AnnounceArgs),
     /// Lists and changes the keys of the running cluster.
     ///
@@ -286,7 +284,7 @@ pub enum CliCommand {
         #[command(subcommand)]
         command: KeyCommand,
     },
-    /// Runs hooks by hand.
+    /// Runs hooks manually.
     Hook {
         #[command(subcommand)]
         command: HookCommand,
@@ -298,11 +296,11 @@ pub enum CliCommand {
     Demo(DemoArgs),
     /// Prints a new random key, for `key_file` in the config.
     Keygen(KeygenArgs),
-    /// Prints a config made from the files of keepalived, vippy, yaim, wackamole or LINK.
+    /// Converts a config of keepalived, vippy, yaim, wackamole or LINK.
     ///
-    /// Comments in it mark the settings that behave differently in flip. Standard error names what
-    /// you have to fill in. Exit code: 0 done, 1 an address is missing in the result and named, 2
-    /// nothing can be read.
+    /// Prints the result, with comments on settings that behave differently in flip. Values to fill
+    /// in are listed on standard error. Exit code: 0 done, 1 an address could not be imported, 2 the
+    /// input cannot be read.
     Import(ImportArgs),
     /// Prints the manual page: `flip man | man -l -`.
     Man,
@@ -329,7 +327,7 @@ pub struct ImportArgs {
     /// The tool that the files belong to. Default: detected from their content.
     #[arg(long, value_name = "TOOL")]
     pub from: Option<ImportSource>,
-    /// Lets the other tool keep the addresses until `flip trial end`. flip only reports what it
+    /// Leaves the addresses with the other tool until `flip trial end`. flip only reports what it
     /// would do.
     #[arg(long)]
     pub trial: bool,
@@ -340,8 +338,8 @@ pub struct ImportArgs {
 
 #[derive(Debug, Args)]
 pub struct ReleaseArgs {
-    /// The config: removes only the addresses of this server's daemon. Without it, or if it cannot
-    /// be used, removes those of every flip daemon on this host.
+    /// Removes only the addresses of the daemon with this config. If the config is omitted or
+    /// invalid, removes the addresses of every flip daemon on this host.
     #[arg(short, long, value_name = "FILE")]
     pub config: Option<PathBuf>,
     /// Id of this server in the config. Default: the config's `id`, else the host name.
@@ -349,11 +347,11 @@ pub struct ReleaseArgs {
     pub id: Option<String>,
     #[command(flatten)]
     pub state: StateArgs,
-    /// Removes the addresses even if a daemon runs, which then puts them back.
+    /// Removes the addresses even if a daemon is running. The daemon then restores them.
     #[arg(long)]
     pub force: bool,
     /// For `ExecStopPost=`: keeps the addresses if the daemon crashed after it had run for ten
-    /// seconds, because systemd starts it again. Always keeps connections that are draining after a
+    /// seconds, because systemd will restart it. Always keeps connections that are draining after a
     /// planned move (`finish`).
     #[arg(long)]
     pub unless_restarted: bool,
@@ -379,8 +377,8 @@ pub struct SimulateArgs {
 pub struct CheckArgs {
     #[command(flatten)]
     pub config: ConfigArgs,
-    /// The path at which the file will be installed, when checking a copy. Relative paths in it are
-    /// resolved from there.
+    /// The path at which the file will be installed, when checking a copy. Relative paths in the
+    /// config are resolved against this path.
     #[arg(long = "as", value_name = "FILE")]
     pub place: Option<PathBuf>,
     /// Exits with 1 if there are warnings.
@@ -392,7 +390,7 @@ pub struct CheckArgs {
 
 #[derive(Debug, Args)]
 pub struct ExportArgs {
-    /// The config file of this server, for the keys that concern it alone, such as `key_file`.
+    /// The config file of this server, for per-server settings such as `key_file`.
     #[arg(short, long, value_name = "FILE", default_value = DEFAULT_CONFIG_PATH)]
     pub config: PathBuf,
     #[command(flatten)]
@@ -432,7 +430,7 @@ pub struct TopArgs {
 
 #[derive(Debug, Args)]
 pub struct OutagesArgs {
-    /// Begins this long ago, such as 30m, 1h or 2d. Default: with the oldest record.
+    /// Shows only this recent period, such as 30m, 1h or 2d. Default: all records.
     #[arg(long, value_name = "TIME")]
     pub since: Option<DurationArg>,
     /// Prints JSON.
@@ -444,10 +442,10 @@ pub struct OutagesArgs {
 
 #[derive(Debug, Args)]
 pub struct EventsArgs {
-    /// Also shows new events as they come, until interrupted.
+    /// Keeps printing new events until interrupted.
     #[arg(short, long)]
     pub follow: bool,
-    /// Begins with the event of this number; 0 is the start of the daemon.
+    /// Starts at this sequence number; 0 is the start of the daemon.
     #[arg(long, value_name = "SEQ", default_value_t = 0)]
     pub from: u64,
     /// Prints one JSON object per line.
@@ -504,19 +502,19 @@ pub struct EvictArgs {
 
 #[derive(Debug, Subcommand)]
 pub enum DcCommand {
-    /// Adds a site to the federation. If any of its sites cannot take part, nothing changes.
+    /// Adds a site to the federation. If any site cannot participate, nothing changes.
     Add(DcAddArgs),
     /// Lists the sites.
     List(DcListArgs),
-    /// Removes a site, after its global items are elsewhere.
+    /// Removes a site, after its global items have moved.
     Remove(DcRemoveArgs),
-    /// Shows the sites with their global items, and what needs the operator.
+    /// Shows the sites with their global items, and problems that need attention.
     Status(DcListArgs),
 }
 
 #[derive(Debug, Args)]
 pub struct DcAddArgs {
-    /// Its name and its address, as `federation` in its own config has them.
+    /// The site's name and address, as set in `federation` in that site's config.
     #[arg(value_name = "NAME,IP,PORT")]
     pub site: SiteArg,
     #[command(flatten)]
@@ -525,7 +523,7 @@ pub struct DcAddArgs {
 
 #[derive(Debug, Args)]
 pub struct DcRemoveArgs {
-    /// Its name.
+    /// The site's name.
     #[arg(value_name = "NAME")]
     pub name: String,
     #[command(flatten)]
@@ -544,15 +542,16 @@ pub struct DcListArgs {
 /// Selects the daemon to connect to.
 #[derive(Debug, Args)]
 pub struct ClientArgs {
-    /// Asks the federation instead of this cluster: its servers are sites, and its items are global.
+    /// Queries the federation instead of this cluster: sites are shown as servers, with global items.
     #[arg(long)]
     pub global: bool,
     #[command(flatten)]
     pub state: StateArgs,
-    /// Asks the daemon of this server, if several run with one state dir.
+    /// Selects the daemon by server id, if several share a state directory.
     #[arg(long, value_name = "ID")]
     pub id: Option<String>,
-    /// Asks a daemon by TCP: http://IP:PORT or https://HOST:PORT, as `admin` in its config says.
+    /// Connects over TCP: http://IP:PORT or https://HOST:PORT, as set in `admin` in the daemon's
+    /// config.
     #[arg(long, value_name = "URL", conflicts_with_all = ["state_dir", "socket", "id"])]
     pub api: Option<String>,
     /// The file with the token for --api.
@@ -579,10 +578,10 @@ pub struct AnnounceArgs {
 pub enum HookCommand {
     /// Runs one hook on this host, outside any cluster, and shows its log, result and time.
     ///
-    /// The hook really acts on this host: ip_up puts the address on the interface, without a
-    /// lifetime, and needs the privileges for that. A script runs in the same sandbox as in the
-    /// daemon. `check` runs the check function of a script, or the `checks` of the config if the
-    /// handlers are native. Exit code: 0 success, 1 the hook failed, 2 it could not run.
+    /// This is not a dry run: ip_up adds the address to the interface, without a lifetime, and
+    /// requires the privileges to do so. A script runs in the same sandbox as in the daemon. `check`
+    /// runs the check function of a script, or the `checks` of the config if the handlers are native.
+    /// Exit code: 0 success, 1 the hook failed, 2 it could not run.
     Run(HookRunArgs),
 }
 
@@ -634,7 +633,7 @@ pub struct RunArgs {
     /// How long the command may take to exit after SIGTERM when the item moves to another server.
     #[arg(long, value_name = "SECONDS", default_value_t = 10, value_parser = clap::value_parser!(u32).range(..=3600))]
     pub grace: u32,
-    /// Asks the daemon of this server, if several run with one state dir.
+    /// Selects the daemon by server id, if several share a state directory.
     #[arg(long, value_name = "ID")]
     pub id: Option<String>,
     #[command(flatten)]
@@ -649,21 +648,21 @@ pub struct RunArgs {
 pub enum TrialCommand {
     /// Ends the trial: flip takes over the addresses.
     ///
-    /// It adds a silent copy of each address beside that of the other tool, shows how to stop that
-    /// tool, and waits for it. Each address stays on its server. Exit code: 0 done, 1 refused, and
-    /// nothing has changed, 2 no daemon.
+    /// Adds an unannounced copy of each address, shows how to stop the other tool, and waits for that
+    /// tool to stop. Each address stays on its server. Exit code: 0 done, 1 refused, and nothing has
+    /// changed, 2 no daemon.
     End(TrialArgs),
     /// Begins a trial: the other tool takes over the addresses.
     ///
-    /// It shows how to start that tool, and waits until it has each address on one server. If it
-    /// does not take them, flip keeps them. Exit code: 0 done, 1 refused, and flip has the
-    /// addresses, 2 no daemon.
+    /// Shows how to start the other tool, and waits until that tool holds each address on one server.
+    /// Otherwise flip keeps the addresses. Exit code: 0 done, 1 refused, and flip has the addresses,
+    /// 2 no daemon.
     Begin(TrialArgs),
 }
 
 #[derive(Debug, Args)]
 pub struct TrialArgs {
-    /// Only this system. Default: all that have addresses.
+    /// Limits the command to this system. Default: all systems with addresses.
     #[arg(value_name = "SYSTEM")]
     pub system: Option<String>,
     #[command(flatten)]
@@ -675,7 +674,7 @@ pub enum KeyCommand {
     /// The same as `flip keygen`.
     #[command(hide = true)]
     New(KeygenArgs),
-    /// Adds a key. All servers accept it, and none uses it yet.
+    /// Adds a key. All servers accept the key, but do not yet encrypt with it.
     ///
     /// `flip key add generate > FILE` makes a new key and writes it to FILE, for `key_file` in the
     /// config.
@@ -684,8 +683,8 @@ pub enum KeyCommand {
     List(KeyListArgs),
     /// Makes all servers use this key.
     ///
-    /// Then put it into the config of every server: one that starts without its state dir knows no
-    /// other key.
+    /// Then put the key into the config of every server: a server that starts without its state
+    /// directory has only the key in its config.
     Use(KeyIdArgs),
     /// Removes a key that is not in use. Servers still accept it for ten seconds.
     Remove(KeyIdArgs),
@@ -694,9 +693,9 @@ pub enum KeyCommand {
 /// Where the key to add comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum KeySource {
-    /// Makes a new key, and prints it when the servers know it.
+    /// Generates a key, and prints it once the servers have received it.
     Generate,
-    /// Takes the key in the daemon's config file.
+    /// Uses the key from the daemon's config file.
     Config,
 }
 
@@ -738,7 +737,7 @@ pub struct KeyIdArgs {
 
 #[derive(Debug, Args)]
 pub struct ServerArgs {
-    /// The server's id. Default: the server that answers.
+    /// The server's id. Default: the server that is contacted.
     #[arg(value_name = "SERVER")]
     pub server: Option<String>,
     #[command(flatten)]
@@ -753,7 +752,7 @@ pub struct DrainArgs {
     #[arg(long)]
     pub no_wait: bool,
     /// Also waits for the server's open connections to drain (`finish`), but no longer than this:
-    /// `90s`, `10m`, `2h`. Then it resets the rest.
+    /// `90s`, `10m`, `2h`. Remaining connections are then reset.
     #[arg(long, value_name = "LENGTH", conflicts_with = "no_wait")]
     pub wait: Option<DurationArg>,
 }
@@ -769,7 +768,7 @@ pub struct ItemArgs {
 
 #[derive(Debug, Args)]
 pub struct DemoArgs {
-    /// The timings to show.
+    /// The timing profile to demonstrate.
     #[arg(long, default_value = "fast", value_parser = ["lan", "balanced", "fast", "turbo"])]
     pub profile: String,
 }

@@ -136,10 +136,10 @@ impl FromStr for HostPortArg {
             return Ok(Self(at.ip().to_string(), Some(at.port())));
         }
         let (host, port) = text.rsplit_once(':').map_or((text, None), |(host, port)| (host, Some(port)));
-        let port = port.map(str::parse).transpose();
-        port.ok().filter(|_| is_host_name(host)).map(|port| Self(host.to_owned(), port)).ok_or_else(|| {
-            "expected HOST or HOST:PORT, as in 10.0.0.4, web4.example.net or [fd00::4]:2201".to_owned()
-        })
+        match port.map(str::parse).transpose() {
+            Ok(port) if is_host_name(host) => Ok(Self(host.to_owned(), port)),
+            _ => Err("expected HOST or HOST:PORT, as in 10.0.0.4, web4.example.net or [fd00::4]:2201".into()),
+        }
     }
 }
 

@@ -1,4 +1,8 @@
 //! `flip check`: validates a config without starting anything.
+//!
+//! The parser finds the errors in the file itself. This module adds the problems that depend on this host:
+//! missing programs, users and certificates, and addresses that are already configured. These are skipped
+//! if this host is not one of the servers (`elsewhere`).
 
 mod names;
 
@@ -17,6 +21,7 @@ use flip_systems::lua::Scripts;
 use flip_systems::{privileges, tls};
 use rustls::pki_types::{ServerName, UnixTime};
 
+use super::exit_with;
 use crate::cli::CheckArgs;
 use crate::commands::export;
 use crate::config::{self, ConfigLoadError};
@@ -30,10 +35,7 @@ pub fn run(args: &CheckArgs) -> Outcome {
     let install_path = args.place.as_ref().unwrap_or(&args.config.config);
     let mut bundle = match config::read_as_if_at(&args.config, install_path) {
         Ok(bundle) => bundle,
-        Err(ConfigLoadError(text)) => {
-            writeln!(io::stderr(), "{text}")?;
-            return Ok(ExitCode::from(2));
-        }
+        Err(ConfigLoadError(text)) => return exit_with(2, &text),
     };
     let (resolved_lines, mut problems) =
         names::resolve_hosts(&mut bundle.config, &bundle.members, bundle.elsewhere)?;
@@ -65,11 +67,8 @@ fn print_summary(args: &CheckArgs, bundle: &ConfigBundle, resolved_lines: &[Stri
     let verdict = if warnings.is_empty() { "fine".to_owned() } else { pluralize(warnings.len(), "warning") };
     let me = config.my();
     if bundle.joining.is_some() {
-        return writeln!(
-            out,
-            "{file}: {verdict} as {}, which joins a cluster and listens at {}",
-            me.id, me.addr
-        );
+        let (id, addr) = (&me.id, me.addr);
+        return writeln!(out, "{file}: {verdict} as {id}, which joins a cluster and listens on {addr}");
     }
     let script_count = files.names().iter().filter(|name| scripts.get(name).is_some()).count();
     let items: usize = config.systems.iter().map(|system| system.items.len()).sum();
@@ -92,12 +91,13 @@ fn print_summary(args: &CheckArgs, bundle: &ConfigBundle, resolved_lines: &[Stri
     }
     if let Some(server) = overloaded_server(config) {
         let id = &config.servers[server].id;
-        let hint = "as each system begins there; `\"spread_systems\": true` spreads them";
+        let hint =
+            "because every system starts with that server; set `\"spread_systems\": true` to balance them";
         writeln!(out, "{id} gets more items than other servers, {hint}")?;
     }
     if bundle.elsewhere {
-        let hint = "this host is not one of these servers, so its interfaces and programs were not \
-                    checked; to start a server here, name it with --id";
+        let hint = "this host is not one of these servers, so its interfaces and programs were not checked; \
+                    use --id to select a server";
         writeln!(out, "{hint}")?;
     } else if let Some(effect) = export::reload_effect(&bundle.file, &args.state, &me.id) {
         writeln!(out, "`flip reload` {effect}")?;
@@ -121,16 +121,19 @@ impl HostProblem {
     }
 }
 
+/// Returns the path of a key in the config of a system.
+fn system_key(system: &str, keys: &[&str]) -> Vec<String> {
+    ["cluster", "system", system].iter().chain(keys).map(ToString::to_string).collect()
+}
+
 fn host_problems(config: &Config, scripts: &Scripts, config_dir: &Path) -> Vec<HostProblem> {
     let mut problems = Vec::new();
     let me = config.my();
     if let Some(Err(error)) = config.admin.as_ref().map(|admin| AccessControl::read(admin, config_dir)) {
         let (severity, help) = if error.chain().any(|cause| cause.is::<io::Error>()) {
-            let help =
-                "the daemon does not start without it, unless only this user is not allowed to read it";
-            (Severity::Warning, help)
+            (Severity::Warning, "the daemon cannot start unless it can read this file")
         } else {
-            (Severity::Error, "the daemon does not start until that is corrected")
+            (Severity::Error, "the daemon cannot start until this error is fixed")
         };
         let problem = HostProblem::warning(vec!["admin".into()], format!("{error:#}"), help);
         problems.push(HostProblem { severity, ..problem });
@@ -138,12 +141,12 @@ fn host_problems(config: &Config, scripts: &Scripts, config_dir: &Path) -> Vec<H
     if let Some(why) =
         config.admin.as_ref().and_then(|admin| certificate_problem(admin, config_dir, &me.id, me.addr.ip()))
     {
-        let help = "clients fail with this error: make a certificate with the right subjectAltName, for \
-                    instance with the commands in docs/checks.md";
+        let help = "clients will fail with this error: create a certificate with the correct subjectAltName \
+                    (see docs/checks.md)";
         problems.push(HostProblem::warning(["admin", "tls", "cert"].map(str::to_owned).to_vec(), why, help));
     }
     if let Some(Err(error)) = config.privileges.user.as_deref().map(privileges::find_user) {
-        let help = "the daemon does not start without it";
+        let help = "the daemon cannot start unless this user exists";
         problems.push(HostProblem::warning(vec!["user".into()], error.to_string(), help));
     }
     check_host_items(config, &mut problems);
@@ -151,12 +154,16 @@ fn host_problems(config: &Config, scripts: &Scripts, config_dir: &Path) -> Vec<H
     for system in &config.systems {
         for (key, name) in [("alive", &system.alive), ("down", &system.down)] {
             if let Some(message) = scripts.get(name).and_then(|script| script.problem()) {
-                let path = ["cluster", "system", &system.name, key].map(str::to_owned).to_vec();
-                problems.push(HostProblem::warning(path, message, "until then the item fails here"));
+                let path = system_key(&system.name, &[key]);
+                problems.push(HostProblem::warning(
+                    path,
+                    message,
+                    "the item will fail on this server until this is fixed",
+                ));
             }
         }
         for (key, program, consequence) in programs(system) {
-            let path = || ["cluster", "system", &system.name, key].map(str::to_owned).to_vec();
+            let path = || system_key(&system.name, &[key]);
             if let Err(why) = check_executable(Path::new(&program.path)) {
                 let message = format!("{} {why}", program.path);
                 problems.push(HostProblem::warning(path(), message, consequence));
@@ -176,12 +183,11 @@ fn host_problems(config: &Config, scripts: &Scripts, config_dir: &Path) -> Vec<H
         });
         for (place, check) in own.chain(items) {
             let CheckKind::Exec { command, args } = &check.kind else { continue };
-            let above = ["cluster", "system", &system.name].map(str::to_owned);
-            let path = [&above[..], &place, &["command".to_owned()]].concat();
+            let path = [system_key(&system.name, &[]), place, vec!["command".into()]].concat();
             let program = Executable { path: command.clone(), args: args.clone() };
             if let Err(why) = check_executable(Path::new(command)) {
-                let message = format!("{command}, which a check runs, {why}");
-                let help = "until it can be run here, the check fails";
+                let message = format!("check command {command} {why}");
+                let help = "the check will fail until the command can be executed";
                 problems.push(HostProblem::warning(path, message, help));
                 continue;
             }
@@ -227,14 +233,12 @@ fn check_host_items(config: &Config, problems: &mut Vec<HostProblem>) {
         if spec.trial {
             continue;
         }
-        let path = ["cluster", "system", &spec.name, "data", &item.to_string()].map(str::to_owned).to_vec();
-        let message = format!(
-            "{found} is set up on this host outside of flip, and is the address of item {}",
-            spec.items[item].name
-        );
-        let help = "flip leaves it alone, and no server takes the item while it is there. If another tool \
-                    manages it, see docs/coming-from.md; if not, take it out of the host's network \
-                    configuration, or the item out of this file";
+        let path = system_key(&spec.name, &["data", &item.to_string()]);
+        let name = &spec.items[item].name;
+        let message = format!("{found} of item {name} is already set up on this host outside of flip");
+        let help = "no server takes the item while this address exists. If another tool manages the \
+                    address, see docs/coming-from.md; otherwise remove it from the host's network \
+                    configuration, or remove the item";
         problems.push(HostProblem::warning(path, message, help));
     }
     let mut systems = config.my().systems.iter().map(|system| &config.systems[*system]);
@@ -245,10 +249,10 @@ fn check_host_items(config: &Config, problems: &mut Vec<HostProblem>) {
         && rustix::process::geteuid().is_root()
         && let Err(why) = ip::can_fence()
     {
-        let path = ["cluster", "system", &system.name].map(str::to_owned).to_vec();
-        let message = format!("no fence for its addresses that are \"drop\": {why}");
-        let help = "correct that. Until then this server uses leases of 4 s or more, and if its daemon is \
-                    killed, the kernel may remove the addresses seconds to minutes late: during that time, two servers may have the same address";
+        let path = system_key(&system.name, &[]);
+        let message = format!("cannot fence the \"drop\" addresses of this system: {why}");
+        let help = "without fencing, this server uses leases of 4 s or more; if the daemon is killed, the \
+                    kernel may remove its addresses seconds to minutes late, causing duplicate addresses";
         problems.push(HostProblem::warning(path, message, help));
     }
 }
@@ -262,11 +266,10 @@ fn check_prefixes_on_lo(config: &Config, problems: &mut Vec<HostProblem>) {
                 part.net.prefix_len() < part.net.max_prefix_len() && !part.noprefixroute
             };
             let Some(part) = item.ip.iter().flat_map(|ip| &ip.parts).find(has_route) else { continue };
-            let path =
-                ["cluster", "system", &system.name, "data", &at.to_string()].map(str::to_owned).to_vec();
+            let path = system_key(&system.name, &["data", &at.to_string()]);
             let (net, subnet) = (part.net, part.net.trunc());
             let message =
-                format!("{net} is on `lo`: with this prefix, the server reaches no other host of {subnet}");
+                format!("{net} is on `lo`: this prefix makes all other hosts in {subnet} unreachable");
             problems.push(HostProblem::warning(path, message, "remove the prefix"));
         }
     }

@@ -1,7 +1,5 @@
 //! `flip dc`: the sites of a federation.
 
-use std::io::{self, IsTerminal as _, Write};
-use std::process::ExitCode;
 use std::time::Duration;
 
 use flip_core::federation::ADDITION_TIMEOUT_MS;
@@ -9,9 +7,10 @@ use flip_core::status::FederationStatus;
 use hyper::Method;
 use serde_json::{Value, json};
 
+use super::{print, print_line};
 use crate::cli::{DcCommand, DcListArgs, SiteArg};
 use crate::client::{ApiClient, percent_encode};
-use crate::commands::status::{YELLOW, colourize};
+use crate::commands::status::{YELLOW, colourize, use_colour, write_sites};
 use crate::shared::api::{CommandResponse, NewSite};
 use crate::shared::outcome::Outcome;
 
@@ -36,21 +35,15 @@ pub fn run(command: DcCommand) -> Outcome {
 
 fn send_change(client: &ApiClient, method: Method, path: &str, body: Option<&Value>) -> Outcome {
     let CommandResponse { done } = client.send(method, path, body, SITE_CHANGE_TIMEOUT)?;
-    writeln!(io::stdout(), "{done}")?;
-    Ok(ExitCode::SUCCESS)
+    print_line(&done)
 }
 
 fn show(args: &DcListArgs, with_items: bool) -> Outcome {
-    let client = ApiClient::from_args(&args.daemon)?;
-    let text = client.get_text("/v1/sites")?;
+    let text = ApiClient::from_args(&args.daemon)?.get_text("/v1/sites")?;
     if args.json {
-        writeln!(io::stdout(), "{}", text.trim_end())?;
-        return Ok(ExitCode::SUCCESS);
+        return print_line(text.trim_end());
     }
-    let sites: FederationStatus = serde_json::from_str(&text)?;
-    let colour = io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none();
-    write!(io::stdout(), "{}", render(&sites, with_items, colour))?;
-    Ok(ExitCode::SUCCESS)
+    print(&render(&serde_json::from_str(&text)?, with_items, use_colour()))
 }
 
 /// Formats the sites as a table; with `with_items` also what each of them holds.
@@ -59,7 +52,7 @@ fn render(sites: &FederationStatus, with_items: bool, colour: bool) -> String {
     if with_items {
         out.push_str(&format!("site {} is {}; its leader is {}\n\n", sites.site, sites.state, sites.voice));
     }
-    crate::commands::status::write_sites(&mut out, sites, with_items, colour);
+    write_sites(&mut out, sites, with_items, colour);
     if with_items && !sites.hints.is_empty() {
         for hint in &sites.hints {
             out.push_str(&format!("\n{}", colourize(hint, Some(YELLOW), colour)));

@@ -1,5 +1,8 @@
-//! Changes servers, systems and items of the running cluster: `flip item`, `flip server`,
-//! `flip system`, `flip move`.
+//! `flip item`, `flip server`, `flip system` and `flip move`: change the config of the running cluster.
+//!
+//! Each command line becomes one or more [`Edit`]s, which are posted to the daemon and applied atomically.
+//! The daemon responds when a majority of the voters has saved them. `flip move` also waits for the item to
+//! arrive.
 
 use std::io::{self, Write};
 use std::process::ExitCode;
@@ -14,6 +17,7 @@ use flip_core::why::ItemExplanation;
 use hyper::Method;
 use serde_json::{Map, Value, json};
 
+use super::{daemon_lost, exit_with};
 use crate::cli::{
     EditArgs, HostPortArg, ItemAddArgs, ItemCommand, ItemRemoveArgs, ItemSetArgs, KeyValueArg, MoveArgs,
     RemoveArgs, ServerAddArgs, ServerCommand, ServerRemoveArgs, SetArgs, SystemAddArgs, SystemCommand,
@@ -33,14 +37,13 @@ const EDIT_TIMEOUT_MARGIN: Duration = Duration::from_secs(10);
 const PLACEMENT_SETTLE_DELAY: Duration = Duration::from_secs(3);
 
 pub fn item(command: ItemCommand) -> Outcome {
-    let (edit, args) = item_edit(command);
+    let (mut edit, args) = item_edit(command);
     let client = ApiClient::from_args(&args.daemon)?;
-    let edit = match edit {
-        Edit::SetItem { system, value, new } if system.is_empty() => {
-            Edit::SetItem { system: only_system(&client)?, value, new }
-        }
-        other => other,
-    };
+    if let Edit::SetItem { system, .. } = &mut edit
+        && system.is_empty()
+    {
+        *system = only_system(&client)?;
+    }
     match with_resolved_item(edit, |text| resolve_item(&client, text)) {
         Ok(edit) => submit_edit(&client, &args, &edit),
         Err(error) => report_refusal(&args, error),
@@ -57,8 +60,8 @@ pub fn system(command: SystemCommand) -> Outcome {
     submit_edit(&ApiClient::from_args(&args.daemon)?, &args, &edit)
 }
 
-/// Returns the edit that a command line asks for. Its item has the name that was typed, and no
-/// system if none was.
+/// Returns the edit for a command line. The item name is not resolved yet, and the system is empty if it
+/// was omitted.
 pub fn item_edit(command: ItemCommand) -> (Edit, EditArgs) {
     match command {
         ItemCommand::Add(ItemAddArgs { system, value, edit }) => {
@@ -164,9 +167,7 @@ fn settings_to_change(settings: Vec<KeyValueArg>) -> Map<String, Value> {
                     config.insert(name.to_owned(), value);
                 }
             }
-            Some(_) | None => {
-                change.insert(key, value);
-            }
+            Some(_) | None => drop(change.insert(key, value)),
         }
     }
     change
@@ -182,7 +183,7 @@ fn already_home_message(why: &ItemExplanation) -> Option<String> {
     let other = why.servers.iter().find(|other| other.eligible && other.server != *home);
     let other = other.map_or("SERVER", |other| &other.server);
     let item = &why.item;
-    Some(format!("{item} is on {home}, its home. To bring it to another server: flip move {item} {other}"))
+    Some(format!("{item} is already on its home server {home}. To move it: flip move {item} {other}"))
 }
 
 /// Returns the id of the server that is an item's home.
@@ -197,14 +198,8 @@ fn only_system(client: &ApiClient) -> Result<String, Failure> {
     let names: Vec<_> = list.systems.into_iter().map(|system| system.name).collect();
     match &names[..] {
         [only] => Ok(only.clone()),
-        [] => Err(anyhow!("there is no system yet: add one with `flip system add ip`").into()),
-        names => {
-            let names = names.join(", ");
-            let error = anyhow!(
-                "name the system before the item, as in `flip item add SYSTEM VALUE`; there are: {names}"
-            );
-            Err(error.into())
-        }
+        [] => Err(anyhow!("no systems are configured: add one with `flip system add ip`").into()),
+        _ => Err(anyhow!("use `flip item add SYSTEM VALUE` to select one of: {}", names.join(", ")).into()),
     }
 }
 
@@ -214,32 +209,20 @@ fn resolve_item(client: &ApiClient, text: &str) -> Result<(String, String), Clie
     Ok((why.system, why.item))
 }
 
-/// Replaces the item that was typed by its system and its name, which `find` returns.
+/// Replaces the item as typed (a name or an address) with the system and name that `find` returns.
 fn with_resolved_item(
-    edit: Edit,
+    mut edit: Edit,
     find: impl Fn(&str) -> Result<(String, String), ClientError>,
 ) -> Result<Edit, ClientError> {
-    let found = |system: String, item: String| {
-        if system.is_empty() {
-            return find(&item);
-        }
-        match find(&format!("{system}/{item}")) {
+    if let Edit::ChangeItem { system, item, .. } | Edit::RemoveItem { system, item } = &mut edit {
+        let typed = if system.is_empty() { item.clone() } else { format!("{system}/{item}") };
+        match find(&typed) {
             // The daemon refuses the edit, and its error suggests the right name.
-            Err(ClientError::Refused(_)) => Ok((system, item)),
-            found => found,
+            Err(ClientError::Refused(_)) if !system.is_empty() => {}
+            found => (*system, *item) = found?,
         }
-    };
-    Ok(match edit {
-        Edit::ChangeItem { system, item, change } => {
-            let (system, item) = found(system, item)?;
-            Edit::ChangeItem { system, item, change }
-        }
-        Edit::RemoveItem { system, item } => {
-            let (system, item) = found(system, item)?;
-            Edit::RemoveItem { system, item }
-        }
-        other => other,
-    })
+    }
+    Ok(edit)
 }
 
 /// Makes one edit and prints the result.
@@ -286,8 +269,7 @@ fn report_refusal(args: &EditArgs, error: ClientError) -> Outcome {
             Ok(ExitCode::from(code))
         }
         ClientError::Refused(error) if error.code == UNACKNOWLEDGED => {
-            writeln!(io::stderr(), "{}; {}", error.message, error.hint)?;
-            Ok(ExitCode::from(EXIT_PENDING))
+            exit_with(EXIT_PENDING, &format!("{}; {}", error.message, error.hint))
         }
         error => Err(error.into()),
     }
@@ -357,8 +339,7 @@ fn wait_for_move(
             }
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => {
-                let why = anyhow!("the daemon exited before {item} was on {to}");
-                return Err(ClientError::NoDaemon(why).into());
+                return Err(daemon_lost(&format!("the daemon exited before {item} moved to {to}")));
             }
         }
         let is_slow = started.elapsed() >= PROGRESS_DELAY;
@@ -370,33 +351,26 @@ fn wait_for_move(
                 return Ok(true);
             }
             Some(MoveProgress::Removed) => {
-                writeln!(io::stderr(), "{item} was removed meanwhile")?;
+                writeln!(io::stderr(), "{item} was removed during the move")?;
                 return Ok(false);
             }
             Some(MoveProgress::PlacedElsewhere(wanted)) if since.elapsed() >= PLACEMENT_SETTLE_DELAY => {
                 let place = if wanted.is_empty() { "no server".to_owned() } else { wanted.join(", ") };
                 writeln!(
                     io::stderr(),
-                    "{to} is the home of {item} now, but cannot take it yet; until then it is placed on \
-                     {place} (see flip why {item})"
+                    "{to} is now the home of {item}, but cannot take it yet; the item is currently placed \
+                     on {place} (see flip why {item})"
                 )?;
                 return Ok(false);
             }
             Some(current) if is_slow && reported.as_ref() != Some(current) => {
-                match current {
-                    MoveProgress::InProgress(holders) if holders.is_empty() => {
-                        writeln!(io::stderr(), "{item} is on no server, and moves to {to}")?;
-                    }
-                    MoveProgress::InProgress(holders) => {
-                        writeln!(io::stderr(), "{item} is on {}, and moves to {to}", holders.join(", "))?;
-                    }
-                    MoveProgress::AwaitingVerdict => {
-                        writeln!(io::stderr(), "{item} waits until it is clear whether a server is down")?;
-                    }
-                    MoveProgress::Arrived | MoveProgress::Removed | MoveProgress::PlacedElsewhere(_) => {
-                        continue;
-                    }
-                }
+                let text = match current {
+                    MoveProgress::InProgress(on) if on.is_empty() => format!("is moving to {to}"),
+                    MoveProgress::InProgress(on) => format!("is moving from {} to {to}", on.join(", ")),
+                    MoveProgress::AwaitingVerdict => "is waiting for a vote on a suspect server".to_owned(),
+                    _ => continue,
+                };
+                writeln!(io::stderr(), "{item} {text}")?;
                 reported = Some(current.clone());
             }
             Some(MoveProgress::InProgress(_) | MoveProgress::AwaitingVerdict) => {

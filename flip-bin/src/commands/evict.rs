@@ -1,15 +1,13 @@
-//! `flip evict`: keeps items away from a server, whatever its state, and reports the effect.
+//! `flip evict`: drains a server, whether it is up or down, and explains what happens to its items.
 //!
-//! No command can declare a server down: only a quorum that gets no answer from it can, and no flag
-//! changes that. The safe thing to do is to give the server no items, now and when it returns.
-
-use std::io::{self, Write};
-use std::process::ExitCode;
+//! Only a quorum can declare a server down; no command can. The safe alternative is to drain the server, so
+//! that it gets no items, now or when it returns.
 
 use anyhow::anyhow;
 use flip_core::status::{MemberState, Status};
 use hyper::Method;
 
+use super::print_line;
 use crate::cli::EvictArgs;
 use crate::client::{ApiClient, EXIT_PENDING, REQUEST_TIMEOUT, percent_encode};
 use crate::shared::api::CommandResponse;
@@ -20,46 +18,41 @@ pub fn run(args: &EvictArgs) -> Outcome {
     // The daemon refuses this if there is no such server.
     let path = format!("/v1/drain/{}", percent_encode(&args.server));
     let CommandResponse { done } = client.send(Method::POST, &path, None, REQUEST_TIMEOUT)?;
-    writeln!(io::stdout(), "{done}")?;
+    print_line(&done)?;
     let status: Status = client.get("/v1/status")?;
     let text = describe_eviction(&status, &args.server)
         .map_err(|why| Failure { code: EXIT_PENDING, error: anyhow!(why) })?;
-    writeln!(io::stdout(), "{text}")?;
-    Ok(ExitCode::SUCCESS)
+    print_line(&text)
 }
 
 /// Describes what happens to the items of a drained server; an error if that is unknown.
 fn describe_eviction(status: &Status, server: &str) -> Result<String, String> {
     let unclean = status.items.iter().filter(|item| item.unclean_on.as_deref() == Some(server));
     let unclean: Vec<_> = unclean.map(|item| item.item.as_str()).collect();
-    let confirm = match &unclean[..] {
-        [] => String::new(),
-        items => format!(
-            "; these may still be there: make sure that they are not, then run flip confirm-released for \
-             each: {}",
-            items.join(", ")
-        ),
+    let confirm = match unclean.join(", ").as_str() {
+        "" => String::new(),
+        items => format!("; unclean: {items}; verify that each is released, then run flip confirm-released"),
     };
     let Some(member) = status.members.iter().find(|member| member.id == server) else {
-        return Err(format!("there is no server {server}"));
+        return Err(format!("server {server} does not exist"));
     };
-    let remove = format!("stop its daemon and take {server} out of the config to remove it permanently");
+    let remove = format!("to remove {server} permanently, stop its daemon and delete it from the config");
     match member.state {
         MemberState::Up => {
-            Ok(format!("{server} is up: its items move to others, and it gets none; then {remove}{confirm}"))
+            Ok(format!("{server} is up: its items are moving to other servers; {remove}{confirm}"))
         }
         MemberState::Down | MemberState::Left => Ok(format!(
-            "the cluster has declared {server} down: others have its items, and it gets none when it \
+            "the cluster has declared {server} down: its items have moved, and it stays drained when it \
              returns; {remove}{confirm}"
         )),
         MemberState::Suspect | MemberState::Unknown if status.has_quorum => Ok(format!(
-            "{server} does not answer: its items move when a quorum agrees that it is down, in a moment; it \
-             gets none when it returns{confirm}"
+            "{server} does not answer: its items will move as soon as a quorum declares it down; it stays \
+             drained when it returns{confirm}"
         )),
         MemberState::Suspect | MemberState::Unknown => Err(format!(
             "{server} does not answer, but {} sees no quorum ({} of {} live voters needed), so {server} may \
-             be cut off and not down. It is drained when it can be reached again. Start other servers, or \
-             remove lost voters; before you move an item by hand, make sure that {server} has no power",
+             only be partitioned. The drain takes effect once it is reachable. Start other servers, or \
+             remove lost voters; power off {server} before moving an item manually",
             status.node, status.live, status.quorum
         )),
     }

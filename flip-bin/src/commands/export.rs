@@ -1,11 +1,11 @@
 //! `flip export`: prints the running config as a file, and previews the effect of a changed file.
 
 use std::io::{self, Write};
-use std::process::ExitCode;
 
 use flip_core::catalog::{FileLayer, LOCAL_KEYS, Listing};
 use flip_core::config::{self, ConfigSource};
 
+use super::print_line;
 use crate::cli::{ExportArgs, StateArgs};
 use crate::client::ApiClient;
 use crate::shared::outcome::Outcome;
@@ -19,25 +19,16 @@ pub fn run(args: &ExportArgs) -> Outcome {
     let local_keys = local_keys.as_object_mut().map(std::mem::take).unwrap_or_default();
     let local_keys = local_keys.into_iter().filter(|(name, _)| LOCAL_KEYS.contains(&name.as_str())).collect();
     if let Err(error) = text {
-        writeln!(
-            io::stderr(),
-            "warning: {}: {error}: add the keys of this server alone, such as `key_file`",
-            args.config.display()
-        )?;
+        let file = args.config.display();
+        writeln!(io::stderr(), "warning: {file}: {error}: add the per-server settings, such as `key_file`")?;
     }
-    // JSON can always be written.
     let text = format!("{:#}", list.to_file(local_keys));
     let secrets = config::secret_paths(&ConfigSource { file: "", text: &text });
     if let Some(first) = secrets.first() {
-        writeln!(
-            io::stderr(),
-            "warning: this config has secrets, such as `{}`: write it to a file that other users cannot read \
-             (umask 077)",
-            first.join(".")
-        )?;
+        let help = "write it to a file that other users cannot read (umask 077)";
+        writeln!(io::stderr(), "warning: this config has secrets, such as `{}`: {help}", first.join("."))?;
     }
-    writeln!(io::stdout(), "{text}")?;
-    Ok(ExitCode::SUCCESS)
+    print_line(&text)
 }
 
 /// Returns what `flip reload` would do with a file, if the daemon of this server runs and this user

@@ -2,7 +2,7 @@
 //! which runs in the same sandbox as in the daemon.
 
 use std::collections::BTreeMap;
-use std::io::Write;
+use std::io::{self, Write};
 use std::process::ExitCode;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -12,7 +12,7 @@ use flip_core::event::Reason;
 use flip_core::id::{CheckRef, ItemRef};
 use flip_core::io::CheckCall;
 use flip_core::status::Status;
-use flip_core::{HookCall, Lifetime, Node, Start};
+use flip_core::{HookAction, HookCall, Lifetime, Node, Start};
 use flip_systems::files::ConfigBundle;
 use flip_systems::lua::host::{HostFuture, ScriptLogLine};
 use flip_systems::lua::{
@@ -21,6 +21,7 @@ use flip_systems::lua::{
 use flip_systems::system::Context;
 use flip_systems::{Checks, OpenError, Systems, clock};
 
+use super::exit_with;
 use crate::cli::{HookArg, HookRunArgs};
 use crate::config::{self, ConfigLoadError};
 use crate::shared::outcome::Outcome;
@@ -39,7 +40,7 @@ pub fn run(args: &HookRunArgs) -> Outcome {
     let config = Arc::new(config);
     let Some(index) = config.systems.iter().position(|system| system.name == args.system) else {
         let known: Vec<_> = config.systems.iter().map(|system| system.name.as_str()).collect();
-        return not_run(&format!("error: no system {}; there are: {}", args.system, known.join(", ")));
+        return not_run(&format!("error: no system {}; available: {}", args.system, known.join(", ")));
     };
     let system = &config.systems[index];
     let Some(item) = system.items.iter().position(|item| item.is_called(&args.item)) else {
@@ -63,7 +64,7 @@ pub fn run(args: &HookRunArgs) -> Outcome {
     };
     let context = Context { reason: Reason::Home, timeout, lifetime: Lifetime::ENDLESS };
     let Some(call) = scripted.call(hook, item, &context) else {
-        return not_run("error: there is no such item");
+        return not_run("error: no such item");
     };
     if !call.script.has(hook) {
         return not_run(&format!("error: {} has no function `{}`", call.script.file, hook.name()));
@@ -74,7 +75,7 @@ pub fn run(args: &HookRunArgs) -> Outcome {
 
 /// Runs `work` on a runtime of its own. Returns none if the user interrupts it, which also kills
 /// the programs that it has started.
-fn unless_interrupted<T>(work: impl Future<Output = T>) -> std::io::Result<Option<T>> {
+fn unless_interrupted<T>(work: impl Future<Output = T>) -> io::Result<Option<T>> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     Ok(runtime.block_on(async {
         tokio::select! {
@@ -98,8 +99,7 @@ fn run_native_hook(
     // Do not touch what a previous or running daemon has set up on this host.
     standalone.systems[at.system].hooks.remove_on_start = false;
     standalone.systems[at.system].hooks.post = None;
-    let action =
-        if hook == ScriptHook::Alive { flip_core::HookAction::Alive } else { flip_core::HookAction::Down };
+    let action = if hook == ScriptHook::Alive { HookAction::Alive } else { HookAction::Down };
     let lifetime = Lifetime::ENDLESS;
     let call = HookCall { id: 0, item: at, action, reason: Reason::Home, timeout, lifetime };
     let run = unless_interrupted(async {
@@ -154,33 +154,24 @@ fn run_checks(args: &HookRunArgs, config: &Arc<Config>, at: ItemRef, engine: Arc
 }
 
 /// Warns that a program that works here may lack privileges in the daemon.
-fn print_privileges_note() -> std::io::Result<()> {
-    let note = "note: programs ran with the privileges of this shell. In the daemon they have those of its systemd unit, which \
-                allows less: see \"The unit\" in docs/install.md";
-    writeln!(std::io::stderr(), "{note}")
+fn print_privileges_note() -> io::Result<()> {
+    let note = "note: programs ran with the privileges of this shell. The daemon's systemd unit is more \
+                restrictive: see \"The unit\" in docs/install.md";
+    writeln!(io::stderr(), "{note}")
 }
 
 fn print_result(what: &str, result: Result<(), String>, took: &str) -> Outcome {
-    match result {
-        Ok(()) => {
-            writeln!(std::io::stdout(), "{what}: ok {took}")?;
-            Ok(ExitCode::SUCCESS)
-        }
-        Err(why) => {
-            writeln!(std::io::stdout(), "{what}: failed {took}\n  {why}")?;
-            Ok(ExitCode::from(1))
-        }
+    match &result {
+        Ok(()) => writeln!(io::stdout(), "{what}: ok {took}")?,
+        Err(why) => writeln!(io::stdout(), "{what}: failed {took}\n  {why}")?,
     }
+    Ok(ExitCode::from(u8::from(result.is_err())))
 }
 
 fn print_report(args: &HookRunArgs, hook: ScriptHook, report: &CallReport) -> Outcome {
-    let took = format!(
-        "in {} ({} of the processor, {} KiB, {} steps)",
-        format_millis(report.wall),
-        format_millis(report.cpu),
-        report.memory / 1024,
-        report.steps
-    );
+    let CallReport { steps, memory, .. } = report;
+    let (wall, cpu) = (format_millis(report.wall), format_millis(report.cpu));
+    let took = format!("in {wall} ({cpu} CPU, {} KiB, {steps} steps)", memory / 1024);
     let what = format!("{} {} {}", args.system, hook.name(), args.item);
     let result = match &report.result {
         Ok(ScriptOutcome::Yes | ScriptOutcome::Absent) => Ok(()),
@@ -194,8 +185,7 @@ fn format_millis(duration: Duration) -> String {
 }
 
 fn not_run(why: &str) -> Outcome {
-    writeln!(std::io::stderr(), "{why}")?;
-    Ok(ExitCode::from(EXIT_NOT_RUN))
+    exit_with(EXIT_NOT_RUN, why)
 }
 
 /// Prints the log of the script to standard output.
@@ -205,7 +195,7 @@ impl Log for StdoutLog {
     fn line(&self, line: &ScriptLogLine<'_>) {
         let level = format!("{:?}", line.level).to_lowercase();
         // A closed standard output is no reason to fail.
-        let _ = writeln!(std::io::stdout(), "{level:5} {}", line.text);
+        let _ = writeln!(io::stdout(), "{level:5} {}", line.text);
     }
 }
 
@@ -227,7 +217,7 @@ impl Host for StandaloneHost {
 
     fn set_fact(&self, key: String, value: Option<String>) -> HostFuture<()> {
         let shown = value.as_deref().unwrap_or("nil");
-        let _ = writeln!(std::io::stdout(), "fact  {key} = {shown}");
+        let _ = writeln!(io::stdout(), "fact  {key} = {shown}");
         let mut facts = self.facts.lock().unwrap_or_else(PoisonError::into_inner);
         match value {
             Some(value) => facts.insert(key, value),
@@ -237,7 +227,7 @@ impl Host for StandaloneHost {
     }
 
     fn set_active(&self, active: bool, reason: String) -> HostFuture<()> {
-        let _ = writeln!(std::io::stdout(), "active {active}: {reason}");
+        let _ = writeln!(io::stdout(), "active {active}: {reason}");
         Box::pin(std::future::ready(Ok(())))
     }
 }

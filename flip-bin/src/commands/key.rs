@@ -11,6 +11,7 @@ use hyper::Method;
 use serde_json::json;
 use zeroize::Zeroizing;
 
+use super::{print, print_line};
 use crate::cli::{KeyAddArgs, KeyCommand, KeyIdArgs, KeyListArgs, KeySource, KeygenArgs};
 use crate::client::{ApiClient, REQUEST_TIMEOUT};
 use crate::commands::operate::send_command;
@@ -37,10 +38,7 @@ pub fn run(command: KeyCommand) -> Outcome {
 /// `flip keygen`.
 pub fn generate(args: &KeygenArgs) -> Outcome {
     let digits = Zeroizing::new(String::from(random()?));
-    let Some(file) = &args.out else {
-        writeln!(io::stdout(), "{}", *digits)?;
-        return Ok(ExitCode::SUCCESS);
-    };
+    let Some(file) = &args.out else { return print_line(&digits) };
     let name = file.display();
     if let Some(folder) = file.parent().filter(|folder| !folder.as_os_str().is_empty()) {
         std::fs::create_dir_all(folder).with_context(|| format!("cannot create {}", folder.display()))?;
@@ -48,13 +46,12 @@ pub fn generate(args: &KeygenArgs) -> Outcome {
     let output = OpenOptions::new().write(true).create_new(true).mode(0o600).open(file);
     let mut output = output.map_err(|error| match error.kind() {
         io::ErrorKind::AlreadyExists => {
-            anyhow!("{name} exists already and may be in use: choose another name, or remove it first")
+            anyhow!("{name} already exists and may be in use: choose another name, or remove it first")
         }
         _ => anyhow!(error).context(format!("cannot write {name}")),
     })?;
-    writeln!(output, "{}", *digits)
-        .and_then(|()| output.sync_all())
-        .with_context(|| format!("cannot write {name}"))?;
+    let written = writeln!(output, "{}", *digits).and_then(|()| output.sync_all());
+    written.with_context(|| format!("cannot write {name}"))?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -75,19 +72,15 @@ fn add(args: KeyAddArgs) -> Outcome {
     writeln!(io::stderr(), "{done}")?;
     // The operator has to put the key into the config, or a server that starts without its state
     // dir can never join again. It is printed alone, so that the output is a key file.
-    writeln!(io::stdout(), "{}", String::from(key))?;
-    Ok(ExitCode::SUCCESS)
+    print_line(&String::from(key))
 }
 
 fn list(args: &KeyListArgs) -> Outcome {
     let status: Status = ApiClient::from_args(&args.daemon)?.get("/v1/status")?;
-    let mut out = io::stdout().lock();
     if args.json {
-        writeln!(out, "{}", serde_json::to_string(&status.keys)?)?;
-    } else {
-        write!(out, "{}", table(&status.keys, status.members.len()))?;
+        return print_line(&serde_json::to_string(&status.keys)?);
     }
-    Ok(ExitCode::SUCCESS)
+    print(&table(&status.keys, status.members.len()))
 }
 
 fn table(keys: &[KeyStatus], servers: usize) -> String {

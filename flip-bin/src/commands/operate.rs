@@ -6,14 +6,14 @@ use std::process::ExitCode;
 use std::sync::mpsc::RecvTimeoutError;
 use std::time::{Duration, Instant};
 
-use anyhow::anyhow;
 use flip_core::plan::{Plan, WhatIf};
 use flip_core::status::Status;
 use hyper::Method;
 use serde_json::{Value, json};
 
+use super::{daemon_lost, exit_with, print_line};
 use crate::cli::{AnnounceArgs, DrainArgs, ItemArgs, ReloadArgs, ServerArgs};
-use crate::client::{ApiClient, ClientError, REQUEST_TIMEOUT, parse_response, percent_encode};
+use crate::client::{ApiClient, ClientError, EXIT_REFUSED, REQUEST_TIMEOUT, parse_response, percent_encode};
 use crate::commands::pending::WaitProgress;
 use crate::commands::status::describe_draining;
 use crate::shared::api::CommandResponse;
@@ -37,40 +37,29 @@ pub fn drain(args: DrainArgs) -> Outcome {
     if args.no_wait {
         return send_command(&client, Method::POST, &drain, None);
     }
-    // Nothing moves for a server that may not stop anyway.
+    // Check first, so that nothing moves if the server could not be stopped afterwards.
     if let Some(why) = stop_blocker(&client, &server)? {
-        writeln!(io::stderr(), "{why}")?;
-        return Ok(ExitCode::FAILURE);
+        return exit_with(EXIT_REFUSED, &why);
     }
     send_command(&client, Method::POST, &drain, None)?;
     // The status stream consumes the first client.
     let query_client = ApiClient::from_args(&args.server.daemon)?;
     let why = match wait_empty(client, &query_client, &server)? {
         DrainOutcome::Empty => {
-            let limit = args.wait.map(|length| length.0);
-            wait_connections_drained(
-                ApiClient::from_args(&args.server.daemon)?,
-                &query_client,
-                &server,
-                limit,
-            )?;
+            let watch_client = ApiClient::from_args(&args.server.daemon)?;
+            wait_connections_drained(watch_client, &query_client, &server, args.wait.map(|limit| limit.0))?;
             return Ok(ExitCode::SUCCESS);
         }
         // The operator has to check that server first; another server can take the items then.
         DrainOutcome::Unclean(why) => why,
         DrainOutcome::Blocked(why) if was_drained => why,
         DrainOutcome::Blocked(why) => {
-            let _: CommandResponse = query_client.send(
-                Method::POST,
-                &format!("/v1/undrain/{}", percent_encode(&server)),
-                None,
-                REQUEST_TIMEOUT,
-            )?;
-            format!("{why}. So {server} is no longer drained, and gets items again")
+            let path = format!("/v1/undrain/{}", percent_encode(&server));
+            let _: CommandResponse = query_client.send(Method::POST, &path, None, REQUEST_TIMEOUT)?;
+            format!("{why}. The drain was cancelled: {server} is no longer drained")
         }
     };
-    writeln!(io::stderr(), "{why}")?;
-    Ok(ExitCode::FAILURE)
+    exit_with(EXIT_REFUSED, &why)
 }
 
 /// Returns why a server should not stop now; none if no item would be missing then.
@@ -113,10 +102,7 @@ fn wait_connections_drained(
             }
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => {
-                return Err(ClientError::NoDaemon(anyhow!(
-                    "the daemon exited while connections were still draining"
-                ))
-                .into());
+                return Err(daemon_lost("the daemon exited while connections were still draining"));
             }
         }
         if has_status && (remaining.is_none() || limit.is_none()) {
@@ -140,7 +126,7 @@ fn wait_connections_drained(
 enum DrainOutcome {
     Empty,
     Blocked(String),
-    /// Some items may still be there, although they should not.
+    /// Down hooks did not finish, so some items may still be active on the server.
     Unclean(String),
 }
 
@@ -156,15 +142,14 @@ fn wait_empty(client: ApiClient, query_client: &ApiClient, server: &str) -> Resu
             Ok(event) => remaining = Some(RemainingItems::of(&parse_response(&event.data)?, server)),
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => {
-                let why = anyhow!("the daemon exited before {server} was empty");
-                return Err(ClientError::NoDaemon(why).into());
+                return Err(daemon_lost(&format!("the daemon exited before {server} was drained")));
             }
         }
         match &remaining {
             Some(RemainingItems { moving, unclean, .. }) if moving.is_empty() && !unclean.is_empty() => {
                 return Ok(DrainOutcome::Unclean(format!(
-                    "{server} may still have these items, because their down hooks did not finish: {}. Make sure \
-                     that it does not, then run `flip confirm-released` for each",
+                    "{server} may still have these items, because their down hooks did not finish: {}. \
+                     Verify that they are released, then run `flip confirm-released` for each",
                     unclean.join(", ")
                 )));
             }
@@ -184,7 +169,7 @@ fn wait_empty(client: ApiClient, query_client: &ApiClient, server: &str) -> Resu
             Some(RemainingItems { moving, .. }) => {
                 if started.elapsed() >= PROGRESS_DELAY && reported_count != Some(moving.len()) {
                     reported_count = Some(moving.len());
-                    writeln!(io::stderr(), "items that still have to move off {server}: {}", moving.len())?;
+                    writeln!(io::stderr(), "items remaining on {server}: {}", moving.len())?;
                 }
                 pending.report(query_client, moving)?;
             }
@@ -195,7 +180,10 @@ fn wait_empty(client: ApiClient, query_client: &ApiClient, server: &str) -> Resu
 
 pub fn undrain(args: ServerArgs) -> Outcome {
     let client = ApiClient::from_args(&args.daemon)?;
-    let server = server_or_local(&client, args.server)?;
+    let server = match args.server {
+        Some(server) => server,
+        None => client.get::<Status>("/v1/status")?.node,
+    };
     send_command(&client, Method::POST, &format!("/v1/undrain/{}", percent_encode(&server)), None)
 }
 
@@ -217,8 +205,7 @@ pub fn reload(args: &ReloadArgs) -> Outcome {
     let method = if args.dry_run { Method::GET } else { Method::POST };
     let CommandResponse { done } =
         ApiClient::from_args(&args.daemon)?.send(method, &path, None, RELOAD_TIMEOUT)?;
-    writeln!(io::stdout(), "{done}")?;
-    Ok(ExitCode::SUCCESS)
+    print_line(&done)
 }
 
 pub fn announce(args: AnnounceArgs) -> Outcome {
@@ -229,17 +216,8 @@ pub fn announce(args: AnnounceArgs) -> Outcome {
     send_command(&ApiClient::from_args(&args.daemon)?, Method::POST, &path, None)
 }
 
-/// Returns the named server, or the one whose daemon answers.
-fn server_or_local(client: &ApiClient, given: Option<String>) -> Result<String, ClientError> {
-    match given {
-        Some(server) => Ok(server),
-        None => client.get::<Status>("/v1/status").map(|status| status.node),
-    }
-}
-
 /// Sends a command to the daemon and prints the result.
 pub fn send_command(client: &ApiClient, method: Method, path: &str, body: Option<&Value>) -> Outcome {
     let CommandResponse { done } = client.send(method, path, body, REQUEST_TIMEOUT)?;
-    writeln!(io::stdout(), "{done}")?;
-    Ok(ExitCode::SUCCESS)
+    print_line(&done)
 }

@@ -5,9 +5,10 @@ use std::io::{self, Write};
 use std::mem::{Discriminant, discriminant};
 use std::time::{Duration, Instant};
 
-use flip_core::why::{ItemExplanation, WaitReason};
+use flip_core::why::WaitReason;
 
-use crate::client::{ApiClient, ClientError, percent_encode};
+use crate::client::{ApiClient, ClientError};
+use crate::commands::inspect::explain_item;
 use crate::shared::explain;
 use crate::shared::outcome::Failure;
 
@@ -38,7 +39,7 @@ impl WaitProgress {
         }
         self.next_poll_at = Instant::now() + POLL_INTERVAL;
         for item in items.iter().take(MAX_EXPLAINED_ITEMS) {
-            let why: ItemExplanation = match client.get(&format!("/v1/why/{}", percent_encode(item))) {
+            let why = match explain_item(client, item) {
                 Ok(why) => why,
                 // It has just been removed.
                 Err(ClientError::Refused(_)) => continue,

@@ -1,4 +1,7 @@
 //! `flip release`: removes the addresses that a dead daemon left on this host.
+//!
+//! systemd runs it from `ExecStopPost=` with `--unless-restarted`, which keeps the addresses if the daemon
+//! is about to be restarted. It needs no daemon: flip's addresses carry a mark in the kernel.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -14,6 +17,7 @@ use flip_systems::files::ConfigBundle;
 use flip_systems::ip;
 use rustix::fs::{FlockOperation, flock};
 
+use super::print_line;
 use crate::cli::{ConfigArgs, ReleaseArgs};
 use crate::config::{self, ConfigLoadError};
 use crate::paths;
@@ -30,6 +34,7 @@ const STARTUP_CRASH_WINDOW: Duration = Duration::from_secs(10);
 
 pub fn run(args: &ReleaseArgs) -> Outcome {
     let state_dir = paths::state_dir(&args.state)?;
+    // With a usable config, only that server's addresses and state dir are affected; otherwise all are.
     let mut siblings = None;
     let mut dirs = None;
     if let Some(file) = &args.config {
@@ -37,8 +42,7 @@ pub fn run(args: &ReleaseArgs) -> Outcome {
             Ok(bundle) => {
                 let dir = paths::server_dir(&state_dir, &bundle.config.my().id);
                 if args.unless_restarted && keeps_addresses_on_exit(&bundle, &dir) {
-                    writeln!(io::stdout(), "the addresses stay, as `on_exit` says")?;
-                    return Ok(ExitCode::SUCCESS);
+                    return print_line("keeping the addresses, as configured by `on_exit`");
                 }
                 siblings = Some(bundle.config.siblings());
                 dirs = Some(vec![dir]);
@@ -49,8 +53,7 @@ pub fn run(args: &ReleaseArgs) -> Outcome {
             Err(ConfigLoadError(_)) => {
                 let file = file.display();
                 let text = format!(
-                    "warning: cannot use {file} (see `flip check`): removing the addresses of every flip \
-                     daemon"
+                    "warning: cannot use {file} (see `flip check`): removing the addresses of all flip daemons"
                 );
                 journal::log(SyslogPriority::Warning, &text);
             }
@@ -58,8 +61,7 @@ pub fn run(args: &ReleaseArgs) -> Outcome {
     }
     let dirs = dirs.unwrap_or_else(|| all_server_dirs(&state_dir));
     if args.unless_restarted && has_crashed() && dirs.iter().any(|dir| survived_startup(dir)) {
-        writeln!(io::stdout(), "systemd starts the daemon again, so its addresses stay")?;
-        return Ok(ExitCode::SUCCESS);
+        return print_line("keeping the addresses: systemd will restart the daemon");
     }
     // These locks keep daemons from starting until this command exits.
     let mut locks = Vec::new();
@@ -67,8 +69,10 @@ pub fn run(args: &ReleaseArgs) -> Outcome {
         for dir in &dirs {
             locks.extend(lock(dir)?);
         }
-        if let Some(socket) = args.state.socket.as_deref().filter(|socket| is_listening(socket)) {
-            return Err(daemon_running_error(&format!("a daemon answers at {}", socket.display())));
+        if let Some(socket) = args.state.socket.as_deref()
+            && UnixStream::connect(socket).is_ok()
+        {
+            return Err(daemon_running_error(&format!("a daemon is listening on {}", socket.display())));
         }
     }
     // After a graceful stop, open connections may keep draining here until the next start.
@@ -86,7 +90,7 @@ pub fn run(args: &ReleaseArgs) -> Outcome {
         }
     }
     if found.is_empty() {
-        writeln!(out, "this host has no addresses of flip")?;
+        writeln!(out, "no flip addresses found on this host")?;
     }
     drop(locks);
     Ok(ExitCode::from(if failures > 0 { EXIT_INCOMPLETE } else { 0 }))
@@ -155,16 +159,9 @@ fn lock(dir: &Path) -> Result<Option<File>, Failure> {
         Ok(()) => Ok(Some(file)),
         Err(rustix::io::Errno::WOULDBLOCK) => {
             let pid = std::fs::read_to_string(&path).unwrap_or_default();
-            Err(daemon_running_error(&format!(
-                "a daemon (process {}) runs with the state dir {}",
-                pid.trim(),
-                dir.display()
-            )))
+            let (pid, dir) = (pid.trim(), dir.display());
+            Err(daemon_running_error(&format!("a daemon (process {pid}) is using the state dir {dir}")))
         }
         Err(error) => Err(anyhow!(error).context(format!("cannot lock {}", path.display())).into()),
     }
-}
-
-fn is_listening(socket: &Path) -> bool {
-    UnixStream::connect(socket).is_ok()
 }

@@ -1,10 +1,15 @@
-//! `flip trial end` and `flip trial begin`: hand the addresses over between another tool and flip
-//! without an outage.
+//! `flip trial end` and `flip trial begin`: hand the addresses over between another tool, such as
+//! keepalived, and flip without an outage.
+//!
+//! In a trial (`"trial": true`), the other tool holds the addresses and flip only observes. Both commands
+//! pass through `"trial": "both"`, in which flip keeps an unannounced copy of each address beside that of
+//! the other tool, while the operator stops or starts that tool.
 
 use std::env;
 use std::io::{self, IsTerminal, Write};
 use std::process::ExitCode;
-use std::time::Duration;
+use std::sync::mpsc::RecvTimeoutError;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow};
 use flip_core::status::{ItemStatus, Status};
@@ -42,7 +47,7 @@ fn end(args: &TrialArgs) -> Outcome {
         let edits = [in_trial.edits(&json!("both")), in_trial.stays()].concat();
         send_edits_quietly(&client, &edits, EDIT_TIMEOUT)?;
     } else if TrialSwitchover::new(&status, |item| item.both && is_selected(args, item)).is_empty() {
-        return Err(anyhow!("there is no trial: flip has the addresses itself").into());
+        return Err(anyhow!("no trial is in progress: flip already holds the addresses").into());
     }
     let both = |item: &ItemStatus| item.both && is_selected(args, item);
     let has_copies = |status: &Status| {
@@ -53,18 +58,17 @@ fn end(args: &TrialArgs) -> Outcome {
     let switchover = TrialSwitchover::new(&status, both);
     let tool = installed_tool();
     if !switchover.others().is_empty() {
-        let without = switchover.without_copy();
-        if !without.is_empty() {
-            let names = without.join(", ");
+        let names = switchover.without_copy().join(", ");
+        if !names.is_empty() {
             print_line(&format!(
-                "flip has no copy of {names}: clients miss them for 0.1 s when the other tool stops"
+                "flip has no copy of {names}: expect a 0.1 s outage when the other tool stops"
             ));
         }
         let stop =
             tool.map_or_else(String::new, |tool| format!("\n\n  sudo systemctl disable --now {tool}\n"));
         print_line(&format!(
-            "flip now has a silent copy of each address. Stop {} on {}, best at the same moment:{stop}\n\
-             Waiting for that. You can interrupt this, and run `flip trial end` again later",
+            "flip now has an unannounced copy of each address. Stop {} on {}, ideally all at once:{stop}\n\
+             Waiting. You can interrupt this command and run `flip trial end` again later",
             tool.unwrap_or("the other tool"),
             candidate_servers(&status),
         ));
@@ -89,7 +93,7 @@ fn begin(args: &TrialArgs) -> Outcome {
     let status: Status = client.get("/v1/status")?;
     let held = TrialSwitchover::new(&status, |item| !item.trial && is_selected(args, item));
     if held.is_empty() {
-        return Err(anyhow!("flip has no addresses to give away: see `flip status`").into());
+        return Err(anyhow!("flip holds no addresses to hand over: see `flip status`").into());
     }
     // The other tool may have everything already.
     let missing = if held.against_other().is_empty() { Vec::new() } else { held.against_flip() };
@@ -110,8 +114,8 @@ fn begin(args: &TrialArgs) -> Outcome {
         let first = !std::mem::replace(&mut prompted, true);
         first.then(|| {
             format!(
-                "Start {name} on {}, if it does not run:{start}\nWaiting until it has each address. You can \
-                 interrupt this, and run `flip trial begin` again later, or `flip trial end`",
+                "Start {name} on {}, unless it is running:{start}\nWaiting until it has each address. You \
+                 can interrupt this command and run `flip trial begin` again later, or `flip trial end`",
                 candidate_servers(status)
             )
         })
@@ -121,11 +125,11 @@ fn begin(args: &TrialArgs) -> Outcome {
     let status = wait_until_stable(&args.daemon, other_tool_has_all, prompt)?;
     if TrialSwitchover::new(&status, has_ipv4).is_empty() && io::stdin().is_terminal() {
         print_line(&format!(
-            "Start {name} on {}:{start}\nNothing shows when it has an IPv6 address. Press Enter when it runs \
-             everywhere",
+            "Start {name} on {}:{start}\nflip cannot detect its IPv6 addresses. Press Enter once it is \
+             running on all servers",
             candidate_servers(&status),
         ));
-        io::stdin().read_line(&mut String::new()).context("cannot read the answer")?;
+        io::stdin().read_line(&mut String::new()).context("cannot read from standard input")?;
     }
     send_edits_quietly(&client, &held.edits(&json!(true)), EDIT_TIMEOUT)?;
     let is_given = |status: &Status| {
@@ -136,9 +140,7 @@ fn begin(args: &TrialArgs) -> Outcome {
     if !is_given(&status) {
         let missing = TrialSwitchover::new(&status, ours).against_other().join("; ");
         send_edits_quietly(&client, &held.edits(&Value::Null), EDIT_TIMEOUT)?;
-        return Err(
-            anyhow!("{missing}: flip has taken back the addresses. Start the other tool first").into()
-        );
+        return Err(anyhow!("{missing}: flip has taken back the addresses; start the other tool").into());
     }
     print_line("the trial has begun: the other tool has all addresses, and flip only watches");
     Ok(ExitCode::SUCCESS)
@@ -150,10 +152,8 @@ fn is_selected(args: &TrialArgs, item: &ItemStatus) -> bool {
 
 /// Fails if there are objections to the change.
 fn ensure_no_objections(objections: Vec<String>) -> anyhow::Result<()> {
-    match objections.is_empty() {
-        true => Ok(()),
-        false => Err(anyhow!("nothing has changed, because {}", objections.join("; "))),
-    }
+    anyhow::ensure!(objections.is_empty(), "nothing has changed, because {}", objections.join("; "));
+    Ok(())
 }
 
 /// Like [`wait_for_status`] without a limit, but `is_done` has to stay true for [`STABILITY_WINDOW`].
@@ -179,15 +179,15 @@ fn wait_for_status(
     is_done: impl Fn(&Status) -> bool,
     mut progress: impl FnMut(&Status) -> Option<String>,
 ) -> Result<Status, Failure> {
-    let deadline = timeout.map(|timeout| std::time::Instant::now() + timeout);
+    let deadline = timeout.map(|timeout| Instant::now() + timeout);
     let inbox = ApiClient::from_args(daemon)?.watch_status()?;
     let (mut last, mut printed) = (None, None);
     loop {
-        let left = deadline.map(|deadline| deadline.saturating_duration_since(std::time::Instant::now()));
+        let left = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
         let event = match left {
             Some(left) => match inbox.recv_timeout(left) {
-                Err(std::sync::mpsc::RecvTimeoutError::Timeout) => {
-                    return Ok(last.context("no status in time")?);
+                Err(RecvTimeoutError::Timeout) => {
+                    return Ok(last.context("timed out waiting for the status")?);
                 }
                 event => event.ok(),
             },

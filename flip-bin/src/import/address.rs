@@ -1,4 +1,4 @@
-//! Addresses and times as the older tools write them.
+//! Parses addresses and durations in the notations of the tools that flip imports from.
 
 use std::net::IpAddr;
 

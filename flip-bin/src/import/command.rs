@@ -22,9 +22,8 @@ pub fn run(args: &ImportArgs) -> Outcome {
         None => io::stdout().write_all(text.as_bytes())?,
         Some(path) => write(path, &text).map_err(|error| Failure { code: 2, error })?,
     }
-    for warning in
-        programs.iter().flat_map(|(program, is_check)| lint::replaced_tool_warnings(program, *is_check))
-    {
+    let warnings = programs.iter().flat_map(|(run, is_check)| lint::replaced_tool_warnings(run, *is_check));
+    for warning in warnings {
         notes.push_unique(format!("{}; {}", warning.message, warning.help));
     }
     let mut errors = io::stderr().lock();

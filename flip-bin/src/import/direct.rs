@@ -9,8 +9,7 @@ use std::path::Path;
 use anyhow::Context;
 use flip_core::config::{self, AUTO, is_routable};
 use flip_core::host::Nic;
-use flip_systems::files;
-use flip_systems::files::host_name;
+use flip_systems::files::{self, host_name};
 use ipnet::IpNet;
 
 use super::js_literal::{self, JsNode};
@@ -38,16 +37,11 @@ impl YaimServer {
     /// # Errors
     /// When it cannot be used: one line for the operator.
     pub fn read(path: &Path, id: Option<&str>) -> anyhow::Result<Option<Self>> {
-        match SourceFile::read(path) {
-            Ok(source)
-                if !is_flip_config(&source.text)
-                    && source::detect_tool(&source) == Some(ImportSource::Yaim) =>
-            {
-                Self::from_source(source, id).map(Some)
-            }
-            // The parser of flip's own config reports the error.
-            _ => Ok(None),
-        }
+        // If the file is unreadable, the parser of flip's own config reports the error.
+        let Ok(source) = SourceFile::read(path) else { return Ok(None) };
+        let is_yaim =
+            !is_flip_config(&source.text) && source::detect_tool(&source) == Some(ImportSource::Yaim);
+        if is_yaim { Self::from_source(source, id).map(Some) } else { Ok(None) }
     }
 
     fn from_source(source: SourceFile, id: Option<&str>) -> anyhow::Result<Self> {
@@ -55,19 +49,14 @@ impl YaimServer {
         let own = yaim::YaimHostSettings::read(&source)?;
         let id = source::sanitize_id(id.or(own.name.as_deref()).unwrap_or(&host_name()));
         let interface = own.interface.unwrap_or_else(|| "auto".to_owned());
+        let file = source.path.display();
         let ip = own_address(own.etcd_endpoints, &interface).with_context(|| {
-            let file = source.path.display();
-            format!(
-                "{file}: cannot tell at which address the other servers reach this one: name its `interface`, or \
-                 members of etcd on other hosts"
-            )
-        })?;
+format!("{file}: cannot determine this server's address: set `interface`, or list a remote etcd member")
+})?;
         let names_itself = |host: &str| host == id || host.parse() == Ok(ip);
         if let Some(host) = own.check_host.filter(|host| names_itself(host)) {
             anyhow::bail!(
-                "{}: the check asks {host}, which is this server. All servers run the check of the first one, so write \
-                 127.0.0.1 instead",
-                source.path.display()
+                "{file}: the check targets {host}, this server; all servers share the check, so use 127.0.0.1"
             );
         }
         // yaim asked etcd who may hold an address. Without a quorum, flip leaves it where it is.
@@ -152,7 +141,7 @@ fn resolve_servers(
     }
     if let Some(first) = missing.first() {
         anyhow::bail!(
-            "{} names the servers {}, and this host knows no address of them: add a line such as \"10.0.0.1 {first}\" \
+            "{}: cannot resolve the servers {}: add a line such as \"10.0.0.1 {first}\" \
              to /etc/hosts for each server, on every server",
             source.path.display(),
             missing.join(", "),

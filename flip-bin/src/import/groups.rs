@@ -1,4 +1,5 @@
-//! Items of tools that list groups of addresses: vippy and wackamole.
+//! Builds items for vippy and wackamole. Both list groups of addresses that move together; each group
+//! becomes one item of the system `ip`.
 
 use std::cmp::Reverse;
 
@@ -27,7 +28,7 @@ pub struct AddressGroup {
     pub addresses: Vec<GroupAddress>,
 }
 
-/// Returns the name that comes up most; of several, the first one.
+/// Returns the most frequent name; on a tie, the first.
 pub fn most_frequent<'n>(names: impl Iterator<Item = &'n str>) -> Option<&'n str> {
     let mut counts: Vec<(&str, usize)> = Vec::new();
     for name in names {
@@ -36,7 +37,7 @@ pub fn most_frequent<'n>(names: impl Iterator<Item = &'n str>) -> Option<&'n str
             None => counts.push((name, 1)),
         }
     }
-    // Of equal ones, this returns the first.
+    // Unlike `max_by_key`, this returns the first on a tie.
     counts.into_iter().min_by_key(|(_, count)| Reverse(*count)).map(|(name, _)| name)
 }
 
@@ -54,8 +55,8 @@ pub fn build_system(groups: Vec<AddressGroup>, report: &mut ImportMessages) -> I
             let interface = interface.filter(|interface| *interface != default_interface);
             let bare = ip.split('/').next().unwrap_or_default().to_owned();
             if seen.contains(&(bare.clone(), interface.clone())) {
-                report.note(format!("{location}: {ip} is listed twice; only the first one counts"));
-                comments.push_unique(format!("{ip} is in an item above, and can be in one only."));
+                report.note(format!("{location}: {ip} is listed twice; ignoring the duplicate"));
+                comments.push_unique(format!("{ip} is omitted: it already belongs to an item above."));
                 continue;
             }
             seen.push((bare, interface.clone()));
@@ -63,28 +64,15 @@ pub fn build_system(groups: Vec<AddressGroup>, report: &mut ImportMessages) -> I
             keys.extend(interface.map(|interface| ("interface".to_owned(), json!(interface))));
             values.push(keys);
         }
-        if values.len() > MAX_GROUP_ADDRESSES {
-            report.note(format!(
-                "a group has {} addresses; an item has at most {MAX_GROUP_ADDRESSES}, so it is several items",
-                values.len()
-            ));
-            comments.push_unique(format!(
-                "An item has at most {MAX_GROUP_ADDRESSES} addresses. These may be on different servers."
-            ));
-        }
+        report_split("a group", values.len(), &mut comments, report);
         if values.is_empty() && !comments.is_empty() {
             system.items.push(ImportedItem { comments: std::mem::take(&mut comments), value: Value::Null });
         }
         for part in values.chunks(MAX_GROUP_ADDRESSES) {
+            // An address without other keys is written as a plain string.
             let short =
                 |keys: &Map<String, Value>| if keys.len() == 1 { keys["ip"].clone() } else { json!(keys) };
-            if let ([only], []) = (part, &prefer[..])
-                && only.len() == 1
-            {
-                let value = only["ip"].clone();
-                system.items.push(ImportedItem { comments: std::mem::take(&mut comments), value });
-                continue;
-            }
+
             let mut keys = match part {
                 [only] => only.clone(),
                 several => Map::from_iter([("ip".to_owned(), several.iter().map(short).collect())]),
@@ -94,8 +82,23 @@ pub fn build_system(groups: Vec<AddressGroup>, report: &mut ImportMessages) -> I
                 [one] => drop(keys.insert("prefer".into(), json!(one))),
                 several => drop(keys.insert("prefer".into(), json!(several))),
             }
-            system.items.push(ImportedItem { comments: std::mem::take(&mut comments), value: keys.into() });
+            let value = if part.len() == 1 { short(&keys) } else { keys.into() };
+            system.items.push(ImportedItem { comments: std::mem::take(&mut comments), value });
         }
     }
     system
+}
+
+/// Reports that `name` is split into several items, if it has too many addresses for one.
+pub(super) fn report_split(
+    name: &str,
+    count: usize,
+    comments: &mut Vec<String>,
+    report: &mut ImportMessages,
+) {
+    if count > MAX_GROUP_ADDRESSES {
+        let limit = format!("item has at most {MAX_GROUP_ADDRESSES} addresses");
+        report.note(format!("{name} has {count} addresses and is split into several items: an {limit}"));
+        comments.push_unique(format!("An {limit}. These items may be placed on different servers."));
+    }
 }

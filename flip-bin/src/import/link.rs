@@ -20,9 +20,9 @@ pub fn read(files: &[SourceFile], report: &mut ImportMessages) -> anyhow::Result
         let server = sanitize_id(get("HOSTNAME").unwrap_or(&file.guess_server_id()));
         let port = get("PORT").unwrap_or("1313");
         let list = format!("link-client --host {server}:{port} list");
-        report.note(format!("the addresses of {server} are in etcd, not in the file. `{list}` shows them: write them into `data`"));
+        report.note(format!("the addresses of {server} are in etcd, not in the file. List them with `{list}` and add them to `data`"));
         system.comments.extend([
-            format!("LINK keeps the addresses of {server} in etcd. This lists them:"),
+            format!("LINK keeps the addresses of {server} in etcd. To list them:"),
             format!("\t{list}"),
         ]);
         interfaces.push(get("INTERFACE").unwrap_or("auto"));
@@ -34,7 +34,7 @@ pub fn read(files: &[SourceFile], report: &mut ImportMessages) -> anyhow::Result
         cluster.servers.push(ImportedServer { id: server, interface, ..ImportedServer::default() });
     }
     system.comments.extend([
-        "Write each address into `data` once, or add it when flip runs:".to_owned(),
+        "Add each address to `data` once, or add it at run time:".to_owned(),
         "\tflip item add ip 10.0.0.9/32".to_owned(),
     ]);
     system.settings.push(failback_never(ImportSource::Link));
@@ -81,13 +81,11 @@ fn convert_settings(settings: &[(&str, &str)], cluster: &mut ImportedCluster, sy
                 }
                 continue;
             }
-            "KEEPALIVE_INTERVAL" | "KEEPALIVE_RETRY" => {
-                "how soon a dead server is replaced is set by `profile`"
-            }
-            "USER" | "PASSWORD" | "PORT" => "flip has `admin` for clients on other hosts, see docs/api.md",
-            key if key.starts_with("ETCD_") => "flip needs no database",
-            key if key.starts_with("WEBHOOK_") => "`notify` starts a program, which can call a web address",
-            _ => "not known to `flip import`; see whether you need it",
+            "KEEPALIVE_INTERVAL" | "KEEPALIVE_RETRY" => super::USE_PROFILE,
+            "USER" | "PASSWORD" | "PORT" => "use `admin` for remote clients; see docs/api.md",
+            key if key.starts_with("ETCD_") => "flip does not require etcd",
+            key if key.starts_with("WEBHOOK_") => "use a `notify` program to call a webhook",
+            _ => super::UNKNOWN_SETTING,
         };
         ignored.push(((*key).to_owned(), reason));
     }
@@ -95,7 +93,7 @@ fn convert_settings(settings: &[(&str, &str)], cluster: &mut ImportedCluster, sy
         system.config.push(ConfigSetting::new("announce", announce));
     }
     system.comments.extend([
-        "An address that LINK checked gets such a key, with its own port:".to_owned(),
+        "For each address with a LINK health check, add this key and adjust the port:".to_owned(),
         format!("\t\"checks\": [{check}]"),
     ]);
     comment_ignored_settings(&mut cluster.server_comments, &ignored);

@@ -32,6 +32,10 @@ pub use source::SourceFile;
 
 use crate::cli::ImportSource;
 
+// Reasons for ignoring a setting that several readers share.
+const UNKNOWN_SETTING: &str = "not known to `flip import`; check whether you need this setting";
+const USE_PROFILE: &str = "use `profile` to set the failover time";
+
 /// A config of flip, and the messages for the operator.
 #[derive(Debug)]
 pub struct ImportedConfig {
@@ -64,6 +68,12 @@ impl ImportMessages {
         if self.seen.insert(what.clone()) {
             self.notes.push(what);
         }
+    }
+
+    /// Reports a word that should be an address, in a message and in a comment for the config.
+    fn invalid_address(&mut self, word: &str, location: &str, example: &str, comments: &mut Vec<String>) {
+        self.lost_address(format!("{location}: `{word}` is not an address; expected a value like {example}"));
+        comments.push_unique(format!("{word} ({location}) is not an address: correct or remove it."));
     }
 }
 

@@ -76,10 +76,10 @@ pub fn sanitize_id(text: &str) -> String {
 /// Returns the text of a file in UTF-8, else in Latin-1, with plain line ends.
 fn decode(bytes: &[u8]) -> anyhow::Result<String> {
     if bytes.starts_with(b"\xff\xfe") || bytes.starts_with(b"\xfe\xff") {
-        bail!("it is UTF-16; expected UTF-8 or Latin-1");
+        bail!("the file is UTF-16; expected UTF-8 or Latin-1");
     }
     if bytes.contains(&0) {
-        bail!("it is not a text file");
+        bail!("not a text file");
     }
     let bytes = bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes);
     let text = match std::str::from_utf8(bytes) {
@@ -96,14 +96,14 @@ pub fn detect_common_tool(files: &[SourceFile]) -> anyhow::Result<ImportSource> 
         let name = file.path.display();
         let Some(tool) = detect_tool(file) else {
             bail!(
-                "{name}: found nothing of keepalived, vippy, yaim, wackamole or LINK in it; if it is of one of \
-                 these, name the tool with --from"
+                "{name}: not recognized as a config of keepalived, vippy, yaim, wackamole or LINK; specify \
+                 the tool with --from"
             );
         };
         match found {
             Some((first, other)) if first != tool => {
                 let other = other.path.display();
-                bail!("{other} is of {first} and {name} of {tool}: import the files of each tool separately");
+                bail!("{other} is a {first} config, but {name} is a {tool} config: import them separately");
             }
             _ => found = found.or(Some((tool, file))),
         }

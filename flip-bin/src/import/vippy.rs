@@ -11,7 +11,7 @@ use super::source::{SourceFile, sanitize_id};
 use super::write::comment_ignored_settings;
 use super::{ImportMessages, PushUnique};
 
-/// Reads the files of some hosts. The one with the highest version counts, as it does for vippy.
+/// Reads the files of one or more hosts. As in vippy, the file with the highest version wins.
 pub fn read(files: &[SourceFile], report: &mut ImportMessages) -> anyhow::Result<ImportedCluster> {
     let mut read = Vec::new();
     for file in files {
@@ -30,8 +30,7 @@ pub fn read(files: &[SourceFile], report: &mut ImportMessages) -> anyhow::Result
         let (one, two) = (main.path.display(), other.path.display());
         for key in ["vips", "nodes"] {
             if theirs.get(key) != node.get(key) {
-                report
-                    .note(format!("{one} and {two} differ in `{key}`; {one} counts, with version {highest}"));
+                report.note(format!("{one} and {two} differ in `{key}`; using {one} (version {highest})"));
             }
         }
     }
@@ -70,7 +69,7 @@ fn read_cluster(file: &SourceFile, node: &JsNode, report: &mut ImportMessages) -
         }
     }
     if nodes.is_empty() {
-        report.note(format!("{name} names no `nodes`: add the servers"));
+        report.note(format!("{name} has no `nodes`: add the servers"));
     }
     let vips: &[JsNode] = node.get("vips").map_or(&[], JsNode::list);
     let groups = vips.iter().map(|vip| read_group(vip, file, &cluster.servers, report)).collect();
@@ -94,13 +93,13 @@ fn read_cluster(file: &SourceFile, node: &JsNode, report: &mut ImportMessages) -
                 system.config.push(read_notify(node, report, file));
                 continue;
             }
-            "chat" | "chat_interface" => "flip's servers reach each other at the `ip` of each, by port 2200",
+            "chat" | "chat_interface" => "flip connects to the `ip` of each server, on port 2200",
             "secret" => "flip encrypts its packets with the key in `key_file` instead",
-            "interval" | "stale" => "how soon a dead server is replaced is set by `profile`",
-            "management" => "`flip status` finds flip's socket by itself",
-            "logging" => "flip logs to standard error, and `log_level` says how much",
-            "plugins" => "plugins of vippy do not run here; see `checks`, `notify` and docs/scripts.md",
-            _ => "not known to `flip import`; see whether you need it",
+            "interval" | "stale" => super::USE_PROFILE,
+            "management" => "`flip status` finds the socket automatically",
+            "logging" => "flip logs to standard error, at the level set by `log_level`",
+            "plugins" => "vippy plugins are not supported; see `checks`, `notify` and docs/scripts.md",
+            _ => super::UNKNOWN_SETTING,
         };
         // A secret is not repeated.
         let setting =
@@ -135,22 +134,13 @@ fn read_group(
                 if servers.iter().any(|server| server.id == home) {
                     group.prefer.push(home);
                 } else {
-                    report.note(format!(
-                        "{location}: `{home}` should have an address, but is not one of the nodes"
-                    ));
-                    group
-                        .comments
-                        .push_unique(format!("{home} should have it, but is not one of the nodes."));
+                    report.note(format!("{location}: the preferred server `{home}` is not one of the nodes"));
+                    group.comments.push_unique(format!("Preferred server {home} is not one of the nodes."));
                 }
             }
             (text, _) => {
                 let text = text.unwrap_or("{...}").to_owned();
-                report.lost_address(format!(
-                    "{location}: `{text}` is not an address; expected one such as 10.0.0.9/24"
-                ));
-                group.comments.push_unique(format!(
-                    "{text} ({location}) is not an address: write the right one, or remove it."
-                ));
+                report.invalid_address(&text, &location, "10.0.0.9/24", &mut group.comments);
                 group.addresses.push(GroupAddress { ip: text, interface: None, location });
             }
         }
@@ -173,7 +163,7 @@ fn read_notify(node: &JsNode, report: &mut ImportMessages, file: &SourceFile) ->
                 report.note(format!("{}:{}: flip cannot notify `{text}`", file.path.display(), entry.line));
                 setting
                     .comments
-                    .push_unique(format!("{text} is missing: expected a network of up to 4096 hosts."));
+                    .push_unique(format!("{text} is omitted: expected a network of up to 4096 hosts."));
             }
         }
     }

@@ -1,4 +1,5 @@
-//! Reads wackamole.conf. Its hosts are not in it: wackamole got them from Spread.
+//! Reads wackamole.conf. The file lists no hosts, because wackamole discovers them through the Spread
+//! toolkit. So each imported file becomes one server, named after its path.
 
 use anyhow::bail;
 use serde_json::{Value, json};
@@ -10,7 +11,7 @@ use super::source::SourceFile;
 use super::write::comment_ignored_settings;
 use super::{ImportMessages, PushUnique};
 
-const NO_CODE: &str = "flip loads no code; `notify` starts a program when an item comes or goes";
+const NO_CODE: &str = "loadable modules are not supported; use a `notify` program";
 
 /// A word, brace or `=`, and its line.
 type WackamoleToken<'a> = (usize, &'a str);
@@ -26,7 +27,7 @@ struct WackamoleHost {
     ignored_settings: Vec<(String, &'static str)>,
 }
 
-/// Reads the files of some hosts. The addresses of the first one count.
+/// Reads one file for each host. The addresses are merged; other settings come from the first file.
 pub fn read(files: &[SourceFile], report: &mut ImportMessages) -> anyhow::Result<ImportedCluster> {
     let mut cluster = ImportedCluster::default();
     let mut first: Option<WackamoleHost> = None;
@@ -45,9 +46,7 @@ pub fn read(files: &[SourceFile], report: &mut ImportMessages) -> anyhow::Result
             .get_or_insert_with(|| WackamoleHost { groups: host.groups.clone(), ..WackamoleHost::default() });
         if !first.groups.iter().flat_map(group_ips).eq(host.groups.iter().flat_map(group_ips)) {
             let (one, two) = (files[0].path.display(), file.path.display());
-            report.note(format!(
-                "{one} and {two} differ in `VirtualInterfaces`; all servers get the addresses of both"
-            ));
+            report.note(format!("{one} and {two} differ in `VirtualInterfaces`; merging both lists"));
             for group in host.groups {
                 let mut missing = group.clone();
                 missing.addresses.retain(|address| {
@@ -72,11 +71,10 @@ pub fn read(files: &[SourceFile], report: &mut ImportMessages) -> anyhow::Result
     }
     let host = first.unwrap_or_default();
     if files.len() == 1 {
-        report
-            .note("wackamole got its servers from Spread: add those in spread.conf to `servers`".to_owned());
-        cluster
-            .server_comments
-            .push_unique("wackamole got its servers from Spread: add those in spread.conf here.".into());
+        let note =
+            "wackamole discovers its servers through Spread: add the hosts in spread.conf to `servers`";
+        report.note(note.to_owned());
+        cluster.server_comments.push_unique(format!("{note}."));
     }
     comment_ignored_settings(&mut cluster.server_comments, &host.ignored_settings);
     cluster.settings = host.settings;
@@ -113,7 +111,7 @@ fn tokenize(file: &SourceFile) -> anyhow::Result<Vec<WackamoleToken<'_>>> {
             match first {
                 '{' => open.push(number),
                 '}' if open.pop().is_none() => {
-                    bail!("{name}:{number}: found `}}`, but no block is open there")
+                    bail!("{name}:{number}: unmatched `}}`")
                 }
                 _ => {}
             }
@@ -159,32 +157,28 @@ fn read_setting(
             host.config.extend(seconds.map(|seconds| ConfigSetting::new("arp_cache", seconds)));
         }
         "rundynamic" => {
-            report.note(format!(
-                "{file_name}:{}: `{text}` is not called any more; `notify` starts a program instead",
-                words[at].0
-            ));
+            let line = words[at].0;
+            report.note(format!("{file_name}:{line}: `{text}` is no longer called; use `notify` instead"));
             host.ignored_settings.push((format!("{key} {text}"), NO_CODE));
-            // `on up` and its like are two words.
+            // Skip the event, which is two words, such as `on up`.
             return (value + 3).min(words.len());
         }
         _ => {
             let reason = match lower.as_str() {
-                "spread" | "spreadretryinterval" | "group" => {
-                    "flip's servers talk to each other without Spread"
-                }
-                "control" => "`flip status` finds flip's socket by itself",
+                "spread" | "spreadretryinterval" | "group" => "flip does not use Spread",
+                "control" => "`flip status` finds the socket automatically",
                 "balance" => {
                     "flip distributes items evenly, and moves them at once when a server returns (`failback`)"
                 }
                 "moduledir" | "perluse" | "perluselib" => NO_CODE,
-                "logfacility" => "flip logs to standard error, and `log_level` says how much",
-                _ => "not known to `flip import`; see whether you need it",
+                "logfacility" => "flip logs to standard error, at the level set by `log_level`",
+                _ => super::UNKNOWN_SETTING,
             };
             host.ignored_settings.push((key.to_owned(), reason));
 
             for (line, word) in &words[at..next.min(words.len())] {
                 if parse(split_interface(word).1).is_some() {
-                    let why = "it is outside of `VirtualInterfaces`";
+                    let why = "not inside `VirtualInterfaces`";
                     report.lost_address(format!("{file_name}:{line}: {word} is not imported: {why}"));
                 }
             }
@@ -207,7 +201,7 @@ fn closing_brace(words: &[WackamoleToken], open: usize) -> usize {
     words.len()
 }
 
-/// Splits `eth0:10.0.0.9/24`. After the prefix, `n24` may name that of the network.
+/// Splits `eth0:10.0.0.9/24` into interface and address, and drops a network suffix such as `n24`.
 fn split_interface(word: &str) -> (Option<&str>, &str) {
     let (interface, ip) = word.split_once(':').map_or((None, word), |(interface, ip)| (Some(interface), ip));
     (interface, ip.split('n').next().unwrap_or(ip))
@@ -234,25 +228,16 @@ fn read_groups(
                 let interface = interface.map(str::to_owned);
                 let mut comments = Vec::new();
                 let ip = parse(ip).map(format_address).unwrap_or_else(|| {
-                    report.lost_address(format!(
-                        "{location}: `{word}` is not an address; expected one such as eth0:10.0.0.9/24"
-                    ));
-                    comments.push(format!(
-                        "{word} ({location}) is not an address: write the right one, or remove it."
-                    ));
+                    report.invalid_address(word, &location, "eth0:10.0.0.9/24", &mut comments);
                     word.to_owned()
                 });
-                let address = GroupAddress { ip, interface, location };
+                let addresses = vec![GroupAddress { ip, interface, location }];
                 match &mut group {
                     Some(group) => {
-                        group.addresses.push(address);
+                        group.addresses.extend(addresses);
                         group.comments.extend(comments);
                     }
-                    None => host.groups.push(AddressGroup {
-                        comments,
-                        addresses: vec![address],
-                        ..AddressGroup::default()
-                    }),
+                    None => host.groups.push(AddressGroup { comments, prefer: Vec::new(), addresses }),
                 }
             }
         }
@@ -276,19 +261,17 @@ fn read_notify(
             _ if lower == "none" => {}
             _ if lower == "throttle" => {
                 let rate = words.next().map_or("", |(_, rate)| rate);
-                setting.comments.push_unique(format!(
-                    "throttle {rate}: `announce_rate` limits all announcements together."
-                ));
+                setting.comments.push_unique(format!("throttle {rate}: use the global `announce_rate`."));
             }
             _ if lower == "ping" => {
-                setting.comments.push_unique("ping: flip sends no echo requests to them.".into())
+                setting.comments.push_unique("ping: echo requests are not supported.".into())
             }
             Some(net) => all.push(json!(net)),
             None => {
                 report.note(format!("{}:{line}: flip cannot notify `{word}`", file.path.display()));
                 setting
                     .comments
-                    .push_unique(format!("{word} is missing: expected a network of up to 4096 hosts."));
+                    .push_unique(format!("{word} is omitted: expected a network of up to 4096 hosts."));
             }
         }
     }

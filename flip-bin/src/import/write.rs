@@ -49,7 +49,7 @@ pub fn render_config(
     let mut parts = match cluster.key {
         ImportedKey::New => {
             let mut key = CommentedEntry::new("key_file", CommentedJson::Plain(json!("/etc/flip/key")));
-            let comment = "The key that all servers share: `flip keygen --out /etc/flip/key` makes it.";
+            let comment = "The key that all servers share. Create it with `flip keygen --out /etc/flip/key`.";
             key.comments.push(comment.to_owned());
             vec![key]
         }
@@ -85,14 +85,13 @@ fn handle_small_cluster(
 ) -> Vec<String> {
     if cluster.servers.len() > 2 {
         if tool == ImportSource::Vippy {
-            let comment = "In vippy the last node that lives has all addresses. So each server takes what it cannot see on \
-                           another one, also if the network between them splits. Remove this line to let a majority \
-                           decide.";
+            let comment = "As in vippy, each server takes over the addresses of unreachable servers, even \
+                           during a network partition. Remove this line to require a majority.";
             set_isolated_take(cluster, comment);
         } else if tool != ImportSource::Yaim {
             let comment = format!(
-                "If the network between the servers splits, {tool} has an address on each side. flip leaves it where it \
-                 is, unless `isolated` says otherwise."
+                "In a network partition, {tool} holds an address on both sides. flip leaves the address \
+                 where it is, unless `isolated` is set."
             );
             if let Some(system) = cluster.systems.first_mut() {
                 system.comments.push_unique(comment);
@@ -102,17 +101,17 @@ fn handle_small_cluster(
     }
     let as_before = if tool == ImportSource::Yaim { String::new() } else { format!(", as with {tool}") };
     let comment = format!(
-        "Fewer than three servers have no majority without each other, so each takes what it cannot see on another \
-         one{as_before}. Remove this line when there are three, or a witness."
+        "With fewer than three servers, a failure leaves no majority, so each server takes over the items \
+         of an unreachable peer{as_before}. Remove this line after adding a third server or a witness."
     );
     set_isolated_take(cluster, &comment);
     report.note(
-        "fewer than three servers: if the network between them is cut, both hold the same addresses. The comment \
-         at `servers` names better ways"
+        "fewer than three servers: in a network partition, both servers hold the same addresses. See the \
+         comment at `servers` for alternatives"
             .to_owned(),
     );
     vec![
-        "Two servers cannot tell a dead peer from a cut cable, so both hold the items while the cable is cut. \
+        "Two servers cannot distinguish a dead peer from a partition, so both hold the items in a partition. \
          Better: add a third server that only votes, \"vote\": { \"ip\": \"10.0.0.3\" }. Or let a `witness` decide: \
          \"quorum\": 1, \"witness\": { \"ping\": \"10.0.0.254\" } with the address of your gateway. See \
          docs/failover.md, \"Two servers\"."
@@ -134,7 +133,7 @@ fn set_isolated_take(cluster: &mut ImportedCluster, comment: &str) {
 /// Returns the setting for a tool that leaves an address with the server that took it.
 pub fn failback_never(tool: ImportSource) -> ConfigSetting {
     let mut failback = ConfigSetting::new("failback", "never");
-    failback.comments.push(format!("An address stays where it is when its server returns, as with {tool}."));
+    failback.comments.push(format!("Addresses do not fail back when a server returns, as with {tool}."));
     failback
 }
 
@@ -144,7 +143,7 @@ fn server_entry(server: ImportedServer, systems: &[String], report: &mut ImportM
         None => {
             let id = &server.id;
             report.note(format!(
-                "fill in servers.{id}.ip, the address at which the other servers reach {id}: the files do not say it"
+                "fill in servers.{id}.ip, the address at which the other servers reach {id}: not found in the imported files"
             ));
             json!(format!("FILL IN the address of {id}"))
         }

@@ -1,4 +1,7 @@
-//! Reads yaim.yml and yaim.yaml. The addresses are not in it: they stay in etcd.
+//! Reads yaim.yml and yaim.yaml, with a parser for the flat subset of YAML that yaim uses.
+//!
+//! yaim keeps its addresses in etcd, not in the file. The imported system gets a `pool`, which reads them
+//! from the same place.
 
 use std::collections::BTreeMap;
 
@@ -49,7 +52,7 @@ pub fn authority(url: &str) -> &str {
     rest.split('/').next().unwrap_or(rest)
 }
 
-/// Reads the files of some hosts. The checks of the first one count.
+/// Reads one file for each host. Shared settings come from the first file.
 pub fn read(files: &[SourceFile], report: &mut ImportMessages) -> anyhow::Result<ImportedCluster> {
     let mut cluster = ImportedCluster::default();
     let mut system = ImportedSystem::new("ip");
@@ -74,7 +77,7 @@ pub fn read(files: &[SourceFile], report: &mut ImportMessages) -> anyhow::Result
                 };
                 if shared(first) != shared(&settings) {
                     let (one, two) = (files[0].path.display(), file.path.display());
-                    report.note(format!("{one} and {two} differ; {one} counts"));
+                    report.note(format!("{one} and {two} differ; using {one}"));
                 }
                 let interface = interface.filter(|interface| get(first, &["interface"]) != Some(interface));
                 cluster.servers.push(ImportedServer { id: server, interface, ..ImportedServer::default() });
@@ -116,7 +119,7 @@ fn parse(file: &SourceFile) -> anyhow::Result<YaimSettings> {
             Some(Some(list)) => {
                 list.split(',').map(|entry| scalar(entry, &location)).collect::<Result<_, _>>()?
             }
-            Some(None) => bail!("{location}: found a list of several lines, expected `]` on the same line"),
+            Some(None) => bail!("{location}: found a multi-line list, expected `]` on the same line"),
             None if value.is_empty() => Vec::new(),
             None => vec![scalar(value, &location)?],
         };
@@ -137,7 +140,7 @@ fn scalar(text: &str, location: &str) -> anyhow::Result<String> {
         }
     }
     if text.starts_with(['{', '&', '*', '|', '>', '!', '%', '@', '`']) || text.contains(": ") {
-        bail!("{location}: found `{text}`, expected a plain text or a number");
+        bail!("{location}: found `{text}`, expected a plain string or a number");
     }
     Ok(text.to_owned())
 }
@@ -174,42 +177,30 @@ fn convert_settings(
     report: &mut ImportMessages,
 ) {
     let number = |key: &str| get(settings, &[key]).and_then(|value| value.parse::<u64>().ok());
-    let mut check =
-        match (get(settings, &["http-url"]), get(settings, &["pgbouncer-address", "pgbouncer-port"])) {
-            (Some(url), _) => {
-                let mut check = json!({ "type": "http", "url": url });
-                copy_settings(
-                    settings,
-                    &[
-                        ("http-expected-response", "body_equals"),
-                        ("http-expected-response-contains", "body_contains"),
-                        ("http-ca-file", "ca_file"),
-                    ],
-                    &mut check,
-                );
-                if let Some(code) = number("http-expected-code") {
-                    check["status"] = code.into();
-                }
-                Some(check)
-            }
-            (None, Some(_)) => {
-                let mut check = json!({ "type": "pgbouncer" });
-                copy_settings(
-                    settings,
-                    &[
-                        ("pgbouncer-address", "host"),
-                        ("pgbouncer-user", "user"),
-                        ("pgbouncer-database", "pool"),
-                    ],
-                    &mut check,
-                );
-                if let Some(port) = number("pgbouncer-port") {
-                    check["port"] = port.into();
-                }
-                Some(check)
-            }
-            _ => None,
-        };
+    let mut check = if let Some(url) = get(settings, &["http-url"]) {
+        let mut check = json!({ "type": "http", "url": url });
+        let names = [
+            ("http-expected-response", "body_equals"),
+            ("http-expected-response-contains", "body_contains"),
+            ("http-ca-file", "ca_file"),
+        ];
+        copy_settings(settings, &names, &mut check);
+        if let Some(code) = number("http-expected-code") {
+            check["status"] = code.into();
+        }
+        Some(check)
+    } else if get(settings, &["pgbouncer-address", "pgbouncer-port"]).is_some() {
+        let mut check = json!({ "type": "pgbouncer" });
+        let names =
+            [("pgbouncer-address", "host"), ("pgbouncer-user", "user"), ("pgbouncer-database", "pool")];
+        copy_settings(settings, &names, &mut check);
+        if let Some(port) = number("pgbouncer-port") {
+            check["port"] = port.into();
+        }
+        Some(check)
+    } else {
+        None
+    };
     if let Some(check) = &mut check {
         check["interval"] = number("interval").unwrap_or(1000).clamp(50, 3_600_000).into();
         check["fall"] = number("retry-num").unwrap_or(3).clamp(1, 1000).into();
@@ -229,23 +220,21 @@ fn convert_settings(
             | "http-ca-file"
             | "http-expected-code" => continue,
             "pgbouncer-address" | "pgbouncer-port" | "pgbouncer-user" | "pgbouncer-database" => continue,
-            "http-user" | "http-password" => "write them into `headers` of the check, as `Authorization`",
-            "pgbouncer-password" => "write it into a file, and name that in `password_file` of the check",
-            "ttl" => "how soon a dead server is replaced is set by `profile`",
-            "label" => "flip sets no labels; `ip -d address` marks its addresses with proto 0x66",
-            "log-level" => "flip has `log_level`, with other names",
-            "retry-after" => "flip runs a check again after its `interval`",
-            "etcd-password" | "dcs-password" => {
-                "write it into the `password_file` of the pool, with a `user`"
-            }
+            "http-user" | "http-password" => "set `Authorization` in the `headers` of the check",
+            "pgbouncer-password" => "store the password in a file, and set `password_file` in the check",
+            "ttl" => super::USE_PROFILE,
+            "label" => "labels are not supported; `ip -d address` shows flip's addresses with proto 0x66",
+            "log-level" => "use `log_level`; the level names differ",
+            "retry-after" => "flip retries a check after its `interval`",
+            "etcd-password" | "dcs-password" => "set `user` and `password_file` in `pool`",
             key if key.starts_with("dcs-") || key.starts_with("etcd-") || key.starts_with("consul-") => {
                 "see the keys of `pool`"
             }
             key if key.starts_with("postgres-") || key.starts_with("db-") => {
-                "yaim does not use it; flip has a check of the type `postgres`"
+                "ignored by yaim; flip provides a `postgres` check type"
             }
-            "checker-type" | "manager-type" => "flip has a `type` for each check",
-            _ => "not known to `flip import`; see whether you need it",
+            "checker-type" | "manager-type" => "set `type` in each check",
+            _ => super::UNKNOWN_SETTING,
         };
         // Passwords are not repeated.
         let shown = !key.contains("password") && !key.contains("token") && !key.contains("user");
@@ -272,34 +261,25 @@ fn add_etcd_pool(settings: &YaimSettings, system: &mut ImportedSystem, report: &
         (None, Some(service)) => service.to_owned(),
         (space, _) => {
             let parts = [space.unwrap_or_default(), get(settings, &["dcs-clustername"]).unwrap_or_default()];
-            let parts = parts.map(|part| part.trim_matches('/'));
-            parts
-                .into_iter()
-                .filter(|part| !part.is_empty())
-                .fold("/".to_owned(), |all, part| format!("{all}{part}/"))
+            let parts = parts.iter().map(|part| part.trim_matches('/')).filter(|part| !part.is_empty());
+            parts.fold("/".to_owned(), |all, part| format!("{all}{part}/"))
         }
     };
     let members = etcd_endpoints(settings);
     let url = |member: String| if member.contains("://") { member } else { format!("http://{member}") };
     let members: Vec<_> = members.into_iter().map(url).collect();
-    report.note(format!(
-        "the addresses stay in etcd: flip reads them at {}, below {folder}ips",
-        members.join(", ")
-    ));
+    report.note(format!("the addresses stay in etcd: flip reads {folder}ips from {}", members.join(", ")));
     let mut pool = json!({ "etcd": members, "service": folder });
     if let Some(prefix) = get(settings, &["netmask"]).and_then(|prefix| prefix.parse::<u8>().ok()) {
         pool["prefix"] = prefix.into();
     }
     let mut setting = ConfigSetting::new("pool", Value::Null);
-    copy_settings(
-        settings,
-        &[("etcd-ca-file", "ca_file"), ("etcd-cert-file", "cert_file"), ("etcd-key-file", "key_file")],
-        &mut pool,
-    );
+    let names = [("etcd-ca-file", "ca_file"), ("etcd-cert-file", "cert_file"), ("etcd-key-file", "key_file")];
+    copy_settings(settings, &names, &mut pool);
     if let Some(user) = get(settings, &["etcd-user", "dcs-user"]) {
         pool["user"] = user.into();
         pool["password_file"] = "/etc/flip/etcd".into();
-        setting.comments.push("Write the password of etcd into this `password_file`.".to_owned());
+        setting.comments.push("Store the etcd password in this `password_file`.".to_owned());
     }
     setting.value = pool;
     system.settings.push(setting);
@@ -325,7 +305,7 @@ mod tests {
         assert_eq!(settings, expected);
         for (text, error) in [
             ("a: 1\nb:\n  c: 2", "a.yml:3: found `c: 2`, expected `key: value` or `- value`"),
-            ("a: |\n  x", "a.yml:1: found `|`, expected a plain text or a number"),
+            ("a: |\n  x", "a.yml:1: found `|`, expected a plain string or a number"),
             ("a: 'x", "a.yml:1: found 'x, expected a closing quote"),
             ("- a", "a.yml:1: found a list, expected `key: value`"),
         ] {

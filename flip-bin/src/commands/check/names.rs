@@ -38,7 +38,7 @@ pub(super) fn resolve_hosts(
             match timeout_at(deadline, resolve_host(name)).await {
                 Ok(Ok(found)) => drop(answers.set(name, found)),
                 Ok(Err(why)) => drop(errors.insert(name.clone(), why)),
-                Err(_) => drop(errors.insert(name.clone(), "the resolver does not answer".to_owned())),
+                Err(_) => drop(errors.insert(name.clone(), "the DNS lookup timed out".to_owned())),
             }
         }
     });
@@ -56,7 +56,7 @@ pub(super) fn resolve_hosts(
             problems.push(HostProblem::warning(
                 server_ip_key_path(config, config.me),
                 format!("{} resolves to {}, which is not this host", own.name, join_names(&found)),
-                format!("correct {} in DNS or in /etc/hosts, or give this host the address", own.name),
+                format!("correct {} in DNS or in /etc/hosts, or add the address to this host", own.name),
             ));
         }
     }
@@ -68,7 +68,7 @@ pub(super) fn resolve_hosts(
             problems.push(HostProblem::warning(server_ip_key_path(config, server), message, help))
         };
         if let Some(why) = errors.get(&**name) {
-            report(format!("cannot find {name}: {why}"), unresolved_help(name));
+            report(format!("cannot resolve {name}: {why}"), unresolved_help(name));
         } else if spec.is_resolved() {
             let own_ip = spec.addr.ip();
             let others: Vec<_> =
@@ -79,10 +79,8 @@ pub(super) fn resolve_hosts(
             let first = config.servers.iter().find(|first| first.is_resolved());
             if let Some(first) = first.filter(|first| first.addr.is_ipv4() != spec.addr.is_ipv4()) {
                 let (id, ip) = (&first.id, first.addr.ip());
-                let message = format!(
-                    "{name} resolves to {own_ip}, and server {id} has {ip}: they cannot reach each other"
-                );
-                report(message, "give all servers an address of one family, IPv4 or IPv6".to_owned());
+                let message = format!("{name} resolves to {own_ip}, which cannot reach server {id} at {ip}");
+                report(message, "all servers must use the same address family, IPv4 or IPv6".to_owned());
             }
         } else if elsewhere || server != config.me {
             // Many hosts resolve their own name to a loopback address, which is fine.
@@ -93,7 +91,7 @@ pub(super) fn resolve_hosts(
     }
     for name in members {
         if let Some(why) = errors.get(&name) {
-            let message = format!("cannot find {name}: {why}");
+            let message = format!("cannot resolve {name}: {why}");
             problems.push(HostProblem::warning(vec!["join".to_owned()], message, unresolved_help(&name)));
         }
     }

@@ -24,14 +24,14 @@ const OBSERVER: usize = 2;
 
 /// Builds the namespaces and their network, or returns a short reason why that is impossible here.
 pub fn prepare(binary: &Path, profile: &str) -> anyhow::Result<Cluster> {
-    ensure!(rustix::process::geteuid().is_root(), "network namespaces need root");
+    ensure!(rustix::process::geteuid().is_root(), "network namespaces require root");
     let held = capabilities(None)?.effective;
     for (capability, name) in [
         (CapabilitySet::SYS_ADMIN, "CAP_SYS_ADMIN"),
         (CapabilitySet::NET_ADMIN, "CAP_NET_ADMIN"),
         (CapabilitySet::NET_RAW, "CAP_NET_RAW"),
     ] {
-        ensure!(held.contains(capability), "root lacks {name} here");
+        ensure!(held.contains(capability), "{name} is missing");
     }
     ensure!(available().is_ok(), "nftables is not installed");
     Cluster::prepare(ClusterSpec::new(3, 2, profile), binary).map_err(|error| {
@@ -44,7 +44,7 @@ pub fn prepare(binary: &Path, profile: &str) -> anyhow::Result<Cluster> {
 pub fn run(mut cluster: Cluster) -> anyhow::Result<()> {
     let (ip, profile) = (vip(0), &cluster.spec().profile);
     writeln!(io::stdout(), "Three servers in network namespaces, with the profile {profile}.")?;
-    print_step(&format!("They start. A client asks {ip} every {} ms.", PROBE_INTERVAL.as_millis()))?;
+    print_step(&format!("The servers start. A client probes {ip} every {} ms.", PROBE_INTERVAL.as_millis()))?;
     (0..cluster.lab().hosts()).try_for_each(|n| cluster.restart(n))?;
     show_at_home(&cluster)?;
     let probe = Probe::start(cluster.lab(), ip, PROBE_INTERVAL)?;
@@ -73,7 +73,7 @@ pub fn run(mut cluster: Cluster) -> anyhow::Result<()> {
     let sigterm_at = probe.mark();
     cluster.term(HOME)?;
     let exit = cluster.wait_exit(HOME, STEP_TIMEOUT)?;
-    ensure!(exit.success(), "h{HOME} ended with {exit}\n{}", cluster.log(HOME));
+    ensure!(exit.success(), "h{HOME} exited with {exit}\n{}", cluster.log(HOME));
     print_status(&cluster.wait_settled(STEP_TIMEOUT)?[&OBSERVER])?;
     std::thread::sleep(SETTLE_DELAY);
     let end = probe.mark();
@@ -96,7 +96,7 @@ pub fn run(mut cluster: Cluster) -> anyhow::Result<()> {
 fn show_at_home(cluster: &Cluster) -> anyhow::Result<()> {
     cluster.wait_healthy(STEP_TIMEOUT)?;
     wait_held(cluster.lab(), vip(0), STEP_TIMEOUT, |hosts| hosts.iter().eq([&HOME]))
-        .context("waiting for the address to come home")?;
+        .context("waiting for the address to fail back")?;
     Ok(print_status(&cluster.wait_settled(STEP_TIMEOUT)?[&OBSERVER])?)
 }
 

@@ -20,7 +20,7 @@ pub fn run(binary: &Path, profile: &str) -> anyhow::Result<()> {
     let is_on_b = |status: &Status| holder(&status.items[0]) == Some("b");
     let is_gone = |status: &Status| !status.members[0].state.is_up() && is_on_b(status);
 
-    print_step("They start.")?;
+    print_step("The servers start.")?;
     (0..3).try_for_each(|n| local.start(n))?;
     let watch = local.watch(2)?;
     print_status(&watch.until(STEP_TIMEOUT, is_at_home)?)?;
@@ -42,10 +42,10 @@ pub fn run(binary: &Path, profile: &str) -> anyhow::Result<()> {
     watch.until(STEP_TIMEOUT, is_on_b)?;
     let handover = asked.elapsed();
     let exit = local.wait(0)?;
-    ensure!(exit.success(), "a ended with {exit}\n{}", local.log(0));
+    ensure!(exit.success(), "a exited with {exit}\n{}", local.log(0));
     print_status(&local.watch(2)?.until(STEP_TIMEOUT, is_gone)?)?;
 
-    print_step("Time until the status of c showed job1 on b:")?;
+    print_step("Time until c reported job1 on b:")?;
     writeln!(io::stdout(), "    killed   {:>7}", format_duration(failover))?;
     writeln!(io::stdout(), "    SIGTERM  {:>7}", format_duration(handover))?;
     Ok(())

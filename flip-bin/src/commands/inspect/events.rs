@@ -11,11 +11,11 @@ pub fn render(line: &str) -> anyhow::Result<String> {
         return Ok(match lost.lost {
             Some(1) => "(1 event was discarded)".to_owned(),
             Some(many) => format!("({many} events were discarded)"),
-            None => "(the daemon has restarted since that event: showing the events of its current run)"
-                .to_owned(),
+            None => "(the daemon has restarted: showing events since the restart)".to_owned(),
         });
     }
-    let record: Record = serde_json::from_str(line).context("the daemon runs another version of flip")?;
+    let record: Record =
+        serde_json::from_str(line).context("the daemon is running a different version of flip")?;
     let level = match record.level {
         EventLevel::Debug => "DEBUG",
         EventLevel::Info => " INFO",

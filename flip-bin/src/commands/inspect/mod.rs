@@ -9,7 +9,6 @@ use std::io::{self, Write};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::anyhow;
 use flip_core::event::ItemState;
 use flip_core::plan::{Plan, WhatIf};
 use flip_core::status::{HolderStatus, Status};
@@ -18,6 +17,7 @@ use flip_systems::clock;
 use hyper::Method;
 use serde_json::{Value, json};
 
+use super::{daemon_lost, print, print_line};
 use crate::cli::{ClientArgs, EventsArgs, HoldsArgs, InspectArgs, OutagesArgs, PlanArgs, WhyArgs};
 use crate::client::{ApiClient, ClientError, REQUEST_TIMEOUT, parse_response, percent_encode};
 use crate::commands::status::{TableCell, items_table, members_table, use_colour, write_table};
@@ -49,7 +49,7 @@ pub fn why(args: &WhyArgs) -> Outcome {
     let client = ApiClient::from_args(&args.daemon)?;
     let line = client.get_text(&format!("/v1/why/{}", percent_encode(&args.item)))?;
     if args.json {
-        return print_line(&line);
+        return print_line(line.trim_end());
     }
     let why: ItemExplanation = parse_response(&line)?;
     // A problem of the server may be the reason, so its hints are shown for every item.
@@ -92,7 +92,7 @@ pub fn outages(args: &OutagesArgs) -> Outcome {
     let since = args.since.map_or(0, |since| clock::wall_millis().saturating_sub(since.millis()));
     let line = ApiClient::from_args(&args.daemon)?.get_text(&format!("/v1/outages?since_ms={since}"))?;
     if args.json {
-        return print_line(&line);
+        return print_line(line.trim_end());
     }
     print(&outages::render(&parse_response(&line)?, use_colour()))
 }
@@ -104,16 +104,14 @@ pub fn events(args: &EventsArgs) -> Outcome {
         if event.kind == "error" {
             // This event has the API error that ends the stream.
             let why: Value = parse_response(&event.data)?;
-            let message = why["error"]["message"].as_str().unwrap_or("the stream ended").to_owned();
-            return Err(ClientError::NoDaemon(anyhow!(message)).into());
+            return Err(daemon_lost(why["error"]["message"].as_str().unwrap_or("the stream ended")));
         }
         let line = if args.json { event.data } else { events::render(&event.data)? };
         writeln!(out, "{line}")?;
         out.flush()?;
     }
     if args.follow {
-        let why = anyhow!("the daemon has exited, or the connection was lost");
-        return Err(ClientError::NoDaemon(why).into());
+        return Err(daemon_lost("the daemon has exited, or the connection was lost"));
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -131,16 +129,4 @@ fn print_table(rows: &[Vec<TableCell>]) -> Outcome {
     let mut out = String::new();
     write_table(&mut out, rows, use_colour());
     print(&out)
-}
-
-fn print_line(line: &str) -> Outcome {
-    writeln!(io::stdout(), "{}", line.trim_end())?;
-    Ok(ExitCode::SUCCESS)
-}
-
-fn print(text: &str) -> Outcome {
-    let mut out = io::stdout().lock();
-    out.write_all(text.as_bytes())?;
-    out.flush()?;
-    Ok(ExitCode::SUCCESS)
 }

@@ -1,4 +1,7 @@
-//! Shows for how long addresses had no host, or two.
+//! Formats the report of `flip outages`: how long each address was on no server, or on two.
+//!
+//! In a trial, another tool holds the addresses. The report then compares the measured outages (NOW) with
+//! those that flip would have had (FLIP).
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -6,6 +9,7 @@ use std::fmt::Write;
 use flip_core::outages::{EvidenceGap, FullOutageReport, Outage, OutageDurations};
 
 use super::events::format_utc;
+use crate::commands::status::table::plain_row;
 use crate::commands::status::{TableCell, header_row, write_table};
 
 /// Formats the report. Ends with a line feed.
@@ -14,13 +18,8 @@ pub fn render(full: &FullOutageReport, colour: bool) -> String {
     let mut out = String::new();
     let format_time = |ms: u64| format_utc(ms)[..19].replace('T', " ");
     // Writing to a string does not fail.
-    let _ = writeln!(
-        out,
-        "{} to {} UTC, as {} recorded it",
-        format_time(report.from_ms),
-        format_time(report.to_ms),
-        report.servers.join(", ")
-    );
+    let (from, to) = (format_time(report.from_ms), format_time(report.to_ms));
+    let _ = writeln!(out, "{from} to {to} UTC, as recorded by {}", report.servers.join(", "));
     for missing in &report.missing {
         let _ = writeln!(out, "no record of {missing}");
     }
@@ -29,9 +28,9 @@ pub fn render(full: &FullOutageReport, colour: bool) -> String {
     out.push('\n');
     if report.outages.is_empty() {
         out.push_str(if full.unknown.is_empty() && report.missing.is_empty() {
-            "no outage: each address was on one host all the time\n"
+            "no outage: each address was on exactly one host throughout\n"
         } else {
-            "no outage in the time that was recorded\n"
+            "no outage in the recorded period\n"
         });
         return out;
     }
@@ -44,8 +43,8 @@ pub fn render(full: &FullOutageReport, colour: bool) -> String {
     let mut rows = vec![header_row(if trial { &["", "NOW", "FLIP WOULD HAVE HAD"] } else { &["", "TIME"] })];
     let parts: [(&str, Part); 3] = [
         ("nobody reached an address", |times| times.nobody_ms),
-        ("two servers had one", |times| times.two_ms),
-        ("some did not reach it", |times| times.partly_ms),
+        ("address on two servers", |times| times.two_ms),
+        ("partly unreachable", |times| times.partly_ms),
     ];
     for (name, part) in parts.into_iter().take(if trial { 3 } else { 2 }) {
         let mut row = vec![TableCell::plain(name), TableCell::plain(sum(&had, part))];
@@ -63,18 +62,14 @@ pub fn render(full: &FullOutageReport, colour: bool) -> String {
         header_row(&["TIME", "ITEM", "OUTAGE", "SEEN"])
     }];
     for outage in &report.outages {
-        let mut row = vec![
-            TableCell::plain(format_time(outage.from_ms)),
-            TableCell::plain(&outage.item),
-            TableCell::plain(describe_times(outage.had)),
-        ];
+        let mut row = plain_row(&[&format_time(outage.from_ms), &outage.item, &describe_times(outage.had)]);
         if trial {
             row.push(TableCell::plain(outage.flip.map_or_else(|| "-".to_owned(), describe_times)));
         }
         let observations = match (outage.saw.is_empty(), report.missing.is_empty()) {
             (false, _) => outage.saw.join(", "),
             (true, true) => "all servers were well".to_owned(),
-            (true, false) => "nothing, in the records that are there".to_owned(),
+            (true, false) => "nothing in the available records".to_owned(),
         };
         row.push(TableCell::plain(observations));
         rows.push(row);
@@ -92,15 +87,12 @@ fn describe_unknown_time(times: &[EvidenceGap]) -> Option<String> {
     }
     let mut items: Vec<_> = by_item.into_iter().collect();
     items.sort_by_key(|(_, ms)| std::cmp::Reverse(*ms));
-    let mut named: Vec<_> = items
-        .iter()
-        .take(MAX_NAMED_ITEMS)
-        .map(|(item, ms)| format!("{} of {item}", format_seconds(*ms)))
-        .collect();
-    named.extend(
-        (items.len() > MAX_NAMED_ITEMS).then(|| format!("and {} more items", items.len() - MAX_NAMED_ITEMS)),
-    );
-    (!named.is_empty()).then(|| format!("unknown, and not counted: {}\n", named.join(", ")))
+    let shown = items.iter().take(MAX_NAMED_ITEMS);
+    let mut named: Vec<_> = shown.map(|(item, ms)| format!("{} of {item}", format_seconds(*ms))).collect();
+    if items.len() > MAX_NAMED_ITEMS {
+        named.push(format!("and {} more items", items.len() - MAX_NAMED_ITEMS));
+    }
+    (!named.is_empty()).then(|| format!("no data (not counted): {}\n", named.join(", ")))
 }
 
 fn format_seconds(ms: u64) -> String {
@@ -109,11 +101,8 @@ fn format_seconds(ms: u64) -> String {
 
 fn describe_times(times: OutageDurations) -> String {
     let parts = [("nobody", times.nobody_ms), ("two", times.two_ms), ("partly", times.partly_ms)];
-    let parts: Vec<_> = parts
-        .iter()
-        .filter(|(_, ms)| *ms > 0)
-        .map(|(name, ms)| format!("{name} {}", format_seconds(*ms)))
-        .collect();
+    let nonzero = parts.iter().filter(|(_, ms)| *ms > 0);
+    let parts: Vec<_> = nonzero.map(|(name, ms)| format!("{name} {}", format_seconds(*ms))).collect();
     if parts.is_empty() { "fine".to_owned() } else { parts.join(", ") }
 }
 
@@ -144,13 +133,13 @@ mod tests {
         assert_eq!(
             render(&full, false),
             "\
-2025-11-21 23:50:00 to 2025-11-22 00:06:40 UTC, as web1, web2 recorded it
+2025-11-21 23:50:00 to 2025-11-22 00:06:40 UTC, as recorded by web1, web2
 no record of web3: it does not answer
 
                            NOW    FLIP WOULD HAVE HAD
 nobody reached an address  2.4 s  0.6 s
-two servers had one        0.0 s  0.0 s
-some did not reach it      0.0 s  not known
+address on two servers     0.0 s  0.0 s
+partly unreachable         0.0 s  not known
 
 TIME                 ITEM     NOW           FLIP          SEEN
 2025-11-21 23:59:59  ip/SHOP  nobody 2.4 s  nobody 0.6 s  web1 recorded nothing for 10.0 s
@@ -160,10 +149,10 @@ TIME                 ITEM     NOW           FLIP          SEEN
         assert!(!render(&full, false).contains("were well"), "nothing is known of web3");
         full.report.outages.clear();
         full.report.missing.clear();
-        assert!(render(&full, false).ends_with("on one host all the time\n"));
+        assert!(render(&full, false).ends_with("on exactly one host throughout\n"));
         full.unknown =
             serde_json::from_str(r#"[{"item": "ip/SHOP", "from_ms": 1000, "to_ms": 28100}]"#).unwrap();
-        let end = "unknown, and not counted: 27.1 s of ip/SHOP\n\nno outage in the time that was recorded\n";
+        let end = "no data (not counted): 27.1 s of ip/SHOP\n\nno outage in the recorded period\n";
         assert!(render(&full, false).ends_with(end), "{}", render(&full, false));
     }
 }

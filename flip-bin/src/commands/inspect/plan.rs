@@ -4,6 +4,7 @@ use std::fmt::Write;
 
 use flip_core::plan::Plan;
 
+use crate::commands::status::table::plain_row;
 use crate::commands::status::{BOLD, RED, TableCell, YELLOW, colourize, header_row, write_table};
 
 /// Lists the moves, the items that no server would hold, and the loads.
@@ -15,32 +16,25 @@ pub fn render(plan: &Plan, colour: bool) -> String {
         let _ = writeln!(out, "nothing moves");
     } else {
         let mut rows = vec![header_row(&["SYSTEM", "ITEM", "FROM", "TO"])];
-        rows.extend(plan.moves.iter().map(|item_move| {
-            let to = TableCell(list(&item_move.to), item_move.to.is_empty().then_some(RED));
-            vec![
-                TableCell::plain(&item_move.item.system),
-                TableCell::plain(&item_move.item.item),
-                TableCell::plain(list(&item_move.from)),
-                to,
-            ]
-        }));
+        for change in &plan.moves {
+            let mut row = plain_row(&[&change.item.system, &change.item.item, &list(&change.from)]);
+            row.push(TableCell(list(&change.to), change.to.is_empty().then_some(RED)));
+            rows.push(row);
+        }
         write_table(&mut out, &rows, colour);
     }
     if !plan.unheld.is_empty() {
         let names: Vec<_> = plan.unheld.iter().map(|item| format!("{}/{}", item.system, item.item)).collect();
-        let word = colourize("nobody would hold", Some(RED), colour);
+        let word = colourize("no server would hold", Some(RED), colour);
         let _ = writeln!(out, "\n{word}: {}", names.join(", "));
     }
     out.push('\n');
     let mut rows = vec![header_row(&["SERVER", "ITEMS NOW", "AFTER"])];
-    rows.extend(plan.loads.iter().map(|load| {
-        let style = (load.before != load.after).then_some(BOLD);
-        vec![
-            TableCell::plain(&load.server),
-            TableCell::plain(load.before.to_string()),
-            TableCell(load.after.to_string(), style),
-        ]
-    }));
+    for load in &plan.loads {
+        let mut row = plain_row(&[&load.server, &load.before.to_string()]);
+        row.push(TableCell(load.after.to_string(), (load.before != load.after).then_some(BOLD)));
+        rows.push(row);
+    }
     write_table(&mut out, &rows, colour);
     for note in &plan.notes {
         let _ = writeln!(out, "\n{} {note}", colourize("note:", Some(YELLOW), colour));
@@ -66,7 +60,7 @@ SYSTEM  ITEM       FROM  TO
 ip      192.0.2.8  b     a
 nfs     export     b     -
 
-nobody would hold: nfs/export
+no server would hold: nfs/export
 
 SERVER  ITEMS NOW  AFTER
 a       1          2

@@ -64,32 +64,30 @@ impl RunConnection {
 
     /// Returns the events received since the last call.
     ///
-    /// # Errors When the connection is closed.
+    /// # Errors
+    ///
+    /// When the connection is closed.
     pub fn receive(&mut self) -> io::Result<Vec<RunEvent>> {
-        let mut closed = false;
         let mut chunk = [0; 4096];
-        loop {
+        let closed = loop {
             match self.socket.read(&mut chunk) {
-                Ok(0) => {
-                    closed = true;
-                    break;
-                }
+                Ok(0) => break true,
                 Ok(read) => self.buffer.extend_from_slice(&chunk[..read]),
-                Err(error) if error.kind() == ErrorKind::WouldBlock => break,
+                Err(error) if error.kind() == ErrorKind::WouldBlock => break false,
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) => return Err(error),
             }
             if self.buffer.len() > MAX_RESPONSE_BYTES {
                 return Err(io::Error::new(ErrorKind::InvalidData, "the response is too long"));
             }
-        }
+        };
         let events = self.parse(closed)?;
         if closed && events.is_empty() { Err(ErrorKind::UnexpectedEof.into()) } else { Ok(events) }
     }
 
     fn parse(&mut self, closed: bool) -> io::Result<Vec<RunEvent>> {
         let protocol_error =
-            || io::Error::new(ErrorKind::InvalidData, "the daemon runs another version of flip");
+            || io::Error::new(ErrorKind::InvalidData, "the daemon is running a different version of flip");
         if self.status.is_none() {
             let Some(head) = self.take_until(b"\r\n\r\n") else { return Ok(Vec::new()) };
             let status = head.split(' ').nth(1).and_then(|status| status.parse().ok());
@@ -155,10 +153,7 @@ fn connect(path: &Path) -> io::Result<UnixStream> {
 #[expect(clippy::option_option, reason = "the outer None is a malformed event")]
 fn parse_event(event: &str) -> Option<Option<RunEvent>> {
     let field = |name: &str| event.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": "));
-    let deadline = || {
-        let until: RunDeadline = serde_json::from_str(field("data")?).ok()?;
-        Some(Deadline::from(until))
-    };
+    let deadline = || serde_json::from_str::<RunDeadline>(field("data")?).ok().map(Deadline::from);
     Some(Some(RunEvent::LeaseStatus(match field("event") {
         None => return Some(None),
         Some("first") => return Some(Some(RunEvent::First(serde_json::from_str(field("data")?).ok()?))),

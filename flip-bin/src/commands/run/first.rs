@@ -1,5 +1,9 @@
-//! Runs the `first` commands for `flip run ITEM`: reads their progress, and undoes what a previous
-//! run has left.
+//! Runs the `first` commands of an item for `flip run ITEM`: start/stop pairs that must succeed before the
+//! item's address is added.
+//!
+//! The commands report progress as lines on a pipe (`ready`, `stuck REASON`), which are forwarded to the
+//! daemon. An undo log on disk records what was started, so that the next `flip run` can stop the leftovers
+//! of one that was killed.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read as _};
@@ -55,7 +59,7 @@ impl Prerequisites {
         let mut undo_log = UndoLog::read(&self.undo_log)
             .with_context(|| format!("cannot read {}", self.undo_log.display()))?;
         self.undo_outcome =
-            Some(undo_log.undo(timeout).context("cannot undo what an earlier `flip run` has started")?);
+            Some(undo_log.undo(timeout).context("cannot clean up after a previous `flip run`")?);
         self.last_undo_attempt = Some(clock::now());
         Ok(true)
     }
@@ -81,7 +85,7 @@ impl Prerequisites {
     /// Starts the commands.
     pub fn start(&mut self, containment: Containment) -> anyhow::Result<ProcessTree> {
         (self.undo_outcome, self.is_stuck) = (Some(UndoOutcome::All), false);
-        let (reader, writer) = io::pipe().context("cannot make a pipe")?;
+        let (reader, writer) = io::pipe().context("cannot create a pipe")?;
         rustix::fs::fcntl_setfl(&reader, rustix::fs::OFlags::NONBLOCK).context("cannot set up a pipe")?;
         self.progress_pipe = Some(File::from(std::os::fd::OwnedFd::from(reader)));
         let writer = File::from(std::os::fd::OwnedFd::from(writer));

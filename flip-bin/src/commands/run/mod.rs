@@ -34,7 +34,7 @@ use crate::paths;
 use crate::shared::api::RunQuery;
 use crate::shared::outcome::{Failure, Outcome};
 use crate::shared::service::ServiceNotifier;
-use connection::RunConnection;
+use connection::{RunConnection, RunEvent};
 use first::Prerequisites;
 use remote_holder::{RemoteHolderCheck, RemoteHolderStatus};
 
@@ -62,13 +62,13 @@ fn supervise(args: &RunArgs) -> anyhow::Result<ExitCode> {
         if is_first { supervisor::detect_containment_for_first() } else { supervisor::detect_containment() };
     let containment = containment.map_err(|error| {
         anyhow!(
-            "cannot make a PID namespace for the command: {error}; run this as root with CAP_SYS_ADMIN, in a unit \
+            "cannot create a PID namespace for the command: {error}; run this as root with CAP_SYS_ADMIN, in a unit \
              without RestrictNamespaces= and with --user in place of User=, or as the first process of a container"
         )
     })?;
     let signals = SignalFd::open().context("cannot wait for signals")?;
-    let kill_timer = KillTimer::new().context("cannot make a timer")?;
-    let since = clock::now();
+    let kill_timer = KillTimer::new().context("cannot create a timer")?;
+
     let mut runner = CommandSupervisor {
         args,
         kill_timer,
@@ -76,7 +76,7 @@ fn supervise(args: &RunArgs) -> anyhow::Result<ExitCode> {
         socket: None,
         connection: None,
         last_connect_attempt: None,
-        started_at: since,
+        started_at: clock::now(),
         wait_logged: false,
         job: None,
         remote_holder: None,
@@ -100,7 +100,7 @@ struct RunningJob {
     /// When it was told to stop.
     stopping_since: Option<Time>,
     killed: bool,
-    /// Since when the daemon does not have the item of a command without a lease.
+    /// Since when the daemon has reported the item as not held here. Only used without a lease.
     away_since: Option<Time>,
 }
 
@@ -125,7 +125,7 @@ struct CommandSupervisor<'a> {
     job: Option<RunningJob>,
     /// With `--no-wait`: checks whether another server holds the item.
     remote_holder: Option<RemoteHolderCheck>,
-    /// The commands that it runs if it has none of its own.
+    /// The item's `first` commands, which run if the command line has no command.
     first: Option<Prerequisites>,
 }
 
@@ -171,7 +171,7 @@ impl CommandSupervisor<'_> {
                     RunAction::Exit(code) => return Ok(code),
                     RunAction::Start(deadline) => {
                         self.egress_fence = EgressFence::new().unwrap_or_else(|error| {
-                            self.log(&format!("data in its sockets may leave after its lease: {error}"));
+                            self.log(&format!("buffered data may be sent after the lease expires: {error}"));
                             None
                         });
                         // Arm the timer first: this process may be suspended at any moment.
@@ -197,10 +197,7 @@ impl CommandSupervisor<'_> {
                     }
                 }
             }
-            if let Some(code) = self.clean_up()? {
-                return Ok(code);
-            }
-            if let Some(code) = self.check_remote_holder(now) {
+            if let Some(code) = self.clean_up()?.or_else(|| self.check_remote_holder(now)) {
                 return Ok(code);
             }
             self.forward_progress();
@@ -209,7 +206,8 @@ impl CommandSupervisor<'_> {
                 self.connection.as_ref().map(std::os::fd::AsFd::as_fd),
                 self.first.as_ref().and_then(Prerequisites::progress_fd),
             ];
-            supervisor::wait_for_any(signals, files, due.since(clock::now())).context("cannot wait")?;
+            supervisor::wait_for_any(signals, files, due.since(clock::now()))
+                .context("cannot wait for events")?;
         }
     }
 
@@ -239,13 +237,13 @@ impl CommandSupervisor<'_> {
         let mut statuses = Vec::new();
         for event in events {
             match event {
-                connection::RunEvent::LeaseStatus(lease) => statuses.push(lease),
-                connection::RunEvent::First(commands) => {
+                RunEvent::LeaseStatus(lease) => statuses.push(lease),
+                RunEvent::First(commands) => {
                     if let Some(first) = &mut self.first {
                         first.set_commands(commands);
                     }
                 }
-                connection::RunEvent::Refused { status, why } => {
+                RunEvent::Refused { status, why } => {
                     self.connection = None;
                     // A daemon that has just started may not have the cluster's items yet.
                     if status < 500 && self.job.is_none() {
@@ -255,11 +253,7 @@ impl CommandSupervisor<'_> {
                 }
             }
         }
-        if statuses.is_empty()
-            && self.args.no_wait
-            && self.job.is_none()
-            && now.since(self.started_at) > DAEMON_RESPONSE_TIMEOUT
-        {
+        if statuses.is_empty() && self.job.is_none() && self.has_timed_out(now) {
             return Err(anyhow!("the daemon does not answer"));
         }
         Ok(statuses)
@@ -318,17 +312,22 @@ impl CommandSupervisor<'_> {
         paths::find_socket(&state, self.args.id.as_deref())
     }
 
+    /// Returns whether `--no-wait` has waited long enough for the daemon.
+    fn has_timed_out(&self, now: Time) -> bool {
+        self.args.no_wait && now.since(self.started_at) > DAEMON_RESPONSE_TIMEOUT
+    }
+
     /// Handles an unreachable daemon, which may start later.
     fn handle_no_daemon(&mut self, now: Time, error: anyhow::Error) -> anyhow::Result<()> {
         if self.job.is_some() {
             return Ok(());
         }
-        if self.args.no_wait && now.since(self.started_at) > DAEMON_RESPONSE_TIMEOUT {
+        if self.has_timed_out(now) {
             return Err(error);
         }
         if !self.args.no_wait && !std::mem::replace(&mut self.wait_logged, true) {
             self.log(&format!("waiting for the daemon: {error:#}"));
-            notify_service_manager(&format!("waits for the daemon to run {}", self.args.item));
+            notify_service_manager(&format!("waiting for the daemon, to run {}", self.args.item));
         }
         Ok(())
     }
@@ -341,7 +340,7 @@ impl CommandSupervisor<'_> {
                 // Its next renewal comes soon.
                 LeaseStatus::Here(_) => RunAction::Continue,
                 LeaseStatus::Unknown => {
-                    self.log("the item is not in the config any more");
+                    self.log("the item was removed from the config");
                     RunAction::Exit(ExitCode::from(EXIT_ITEM_LOST))
                 }
                 LeaseStatus::Away | LeaseStatus::Coming(_) | LeaseStatus::Leaving(_) if self.args.no_wait => {
@@ -351,7 +350,10 @@ impl CommandSupervisor<'_> {
                 LeaseStatus::Away | LeaseStatus::Coming(_) | LeaseStatus::Leaving(_) => {
                     if !std::mem::replace(&mut self.wait_logged, true) {
                         self.log("waiting until this server holds the item");
-                        notify_service_manager(&format!("waits until this server holds {}", self.args.item));
+                        notify_service_manager(&format!(
+                            "waiting until this server holds {}",
+                            self.args.item
+                        ));
                     }
                     RunAction::Continue
                 }
@@ -369,8 +371,8 @@ impl CommandSupervisor<'_> {
             LeaseStatus::Unknown => {}
         }
         match lease {
-            LeaseStatus::Leaving(_) => self.terminate(now, "the item leaves this server"),
-            LeaseStatus::Unknown => self.terminate(now, "the item is not in the config any more"),
+            LeaseStatus::Leaving(_) => self.terminate(now, "the item is moving to another server"),
+            LeaseStatus::Unknown => self.terminate(now, "the item was removed from the config"),
             LeaseStatus::Here(_) | LeaseStatus::Away | LeaseStatus::Coming(_) => {}
         }
         RunAction::Continue
@@ -385,7 +387,7 @@ impl CommandSupervisor<'_> {
             RemoteHolderStatus::Undecided => None,
             RemoteHolderStatus::HeldElsewhere => Some(ExitCode::SUCCESS),
             RemoteHolderStatus::Unheld => {
-                self.log("no server holds the item, so the command runs nowhere: see `flip why`");
+                self.log("no server holds the item, so the command was not run: see `flip why`");
                 Some(ExitCode::from(EXIT_INTERNAL_ERROR))
             }
         }
@@ -418,15 +420,14 @@ impl CommandSupervisor<'_> {
 
     /// Handles expired deadlines, and returns the next time to wake up.
     fn handle_timeouts(&mut self, now: Time) -> Time {
-        let next_poll = now
-            + match (&self.connection, &self.remote_holder) {
-                (Some(_), Some(_)) => remote_holder::POLL_INTERVAL,
-                (Some(_), None) if self.first.as_ref().is_some_and(Prerequisites::has_leftovers) => {
-                    first::STOP_RETRY_DELAY
-                }
-                (Some(_), None) => DAEMON_RESPONSE_TIMEOUT,
-                (None, _) => RECONNECT_INTERVAL,
-            };
+        let has_leftovers = self.first.as_ref().is_some_and(Prerequisites::has_leftovers);
+        let poll_interval = match (&self.connection, &self.remote_holder) {
+            (Some(_), Some(_)) => remote_holder::POLL_INTERVAL,
+            (Some(_), None) if has_leftovers => first::STOP_RETRY_DELAY,
+            (Some(_), None) => DAEMON_RESPONSE_TIMEOUT,
+            (None, _) => RECONNECT_INTERVAL,
+        };
+        let next_poll = now + poll_interval;
         let Some(job) = self.job.as_ref().filter(|job| !job.killed) else { return next_poll };
         let schedule = job.deadline.until.map(|until| KillSchedule::new(until, job.deadline.lease));
         let terminate_at = match schedule {
@@ -434,7 +435,7 @@ impl CommandSupervisor<'_> {
             None => job.away_since.map(|since| since + DAEMON_RESTART_GRACE_PERIOD),
         };
         if terminate_at.is_some_and(|terminate_at| terminate_at <= now) {
-            self.terminate(now, "this server may not hold the item any more");
+            self.terminate(now, "this server may no longer hold the item");
         }
         let Some(job) = &mut self.job else { return next_poll };
         let lease_ends = schedule.map(|schedule| schedule.kill);
@@ -448,7 +449,7 @@ impl CommandSupervisor<'_> {
             if let (Some(first), Some(connection)) = (&self.first, &mut self.connection)
                 && !first.is_stuck
             {
-                connection.report("stuck the `stop` commands did not finish in time; `flip run --grace SECONDS` gives them more");
+                connection.report("stuck the `stop` commands did not finish in time; increase the timeout with `flip run --grace SECONDS`");
             }
             self.log("the command did not exit in time: killing it");
             return next_poll;

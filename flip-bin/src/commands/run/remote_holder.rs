@@ -1,17 +1,17 @@
-//! `--no-wait`: decides whether another server runs the command.
+//! `flip run --no-wait`: decides whether another server runs the command, so that this one may exit.
 //!
-//! A server that died a moment ago still seems to have the item, and then nobody has it until its
-//! lease is over. If `flip run` exited on all other servers in these seconds, no server would do
-//! the job. So another server has to hold the item for a while, and stay up.
+//! A server that has just died still appears as the holder, and then the item has no holder until the lease
+//! expires. If `flip run` exited on all other servers in these seconds, the job would run nowhere. So a
+//! remote holder counts only after it has stayed up with the item for a while.
 
 use std::time::Duration;
 
 use flip_core::Time;
 use flip_core::event::ItemState;
 use flip_core::status::{MemberState, Status};
-use flip_core::why::ItemExplanation;
 
-use crate::client::{ApiClient, percent_encode};
+use crate::client::ApiClient;
+use crate::commands::inspect::explain_item;
 
 /// How long another server must be up and hold the item.
 const HOLDER_CONFIRMATION_PERIOD: Duration = Duration::from_secs(2);
@@ -70,14 +70,11 @@ impl RemoteHolderCheck {
     fn evaluate(&mut self, snapshot: Option<HolderSnapshot>, now: Time) -> RemoteHolderStatus {
         let Some(HolderSnapshot { holder, members }) = snapshot else { return RemoteHolderStatus::Undecided };
         if let Some((known, since)) = &mut self.holder {
+            // If the item has left a live server, the move was planned and the command has run there.
+            let has_moved = holder.as_ref() != Some(known);
+            let is_confirmed = has_moved || now.since(*since) >= HOLDER_CONFIRMATION_PERIOD;
             match members.iter().find(|(id, _)| id == known).map(|(_, state)| *state) {
-                // A planned move, so the former holder had time to start the command.
-                Some(MemberState::Up) if holder.as_ref() != Some(known) => {
-                    return RemoteHolderStatus::HeldElsewhere;
-                }
-                Some(MemberState::Up) if now.since(*since) >= HOLDER_CONFIRMATION_PERIOD => {
-                    return RemoteHolderStatus::HeldElsewhere;
-                }
+                Some(MemberState::Up) if is_confirmed => return RemoteHolderStatus::HeldElsewhere,
                 Some(MemberState::Up) => {}
                 Some(MemberState::Suspect) => *since = now,
                 _ => self.holder = None,
@@ -92,7 +89,7 @@ impl RemoteHolderCheck {
 }
 
 fn fetch_snapshot(client: &ApiClient, item: &str) -> Option<HolderSnapshot> {
-    let why: ItemExplanation = client.get(&format!("/v1/why/{}", percent_encode(item))).ok()?;
+    let why = explain_item(client, item).ok()?;
     let status: Status = client.get("/v1/status").ok()?;
     let active = why.holders.into_iter().find(|holder| holder.state == ItemState::Active);
     Some(HolderSnapshot {

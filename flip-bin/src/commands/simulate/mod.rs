@@ -3,28 +3,23 @@
 mod progress;
 mod results;
 
-use std::io::{self, Write};
 use std::process::ExitCode;
 
 use flip_core::sim;
 
+use super::{exit_with, print_line};
 use crate::cli::SimulateArgs;
 use crate::config::{self, ConfigLoadError};
 use crate::shared::outcome::{Failure, Outcome};
-use flip_systems::files::ConfigBundle;
 
 use progress::ProgressBar;
 use results::SimulationResults;
 
 pub fn run(args: &SimulateArgs) -> Outcome {
-    let config = match config::read_on_any_host(&args.config)
-        .and_then(|read| config::require_cluster_config(&args.config, read))
-    {
-        Err(ConfigLoadError(text)) => {
-            writeln!(io::stderr(), "{text}")?;
-            return Ok(ExitCode::from(2));
-        }
-        Ok(ConfigBundle { config, .. }) => config,
+    let read = config::read_on_any_host(&args.config);
+    let config = match read.and_then(|read| config::require_cluster_config(&args.config, read)) {
+        Ok(bundle) => bundle.config,
+        Err(ConfigLoadError(text)) => return exit_with(2, &text),
     };
     if config.servers.len() > sim::MAX_LINK_FAULT_SERVERS {
         let (servers, max) = (config.servers.len(), sim::MAX_LINK_FAULT_SERVERS);
@@ -32,8 +27,7 @@ pub fn run(args: &SimulateArgs) -> Outcome {
         return Err(Failure { code: 2, error });
     }
     if config.systems.iter().all(|system| system.items.is_empty()) {
-        let error =
-            anyhow::anyhow!("the config has no items: there is nothing to measure; add `data` to a system");
+        let error = anyhow::anyhow!("the config has no items to simulate; add `data` to a system");
         return Err(Failure { code: 2, error });
     }
     let mut results = SimulationResults::new(&config);
@@ -48,6 +42,6 @@ pub fn run(args: &SimulateArgs) -> Outcome {
     }
     progress.clear();
     let text = if args.json { results.json()? } else { results.table(args.seeds) };
-    writeln!(io::stdout(), "{text}")?;
+    print_line(&text)?;
     Ok(ExitCode::from(u8::from(results.has_violations())))
 }

@@ -1,4 +1,7 @@
-//! The results of a simulation, for each kind of fault and each item.
+//! Collects the results of `flip simulate`, and formats them as a table or as JSON.
+//!
+//! Each run (one kind of fault, one seed) gives one sample for each item. A row of the report has the worst
+//! and the median of the samples of one item and one kind of fault.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -110,18 +113,18 @@ impl SimulationResults {
             for (item, samples) in self.items.iter().zip(samples) {
                 let ms = |span: Duration| u64::try_from(span.as_millis()).unwrap_or(u64::MAX);
                 let touched: Vec<_> = samples.iter().filter(|sample| sample.is_affected()).collect();
+                let stats = |figure: &dyn Fn(&FaultSample) -> u64| {
+                    worst_and_median(touched.iter().copied().map(figure))
+                };
                 rows.push(SimulationRow {
                     fault: kind,
                     system: &item.system,
                     item: &item.name,
                     isolated: item.policy,
                     touched: touched.len(),
-                    without_holder_ms: worst_and_median(
-                        touched.iter().map(|sample| ms(sample.without_holder)),
-                    ),
-                    two_holders_ms: (!item.replicated)
-                        .then(|| worst_and_median(touched.iter().map(|sample| ms(sample.two_holders)))),
-                    moves: worst_and_median(touched.iter().map(|sample| sample.moves)),
+                    without_holder_ms: stats(&|sample| ms(sample.without_holder)),
+                    two_holders_ms: (!item.replicated).then(|| stats(&|sample| ms(sample.two_holders))),
+                    moves: stats(&|sample| sample.moves),
                 });
             }
         }
@@ -134,26 +137,13 @@ impl SimulationResults {
 
     pub fn table(&self, seeds: u64) -> String {
         let rows = self.rows();
-        let width =
-            |least: usize, texts: &mut dyn Iterator<Item = usize>| texts.max().unwrap_or(0).max(least);
-        let item_width = width(4, &mut rows.iter().map(|row| row.system.len() + 1 + row.item.len()));
+        let item_width = rows.iter().map(|row| row.system.len() + 1 + row.item.len()).fold(4, usize::max);
         let mut text = format!(
-            "{:<10}  {:<item_width$}  {:<8}  {:>7}  {:>21}  {:>21}  {:>13}\n{:<10}  {:<item_width$}  {:<8}  {:>7}  {:>21}  {:>21}  {:>13}\n",
-            "fault",
-            "item",
-            "isolated",
-            "touched",
-            "no holder, s",
-            "two holders, s",
-            "moves",
-            "",
-            "",
-            "",
-            "",
-            "worst      median",
-            "worst      median",
-            "worst median",
+            "fault       {:<item_width$}  isolated  touched           no holder, s         two holders, s          moves\n",
+            "item"
         );
+        text += &" ".repeat(item_width + 37);
+        text += "worst      median      worst      median   worst median\n";
         let seconds = |ms: u64| format!("{:.3}", ms as f64 / 1000.0);
         for row in &rows {
             let name = format!("{}/{}", row.system, row.item);
@@ -176,10 +166,10 @@ impl SimulationResults {
         }
         let _ = write!(
             text,
-            "{seeds} simulated runs per kind of fault, of which each row counts those that touched its item"
+            "{seeds} simulated runs per kind of fault; a row counts only runs that affected its item"
         );
         for (promise, what) in &self.violations {
-            let _ = write!(text, "\nbroken promise {promise}: {what}");
+            let _ = write!(text, "\nviolated guarantee {promise}: {what}");
         }
         text
     }

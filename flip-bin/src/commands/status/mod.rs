@@ -8,16 +8,16 @@ use std::process::ExitCode;
 use std::sync::mpsc::RecvTimeoutError;
 use std::time::{Duration, Instant};
 
-use anyhow::anyhow;
 use flip_core::status::Status;
 
 pub use table::{
-    BOLD, RED, TableCell, YELLOW, colourize, describe_draining, header_row, is_loss_measured, items_table,
-    members_table, render, write_sites, write_table,
+    BOLD, RED, TableCell, YELLOW, colourize, describe_draining, header_row, items_table, members_table,
+    render, write_sites, write_table,
 };
 
+use super::{daemon_lost, print};
 use crate::cli::StatusArgs;
-use crate::client::{ApiClient, ClientError, parse_response};
+use crate::client::{ApiClient, parse_response};
 use crate::shared::outcome::Outcome;
 
 pub fn run(args: &StatusArgs) -> Outcome {
@@ -28,18 +28,10 @@ pub fn run(args: &StatusArgs) -> Outcome {
 fn print_once(client: &ApiClient, args: &StatusArgs) -> Outcome {
     let line = client.get_text("/v1/status")?;
     let status: Status = parse_response(&line)?;
-    let mut out = io::stdout().lock();
     if args.vippy {
-        out.write_all(vippy::render(&status).as_bytes())?;
-        out.flush()?;
-        return Ok(ExitCode::SUCCESS);
+        return print(&vippy::render(&status));
     }
-    if args.json {
-        out.write_all(line.as_bytes())?;
-    } else {
-        out.write_all(render(&status, Duration::ZERO, use_colour()).as_bytes())?;
-    }
-    out.flush()?;
+    print(&if args.json { line } else { render(&status, Duration::ZERO, use_colour()) })?;
     Ok(ExitCode::from(u8::from(!status.healthy())))
 }
 
@@ -64,22 +56,18 @@ fn watch(client: ApiClient, args: &StatusArgs) -> Outcome {
             }
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => {
-                return Err(ClientError::NoDaemon(anyhow!(
-                    "the daemon has exited, or the connection was lost"
-                ))
-                .into());
+                return Err(daemon_lost("the daemon has exited, or the connection was lost"));
             }
         }
-        if let (true, Some((status, at))) = (redraw, &shown) {
+        if redraw && let Some((status, at)) = &shown {
             // Moves to the top, draws the table, and clears the rest of a longer one.
             let table = render(status, at.elapsed(), use_colour()).replace('\n', "\x1b[K\n");
-            write!(io::stdout(), "\x1b[H{table}\x1b[J")?;
-            io::stdout().flush()?;
+            print(&format!("\x1b[H{table}\x1b[J"))?;
         }
     }
 }
 
 /// Returns whether to write colours to standard output.
 pub fn use_colour() -> bool {
-    io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty())
+    io::stdout().is_terminal() && !crate::shared::no_color()
 }

@@ -1,4 +1,7 @@
-//! Formats a status as tables.
+//! Formats the output of `flip status`: a summary, then tables of members, items and sites.
+//!
+//! The status is the view of the one daemon that was queried, called the answering node. `age` is the time
+//! since the status was fetched: it is added to elapsed times and subtracted from remaining times.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
@@ -42,14 +45,9 @@ pub fn render(status: &Status, age: Duration, colour: bool) -> String {
     };
     let verdict = colourize(word, Some(if status.has_quorum { style } else { RED }), colour);
     // Writing to a string does not fail.
-    let _ = writeln!(
-        out,
-        "{verdict}: {} of {} members live, {quorum}, view {}, seen by {}",
-        status.live,
-        status.members.len(),
-        status.view,
-        status.node
-    );
+    let Status { live, view, node, .. } = status;
+    let total = status.members.len();
+    let _ = writeln!(out, "{verdict}: {live} of {total} members live, {quorum}, view {view}, seen by {node}");
     if let Some(problems) = status.problem_summary() {
         let _ = writeln!(out, "because {problems}");
     }
@@ -100,11 +98,8 @@ pub fn write_sites(out: &mut String, sites: &FederationStatus, items: bool, colo
             "down" => RED,
             _ => YELLOW,
         };
-        let mut row = vec![
-            TableCell::plain(&site.name),
-            TableCell::plain(&site.address),
-            TableCell(site.state.clone(), Some(style)),
-        ];
+        let mut row = plain_row(&[&site.name, &site.address]);
+        row.push(TableCell(site.state.clone(), Some(style)));
         if items {
             row.push(TableCell::plain(site.items.join(", ")));
         }
@@ -129,7 +124,7 @@ fn describe_catalog(catalog: &CatalogStatus) -> String {
         count => format!(", {count} not saved everywhere yet"),
     };
     let complete =
-        if catalog.complete { "" } else { ", waiting for the config of the others: refuses edits" };
+        if catalog.complete { "" } else { ", read-only until synchronized with the other servers" };
     format!("catalog: {file}, {edits}{pushes}{complete}")
 }
 
@@ -145,6 +140,10 @@ fn describe_privileges(privileges: &PrivilegeStatus) -> String {
 
 pub fn header_row(names: &[&str]) -> Vec<TableCell> {
     names.iter().map(|name| TableCell((*name).to_owned(), Some(BOLD))).collect()
+}
+
+pub(crate) fn plain_row(texts: &[&str]) -> Vec<TableCell> {
+    texts.iter().copied().map(TableCell::plain).collect()
 }
 
 pub fn members_table(status: &Status, age: Duration) -> Vec<Vec<TableCell>> {
@@ -177,7 +176,7 @@ fn member_row(member: &MemberStatus, age: Duration) -> Vec<TableCell> {
         notes.push(format!("inactive: {}", member.inactive.join(", ")));
     }
     if let Some(immature) = member.immature_ms {
-        notes.push(format!("not up for long enough: no items for {}", format_remaining(immature, age)));
+        notes.push(format!("recently started: no items for {}", format_remaining(immature, age)));
     }
     // A problem that affects all systems has the same text for each.
     let problems: BTreeSet<_> = member.troubles.values().cloned().collect();
@@ -186,21 +185,16 @@ fn member_row(member: &MemberStatus, age: Duration) -> Vec<TableCell> {
         notes.push("older release".to_owned());
     }
     if member.config_differs {
-        notes.push("OTHER CONFIG: it may place items differently".to_owned());
+        notes.push("OTHER CONFIG: placement may differ".to_owned());
     }
     if member.state == MemberState::Suspect
         && let Some(case) = &member.case
     {
         let voters =
             if case.down_ballots.is_empty() { "none".to_owned() } else { case.down_ballots.join(", ") };
-        notes.push(format!(
-            "case {} old: {} of {} ballots down ({voters})",
-            format_age(case.since_ms, age),
-            case.down_ballots.len(),
-            case.quorum
-        ));
+        let (since, votes) = (format_age(case.since_ms, age), case.down_ballots.len());
+        notes.push(format!("suspect for {since}: {votes} of {} down votes ({voters})", case.quorum));
     }
-    let loss = format!("{:.0} %", member.loss * 100.0);
     vec![
         TableCell::plain(&member.id),
         TableCell(state.to_owned(), Some(style)),
@@ -208,13 +202,14 @@ fn member_row(member: &MemberStatus, age: Duration) -> Vec<TableCell> {
         TableCell::plain(&member.address),
         TableCell::plain(member.priority.map_or_else(|| "-".to_owned(), |priority| priority.to_string())),
         TableCell::plain(if member.generation == 0 { "-".to_owned() } else { member.generation.to_string() }),
-        // Without any answer, there is no loss to measure.
-        TableCell(
-            if is_loss_measured(member) { loss } else { "-".to_owned() },
-            (member.loss > 0.05).then_some(YELLOW),
-        ),
+        TableCell(format_loss(member), (member.loss > 0.05).then_some(YELLOW)),
         TableCell::plain(notes.join(", ")),
     ]
+}
+
+/// Formats the packet loss to a member, or `-` if it was not measured.
+pub(crate) fn format_loss(member: &MemberStatus) -> String {
+    if is_loss_measured(member) { format!("{:.0} %", member.loss * 100.0) } else { "-".to_owned() }
 }
 
 /// Returns whether the loss was measured: the member answers, or did so until a moment ago.
@@ -240,13 +235,15 @@ fn count_connections(count: u32, kind: &str) -> String {
 pub fn describe_trial(item: &ItemStatus) -> String {
     let active = item.holders.iter().filter(|holder| holder.state == ItemState::Active);
     let flip: Vec<_> = active.map(|holder| holder.server.as_str()).collect();
-    let has =
-        item.outside.as_ref().map_or_else(|| "no server has it".to_owned(), |host| format!("{host} has it"));
+    let has = item
+        .outside
+        .as_ref()
+        .map_or_else(|| "no server holds it".to_owned(), |host| format!("{host} has it"));
     let would = match (&item.outside, &flip[..]) {
-        (None, []) => "neither would flip".to_owned(),
-        (Some(_), []) => "flip would have it nowhere".to_owned(),
-        (Some(host), [flip]) if host == flip => "flip would too".to_owned(),
-        (_, flip) => format!("flip would have it on {}", flip.join(" and ")),
+        (None, []) => "flip would not assign it either".to_owned(),
+        (Some(_), []) => "flip would not assign it".to_owned(),
+        (Some(host), [flip]) if host == flip => "flip agrees".to_owned(),
+        (_, flip) => format!("flip would assign it to {}", flip.join(" and ")),
     };
     format!("trial: {has}, {would}")
 }
@@ -294,7 +291,7 @@ pub fn items_table(status: &Status, age: Duration) -> Vec<Vec<TableCell>> {
 }
 
 /// The note on a server that gave an item up although its checks and its link are healthy.
-const HOOKS_FAIL_NOTE: &str = "its hooks fail there";
+const HOOKS_FAIL_NOTE: &str = "hooks are failing";
 
 /// Returns one row for each server that reports a state of the item, or a row that says that no
 /// server does.
@@ -303,15 +300,9 @@ fn item_rows(item: &ItemStatus, me: &str, age: Duration) -> Vec<Vec<TableCell>> 
     let styled = |text: &str, style| TableCell(text.to_owned(), Some(style));
     let row = |holder, state, since_ms: Option<u64>, notes| {
         let since = since_ms.map_or_else(|| "-".to_owned(), |ms| format_age(ms, age));
-        vec![
-            plain(&item.system),
-            plain(&display_name(item)),
-            plain(&item.isolated),
-            holder,
-            state,
-            plain(&since),
-            notes,
-        ]
+        let mut row = plain_row(&[&item.system, &display_name(item), &item.isolated]);
+        row.extend([holder, state, plain(&since), notes]);
+        row
     };
     if item.trial {
         let holder = plain(item.outside.as_deref().unwrap_or("-"));
@@ -331,30 +322,28 @@ fn item_rows(item: &ItemStatus, me: &str, age: Duration) -> Vec<Vec<TableCell>> 
         rows.push(row(plain(&holder.server), state, Some(holder.since_ms), plain(&notes)));
     }
     for server in &item.silent_on {
-        let note = format!("probably lost: {server} had it and does not answer");
+        let note = format!("probably lost: the last holder {server} does not answer");
         rows.push(row(plain(server), styled("silent", RED), None, plain(&note)));
     }
     let is_active = item.holders.iter().any(|holder| holder.state == ItemState::Active);
     if !is_active && let Some(outside) = &item.outside {
-        let note = "set up outside of flip, which leaves it alone";
+        let note = "set up outside of flip; not managed";
         rows.push(row(plain(outside), styled("outside", GREEN), None, plain(note)));
     } else if rows.is_empty() || (!is_active && item.wanted.is_empty()) {
         let note = match item.wanted.as_slice() {
             [] if item.checks.iter().any(|check| check.health == CheckHealth::Unproven) => {
-                "its health checks have not finished yet"
+                "health checks are pending"
             }
-            [] if !item.unhealthy_on.is_empty() => "no live server is fit for it",
-            [] => "no live server may hold it",
-            wanted => {
-                &format!("wanted on {}; flip why {} says what it waits for", wanted.join(", "), item.item)
-            }
+            [] if !item.unhealthy_on.is_empty() => "unhealthy on all live servers",
+            [] => "no live server is eligible",
+            wanted => &format!("wanted on {}; see flip why {}", wanted.join(", "), item.item),
         };
         rows.push(row(styled("-", RED), styled("nowhere", RED), None, plain(note)));
     }
     if let Some(unusable) = &item.unusable
         && let Some(wait) = unusable.returns_in_ms
     {
-        let note = format!("may be here again in {} ({})", format_remaining(wait, age), unusable.why);
+        let note = format!("eligible again in {} ({})", format_remaining(wait, age), unusable.why);
         rows.push(row(plain(me), styled("returning", YELLOW), Some(unusable.since_ms), plain(&note)));
     }
     if let Some(failure) = &item.failure {
@@ -364,16 +353,13 @@ fn item_rows(item: &ItemStatus, me: &str, age: Duration) -> Vec<Vec<TableCell>> 
             times => format!("{times} times: "),
         };
         let again = failure.retry_ms.map_or_else(String::new, |retry| {
-            format!("; again in {}, or now by flip retry {}", format_remaining(retry, age), item.item)
+            format!("; retrying in {}, or run flip retry {}", format_remaining(retry, age), item.item)
         });
         let note = format!("{times}{}{again}", failure.error);
         rows.push(row(plain(me), styled("failed", RED), None, styled(&note, RED)));
     }
     if let Some(server) = &item.unclean_on {
-        let note = format!(
-            "may still be there: make sure that it is released, then run flip confirm-released {}",
-            item.item
-        );
+        let note = format!("verify that it is released, then run flip confirm-released {}", item.item);
         // This row replaces the server's own, less detailed one.
         rows.retain(|row| row[HOLDER_COLUMN].0 != *server);
         rows.push(row(styled(server, RED), styled("unclean", RED), None, styled(&note, RED)));
@@ -387,7 +373,7 @@ fn holder_notes(item: &ItemStatus, holder: &HolderStatus, me: &str, age: Duratio
     let is_local = holder.server == me;
     let gave_up = holder.state == ItemState::Failing;
     if item.outside.as_ref() == Some(&holder.server) {
-        notes.push("also set up outside of flip, so flip is silent".to_owned());
+        notes.push("also set up outside of flip, so not announced".to_owned());
     } else if !item.wanted.contains(&holder.server) && !gave_up {
         notes.push("not placed here".to_owned());
     }
@@ -430,9 +416,7 @@ fn describe_commands(count: usize, state: ItemState) -> String {
 fn describe_announcement(status: &AnnouncementStatus) -> String {
     match status {
         AnnouncementStatus { no_arp_on: Some(link), .. } => {
-            format!(
-                "not announced: {link} has no ARP, and peers find it only by a route or a `notify` script"
-            )
+            format!("not announced: {link} has no ARP; peers need a route or a `notify` script")
         }
         AnnouncementStatus { confirmed_by: Some(by), .. } => format!("announced, confirmed by {by}"),
         AnnouncementStatus { other: Some(mac), seen_by: Some(by), .. } => {
@@ -446,7 +430,7 @@ fn describe_announcement(status: &AnnouncementStatus) -> String {
 fn describe_unanswered_checks(item: &ItemStatus) -> impl Iterator<Item = String> {
     let checks = item.checks.iter().filter(|check| check.unanswered);
     checks.map(|check| {
-        format!("not checked now, {}: {}", check.check, check.error.as_deref().unwrap_or("no answer"))
+        format!("no check result, {}: {}", check.check, check.error.as_deref().unwrap_or("no answer"))
     })
 }
 
@@ -678,7 +662,7 @@ because bee does not answer; c was not heard yet; export is active nowhere: may 
 
 MEMBER  STATE    SINCE      ADDRESS         PRIORITY  GENERATION  LOSS  NOTES
 a       up       1 min 1 s  192.0.2.1:2200  1         1700000000  -     this node
-bee     suspect  1 min 1 s  192.0.2.1:2200  -         1700000000  25 %  drained: no items until flip undrain, not up for long enough: no items for 7 s, case 250 ms old: 1 of 2 ballots down (a)
+bee     suspect  1 min 1 s  192.0.2.1:2200  -         1700000000  25 %  drained: no items until flip undrain, recently started: no items for 7 s, suspect for 250 ms: 1 of 2 down votes (a)
 c       unknown  1 min 1 s  192.0.2.1:2200  -         -           -     arbiter
 
 23 open connections are still served by c, for 9 min 58 s at most
@@ -687,9 +671,9 @@ SYSTEM  ITEM       ISOLATED  HOLDER  STATE      SINCE    NOTES
 ip      192.0.2.7  drop      a       active     2 d 1 h  unhealthy: tcp 127.0.0.1:80: cannot connect to 127.0.0.1:80: Connection refused, announced, confirmed by bee, 23 older connections at c, 1 command running, lease for 3 s
 ip      192.0.2.7  drop      bee     releasing  5 ms     not placed here
 ip      192.0.2.7  drop      c       failing    7 ms     unhealthy
-ip      fd00::8    keep      bee     silent     -        probably lost: bee had it and does not answer
-ip      fd00::8    keep      a       failed     -        2 times: no such device; again in 9 s, or now by flip retry fd00::8
-nfs     export     drop      bee     unclean    -        may still be there: make sure that it is released, then run flip confirm-released export
+ip      fd00::8    keep      bee     silent     -        probably lost: the last holder bee does not answer
+ip      fd00::8    keep      a       failed     -        2 times: no such device; retrying in 9 s, or run flip retry fd00::8
+nfs     export     drop      bee     unclean    -        verify that it is released, then run flip confirm-released export
 
 hint: datagrams from 192.0.2.9 do not open
 

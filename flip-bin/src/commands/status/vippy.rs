@@ -19,12 +19,9 @@ use flip_core::status::{ItemStatus, Status};
 /// Formats the whole text. Each line ends with a line feed.
 pub fn render(status: &Status) -> String {
     let mut out = String::new();
-    // Writing to a string does not fail.
     match inactive_reason(status) {
-        None => out.push_str("State:  active\n"),
-        Some(reason) => {
-            let _ = write!(out, "State:  inactive\nReason: {reason}\n");
-        }
+        None => out += "State:  active\n",
+        Some(reason) => out += &format!("State:  inactive\nReason: {reason}\n"),
     }
     for item in &status.items {
         let owner = owner(item, &status.node);

@@ -3,7 +3,8 @@
 use flip_core::event::ItemState;
 use flip_core::status::{ItemStatus, MemberState, MemberStatus, SiteStatus, Status};
 use ratatui::Frame;
-use ratatui::layout::{Constraint, Layout, Rect};
+use ratatui::layout::Constraint::{Fill, Length, Min};
+use ratatui::layout::{Layout, Rect};
 use ratatui::style::{Color, Modifier, Style, Stylize};
 use ratatui::text::{Line, Span};
 use ratatui::widgets::{
@@ -11,7 +12,7 @@ use ratatui::widgets::{
 };
 
 use super::model::{TopModel, TopPane, TopPopup};
-use crate::commands::status::is_loss_measured;
+use crate::commands::status::table::{describe_trial, format_loss};
 use crate::shared::durations::format_millis;
 
 /// The maximum number of lines for members, with their heading.
@@ -29,30 +30,15 @@ pub fn draw(frame: &mut Frame, model: &TopModel) {
         frame.render_widget(Paragraph::new(text).wrap(Wrap { trim: false }), frame.area());
         return;
     };
-    let members = u16::try_from(status.members.len())
-        .unwrap_or(MAX_MEMBER_LINES)
-        .saturating_add(1)
-        .min(MAX_MEMBER_LINES);
+    let members = clamp_lines(status.members.len() + 1, MAX_MEMBER_LINES);
     let suspects = status.members.iter().filter(|m| m.case.is_some()).count();
-    let cases = u16::try_from(suspects).unwrap_or(3).min(3);
+    let cases = clamp_lines(suspects, 3);
     let events = if frame.area().height > 40 { frame.area().height / 4 } else { MIN_EVENT_LINES };
     let site_count = status.federation.iter().flat_map(|federation| &federation.sites).count();
-    let sites = if site_count > 1 {
-        u16::try_from(site_count).unwrap_or(MAX_SITE_LINES).saturating_add(1).min(MAX_SITE_LINES)
-    } else {
-        0
-    };
-    let rows = [
-        Constraint::Length(1),
-        Constraint::Length(1),
-        Constraint::Length(u16::from(!status.hints.is_empty())),
-        Constraint::Length(members),
-        Constraint::Length(sites),
-        Constraint::Length(cases),
-        Constraint::Min(3),
-        Constraint::Length(events),
-        Constraint::Length(1),
-    ];
+    let sites = if site_count > 1 { clamp_lines(site_count + 1, MAX_SITE_LINES) } else { 0 };
+    let hints = u16::from(!status.hints.is_empty());
+    let above_items = [1, 1, hints, members, sites, cases].map(Length);
+    let rows = above_items.into_iter().chain([Min(3), Length(events), Length(1)]);
     let [head, problem_area, hint, members_area, sites_area, cases_area, items, events_area, footer_area] =
         Layout::vertical(rows).areas(frame.area());
     frame.render_widget(title_line(status, model), head);
@@ -60,16 +46,18 @@ pub fn draw(frame: &mut Frame, model: &TopModel) {
     frame.render_widget(status.hints.first().map(|hint| Line::from(format!(" hint: {hint}")).yellow()), hint);
     draw_members(frame, model, members_area);
     draw_sites(frame, status, sites_area);
-    frame.render_widget(
-        Paragraph::new(status.members.iter().filter_map(case_line).collect::<Vec<_>>()),
-        cases_area,
-    );
+    let cases: Vec<_> = status.members.iter().filter_map(case_line).collect();
+    frame.render_widget(Paragraph::new(cases), cases_area);
     draw_items(frame, model, items);
     draw_events(frame, model, events_area);
     frame.render_widget(footer_line(model), footer_area);
     if let Some(popup) = &model.popup {
         draw_popup(frame, popup, model);
     }
+}
+
+fn clamp_lines(count: usize, max: u16) -> u16 {
+    u16::try_from(count).unwrap_or(max).min(max)
 }
 
 fn title_line(status: &Status, model: &TopModel) -> Line<'static> {
@@ -87,17 +75,11 @@ fn title_line(status: &Status, model: &TopModel) -> Line<'static> {
         ("degraded".to_owned(), Color::Yellow)
     };
     let view: String = status.view.chars().take(8).collect();
+    let Status { node, live, quorum, .. } = status;
+    let (members, items) = (status.members.len(), status.items.len());
     Line::from(vec![
         Span::styled(format!(" {word} "), Style::new().fg(Color::Black).bg(colour)),
-        format!(
-            " {} sees {} of {} up, quorum {}, {} items, view {view}",
-            status.node,
-            status.live,
-            status.members.len(),
-            status.quorum,
-            status.items.len()
-        )
-        .into(),
+        format!(" {node} sees {live} of {members} up, quorum {quorum}, {items} items, view {view}").into(),
     ])
 }
 
@@ -106,29 +88,22 @@ fn title_line(status: &Status, model: &TopModel) -> Line<'static> {
 fn problem_line(status: &Status) -> Line<'static> {
     match (status.problem_summary(), status.if_one_more_dies()) {
         (Some(problems), _) => Line::from(format!(" because {problems}")).yellow(),
-        (None, consequence) => Line::from(
-            consequence
-                .map_or_else(String::new, |consequence| format!(" if one more server dies: {consequence}")),
-        ),
+        (None, Some(consequence)) => Line::from(format!(" if one more server dies: {consequence}")),
+        (None, None) => Line::default(),
     }
 }
 
 fn header_row(pane: TopPane, model: &TopModel, names: &[&'static str]) -> Row<'static> {
-    let style = Style::new().add_modifier(Modifier::BOLD);
-    let style = if model.focus == pane { style.fg(Color::Cyan) } else { style };
-    Row::new(names.iter().copied().map(Cell::from)).style(style)
+    Row::new(names.iter().copied().map(Cell::from)).style(header_style(pane, model))
+}
+
+fn header_style(pane: TopPane, model: &TopModel) -> Style {
+    if model.focus == pane { Style::new().bold().cyan() } else { Style::new().bold() }
 }
 
 fn draw_members(frame: &mut Frame, model: &TopModel, area: Rect) {
     let rows = model.members().iter().map(member_row);
-    let widths = [
-        Constraint::Min(8),
-        Constraint::Length(8),
-        Constraint::Length(11),
-        Constraint::Length(9),
-        Constraint::Length(6),
-        Constraint::Fill(2),
-    ];
+    let widths = [Min(8), Length(8), Length(11), Length(9), Length(6), Fill(2)];
     let names = ["MEMBER", "STATE", "SINCE", "RTT", "LOSS", "NOTES"];
     let table = Table::new(rows, widths)
         .header(header_row(TopPane::Members, model, &names))
@@ -151,7 +126,7 @@ fn draw_sites(frame: &mut Frame, status: &Status, area: Rect) {
         ])
     };
     let rows = status.federation.iter().flat_map(|federation| &federation.sites).map(row);
-    let widths = [Constraint::Min(8), Constraint::Length(8), Constraint::Length(11), Constraint::Fill(2)];
+    let widths = [Min(8), Length(8), Length(11), Fill(2)];
     let names = Row::new(["SITE", "STATE", "SINCE", "GLOBAL ITEMS"]).add_modifier(Modifier::BOLD);
     frame.render_widget(Table::new(rows, widths).header(names), area);
 }
@@ -187,42 +162,30 @@ fn member_row(member: &MemberStatus) -> Row<'static> {
     if member.config_differs {
         notes.push("OTHER CONFIG".to_owned());
     }
-    let loss =
-        if is_loss_measured(member) { format!("{:.0} %", member.loss * 100.0) } else { "-".to_owned() };
     let rtt = member.rtt_us.map_or_else(|| "-".to_owned(), |us| format!("{:.2} ms", f64::from(us) / 1000.0));
     Row::new([
         Cell::from(member.id.clone()),
         Cell::from(state).fg(colour),
         Cell::from(format_millis(member.since_ms)),
         Cell::from(rtt),
-        Cell::from(loss),
+        Cell::from(format_loss(member)),
         Cell::from(notes.join(", ")),
     ])
 }
 
 fn case_line(member: &MemberStatus) -> Option<Line<'static>> {
     let case = member.case.as_ref()?;
-    let text = format!(
-        " {} is silent for {}: {} of {} ballots ({})",
-        member.id,
-        format_millis(case.since_ms),
-        case.down_ballots.len(),
-        case.quorum,
-        if case.down_ballots.is_empty() { "none yet".to_owned() } else { case.down_ballots.join(", ") },
-    );
+    let voters =
+        if case.down_ballots.is_empty() { "none yet".to_owned() } else { case.down_ballots.join(", ") };
+    let (since, votes) = (format_millis(case.since_ms), case.down_ballots.len());
+    let text =
+        format!(" {} is silent for {since}: {votes} of {} down votes ({voters})", member.id, case.quorum);
     Some(Line::from(text).yellow())
 }
 
 fn draw_items(frame: &mut Frame, model: &TopModel, area: Rect) {
     let rows = model.items().map(item_row);
-    let widths = [
-        Constraint::Length(10),
-        Constraint::Fill(2),
-        Constraint::Fill(1),
-        Constraint::Length(10),
-        Constraint::Length(11),
-        Constraint::Fill(2),
-    ];
+    let widths = [Length(10), Fill(2), Fill(1), Length(10), Length(11), Fill(2)];
     let table = Table::new(rows, widths)
         .header(header_row(TopPane::Items, model, &["SYSTEM", "ITEM", "HOLDER", "STATE", "SINCE", "NOTES"]))
         .row_highlight_style(highlight(model, TopPane::Items));
@@ -246,7 +209,7 @@ fn item_row(item: &ItemStatus) -> Row<'static> {
             Cell::from(item.outside.clone().unwrap_or_else(|| "-".to_owned())),
             Cell::from("trial"),
             Cell::from("-"),
-            Cell::from(crate::commands::status::table::describe_trial(item)),
+            Cell::from(describe_trial(item)),
         ]);
     }
     let first =
@@ -290,19 +253,13 @@ fn item_row(item: &ItemStatus) -> Row<'static> {
 }
 
 fn draw_events(frame: &mut Frame, model: &TopModel, area: Rect) {
-    let style = Style::new().add_modifier(Modifier::BOLD);
-    let style = if model.focus == TopPane::Events { style.fg(Color::Cyan) } else { style };
-    let [head, rest] = Layout::vertical([Constraint::Length(1), Constraint::Min(0)]).areas(area);
-    frame.render_widget(Line::styled("EVENTS", style), head);
+    let [head, rest] = Layout::vertical([Length(1), Min(0)]).areas(area);
+    frame.render_widget(Line::styled("EVENTS", header_style(TopPane::Events, model)), head);
     let back = model.cursors[2];
     let mut lines = Vec::new();
     for (when, what, more) in group_similar_events(model.events.iter().rev().skip(back), rest.height.into()) {
         let more = if more == 0 { String::new() } else { format!(" (and {more} like this)") };
-        lines.push(Line::from(vec![
-            Span::from(format!("{when} ")).dark_gray(),
-            what.into(),
-            more.dark_gray(),
-        ]));
+        lines.push(Line::from(vec![format!("{when} ").dark_gray(), what.into(), more.dark_gray()]));
     }
     frame.render_widget(Paragraph::new(lines), rest);
 }
@@ -349,10 +306,13 @@ fn footer_line(model: &TopModel) -> Line<'static> {
 
 fn draw_popup(frame: &mut Frame, popup: &TopPopup, model: &TopModel) {
     let area = frame.area();
-    let inner = |height: u16| {
+    // Clears a centred area for this many lines and a border, and returns it.
+    let mut inner = |height: u16| {
         let height = height.saturating_add(2).min(area.height.saturating_sub(2));
         let width = area.width.saturating_sub(8).min(100);
-        Rect::new((area.width - width) / 2, (area.height - height) / 2, width, height)
+        let at = Rect::new((area.width - width) / 2, (area.height - height) / 2, width, height);
+        frame.render_widget(Clear, at);
+        at
     };
     let framed = |title: &str| {
         Block::bordered().title(format!(" {title} ")).border_style(Style::new().fg(Color::Cyan))
@@ -360,13 +320,11 @@ fn draw_popup(frame: &mut Frame, popup: &TopPopup, model: &TopModel) {
     match popup {
         TopPopup::Text { title, text, scroll } => {
             let at = inner(u16::try_from(text.lines().count()).unwrap_or(u16::MAX).max(8));
-            frame.render_widget(Clear, at);
             let text = Paragraph::new(text.as_str()).wrap(Wrap { trim: false }).scroll((*scroll, 0));
             frame.render_widget(text.block(framed(title)), at);
         }
         TopPopup::Confirm { question, .. } => {
             let at = inner(2);
-            frame.render_widget(Clear, at);
             let lines = vec![
                 Line::from(question.as_str()),
                 Line::from("y or enter: yes   any other key: no").dark_gray(),
@@ -375,7 +333,6 @@ fn draw_popup(frame: &mut Frame, popup: &TopPopup, model: &TopModel) {
         }
         TopPopup::Choose { item, servers, at: chosen } => {
             let at = inner(u16::try_from(servers.len()).unwrap_or(u16::MAX).max(1));
-            frame.render_widget(Clear, at);
             let list = List::new(servers.iter().map(|server| ListItem::new(server.as_str())))
                 .highlight_style(Style::new().add_modifier(Modifier::REVERSED))
                 .block(framed(&format!("move {item} to")));
@@ -383,11 +340,8 @@ fn draw_popup(frame: &mut Frame, popup: &TopPopup, model: &TopModel) {
         }
         TopPopup::Filter => {
             let at = inner(1);
-            frame.render_widget(Clear, at);
-            frame.render_widget(
-                Paragraph::new(format!("{}_", model.filter)).block(framed("filter items")),
-                at,
-            );
+            let input = Paragraph::new(format!("{}_", model.filter));
+            frame.render_widget(input.block(framed("filter items")), at);
         }
     }
 }

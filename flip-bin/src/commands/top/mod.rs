@@ -54,7 +54,7 @@ enum TopMessage {
 
 pub fn run(args: TopArgs) -> Outcome {
     if !io::stdout().is_terminal() || !io::stdin().is_terminal() {
-        let error = anyhow!("flip top needs a terminal; for programs there is: flip status --watch --json");
+        let error = anyhow!("flip top requires a terminal; in scripts, use flip status --watch --json");
         return Err(Failure { code: 1, error });
     }
     // This comes before any change of the terminal, so that an error appears on the ordinary
@@ -63,8 +63,13 @@ pub fn run(args: TopArgs) -> Outcome {
     client.get_text("/v1/status")?;
     let args = Arc::new(args);
     let (messages, inbox) = channel();
-    watch_status(&args, &messages);
-    watch_events(&args, &messages);
+    spawn_stream_reader(&args, &messages, |_| "/v1/status/watch".to_owned(), parse_status);
+    spawn_stream_reader(
+        &args,
+        &messages,
+        |last_seq| format!("/v1/events?from={}", last_seq + 1),
+        parse_event,
+    );
     let keys = messages.clone();
     std::thread::spawn(move || {
         loop {
@@ -150,31 +155,18 @@ fn translate_key(key: KeyEvent) -> Option<TopKey> {
     })
 }
 
-/// Sends every status to `to`, until its receiver is gone.
-fn watch_status(args: &Arc<TopArgs>, to: &Sender<TopMessage>) {
-    spawn_stream_reader(
-        args,
-        to,
-        |_| "/v1/status/watch".to_owned(),
-        |_, data| parse_response(data).map(|status| TopMessage::Status(Box::new(status))),
-    );
+fn parse_status(_last_seq: &mut u64, data: &str) -> Result<TopMessage, ClientError> {
+    parse_response(data).map(TopMessage::Status)
 }
 
-/// Sends every event to `to`, from the oldest that the daemon has.
-fn watch_events(args: &Arc<TopArgs>, to: &Sender<TopMessage>) {
-    spawn_stream_reader(
-        args,
-        to,
-        |last_seq| format!("/v1/events?from={}", last_seq + 1),
-        |last_seq, data| {
-            let record: Record = parse_response(data)?;
-            *last_seq = record.seq;
-            Ok(TopMessage::Event(Box::new(record)))
-        },
-    );
+fn parse_event(last_seq: &mut u64, data: &str) -> Result<TopMessage, ClientError> {
+    let record: Box<Record> = parse_response(data)?;
+    *last_seq = record.seq;
+    Ok(TopMessage::Event(record))
 }
 
-/// Reads a stream in a thread of its own, and opens it again when it ends.
+/// Reads a stream in a thread of its own, and reopens it when it ends. `path` and `read` get the
+/// sequence number of the last event that was received.
 fn spawn_stream_reader(
     args: &Arc<TopArgs>,
     to: &Sender<TopMessage>,
@@ -185,22 +177,22 @@ fn spawn_stream_reader(
     std::thread::spawn(move || {
         let mut last_seq = 0;
         loop {
-            let why =
-                match ApiClient::from_args(&args.daemon).and_then(|client| client.stream(&path(last_seq))) {
-                    Ok(events) => {
-                        for event in events.filter(|event| event.kind.is_empty()) {
-                            let message = read(&mut last_seq, &event.data)
-                                .unwrap_or_else(|error| TopMessage::Disconnected(format_error(error)));
-                            if to.send(message).is_err() {
-                                return;
-                            }
+            let stream = ApiClient::from_args(&args.daemon).and_then(|client| client.stream(&path(last_seq)));
+            let why = match stream {
+                Ok(events) => {
+                    for event in events.filter(|event| event.kind.is_empty()) {
+                        let message = read(&mut last_seq, &event.data)
+                            .unwrap_or_else(|error| TopMessage::Disconnected(format_error(error)));
+                        if to.send(message).is_err() {
+                            return;
                         }
-                        // The next daemon numbers its events from the start.
-                        last_seq = 0;
-                        "the daemon has exited".to_owned()
                     }
-                    Err(error) => format_error(error),
-                };
+                    // The next daemon numbers its events from the start.
+                    last_seq = 0;
+                    "the daemon has exited".to_owned()
+                }
+                Err(error) => format_error(error),
+            };
             if to.send(TopMessage::Disconnected(why)).is_err() {
                 return;
             }
@@ -224,6 +216,7 @@ fn format_error(error: ClientError) -> String {
 }
 
 fn send_request(client: &ApiClient, request: &TopRequest) -> Result<TopMessage, ClientError> {
+    let mut body = None;
     let path = match request {
         TopRequest::Why(item) => {
             let why = inspect::explain_item(client, item)?;
@@ -233,13 +226,10 @@ fn send_request(client: &ApiClient, request: &TopRequest) -> Result<TopMessage, 
         TopRequest::Undrain(server) => format!("/v1/undrain/{}", percent_encode(server)),
         TopRequest::Announce(item) => format!("/v1/announce/{}", percent_encode(item)),
         TopRequest::Retry(item) => format!("/v1/retry/{}", percent_encode(item)),
-        TopRequest::Move { .. } => "/v1/edit".to_owned(),
-    };
-    let body = match request {
         TopRequest::Move { system, item, to } => {
-            Some(json!({ "edits": [{ "move_item": { "system": system, "item": item, "to": to } }] }))
+            body = Some(json!({ "edits": [{ "move_item": { "system": system, "item": item, "to": to } }] }));
+            "/v1/edit".to_owned()
         }
-        _ => None,
     };
     // An edit has to wait for the disks of other servers.
     let timeout = if body.is_some() { REQUEST_TIMEOUT * 2 } else { REQUEST_TIMEOUT };

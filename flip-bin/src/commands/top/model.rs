@@ -72,7 +72,8 @@ pub struct TopModel {
     /// The reason why the status is out of date; none while the daemon answers.
     pub connection_error: Option<String>,
     pub focus: TopPane,
-    /// The selected rows of members and of items, and how far the events are scrolled back.
+    /// One cursor for each pane: 0 the selected member, 1 the selected item, 2 how far the events are
+    /// scrolled back.
     pub cursors: [usize; 3],
     pub filter: String,
     pub popup: Option<TopPopup>,
@@ -136,15 +137,13 @@ impl TopModel {
             TopKey::Char('/') => self.popup = Some(TopPopup::Filter),
             TopKey::Char('?') => self.popup = Some(help()),
             TopKey::Char('d') => return self.toggle_drain(),
-            TopKey::Char('w') | TopKey::Enter => {
-                if let Some(item) = self.selected_item() {
-                    return KeyEffect::Send(TopRequest::Why(item.item.clone()));
-                }
+            TopKey::Char('w') | TopKey::Enter if self.selected_item().is_some() => {
+                return self.request_for_selected_item(TopRequest::Why);
             }
             TopKey::Char('m') => self.open_move_popup(),
             TopKey::Char('a') => return self.request_for_selected_item(TopRequest::Announce),
             TopKey::Char('r') => return self.request_for_selected_item(TopRequest::Retry),
-            TopKey::Backspace | TopKey::Char(_) => {}
+            TopKey::Enter | TopKey::Backspace | TopKey::Char(_) => {}
         }
         self.clamp_cursors();
         KeyEffect::Nothing
@@ -181,15 +180,11 @@ impl TopModel {
                 };
                 self.popup = Some(TopPopup::Choose { item, servers, at });
             }
+            (TopPopup::Filter, TopKey::Enter) => self.focus = TopPane::Items,
             (TopPopup::Filter, key) => {
                 match key {
                     TopKey::Char(letter) => self.filter.push(letter),
                     TopKey::Backspace => drop(self.filter.pop()),
-                    TopKey::Enter => {
-                        self.focus = TopPane::Items;
-                        self.clamp_cursors();
-                        return KeyEffect::Nothing;
-                    }
                     _ => {}
                 }
                 self.popup = Some(TopPopup::Filter);
@@ -231,7 +226,7 @@ impl TopModel {
     }
 
     fn selected_item(&self) -> Option<&ItemStatus> {
-        self.items().nth(self.cursors[1]).filter(|_| self.focus == TopPane::Items)
+        if self.focus == TopPane::Items { self.items().nth(self.cursors[1]) } else { None }
     }
 
     fn move_cursor(&mut self, by: isize) {
@@ -255,13 +250,13 @@ impl TopModel {
 fn help() -> TopPopup {
     let text = "\
 tab         members, items, events
-up, down    select; in events: back and forth
+up, down    select a row, or scroll the events
 /           filter items by a part of the name, a system or a holder
-w, enter    why is this item where it is
+w, enter    explain the placement of this item
 m           move this item to another server
 d           drain this server, or undrain it
-a           announce this item again (where it is on this host)
-r           try failed hooks of this item again
+a           announce this item again, if this host holds it
+r           retry the failed hooks of this item
 q           quit";
     TopPopup::Text { title: "keys".to_owned(), text: text.to_owned(), scroll: 0 }
 }

@@ -42,7 +42,7 @@ fn all_parts_fit_into_80_by_24() {
         "0.31 ms",
         "suspect",
         "c is silent for",
-        "1 of 2 ballots (b)",
+        "1 of 2 down votes (b)",
         "ITEM",
         "web",
         "1 min 5 s",

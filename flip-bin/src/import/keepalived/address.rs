@@ -1,13 +1,14 @@
-//! Addresses, routes and rules of a keepalived.conf.
+//! Parses the `virtual_ipaddress`, `virtual_routes` and `virtual_rules` blocks of a keepalived.conf into
+//! the keys of flip's config. Unsupported options become comments.
 
 use std::net::IpAddr;
 
 use ipnet::IpNet;
 use serde_json::{Map, Value, json};
 
-use super::super::address::{format_address, parse};
-use super::super::{ImportMessages, PushUnique};
 use super::blocks::ConfigBlock;
+use crate::import::address::{format_address, parse};
+use crate::import::{ImportMessages, PushUnique};
 
 /// A virtual address of one host.
 #[derive(Clone, Debug)]
@@ -33,6 +34,7 @@ pub fn read(
         let mut words = line.words.iter().map(String::as_str).peekable();
         while let Some(word) = words.next() {
             let mut next = || words.next().unwrap_or_default().to_owned();
+            // The first word of a line is an address; the others are mostly options of the last address.
             let Some(last) = found.last_mut().filter(|_| word != line.keyword()) else {
                 found.push(parse_virtual_address(word, line, item, comments, report));
                 continue;
@@ -41,39 +43,34 @@ pub fn read(
                 "dev" => last.interface = Some(next()),
                 "scope" => {
                     let scope = next();
-                    if ["site", "link", "host"].contains(&scope.as_str())
-                        && last.ip.is_some_and(|ip| ip.is_ipv4())
-                    {
+                    let is_ipv4 = last.ip.is_some_and(|ip| ip.is_ipv4());
+                    if is_ipv4 && ["site", "link", "host"].contains(&scope.as_str()) {
                         last.keys.insert("scope".into(), scope.into());
                     } else if scope != "global" {
-                        comments.push_unique(format!("{}: scope {scope} does not exist here", last.text));
+                        comments.push_unique(format!("{}: scope {scope} is not supported", last.text));
                     }
                 }
                 "noprefixroute" => drop(last.keys.insert("noprefixroute".into(), true.into())),
                 "peer" => {
-                    let peer = next();
-                    report.note(format!(
-                        "{}: the address {} has the peer {peer}, which flip cannot set",
-                        line.location, last.text
-                    ));
-                    comments.push_unique(format!("{}: flip cannot set its peer {peer}", last.text));
+                    let problem = format!("{}: peer {} is not supported", last.text, next());
+                    report.note(format!("{}: {problem}", line.location));
+                    comments.push_unique(problem);
                 }
                 "label" | "brd" | "broadcast" | "preferred_lft" | "track_group" => {
                     let value = next();
                     let why = match word {
-                        "label" => "flip sets no labels; `ip -d address` marks its addresses with proto 0x66",
-                        "preferred_lft" => {
-                            "flip adds IPv6 addresses as deprecated, so that no connection begins from them"
+                        "label" => {
+                            "labels are not supported; `ip -d address` shows flip's addresses with proto 0x66"
                         }
-                        _ => "flip does not need it",
+                        "preferred_lft" => {
+                            "flip adds IPv6 addresses as deprecated, so they are not used as source addresses"
+                        }
+                        _ => "not needed with flip",
                     };
                     comments.push_unique(format!("{word} {value}: {why}"));
                 }
                 "home" | "-nodad" | "nodad" | "mngtmpaddr" | "autojoin" | "no_track" | "use_vmac" => {
-                    comments.push_unique(format!(
-                        "{word} of {}: flip has no such option for one address",
-                        last.text
-                    ));
+                    comments.push_unique(format!("{word} of {}: not supported per address", last.text));
                 }
                 "-" | "+" => {}
                 _ if parse(word).is_some() => {
@@ -98,18 +95,16 @@ fn parse_virtual_address(
         None => {
             let location = &line.location;
             report.lost_address(format!(
-                "{location}: `{word}` of {item} is not an address; expected one such as 10.0.0.9/24"
+                "{location}: `{word}` of {item} is not an address such as 10.0.0.9/24"
             ));
-            comments.push_unique(format!(
-                "{word} ({location}) is not an address: write the right one, or remove it."
-            ));
+            comments.push_unique(format!("{word} ({location}) is not an address: correct or remove it."));
             (word.to_owned(), None)
         }
     };
     VirtualAddress { text, ip, interface: None, keys: Map::new() }
 }
 
-/// A route or a rule, or why there is none.
+/// The keys of a route or a rule, or the reason why it cannot be imported.
 type RouteOrRule = Result<Map<String, Value>, String>;
 
 /// Reads a line of `virtual_routes`, and the interface that it names.
@@ -126,7 +121,7 @@ pub fn parse_route(line: &ConfigBlock) -> (RouteOrRule, Option<String>) {
             "dev" => interface = Some(next().to_owned()),
             "table" => match parse_table(next()) {
                 Some(table) => drop(keys.insert("table".into(), table.into())),
-                None => return (Err("flip needs the number of the table".into()), interface),
+                None => return (Err("the table must be given as a number".into()), interface),
             },
             "metric" | "priority" | "preference" => {
                 drop(keys.insert("metric".into(), parse_positive(next())))
@@ -138,12 +133,12 @@ pub fn parse_route(line: &ConfigBlock) -> (RouteOrRule, Option<String>) {
             {
                 keys.insert("to".into(), normalize_network(word).into());
             }
-            _ => return (Err(format!("flip has no `{word}` for routes")), interface),
+            _ => return (Err(format!("`{word}` is not supported in routes")), interface),
         }
     }
     keys.retain(|_, value| !value.is_null());
     let is_valid = keys.contains_key("to") && is_same_family(&keys, &["to", "via", "src"]);
-    (if is_valid { Ok(keys) } else { Err("flip cannot set such a route".into()) }, interface)
+    (if is_valid { Ok(keys) } else { Err("this route is not supported".into()) }, interface)
 }
 
 /// Reads a line of `virtual_rules`.
@@ -159,7 +154,7 @@ pub fn parse_rule(line: &ConfigBlock) -> RouteOrRule {
                 drop(keys.insert("priority".into(), parse_positive(next())))
             }
             "no_track" | "inet6" => {}
-            _ => return Err(format!("flip has no `{word}` for rules")),
+            _ => return Err(format!("`{word}` is not supported in rules")),
         }
     }
     keys.retain(|_, value| !value.is_null());
@@ -167,7 +162,7 @@ pub fn parse_rule(line: &ConfigBlock) -> RouteOrRule {
     if table && is_same_family(&keys, &["from", "to"]) {
         Ok(keys)
     } else {
-        Err("flip cannot set such a rule".into())
+        Err("this rule is not supported".into())
     }
 }
 

@@ -1,4 +1,5 @@
-//! The blocks of a keepalived.conf: a line of words, and the lines between the braces after it.
+//! Parses the preprocessed lines of a keepalived.conf into a tree of blocks. A block is a line of words,
+//! optionally followed by child blocks in braces. Unbalanced braces are reported and repaired.
 
 use super::lines::{ConfigLine, LineLocation};
 
@@ -23,13 +24,8 @@ impl ConfigBlock {
 
     /// Returns the line as it was written, with quotes only where they matter.
     pub fn text(&self) -> String {
-        let quoted = |word: &String| {
-            if word.is_empty() || word.contains(char::is_whitespace) {
-                format!("\"{word}\"")
-            } else {
-                word.clone()
-            }
-        };
+        let needs_quotes = |word: &str| word.is_empty() || word.contains(char::is_whitespace);
+        let quoted = |word: &String| if needs_quotes(word) { format!("\"{word}\"") } else { word.clone() };
         self.words.iter().map(quoted).collect::<Vec<_>>().join(" ")
     }
 }
@@ -84,9 +80,7 @@ pub fn parse(lines: &[ConfigLine], problems: &mut Vec<String>) -> Vec<ConfigBloc
             match token {
                 BlockToken::Word(word) => words.push(word),
                 BlockToken::Open if open.len() >= MAX_BLOCK_DEPTH => {
-                    problems.push(format!(
-                        "{location}: found more than {MAX_BLOCK_DEPTH} blocks inside each other"
-                    ));
+                    problems.push(format!("{location}: more than {MAX_BLOCK_DEPTH} nested blocks"));
                 }
                 BlockToken::Open => {
                     let before = open.last_mut().map_or(&mut done, |block| &mut block.children);
@@ -110,7 +104,7 @@ pub fn parse(lines: &[ConfigLine], problems: &mut Vec<String>) -> Vec<ConfigBloc
                 BlockToken::Close => {
                     add_line(&mut open, &mut done, location, &mut words);
                     if !close_block(&mut open, &mut done) {
-                        problems.push(format!("{location}: found `}}`, but no block is open there"));
+                        problems.push(format!("{location}: unmatched `}}`"));
                     }
                 }
             }
@@ -230,10 +224,7 @@ mod tests {
         let (blocks, problems) =
             show("vrrp_instance a {\nauthentication {\nx\nvirtual_ipaddress {\ny\n}\n}\nz }");
         assert_eq!(blocks, "vrrp_instance|a;(authentication;(x;)virtual_ipaddress;(y;))z;");
-        assert_eq!(
-            problems,
-            ["f:2: `authentication` has no closing brace", "f:8: found `}`, but no block is open there"]
-        );
+        assert_eq!(problems, ["f:2: `authentication` has no closing brace", "f:8: unmatched `}`"]);
         let (blocks, problems) = show("vrrp_instance a {\nx\nvrrp_instance b {\ny");
         assert_eq!(blocks, "vrrp_instance|a;(x;)vrrp_instance|b;(y;)");
         assert_eq!(problems.len(), 2);

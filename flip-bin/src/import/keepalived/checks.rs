@@ -5,12 +5,12 @@
 
 use serde_json::Value;
 
-use super::super::{ImportMessages, PushUnique};
 use super::blocks::ConfigBlock;
 use super::host::KeepalivedHost;
 use super::instance::VrrpUnit;
 use super::merge::ItemDraft;
 use super::scripts;
+use crate::import::{ImportMessages, PushUnique};
 
 /// The maximum number of checks of one item.
 const MAX_CHECKS: usize = 16;
@@ -53,9 +53,8 @@ pub fn read_track_block(
             let value = if must_invert { scripts::invert_check(&value) } else { value };
             if value.is_null() {
                 let location = &line.location;
-                report.note(format!("{location}: `{name}` is tracked, but no file says how to check it"));
-                unit.comments
-                    .push_unique(format!("{} {name}: no file says how to check it", block.keyword()));
+                report.note(format!("{location}: `{name}` is tracked, but not defined in any file"));
+                unit.comments.push_unique(format!("{} {name}: no definition found", block.keyword()));
                 continue;
             }
             let check = InstanceCheck { name: name.clone(), value, weight: weight.unwrap_or(default_weight) };
@@ -71,13 +70,12 @@ pub fn item_checks(
     comments: &mut Vec<String>,
     report: &mut ImportMessages,
 ) -> (Vec<Value>, bool) {
+    // For each name of a check: the index of each host that has it, and that host's version.
     let mut found: Vec<(&str, Vec<(usize, &InstanceCheck)>)> = Vec::new();
     for (host, unit) in draft {
         for check in &unit.checks {
-            match found
-                .iter_mut()
-                .find(|(name, of)| *name == check.name && of.iter().all(|(of, _)| of != host))
-            {
+            let is_new_host = |of: &[(usize, &InstanceCheck)]| of.iter().all(|(other, _)| other != host);
+            match found.iter_mut().find(|(name, of)| *name == check.name && is_new_host(of)) {
                 Some((_, of)) => of.push((*host, check)),
                 None => found.push((&check.name, vec![(*host, check)])),
             }
@@ -89,25 +87,20 @@ pub fn item_checks(
         let named: Vec<_> =
             weighted.iter().map(|(name, of)| format!("{name} ({})", of[0].1.weight)).collect();
         let comment = format!(
-            "{}: flip has no weights. A server that fails such a check holds the item only {}.",
+            "{}: weights are not supported. A server that fails such a check holds the item only {}.",
             named.join(", "),
-            if keep { "if all others fail too" } else { "when it succeeds again" }
+            if keep { "if all others fail too" } else { "after the check passes again" }
         );
         comments.push_unique(comment);
     }
     let mut checks: Vec<Value> =
         found.iter().map(|(name, of)| merge_check(name, of, draft.len(), hosts, comments)).collect();
     if checks.len() > MAX_CHECKS {
-        let name = &draft[0].1.name;
-        report.note(format!(
-            "{name} has {} checks; an item has at most {MAX_CHECKS}, so some are missing",
-            checks.len()
-        ));
+        let (name, count) = (&draft[0].1.name, checks.len());
+        report.note(format!("{name} has {count} checks; only the first {MAX_CHECKS} are imported"));
         let rest: Vec<_> = found[MAX_CHECKS..].iter().map(|(name, _)| *name).collect();
-        comments.push_unique(format!(
-            "An item has at most {MAX_CHECKS} checks. These are missing: {}.",
-            rest.join(", ")
-        ));
+        comments
+            .push_unique(format!("An item has at most {MAX_CHECKS} checks. Omitted: {}.", rest.join(", ")));
         checks.truncate(MAX_CHECKS);
     }
     (checks, keep)
@@ -125,7 +118,8 @@ fn merge_check(
     for (host, check) in &of[1..] {
         for key in ["interval", "timeout", "rise", "fall"] {
             if let Some(theirs) = check.value.get(key).filter(|theirs| value.get(key) != Some(theirs)) {
-                comments.push_unique(format!("{name} has another {key} on {}: {theirs}", hosts[*host].id));
+                comments
+                    .push_unique(format!("{name} has a different {key} on {}: {theirs}", hosts[*host].id));
             }
         }
     }

@@ -1,17 +1,18 @@
-//! One host, as its file and the included ones describe it.
+//! Reads the top-level blocks of one host's keepalived.conf: global settings, track scripts, VRRP instances
+//! and sync groups. Other blocks, such as `virtual_server`, are reported as not imported.
 
 use std::collections::HashSet;
 use std::net::IpAddr;
 
 use serde_json::{Map, Value};
 
-use super::super::address::{parse, seconds_to_millis};
-use super::super::write::comment_ignored_settings;
-use super::super::{ImportMessages, PushUnique};
 use super::blocks::ConfigBlock;
 use super::instance::{self, VrrpUnit};
 use super::scripts::{self, TrackScript};
 use super::unsupported;
+use crate::import::address::{parse, seconds_to_millis};
+use crate::import::write::comment_ignored_settings;
+use crate::import::{ImportMessages, PushUnique};
 
 /// A host with its instances and groups.
 #[derive(Debug, Default)]
@@ -88,41 +89,35 @@ fn report_unsupported_block(
 ) {
     let location = &block.location;
     let text = block.text();
+    let load_balancer_comment = format!("{text} ({location}) is omitted: flip is not a load balancer.");
     match block.keyword() {
         "virtual_server" => {
             let own = block.word(1).and_then(parse).map(|(ip, _)| ip);
             let held = own.is_none_or(|ip| host.virtual_ips.contains(&ip));
             let remark = if held { "" } else { ", whose address is in no vrrp_instance" };
             report.note(format!(
-                "{location}: `{text}`{remark} is not imported: flip is not a load balancer. Keep keepalived for it, without \
-                 its vrrp_instance blocks"
+                "{location}: `{text}`{remark} is not imported: flip is not a load balancer. Keep running \
+                 keepalived for load balancing, without its vrrp_instance blocks"
             ));
-            host.comments
-                .push_unique(format!("{text} ({location}) is not here: flip is not a load balancer."));
+            host.comments.push_unique(load_balancer_comment);
         }
-        "virtual_server_group" => host
-            .comments
-            .push_unique(format!("{text} ({location}) is not here: flip is not a load balancer.")),
+        "virtual_server_group" => host.comments.push_unique(load_balancer_comment),
         "static_ipaddress" => {
-            let why =
-                "keepalived sets it on this host for good; put it into the host's network configuration";
+            let why = "static addresses belong in the host's network configuration";
             for line in &block.children {
                 report.lost_address(format!("{}: {} is not imported: {why}", line.location, line.keyword()));
-                host.comments.push_unique(format!("{} ({}) is not here: {why}.", line.text(), line.location));
+                host.comments.push_unique(format!("{} ({}) is omitted: {why}.", line.text(), line.location));
             }
         }
         "virtual_ipaddress" | "virtual_ipaddress_excluded" => {}
         "static_routes" | "static_rules" => {
             for line in &block.children {
-                report.note(format!(
-                    "{}: `{}` is not imported: put it into the host's network configuration",
-                    line.location,
-                    line.text()
-                ));
+                let help = "move it to the host's network configuration";
+                report.note(format!("{}: `{}` is not imported: {help}", line.location, line.text()));
             }
             let lines: Vec<_> = block.children.iter().map(ConfigBlock::text).collect();
-            ignored
-                .push((format!("{text} {{ {} }}", lines.join("; ")), unsupported::reason(block.keyword())));
+            let setting = format!("{text} {{ {} }}", lines.join("; "));
+            ignored.push((setting, unsupported::reason(block.keyword())));
         }
         word => ignored.push((text.clone(), unsupported::reason(word))),
     }

@@ -1,12 +1,15 @@
-//! The files that an `include` line names.
+//! Finds and reads the files that match the pattern of an `include` line.
+//!
+//! The import often runs on a copy of /etc/keepalived. A pattern under that directory is then tried next to
+//! the copy first.
 
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
 
-use super::super::source::SourceFile;
+use crate::import::source::SourceFile;
 
-/// A pattern that matches more files is taken for a mistake.
+/// A pattern that matches more files is assumed to be a mistake.
 const MAX_INCLUDED_FILES: usize = 1000;
 
 /// The folder of keepalived.conf. A copy of that file mostly has the included ones beside it.
@@ -28,7 +31,7 @@ pub fn find(folder: &Path, pattern: &str) -> anyhow::Result<Vec<SourceFile>> {
     }
     // On the original host, an empty folder is no error: keepalived found no files there either.
     if files.is_empty() && !(is_original && patterns.iter().any(|pattern| has_folder(folder, pattern))) {
-        bail!("`include {pattern}` names no file here: copy the files of that host beside this one");
+        bail!("`include {pattern}` matches no files: copy the included files next to this file");
     }
     Ok(files)
 }
@@ -61,9 +64,8 @@ fn read_glob(folder: &Path, pattern: &str) -> anyhow::Result<Vec<SourceFile>> {
             for entry in entries.flatten() {
                 let name = entry.file_name();
                 let name = name.to_string_lossy();
-                if (part.starts_with('.') || !name.starts_with('.'))
-                    && glob_matches(part.as_bytes(), name.as_bytes())
-                {
+                let is_hidden = name.starts_with('.') && !part.starts_with('.');
+                if !is_hidden && glob_matches(part.as_bytes(), name.as_bytes()) {
                     next.push(entry.path());
                 }
             }
@@ -71,16 +73,11 @@ fn read_glob(folder: &Path, pattern: &str) -> anyhow::Result<Vec<SourceFile>> {
         next.sort();
         found = next;
         if found.len() > MAX_INCLUDED_FILES {
-            bail!("`include {pattern}` names more than {MAX_INCLUDED_FILES} files");
+            bail!("`include {pattern}` matches more than {MAX_INCLUDED_FILES} files");
         }
     }
-    let mut files = Vec::new();
-    for path in found.into_iter().filter(|path| path.is_file()) {
-        files.push(SourceFile::read(&path).with_context(|| {
-            format!("`include {pattern}` was skipped; what that file says is missing in the result")
-        })?);
-    }
-    Ok(files)
+    let files = found.iter().filter(|path| path.is_file()).map(|path| SourceFile::read(path));
+    files.collect::<anyhow::Result<_>>().with_context(|| format!("`include {pattern}` was skipped"))
 }
 
 /// Returns whether a name matches a pattern of one part of a path.

@@ -1,12 +1,10 @@
-//! A `vrrp_instance` or `vrrp_sync_group` as one host describes it.
+//! Reads a `vrrp_instance` or `vrrp_sync_group` of one host into a [`VrrpUnit`]: the addresses and scripts
+//! that fail over together. A sync group replaces the units of its instances with one merged unit.
 
 use std::net::IpAddr;
 
 use serde_json::{Map, Value, json};
 
-use super::super::address::{parse, seconds_to_millis};
-use super::super::write::comment_ignored_settings;
-use super::super::{ImportMessages, PushUnique};
 use super::address::{self, VirtualAddress};
 use super::blocks::ConfigBlock;
 use super::checks::{self, InstanceCheck};
@@ -14,6 +12,9 @@ use super::host::KeepalivedHost;
 use super::notify::NotifyScripts;
 use super::scripts;
 use super::unsupported;
+use crate::import::address::{parse, seconds_to_millis};
+use crate::import::write::comment_ignored_settings;
+use crate::import::{ImportMessages, PushUnique};
 
 /// Addresses and scripts that move as one.
 #[derive(Clone, Debug, Default)]
@@ -67,19 +68,19 @@ pub fn read(block: &ConfigBlock, host: &KeepalivedHost, report: &mut ImportMessa
                 unit.comments.push_unique(format!("priority {value}: not a number; using 100"));
             }
             "virtual_ipaddress" | "virtual_ipaddress_excluded" => {
-                let found = address::read(line, &name, &mut unit.comments, report);
-                unit.addresses.extend(found);
+                unit.addresses.extend(address::read(line, &name, &mut unit.comments, report));
             }
             "virtual_routes" => unit.routes.extend(line.children.iter().cloned()),
             "virtual_rules" => unit.rules.extend(line.children.iter().cloned()),
             "unicast_src_ip" | "mcast_src_ip" => unit.own_ips.extend(parse(value).map(|(ip, _)| ip)),
             "unicast_peer" => unit.peers.extend(scripts::read_peers(line)),
-            "nopreempt" if unit.is_master => unit.comments.push_unique("nopreempt: keepalived ignores it if the state is MASTER; here it would be \"failback\": \"never\"".into(),
-            ),
+            "nopreempt" if unit.is_master => {
+                let comment = r#"nopreempt: keepalived ignores it in state MASTER; see "failback": "never""#;
+                unit.comments.push_unique(comment.into());
+            }
             "nopreempt" => drop(unit.keys.insert("failback".into(), "never".into())),
             "preempt_delay" => {
-                let delay = seconds_to_millis(value, 0, 86_400_000).filter(|&delay| delay > 0);
-                if let Some(delay) = delay {
+                if let Some(delay @ 1..) = seconds_to_millis(value, 0, 86_400_000) {
                     unit.keys.entry("failback").or_insert(delay.into());
                 }
             }
@@ -89,11 +90,15 @@ pub fn read(block: &ConfigBlock, host: &KeepalivedHost, report: &mut ImportMessa
                 let mac = number.map_or_else(|| "virtual".to_owned(), |id| format!("virtual:{id}"));
                 unit.keys.insert("mac".into(), mac.into());
             }
-            "track_script" | "track_process" | "track_interface" => checks::read_track_block(line, &interface, host, &mut unit, report),
+            "track_script" | "track_process" | "track_interface" => {
+                checks::read_track_block(line, &interface, host, &mut unit, report)
+            }
             word if read_garp_setting(word, value, &mut unit.keys) => {}
             _ if unit.notify.read_line(line, "INSTANCE", &name, unit.priority, &mut unit.comments) => {}
             word => match unsupported::reason(word) {
-                reason if unsupported::is_common(reason) => unit.ignored_settings.push((word.to_owned(), reason)),
+                reason if unsupported::is_common(reason) => {
+                    unit.ignored_settings.push((word.to_owned(), reason))
+                }
                 reason => ignored.push((line.text(), reason)),
             },
         }
@@ -120,24 +125,18 @@ fn interface_name(
 ) -> String {
     // `eth0:1` was once a way to write a second address of eth0.
     let real = name.split(':').next().unwrap_or(name);
-    if (1..16).contains(&real.len())
-        && !real.contains(['/', '$', '{', '<'])
-        && !real.contains(char::is_whitespace)
-    {
+    let is_forbidden = |c: char| c.is_whitespace() || "/${<".contains(c);
+    if (1..16).contains(&real.len()) && !real.contains(is_forbidden) {
         return real.to_owned();
     }
-    let location = &block.location;
-    report.note(format!(
-        "{location}: `{name}` is not the name of an interface; `auto` chooses the one in the same network"
-    ));
-    comments.push_unique(format!(
-        "{name} is not the name of an interface; `auto` chooses the one in the same network."
-    ));
+    let problem = format!("`{name}` is not an interface name; using `auto`, which selects by subnet");
+    report.note(format!("{}: {problem}", block.location));
+    comments.push_unique(format!("{problem}."));
     "auto".to_owned()
 }
 
-/// Puts routes and rules beside the address whose interface they use. A line without such an address
-/// waits, because that may be in another instance of the item.
+/// Attaches routes and rules to an address on their interface. Lines without such an address stay in the
+/// unit, because the address may come from another instance that is merged later.
 pub fn attach_routes_and_rules(unit: &mut VrrpUnit) {
     let VrrpUnit { addresses, routes, rules, .. } = unit;
     routes.retain(|line| {
@@ -176,11 +175,11 @@ pub fn report_unattached(unit: &mut VrrpUnit, report: &mut ImportMessages) {
     let routes = routes.iter().map(|line| ("route", line, address::parse_route(line).0));
     let rules = rules.iter().map(|line| ("rule", line, address::parse_rule(line)));
     for (what, line, found) in routes.chain(rules) {
-        let no_address = "it needs an address on the same interface in this item".to_owned();
+        let no_address = "the item has no address on the same interface".to_owned();
         let (why, text) = (found.err().unwrap_or(no_address), line.text());
         let location = &line.location;
-        report.note(format!("{location}: the {what} `{text}` of {name} is missing in the result: {why}"));
-        comments.push_unique(format!("The {what} `{text}` is missing here: {why}."));
+        report.note(format!("{location}: the {what} `{text}` of {name} is not imported: {why}"));
+        comments.push_unique(format!("The {what} `{text}` is omitted: {why}."));
     }
 }
 
@@ -223,11 +222,11 @@ pub fn read_sync_group(
     let mut rest = Vec::new();
     for line in &block.children {
         match line.keyword() {
-            "group" => names.extend(
-                line.children
-                    .iter()
-                    .flat_map(|line| line.words.iter().map(move |word| (word.as_str(), line))),
-            ),
+            "group" => {
+                for line in &line.children {
+                    names.extend(line.words.iter().map(|word| (word.as_str(), line)));
+                }
+            }
             // Some files leave out `group`.
             word if !line.has_braces && units.iter().any(|unit| unit.name == word) => {
                 names.push((word, line))
@@ -238,7 +237,7 @@ pub fn read_sync_group(
     for (member, line) in names {
         let Some(at) = units.iter().position(|unit| unit.name == member) else {
             let location = &line.location;
-            report.note(format!("{location}: the group {name} names `{member}`, which is not an instance"));
+            report.note(format!("{location}: the group {name} lists the unknown instance `{member}`"));
             group.comments.push_unique(format!("{member} is not an instance in these files"));
             continue;
         };
@@ -267,7 +266,7 @@ impl VrrpUnit {
     pub fn merge(&mut self, other: Self) {
         if !self.instances.is_empty() && self.keys.contains_key("mac") != other.keys.contains_key("mac") {
             let with = if self.keys.contains_key("mac") { &self.name } else { &other.name };
-            self.comments.push_unique(format!("use_vmac of {with} counts for all addresses of the item."));
+            self.comments.push_unique(format!("use_vmac of {with} applies to all addresses of the item."));
         }
         self.instances.extend(other.instances);
         self.addresses.extend(other.addresses);
@@ -283,9 +282,8 @@ impl VrrpUnit {
             match self.keys.get_mut(&key) {
                 None => drop(self.keys.insert(key, value)),
                 Some(Value::Array(own)) => {
-                    let new =
-                        value.as_array().into_iter().flatten().filter(|value| !own.contains(value)).cloned();
-                    let new: Vec<_> = new.collect();
+                    let new = value.as_array().into_iter().flatten();
+                    let new: Vec<_> = new.filter(|value| !own.contains(value)).cloned().collect();
                     own.extend(new);
                 }
                 Some(own) if *own != value => {

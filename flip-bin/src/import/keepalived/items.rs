@@ -1,18 +1,21 @@
-//! Builds items from the merged instances of all hosts.
+//! Builds flip's items from the drafts of `merge.rs`, one item for each draft.
+//!
+//! Items with addresses go into the system `ip`. An instance that has only notify scripts gets a system of
+//! its own, whose hooks are those scripts.
 
 use std::collections::HashSet;
 
 use serde_json::{Map, Value, json};
 
-use super::super::groups::{MAX_GROUP_ADDRESSES, most_frequent};
-use super::super::model::{ConfigSetting, ImportedItem, ImportedServer, ImportedSystem};
-use super::super::source::sanitize_id;
-use super::super::{ImportMessages, PushUnique};
 use super::host::KeepalivedHost;
 use super::merge::ItemDraft;
 use super::notify;
 use super::settings::{add_item_settings, ensure_unique_mac};
 use super::union::merge_addresses;
+use crate::import::groups::{MAX_GROUP_ADDRESSES, most_frequent, report_split};
+use crate::import::model::{ConfigSetting, ImportedItem, ImportedServer, ImportedSystem};
+use crate::import::source::sanitize_id;
+use crate::import::{ImportMessages, PushUnique};
 
 /// Returns the system of the addresses, and one for each instance that has only scripts.
 pub fn build_systems(
@@ -48,13 +51,11 @@ pub fn build_systems(
         let found = merge_addresses(&draft, hosts, &default_interfaces, &mut comments, report);
         let mut new = Vec::new();
         for (ip, interface, value) in found {
-            if !seen.insert((ip.clone(), interface)) {
-                report.note(format!(
-                    "{ip} is listed in {name} and in an earlier item; only the first one counts"
-                ));
-                comments.push_unique(format!("{ip} is listed before this, and can be in one place only."));
-            } else {
+            if seen.insert((ip.clone(), interface)) {
                 new.push(value);
+            } else {
+                report.note(format!("ignoring {ip} in {name}: already listed in an earlier item"));
+                comments.push_unique(format!("{ip} is omitted: it already belongs to an item above."));
             }
         }
         add_item_settings(&draft, hosts, servers, &mut comments, &mut keys, report);
@@ -73,20 +74,12 @@ pub fn build_systems(
             continue;
         }
         if notify.is_some() && !std::mem::replace(&mut write_hint_added, true) {
-            let note = "notify: the systemd unit of flip lets scripts write below /var/lib/flip only. For a log in \
-                        /var/log, add `ReadWritePaths=/var/log` with `systemctl edit flip`.";
+            let note = "notify: flip's systemd unit allows scripts to write only to /var/lib/flip. To log \
+                        to /var/log, add `ReadWritePaths=/var/log` with `systemctl edit flip`.";
             comments.push_unique(note.to_owned());
         }
         keys.extend(notify.map(|notify| ("notify".to_owned(), notify)));
-        if new.len() > MAX_GROUP_ADDRESSES {
-            report.note(format!(
-                "{name} has {} addresses; an item has at most {MAX_GROUP_ADDRESSES}, so they are several items",
-                new.len()
-            ));
-            comments.push_unique(format!(
-                "An item has at most {MAX_GROUP_ADDRESSES} addresses. These may be on different servers."
-            ));
-        }
+        report_split(&name, new.len(), &mut comments, report);
         for (number, part) in new.chunks(MAX_GROUP_ADDRESSES).enumerate() {
             let name = if number == 0 { name.clone() } else { unique_name(&mut names, &name) };
             let mut all = Map::from_iter([("name".to_owned(), json!(name))]);
@@ -123,7 +116,8 @@ fn script_only_system(
     mut keys: Map<String, Value>,
 ) -> ImportedSystem {
     let mut found = ImportedSystem::new(&system_name);
-    let what = format!("{name} has no address. Its notify_master and notify_backup start and stop it here.");
+    let what =
+        format!("{name} has no address. Its notify_master and notify_backup scripts are used as hooks.");
     comments.insert(0, what);
     found.comments = comments;
     found.settings =

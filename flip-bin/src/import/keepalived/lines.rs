@@ -1,7 +1,7 @@
-//! The lines of a keepalived.conf as one host reads them.
+//! The preprocessor for keepalived.conf: returns the lines that apply to one host.
 //!
-//! Comments are gone, included files are in their place, `@host` lines of other hosts are left out,
-//! and `$NAME` is replaced by its value. A `~SEQ` line is there once for each of its numbers.
+//! It strips comments, inlines `include` files, drops the `@host` lines of other hosts, substitutes `$NAME`
+//! variables, and unrolls `~SEQ` and `~LST` loops.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -10,8 +10,8 @@ use std::rc::Rc;
 
 use anyhow::bail;
 
-use super::super::source::SourceFile;
 use super::{include, repeat};
+use crate::import::source::SourceFile;
 
 /// More lines than any real file has: a file that includes or repeats itself hits this limit.
 const MAX_EXPANDED_LINES: usize = 1_000_000;
@@ -89,11 +89,7 @@ impl PreprocessedLines {
                     bail!("{location}: includes are nested more than {MAX_EXPANSION_DEPTH} levels deep");
                 }
                 match include::find(folder, pattern) {
-                    Ok(files) => {
-                        for file in files {
-                            self.expand_file(&file, host, depth + 1)?;
-                        }
-                    }
+                    Ok(files) => files.iter().try_for_each(|file| self.expand_file(file, host, depth + 1))?,
                     Err(why) => self.missing_includes.push(format!("{location}: {why:#}")),
                 }
                 continue;
@@ -113,9 +109,7 @@ impl PreprocessedLines {
         self.lines_read += 1;
         if depth > MAX_EXPANSION_DEPTH || text.len() > MAX_LINE_BYTES || self.lines_read > MAX_EXPANDED_LINES
         {
-            bail!(
-                "{location}: the definitions expand endlessly; expected fewer than {MAX_EXPANDED_LINES} lines"
-            );
+            bail!("{location}: the definitions expand endlessly (limit: {MAX_EXPANDED_LINES} lines)");
         }
         let text = text.trim();
         if let Some(rest) = text.strip_prefix('@') {
@@ -166,9 +160,7 @@ impl PreprocessedLines {
         while let Some((before, rest)) = text.split_once("${_ENV ")
             && let Some((name, after)) = rest.split_once('}')
         {
-            self.problems.push(format!(
-                "{location}: {name} is a variable of keepalived's environment: write its value in place of {name}"
-            ));
+            self.problems.push(format!("{location}: replace the environment variable {name} with its value"));
             text = format!("{before}{}{after}", name.trim());
         }
         text
@@ -186,11 +178,8 @@ impl PreprocessedLines {
                 None => {
                     let end = rest.find(|c: char| !is_name_char(c)).unwrap_or(rest.len());
                     let (name, after) = rest.split_at(end);
-                    if after.is_empty() || after.starts_with(char::is_whitespace) {
-                        (name, after)
-                    } else {
-                        ("", rest)
-                    }
+                    let ends_word = after.is_empty() || after.starts_with(char::is_whitespace);
+                    if ends_word { (name, after) } else { ("", rest) }
                 }
             };
             match self.variables.get(name) {

@@ -1,15 +1,19 @@
-//! Puts the instances of several hosts together: what each of them may hold is one item.
+//! Merges the files of several hosts into one cluster.
+//!
+//! Each host describes its own side of a VRRP instance or sync group, as a [`VrrpUnit`]. Units that share
+//! an address, or an instance name and router id, are grouped into an [`ItemDraft`], which becomes one
+//! item.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
 
-use super::super::model::{ConfigSetting, ImportedCluster, hoist_common_settings};
-use super::super::write::comment_ignored_settings;
-use super::super::{ImportMessages, PushUnique};
 use super::host::KeepalivedHost;
 use super::instance::{self, VrrpUnit};
 use super::items;
 use super::servers;
+use crate::import::model::{ConfigSetting, ImportedCluster, hoist_common_settings};
+use crate::import::write::comment_ignored_settings;
+use crate::import::{ImportMessages, PushUnique};
 
 /// One item as each host describes it, with the index of that host.
 pub type ItemDraft = Vec<(usize, VrrpUnit)>;
@@ -26,12 +30,12 @@ pub fn merge(mut hosts: Vec<KeepalivedHost>, report: &mut ImportMessages) -> Imp
     if hosts.len() == 1 && cluster.servers.len() == 1 {
         let file = &hosts[0].file;
         report.note(format!("{file} describes one server only: import the files of all servers together, or add the others to `servers`"));
-        cluster.server_comments.push(format!("{file} does not name the other servers. Import the files of all servers together, or add them here."));
+        cluster.server_comments.push(format!("{file} does not list the other servers. Import the files of all servers together, or add them here."));
     }
     if hosts.iter().any(|host| host.router_id.as_ref() == Some(&host.id)) {
-        cluster
-            .server_comments
-            .push("Each id should be the host name of its server. These are from router_id: replace them in the whole file.".into());
+        let comment =
+            "These ids come from router_id. Replace each with its server's host name throughout this file.";
+        cluster.server_comments.push(comment.into());
     }
     let host_comments: Vec<_> = hosts.iter().map(|host| (host.id.as_str(), &host.comments)).collect();
     merge_comments(&host_comments, &mut cluster.server_comments);
@@ -76,10 +80,8 @@ fn group_units(hosts: &mut [KeepalivedHost]) -> Vec<ItemDraft> {
     let mut draft_indexes: HashMap<UnitIdentity, usize> = HashMap::new();
     for (at, host) in hosts.iter_mut().enumerate() {
         for unit in std::mem::take(&mut host.units) {
-            let mut same: Vec<usize> = identities(&unit)
-                .iter()
-                .filter_map(|identity| draft_indexes.get(identity).copied())
-                .collect();
+            let known = identities(&unit).into_iter().filter_map(|id| draft_indexes.get(&id).copied());
+            let mut same: Vec<usize> = known.collect();
             same.sort_unstable();
             same.dedup();
             // Two items of one host stay two, unless another host says otherwise.
@@ -103,7 +105,7 @@ fn group_units(hosts: &mut [KeepalivedHost]) -> Vec<ItemDraft> {
     drafts.into_iter().flatten().collect()
 }
 
-/// Adds the comments about several hosts. Those that do not hold for all begin with ids.
+/// Merges the comments of several hosts. A comment that only some hosts have is prefixed with their ids.
 pub fn merge_comments(hosts: &[(&str, &Vec<String>)], comments: &mut Vec<String>) {
     for comment in hosts.iter().flat_map(|(_, host_comments)| *host_comments) {
         let with = hosts.iter().filter(|(_, host_comments)| host_comments.contains(comment));

@@ -41,7 +41,8 @@ pub fn read(files: &[SourceFile], report: &mut ImportMessages) -> anyhow::Result
             Some(name) if files.len() > 1 => vec![Some(name)],
             _ => named.into_iter().map(Some).collect(),
         };
-        // A file that names one host, or none, also describes the one that it does not name.
+        // `None` is a host that no `@host` line matches. It exists if the file has no such lines, or if
+        // the only file names a single host.
         if names.is_empty() || names.len() == 1 && files.len() == 1 {
             names.push(None);
         }
@@ -50,7 +51,7 @@ pub fn read(files: &[SourceFile], report: &mut ImportMessages) -> anyhow::Result
         }
     }
     for host in hosts.iter().filter(|host| host.units.is_empty()) {
-        report.note(format!("{} has no vrrp_instance, and so no addresses for flip", host.file));
+        report.note(format!("{} has no vrrp_instance: no addresses to import", host.file));
     }
     servers::assign_unique_ids(&mut hosts, report);
     Ok(merge::merge(hosts, report))
@@ -67,7 +68,7 @@ fn read_host(
     let mut host = host::read(&blocks, file.path.display().to_string(), report);
     strays::report_stray_addresses(&blocks, &mut host, report);
     for missing in lines.missing_includes {
-        host.comments.push_unique(format!("{missing}. Its addresses are not here."));
+        host.comments.push_unique(format!("{missing}. Addresses in those files are not imported."));
         report.lost_address(missing);
     }
     for problem in lines.problems {

@@ -1,12 +1,15 @@
-//! The notify scripts of keepalived, as one program that flip starts.
+//! Converts keepalived's notify scripts into one `notify` program for flip.
+//!
+//! keepalived has one script for each state; flip runs one program for all events. The result is a shell
+//! `case` on `$FLIP_EVENT`, inside a `case` on `$FLIP_NODE` if the hosts have different scripts.
 
 use flip_core::hint::shell_quote;
 use serde_json::{Value, json};
 
-use super::super::PushUnique;
 use super::blocks::ConfigBlock;
 use super::scripts::SHELL;
 use super::unsupported;
+use crate::import::PushUnique;
 
 /// The scripts of an instance or a group, by the state that starts them.
 #[derive(Clone, Debug, Default)]
@@ -22,7 +25,7 @@ struct NotifyCall {
     priority: Option<u32>,
 }
 
-/// Hosts have different priorities, and the same scripts.
+/// Ignores the priority, which differs between hosts that run the same script.
 impl PartialEq for NotifyCall {
     fn eq(&self, other: &Self) -> bool {
         (self.state, &self.command) == (other.state, &other.command)
@@ -43,7 +46,7 @@ const EVENT_STATES: [(&str, NotifyState); 3] = [
     ("released|standby", NotifyState::Backup),
     ("failing", NotifyState::Fault),
 ];
-/// The same without those for which a system has hooks.
+/// The events that remain for `notify` when the scripts are also used as `alive` and `down` hooks.
 const NON_HOOK_EVENT_STATES: [(&str, NotifyState); 2] =
     [("standby", NotifyState::Backup), ("failing", NotifyState::Fault)];
 
@@ -85,11 +88,8 @@ impl NotifyScripts {
         }
         if line.words.len() > 2 {
             let user = line.words[2..].join(" ");
-            comments.push_unique(format!(
-                "{} for the user {user}: {}",
-                line.keyword(),
-                unsupported::reason("user")
-            ));
+            let reason = unsupported::reason("user");
+            comments.push_unique(format!("{} for the user {user}: {reason}", line.keyword()));
         }
         true
     }

@@ -3,10 +3,10 @@
 use flip_core::hint::shell_quote;
 use serde_json::{Value, json};
 
-use super::super::PushUnique;
-use super::super::address::{self, seconds_to_millis};
 use super::blocks::ConfigBlock;
 use super::unsupported;
+use crate::import::PushUnique;
+use crate::import::address::{self, seconds_to_millis};
 
 /// Runs the commands that need a shell.
 pub const SHELL: &str = "/bin/sh";
@@ -41,9 +41,9 @@ pub fn read_vrrp_script(block: &ConfigBlock) -> TrackScript {
                 found.weight = value.parse().unwrap_or(0);
                 found.inverted = line.word(2) == Some("reverse");
             }
-            "init_fail" => {
-                found.comments.push_unique("init_fail: no check counts as good before its first run".into())
-            }
+            "init_fail" => found
+                .comments
+                .push_unique("init_fail: not needed; a check never passes before it has run".into()),
 
             other => found.comments.push_unique(format!("{}: {}", line.text(), unsupported::reason(other))),
         }
@@ -75,9 +75,9 @@ pub fn read_track_process(block: &ConfigBlock) -> TrackScript {
                 found.inverted = line.word(2) == Some("reverse");
             }
             "full_command" => match_flag = "-f",
-            _ => found
-                .comments
-                .push_unique(format!("{}: flip only checks whether the process runs", line.text())),
+            _ => {
+                found.comments.push_unique(format!("{}: flip only checks that the process runs", line.text()))
+            }
         }
     }
     if let Some(process) = process {

@@ -1,12 +1,15 @@
-//! The servers of a cluster: their ids and addresses, as far as the files of all hosts name them.
+//! Derives the `servers` of the cluster from the keepalived hosts.
+//!
+//! A host's address comes from its `unicast_src_ip` or `mcast_src_ip`, or else from the `unicast_peer`
+//! lists of the other hosts. A peer without a file of its own becomes a server too.
 
 use std::collections::HashSet;
 use std::net::IpAddr;
 
-use super::super::model::ImportedServer;
-use super::super::source::{SourceFile, sanitize_id};
-use super::super::{ImportMessages, PushUnique};
 use super::host::KeepalivedHost;
+use crate::import::model::ImportedServer;
+use crate::import::source::{SourceFile, sanitize_id};
+use crate::import::{ImportMessages, PushUnique};
 
 /// Gives each host an id of its own. Files that were copied from a sample share a `router_id`.
 pub fn assign_unique_ids(hosts: &mut [KeepalivedHost], report: &mut ImportMessages) {
@@ -16,9 +19,7 @@ pub fn assign_unique_ids(hosts: &mut [KeepalivedHost], report: &mut ImportMessag
         let duplicate = ids.iter().enumerate().find(|(other, id)| *other != at && **id == ids[at]);
         if let Some((other, id)) = duplicate {
             if other > at {
-                report.note(format!(
-                    "several files have the router_id {id}; the servers are named after the files instead"
-                ));
+                report.note(format!("duplicate router_id {id}; naming the servers after their files"));
             }
             host.id = SourceFile { path: host.file.clone().into(), text: String::new() }.guess_server_id();
         }
@@ -57,8 +58,8 @@ pub fn build_servers(hosts: &[KeepalivedHost], report: &mut ImportMessages) -> V
         let server = server_for_host(host, &known, &servers);
         servers.push(server);
     }
-    // A host that does not name its own address is the peer that the others name and it does not.
-    for (at, host) in hosts.iter().enumerate().filter(|_| hosts.len() > 1) {
+    // Infer a missing address: it is the one peer that other hosts list, but this host does not.
+    for (at, host) in hosts.iter().enumerate() {
         if servers[at].ip.is_some() {
             continue;
         }
@@ -86,18 +87,14 @@ fn server_for_host(
     for &ip in &host.own_ips {
         let file = &host.file;
         if let Some(other) = before.iter().find(|server| server.ip == Some(ip)) {
-            server
-                .comments
-                .push_unique(format!("{file} names {ip} as its own address, as {} does.", other.id));
+            server.comments.push_unique(format!("{ip} in {file} is already the address of {}.", other.id));
         } else if !known.is_usable_server_ip(ip) {
             let why = "cannot be the `ip` of a server";
-            server.comments.push_unique(format!("{ip}, which {file} names as its own address, {why}."));
+            server.comments.push_unique(format!("The source address {ip} in {file} {why}."));
         } else if server.ip.is_none() {
             server.ip = Some(ip);
         } else {
-            server
-                .comments
-                .push_unique(format!("{file} also names {ip} as its own address; flip needs one."));
+            server.comments.push_unique(format!("Ignoring the additional source address {ip} in {file}."));
         }
     }
     server
@@ -118,10 +115,7 @@ fn add_peer_only_servers(
             // The same servers in another network, with another address each.
             for (ip, main) in peers.iter().zip(&first) {
                 if let Some(server) = servers.iter_mut().find(|server| server.id == *main) {
-                    let comment = format!(
-                        "{} names {ip}, which is taken for another address of this server.",
-                        unit.name
-                    );
+                    let comment = format!("Peer {ip} of {} is assumed to be this server too.", unit.name);
                     server.comments.push_unique(comment);
                 }
             }
@@ -129,12 +123,9 @@ fn add_peer_only_servers(
         }
         for ip in &peers {
             let id = sanitize_id(&ip.to_string());
-            report.note(format!(
-                "replace the id {id} by the name of that host: the files only know it as a peer"
-            ));
-            let comments = vec![
-                "Known only as a peer. Replace its id by its host name, also where items name it.".to_owned(),
-            ];
+            report.note(format!("replace the id {id} with the host name: the files list it only as a peer"));
+            let comments =
+                vec!["Listed only as a peer. Replace this id with the host name, also in items.".into()];
             let ip = Some(*ip).filter(|ip| known.is_usable_server_ip(*ip));
             servers.push(ImportedServer { comments, id: id.clone(), ip, interface: None });
             first.push(id);

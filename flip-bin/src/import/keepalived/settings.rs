@@ -1,12 +1,15 @@
-//! The keys of an item beside its addresses.
+//! The keys of an item other than its addresses: `servers`, `prefer`, `checks`, `failback` and `mac`.
+//!
+//! flip has one config for all servers, so where the hosts' files differ, the host with the highest VRRP
+//! priority wins, and a comment records the difference.
 
 use serde_json::{Map, Value, json};
 
-use super::super::model::ImportedServer;
-use super::super::{ImportMessages, PushUnique};
 use super::checks;
 use super::host::KeepalivedHost;
 use super::merge::{ItemDraft, merge_comments};
+use crate::import::model::ImportedServer;
+use crate::import::{ImportMessages, PushUnique};
 
 /// The number of MAC addresses in VRRP's range.
 const MAX_VIRTUAL_MACS: usize = 255;
@@ -38,15 +41,11 @@ pub fn add_item_settings(
     if differ {
         keys.insert("prefer".into(), json!(ids));
     } else if draft.len() > 1 {
-        comments.push_unique(format!(
-            "Its servers have the same priority, {priority}. flip assigns such items round-robin."
-        ));
+        comments.push_unique(format!("All servers have priority {priority}, so flip assigns round-robin."));
     } else if main.is_master {
         keys.insert("prefer".into(), json!(ids[0]));
     } else {
-        comments.push_unique(format!(
-            "State BACKUP and priority {priority} in the only file: name its usual server in `prefer`."
-        ));
+        comments.push_unique(format!("Only a BACKUP (priority {priority}) was imported: set `prefer`."));
     }
     keys.extend(main.keys.clone());
     let (checks, keep) = checks::item_checks(draft, hosts, comments, report);
@@ -65,16 +64,20 @@ pub fn add_item_settings(
         named.dedup();
         for key in named.into_iter().filter(|key| main.keys.get(*key) != unit.keys.get(*key)) {
             if key == "failback" {
-                // It is about a server that could take the item back, which is the first one here.
+                // Preemption only matters on the server with the highest priority, which is the first.
                 let setting =
                     if unit.keys.contains_key(key) { "nopreempt or preempt_delay" } else { "no nopreempt" };
-                comments.push_unique(format!("{} has {setting}; that of {} counts.", id(host), id(first)));
+                comments.push_unique(format!(
+                    "{} has {setting}; using the setting of {}.",
+                    id(host),
+                    id(first)
+                ));
                 continue;
             }
             let theirs = unit.keys.get(key).map_or_else(|| "nothing".to_owned(), Value::to_string);
-            comments.push_unique(format!("{} has other settings for `{key}`: {theirs}", id(host)));
+            comments.push_unique(format!("{} has a different `{key}`: {theirs}", id(host)));
             let (one, other) = (display_name(first), display_name(host));
-            report.note(format!("{one} and {other} differ in `{key}` of {}; {one} counts", main.name));
+            report.note(format!("{one} and {other} differ in `{key}` of {}; using {one}", main.name));
         }
     }
 }
@@ -90,19 +93,13 @@ pub fn ensure_unique_mac(
     let Some(mac) = keys.get_mut("mac") else { return };
     if macs.len() >= MAX_VIRTUAL_MACS {
         keys.shift_remove("mac");
-        report.note(format!(
-            "only {MAX_VIRTUAL_MACS} items can have a virtual MAC address; the others get none"
-        ));
-        comments.push_unique(format!(
-            "All {MAX_VIRTUAL_MACS} virtual MAC addresses are in use: this one has none."
-        ));
+        report.note(format!("only the first {MAX_VIRTUAL_MACS} items get a virtual MAC address"));
+        comments.push_unique(format!("No `mac`: all {MAX_VIRTUAL_MACS} virtual MAC addresses are in use."));
         return;
     }
     if macs.contains(mac) {
         let text = mac.as_str().unwrap_or_default();
-        comments.push_unique(format!(
-            "{text} belongs to an item above; this one gets the next free MAC address."
-        ));
+        comments.push_unique(format!("{text} is already in use; using the next free MAC address."));
         *mac = "virtual".into();
     }
     macs.push(mac.clone());

@@ -1,11 +1,12 @@
-//! Addresses that a file has where keepalived does not look for them, as after a missing brace.
+//! Reports stray addresses: those outside the `virtual_ipaddress` block of an instance, usually because a
+//! brace is missing. They are not imported, so the operator must be told.
 
-use super::super::address::parse;
-use super::super::{ImportMessages, PushUnique};
 use super::blocks::ConfigBlock;
 use super::host::KeepalivedHost;
+use crate::import::address::parse;
+use crate::import::{ImportMessages, PushUnique};
 
-/// Blocks whose lines begin with addresses of something else.
+/// Blocks whose lines begin with addresses that are not virtual IPs.
 const NON_VIP_BLOCKS: [&str; 10] = [
     "virtual_server",
     "virtual_server_group",
@@ -19,7 +20,7 @@ const NON_VIP_BLOCKS: [&str; 10] = [
     "bfd_instance",
 ];
 
-/// Names each address that became part of no item.
+/// Reports each address that belongs to no item.
 pub fn report_stray_addresses(
     blocks: &[ConfigBlock],
     host: &mut KeepalivedHost,
@@ -32,9 +33,9 @@ pub fn report_stray_addresses(
             });
             // Other words of a line, such as `smtp_server 10.0.0.9`, are no virtual addresses.
             if stray && (word == block.keyword() || block.keyword().starts_with("virtual_ipaddress")) {
-                let why = "it is outside of the `virtual_ipaddress` of a vrrp_instance";
+                let why = "not inside the `virtual_ipaddress` block of a vrrp_instance";
                 report.lost_address(format!("{}: {word} is not imported: {why}", block.location));
-                host.comments.push_unique(format!("{word} ({}) is not here: {why}.", block.location));
+                host.comments.push_unique(format!("{word} ({}) is omitted: {why}.", block.location));
             }
         }
         report_stray_addresses(&block.children, host, report);

@@ -1,22 +1,27 @@
-//! The addresses of an item: those that any host names, each where it is on that host.
+//! Merges the addresses of an item across hosts: the result is the union of all their lists.
+//!
+//! An address gets an `interface` key unless it is on the default interface of every host. If the hosts use
+//! different interfaces for it, the key is `auto`.
 
 use std::net::IpAddr;
 
 use serde_json::{Map, Value, json};
 
-use super::super::{ImportMessages, PushUnique};
 use super::address::VirtualAddress;
 use super::host::KeepalivedHost;
 use super::merge::ItemDraft;
+use crate::import::{ImportMessages, PushUnique};
 
-/// Returns the addresses of all hosts, each with the interface that it names and its value.
+/// Returns, for each address: its IP, its explicit interface, and its value in the config. `defaults` has
+/// the default interface of each host.
 pub fn merge_addresses(
     draft: &ItemDraft,
     hosts: &[KeepalivedHost],
-    usual: &[String],
+    defaults: &[String],
     comments: &mut Vec<String>,
     report: &mut ImportMessages,
 ) -> Vec<(String, Option<String>, Value)> {
+    // Each distinct address, with the indexes of the hosts that list it.
     let mut found: Vec<(&VirtualAddress, Vec<usize>)> = Vec::new();
     for (host, unit) in draft {
         for address in &unit.addresses {
@@ -31,10 +36,8 @@ pub fn merge_addresses(
                 Some((other, of)) => {
                     of.push(*host);
                     if other.text != address.text {
-                        comments.push_unique(format!(
-                            "{} writes {} as {}",
-                            hosts[*host].id, other.text, address.text
-                        ));
+                        let id = &hosts[*host].id;
+                        comments.push_unique(format!("{id} writes {} as {}", other.text, address.text));
                     }
                 }
             }
@@ -42,23 +45,22 @@ pub fn merge_addresses(
     }
     let mut values = Vec::new();
     for (address, of) in found {
+        let (text, name) = (&address.text, &draft[0].1.name);
         let lacking = draft.iter().filter(|(host, _)| !of.contains(host)).map(|(host, _)| *host);
         for host in lacking {
             let (other, first) = (hosts[host].display_name(hosts), hosts[of[0]].display_name(hosts));
-            report.note(format!(
-                "{first} has {} in {}, and {other} has not; all servers get it",
-                address.text, draft[0].1.name
-            ));
+            report
+                .note(format!("{text} of {name} is in {first} but not in {other}; using it on all servers"));
             comments.push_unique(format!("{} is not in {other}.", address.text));
         }
         let on = |host: usize| {
             let units = draft.iter().filter(|(of, _)| *of == host).flat_map(|(_, unit)| &unit.addresses);
             units.filter(|other| other.ip == address.ip).find_map(|other| other.interface.as_ref())
         };
-        let ordinary = of.iter().all(|&host| on(host).is_none_or(|interface| *interface == usual[host]));
+        let on_default = of.iter().all(|&host| on(host).is_none_or(|interface| *interface == defaults[host]));
         let link_local = matches!(address.ip, Some(IpAddr::V6(ip)) if ip.is_unicast_link_local());
         let interface = address.interface.clone();
-        let interface = if ordinary && !link_local {
+        let interface = if on_default && !link_local {
             None
         } else if link_local || of.iter().all(|&host| on(host) == interface.as_ref()) {
             interface
@@ -66,8 +68,7 @@ pub fn merge_addresses(
             let places: Vec<_> =
                 of.iter().filter_map(|&host| Some(format!("{} on {}", on(host)?, hosts[host].id))).collect();
             comments.push_unique(format!(
-                "{}: {}. `auto` finds the interface in the same network.",
-                address.text,
+                "{text}: {}. `auto` selects the interface by subnet.",
                 places.join(", ")
             ));
             Some("auto".to_owned())

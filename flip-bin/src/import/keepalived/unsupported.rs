@@ -1,23 +1,21 @@
-//! Why flip ignores a setting of keepalived, as text for a comment beside the item.
+//! The keywords of keepalived that the importer ignores, each with the reason. The reason is written as a
+//! comment into the config, after the keywords.
 
-const VRRP: &str = "settings of VRRP, which flip does not use";
+const VRRP: &str = "not needed, because flip does not use VRRP";
 const KEY: &str = "flip encrypts its packets with the key in `key_file` instead";
-const MAIL: &str = "flip sends no mail; let a program in `notify` do it";
-const SPEED: &str = "how soon a dead server is replaced is set for all items, by `profile`";
-const LOG: &str = "flip has its own log, `flip status` and `flip events`";
+const MAIL: &str = "email is not supported; use a `notify` program to send mail";
+const SPEED: &str = crate::import::USE_PROFILE;
+const LOG: &str = "not supported; use the log, `flip status` and `flip events`";
 const RIGHTS: &str = "flip starts programs with the privileges of its daemon";
-const PROCESS: &str = "about the process of keepalived; the service file of flip is the place for that";
-const LVS: &str = "for virtual servers, which flip does not have";
-const LINK: &str =
-    "flip always watches the interface of an address, and moves its item when the link is dead";
-const ANNOUNCE: &str = "`announce` says when flip announces an address; it has no setting for this";
+const PROCESS: &str = "process settings belong in flip's systemd unit";
+const LVS: &str = "virtual servers are not supported";
+const LINK: &str = "flip always monitors the interface of an address, and fails over when the link is down";
+const ANNOUNCE: &str = "not supported; see `announce` for the available gratuitous ARP settings";
 const ACCEPT: &str = "flip's addresses always accept packets";
-const MAC: &str = "`mac` gives an item its own MAC address; it has no setting for this";
+const MAC: &str = "not supported; see `mac` for virtual MAC addresses";
 const NETWORK: &str = "belongs in the network configuration of the host";
-const FIFO: &str =
-    "flip has no FIFO; `notify` starts a program, and `flip events --follow` prints every event";
-const TRACK: &str =
-    "flip cannot track this; write a program for `checks` that exits with 0 while it is healthy";
+const FIFO: &str = "FIFOs are not supported; use a `notify` program or `flip events --follow`";
+const TRACK: &str = "not supported; add a program to `checks` that exits with 0 when healthy";
 
 const KEYWORDS_BY_REASON: &[(&str, &[&str])] = &[
     (
@@ -195,17 +193,17 @@ const KEYWORDS_BY_REASON: &[(&str, &[&str])] = &[
         ],
     ),
     (TRACK, &["track_file", "track_bfd", "vrrp_track_file", "bfd_instance", "vrrp_bfd"]),
-    ("flip tells this by the event `released`", &["notify_stop", "notify_deleted"]),
+    ("use the `released` event instead", &["notify_stop", "notify_deleted"]),
     (
-        "after two servers had an item, the one that keeps it runs its `alive` again",
+        "after a split brain, the remaining holder runs the `alive` hook again",
         &["notify_master_rx_lower_pri"],
     ),
     (
-        "start flip in this namespace itself",
+        "start flip inside the namespace instead",
         &["net_namespace", "net_namespace_ipvs", "namespace_with_ipsets"],
     ),
     (
-        "instances of a group are one item here, which fails with any of their checks",
+        "a sync group becomes one item, which fails if any of its checks fails",
         &["global_tracking", "sync_group_tracking_weight"],
     ),
 ];
@@ -223,5 +221,5 @@ pub fn reason(word: &str) -> &'static str {
         return PROCESS;
     }
     let known = KEYWORDS_BY_REASON.iter().find(|(_, words)| words.contains(&word));
-    known.map_or("not known to `flip import`; see whether you need it", |(reason, _)| reason)
+    known.map_or(crate::import::UNKNOWN_SETTING, |(reason, _)| reason)
 }

@@ -1,4 +1,7 @@
 //! The items that the config assigns to this server, and the addresses that make up each of them.
+//!
+//! [`ManagedItem`] and [`ItemAddress`] combine the config of an item and of one address with their last
+//! known state in the kernel. [`AssignedItems`] collects them while the config is read.
 
 use std::net::IpAddr;
 use std::ops::Range;
@@ -41,7 +44,7 @@ impl AssignedItems {
     pub(crate) fn push_system(&mut self, assigned: &SystemAssignment<'_>, mark: u8) -> Result<(), OpenError> {
         self.peer_ips = peer_ips(assigned.config);
         let system = assigned.system;
-        let settings = AnnounceSettings::read(system);
+        let settings = SystemSettings::read(system);
         for (position, item) in system.items.iter().enumerate() {
             self.conflict_settings.push(ConflictSettings::read(system, item)?);
             let Some(ip) = &item.ip else {
@@ -56,14 +59,10 @@ impl AssignedItems {
                 self.addresses.push(ItemAddress { macvlan, ..ItemAddress::new(part) });
             }
             let item_ref = ItemRef { system: assigned.position, item: position };
-            let notify = Arc::clone(&settings.notify);
-            self.items.push(ManagedItem {
-                announce: settings.schedule_for(item),
-                single_holder: settings.single_holder,
-                trial: system.trial,
-                shared_with_tool: system.both,
-                ..ManagedItem::new(item_ref, &item.name, first..self.addresses.len(), notify)
-            });
+            let mut managed = ManagedItem::new(item_ref, &item.name, first..self.addresses.len());
+            managed.trial = system.trial;
+            settings.apply(item, &mut managed);
+            self.items.push(managed);
         }
         Ok(())
     }
@@ -75,25 +74,31 @@ impl AssignedItems {
     }
 }
 
-/// The announcement settings of a system's items.
-pub(crate) struct AnnounceSettings {
+/// The settings of a system that can change while its items are up.
+pub(crate) struct SystemSettings {
     schedule: AnnounceSchedule,
-    pub(crate) notify: Arc<NotifySettings>,
-    pub(crate) single_holder: bool,
+    notify: Arc<NotifySettings>,
+    single_holder: bool,
+    shared_with_tool: bool,
 }
 
-impl AnnounceSettings {
+impl SystemSettings {
     pub(crate) fn read(system: &System) -> Self {
         Self {
             schedule: AnnounceSchedule::read(&system.config, &AnnounceSchedule::default()),
             notify: Arc::new(NotifySettings::read(&system.config)),
             single_holder: system.kind == SystemKind::Shard,
+            shared_with_tool: system.both,
         }
     }
 
-    pub(crate) fn schedule_for(&self, item: &Item) -> AnnounceSchedule {
-        let Some(own) = &item.own else { return self.schedule.clone() };
-        AnnounceSchedule::read(own, &self.schedule)
+    /// Applies the settings to an item, whose own announcement schedule takes precedence.
+    pub(crate) fn apply(&self, item: &Item, managed: &mut ManagedItem) {
+        let own = item.own.as_ref().map(|own| AnnounceSchedule::read(own, &self.schedule));
+        managed.announce = own.unwrap_or_else(|| self.schedule.clone());
+        managed.notify = Arc::clone(&self.notify);
+        managed.single_holder = self.single_holder;
+        managed.shared_with_tool = self.shared_with_tool;
     }
 }
 
@@ -131,12 +136,7 @@ pub(crate) struct ManagedItem {
 }
 
 impl ManagedItem {
-    pub(crate) fn new(
-        item_ref: ItemRef,
-        name: &str,
-        addresses: Range<usize>,
-        notify: Arc<NotifySettings>,
-    ) -> Self {
+    pub(crate) fn new(item_ref: ItemRef, name: &str, addresses: Range<usize>) -> Self {
         Self {
             item_ref,
             name: name.to_owned(),
@@ -147,7 +147,7 @@ impl ManagedItem {
             host_copy: None,
             needs_host_copy_report: false,
             announce: AnnounceSchedule::default(),
-            notify,
+            notify: Arc::default(),
             single_holder: false,
             vacant: false,
             trial: false,

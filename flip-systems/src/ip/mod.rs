@@ -48,7 +48,7 @@ mod wire;
 
 use std::io;
 use std::net::{IpAddr, Ipv6Addr};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use flip_core::event::Reason;
 use flip_core::{Lifetime, lease};
@@ -96,28 +96,31 @@ pub(crate) struct IpManager {
     systems: Mutex<RegisteredSystems>,
 }
 
+/// A task that is aborted when this handle is dropped.
+struct BackgroundTask(AbortHandle);
+
+impl BackgroundTask {
+    fn spawn(task: impl Future<Output = ()> + Send + 'static) -> Self {
+        Self(tokio::spawn(task).abort_handle())
+    }
+}
+
+impl Drop for BackgroundTask {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
 /// The background tasks, which are aborted when the manager is dropped.
 #[derive(Default)]
 struct IpManagerTasks {
-    background: Vec<AbortHandle>,
+    background: Vec<BackgroundTask>,
     /// The task that reads the kernel's notifications, and whether these include routes.
-    monitor: Option<(AbortHandle, bool)>,
+    monitor: Option<(BackgroundTask, bool)>,
     /// The tasks that listen for conflicts about the current addresses.
-    listeners: Vec<AbortHandle>,
+    listeners: Vec<BackgroundTask>,
     /// True if connections are reported to other servers.
     shares_connections: bool,
-    /// The task that counts the connections that are being drained.
-    draining: Option<AbortHandle>,
-}
-
-impl Drop for IpManager {
-    fn drop(&mut self) {
-        let tasks = self.tasks.get_mut().unwrap_or_else(PoisonError::into_inner);
-        let monitor = tasks.monitor.iter().map(|(task, _)| task);
-        for task in tasks.background.iter().chain(&tasks.listeners).chain(&tasks.draining).chain(monitor) {
-            task.abort();
-        }
-    }
 }
 
 impl IpManager {
@@ -147,14 +150,12 @@ impl IpManager {
         manager.check_links(&mut manager.lock());
         manager.check_addresses(&mut manager.lock());
         let weak = || Arc::downgrade(&manager);
-        let tasks = IpManagerTasks {
-            background: vec![tokio::spawn(conflicts::run_mac_exchange(weak())).abort_handle()],
-            monitor: Some((tokio::spawn(monitor.run(weak())).abort_handle(), watch_routes)),
+        *lock(&manager.tasks) = IpManagerTasks {
+            background: vec![BackgroundTask::spawn(conflicts::run_mac_exchange(weak()))],
+            monitor: Some((BackgroundTask::spawn(monitor.run(weak())), watch_routes)),
             listeners: manager.spawn_conflict_listeners(listeners),
             shares_connections: false,
-            draining: None,
         };
-        *lock(&manager.tasks) = tasks;
         manager.start_announcer();
         manager.recover_draining();
         Ok((manager, leftovers))
@@ -179,12 +180,10 @@ impl IpManager {
         lock(&self.state)
     }
 
-    fn spawn_conflict_listeners(self: &Arc<Self>, listeners: Vec<FrameListener>) -> Vec<AbortHandle> {
-        let mut tasks = Vec::new();
-        for listener in listeners {
-            tasks.push(tokio::spawn(listener.run_conflict_detection(Arc::downgrade(self))).abort_handle());
-        }
-        tasks
+    fn spawn_conflict_listeners(self: &Arc<Self>, listeners: Vec<FrameListener>) -> Vec<BackgroundTask> {
+        let tasks =
+            listeners.into_iter().map(|listener| listener.run_conflict_detection(Arc::downgrade(self)));
+        tasks.map(BackgroundTask::spawn).collect()
     }
 
     /// Installs an item's addresses and announces them. Returns the IPv6 addresses for which the
@@ -202,8 +201,7 @@ impl IpManager {
         // The hook has spent part of the lease waiting for probes and for other tasks.
         state.install(item, lease::adjust_for_delay(lifetime, clock::now()))?;
         if state.fence.take_watch_request() {
-            let task = tokio::spawn(fence::watch(Arc::downgrade(self))).abort_handle();
-            lock(&self.tasks).background.push(task);
+            lock(&self.tasks).background.push(BackgroundTask::spawn(fence::watch(Arc::downgrade(self))));
         }
         // An item that was adopted from the previous run is announced when the node decides so. One
         // that another tool also has here is announced by that tool.
@@ -318,8 +316,7 @@ impl IpManager {
                 address.present = installed.is_some();
                 address.installed = known.or(installed);
             }
-            let present = state.has_all_addresses(item);
-            state.set_present(item, present);
+            state.update_present(item);
             state.sync_loopback_copy(item);
         }
         state.restore_address_order();

@@ -1,9 +1,9 @@
-//! Handles rtnetlink notifications about links, addresses, routes and rules.
+//! Handles rtnetlink notifications about links, addresses, routes and rules: updates the cached state,
+//! and reports to the core when an item was lost or a link changed. The module `monitor` receives them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use netlink_packet_core::NetlinkPayload;
 use netlink_packet_route::RouteNetlinkMessage;
 
 use super::address::{AddressOwner, InterfaceAddress};
@@ -28,7 +28,6 @@ impl IpManager {
         let mut recovered_links = Vec::new();
         let mut lost_routes = BTreeSet::new();
         for message in messages(datagram) {
-            let NetlinkPayload::InnerMessage(message) = message.payload else { continue };
             match message {
                 RouteNetlinkMessage::NewLink(message) => {
                     let Some(link) = KernelLink::from_message(&message) else { continue };
@@ -37,9 +36,7 @@ impl IpManager {
                         |old: &KernelLink| old.name == link.name && old.altnames == link.altnames;
                     needs_address_check |= !old.as_ref().is_some_and(has_same_names);
                     links_changed = true;
-                    if let Some(old) = old
-                        && state.on_link_change(&old, &link)
-                    {
+                    if old.is_some_and(|old| state.on_link_change(&old, &link)) {
                         recovered_links.push(link.index);
                     }
                 }
@@ -99,10 +96,8 @@ impl IpManager {
         state.announcer.lan_watches.restart(recovered_links);
         self.wake_announcer(state, crate::linux::clock::now());
         for item in 0..state.items.len() {
-            let managed = &state.items[item];
-            let mut links =
-                state.addresses[managed.addresses.clone()].iter().filter_map(|part| state.link_of(part));
-            if !managed.present || !links.any(|link| recovered_links.contains(&link.index)) {
+            let mut links = state.addresses_of(item).iter().filter_map(|part| state.link_of(part));
+            if !state.items[item].present || !links.any(|link| recovered_links.contains(&link.index)) {
                 continue;
             }
             let announcing = state.is_announcing(item);
@@ -121,10 +116,8 @@ impl IpManager {
     pub(crate) fn resync(self: &Arc<Self>) -> bool {
         let mut state = self.lock();
         let old_links = state.links.clone();
-        let links = state.load_links();
-        if let Err(error) = &links {
-            tracing::warn!(%error, "cannot list the interfaces");
-        }
+        let links =
+            state.load_links().inspect_err(|error| tracing::warn!(%error, "cannot list the interfaces"));
         let mut recovered_links = Vec::new();
         for (index, old) in old_links {
             if let Some(link) = state.links.get(&index).cloned()
@@ -154,13 +147,9 @@ impl IpManager {
     /// Compares the known state with the kernel's, and reports the differences. Returns false if
     /// the latter could not be read.
     pub(crate) fn check_addresses(&self, state: &mut AddressState) -> bool {
-        let actual = match state.load_addresses() {
-            Ok(actual) => actual,
-            Err(error) => {
-                tracing::warn!(%error, "cannot list the addresses");
-                return false;
-            }
-        };
+        let listed =
+            state.load_addresses().inspect_err(|error| tracing::warn!(%error, "cannot list the addresses"));
+        let Ok(actual) = listed else { return false };
         let found = state.match_addresses(&actual);
         self.check_host_items(state, &found);
         for (part, found) in found.into_iter().enumerate() {
@@ -175,7 +164,7 @@ impl IpManager {
             state.sync_loopback_copy(item);
             let present = state.has_all_addresses(item);
             if state.items[item].present != present {
-                state.set_present(item, present);
+                state.update_present(item);
                 self.drift.put(state.items[item].item_ref, present);
             }
         }
@@ -190,7 +179,6 @@ impl AddressState {
         for name in old.altnames.iter().chain([&old.name]).filter(|name| !link.has_name(name)) {
             self.remove_from_renamed_link(link.index, name);
         }
-        let works = |link: &KernelLink| link.up && link.carrier;
-        works(link) && (!works(old) || old.mac != link.mac)
+        link.is_operational() && (!old.is_operational() || old.mac != link.mac)
     }
 }

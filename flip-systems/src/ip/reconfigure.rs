@@ -1,74 +1,64 @@
 //! Adds and removes items at run time, without touching the others. The manager's lists only grow,
 //! and vacant slots are reused.
+//!
+//! A *slot* is an index into `AddressState::items`, and stays the same for as long as its item is
+//! configured. This module also combines the settings of all systems that share the manager.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use flip_core::config::{Interface, IpItemAddress, Item, NotifySettings};
+use flip_core::config::{Interface, IpItemAddress, Item, NotifySettings, System};
 use flip_core::id::ItemRef;
 use ipnet::{IpNet, Ipv4Net};
 
-use super::IpManager;
 use super::arp::conflicts::ConflictSettings;
 use super::arp::listener::FrameListener;
-use super::item::{AnnounceSettings, AssignedItems, ItemAddress, ManagedItem, peer_ips};
+use super::item::{AssignedItems, ItemAddress, ManagedItem, SystemSettings, peer_ips};
 use super::monitor::RtnetlinkMonitor;
 use super::state::AddressState;
 use super::system::peers;
-use super::tcp::reset::{self, ConnectionResetter};
+use super::tcp::reset::{ConnectionPolicy, ConnectionResetter, connection_policy};
+use super::{BackgroundTask, IpManager};
 use crate::linux::sync::lock;
 use crate::system::{OpenError, SystemAssignment};
 
 /// The systems that share one manager.
 #[derive(Default)]
 pub(crate) struct RegisteredSystems {
-    ids: BTreeSet<u64>,
     last_id: u64,
-    /// How each wants connections to be handled.
-    connection_handling: BTreeMap<u64, reset::ConnectionPolicy>,
-    /// The announcement settings of each.
-    notify_settings: BTreeMap<u64, NotifySettings>,
+    /// The settings of each system for TCP connections and for announcements, by its id.
+    settings: BTreeMap<u64, (ConnectionPolicy, NotifySettings)>,
 }
 
 impl IpManager {
-    /// Registers a system, and returns its id.
-    pub(crate) fn register_system(&self) -> u64 {
+    /// Returns the id for a new system.
+    pub(crate) fn next_system_id(&self) -> u64 {
         let mut systems = lock(&self.systems);
         systems.last_id += 1;
-        let id = systems.last_id;
-        systems.ids.insert(id);
-        id
+        systems.last_id
     }
 
     pub(crate) fn unregister_system(&self, id: u64) {
-        let mut systems = lock(&self.systems);
-        systems.ids.remove(&id);
-        systems.connection_handling.remove(&id);
-        systems.notify_settings.remove(&id);
+        lock(&self.systems).settings.remove(&id);
     }
 
-    /// Sets the announcement settings of one system. All systems share one rate limit.
-    pub(crate) fn set_notify_settings(&self, id: u64, settings: NotifySettings) {
-        let combined = {
-            let mut systems = lock(&self.systems);
-            systems.notify_settings.insert(id, settings);
-            let all = systems.notify_settings.values().cloned();
-            all.reduce(|all, one| all.together(&one)).unwrap_or_default()
-        };
-        self.lock().announcer.configure(combined);
+    /// Registers or updates the settings of one system, and applies the combined settings of all.
+    pub(crate) fn configure_system(self: &Arc<Self>, id: u64, system: &System, items: &[&Item]) {
+        let mut systems = lock(&self.systems);
+        systems.settings.insert(id, (connection_policy(system, items), NotifySettings::read(&system.config)));
+        let policy = ConnectionPolicy::union(systems.settings.values().map(|(policy, _)| policy));
+        let notify = systems.settings.values().map(|(_, notify)| notify.clone());
+        let notify = notify.reduce(|all, one| all.together(&one)).unwrap_or_default();
+        drop(systems);
+        self.set_connection_policy(policy);
+        self.lock().announcer.configure(notify);
     }
 
     pub(crate) fn is_first_system(&self, id: u64) -> bool {
-        lock(&self.systems).ids.first() == Some(&id)
+        lock(&self.systems).settings.keys().next() == Some(&id)
     }
 
-    /// Sets how one system wants connections to be handled.
-    pub(crate) fn set_connection_handling(self: &Arc<Self>, id: u64, wanted: reset::ConnectionPolicy) {
-        let all = {
-            let mut systems = lock(&self.systems);
-            systems.connection_handling.insert(id, wanted);
-            reset::ConnectionPolicy::union(systems.connection_handling.values())
-        };
+    fn set_connection_policy(self: &Arc<Self>, all: ConnectionPolicy) {
         match self.connections.get() {
             Some(connections) => connections.set_policy(all),
             None => {
@@ -100,7 +90,7 @@ impl IpManager {
         let weak = Arc::downgrade(self);
         let here = move || weak.upgrade().map(|manager| manager.addresses_with_shared_connections());
         let share = connections.clone().publish_clients(u32::from_ne_bytes(generation), here);
-        tasks.background.push(tokio::spawn(share).abort_handle());
+        tasks.background.push(BackgroundTask::spawn(share));
     }
 
     /// Adds items, and returns their indexes.
@@ -114,10 +104,9 @@ impl IpManager {
         let monitor = (assigned.has_routes() && !watches_routes)
             .then(|| RtnetlinkMonitor::open(state.mark, true))
             .transpose()
-            .map_err(|source| OpenError::Kernel { doing: "subscribe to changes of routes", source })?;
-        let listening: Vec<_> = state.conflicts.addresses().collect();
+            .map_err(|source| OpenError::Kernel { doing: "subscribe to route changes", source })?;
         let more = assigned.addresses.iter().map(|part| part.net.addr());
-        let listeners = FrameListener::for_conflicts(listening.into_iter().chain(more))
+        let listeners = FrameListener::for_conflicts(state.conflicts.addresses().chain(more))
             .map_err(|source| OpenError::Kernel { doing: "listen for conflicts", source })?;
         let slots = state.add_items(assigned);
         state.check_fence_support();
@@ -127,16 +116,11 @@ impl IpManager {
         drop(state);
         let mut tasks = lock(&self.tasks);
         if let Some(monitor) = monitor {
-            let task = tokio::spawn(monitor.run(Arc::downgrade(self))).abort_handle();
             // The new monitor is already listening.
-            if let Some((before, _)) = tasks.monitor.replace((task, true)) {
-                before.abort();
-            }
+            tasks.monitor = Some((BackgroundTask::spawn(monitor.run(Arc::downgrade(self))), true));
         }
         // The new sockets are already receiving, so no frame is missed.
-        for task in std::mem::replace(&mut tasks.listeners, self.spawn_conflict_listeners(listeners)) {
-            task.abort();
-        }
+        tasks.listeners = self.spawn_conflict_listeners(listeners);
         Ok(slots)
     }
 
@@ -159,7 +143,7 @@ impl IpManager {
             self.lock().conflicts.set_peers(&peers);
             self.announcer_handle.set_peers(peers);
         }
-        let announce_settings = AnnounceSettings::read(assigned.system);
+        let system_settings = SystemSettings::read(assigned.system);
         let servers = peer_ips(assigned.config);
         let mut state = self.lock();
         if state.peer_ips != servers {
@@ -167,11 +151,7 @@ impl IpManager {
             state.recheck_prefix_routes();
         }
         for (slot, item) in items {
-            let managed = &mut state.items[slot];
-            managed.announce = announce_settings.schedule_for(item);
-            managed.notify = Arc::clone(&announce_settings.notify);
-            managed.single_holder = announce_settings.single_holder;
-            managed.shared_with_tool = assigned.system.both;
+            system_settings.apply(item, &mut state.items[slot]);
             // Errors were reported when the config was read.
             if let Ok(settings) = ConflictSettings::read(assigned.system, item) {
                 state.conflicts.set_settings(slot, settings);
@@ -198,14 +178,13 @@ impl AddressState {
             // Replaces the placeholders of a vacant slot, or appends.
             let replaced = range.start..range.end.min(self.addresses.len());
             self.addresses.splice(replaced, parts.by_ref().take(len));
-            let addresses: Vec<_> = range.clone().map(|at| (at, self.addresses[at].net.addr())).collect();
+            self.conflicts.insert_item(slot, settings, range.clone(), &self.addresses);
             let managed = ManagedItem { addresses: range, needs_host_copy_report: true, ..managed };
             if slot < self.items.len() {
                 self.items[slot] = managed;
             } else {
                 self.items.push(managed);
             }
-            self.conflicts.insert_item(slot, settings, addresses.into_iter());
             slots.push(slot);
         }
         slots

@@ -1,4 +1,7 @@
 //! The known state of this server's links and addresses, and the queries that update it.
+//!
+//! It is a cache of the kernel's lists, next to the items that this server may hold. A *leftover* is an
+//! address that a previous run of this daemon left in the kernel.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -23,6 +26,8 @@ use crate::linux::netlink::Netlink;
 use crate::linux::sync::lock;
 use crate::system::Leftover;
 
+/// The state behind the lock of [`super::IpManager`]. `item` is an index into `items`, and `part` an
+/// index into `addresses`.
 pub(crate) struct AddressState {
     pub(crate) netlink: Netlink,
     /// The IFA_PROTO of the addresses that this daemon adds.
@@ -51,8 +56,12 @@ pub(crate) struct AddressState {
 }
 
 impl AddressState {
+    pub(crate) fn addresses_of(&self, item: usize) -> &[ItemAddress] {
+        &self.addresses[self.items[item].addresses.clone()]
+    }
+
     pub(crate) fn ips_of(&self, item: usize) -> impl Iterator<Item = IpAddr> {
-        self.addresses[self.items[item].addresses.clone()].iter().map(|part| part.net.addr())
+        self.addresses_of(item).iter().map(|part| part.net.addr())
     }
 
     pub(crate) fn new(
@@ -63,17 +72,17 @@ impl AddressState {
         handle: &AnnouncerHandle,
     ) -> Self {
         let AssignedItems { items, addresses, conflict_settings, peer_ips } = assigned_items;
-        let item_indexes =
-            items.iter().enumerate().flat_map(|(item, managed)| managed.addresses.clone().map(move |_| item));
-        let ips = item_indexes.zip(addresses.iter().map(|part| part.net.addr()));
-        let peers = lock(&handle.peers).iter().cloned().collect();
+        let mut conflicts = ConflictDetector::new(&lock(&handle.peers));
+        for (item, settings) in conflict_settings.into_iter().enumerate() {
+            conflicts.insert_item(item, settings, items[item].addresses.clone(), &addresses);
+        }
         let is_fenced = handle.bus.as_ref().map_or_else(Arc::default, |bus| Arc::clone(&bus.fenced));
         Self {
             netlink,
             mark,
             links: LinkTable::new(),
             watched_links: WatchedLinks::default(),
-            conflicts: ConflictDetector::new(peers, conflict_settings, ips),
+            conflicts,
             items,
             addresses,
             peer_ips,
@@ -93,7 +102,7 @@ impl AddressState {
         let place = |part: &ItemAddress| {
             (address::installed_form(part.net), self.link_of(part).map_or(0, |link| link.index))
         };
-        self.addresses[self.items[item].addresses.clone()].iter().map(place).collect()
+        self.addresses_of(item).iter().map(place).collect()
     }
 
     fn needs_fence(&self) -> bool {
@@ -116,6 +125,11 @@ impl AddressState {
         self.fence.start(leftovers, self.needs_fence(), self.mark);
     }
 
+    /// Returns the index of an address that is on this host.
+    pub(crate) fn present_part(&self, ip: IpAddr) -> Option<usize> {
+        self.conflicts.indexes_of(ip).find(|part| self.addresses[*part].present)
+    }
+
     pub(crate) fn is_announcing(&self, item: usize) -> bool {
         self.items[item].addresses.clone().any(|part| self.announcer.is_announcing(part))
     }
@@ -131,9 +145,15 @@ impl AddressState {
         Ok(())
     }
 
+    /// Reads the links and the addresses of this host again, and returns the addresses.
+    pub(crate) fn reload(&mut self) -> Result<Vec<InterfaceAddress>, String> {
+        self.load_links().map_err(|error| format!("cannot list the interfaces: {error}"))?;
+        self.load_addresses().map_err(|error| format!("cannot list the addresses: {error}"))
+    }
+
     /// Returns whether all addresses of an item are here, as far as is known.
     pub(crate) fn has_all_addresses(&self, item: usize) -> bool {
-        self.addresses[self.items[item].addresses.clone()].iter().all(|part| part.present)
+        self.addresses_of(item).iter().all(|part| part.present)
     }
 
     /// Fails with the reason if an item cannot be announced: one of its addresses is not here, or
@@ -148,9 +168,10 @@ impl AddressState {
         Ok(())
     }
 
-    pub(crate) fn set_present(&mut self, item: usize, present: bool) {
-        self.items[item].present = present;
-        if !present {
+    /// Derives whether an item is present from its addresses, and stops announcing it if it is not.
+    pub(crate) fn update_present(&mut self, item: usize) {
+        self.items[item].present = self.has_all_addresses(item);
+        if !self.items[item].present {
             self.stop_announcing(item);
         }
     }
@@ -228,20 +249,17 @@ impl AddressState {
         for (b, adopted) in sorted {
             let what = format!("{} on {}", b.net, self.link_name(b.ifindex));
             if adopted {
-                tracing::info!("found {what} from a previous run: kept");
+                tracing::info!("adopted {what} from a previous run");
             } else if !remove {
                 tracing::info!(
-                    "found {what} from a previous run, not in the config: left alone, as configured"
+                    "ignoring {what} from a previous run: not in the config, and cleanup is disabled"
                 );
                 continue;
+            } else if let Err(error) = self.delete_address(b.net, b.ifindex) {
+                tracing::warn!(%error, "cannot remove {what}, left by a previous run and not in the config");
+                continue;
             } else {
-                match self.delete_address(b.net, b.ifindex) {
-                    Ok(()) => tracing::info!("found {what} from a previous run, not in the config: removed"),
-                    Err(error) => {
-                        tracing::warn!(%error, "found {what} from a previous run, not in the config; cannot remove it");
-                        continue;
-                    }
-                }
+                tracing::info!("removed {what}, left by a previous run and not in the config");
             }
             leftovers.push(Leftover { what, adopted });
         }

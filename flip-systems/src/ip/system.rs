@@ -1,4 +1,9 @@
 //! The interface of the ip system to the rest of flip: its handler and its hooks.
+//!
+//! A *system* is a group of items in the config. The handler [`Ip`] opens one `IpSystem` for each system
+//! of addresses, and all of them share one [`IpManager`], which does the work. The node calls the hooks:
+//! `alive` adds an item's addresses, `down` removes them, `hush` stops their announcements, `look` probes
+//! for their current holder, and `heard` delivers a message from another server.
 
 use std::future::ready;
 use std::net::IpAddr;
@@ -12,7 +17,6 @@ use flip_core::event::Reason;
 use super::address::ipv6_ready::LOCAL_ROUTE_TIMEOUT;
 use super::arp::announcer::{AnnouncerHandle, AnnouncerState};
 use super::item::AssignedItems;
-use super::tcp::reset;
 use super::{IpManager, address};
 use crate::linux::sync::lock;
 use crate::system::bus::topic;
@@ -44,12 +48,9 @@ impl Handler for Ip {
         bus: &Arc<Bus>,
     ) -> Result<OpenedSystems, OpenError> {
         let mut assigned_items = AssignedItems::default();
-        let mut settings = None;
         let mark = address::mark(systems.first().map_or(0, |assigned| assigned.siblings));
         for assigned in systems {
             assigned_items.push_system(assigned, mark)?;
-            let notify = NotifySettings::read(&assigned.system.config);
-            settings = Some(settings.map_or(notify.clone(), |all: NotifySettings| all.together(&notify)));
         }
         let (manager, leftovers, indexes) = match IpManager::on_bus(bus) {
             // The node is running, and these items were added to its config.
@@ -63,11 +64,13 @@ impl Handler for Ip {
                 let remove = systems.iter().any(|assigned| assigned.system.hooks.remove_on_start);
                 let peers = systems.first().map_or_else(Vec::new, |one| peers(one.config, bus));
                 let handle = AnnouncerHandle::new(Some(Arc::clone(bus)), peers);
-                let announcer = AnnouncerState::new(settings.unwrap_or_default());
+                let notify = systems.iter().map(|assigned| NotifySettings::read(&assigned.system.config));
+                let notify = notify.reduce(|all, one| all.together(&one));
+                let announcer = AnnouncerState::new(notify.unwrap_or_default());
                 let indexes = 0..assigned_items.items.len();
                 let (manager, leftovers) =
                     IpManager::open(assigned_items, mark, announcer, remove, Arc::clone(drift), handle)?;
-                manager.attach_to(bus);
+                *lock(&bus.ip_state) = Some(Arc::<IpManager>::downgrade(&manager));
                 (manager, leftovers, indexes.collect())
             }
         };
@@ -104,10 +107,9 @@ struct IpSystem {
 
 impl IpSystem {
     fn new(manager: Arc<IpManager>, items: Vec<usize>, assigned: &SystemAssignment<'_>) -> Self {
-        let id = manager.register_system();
+        let id = manager.next_system_id();
         let all: Vec<_> = assigned.system.items.iter().collect();
-        manager.set_connection_handling(id, reset::connection_policy(assigned.system, &all));
-        manager.set_notify_settings(id, NotifySettings::read(&assigned.system.config));
+        manager.configure_system(id, assigned.system, &all);
         Self { manager, items, id }
     }
 
@@ -223,8 +225,7 @@ impl System for IpSystem {
 
     fn configure(&self, assigned: &SystemAssignment<'_>, items: &[(usize, &Item)]) {
         let configured: Vec<_> = items.iter().map(|(_, item)| *item).collect();
-        self.manager.set_connection_handling(self.id, reset::connection_policy(assigned.system, &configured));
-        self.manager.set_notify_settings(self.id, NotifySettings::read(&assigned.system.config));
+        self.manager.configure_system(self.id, assigned.system, &configured);
         let indexes = items.iter().filter_map(|(at, item)| Some((*self.items.get(*at)?, *item)));
         self.manager.reconfigure_items(assigned, indexes);
     }
@@ -260,12 +261,6 @@ impl System for IpSystem {
 impl IpManager {
     /// Returns the state of the ip systems on a bus, if one of them is open.
     pub(crate) fn on_bus(bus: &Bus) -> Option<Arc<Self>> {
-        let state = lock(&bus.ip_state).as_ref()?.upgrade()?;
-        state.downcast().ok()
-    }
-
-    fn attach_to(self: &Arc<Self>, bus: &Bus) {
-        let state = Arc::downgrade(self);
-        *lock(&bus.ip_state) = Some(state);
+        lock(&bus.ip_state).as_ref()?.upgrade()?.downcast().ok()
     }
 }

@@ -1,4 +1,5 @@
-//! The parts that the ip system's bus messages have in common.
+//! Encoding helpers for the messages that the ip systems of different servers exchange over the bus:
+//! IP addresses, fixed-size fields, and packing entries into messages of limited size.
 
 use std::net::IpAddr;
 
@@ -11,7 +12,7 @@ pub(crate) fn encode_address(ip: IpAddr) -> Vec<u8> {
     [vec![if ip.is_ipv4() { 4 } else { 6 }], octets(ip)].concat()
 }
 
-/// Takes what [`encode_address`] wrote off the start of `rest`.
+/// Reads an address in the format of [`encode_address`], and advances `rest`.
 pub(crate) fn decode_address(rest: &mut &[u8]) -> Option<IpAddr> {
     let [version] = take(rest)?;
     take_ip(rest, version)

@@ -18,7 +18,7 @@ const GET_SET_ELEMENTS: u16 = message_type(NFNL_SUBSYS_NFTABLES, libc::NFT_MSG_G
 /// A table: its protocol family and its name.
 type NftTableId = (u8, Vec<u8>);
 
-/// What a rule compares `iifname` with.
+/// The operand of an `iifname` match in a rule.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum InterfaceMatch {
     Name(String),

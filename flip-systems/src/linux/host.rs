@@ -63,10 +63,11 @@ fn ipv4_sysctl(interface: &str, key: &str) -> u8 {
 }
 
 fn ipv6_off(interface: &str) -> bool {
-    read_sysctl("ipv6", interface, "disable_ipv6") == Some(1)
+    read_sysctl("ipv6", interface, "disable_ipv6") == Some(1_u8)
 }
 
-fn read_sysctl(family: &str, interface: &str, key: &str) -> Option<u8> {
+/// Returns a sysctl of an interface for `family`, which is `ipv4` or `ipv6`; `None` if it cannot be read.
+pub(crate) fn read_sysctl<T: std::str::FromStr>(family: &str, interface: &str, key: &str) -> Option<T> {
     let path = format!("/proc/sys/net/{family}/conf/{interface}/{key}");
     std::fs::read_to_string(path).ok()?.trim().parse().ok()
 }
@@ -90,19 +91,12 @@ pub(crate) fn why_unusable(ip: std::net::IpAddr) -> Option<String> {
         let address = nic.addresses.iter().find(|address| address.net.addr() == ip)?;
         Some((nic, address))
     })?;
-    match address.duplicate {
-        DadState::None => None,
-        DadState::Tentative => Some(format!(
-            "{} has this address, but it is still tentative (duplicate address detection is running): start flip a \
-             second later",
-            nic.name
-        )),
-        DadState::Failed => Some(format!(
-            "{} has this address, but another host has it as well (duplicate address detection failed): remove it \
-             from that host, then add it here again",
-            nic.name
-        )),
-    }
+    let why = match address.duplicate {
+        DadState::None => return None,
+        DadState::Tentative => "is still running (the address is tentative); retry in a second",
+        DadState::Failed => "failed; remove the address from the other host, then add it here again",
+    };
+    Some(format!("duplicate address detection on {} {why}", nic.name))
 }
 
 #[cfg(test)]

@@ -5,7 +5,6 @@ use std::io;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use netlink_packet_core::NetlinkPayload;
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::address::{AddressAttribute, AddressFlags, AddressMessage};
 use netlink_packet_route::link::{
@@ -91,7 +90,6 @@ impl AddressWatch {
         let mut changed = Vec::new();
         while changed.is_empty() {
             for message in messages(self.subscription.receive().await?) {
-                let NetlinkPayload::InnerMessage(message) = message.payload else { continue };
                 let (address, is_added) = match message {
                     RouteNetlinkMessage::NewAddress(address) => (address, true),
                     RouteNetlinkMessage::DelAddress(address) => (address, false),
@@ -205,6 +203,11 @@ impl KernelLink {
         self.name == name || self.altnames.iter().any(|other| other == name)
     }
 
+    /// Returns whether the link is up and has a carrier.
+    pub(crate) fn is_operational(&self) -> bool {
+        self.up && self.carrier
+    }
+
     /// Returns whether neighbours on this link have a cache that must be updated when an address
     /// moves.
     pub(crate) fn has_arp(&self) -> bool {
@@ -215,14 +218,16 @@ impl KernelLink {
 /// Returns the message for an interface that does not exist.
 pub(crate) fn no_such_interface<'a>(name: &str, existing: impl Iterator<Item = &'a str>) -> String {
     let existing: Vec<&str> = existing.collect();
-    format!("no interface {name}; there are: {}", existing.join(", "))
+    format!("no interface {name}; available: {}", existing.join(", "))
 }
 
 /// Returns the address and prefix of a netlink message.
 pub(crate) fn address_of(message: &AddressMessage) -> Option<IpNet> {
     // On a point-to-point link IFA_ADDRESS is the other end, and IFA_LOCAL, if present, is ours.
-    let local = message.attributes.iter().find_map(|a| local_of(a, true));
-    let address = local.or_else(|| message.attributes.iter().find_map(|a| local_of(a, false)))?;
+    let mut attributes = message.attributes.iter();
+    let local = attributes.clone().find(|attribute| matches!(attribute, AddressAttribute::Local(_)));
+    let found = local.or_else(|| attributes.find(|found| matches!(found, AddressAttribute::Address(_))))?;
+    let (AddressAttribute::Local(address) | AddressAttribute::Address(address)) = *found else { return None };
     IpNet::new(address, message.header.prefix_len).ok()
 }
 
@@ -235,14 +240,6 @@ pub(crate) fn octets(ip: IpAddr) -> Vec<u8> {
     match ip {
         IpAddr::V4(ip) => ip.octets().to_vec(),
         IpAddr::V6(ip) => ip.octets().to_vec(),
-    }
-}
-
-fn local_of(attribute: &AddressAttribute, local: bool) -> Option<IpAddr> {
-    match attribute {
-        AddressAttribute::Local(address) if local => Some(*address),
-        AddressAttribute::Address(address) if !local => Some(*address),
-        _ => None,
     }
 }
 
@@ -261,7 +258,7 @@ mod tests {
     fn a_missing_interface_names_the_others() {
         assert_eq!(
             no_such_interface("lo0", ["lo", "eth0"].into_iter()),
-            "no interface lo0; there are: lo, eth0"
+            "no interface lo0; available: lo, eth0"
         );
     }
 

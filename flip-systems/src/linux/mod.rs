@@ -1,5 +1,7 @@
 //! Interfaces of the kernel: netlink, nftables, clocks and privileges.
 
+#[cfg(feature = "ip")]
+pub(crate) mod bpf;
 pub mod clock;
 #[cfg(feature = "ip")]
 pub(crate) mod conntrack;

@@ -1,7 +1,10 @@
 //! Synchronous rtnetlink requests: addresses, links, routes, rules and neighbours.
+//!
+//! [`Netlink`] has one method for each request. The module `netlink_socket` has the socket and the
+//! framing.
 
 use std::io;
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::IpAddr;
 use std::ops::ControlFlow;
 
 use libc::{IFLA_ADDRESS, IFLA_IFNAME, IFLA_LINK, IFLA_PROP_LIST};
@@ -16,7 +19,7 @@ use netlink_packet_route::link::{
 use netlink_packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourMessage, NeighbourState,
 };
-use netlink_packet_route::route::{RouteAddress, RouteAttribute, RouteMessage, RouteType};
+use netlink_packet_route::route::{RouteAttribute, RouteMessage, RouteType};
 use netlink_packet_route::rule::RuleMessage;
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use netlink_sys::protocols::NETLINK_ROUTE;
@@ -30,6 +33,9 @@ use crate::linux::netlink_socket::{
 /// How many addresses [`Netlink::set_addresses`] takes. Their replies fit into the socket's queue
 /// many times over.
 pub(crate) const MAX_ADDRESS_BATCH: usize = 64;
+
+/// The errors of a deletion which show that the object did not exist.
+pub(crate) const NOT_FOUND: &[i32] = &[libc::ESRCH, libc::ENOENT, libc::ENODEV, libc::ENETUNREACH];
 
 /// A neighbour of an interface.
 #[derive(Clone, Copy, Debug)]
@@ -87,7 +93,7 @@ impl Netlink {
             if results[index].is_ok() {
                 if let Some(Err(error)) = reply.status() {
                     results[index] = Err(error);
-                } else if let Some(RouteNetlinkMessage::NewAddress(address)) = parse_reply(reply) {
+                } else if let Some(RouteNetlinkMessage::NewAddress(address)) = parse_message(reply) {
                     results[index] = Ok(Some(address));
                 }
             }
@@ -176,12 +182,12 @@ impl Netlink {
         self.change(RouteNetlinkMessage::NewRoute(message), NLM_F_CREATE | NLM_F_EXCL)
     }
 
-    /// Deletes a route.
+    /// Deletes a route. It is no error if the route does not exist.
     ///
     /// # Errors
-    /// The kernel's; ESRCH if there is no such route.
+    /// The kernel's.
     pub(crate) fn delete_route(&mut self, message: RouteMessage) -> io::Result<()> {
-        self.change(RouteNetlinkMessage::DelRoute(message), 0)
+        self.change(RouteNetlinkMessage::DelRoute(message), 0).or_else(ignore(NOT_FOUND))
     }
 
     /// Lists all routes of this network namespace, of both families and all tables.
@@ -192,17 +198,17 @@ impl Netlink {
         self.request(RouteNetlinkMessage::GetRoute(RouteMessage::default()), NLM_F_DUMP, as_route)
     }
 
-    /// Returns the route that a packet to `ip` would take if it arrived on this link.
+    /// Looks up the route to `ip`, for a packet that arrives on the link `input`, or that this host sends.
     ///
     /// # Errors
     /// The kernel's; ENETUNREACH if there is none.
-    pub(crate) fn input_route(&mut self, ip: Ipv6Addr, index: u32) -> io::Result<Option<RouteMessage>> {
+    pub(crate) fn route_to(&mut self, ip: IpAddr, input: Option<u32>) -> io::Result<Vec<RouteMessage>> {
         let mut message = RouteMessage::default();
-        message.header.address_family = AddressFamily::Inet6;
-        message.header.destination_prefix_length = 128;
-        message.attributes =
-            vec![RouteAttribute::Destination(RouteAddress::Inet6(ip)), RouteAttribute::Iif(index)];
-        Ok(self.request(RouteNetlinkMessage::GetRoute(message), NLM_F_ACK, as_route)?.into_iter().next())
+        message.header.address_family = if ip.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 };
+        message.header.destination_prefix_length = if ip.is_ipv4() { 32 } else { 128 };
+        message.attributes = vec![RouteAttribute::Destination(ip.into())];
+        message.attributes.extend(input.map(RouteAttribute::Iif));
+        self.request(RouteNetlinkMessage::GetRoute(message), NLM_F_ACK, as_route)
     }
 
     /// Returns whether `ip` is local to this host, by one route lookup instead of a dump.
@@ -210,11 +216,7 @@ impl Netlink {
     /// # Errors
     /// The kernel's.
     pub(crate) fn is_local(&mut self, ip: IpAddr) -> io::Result<bool> {
-        let mut message = RouteMessage::default();
-        message.header.address_family = if ip.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 };
-        message.header.destination_prefix_length = if ip.is_ipv4() { 32 } else { 128 };
-        message.attributes = vec![RouteAttribute::Destination(ip.into())];
-        match self.request(RouteNetlinkMessage::GetRoute(message), NLM_F_ACK, as_route) {
+        match self.route_to(ip, None) {
             Ok(routes) => Ok(routes.iter().any(|route| route.header.kind == RouteType::Local)),
             Err(error) => match error.raw_os_error() {
                 Some(libc::ENETUNREACH | libc::EHOSTUNREACH | libc::EINVAL | libc::EACCES) => Ok(false),
@@ -231,12 +233,12 @@ impl Netlink {
         self.change(RouteNetlinkMessage::NewRule(message), NLM_F_CREATE | NLM_F_EXCL)
     }
 
-    /// Deletes a rule.
+    /// Deletes a rule. It is no error if the rule does not exist.
     ///
     /// # Errors
-    /// The kernel's; ENOENT if there is no such rule.
+    /// The kernel's.
     pub(crate) fn delete_rule(&mut self, message: RuleMessage) -> io::Result<()> {
-        self.change(RouteNetlinkMessage::DelRule(message), 0)
+        self.change(RouteNetlinkMessage::DelRule(message), 0).or_else(ignore(NOT_FOUND))
     }
 
     /// Lists all rules of this network namespace, of both families.
@@ -278,7 +280,7 @@ impl Netlink {
     ) -> io::Result<Vec<T>> {
         let mut bytes = Vec::new();
         put_request(&mut bytes, request, flags);
-        self.0.request(bytes, |reply| select(parse_reply(reply)?))
+        self.0.request(bytes, |reply| select(parse_message(reply)?))
     }
 }
 
@@ -307,14 +309,8 @@ fn as_route(reply: RouteNetlinkMessage) -> Option<RouteMessage> {
 
 /// Returns the link index, IP address and MAC address of an entry; `None` unless it is resolved.
 fn neighbour_of(message: &NeighbourMessage) -> Option<NeighbourEntry> {
-    let is_resolved = matches!(
-        message.header.state,
-        NeighbourState::Reachable
-            | NeighbourState::Stale
-            | NeighbourState::Delay
-            | NeighbourState::Probe
-            | NeighbourState::Permanent
-    );
+    use NeighbourState::{Delay, Permanent, Probe, Reachable, Stale};
+    let is_resolved = matches!(message.header.state, Reachable | Stale | Delay | Probe | Permanent);
     let ip = message.attributes.iter().find_map(|attribute| match attribute {
         NeighbourAttribute::Destination(NeighbourAddress::Inet(ip)) => Some(IpAddr::from(*ip)),
         NeighbourAttribute::Destination(NeighbourAddress::Inet6(ip)) => Some(IpAddr::from(*ip)),
@@ -337,35 +333,29 @@ fn address_query(set: &AddressMessage) -> AddressMessage {
 }
 
 /// Returns the messages of a datagram, without those that cannot be parsed.
-pub(crate) fn messages(datagram: &[u8]) -> impl Iterator<Item = NetlinkMessage<RouteNetlinkMessage>> {
+pub(crate) fn messages(datagram: &[u8]) -> impl Iterator<Item = RouteNetlinkMessage> {
     raw_messages(datagram).filter_map(parse_message)
 }
 
-fn parse_message(message: RawMessage<'_>) -> Option<NetlinkMessage<RouteNetlinkMessage>> {
-    NetlinkMessage::deserialize(message.bytes)
-        .inspect_err(|error| tracing::debug!(%error, "netlink message not understood"))
+fn parse_message(raw: RawMessage<'_>) -> Option<RouteNetlinkMessage> {
+    let message = NetlinkMessage::deserialize(raw.bytes)
+        .inspect_err(|error| tracing::debug!(%error, "cannot parse a netlink message"))
         .ok()
-        .or_else(|| parse_minimal_link(message, &[IFLA_ADDRESS, IFLA_IFNAME, IFLA_LINK, IFLA_PROP_LIST]))
-        .or_else(|| parse_minimal_link(message, &[IFLA_ADDRESS, IFLA_IFNAME, IFLA_LINK]))
-}
-
-fn parse_reply(reply: RawMessage<'_>) -> Option<RouteNetlinkMessage> {
-    if let NetlinkPayload::InnerMessage(inner) = parse_message(reply)?.payload { Some(inner) } else { None }
+        .or_else(|| parse_minimal_link(raw, &[IFLA_ADDRESS, IFLA_IFNAME, IFLA_LINK, IFLA_PROP_LIST]))
+        .or_else(|| parse_minimal_link(raw, &[IFLA_ADDRESS, IFLA_IFNAME, IFLA_LINK]))?;
+    if let NetlinkPayload::InnerMessage(inner) = message.payload { Some(inner) } else { None }
 }
 
 /// Parses a message about a link with only these attributes. Its alias (`ip link set dev eth0 alias
 /// …`) or its alternative names (IFLA_PROP_LIST) may be invalid UTF-8, and must not hide the link.
-fn parse_minimal_link(
-    message: RawMessage<'_>,
-    wanted: &[u16],
-) -> Option<NetlinkMessage<RouteNetlinkMessage>> {
+fn parse_minimal_link(raw: RawMessage<'_>, wanted: &[u16]) -> Option<NetlinkMessage<RouteNetlinkMessage>> {
     const IFINFOMSG_LEN: usize = 16;
-    if !matches!(message.kind, libc::RTM_NEWLINK | libc::RTM_DELLINK) {
+    if !matches!(raw.kind, libc::RTM_NEWLINK | libc::RTM_DELLINK) {
         return None;
     }
-    let (header, rest) = message.payload().split_at_checked(IFINFOMSG_LEN)?;
+    let (header, rest) = raw.payload().split_at_checked(IFINFOMSG_LEN)?;
     let mut bytes = Vec::new();
-    put_message(&mut bytes, message.kind, 0, |payload| {
+    put_message(&mut bytes, raw.kind, 0, |payload| {
         payload.extend(header);
         for (kind, value) in attributes(rest).filter(|(kind, _)| wanted.contains(kind)) {
             put_attribute(payload, kind, value);
@@ -418,10 +408,7 @@ mod tests {
         for (attributes, others) in table {
             let datagram = link(attributes);
             let found: Vec<_> = messages(&datagram).collect();
-            let NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewLink(message)) = &found[0].payload
-            else {
-                panic!("{found:?}")
-            };
+            let RouteNetlinkMessage::NewLink(message) = &found[0] else { panic!("{found:?}") };
             let link = crate::linux::interfaces::KernelLink::from_message(message).expect("a link");
             assert_eq!(
                 (link.index, link.name.as_str(), link.mac),

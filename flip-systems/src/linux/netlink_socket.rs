@@ -80,7 +80,7 @@ impl RequestSocket {
                 return Ok(replies);
             }
         }
-        Err(io::Error::new(io::ErrorKind::Interrupted, "the list changed while it was read"))
+        Err(io::Error::new(io::ErrorKind::Interrupted, "netlink dump was interrupted by concurrent changes"))
     }
 
     /// Gives the requests in a datagram their sequence numbers, and sends it. Passes each reply to
@@ -108,7 +108,7 @@ impl RequestSocket {
                 Ok(_) => {}
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    return Err(io::Error::new(io::ErrorKind::TimedOut, "the kernel did not answer"));
+                    return Err(io::Error::new(io::ErrorKind::TimedOut, "netlink request timed out"));
                 }
                 Err(error) => return Err(error),
             }

@@ -1,5 +1,8 @@
 //! nftables over netlink, as far as the fence and connection draining need it.
 //!
+//! An [`NftTransaction`] collects changes to tables, sets, chains and rules, and [`Nftables`] sends it.
+//! A rule is a list of [`NftExpression`]s. The `put_*` and `load_*` functions encode netlink attributes.
+//!
 //! A transaction is one datagram, and is applied completely or not at all (nfnetlink_rcv_batch in
 //! net/netfilter/nfnetlink.c).
 
@@ -8,7 +11,8 @@ use std::ops::ControlFlow;
 use std::time::Duration;
 
 use libc::{
-    NFT_PAYLOAD_LL_HEADER, NFT_PAYLOAD_NETWORK_HEADER, NFT_PAYLOAD_TRANSPORT_HEADER, NFT_REG_1, c_int,
+    NFNL_SUBSYS_NFTABLES, NFT_PAYLOAD_LL_HEADER, NFT_PAYLOAD_NETWORK_HEADER, NFT_PAYLOAD_TRANSPORT_HEADER,
+    NFT_REG_1, c_int,
 };
 use netlink_packet_core::{NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_DUMP, NLM_F_REQUEST};
 use netlink_sys::protocols::NETLINK_NETFILTER;
@@ -197,7 +201,7 @@ fn put_request(bytes: &mut Vec<u8>, kind: u16, flags: u16, family: u8, fill: imp
 /// Appends NFNL_MSG_BATCH_BEGIN or NFNL_MSG_BATCH_END, whose `res_id` is the subsystem.
 fn put_batch_marker(bytes: &mut Vec<u8>, kind: c_int) {
     put_message(bytes, kind as u16, NLM_F_REQUEST, |payload| {
-        payload.extend([0, 0, 0, libc::NFNL_SUBSYS_NFTABLES as u8])
+        payload.extend([0, 0, 0, NFNL_SUBSYS_NFTABLES as u8])
     });
 }
 
@@ -288,8 +292,7 @@ fn load_payload(bytes: &mut Vec<u8>, header: c_int, offset: u32, length: u32, re
 
 /// Writes `length` bytes of NFT_REG_1 into a header, and updates its checksum if it has one.
 fn write_payload(bytes: &mut Vec<u8>, header: c_int, offset: u32, length: u32, checksum_offset: Option<u32>) {
-    let checksum =
-        if checksum_offset.is_some() { libc::NFT_PAYLOAD_CSUM_INET } else { libc::NFT_PAYLOAD_CSUM_NONE };
+    let checksum = checksum_offset.map_or(libc::NFT_PAYLOAD_CSUM_NONE, |_| libc::NFT_PAYLOAD_CSUM_INET);
     put_expression(bytes, "payload", |data| {
         put_int(data, NFTA_PAYLOAD_SREG, NFT_REG_1);
         put_int(data, NFTA_PAYLOAD_BASE, header);
@@ -431,7 +434,7 @@ impl NftExpression<'_> {
             Self::SenderIn(version, set) => {
                 let (to, length) = version.destination();
                 let [first, second, ..] = connection_registers(version);
-                meta_equals(bytes, libc::NFT_META_PROTOCOL, &version.ether_type());
+                Self::IsIpVersion(version).encode(bytes);
                 meta_equals(bytes, libc::NFT_META_IIFTYPE, &ethernet);
                 load_payload(bytes, NFT_PAYLOAD_NETWORK_HEADER, to, length, first);
                 load_payload(bytes, NFT_PAYLOAD_LL_HEADER, ETHER_SOURCE_OFFSET, 6, second);
@@ -470,7 +473,7 @@ impl NftTransaction {
     fn request(&mut self, kind: c_int, flags: u16, family: NftFamily, fill: impl FnOnce(&mut Vec<u8>)) {
         self.count += 1;
         self.last_start = self.bytes.len();
-        let kind = message_type(libc::NFNL_SUBSYS_NFTABLES, kind);
+        let kind = message_type(NFNL_SUBSYS_NFTABLES, kind);
         put_request(&mut self.bytes, kind, flags, family as u8, fill);
     }
 
@@ -665,7 +668,7 @@ impl Nftables {
     /// As [`Nftables::commit`].
     pub(crate) fn has_table(&mut self, family: NftFamily, name: &str) -> io::Result<bool> {
         let mut request = Vec::new();
-        let kind = message_type(libc::NFNL_SUBSYS_NFTABLES, libc::NFT_MSG_GETTABLE);
+        let kind = message_type(NFNL_SUBSYS_NFTABLES, libc::NFT_MSG_GETTABLE);
         put_request(&mut request, kind, NLM_F_ACK, family as u8, |data| put_str(data, NFTA_TABLE_NAME, name));
         match self.0.request(request, |_| Some(())) {
             Err(error) if error.raw_os_error() == Some(libc::ENOENT) => Ok(false),
@@ -712,15 +715,9 @@ pub(crate) fn subscribe() -> io::Result<Subscription> {
 
 /// Returns whether a notification reports the deletion of this table, or of something in it.
 fn is_deletion_in_table(kind: u16, payload: &[u8], table: &str) -> bool {
-    let deletions = [
-        libc::NFT_MSG_DELTABLE,
-        libc::NFT_MSG_DELCHAIN,
-        libc::NFT_MSG_DELRULE,
-        libc::NFT_MSG_DELSET,
-        libc::NFT_MSG_DELSETELEM,
-    ];
-    let is_deletion =
-        deletions.iter().any(|deletion| kind == message_type(libc::NFNL_SUBSYS_NFTABLES, *deletion));
+    use libc::{NFT_MSG_DELCHAIN, NFT_MSG_DELRULE, NFT_MSG_DELSET, NFT_MSG_DELSETELEM, NFT_MSG_DELTABLE};
+    let deletions = [NFT_MSG_DELTABLE, NFT_MSG_DELCHAIN, NFT_MSG_DELRULE, NFT_MSG_DELSET, NFT_MSG_DELSETELEM];
+    let is_deletion = deletions.iter().any(|deletion| kind == message_type(NFNL_SUBSYS_NFTABLES, *deletion));
     // The table's name is the first attribute of all these notifications.
     let name = payload.get(NFGENMSG_LEN..).and_then(|rest| attributes(rest).next()?.1.strip_suffix(&[0]));
     is_deletion && name == Some(table.as_bytes())

@@ -75,8 +75,8 @@ impl fmt::Display for Error {
         match self {
             Self::NoUser(name) => write!(
                 f,
-                "there is no user `{name}` on this host, which the config's `user` names: create it (useradd \
-                 --system {name}), or remove `user`"
+                "user `{name}` does not exist: create it (useradd --system {name}), or remove `user` from \
+                 the config"
             ),
             Self::NotAllowed(name) => write!(
                 f,
@@ -84,7 +84,7 @@ impl fmt::Display for Error {
                  needs, or remove `user` from the config"
             ),
             Self::Threads(count) => {
-                write!(f, "cannot give up privileges: {count} threads are already running")
+                write!(f, "cannot drop privileges: {count} threads are already running")
             }
             Self::Kernel { doing, source: _ } => write!(f, "cannot {doing}"),
         }
@@ -100,24 +100,28 @@ impl std::error::Error for Error {
     }
 }
 
+/// Returns the conversion of a system call's error, for `map_err`.
+fn kernel<E: Into<io::Error>>(doing: &'static str) -> impl Fn(E) -> Error {
+    move |error| Error::Kernel { doing, source: error.into() }
+}
+
 /// Finds a user by name or number. A number without a user is accepted, and its group gets the same
 /// number.
 ///
 /// # Errors
 /// When no user has this name, or the list of users cannot be read.
 pub fn find_user(user: &str) -> Result<Identity, Error> {
-    let list = |error: nix::Error| Error::Kernel { doing: "read the list of users", source: error.into() };
     let number = user.parse::<u32>().ok();
     let found = match number {
         Some(uid) => User::from_uid(Uid::from_raw(uid)),
         None => User::from_name(user),
     };
-    let Some(found) = found.map_err(list)? else {
+    let Some(found) = found.map_err(kernel("read the user database"))? else {
         let uid = number.ok_or_else(|| Error::NoUser(user.to_owned()))?;
         return Ok(Identity { name: user.to_owned(), uid, gid: uid, groups: Vec::new() });
     };
     let name = CString::new(found.name.clone()).map_err(|_| Error::NoUser(user.to_owned()))?;
-    let groups = getgrouplist(&name, found.gid).map_err(list)?;
+    let groups = getgrouplist(&name, found.gid).map_err(kernel("read the user database"))?;
     Ok(Identity {
         name: found.name,
         uid: found.uid.as_raw(),
@@ -157,7 +161,6 @@ pub fn environment(identity: &Identity) -> Vec<(&'static str, OsString)> {
 /// # Errors
 /// When the process may not switch to that user, or the kernel refuses something.
 pub fn drop_privileges(plan: &PrivilegePlan, identity: Option<&Identity>) -> Result<(), Error> {
-    let kernel = |doing| move |error: rustix::io::Errno| Error::Kernel { doing, source: error.into() };
     let Some(keep) = &plan.keep else { return Ok(()) };
     let threads = std::fs::read_dir("/proc/self/task").map_or(1, Iterator::count);
     if threads > 1 {
@@ -177,26 +180,26 @@ pub fn drop_privileges(plan: &PrivilegePlan, identity: Option<&Identity>) -> Res
         for capability in CapabilitySet::all().difference(keep) {
             if capability_is_in_bounding_set(capability).unwrap_or(false) {
                 remove_capability_from_bounding_set(capability)
-                    .map_err(kernel("narrow the bounding set of capabilities"))?;
+                    .map_err(kernel("reduce the capability bounding set"))?;
             }
         }
     }
     if let Some(identity) = other {
         let doing = "become another user";
         set_keep_capabilities(true).map_err(kernel(doing))?;
-        become_user(identity).map_err(|source| Error::Kernel { doing, source })?;
+        become_user(identity).map_err(kernel(doing))?;
         set_keep_capabilities(false).map_err(kernel(doing))?;
     }
     let pass_on = capability_set(&plan.pass_on) & keep;
     let sets = CapabilitySets { effective: keep, permitted: keep, inheritable: pass_on };
-    set_capabilities(None, sets).map_err(kernel("give up capabilities"))?;
-    clear_ambient_capability_set().map_err(kernel("give up capabilities"))?;
+    set_capabilities(None, sets).map_err(kernel("drop capabilities"))?;
+    clear_ambient_capability_set().map_err(kernel("drop capabilities"))?;
     for capability in pass_on {
         configure_capability_in_ambient_set(capability, true)
-            .map_err(kernel("pass capabilities on to programs that hooks run"))?;
+            .map_err(kernel("set ambient capabilities for hooks"))?;
     }
     if plan.no_new_privileges {
-        set_no_new_privs(true).map_err(kernel("forbid new privileges"))?;
+        set_no_new_privs(true).map_err(kernel("set no_new_privs"))?;
     }
     Ok(())
 }
@@ -206,7 +209,6 @@ pub fn drop_privileges(plan: &PrivilegePlan, identity: Option<&Identity>) -> Res
 /// # Errors
 /// When the kernel does not answer.
 pub fn current_privileges() -> Result<ProcessPrivileges, Error> {
-    let kernel = |doing| move |error: rustix::io::Errno| Error::Kernel { doing, source: error.into() };
     let current = capabilities(None).map_err(kernel("read the capabilities of this process"))?;
     let uid = geteuid().as_raw();
     // An unreadable list of users must not keep the daemon from running.
@@ -231,7 +233,7 @@ pub fn why_unreadable(error: &io::Error) -> String {
         && !capabilities(None).is_ok_and(reads_all)
     {
         return format!(
-            "{why}: flip gave up the right to read files of other users when it was started; restart it, or make \
+            "{why}: flip dropped the capability to read other users' files at startup; restart flip, or make \
              root the owner of the file"
         );
     }

@@ -164,21 +164,18 @@ fn filter_bytecode(addresses: &[IpAddr], end: SocketEnd) -> Vec<u8> {
         SocketEnd::Local => &[INET_DIAG_BC_S_COND],
         SocketEnd::Any => &[INET_DIAG_BC_S_COND, INET_DIAG_BC_D_COND],
     };
-    let conditions: Vec<_> =
-        ends.iter().flat_map(|code| addresses.iter().map(move |address| (*code, *address))).collect();
+    let conditions = ends.iter().flat_map(|code| addresses.iter().map(move |address| (code, address)));
     let mut bytes = Vec::new();
-    for (n, (code, address)) in conditions.iter().rev().enumerate() {
+    for (code, address) in conditions.rev() {
         let family = if address.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
         let octets = octets(*address);
         let length = 12 + octets.len();
-        let is_last = n == 0;
-        let mut condition = Vec::with_capacity(length + 4);
+        let is_last = bytes.is_empty();
         // Past the jump, or past the end.
         let on_failure = u16::try_from(length + 4).unwrap_or(u16::MAX);
-        condition.extend([*code, u8::try_from(length).unwrap_or(u8::MAX)]);
+        let mut condition = vec![*code, u8::try_from(length).unwrap_or(u8::MAX)];
         condition.extend(on_failure.to_ne_bytes());
-        condition.extend([family as u8, (octets.len() * 8) as u8]);
-        condition.extend([0; 2]);
+        condition.extend([family as u8, (octets.len() * 8) as u8, 0, 0]);
         // Any port.
         condition.extend((-1i32).to_ne_bytes());
         condition.extend(octets);
@@ -187,8 +184,7 @@ fn filter_bytecode(addresses: &[IpAddr], end: SocketEnd) -> Vec<u8> {
             condition.extend([INET_DIAG_BC_JMP, 4]);
             condition.extend(to_end.to_ne_bytes());
         }
-        condition.append(&mut bytes);
-        bytes = condition;
+        bytes = [condition, bytes].concat();
     }
     bytes
 }

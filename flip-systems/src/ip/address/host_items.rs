@@ -1,14 +1,17 @@
 //! Finds items whose addresses are configured on the host outside of flip. flip leaves such
 //! addresses alone.
+//!
+//! The kernel's entry for such an address is called the *host copy*. It comes from the host's network
+//! configuration or from another tool, such as keepalived. [`host_items`] looks for them once, without a
+//! daemon; a running daemon reports each change to the core.
 
 use std::io;
 
 use flip_core::config::Config;
 
 use super::InterfaceAddress;
-use super::plan::{self, AddressMatch, LinkTable, WantedAddress};
-use crate::ip::address;
-use crate::ip::{AddressState, IpManager};
+use super::plan::{self, AddressMatch, LinkTable};
+use crate::ip::{AddressState, IpManager, ItemAddress, address};
 use crate::linux::netlink::Netlink;
 use crate::system::SystemReport;
 
@@ -37,13 +40,8 @@ pub fn host_items(config: &Config) -> io::Result<Vec<HostItem>> {
     for system in config.my().systems.iter().copied() {
         for (item, spec) in config.systems[system].items.iter().enumerate() {
             let parts = spec.ip.iter().flat_map(|ip| &ip.parts).filter(|part| part.mac.is_none());
-            let wanted = parts.map(|part| WantedAddress {
-                net: part.net,
-                interface: &part.interface,
-                ifindex: None,
-                installed: None,
-                macvlan: None,
-            });
+            let addresses: Vec<_> = parts.map(ItemAddress::new).collect();
+            let wanted = addresses.iter().map(ItemAddress::wanted);
             let of_host =
                 plan::match_addresses(wanted, &links, &actual).into_iter().find_map(|there| there.host_copy);
             found.extend(of_host.map(|b| {
@@ -78,8 +76,8 @@ impl IpManager {
                 _ if state.items[item].trial => {}
                 Some(text) => tracing::warn!(
                     item = managed.name,
-                    "{text} is set up on this host outside of flip: no server takes the item before it is \
-                     gone there"
+                    "{text} is set up on this host outside of flip; remove the address so that flip can \
+                     assign the item"
                 ),
                 None => tracing::info!(
                     item = managed.name,

@@ -16,7 +16,6 @@ use std::time::Duration;
 
 use flip_core::Lifetime;
 use flip_core::event::Reason;
-use netlink_packet_core::NetlinkPayload;
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::route::{RouteAddress, RouteAttribute, RouteMessage, RouteType};
 use netlink_sys::protocols::NETLINK_ROUTE;
@@ -24,6 +23,7 @@ use socket2::SockFilter;
 use tokio::time::timeout;
 
 use crate::ip::{AddressState, IpManager};
+use crate::linux::bpf;
 use crate::linux::netlink::messages;
 use crate::linux::netlink_socket::Subscription;
 
@@ -77,7 +77,7 @@ impl IpManager {
             let name = self.lock().items[item].name.clone();
             tracing::warn!(
                 item = name,
-                "the kernel created no local route within {limit:?}: announcing the address without it"
+                "timed out after {limit:?} waiting for the local route; announcing the address anyway"
             );
         }
         self.start_serving_if_present(item)
@@ -94,7 +94,7 @@ impl IpManager {
                     unready.retain(|(ip, index)| !state.has_local_route(*ip, *index));
                 }
                 Err(error) => {
-                    tracing::debug!(%error, "cannot receive notifications of local routes");
+                    tracing::debug!(%error, "cannot receive local route notifications");
                     return;
                 }
             }
@@ -107,9 +107,9 @@ impl AddressState {
     /// with neighbours that may send some.
     pub(crate) fn unready_addresses(&mut self, item: usize) -> Vec<UnreadyAddress> {
         let mut unready = Vec::new();
-        for part in &self.addresses[self.items[item].addresses.clone()] {
+        for part in self.addresses_of(item) {
             let IpAddr::V6(ip) = part.net.addr() else { continue };
-            let works = self.link_of(part).filter(|link| link.has_arp() && link.up && link.carrier);
+            let works = self.link_of(part).filter(|link| link.has_arp() && link.is_operational());
             unready.extend(works.map(|link| (ip, link.index)));
         }
         unready.retain(|(ip, index)| !self.has_local_route(*ip, *index));
@@ -119,7 +119,7 @@ impl AddressState {
     /// Returns whether the kernel would accept a packet for this address on this link; false also
     /// if the query fails.
     fn has_local_route(&mut self, ip: Ipv6Addr, index: u32) -> bool {
-        self.netlink.input_route(ip, index).is_ok_and(|route| route.is_some_and(|route| is_local(&route)))
+        self.netlink.route_to(ip.into(), Some(index)).is_ok_and(|routes| routes.first().is_some_and(is_local))
     }
 }
 
@@ -140,8 +140,8 @@ impl LocalRouteMonitor {
 
     /// Waits for the next notification, and returns the addresses in it.
     async fn receive(&mut self) -> io::Result<Vec<Ipv6Addr>> {
-        let addresses = messages(self.0.receive().await?).filter_map(|message| match message.payload {
-            NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewRoute(route)) if is_local(&route) => {
+        let addresses = messages(self.0.receive().await?).filter_map(|message| match message {
+            RouteNetlinkMessage::NewRoute(route) if is_local(&route) => {
                 route.attributes.iter().find_map(|attribute| match attribute {
                     RouteAttribute::Destination(RouteAddress::Inet6(ip)) => Some(*ip),
                     _ => None,
@@ -156,38 +156,21 @@ impl LocalRouteMonitor {
 /// Returns a filter that accepts only new local routes to addresses with the same last bytes as
 /// these. Many routes may be added at a time, and must not all wake the waiting task.
 fn local_route_filter(to: &[Ipv6Addr]) -> Vec<SockFilter> {
-    use libc::{BPF_ABS, BPF_B, BPF_H, BPF_IMM, BPF_IND, BPF_JEQ, BPF_JMP, BPF_K};
-    use libc::{BPF_LD, BPF_LDX, BPF_MISC, BPF_RET, BPF_TAX, BPF_W, RTM_NEWROUTE, RTN_LOCAL};
-    // The offsets of nlmsg_type, of a route's rtm_type and first attribute (after nlmsghdr and
-    // rtmsg), and of the end of an attribute's value (after nlattr).
-    const NLMSG_TYPE_OFFSET: u32 = 4;
+    // The offsets of a route's rtm_type and first attribute (after nlmsghdr and rtmsg), and of the last
+    // four bytes of an attribute's value (after nlattr).
     const RTM_TYPE_OFFSET: u32 = 23;
     const ATTRIBUTES_OFFSET: u32 = 28;
     const ADDRESS_TAIL_OFFSET: u32 = 4 + 12;
-    // Returns offset 0 if the attribute is missing.
-    const FIND_ATTRIBUTE: u32 = (libc::SKF_AD_OFF + libc::SKF_AD_NLATTR) as u32;
-    // All codes are small numbers.
-    let op = |code: u32, jt, jf, k| SockFilter::new(code as u16, jt, jf, k);
-    let end = |bytes| op(BPF_RET | BPF_K, 0, 0, bytes);
-    let mut filter = vec![
-        op(BPF_LD | BPF_H | BPF_ABS, 0, 0, NLMSG_TYPE_OFFSET),
-        // The kernel loads numbers as big-endian, while netlink uses the machine's byte order.
-        op(BPF_JMP | BPF_JEQ | BPF_K, 1, 0, u32::from(RTM_NEWROUTE.to_be())),
-        end(0),
-        op(BPF_LD | BPF_B | BPF_ABS, 0, 0, RTM_TYPE_OFFSET),
-        op(BPF_JMP | BPF_JEQ | BPF_K, 1, 0, u32::from(RTN_LOCAL)),
-        end(0),
-        op(BPF_LDX | BPF_IMM, 0, 0, u32::from(libc::RTA_DST)),
-        op(BPF_LD | BPF_IMM, 0, 0, ATTRIBUTES_OFFSET),
-        op(BPF_LD | BPF_W | BPF_ABS, 0, 0, FIND_ATTRIBUTE),
-        op(BPF_MISC | BPF_TAX, 0, 0, 0),
-        op(BPF_LD | BPF_W | BPF_IND, 0, 0, ADDRESS_TAIL_OFFSET),
-    ];
+    let require = |load, value| [load, bpf::jump_if_equal(value, 1, 0), bpf::reject()];
+    let mut filter = Vec::from(require(bpf::load_message_type(), libc::RTM_NEWROUTE.to_be().into()));
+    filter.extend(require(bpf::load_byte(RTM_TYPE_OFFSET), libc::RTN_LOCAL.into()));
+    filter.extend(bpf::find_attribute(libc::RTA_DST.into(), ATTRIBUTES_OFFSET));
+    filter.push(bpf::instruction(libc::BPF_MISC | libc::BPF_TAX, 0, 0, 0));
+    filter.push(bpf::instruction(libc::BPF_LD | libc::BPF_W | libc::BPF_IND, 0, 0, ADDRESS_TAIL_OFFSET));
     for ip in to {
         let [.., a, b, c, d] = ip.octets();
-        filter.push(op(BPF_JMP | BPF_JEQ | BPF_K, 0, 1, u32::from_be_bytes([a, b, c, d])));
-        filter.push(end(u32::MAX));
+        filter.extend([bpf::jump_if_equal(u32::from_be_bytes([a, b, c, d]), 0, 1), bpf::accept()]);
     }
-    filter.push(end(0));
+    filter.push(bpf::reject());
     filter
 }

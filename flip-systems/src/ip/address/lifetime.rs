@@ -11,9 +11,12 @@
 //!   changes existing addresses: a refresh that comes too late would bring back an address that is
 //!   gone, and that another server may have by now. A different `cstamp` reveals this, and the
 //!   address is removed again.
-//! - Whether this daemon knows the address. One that was added by other means is not refreshed.
+//! - Ownership: an address that this daemon did not add or adopt is not refreshed.
 //!
 //! Nothing is announced before all three were checked.
+//!
+//! `item` is an index into `AddressState::items`, and `part` is the index of one of the item's
+//! addresses in `AddressState::addresses`. A *sibling* is another flip daemon on the same host.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -28,8 +31,7 @@ use rustix::io::Errno;
 
 use super::plan::{self, LOOPBACK_IFINDEX, PlanStep};
 use super::{AddressOptions, AddressOwner, InterfaceAddress};
-use crate::ip::address;
-use crate::ip::{AddressState, ItemAddress};
+use crate::ip::{AddressState, ItemAddress, address};
 use crate::linux::clock;
 use crate::linux::interfaces::{address_of, no_such_interface};
 use crate::linux::netlink::MAX_ADDRESS_BATCH;
@@ -100,7 +102,7 @@ impl AddressState {
             && !managed.shared_with_tool
             && let Some(found) = &managed.host_copy
         {
-            return Err(format!("{found} is set up on this host outside of flip, which leaves it alone"));
+            return Err(format!("{found} is set up on this host outside of flip and will not be modified"));
         }
         self.update_fence(&[item], lifetime);
         let mut result = self.try_install(item, lifetime);
@@ -131,7 +133,7 @@ impl AddressState {
                 Err(format!("{error}; the other addresses of the group were removed too"))
             }
             Ok(()) => Err(error),
-            Err(more) => Err(format!("{error}; and a part of it could not be removed: {more}")),
+            Err(more) => Err(format!("{error}; rollback also failed: {more}")),
         }
     }
 
@@ -143,16 +145,15 @@ impl AddressState {
         let is_gone = |part: &ItemAddress| {
             part.installed.is_some_and(|installed| !entries.iter().any(|actual| installed.is_same_as(actual)))
         };
-        entries != before || self.addresses[self.items[item].addresses.clone()].iter().any(is_gone)
+        entries != before || self.addresses_of(item).iter().any(is_gone)
     }
 
     /// Makes the fence block the addresses of these items when their lease expires.
     fn update_fence(&mut self, items: &[usize], lifetime: Lifetime) {
         match lifetime.deadline() {
             Some(expiry) => {
-                let covered: Vec<_> =
-                    items.iter().map(|item| (*item, self.link_addresses_of(*item))).collect();
-                self.fence.protect(covered.into_iter(), expiry);
+                let covered = items.iter().map(|item| (*item, self.link_addresses_of(*item))).collect();
+                self.fence.protect(covered, expiry);
             }
             None => self.fence.unprotect(items),
         }
@@ -175,8 +176,7 @@ impl AddressState {
             plan::install_steps(&wanted, &state.links, &state.kernel_addresses)
         };
         plan(self).or_else(|_| {
-            self.load_links().map_err(|error| format!("cannot list the interfaces: {error}"))?;
-            self.load_addresses().map_err(|error| format!("cannot list the addresses: {error}"))?;
+            self.reload()?;
             plan(self).map_err(|error| error.to_string())
         })
     }
@@ -196,8 +196,7 @@ impl AddressState {
             if let PlanStep::Delete { part, net, index } = *step
                 && net.addr().is_ipv6() == v6
             {
-                self.delete_address(net, index)
-                    .map_err(|error| explain_delete(net, &self.interface_name_of(first + part), &error))?;
+                self.delete_entry(first + part, net, index)?;
             }
         }
         Ok(())
@@ -237,13 +236,12 @@ impl AddressState {
         steps: &[PlanStep],
         lifetime: Lifetime,
     ) -> Result<(), String> {
-        let sets: Vec<_> = steps
-            .iter()
-            .filter_map(|step| match *step {
-                PlanStep::Set { part, net, index } => Some((first + part, net, index)),
-                _ => None,
-            })
-            .collect();
+        let mut sets = Vec::new();
+        for step in steps {
+            if let PlanStep::Set { part, net, index } = *step {
+                sets.push((first + part, net, index));
+            }
+        }
         let requests =
             sets.iter().map(|&(part, net, index)| self.add_request(part, net, index, lifetime)).collect();
         self.detach_prefix_routes(&sets, lifetime);
@@ -265,8 +263,8 @@ impl AddressState {
                     continue;
                 }
                 Ok(None) => {
-                    let suffix =
-                        self.remove_address(part).err().map(|e| format!("; {e}")).unwrap_or_default();
+                    let failed = self.remove_addresses(&[part]).remove(&part);
+                    let suffix = failed.map(|error| format!("; {error}")).unwrap_or_default();
                     format!("the kernel did not confirm {net} on {}{suffix}", self.interface_name_of(part))
                 }
                 Err(error) => self.explain_add(net, index, &error),
@@ -282,10 +280,11 @@ impl AddressState {
         let removed = self.remove_item(item);
         let part = self.items[item].addresses.start;
         let net = self.addresses[part].net;
-        let what = format!("the lease of {net} ended before it was on {}", self.interface_name_of(part));
+        let what =
+            format!("the lease of {net} expired before it was added to {}", self.interface_name_of(part));
         match removed {
-            Ok(()) => format!("{what}: this process was stopped or slow; nothing is left there"),
-            Err(error) => format!("{what}, and it may still be there: {error}"),
+            Ok(()) => format!("{what}: this process was paused or stalled; the address was removed"),
+            Err(error) => format!("{what}, and the address may still be present: {error}"),
         }
     }
 
@@ -372,7 +371,7 @@ impl AddressState {
                     }
                     continue;
                 }
-                Ok(None) => io::Error::other("the kernel did not confirm it"),
+                Ok(None) => io::Error::other("the kernel did not confirm the address"),
                 Err(error) => error,
             };
             let is_gone = matches!(Errno::from_io_error(&error), Some(Errno::ADDRNOTAVAIL | Errno::NODEV));
@@ -416,17 +415,14 @@ impl AddressState {
             self.stop_announcing(*item);
         }
         let parts: Vec<_> = items.iter().flat_map(|item| self.items[*item].addresses.clone()).collect();
-        let removed = self.remove_addresses(&parts).into_iter();
-        let mut errors: BTreeMap<_, _> =
-            removed.filter_map(|(part, result)| Some((part, result.err()?))).collect();
+        let mut errors = self.remove_addresses(&parts);
         let (mut results, mut left) = (Vec::new(), Vec::new());
         for &item in items {
             self.delete_routes(item);
             self.delete_macvlans(item);
             let failed: Vec<_> =
                 self.items[item].addresses.clone().filter_map(|part| errors.remove(&part)).collect();
-            let present = self.has_all_addresses(item);
-            self.set_present(item, present);
+            self.update_present(item);
             if failed.is_empty() {
                 left.push(item);
             }
@@ -436,15 +432,12 @@ impl AddressState {
         results
     }
 
-    fn remove_address(&mut self, part: usize) -> Result<(), String> {
-        self.remove_addresses(&[part]).into_iter().try_for_each(|(_, result)| result)
-    }
-
     /// Removes addresses that flip added. They count as gone only when the host does not answer for
     /// them any more, or when they are missing in the kernel's list. Addresses of a sibling, and
-    /// those of the host itself, stay.
-    fn remove_addresses(&mut self, parts: &[usize]) -> Vec<(usize, Result<(), String>)> {
-        let (mut results, mut left) = (Vec::new(), Vec::new());
+    /// those of the host itself, stay. Returns the error for each address that is still there.
+    fn remove_addresses(&mut self, parts: &[usize]) -> BTreeMap<usize, String> {
+        let mut errors = BTreeMap::new();
+        let mut left = Vec::new();
         // Fast path: delete the known entries directly. Searching for others needs a dump of all
         // addresses of the host.
         for &part in parts {
@@ -454,52 +447,48 @@ impl AddressState {
             let address = self.addresses[part].net.addr();
             if deleted && self.netlink.is_local(address).is_ok_and(|local| !local) {
                 self.mark_absent(part);
-                results.push((part, Ok(())));
             } else {
                 left.push(part);
             }
         }
-        if left.is_empty() {
-            return results;
-        }
+        // Slow path: look each address up in the kernel's list, until it is missing there.
         for round in 0..=MAX_RETRY_ROUNDS {
+            if left.is_empty() {
+                break;
+            }
             let entries = match self.list_own_entries(&left) {
                 Ok(entries) => entries,
                 Err(error) => {
-                    results.extend(left.iter().map(|part| (*part, Err(error.clone()))));
-                    return results;
+                    errors.extend(left.iter().map(|part| (*part, error.clone())));
+                    break;
                 }
             };
-            let mut next = Vec::new();
-            for part in left {
+            for part in std::mem::take(&mut left) {
                 let Some(actual) = entries.get(&part) else {
                     self.mark_absent(part);
-                    results.push((part, Ok(())));
                     continue;
                 };
                 if round == MAX_RETRY_ROUNDS {
                     let net = self.addresses[part].net;
                     let link = self.interface_name_of(part);
-                    let text = format!("{net} is still on {link}: another program keeps adding it");
-                    results.push((part, Err(text)));
+                    errors.insert(part, format!("{net} is still on {link}: another program keeps adding it"));
                     continue;
                 }
-                let deleted = actual
-                    .iter()
-                    .try_for_each(|(net, index)| self.delete_address(*net, *index).map_err(|e| (*net, e)));
-                match deleted {
-                    Ok(()) => next.push(part),
-                    Err((net, error)) => {
-                        results.push((part, Err(explain_delete(net, &self.interface_name_of(part), &error))));
-                    }
+                match actual.iter().try_for_each(|&(net, index)| self.delete_entry(part, net, index)) {
+                    Ok(()) => left.push(part),
+                    Err(error) => drop(errors.insert(part, error)),
                 }
             }
-            if next.is_empty() {
-                break;
-            }
-            left = next;
         }
-        results
+        errors
+    }
+
+    /// Deletes one of the kernel's entries for the address `part`. The error is for the operator.
+    fn delete_entry(&mut self, part: usize, net: IpNet, index: u32) -> Result<(), String> {
+        let Err(error) = self.delete_address(net, index) else { return Ok(()) };
+        let is_denied = Errno::from_io_error(&error) == Some(Errno::PERM);
+        let why = if is_denied { capability_missing("CAP_NET_ADMIN") } else { error.to_string() };
+        Err(format!("cannot delete {net} from {}: {why}", self.interface_name_of(part)))
     }
 
     fn mark_absent(&mut self, part: usize) {
@@ -571,8 +560,7 @@ impl AddressState {
         if actual.owner != AddressOwner::SiblingDaemon {
             return;
         }
-        let parts: Vec<_> = self.conflicts.indexes_of(actual.net.addr()).collect();
-        for part in parts {
+        for part in self.conflicts.indexes_of(actual.net.addr()) {
             if let Some(installed) = &mut self.addresses[part].installed {
                 installed.taken_by_sibling |= installed.is_same_as(actual);
             }
@@ -592,20 +580,12 @@ impl AddressState {
                 // inherits the default.
                 let on = if interface.starts_with(MACVLAN_NAME_PREFIX) { "default" } else { &interface };
                 let on = on.replace('.', "/");
-                format!("IPv6 is disabled there (sysctl net.ipv6.conf.{on}.disable_ipv6)")
+                format!("IPv6 is disabled on the interface (sysctl net.ipv6.conf.{on}.disable_ipv6)")
             }
             Some(_) | None => error.to_string(),
         };
         format!("cannot add {net} to {interface}: {what}")
     }
-}
-
-fn explain_delete(net: IpNet, interface: &str, error: &io::Error) -> String {
-    let what = match Errno::from_io_error(error) {
-        Some(Errno::PERM) => capability_missing("CAP_NET_ADMIN"),
-        Some(_) | None => error.to_string(),
-    };
-    format!("cannot delete {net} from {interface}: {what}")
 }
 
 /// Makes sure that deleting an address with a prefix does not delete the host's other addresses of
@@ -618,7 +598,7 @@ pub(crate) fn promote_secondaries(interface: &str) -> bool {
         return true;
     }
     match fs::write(&path, "1") {
-        Ok(()) => tracing::info!("set {path} to 1: an earlier release left an address with a prefix"),
+        Ok(()) => tracing::info!("set {path} to 1 to safely remove an address added by an older release"),
         Err(error) => tracing::debug!(%error, "cannot set {path} to 1"),
     }
     fs::read_to_string(&path).is_ok_and(|text| text.trim() != "0")

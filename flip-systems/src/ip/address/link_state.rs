@@ -10,8 +10,7 @@ use flip_core::config::Interface;
 
 use super::InterfaceAddress;
 use super::plan::{self, InterfaceError, LinkTable, WantedAddress};
-use crate::ip::address;
-use crate::ip::{AddressState, IpManager};
+use crate::ip::{AddressState, IpManager, address};
 use crate::linux::interfaces::KernelLink;
 use crate::system::SystemReport;
 
@@ -43,38 +42,30 @@ impl WatchedLinks {
         links: &LinkTable,
         actual: &[InterfaceAddress],
     ) -> Option<String> {
-        let error = match required_link(wanted, links, actual) {
-            Ok(link) if !link.up => return Some(format!("{} is down", link.name)),
-            Ok(link) if !link.carrier => return Some(format!("{} has no carrier", link.name)),
+        let address = wanted.net.addr();
+        Some(match required_link(wanted, links, actual) {
+            Ok(link) if !link.up => format!("{} is down", link.name),
+            Ok(link) if !link.carrier => format!("{} has no carrier", link.name),
+            Ok(_) if address.is_ipv4() => return None,
             // The kernel answers for an IPv6 address only on the link that has it, and all packets
             // of a port go to its bridge.
-            Ok(link) if wanted.net.addr().is_ipv6() => {
-                let bridge =
-                    link.master.and_then(|master| links.get(&master)).filter(|master| !master.vrf)?;
-                return Some(format!(
-                    "{} belongs to {}, so {} is unreachable there: name {1} as its interface",
-                    link.name,
-                    bridge.name,
-                    wanted.net.addr()
-                ));
+            Ok(KernelLink { name, master, .. }) => {
+                let bridge = &links.get(&(*master)?).filter(|master| !master.vrf)?.name;
+                format!(
+                    "{name} belongs to {bridge}, so {address} is unreachable on it: use interface {bridge}"
+                )
             }
-            Ok(_) => return None,
-            Err(error) => error,
-        };
-        Some(match error {
-            InterfaceError::Missing { interface, .. } => {
+            Err(InterfaceError::Missing { interface, .. }) => {
                 match self.indices.get(&interface).and_then(|index| links.get(index)) {
                     Some(link) => format!(
                         "{interface} was renamed to {}: rename it back, or change \"interface\" in the config",
                         link.name
                     ),
-                    None => format!("there is no interface {interface}"),
+                    None => format!("interface {interface} does not exist"),
                 }
             }
-            InterfaceError::Down { interface } => format!("{interface} is down"),
-            other @ (InterfaceError::NoNetwork { .. } | InterfaceError::Ambiguous { .. }) => {
-                other.to_string()
-            }
+            Err(InterfaceError::Down { interface }) => format!("{interface} is down"),
+            Err(other) => other.to_string(),
         })
     }
 }
@@ -120,10 +111,10 @@ impl IpManager {
         }
         // One line for each link, regardless of the number of items on it.
         for (text, items) in failed {
-            tracing::warn!(items, "{text}: items that need it go elsewhere");
+            tracing::warn!(items, "{text}: moving the affected items to other servers");
         }
         for (text, items) in recovered {
-            tracing::info!(items, "over: {text}");
+            tracing::info!(items, "resolved: {text}");
         }
         for (managed, problem) in state.items.iter_mut().zip(problems) {
             managed.link_problem = problem;
@@ -184,7 +175,7 @@ impl AddressState {
             tracing::warn!("{net} failed duplicate address detection: adding it again");
             self.netlink
                 .delete_address(address::delete_request(net, index))
-                .map_err(|error| format!("cannot delete {net}, which is a duplicate: {error}"))?;
+                .map_err(|error| format!("cannot delete duplicate address {net}: {error}"))?;
             self.kernel_addresses.retain(|b| (b.net, b.ifindex) != (net, index));
         }
         Ok(())
@@ -216,13 +207,13 @@ mod tests {
             (vec![there()], vec![link(2, "eth0", true, false)], Some("eth0 has no carrier")),
             (vec![there()], vec![link(2, "eth0", false, true)], Some("eth0 is down")),
             (vec![there()], vec![link(2, "eth0", false, false)], Some("eth0 is down")),
-            (vec![there()], vec![], Some("there is no interface eth0")),
-            (vec![], vec![link(3, "eth1", true, true)], Some("there is no interface eth0")),
+            (vec![there()], vec![], Some("interface eth0 does not exist")),
+            (vec![], vec![link(3, "eth1", true, true)], Some("interface eth0 does not exist")),
             (vec![there()], vec![link(2, "lan0", true, true)], Some(renamed)),
             // Another card got the name.
             (vec![there()], vec![link(2, "lan0", true, true), link(3, "eth0", true, true)], None),
             // This interface never had the index.
-            (vec![], vec![link(2, "lan0", true, true)], Some("there is no interface eth0")),
+            (vec![], vec![link(2, "lan0", true, true)], Some("interface eth0 does not exist")),
         ];
         let interface = Interface::Name("eth0".to_owned());
         for (before, after, expected) in table {

@@ -19,6 +19,9 @@
 //! IPv6 address is on `lo` only while the other tool has it. When flip hands it back, flip's copy
 //! must leave the interface first, because there cannot be two. A copy on `lo` accepts packets
 //! until the other tool has added its own.
+//!
+//! `item` is an index into `AddressState::items`, and `part` is the index of one of the item's addresses
+//! in `AddressState::addresses`.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -29,9 +32,7 @@ use tokio::time::timeout;
 
 use super::installed_form;
 use super::plan::{LOOPBACK_IFINDEX, PlanStep};
-use crate::ip::IpManager;
-use crate::ip::item::ItemAddress;
-use crate::ip::state::AddressState;
+use crate::ip::{AddressState, IpManager, ItemAddress};
 use crate::linux::clock;
 
 /// How long the other tool may take to add an address after flip's copy is gone from the interface.
@@ -84,8 +85,9 @@ impl AddressState {
             let step = PlanStep::Set { part: 0, net, index };
             let moved = self.apply_additions(at, &[step], current.remaining_lifetime(clock::now()));
             let moved = moved.and_then(|()| {
-                self.delete_address(current.net, current.ifindex)
-                    .map_err(|error| format!("cannot delete the old copy: {error}"))
+                self.delete_address(current.net, current.ifindex).map_err(|error| {
+                    format!("cannot delete the address from its previous interface: {error}")
+                })
             });
             if let Err(error) = moved {
                 tracing::warn!(

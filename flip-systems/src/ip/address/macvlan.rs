@@ -35,9 +35,10 @@ use rustix::io::Errno;
 use tokio::sync::watch;
 
 use super::PROTOCOL;
-use super::plan::{self, PlanStep, WantedAddress};
-use crate::ip::AddressState;
+use super::plan::{self, PlanStep};
+use crate::ip::{AddressState, ItemAddress};
 use crate::linux::clock;
+use crate::linux::host::read_sysctl;
 use crate::linux::interfaces::{KernelLink, Mac};
 use crate::linux::netlink::Netlink;
 
@@ -72,15 +73,13 @@ pub(crate) fn is_created_by(link: &KernelLink, mark: u8) -> bool {
 impl AddressState {
     /// Creates the macvlans that an item needs. Existing ones stay if they are correct.
     pub(crate) fn create_macvlans(&mut self, item: usize) -> Result<(), String> {
-        let range = self.items[item].addresses.clone();
-        if self.addresses[range.clone()].iter().all(|part| part.macvlan.is_none()) {
+        let first = self.items[item].addresses.start;
+        if self.addresses_of(item).iter().all(|part| part.macvlan.is_none()) {
             return Ok(());
         }
         // Notifications about changed links may still be queued.
-        self.load_links().map_err(|error| format!("cannot list the interfaces: {error}"))?;
-        let actual = self.load_addresses().map_err(|error| format!("cannot list the addresses: {error}"))?;
-        let wanted: Vec<WantedAddress<'_>> =
-            self.addresses[range.clone()].iter().map(crate::ip::ItemAddress::wanted).collect();
+        let actual = self.reload()?;
+        let wanted: Vec<_> = self.addresses_of(item).iter().map(ItemAddress::wanted).collect();
         let steps = plan::macvlan_steps(&wanted, &self.links, &actual).map_err(|error| error.to_string())?;
         // An existing macvlan may have gained an IPv6 address.
         self.sync_disable_ipv6(item);
@@ -90,7 +89,7 @@ impl AddressState {
                     self.delete_link(index).map_err(|error| format!("cannot delete a link: {error}"))?;
                 }
                 PlanStep::CreateMacvlan { part, parent } => {
-                    self.create_macvlan(item, range.start + part, parent)?
+                    self.create_macvlan(item, first + part, parent)?
                 }
                 // Steps of other plans.
                 PlanStep::Set { .. } | PlanStep::Delete { .. } => {}
@@ -106,7 +105,7 @@ impl AddressState {
         let Some(macvlan) = self.addresses[part].macvlan.clone() else { return Ok(()) };
         let parent_name = self.link_name(parent).to_owned();
         let failed = |error| {
-            format!("cannot make the link {} with {} on {parent_name}: {error}", macvlan.name, macvlan.mac)
+            format!("cannot create macvlan {} with {} on {parent_name}: {error}", macvlan.name, macvlan.mac)
         };
         let mut alias = format!("{}{}", alias_prefix(self.mark), self.items[item].name);
         // The limit is IFALIASZ; the text is cut between two characters.
@@ -126,13 +125,13 @@ impl AddressState {
     /// Enables IPv6 on the existing macvlans of an item that have an IPv6 address, and disables it
     /// on the others.
     fn sync_disable_ipv6(&self, item: usize) {
-        let parts = self.addresses[self.items[item].addresses.clone()].iter();
+        let parts = self.addresses_of(item).iter();
         let mut off: BTreeMap<&str, bool> = BTreeMap::new();
         for (macvlan, part) in parts.filter_map(|part| Some((part.macvlan.as_ref()?, part))) {
             *off.entry(&macvlan.name).or_insert(true) &= part.net.addr().is_ipv4();
         }
         for (name, off) in off {
-            if read_sysctl("ipv6", name, "disable_ipv6").is_some_and(|now| now != i64::from(off)) {
+            if read_sysctl("ipv6", name, "disable_ipv6").is_some_and(|now: i64| now != i64::from(off)) {
                 write_sysctl("ipv6", name, "disable_ipv6", off.into());
             }
         }
@@ -142,7 +141,7 @@ impl AddressState {
     /// ms, so another thread does it; [`crate::ip::IpManager::wait_for_macvlan_deletion`] waits for
     /// it.
     pub(crate) fn delete_macvlans(&mut self, item: usize) {
-        let parts = &self.addresses[self.items[item].addresses.clone()];
+        let parts = self.addresses_of(item);
         let links =
             parts.iter().filter_map(|part| plan::link_by_name(&part.macvlan.as_ref()?.name, &self.links));
         let macvlans: BTreeMap<_, _> = links.map(|link| (link.index, link.name.clone())).collect();
@@ -173,9 +172,9 @@ impl AddressState {
         let left: Vec<_> = self.links.values().filter(is_left).cloned().collect();
         for KernelLink { index, name, .. } in left {
             match self.delete_link(index) {
-                Ok(()) => tracing::info!("found the link {name} from a previous run: removed"),
+                Ok(()) => tracing::info!("removed link {name} left by a previous run"),
                 Err(error) => {
-                    tracing::warn!(%error, "found the link {name} from a previous run; cannot remove it")
+                    tracing::warn!(%error, "cannot remove link {name} left by a previous run")
                 }
             }
         }
@@ -217,7 +216,7 @@ impl AddressState {
     pub(crate) fn restore_sysctls(&mut self) {
         let macvlans = self.links.values().filter(|link| is_created_by(link, self.mark));
         // The kernel uses the larger value (ip-sysctl.rst).
-        let all = read_sysctl("ipv4", "all", "rp_filter");
+        let all: Option<i64> = read_sysctl("ipv4", "all", "rp_filter");
         let is_strict = |link: &&KernelLink| read_sysctl("ipv4", &link.name, "rp_filter").max(all) == Some(1);
         let changed: Vec<_> = macvlans.filter(is_strict).collect();
         let Some(first) = changed.first().map(|link| link.name.clone()) else { return };
@@ -248,14 +247,9 @@ fn set_macvlan_sysctls(name: &str) {
     write_sysctl("ipv6", name, "autoconf", 0);
 }
 
-fn read_sysctl(family: &str, interface: &str, key: &str) -> Option<i64> {
-    let text = fs::read_to_string(format!("/proc/sys/net/{family}/conf/{interface}/{key}")).ok()?;
-    text.trim().parse().ok()
-}
-
 /// Raises a sysctl of an interface to at least this value.
 fn raise_sysctl(family: &str, interface: &str, key: &str, minimum: i64) {
-    if read_sysctl(family, interface, key).is_none_or(|present| present < minimum) {
+    if read_sysctl(family, interface, key).is_none_or(|present: i64| present < minimum) {
         write_sysctl(family, interface, key, minimum);
     }
 }

@@ -1,5 +1,9 @@
 //! Virtual addresses in the kernel. This module builds the netlink requests for them, and
 //! recognises them by their marks.
+//!
+//! A *mark* is a number that flip stores with each address (IFA_PROTO; on older kernels the metric and the
+//! label). Each daemon on a host has its own, so it can tell its addresses from those of the host and of
+//! other flip daemons (*siblings*).
 
 pub(crate) mod host_items;
 pub(crate) mod ipv6_ready;

@@ -29,7 +29,7 @@ impl IpManager {
 impl AddressState {
     fn join_solicited_node_groups(&self, item: usize) -> io::Result<Option<Socket>> {
         let mut socket = None;
-        for part in &self.addresses[self.items[item].addresses.clone()] {
+        for part in self.addresses_of(item) {
             let IpAddr::V6(ip) = part.net.addr() else { continue };
             let Some(link) = self.arp_link_of(part).filter(|link| link.has_arp()) else { continue };
             let socket = match &mut socket {

@@ -3,6 +3,9 @@
 //! `hostname -I`, kubelet and network plugins take the first address of an interface for that of
 //! the host, and so does the kernel for routes without a source. Linux appends each new address. So
 //! after a program has deleted all of them and added its own again, that one comes last.
+//!
+//! `item` is an index into `AddressState::items`, and `part` is the index of one of the item's addresses
+//! in `AddressState::addresses`.
 
 use std::io;
 
@@ -14,9 +17,8 @@ use netlink_packet_route::address::{
 };
 
 use super::lifetime::InstalledAddress;
-use super::{AddressOptions, AddressOwner, InterfaceAddress};
-use crate::ip::address;
-use crate::ip::state::AddressState;
+use super::{AddressOwner, InterfaceAddress};
+use crate::ip::{AddressState, address};
 use crate::linux::clock;
 
 impl AddressState {
@@ -38,7 +40,7 @@ impl AddressState {
                     self.addresses[part].installed.filter(|installed| installed.is_same_as(&actual))
                     && let Err(error) = self.move_to_end(part, installed)
                 {
-                    tracing::warn!(%error, "cannot move {} behind the addresses of this host", actual.net);
+                    tracing::warn!(%error, "cannot reorder {} after the host's own addresses", actual.net);
                 }
             }
         }
@@ -56,13 +58,12 @@ impl AddressState {
         if seconds == 0 {
             return Ok(());
         }
-        let name = self.links.get(&index).map_or_else(String::new, |link| link.name.clone());
-        let add = |net, options: AddressOptions| {
-            address::add_request(net, index, &name, self.mark, seconds, options)
-        };
+        let name = self.links.get(&index).map_or("", |link| &link.name);
+        let add =
+            |net| address::add_request(net, index, name, self.mark, seconds, self.effective_options(part));
         let other = IpNet::new(net.addr(), 31).map_err(io::Error::other)?;
-        let again = add(net, self.effective_options(part));
-        let mut temporary = add(other, self.effective_options(part));
+        let again = add(net);
+        let mut temporary = add(other);
         temporary.attributes.push(AddressAttribute::Flags(AddressFlags::Noprefixroute));
         self.set_address(temporary)?;
         let removed = self.netlink.delete_address(address::delete_request(net, index));
@@ -105,6 +106,7 @@ fn misplaced(all: &[AddressMessage], mark: u8) -> Vec<InterfaceAddress> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::ip::address::AddressOptions;
 
     #[test]
     fn addresses_of_the_host_come_first_on_each_link() {

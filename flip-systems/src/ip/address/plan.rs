@@ -5,6 +5,9 @@
 //! links of the host    ─┼─► install / remove / leftovers ─► ordered steps ─► AddressState runs them
 //! addresses of the host ┘
 //! ```
+//!
+//! A [`WantedAddress`] comes from the config. An [`InterfaceAddress`] is an entry in the kernel's list,
+//! which is called `actual` here. `part` is the position of an address among the wanted ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -86,19 +89,18 @@ impl fmt::Display for InterfaceError {
                 f.write_str(&no_such_interface(interface, there.iter().map(String::as_str)))
             }
             Self::Down { interface } => write!(f, "interface {interface} is down: bring it up"),
-            Self::NoNetwork { address, networks } if networks.is_empty() => write!(
-                f,
-                "no interface for {address} (auto): none has an address with a network; name the interface"
-            ),
+            Self::NoNetwork { address, networks } if networks.is_empty() => {
+                write!(f, "no interface for {address} (auto): no interface has a subnet; set `interface`")
+            }
             Self::NoNetwork { address, networks } => write!(
                 f,
-                "no interface for {address} (auto): the interfaces have only the networks {}; name the \
-                 interface",
+                "no interface for {address} (auto): the address is not in any local subnet: {}; set \
+                 `interface`",
                 networks.join(", ")
             ),
             Self::Ambiguous { address, interfaces } => write!(
                 f,
-                "no interface for {address} (auto): {} have the same network; name one of them",
+                "no interface for {address} (auto): {} are on the same subnet; set `interface`",
                 interfaces.join(" and ")
             ),
         }

@@ -8,6 +8,9 @@
 //! The route is for clients, and never changes how this server reaches the others. In clouds, hosts
 //! of one network often reach each other through a gateway only. The kernel adds such a route for
 //! an IPv6 address by itself, and is asked not to where that would do harm.
+//!
+//! `item` is an index into `AddressState::items`, and `part` is the index of one of the item's addresses
+//! in `AddressState::addresses`.
 
 use std::net::IpAddr;
 use std::ops::Range;
@@ -18,8 +21,7 @@ use rustix::io::Errno;
 
 use super::AddressOptions;
 use super::routes;
-use crate::ip::item::ItemAddress;
-use crate::ip::state::AddressState;
+use crate::ip::{AddressState, ItemAddress};
 
 /// The metric of such a route. It is so high that any other route of the host to that network takes
 /// precedence.
@@ -84,13 +86,13 @@ impl AddressState {
             let to = network.to;
             let changed = match needed {
                 true => self.netlink.add_route(message),
-                false => self.netlink.delete_route(message).or_else(routes::ignore_not_found),
+                false => self.netlink.delete_route(message),
             };
             match changed.as_ref().map_err(Errno::from_io_error) {
                 Ok(()) | Err(Some(Errno::EXIST)) => self.addresses[at].has_prefix_route = needed,
                 // The address was removed a moment ago, and its notification is on the way.
                 Err(Some(Errno::INVAL)) => {}
-                Err(_) => tracing::warn!("cannot change the route to {to} of an item: {changed:?}"),
+                Err(_) => tracing::warn!("cannot update the prefix route to {to}: {changed:?}"),
             }
         }
     }

@@ -1,12 +1,13 @@
-//! Removes everything that a daemon has left behind.
+//! `flip release`: removes the addresses, routes, rules, links and nftables tables that a stopped or
+//! killed daemon has left on this host. They are recognised by their *mark*, a protocol number that
+//! differs between the daemons (*siblings*) of one host.
 
 use std::io;
 
-use super::{AddressOwner, InterfaceAddress};
-use super::{macvlan, routes};
+use super::{AddressOwner, InterfaceAddress, macvlan, routes};
 use crate::ip::address;
 use crate::ip::tcp::drain::{self, hidden_address};
-use crate::linux::netlink::Netlink;
+use crate::linux::netlink::{NOT_FOUND, Netlink};
 use crate::linux::netlink_socket::ignore;
 
 /// How often the list is read again, to find addresses that were added meanwhile.
@@ -74,7 +75,7 @@ pub fn release_items(siblings: Option<usize>) -> io::Result<Vec<RemovalResult>> 
     }
     let marks = address::marks(siblings);
     if let Err(error) = crate::ip::fence::delete_tables(marks.clone()) {
-        tracing::debug!(%error, "no nftables table to delete");
+        tracing::debug!(%error, "cannot delete the nftables tables");
     }
     let mut routes = netlink.routes()?;
     routes.retain(|route| marks.contains(&u8::from(route.header.protocol)));
@@ -84,16 +85,16 @@ pub fn release_items(siblings: Option<usize>) -> io::Result<Vec<RemovalResult>> 
     rules.retain(|rule| !marks.clone().any(|mark| hidden_address::is_drain_rule(rule, mark)));
     for rule in rules {
         let what = routes::describe_rule(&rule);
-        let error = netlink.delete_rule(rule).or_else(routes::ignore_not_found).err();
+        let error = netlink.delete_rule(rule).err();
         removed.push(RemovalResult { what, error });
     }
     for route in routes {
         let what = routes::describe_route(&route);
-        let error = netlink.delete_route(route).or_else(routes::ignore_not_found).err();
+        let error = netlink.delete_route(route).err();
         removed.push(RemovalResult { what, error });
     }
     for link in links.iter().filter(|link| marks.clone().any(|mark| macvlan::is_created_by(link, mark))) {
-        let error = netlink.delete_link(link.index).or_else(routes::ignore_not_found).err();
+        let error = netlink.delete_link(link.index).or_else(ignore(NOT_FOUND)).err();
         removed.push(RemovalResult { what: format!("the link {}", link.name), error });
     }
     Ok(removed)

@@ -12,9 +12,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use netlink_packet_route::address::{AddressAttribute, AddressMessage};
 
 use super::plan::LOOPBACK_IFINDEX;
-use crate::ip::address;
-use crate::ip::item::ItemAddress;
-use crate::ip::state::AddressState;
+use crate::ip::{AddressState, ItemAddress, address};
 use crate::linux::interfaces::KernelLink;
 
 /// How long the second copy stays. Routers need some milliseconds, and the kernel counts in
@@ -34,14 +32,14 @@ impl AddressState {
             |part: &ItemAddress| self.link_of(part).is_some_and(|link| link.index == LOOPBACK_IFINDEX);
         let is_routed =
             |part: &&ItemAddress| part.present && !part.net.addr().is_loopback() && is_on_lo(part);
-        let parts = self.addresses[self.items[item].addresses.clone()].iter().filter(is_routed);
+        let parts = self.addresses_of(item).iter().filter(is_routed);
         let copies: Vec<_> = parts.map(|part| linger_request(part.net.addr(), other, self.mark)).collect();
         if copies.is_empty() {
             return;
         }
         let added = self.netlink.set_addresses(copies);
         if let Err(error) = added.and_then(|added| added.into_iter().try_for_each(|each| each.map(drop))) {
-            tracing::debug!(%error, "cannot keep an address until its route is withdrawn");
+            tracing::debug!(%error, "cannot keep the address during route withdrawal");
         }
     }
 }

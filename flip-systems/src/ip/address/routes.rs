@@ -2,6 +2,9 @@
 //!
 //! Each carries the mark of the daemon as its protocol number (`ip route show proto 102`), so that
 //! no others are ever deleted, and a restarted daemon finds its leftovers.
+//!
+//! `item` is an index into `AddressState::items`, and `part` is the index of one of the item's addresses
+//! in `AddressState::addresses`.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -24,7 +27,6 @@ use crate::ip::arp::announcer::is_link_local;
 use crate::ip::tcp::drain::hidden_address;
 use crate::linux::clock;
 use crate::linux::netlink::Netlink;
-use crate::linux::netlink_socket::ignore;
 
 const RT_TABLE_MAIN: u32 = 254;
 
@@ -57,7 +59,7 @@ pub(crate) fn route_message(route: &IpRoute, index: u32, mark: u8) -> RouteMessa
 
 /// Returns the message that adds or deletes a rule of the daemon with this mark. `of` determines
 /// the family if the rule names no network.
-fn rule_message(rule: &IpRule, of: IpNet, mark: u8) -> RuleMessage {
+pub(crate) fn rule_message(rule: &IpRule, of: IpNet, mark: u8) -> RuleMessage {
     let mut message = RuleMessage::default();
     message.header.family = family(of.addr());
     message.header.action = RuleAction::ToTable;
@@ -134,11 +136,6 @@ pub(crate) fn describe_rule(message: &RuleMessage) -> String {
     format!("the rule{}{} for table {table}", net("from", from), net("to", to))
 }
 
-/// Ignores errors which show that the object did not exist.
-pub(crate) fn ignore_not_found(error: io::Error) -> io::Result<()> {
-    ignore(&[libc::ESRCH, libc::ENOENT, libc::ENODEV, libc::ENETUNREACH])(error)
-}
-
 /// Returns whether the kernel refused a route because its gateway is unreachable.
 fn is_unreachable(error: &io::Error) -> bool {
     matches!(Errno::from_io_error(error), Some(Errno::NETUNREACH | Errno::HOSTUNREACH))
@@ -147,9 +144,9 @@ fn is_unreachable(error: &io::Error) -> bool {
 /// Explains to the operator why a route was not added.
 fn explain_add_error(wanted: &IpRoute, error: &io::Error) -> String {
     let why = match (Errno::from_io_error(error), wanted.via) {
-        (Some(Errno::EXIST), _) => "there is another route to it, which is not flip's".to_owned(),
+        (Some(Errno::EXIST), _) => "a route not managed by flip already exists".to_owned(),
         (_, Some(via)) if is_unreachable(error) => {
-            format!("its gateway {via} is unreachable over this interface: {error}")
+            format!("gateway {via} is unreachable on this interface: {error}")
         }
         _ => error.to_string(),
     };
@@ -277,8 +274,7 @@ impl AddressState {
             routes.extend(self.addresses[part].routes.iter().map(|wanted| (part, wanted.clone(), index)));
         }
         for (_, wanted, index) in &routes {
-            let deleted =
-                self.netlink.delete_route(route_message(wanted, *index, self.mark)).or_else(ignore_not_found);
+            let deleted = self.netlink.delete_route(route_message(wanted, *index, self.mark));
             deleted.map_err(|error| explain_add_error(wanted, &error))?;
         }
         // A gateway may be reachable only through a prefix route.
@@ -307,9 +303,13 @@ impl AddressState {
             let net = self.addresses[part].net;
             for wanted in &self.addresses[part].rules {
                 let message = rule_message(wanted, net, self.mark);
-                let added = self.netlink.delete_rule(message.clone()).or_else(ignore_not_found);
+                let added = self.netlink.delete_rule(message.clone());
                 added.and_then(|()| self.netlink.add_rule(message)).map_err(|error| {
-                    format!("cannot add the rule of {} for table {}: {error}", net.addr(), wanted.table)
+                    format!(
+                        "cannot add the routing rule for {} to table {}: {error}",
+                        net.addr(),
+                        wanted.table
+                    )
                 })?;
             }
         }
@@ -323,16 +323,14 @@ impl AddressState {
             let index = self.link_at(at).map(|link| link.index);
             let part = &self.addresses[at];
             for rule in &part.rules {
-                let message = rule_message(rule, part.net, self.mark);
-                if let Err(error) = self.netlink.delete_rule(message).or_else(ignore_not_found) {
-                    tracing::warn!(%error, "cannot delete a rule of {}", part.net.addr());
+                if let Err(error) = self.netlink.delete_rule(rule_message(rule, part.net, self.mark)) {
+                    tracing::warn!(%error, "cannot delete a routing rule for {}", part.net.addr());
                 }
             }
             for route in part.all_routes() {
                 let Some(index) = index else { break };
-                let message = route_message(route, index, self.mark);
-                if let Err(error) = self.netlink.delete_route(message).or_else(ignore_not_found) {
-                    tracing::warn!(%error, "cannot delete a route of {}", part.net.addr());
+                if let Err(error) = self.netlink.delete_route(route_message(route, index, self.mark)) {
+                    tracing::warn!(%error, "cannot delete a route for {}", part.net.addr());
                 }
             }
             self.addresses[at].has_prefix_route = false;
@@ -357,7 +355,7 @@ impl AddressState {
             let ours = u8::from(message.header.protocol) == self.mark;
             let ours = ours && !hidden_address::is_drain_route(&message, self.mark);
             if ours && route_key(&message).is_none_or(|key| !routes.contains(&key)) {
-                self.netlink.delete_route(message).or_else(ignore_not_found)?;
+                self.netlink.delete_route(message)?;
                 removed += 1;
             }
         }
@@ -365,12 +363,12 @@ impl AddressState {
             let ours = is_marked(&message, &(self.mark..=self.mark))
                 && !hidden_address::is_drain_rule(&message, self.mark);
             if ours && !rules.contains(&rule_key(&message)) {
-                self.netlink.delete_rule(message).or_else(ignore_not_found)?;
+                self.netlink.delete_rule(message)?;
                 removed += 1;
             }
         }
         if removed > 0 {
-            tracing::info!("found {removed} routes and rules from a previous run: removed");
+            tracing::info!("removed {removed} routes and rules left by a previous run");
         }
         Ok(())
     }

@@ -75,8 +75,7 @@ impl ScriptAddresses {
     fn find_or_insert(&self, net: IpNet, interface: &str) -> Result<usize, String> {
         let mut state = self.manager.lock();
         // This manager receives no notifications, so links and addresses may have changed.
-        state.load_links().map_err(|error| format!("cannot list the interfaces: {error}"))?;
-        state.load_addresses().map_err(|error| format!("cannot list the addresses: {error}"))?;
+        state.reload()?;
         let interface = Interface::of(interface);
         let same = |part: &ItemAddress| part.net.addr() == net.addr() && part.interface == interface;
         // Each item here has one address, so items and addresses have the same positions.
@@ -91,8 +90,8 @@ impl ScriptAddresses {
         }
         let at = state.items.len();
         let item = ItemRef { system: 0, item: at };
-        let notify = Arc::clone(&self.broadcast_only);
-        state.items.push(ManagedItem::new(item, &net.addr().to_string(), at..at + 1, notify));
+        let managed = ManagedItem::new(item, &net.addr().to_string(), at..at + 1);
+        state.items.push(ManagedItem { notify: Arc::clone(&self.broadcast_only), ..managed });
         state.addresses.push(ItemAddress::new(&IpItemAddress::new(net, interface)));
         Ok(at)
     }

@@ -11,9 +11,11 @@
 //!
 //! One task does all of this, under the lock that hooks hold too, so that no frame can follow a
 //! `down`.
+//!
+//! `item` is an index into `AddressState::items`, and `part` is the index of one of the item's addresses
+//! in `AddressState::addresses`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
@@ -22,7 +24,6 @@ use flip_core::Time;
 use flip_core::config::{AnnounceSchedule, NotifySettings};
 use ipnet::IpNet;
 use tokio::sync::Notify;
-use tokio::task::AbortHandle;
 
 use super::duplicate_mac::DuplicateMacProbe;
 use super::frames;
@@ -31,12 +32,12 @@ use super::neighbour_cache::{self, ReportedNeighbours, is_unicast_host};
 use super::pace::{AnnounceKind, Pacer, PacerAction};
 use super::probe::{AddressProber, ProbeRequester};
 use super::takeover_check::{TakeoverChecks, decode_request, decode_response};
-use crate::ip::{AddressState, IpManager};
-use crate::linux::clock;
+use crate::ip::{AddressState, BackgroundTask, IpManager};
+use crate::linux::host::read_sysctl;
 use crate::linux::interfaces::{KernelLink, address_of};
 use crate::linux::netlink::NeighbourEntry;
 use crate::linux::sync::lock;
-use crate::linux::sys;
+use crate::linux::{clock, sys};
 use crate::system::bus::{Bus, topic};
 
 /// A turn that is later than this shows that the process was stopped. Announcements that became due
@@ -94,7 +95,7 @@ pub(crate) struct AnnouncerHandle {
     pub(crate) peers: Mutex<Vec<(usize, Vec<IpAddr>)>>,
     /// Wakes the announcer when there is something to do before the end of its sleep.
     pub(crate) wakeup: Arc<Notify>,
-    task: OnceLock<AbortHandle>,
+    task: OnceLock<BackgroundTask>,
 }
 
 impl AnnouncerHandle {
@@ -114,14 +115,6 @@ impl AnnouncerHandle {
 
     pub(crate) fn set_peers(&self, peers: Vec<(usize, Vec<IpAddr>)>) {
         *lock(&self.peers) = peers;
-    }
-}
-
-impl Drop for AnnouncerHandle {
-    fn drop(&mut self) {
-        if let Some(task) = self.task.get() {
-            task.abort();
-        }
     }
 }
 
@@ -176,7 +169,7 @@ impl IpManager {
     pub(crate) fn start_announcer(self: &Arc<Self>) {
         self.announcer_handle.task.get_or_init(|| {
             let wakeup = Arc::clone(&self.announcer_handle.wakeup);
-            tokio::spawn(run_announcer(Arc::downgrade(self), wakeup)).abort_handle()
+            BackgroundTask::spawn(run_announcer(Arc::downgrade(self), wakeup))
         });
     }
 
@@ -281,8 +274,7 @@ impl IpManager {
                 // Alternate between ARP request and reply, unless the config has a schedule of its
                 // own.
                 if state.items[item].announce == AnnounceSchedule::default() {
-                    let one = round as usize % frames.len();
-                    frames = vec![frames.swap_remove(one)];
+                    frames = vec![frames.swap_remove(round as usize % frames.len())];
                 }
                 frames
             }
@@ -293,7 +285,7 @@ impl IpManager {
         };
         for frame in &frames {
             if let Err(error) = sys::send_frame(&self.packet_socket, link.index, frame) {
-                tracing::warn!(%address, interface = link.name, %error, "announcement not sent");
+                tracing::warn!(%address, interface = link.name, %error, "cannot send announcement");
             }
         }
         u32::try_from(frames.len()).unwrap_or(u32::MAX)
@@ -482,17 +474,14 @@ async fn run_announcer(manager: Weak<IpManager>, wakeup: Arc<Notify>) {
         let pause = next.since(clock::now());
         if pause.is_zero() {
             tokio::task::yield_now().await;
-            continue;
-        }
-        tokio::select! {
-            () = tokio::time::sleep(pause) => {}
-            () = wakeup.notified() => {}
+        } else {
+            // A wakeup ends the pause early.
+            let _ = tokio::time::timeout(pause, wakeup.notified()).await;
         }
     }
 }
 
 /// Returns whether this host is a router on `interface`, which its advertisements must state.
 fn forwards_ipv6(interface: &str) -> bool {
-    let path = format!("/proc/sys/net/ipv6/conf/{interface}/forwarding");
-    fs::read_to_string(path).is_ok_and(|text| text.trim() != "0")
+    read_sysctl("ipv6", interface, "forwarding").is_some_and(|value: i64| value != 0)
 }

@@ -3,6 +3,9 @@
 //!
 //! Candidates come from the neighbour caches of all servers. These may be stale, so a duplicate
 //! counts only if it replies to a request.
+//!
+//! `item` is an index into `AddressState::items`, and `part` is the index of one of the item's addresses
+//! in `AddressState::addresses`.
 
 use std::net::IpAddr;
 use std::sync::Arc;

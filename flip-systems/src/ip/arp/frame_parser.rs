@@ -1,4 +1,7 @@
 //! Parses received ARP and neighbour discovery (NDP) frames.
+//!
+//! [`parse_reply`] serves the checks that resolve an address. [`parse_address_use`] serves conflict
+//! detection, which also needs to see probes. Both return `None` for invalid frames.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -125,23 +128,19 @@ fn parse_ndp(frame: &[u8]) -> Option<NeighbourMessage> {
         ND_NEIGHBOR_SOLICIT => (false, ND_OPT_SOURCE_LINKADDR),
         _ => return None,
     };
-    if target.is_multicast() {
-        return None;
-    }
-    let option =
-        find_link_layer_option(&message[24..], option).and_then(|mac| Some(Mac(mac.try_into().ok()?)));
-    Some(NeighbourMessage::Ndp { advertises, from, to, target, by, option })
+    let option = find_link_layer_option(&message[24..], option);
+    (!target.is_multicast()).then_some(NeighbourMessage::Ndp { advertises, from, to, target, by, option })
 }
 
 /// Returns the MAC address in an option, if there is one.
-fn find_link_layer_option(mut options: &[u8], kind: u8) -> Option<&[u8]> {
+fn find_link_layer_option(mut options: &[u8], kind: u8) -> Option<Mac> {
     while let [found, length, ..] = *options {
         let length = usize::from(length) * 8;
         if length == 0 {
             return None;
         }
         if found == kind {
-            return options.get(2..8);
+            return options.get(2..8)?.try_into().ok().map(Mac);
         }
         options = options.get(length..)?;
     }

@@ -97,11 +97,8 @@ impl ArpPacket {
     /// |  Ethernet header     |htype|ptype|hln|pln|   |  mac   |      |  mac   |      |
     /// ```
     fn encode(&self, to: Mac) -> Vec<u8> {
-        let mut frame = Vec::with_capacity(42);
-        frame.extend(to.0);
-        frame.extend(self.sender.0.0);
-        frame.extend(ETH_P_ARP);
-        frame.extend([0, 1, 0x08, 0x00, 6, 4, 0, self.operation]);
+        let header = [0, 1, 0x08, 0x00, 6, 4, 0, self.operation];
+        let mut frame = [&to.0[..], &self.sender.0.0, &ETH_P_ARP, &header].concat();
         for (mac, ip) in [self.sender, self.target] {
             frame.extend(mac.0);
             frame.extend(ip.octets());
@@ -168,9 +165,7 @@ impl NdpPacket {
     /// |       |        |     | limit 255  |      |       |     |        | option      |
     /// ```
     fn encode(&self, from: Ipv6Addr, to: Ipv6Addr, at: Mac) -> Vec<u8> {
-        let mut message = Vec::with_capacity(32);
-        message.extend([self.icmp_type, 0, 0, 0]);
-        message.extend([self.flags, 0, 0, 0]);
+        let mut message = vec![self.icmp_type, 0, 0, 0, self.flags, 0, 0, 0];
         message.extend(self.target.octets());
         if let Some(option) = self.option_type {
             message.extend([option, 1]);
@@ -179,16 +174,9 @@ impl NdpPacket {
         let sum = icmpv6_checksum(from, to, &message);
         message[2..4].copy_from_slice(&sum);
 
-        let mut frame = Vec::with_capacity(86);
-        frame.extend(at.0);
-        frame.extend(self.mac.0);
-        frame.extend(ETH_P_IPV6);
         // Version 6, and the length of the payload.
-        frame.extend([0x60, 0, 0, 0, 0, message.len() as u8, IPPROTO_ICMPV6, ND_HOP_LIMIT]);
-        frame.extend(from.octets());
-        frame.extend(to.octets());
-        frame.extend(message);
-        frame
+        let header = [0x60, 0, 0, 0, 0, message.len() as u8, IPPROTO_ICMPV6, ND_HOP_LIMIT];
+        [&at.0[..], &self.mac.0, &ETH_P_IPV6, &header, &from.octets(), &to.octets(), &message].concat()
     }
 }
 

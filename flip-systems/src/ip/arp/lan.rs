@@ -1,6 +1,9 @@
 //! Checks whether clients can reach this server's addresses, by sending ARP or NDP requests to
 //! hosts on their networks when [`LanWatch`] decides so. Problems are reported together with the
 //! state of the links.
+//!
+//! A *LAN* here is one network on one link. A *witness* is another server that is asked to resolve the
+//! same hosts: if it gets replies and this server gets none, this server is cut off.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -18,8 +21,7 @@ use super::neighbour_cache::is_host_of;
 use super::probe::NeighbourRequest;
 use super::takeover_check::{ResolveResult, encode_request};
 use crate::ip::address::plan;
-use crate::ip::item::ItemAddress;
-use crate::ip::{AddressState, IpManager};
+use crate::ip::{AddressState, IpManager, ItemAddress};
 use crate::linux::interfaces::Mac;
 use crate::system::bus::{Bus, topic};
 
@@ -97,8 +99,8 @@ impl LanWatches {
             |all: &BTreeMap<LinkNetwork, LanProblems>, lan| all.get(lan).is_some_and(|lan| lan.silent);
         for lan @ (_, net) in current.keys() {
             match (silent(&self.problems, lan), silent(current, lan)) {
-                (false, true) => tracing::info!("no host on {net} answers any server: nothing moves"),
-                (true, false) => tracing::info!("hosts on {net} answer again"),
+                (false, true) => tracing::info!("no host on {net} responds to any server; not failing over"),
+                (true, false) => tracing::info!("hosts on {net} are responding again"),
                 _ => {}
             }
         }
@@ -145,22 +147,15 @@ impl IpManager {
                     }
                 }
             }
-            if let Some(item) = work.confirm {
-                let parts: Vec<_> = state.conflicts.indexes_of(item).collect();
-                for part in parts {
-                    if state.announcer.is_announcing(part)
-                        && !state.announcer.takeover_checks.is_pending(part)
-                    {
-                        state.announcer.takeover_checks.start(part, now);
-                    }
+            for part in work.confirm.into_iter().flat_map(|item| state.conflicts.indexes_of(item)) {
+                if state.announcer.is_announcing(part) && !state.announcer.takeover_checks.is_pending(part) {
+                    state.announcer.takeover_checks.start(part, now);
                 }
             }
         }
         let problems = lans.watches.iter().map(|(lan, watch)| (*lan, watch.problems())).collect();
         let changed = lans.problems != problems;
-        if changed {
-            lans.log_silence_changes(&problems);
-        }
+        lans.log_silence_changes(&problems);
         lans.problems = problems;
         let due = lans.due;
         state.announcer.lan_watches = lans;
@@ -175,8 +170,7 @@ impl AddressState {
     /// Returns the request for a probe on the link `ifindex`. A probe from an item's address is
     /// sent on the link that has that address, which may be a macvlan.
     fn lan_request(&self, ifindex: u32, probe: &LanProbe) -> Option<NeighbourRequest> {
-        let mut parts = self.conflicts.indexes_of(probe.asker).map(|part| &self.addresses[part]);
-        let item_link = parts.find(|part| part.present).and_then(|part| self.link_of(part));
+        let item_link = self.present_part(probe.asker).and_then(|part| self.link_at(part));
         let link = item_link.or_else(|| self.links.get(&ifindex))?;
         let request = NeighbourRequest::new(link.index, link.mac?, probe.asker, probe.neighbour);
         Some(NeighbourRequest { unicast_to: probe.at.map(Mac), ..request })
@@ -226,7 +220,7 @@ impl AddressState {
             None => return None,
         };
         let link = self.links.get(&lan.0)?;
-        (link.up && link.carrier && link.has_arp()).then_some(lan)
+        (link.is_operational() && link.has_arp()).then_some(lan)
     }
 
     /// Returns this host's own address on a network, as the source of requests. IPv4 falls back to
@@ -253,16 +247,12 @@ impl AddressState {
         let seen = neighbours.iter().filter(|one| is_there(one.ifindex)).map(|one| one.ip);
         let reported = self.announcer.reported_neighbours.unexpired(now).map(|(ip, _)| ip);
         let all = seen.chain(self.peer_ips.iter().copied()).chain(reported);
-        let mut hosts = Vec::new();
+        let is_own = |ip: IpAddr| self.host_addresses.iter().any(|net| net.addr() == ip);
+        // Addresses of items move between servers.
+        let hosts =
+            all.filter(|&ip| is_host_of(&lan.1, ip) && !is_own(ip) && !self.conflicts.is_item_address(ip));
         let mut known = BTreeSet::new();
-        for ip in all.filter(|ip| is_host_of(&lan.1, *ip)) {
-            let is_own = self.host_addresses.iter().any(|net| net.addr() == ip);
-            // Addresses of items move between servers.
-            if !is_own && !self.conflicts.is_item_address(ip) && known.insert(ip) {
-                hosts.push(ip);
-            }
-        }
-        hosts
+        hosts.filter(|ip| known.insert(*ip)).collect()
     }
 
     /// Returns why clients cannot reach one of these addresses here, although their links work.
@@ -280,17 +270,18 @@ impl AddressState {
             let LanProblems { cut_off, dropped, new, .. } = self.announcer.lan_watches.problems.get(&lan)?;
             let link = &self.links.get(&lan.0)?.name;
             Some(if *cut_off && networks.contains(&lan) {
-                format!("{link} has a carrier, but only other servers get answers there: check its VLAN")
+                format!("{link} has a carrier, but neighbours respond only to other servers: check its VLAN")
             } else if *cut_off {
                 let net = lan.1;
                 format!(
-                    "only other servers get answers on {net} at {link}: check its VLAN, or see docs/routed.md"
+                    "hosts on {net} respond only to other servers, not to {link}: check its VLAN, or see \
+                     docs/routed.md"
                 )
             } else if *new {
-                format!("{link} has a carrier, but no host has answered there yet")
+                format!("{link} has a carrier, but no neighbour has responded yet")
             } else if dropped.contains(&part.net.addr()) {
                 format!(
-                    "the network drops virtual addresses at {link}: allow them on that port (port security)"
+                    "the network drops virtual addresses at {link}: allow them in the switch port security"
                 )
             } else {
                 return None;

@@ -16,6 +16,7 @@ use tokio::io::unix::AsyncFd;
 use super::frames::{IPPROTO_ICMPV6, ND_NEIGHBOR_ADVERT, ND_NEIGHBOR_SOLICIT};
 use crate::ip::IpManager;
 use crate::ip::tcp::drain::path_probe::{PROBE_SOURCE_V4, PROBE_SOURCE_V6};
+use crate::linux::bpf::{accept, instruction, jump_if_equal, load_byte, load_word, reject};
 use crate::linux::sys;
 
 /// How many addresses the kernel can compare, since its filters have at most 4,096 instructions.
@@ -78,8 +79,10 @@ impl FrameListener {
         if v6 {
             Self::bind(libc::ETH_P_IPV6, &unicast_advertisement_filter())
         } else {
-            let filter = [load_packet_type(), jump_if_equal(PACKET_HOST, 0, 1), accept_frame(), drop_frame()];
-            Self::bind(libc::ETH_P_ARP, &filter)
+            Self::bind(
+                libc::ETH_P_ARP,
+                &[load_packet_type(), jump_if_equal(PACKET_HOST, 0, 1), accept(), reject()],
+            )
         }
     }
 
@@ -96,16 +99,12 @@ impl FrameListener {
         // Each failed comparison jumps to the last instruction, which drops the frame.
         let mut filter = vec![load_packet_type(), jump_if_equal(PACKET_HOST, 0, if v6 { 5 } else { 3 })];
         if v6 {
-            filter.extend([
-                load_word(IPV6_SOURCE_OFFSET),
-                jump_if_equal(first, 0, 3),
-                load_word(IPV6_SOURCE_OFFSET + 12),
-                jump_if_equal(last, 0, 1),
-            ]);
+            filter.extend([load_word(IPV6_SOURCE_OFFSET), jump_if_equal(first, 0, 3)]);
+            filter.extend([load_word(IPV6_SOURCE_OFFSET + 12), jump_if_equal(last, 0, 1)]);
         } else {
             filter.extend([load_word(IPV4_SOURCE_OFFSET), jump_if_equal(PROBE_SOURCE_V4.to_bits(), 0, 1)]);
         }
-        filter.extend([accept_frame(), drop_frame()]);
+        filter.extend([accept(), reject()]);
         Self::bind(if v6 { libc::ETH_P_IPV6 } else { libc::ETH_P_IP }, &filter)
     }
 
@@ -119,10 +118,9 @@ impl FrameListener {
         tokio::task::yield_now().await;
         let mut ready = self.socket.readable().await?;
         match ready.try_io(|socket| sys::receive_frame(socket.get_ref(), buffer)) {
-            Ok(Ok(received)) => Ok(Some(received)),
             // An interface that goes down reports this on every packet socket.
             Ok(Err(error)) if error.raw_os_error() == Some(libc::ENETDOWN) => Ok(None),
-            Ok(Err(error)) => Err(error),
+            Ok(received) => received.map(Some),
             Err(_would_block) => Ok(None),
         }
     }
@@ -166,7 +164,7 @@ impl FrameListener {
                     manager.handle_conflict_frame(index, &buffer[..length]);
                 }
                 Err(error) => {
-                    tracing::warn!(%error, "cannot detect other hosts that use an address");
+                    tracing::warn!(%error, "cannot listen for address conflicts");
                     tokio::time::sleep(RECEIVE_ERROR_BACKOFF).await;
                 }
             }
@@ -174,36 +172,9 @@ impl FrameListener {
     }
 }
 
-/// Returns one instruction of a filter. All codes are small numbers.
-fn instruction(code: u32, jt: u8, jf: u8, k: u32) -> SockFilter {
-    SockFilter::new(code as u16, jt, jf, k)
-}
-
-/// Loads four bytes of the frame.
-fn load_word(at: u32) -> SockFilter {
-    instruction(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, 0, 0, at)
-}
-
-fn load_byte(at: u32) -> SockFilter {
-    instruction(libc::BPF_LD | libc::BPF_B | libc::BPF_ABS, 0, 0, at)
-}
-
-/// Skips `jt` instructions if the loaded value is `k`, and `jf` if it is not.
-fn jump_if_equal(k: u32, jt: u8, jf: u8) -> SockFilter {
-    instruction(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, jt, jf, k)
-}
-
-fn accept_frame() -> SockFilter {
-    instruction(libc::BPF_RET | libc::BPF_K, 0, 0, u32::MAX)
-}
-
-fn drop_frame() -> SockFilter {
-    instruction(libc::BPF_RET | libc::BPF_K, 0, 0, 0)
-}
-
 /// Accepts the frame if the loaded value is one of our addresses, and continues otherwise.
 fn accept_if_any_of(addresses: &[u32]) -> Vec<SockFilter> {
-    addresses.iter().flat_map(|address| [jump_if_equal(*address, 0, 1), accept_frame()]).collect()
+    addresses.iter().flat_map(|address| [jump_if_equal(*address, 0, 1), accept()]).collect()
 }
 
 /// Accepts ARP packets from one of our addresses, and probes for one of them.
@@ -211,13 +182,13 @@ fn arp_filter(addresses: &[u32]) -> Vec<SockFilter> {
     const SENDER_IP_OFFSET: u32 = 28;
     const TARGET_IP_OFFSET: u32 = 38;
     if addresses.len() > MAX_FILTER_ADDRESSES {
-        return vec![accept_frame()];
+        return vec![accept()];
     }
     let mut filter = vec![load_word(SENDER_IP_OFFSET)];
     filter.extend(accept_if_any_of(addresses));
-    filter.extend([jump_if_equal(0, 1, 0), drop_frame(), load_word(TARGET_IP_OFFSET)]);
+    filter.extend([jump_if_equal(0, 1, 0), reject(), load_word(TARGET_IP_OFFSET)]);
     filter.extend(accept_if_any_of(addresses));
-    filter.push(drop_frame());
+    filter.push(reject());
     filter
 }
 
@@ -230,8 +201,8 @@ fn unicast_advertisement_filter() -> [SockFilter; 8] {
         jump_if_equal(IPPROTO_ICMPV6.into(), 0, 3),
         load_byte(ICMPV6_TYPE_OFFSET),
         jump_if_equal(ND_NEIGHBOR_ADVERT.into(), 0, 1),
-        accept_frame(),
-        drop_frame(),
+        accept(),
+        reject(),
     ]
 }
 
@@ -256,26 +227,26 @@ fn nd_filter(addresses: &[u32]) -> Vec<SockFilter> {
     let mut filter = vec![
         load_byte(NEXT_HEADER_OFFSET),
         jump_if_equal(IPPROTO_ICMPV6.into(), 1, 0),
-        drop_frame(),
+        reject(),
         load_byte(ICMPV6_TYPE_OFFSET),
         jump_if_equal(ND_NEIGHBOR_ADVERT.into(), 3, 0),
         jump_if_equal(ND_NEIGHBOR_SOLICIT.into(), 1, 0),
-        drop_frame(),
+        reject(),
     ];
     if addresses.len() > MAX_FILTER_ADDRESSES {
-        filter.extend([accept_frame(), accept_frame()]);
+        filter.extend([accept(), accept()]);
         return filter;
     }
+    // The number of instructions that compare the source address.
     let sender = 1 + 2 * addresses.len() + 2;
     // Advertisements may come from any address of the host, so only their target counts.
     filter.push(instruction(libc::BPF_JMP | libc::BPF_JA, 0, 0, 1));
     filter.push(instruction(libc::BPF_JMP | libc::BPF_JA, 0, 0, u32::try_from(sender).unwrap_or(0)));
     filter.push(load_word(SOURCE_TAIL_OFFSET));
     filter.extend(accept_if_any_of(addresses));
-    filter.extend([jump_if_equal(0, 1, 0), drop_frame()]);
-    filter.push(load_word(TARGET_TAIL_OFFSET));
+    filter.extend([jump_if_equal(0, 1, 0), reject(), load_word(TARGET_TAIL_OFFSET)]);
     filter.extend(accept_if_any_of(addresses));
-    filter.push(drop_frame());
+    filter.push(reject());
     filter
 }
 

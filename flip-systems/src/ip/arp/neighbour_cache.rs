@@ -81,13 +81,10 @@ pub(crate) fn unicast_targets(
     let mut found: BTreeMap<_, _> = hosts.take(MAX_UNICAST_TARGETS).map(|host| (host, None)).collect();
     let link_local =
         |ip: IpAddr| matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local()) && address.is_ipv6();
-    for (ip, mac) in reported.unexpired(now).filter(|(ip, _)| is_host_of(&subnet, *ip) && is_eligible(*ip)) {
-        found.insert(ip, Some(mac));
-    }
-    // An entry that this host has seen itself takes precedence.
-    for (ip, mac) in own.filter(|(ip, _)| (is_host_of(&subnet, *ip) || link_local(*ip)) && is_eligible(*ip)) {
-        found.insert(ip, Some(mac));
-    }
+    let reported = reported.unexpired(now).filter(|(ip, _)| is_host_of(&subnet, *ip));
+    let own = own.filter(|(ip, _)| is_host_of(&subnet, *ip) || link_local(*ip));
+    // An entry that this host has seen itself comes last, and so takes precedence.
+    found.extend(reported.chain(own).filter(|(ip, _)| is_eligible(*ip)).map(|(ip, mac)| (ip, Some(mac))));
     let mut targets: Vec<_> = found.into_iter().map(|(ip, mac)| UnicastTarget { ip, mac }).collect();
     // Targets with a known MAC address come first, because their frames reach nobody else.
     targets.sort_by_key(|target| target.mac.is_none());
@@ -127,16 +124,9 @@ pub(crate) fn encode(neighbours: impl Iterator<Item = (IpAddr, Mac)>) -> Vec<Vec
 
 /// Parses a report, up to the first part that is not understood.
 fn decode(message: &[u8]) -> Vec<(IpAddr, Mac)> {
-    let mut found = Vec::new();
-    let Some((&FORMAT_VERSION, mut rest)) = message.split_first() else { return found };
-    while let Some(ip) = decode_address(&mut rest)
-        && let Some(mac) = take(&mut rest).map(Mac)
-    {
-        if is_unicast_host(ip, mac) {
-            found.push((ip, mac));
-        }
-    }
-    found
+    let Some((&FORMAT_VERSION, mut rest)) = message.split_first() else { return Vec::new() };
+    let entries = std::iter::from_fn(|| Some((decode_address(&mut rest)?, Mac(take(&mut rest)?))));
+    entries.filter(|(ip, mac)| is_unicast_host(*ip, *mac)).collect()
 }
 
 /// Returns whether these can be the addresses of a single host.

@@ -22,7 +22,7 @@ impl IpManager {
             let Some(frame) = request.frame() else { continue };
             if let Err(error) = sys::send_frame(&self.packet_socket, request.ifindex, &frame) {
                 let interface = state.link_name(request.ifindex);
-                tracing::debug!(address = %request.target, interface, %error, "ARP/NDP request not sent");
+                tracing::debug!(address = %request.target, interface, %error, "cannot send ARP/NDP request");
             }
         }
         state.announcer.pacer.record_arp_sent(charged, now);

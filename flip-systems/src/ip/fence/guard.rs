@@ -73,7 +73,7 @@ impl GuardProcess {
         // SAFETY: the child does nothing but `run_guard`.
         let pid = if socket < 0 { -1 } else { unsafe { libc::fork() } };
         if pid == 0 {
-            // SAFETY: this is the child, and both are its own.
+            // SAFETY: this is the child, and it owns the mapping and the socket.
             unsafe { run_guard(shared, socket, fence) };
         }
         let error = io::Error::last_os_error();

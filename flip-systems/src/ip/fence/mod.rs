@@ -139,7 +139,7 @@ impl Fence {
     /// is true if such items may be taken later.
     pub(crate) fn start(&mut self, leftovers: Vec<(usize, Vec<LinkAddress>)>, needed: bool, mark: u8) {
         if !leftovers.is_empty() {
-            self.protect(leftovers.into_iter(), Time::ZERO);
+            self.protect(leftovers, Time::ZERO);
         } else if needed || Path::new("/sys/module/nf_tables").exists() {
             // This request loads the kernel module, without which there can be no table.
             self.check_support(mark);
@@ -164,7 +164,7 @@ impl Fence {
 
     /// Protects the addresses of these items until their lease expires. Must be called before an
     /// address is added.
-    pub(crate) fn protect(&mut self, items: impl Iterator<Item = (usize, Vec<LinkAddress>)>, expiry: Time) {
+    pub(crate) fn protect(&mut self, items: Vec<(usize, Vec<LinkAddress>)>, expiry: Time) {
         let mut added = Vec::new();
         for (item, addresses) in items {
             match self.items.get_mut(&item) {
@@ -275,9 +275,7 @@ impl Fence {
         match result {
             Ok(()) => {
                 if self.last_failure.take().is_some() {
-                    tracing::info!(
-                        "the fence is in place: nftables blocks an address when its lease expires"
-                    );
+                    tracing::info!("nftables fencing of leased addresses is now active");
                 }
                 self.token_expiry = Some(expiry);
                 self.is_supported.store(true, Ordering::Relaxed);
@@ -287,7 +285,6 @@ impl Fence {
         self.update_guard();
         // The process may have been stopped between reading the clock and the system call.
         if clock::now().since(now) > TOKEN_EXPIRY_MARGIN && self.token_expiry.is_some() {
-            self.token_expiry = Some(Time::ZERO);
             drop(self.renew_token(&[], expiry, true));
             self.token_expiry = Some(expiry);
         }
@@ -331,14 +328,13 @@ impl Fence {
 
     /// Builds the table. What the previous run left behind is removed in the same transaction.
     fn create_table(&mut self, expiry: Time) -> io::Result<()> {
-        let result = self.commit(|fence, transaction| fence.define_table(transaction, expiry));
+        let mut result = self.commit(|fence, transaction| fence.define_table(transaction, expiry));
         let errno = result.as_ref().err().and_then(Errno::from_io_error);
         if self.has_fib_expression && matches!(errno, Some(Errno::NOENT | Errno::OPNOTSUPP)) {
             self.has_fib_expression = false;
-            self.commit(|fence, transaction| fence.define_table(transaction, expiry))?;
-        } else {
-            result?;
+            result = self.commit(|fence, transaction| fence.define_table(transaction, expiry));
         }
+        result?;
         let held: BTreeSet<IpAddr> = self.addresses().map(|(net, _)| net.addr()).collect();
         self.add_addresses(&held.into_iter().collect::<Vec<_>>())
     }
@@ -378,10 +374,8 @@ impl Fence {
             (NftFamily::Arp, "in", hook(NF_ARP_IN, FIRST_PRIORITY)),
             (NftFamily::Arp, "out", hook(NF_ARP_OUT, LAST_PRIORITY)),
         ];
-        for (family, tokens) in [
-            (NftFamily::Inet, SetKeyType::FamilyWithTimeout),
-            (NftFamily::Arp, SetKeyType::OperationWithTimeout),
-        ] {
+        let token_types = [SetKeyType::FamilyWithTimeout, SetKeyType::OperationWithTimeout];
+        for (family, tokens) in FAMILIES.into_iter().zip(token_types) {
             transaction.add_table(family, &self.table);
             transaction.add_set(self.id(family, HELD4_SET), SetKeyType::Ipv4);
             transaction.add_set(self.id(family, TOKEN_SET), tokens);
@@ -486,7 +480,7 @@ pub(crate) async fn watch(manager: Weak<IpManager>) {
     loop {
         let mut subscription = match nftables::subscribe() {
             Ok(subscription) => subscription,
-            Err(error) => return tracing::warn!(%error, "cannot watch changes of nftables"),
+            Err(error) => return tracing::warn!(%error, "cannot watch for nftables changes"),
         };
         if let Some(manager) = manager.upgrade() {
             // The table may have been deleted before this started to listen.

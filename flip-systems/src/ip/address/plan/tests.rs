@@ -98,24 +98,20 @@ fn taking_an_item() {
 #[test]
 fn an_item_with_an_unusable_link_has_no_steps() {
     for (item_text, there, expected) in [
-        ("10.0.0.1@wan", "", "no interface wan; there are: lo, eth0, eth1, off"),
-        ("10.0.0.1 fd00::1@wan", "", "no interface wan; there are: lo, eth0, eth1, off"),
+        ("10.0.0.1@wan", "", "no interface wan; available: lo, eth0, eth1, off"),
+        ("10.0.0.1 fd00::1@wan", "", "no interface wan; available: lo, eth0, eth1, off"),
         ("10.0.0.1 fd00::1@off", "", "interface off is down: bring it up"),
-        (
-            "10.0.0.1@auto",
-            "",
-            "no interface for 10.0.0.1 (auto): none has an address with a network; name the interface",
-        ),
+        ("10.0.0.1@auto", "", "no interface for 10.0.0.1 (auto): no interface has a subnet; set `interface`"),
         (
             "10.0.0.1@auto",
             "other 10.1.0.7/24@2, other 10.2.0.7/32@2, other fd00::1/64@3, us 10.0.0.8/24@3",
-            "no interface for 10.0.0.1 (auto): the interfaces have only the networks 10.1.0.0/24 on eth0; \
-             name the interface",
+            "no interface for 10.0.0.1 (auto): the address is not in any local subnet: 10.1.0.0/24 on eth0; \
+             set `interface`",
         ),
         (
             "10.0.0.1@auto",
             "other 10.0.0.7/24@2, other 10.0.0.8/24@3",
-            "no interface for 10.0.0.1 (auto): eth0 and eth1 have the same network; name one of them",
+            "no interface for 10.0.0.1 (auto): eth0 and eth1 are on the same subnet; set `interface`",
         ),
         ("10.0.0.1@auto", "other 10.0.0.7/24@4", "interface off is down: bring it up"),
     ] {
@@ -277,7 +273,7 @@ fn macvlans_are_planned() {
         ("10.0.0.1@auto", &[0], Some(there(mac, 2, true)), "other 10.0.0.7/24@3", ""),
         ("10.0.0.1@auto", &[0], Some(there(mac, 77, true)), "other 10.0.0.7/24@3", "unlink 9, link 0@3"),
         ("10.0.0.1@off", &[0], None, "", "interface off is down: bring it up"),
-        ("10.0.0.1@wan", &[0], None, "", "no interface wan; there are: lo, eth0, eth1, off"),
+        ("10.0.0.1@wan", &[0], None, "", "no interface wan; available: lo, eth0, eth1, off"),
     ] {
         let item = item(item_text);
         let mut wanted = wanted(&item);
@@ -298,7 +294,7 @@ fn an_address_with_a_virtual_mac_is_only_on_its_macvlan() {
     let there = actual("us 10.0.0.1/32@2, us 10.0.0.1/32@9");
     let mut links = links();
     let error = install_steps(&wanted, &links, &there).unwrap_err();
-    assert_eq!(error.to_string(), "no interface flip-0; there are: lo, eth0, eth1, off");
+    assert_eq!(error.to_string(), "no interface flip-0; available: lo, eth0, eth1, off");
     assert_eq!(removal_steps(wanted.into_iter().enumerate(), &links, &there), []);
     links.insert(9, KernelLink::of_kind(9, "flip-0", true, true, Some(own.mac)));
     let steps = install_steps(&wanted, &links, &there).unwrap();

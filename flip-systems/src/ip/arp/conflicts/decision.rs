@@ -169,38 +169,26 @@ impl AcdState {
         policy: ConflictPolicy,
         now: Time,
     ) -> ConflictAction {
-        match (*self, owner) {
-            (_, MacOwner::Foreign) => {}
-            (Self::Probing(_), MacOwner::Unknown) => {
-                *self = Self::Probing(Some(mac));
-                return ConflictAction::Nothing;
-            }
-            _ => return ConflictAction::Nothing,
-        }
-        match (*self, usage) {
+        match (*self, owner, usage) {
+            (Self::Probing(_), MacOwner::Unknown, _) => *self = Self::Probing(Some(mac)),
             // Two hosts that probe at the same time must both give way (RFC 5227 §2.1.1, RFC 4862
             // §5.4.3).
-            (Self::Probing(_), AddressUse::Claim | AddressUse::Probe) => {
-                *self = Self::InUse(mac);
-                ConflictAction::Nothing
-            }
-            // The kernel answers probes.
-            (Self::Idle | Self::InUse(_), _) | (Self::Held { .. }, AddressUse::Probe) => {
-                ConflictAction::Nothing
-            }
-            (Self::Held { acted }, AddressUse::Claim) => {
+            (Self::Probing(_), MacOwner::Foreign, _) => *self = Self::InUse(mac),
+            // Probes for an address that is here need no reaction: the kernel answers them.
+            (Self::Held { acted }, MacOwner::Foreign, AddressUse::Claim) => {
                 let (pause, action) = match policy {
                     ConflictPolicy::Defend => (DEFEND_INTERVAL, ConflictAction::Defend),
                     ConflictPolicy::Release => (CONFLICT_REPORT_INTERVAL, ConflictAction::GiveUp),
                     ConflictPolicy::Ignore => return ConflictAction::Nothing,
                 };
-                if acted.is_some_and(|acted| now.since(acted) < pause) {
-                    return ConflictAction::Nothing;
+                if acted.is_none_or(|acted| now.since(acted) >= pause) {
+                    *self = Self::Held { acted: Some(now) };
+                    return action;
                 }
-                *self = Self::Held { acted: Some(now) };
-                action
             }
+            _ => {}
         }
+        ConflictAction::Nothing
     }
 }
 
@@ -229,7 +217,7 @@ struct MacQuery {
     proxy_test_addresses: BTreeSet<IpAddr>,
 }
 
-/// How far the identification of a host has got.
+/// The progress of identifying a host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum MacQueryStatus {
     /// The query is new, and the caller has to send its requests.

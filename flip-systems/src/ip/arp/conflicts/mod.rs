@@ -1,10 +1,14 @@
 //! Address conflict detection (RFC 5227): probes before an address is taken, and listens while it
 //! is held. The module `decision` decides on the reaction.
+//!
+//! `item` is an index into `AddressState::items`, and `part` is the index of one of the item's addresses
+//! in `AddressState::addresses`.
 
 mod decision;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::ops::Range;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -61,18 +65,16 @@ impl ConflictSettings {
             let is_exclusive = is_exclusive && !system.trial;
             return Ok(Self { policy: ConflictPolicy::Ignore, probe_wait: Duration::ZERO, is_exclusive });
         }
-        let wrong = |key, what| OpenError::Setting { system: system.name.clone(), key, what };
-        let gives_up = system.config.get("conflict").map_or(Ok(false), |value| {
-            read_conflict(value).ok_or_else(|| {
-                wrong("conflict", format!("expected \"defend\" or \"release\", found {value}"))
-            })
-        })?;
+        let invalid = |key: &'static str, expected: &str| {
+            let what = format!("expected {expected}, found {}", system.config[key]);
+            OpenError::Setting { system: system.name.clone(), key, what }
+        };
+        let gives_up = system.config.get("conflict").map_or(Some(false), read_conflict);
+        let gives_up = gives_up.ok_or_else(|| invalid("conflict", "\"defend\" or \"release\""))?;
         let probe =
-            system.config.get("probe").map_or(Ok(Duration::from_millis(DEFAULT_PROBE_MS)), |value| {
-                read_probe(value).ok_or_else(|| {
-                    wrong("probe", format!("expected milliseconds from 0 to {MAX_PROBE_MS}, found {value}"))
-                })
-            })?;
+            system.config.get("probe").map_or(Some(Duration::from_millis(DEFAULT_PROBE_MS)), read_probe);
+        let probe =
+            probe.ok_or_else(|| invalid("probe", &format!("milliseconds from 0 to {MAX_PROBE_MS}")))?;
         let policy = if gives_up { ConflictPolicy::Release } else { ConflictPolicy::Defend };
         Ok(Self { policy, probe_wait: probe, is_exclusive })
     }
@@ -101,18 +103,9 @@ pub(crate) struct ConflictDetector {
 }
 
 impl ConflictDetector {
-    pub(crate) fn new(
-        peers: BTreeMap<usize, Vec<IpAddr>>,
-        settings: Vec<ConflictSettings>,
-        parts: impl Iterator<Item = (usize, IpAddr)>,
-    ) -> Self {
-        let member_macs = MemberMacs::new(peers.keys().copied(), clock::now());
-        let mut detector = Self { member_macs, peers, settings, ..Self::default() };
-        for (part, (item, address)) in parts.enumerate() {
-            detector.indexes_by_ip.entry(address).or_default().push((item, part));
-            detector.acd_states.push(AcdState::Idle);
-        }
-        detector
+    pub(crate) fn new(peers: &[(usize, Vec<IpAddr>)]) -> Self {
+        let peers: BTreeMap<_, _> = peers.iter().cloned().collect();
+        Self { member_macs: MemberMacs::new(peers.keys().copied(), clock::now()), peers, ..Self::default() }
     }
 
     /// Sets the other members, each with its number and its own addresses.
@@ -121,23 +114,20 @@ impl ConflictDetector {
         self.member_macs.set_members(self.peers.keys().copied());
     }
 
-    /// Adds an item in a vacant or new slot.
+    /// Adds an item in a vacant or new slot. `parts` are the indexes of its entries in `addresses`.
     pub(crate) fn insert_item(
         &mut self,
         item: usize,
         settings: ConflictSettings,
-        parts: impl Iterator<Item = (usize, IpAddr)>,
+        parts: Range<usize>,
+        addresses: &[ItemAddress],
     ) {
-        if self.settings.len() <= item {
-            self.settings.resize(item + 1, settings);
-        }
+        self.settings.resize(self.settings.len().max(item + 1), settings);
         self.settings[item] = settings;
-        for (part, address) in parts {
-            if self.acd_states.len() <= part {
-                self.acd_states.resize(part + 1, AcdState::Idle);
-            }
+        self.acd_states.resize(self.acd_states.len().max(parts.end), AcdState::Idle);
+        for part in parts {
             self.acd_states[part] = AcdState::Idle;
-            self.indexes_by_ip.entry(address).or_default().push((item, part));
+            self.indexes_by_ip.entry(addresses[part].net.addr()).or_default().push((item, part));
         }
     }
 
@@ -343,7 +333,7 @@ impl IpManager {
     }
 
     fn send_probes(&self, state: &mut AddressState, item: usize, now: Time) {
-        let requests = state.addresses[state.items[item].addresses.clone()].iter().filter_map(|part| {
+        let requests = state.addresses_of(item).iter().filter_map(|part| {
             let link = state.arp_link_of(part).filter(|link| link.has_arp())?;
             Some(NeighbourRequest::conflict_probe(link.index, link.mac?, part.net.addr()))
         });
@@ -366,8 +356,8 @@ impl IpManager {
         let address = state.addresses[part].net.addr();
         let interface = state.interface_name_of(part);
         Some(format!(
-            "{address} is in use on {interface} by {mac}, which is not in the cluster: take it off that host, or out of \
-             the config"
+            "{address} is in use on {interface} by {mac}, which is not in the cluster: remove the address \
+             from that host or from the config"
         ))
     }
 
@@ -391,17 +381,18 @@ impl IpManager {
         let Some(observed) = parse_address_use(frame) else { return };
         let up = self.peers_up();
         let mut state = self.lock();
-        for (item, part) in state.conflicts.indexes_by_ip.get(&observed.address).cloned().unwrap_or_default()
-        {
+        let Some(indexes) = state.conflicts.indexes_by_ip.get(&observed.address).cloned() else { return };
+        for (item, part) in indexes {
             if state.arp_link_of(&state.addresses[part]).is_none_or(|link| link.index != index) {
                 continue;
             }
-            match state.on_address_use(item, part, observed, &up, clock::now()) {
-                FrameOutcome::Nothing => {}
-                FrameOutcome::Conflict => self.handle_conflict(&mut state, item, part, observed.mac),
-                FrameOutcome::IdentifySender(test_addresses) => {
-                    self.identify_mac_owner(&mut state, part, &test_addresses)
-                }
+            let now = clock::now();
+            let (owner, test_addresses) = state.classify_mac(observed.mac, part, &up, now);
+            let action = state.on_address_use(item, part, observed, owner, now);
+            if let Some(test_addresses) = test_addresses {
+                self.identify_mac_owner(&mut state, part, &test_addresses);
+            } else if action != ConflictAction::Nothing {
+                self.handle_conflict(&mut state, item, part, observed.mac);
             }
         }
     }
@@ -568,16 +559,15 @@ impl AddressState {
         others.into_iter().chain(own).take(2).collect()
     }
 
-    /// Handles a frame about one of our addresses. `up` are the members that are up.
+    /// Handles a frame about one of our addresses. `owner` is the owner of its sender's MAC address.
     fn on_address_use(
         &mut self,
         item: usize,
         part: usize,
         observed: frame_parser::ObservedAddressUse,
-        up: &[usize],
+        owner: MacOwner,
         now: Time,
-    ) -> FrameOutcome {
-        let (owner, test_addresses) = self.classify_mac(observed.mac, part, up, now);
+    ) -> ConflictAction {
         if owner == MacOwner::Unknown && self.addresses[part].present {
             // This is checked again when it is identified.
             self.conflicts.inconclusive.insert(item);
@@ -600,26 +590,8 @@ impl AddressState {
         } else {
             acd.release();
         }
-        let action =
-            acd.on_address_use(observed.kind, observed.mac, owner, self.conflicts.settings[item].policy, now);
-        if let Some(test_addresses) = test_addresses {
-            return FrameOutcome::IdentifySender(test_addresses);
-        }
-        match action {
-            ConflictAction::Nothing => FrameOutcome::Nothing,
-            ConflictAction::Defend | ConflictAction::GiveUp => FrameOutcome::Conflict,
-        }
+        acd.on_address_use(observed.kind, observed.mac, owner, self.conflicts.settings[item].policy, now)
     }
-}
-
-/// The consequence of a frame about one of our addresses.
-#[derive(Clone, Debug, PartialEq, Eq)]
-enum FrameOutcome {
-    Nothing,
-    /// A foreign host uses an address that is here.
-    Conflict,
-    /// The sender is unknown, and has to be identified with these test addresses.
-    IdentifySender(BTreeSet<IpAddr>),
 }
 
 /// Keeps members informed of this host's MAC addresses until the manager is dropped. A member that

@@ -3,6 +3,9 @@
 //!
 //! This module exchanges the messages for both sides. The module `protocol` decides which server is
 //! asked and when, and `arp::probe` resolves the address on that server.
+//!
+//! `item` is an index into `AddressState::items`, and `part` is the index of one of the item's addresses
+//! in `AddressState::addresses`.
 
 mod protocol;
 
@@ -76,9 +79,7 @@ impl IpManager {
                 finished.push((requester, ip, ResolveResult::NotOnLink));
                 continue;
             }
-            let here =
-                state.conflicts.indexes_of(ip).map(|part| &state.addresses[part]).find(|part| part.present);
-            if let Some(mac) = here.and_then(|part| state.link_of(part)?.mac) {
+            if let Some(mac) = state.present_part(ip).and_then(|part| state.link_at(part)?.mac) {
                 finished.push((requester, ip, ResolveResult::Responders(vec![mac])));
                 continue;
             }
@@ -188,7 +189,7 @@ impl AddressState {
         all.retain(|(_, net)| net.contains(&ip) && !is_link_local(net.addr()));
         all.sort_by_key(|(_, net)| Reverse(net.prefix_len()));
         all.into_iter().find_map(|(index, net)| {
-            let link = self.links.get(&index).filter(|link| link.up && link.carrier && link.has_arp())?;
+            let link = self.links.get(&index).filter(|link| link.is_operational() && link.has_arp())?;
             Some(NeighbourRequest::new(index, link.mac?, net.addr(), ip))
         })
     }

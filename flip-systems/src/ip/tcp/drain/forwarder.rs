@@ -1,5 +1,5 @@
-//! The nftables table with which the new holder of an address forwards the packets of older
-//! connections to the former holder.
+//! The nftables table with which the new holder of an address forwards the packets of connections
+//! that were opened before the move to the former holder. It has these sets:
 //!
 //! ```text
 //!  moved    the addresses that are forwarded

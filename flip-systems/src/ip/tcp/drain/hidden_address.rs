@@ -16,13 +16,12 @@ use std::io;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use flip_core::config::{IpRoute, IpRule};
 use ipnet::IpNet;
 use netlink_packet_route::IpProtocol;
 use netlink_packet_route::address::{AddressAttribute, AddressMessage};
-use netlink_packet_route::route::{
-    RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType,
-};
-use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
+use netlink_packet_route::route::{RouteAttribute, RouteMessage, RouteScope, RouteType};
+use netlink_packet_route::rule::{RuleAttribute, RuleMessage};
 
 use super::forwarder::EthernetDevice;
 use crate::ip::address;
@@ -111,7 +110,7 @@ pub(super) fn add_routing(
 /// Lets programs of this host reach the new holder. The kernel makes the local route of an IPv6
 /// address some time after the address, so this has to be repeated.
 pub(super) fn delete_local_route(netlink: &mut Netlink, address: IpAddr) -> io::Result<()> {
-    netlink.delete_route(local_route(address, RT_TABLE_LOCAL, 0)).or_else(routes::ignore_not_found)
+    netlink.delete_route(local_route(address, RT_TABLE_LOCAL, 0))
 }
 
 /// Removes a hidden address with its routes and rules; if it is the last one of its family, also
@@ -124,13 +123,13 @@ pub(super) fn remove(netlink: &mut Netlink, mark: u8, address: IpAddr, is_last: 
         matches!(a, RouteAttribute::Destination(_) | RouteAttribute::Table(_) | RouteAttribute::Priority(_))
     });
     for route in [local_route(address, DRAIN_TABLE, mark), to_holder] {
-        netlink.delete_route(route).or_else(routes::ignore_not_found)?;
+        netlink.delete_route(route)?;
     }
-    netlink.delete_rule(self_rule(address, mark)).or_else(routes::ignore_not_found)?;
+    netlink.delete_rule(self_rule(address, mark))?;
     if is_last {
         for rule in netlink.rules()?.into_iter().filter(|rule| is_drain_rule(rule, mark)) {
             if rule.header.family == family(address) {
-                netlink.delete_rule(rule).or_else(routes::ignore_not_found)?;
+                netlink.delete_rule(rule)?;
             }
         }
     }
@@ -148,12 +147,12 @@ pub(super) fn remove_stale(netlink: &mut Netlink, mark: u8, in_use: &[IpAddr]) -
     for route in netlink.routes()?.into_iter().filter(|route| is_drain_route(route, mark)) {
         let goes_to = |ip: &IpAddr| route.attributes.contains(&RouteAttribute::Destination((*ip).into()));
         if !in_use.iter().any(goes_to) {
-            netlink.delete_route(route).or_else(routes::ignore_not_found)?;
+            netlink.delete_route(route)?;
         }
     }
     for rule in rules {
         if in_use.iter().all(|address| family(*address) != rule.header.family) {
-            netlink.delete_rule(rule).or_else(routes::ignore_not_found)?;
+            netlink.delete_rule(rule)?;
         }
     }
     Ok(())
@@ -187,18 +186,10 @@ pub(crate) fn is_drain_rule(rule: &RuleMessage, mark: u8) -> bool {
 }
 
 fn local_route(address: IpAddr, table: u32, mark: u8) -> RouteMessage {
-    let mut message = RouteMessage::default();
-    message.header.address_family = family(address);
-    message.header.destination_prefix_length = IpNet::from(address).max_prefix_len();
-    message.header.protocol = RouteProtocol::Other(mark);
+    let route = IpRoute { to: address.into(), via: None, src: None, table: Some(table), metric: None };
+    let mut message = routes::route_message(&route, LOOPBACK_IFINDEX, mark);
     message.header.kind = RouteType::Local;
-    message.header.table = RouteHeader::RT_TABLE_UNSPEC;
     message.header.scope = if address.is_ipv4() { RouteScope::Host } else { RouteScope::Universe };
-    message.attributes = vec![
-        RouteAttribute::Destination(address.into()),
-        RouteAttribute::Oif(LOOPBACK_IFINDEX),
-        RouteAttribute::Table(table),
-    ];
     message
 }
 
@@ -216,21 +207,10 @@ fn route_to_holder(address: IpAddr, index: u32, own: IpAddr, seconds: u32, mark:
     message
 }
 
-fn rule(address: IpAddr, priority: u32, mark: u8) -> RuleMessage {
-    let mut message = RuleMessage::default();
-    message.header.family = family(address);
-    message.header.action = RuleAction::ToTable;
-    message.attributes = vec![
-        RuleAttribute::Table(DRAIN_TABLE),
-        RuleAttribute::Priority(priority),
-        RuleAttribute::Protocol(RouteProtocol::Other(mark)),
-    ];
-    message
-}
-
 /// Returns the rule for TCP packets from an interface. It serves all addresses of a family.
 fn link_rule(address: IpAddr, name: &str, mark: u8) -> RuleMessage {
-    let mut message = rule(address, LINK_RULE_PRIORITY, mark);
+    let rule = IpRule { from: None, to: None, table: DRAIN_TABLE, priority: Some(LINK_RULE_PRIORITY) };
+    let mut message = routes::rule_message(&rule, address.into(), mark);
     message.attributes.push(RuleAttribute::Iifname(name.to_owned()));
     message.attributes.push(RuleAttribute::IpProtocol(IpProtocol::Tcp));
     message
@@ -238,9 +218,7 @@ fn link_rule(address: IpAddr, name: &str, mark: u8) -> RuleMessage {
 
 /// Returns the rule for connections between an address and itself.
 fn self_rule(address: IpAddr, mark: u8) -> RuleMessage {
-    let mut message = rule(address, SELF_RULE_PRIORITY, mark);
-    let length = IpNet::from(address).max_prefix_len();
-    (message.header.src_len, message.header.dst_len) = (length, length);
-    message.attributes.extend([RuleAttribute::Source(address), RuleAttribute::Destination(address)]);
-    message
+    let net = Some(IpNet::from(address));
+    let rule = IpRule { from: net, to: net, table: DRAIN_TABLE, priority: Some(SELF_RULE_PRIORITY) };
+    routes::rule_message(&rule, address.into(), mark)
 }

@@ -80,35 +80,24 @@ impl DrainReport {
 
 impl DrainMessage {
     fn encode(&self) -> Vec<u8> {
-        let kind = match self.body {
-            DrainMessageBody::HolderQuery => 1,
-            DrainMessageBody::ForwardRequest(_) => 2,
-            DrainMessageBody::ForwardConfirmed(_) => 3,
-            DrainMessageBody::Report(_) => 4,
-            DrainMessageBody::Terminate => 5,
-            DrainMessageBody::NotHolder => 6,
-            DrainMessageBody::ProbeAck(_) => 7,
-            DrainMessageBody::ForwardRefused => 8,
-        };
-        let mut bytes = [vec![kind], encode_address(self.address)].concat();
-        match self.body {
-            DrainMessageBody::HolderQuery
-            | DrainMessageBody::Terminate
-            | DrainMessageBody::NotHolder
-            | DrainMessageBody::ForwardRefused => {}
-            DrainMessageBody::ForwardRequest(mac)
-            | DrainMessageBody::ForwardConfirmed(mac)
-            | DrainMessageBody::ProbeAck(mac) => bytes.extend(mac.0),
+        let (kind, body) = match self.body {
+            DrainMessageBody::HolderQuery => (1, Vec::new()),
+            DrainMessageBody::ForwardRequest(mac) => (2, mac.0.to_vec()),
+            DrainMessageBody::ForwardConfirmed(mac) => (3, mac.0.to_vec()),
             DrainMessageBody::Report(report) => {
-                bytes.extend(report.mac.0);
-                bytes.extend(report.next_hop.0);
-                bytes.extend(report.connections.to_be_bytes());
+                let mut body =
+                    [&report.mac.0[..], &report.next_hop.0, &report.connections.to_be_bytes()].concat();
                 for time in [report.time_left, report.report_timeout] {
-                    bytes.extend(u32::try_from(time.as_millis()).unwrap_or(u32::MAX).to_be_bytes());
+                    body.extend(u32::try_from(time.as_millis()).unwrap_or(u32::MAX).to_be_bytes());
                 }
+                (4, body)
             }
-        }
-        bytes
+            DrainMessageBody::Terminate => (5, Vec::new()),
+            DrainMessageBody::NotHolder => (6, Vec::new()),
+            DrainMessageBody::ProbeAck(mac) => (7, mac.0.to_vec()),
+            DrainMessageBody::ForwardRefused => (8, Vec::new()),
+        };
+        [vec![kind], encode_address(self.address), body].concat()
     }
 
     /// Takes a message off the start of `rest`.

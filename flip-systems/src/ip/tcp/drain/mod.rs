@@ -13,6 +13,9 @@
 //! A server that does not know these messages never answers, and the address moves as without
 //! `finish`. The same happens after a failed check or the death of the holder, which then cannot
 //! serve its connections anyway.
+//!
+//! `item` is an index into `AddressState::items`, and `part` is the index of one of the item's addresses
+//! in `AddressState::addresses`.
 
 mod forwarder;
 pub(crate) mod hidden_address;
@@ -44,7 +47,7 @@ use self::protocol::{
 use crate::ip::address::PROTOCOL;
 use crate::ip::arp::frames;
 use crate::ip::arp::listener::FrameListener;
-use crate::ip::{AddressState, IpManager, RemovalResult};
+use crate::ip::{AddressState, BackgroundTask, IpManager, RemovalResult};
 use crate::linux::mac::Mac;
 use crate::linux::netlink::Netlink;
 use crate::linux::sockdiag::TcpConnection;
@@ -68,7 +71,7 @@ pub(crate) type ConnectionsByAddress = Vec<(IpAddr, Vec<TcpConnection>)>;
 
 /// The connection draining of one daemon.
 pub(crate) struct ConnectionDrain {
-    /// Whoever needs both locks takes that of the [`AddressState`] first.
+    /// Lock order: the [`AddressState`] first, then this.
     driver: Mutex<DrainDriver>,
     message_received: Notify,
 }
@@ -81,8 +84,10 @@ struct DrainDriver {
     mark: u8,
     /// Until when this server listens for path probes, for IPv4 and for IPv6.
     listen_until: [Option<Time>; 2],
-    poll_task_running: bool,
-    watch_task_running: bool,
+    /// The task that counts the draining connections, while there is work for it.
+    poll_task: Option<BackgroundTask>,
+    /// The task that restores the nftables table.
+    watch_task: Option<BackgroundTask>,
 }
 
 impl ConnectionDrain {
@@ -92,15 +97,15 @@ impl ConnectionDrain {
             forwarder: Forwarder::new(mark - PROTOCOL),
             mark,
             listen_until: [None; 2],
-            poll_task_running: false,
-            watch_task_running: false,
+            poll_task: None,
+            watch_task: None,
         };
         Self { driver: Mutex::new(driver), message_received: Notify::new() }
     }
 
     /// Returns whether the older connections of an address are forwarded to its former holder.
     pub(crate) fn is_forwarding(&self, address: IpAddr) -> bool {
-        self.lock().protocol.forwardings().contains_key(&address)
+        self.lock().protocol.forwardings.contains_key(&address)
     }
 
     fn lock(&self) -> MutexGuard<'_, DrainDriver> {
@@ -118,7 +123,7 @@ impl DrainDriver {
         change: impl FnOnce(&mut Forwarder) -> io::Result<()>,
     ) -> bool {
         let Err(error) = change(&mut self.forwarder) else { return true };
-        tracing::warn!(%address, %error, "cannot forward older connections with nftables: they end with the move");
+        tracing::warn!(%address, %error, "nftables forwarding failed; open connections will be dropped");
         self.protocol.on_forwarding_failed(address);
         drop(self.forwarder.stop_forwarding(address));
         false
@@ -128,7 +133,7 @@ impl DrainDriver {
     /// the kernel added.
     fn restore_routing(&self) {
         let Ok(mut netlink) = Netlink::open() else { return };
-        for (address, draining) in self.protocol.draining() {
+        for (address, draining) in &self.protocol.draining {
             let ttl = draining.until.since(clock::now()) + KERNEL_EXPIRY_MARGIN;
             let added = hidden_address::add_routing(&mut netlink, self.mark, &draining.hidden, ttl);
             if let Err(error) = added.and(hidden_address::delete_local_route(&mut netlink, *address)) {
@@ -150,7 +155,7 @@ impl DrainDriver {
             let until = now + lifetime.saturating_sub(KERNEL_EXPIRY_MARGIN);
             self.protocol.on_address_hidden(DrainingAddress { hidden, until, connections: 1 });
         }
-        let in_use: Vec<_> = self.protocol.draining().keys().copied().collect();
+        let in_use: Vec<_> = self.protocol.draining.keys().copied().collect();
         hidden_address::remove_stale(&mut netlink, self.mark, &in_use)?;
         self.protocol.on_recovered(self.forwarder.table_exists(), now);
         Ok(())
@@ -192,6 +197,7 @@ impl AddressState {
     }
 }
 
+/// The locked address state, as the protocol sees it.
 struct HostView<'a> {
     manager: &'a IpManager,
     state: MutexGuard<'a, AddressState>,
@@ -207,9 +213,7 @@ impl DrainHost for HostView<'_> {
     }
 
     fn device_holding(&self, address: IpAddr) -> Option<EthernetDevice> {
-        let part =
-            self.state.conflicts.indexes_of(address).find(|part| self.state.addresses[*part].present)?;
-        self.state.drain_device_of(part)
+        self.state.drain_device_of(self.state.present_part(address)?)
     }
 
     fn has_mac(&self, mac: Mac) -> bool {
@@ -217,7 +221,7 @@ impl DrainHost for HostView<'_> {
     }
 }
 
-/// The inputs: what the hooks of the ip system, the bus and the event loop call.
+/// Entry points for the hooks of the ip system, the bus and the event loop.
 impl IpManager {
     /// Asks who holds the addresses of an item, before this server takes it in a planned move.
     pub(crate) async fn query_former_holder(self: &Arc<Self>, item: usize, reason: Reason) {
@@ -301,7 +305,7 @@ impl IpManager {
             let Some(timeout) = self.drain_timeout(address) else { continue };
             let ttl = timeout + KERNEL_EXPIRY_MARGIN;
             if let Err(error) = hidden_address::install(&mut state.netlink, state.mark, &hidden, ttl) {
-                tracing::warn!(%address, %error, "cannot keep open connections: they end with the move");
+                tracing::warn!(%address, %error, "cannot start draining; open connections will be dropped");
                 continue;
             }
             let connections = u32::try_from(open.len()).unwrap_or(u32::MAX);
@@ -367,9 +371,9 @@ impl IpManager {
     pub(crate) fn draining_connections(&self) -> Vec<(ItemRef, Option<usize>, u32, Time)> {
         let state = self.lock();
         let driver = self.draining.lock();
-        let own = driver.protocol.draining().iter();
+        let own = driver.protocol.draining.iter();
         let own = own.map(|(&address, draining)| (address, None, draining.connections, draining.until));
-        let reported = driver.protocol.reports().iter();
+        let reported = driver.protocol.reports.iter();
         let reported = reported
             .map(|(&(address, server), report)| (address, Some(server), report.connections, report.until));
         let by_item = own.chain(reported).filter_map(|(address, server, connections, until)| {
@@ -507,7 +511,7 @@ impl IpManager {
                 ));
             }
             Err(error) => {
-                tracing::warn!(%error, "cannot listen for path probes: open connections end with a move");
+                tracing::warn!(%error, "cannot listen for path probes: connection draining is unavailable");
                 *until = None;
             }
         }
@@ -539,13 +543,9 @@ impl IpManager {
     /// Starts the task that watches the table, once something is forwarded.
     fn watch_forwarder(self: &Arc<Self>) {
         let mut driver = self.draining.lock();
-        if driver.protocol.forwardings().is_empty() || std::mem::replace(&mut driver.watch_task_running, true)
-        {
-            return;
+        if !driver.protocol.forwardings.is_empty() && driver.watch_task.is_none() {
+            driver.watch_task = Some(BackgroundTask::spawn(watch_forwarder_table(Arc::downgrade(self))));
         }
-        let task = tokio::spawn(watch_forwarder_table(Arc::downgrade(self))).abort_handle();
-        drop(driver);
-        lock(&self.tasks).background.push(task);
     }
 
     /// Rebuilds the table after another program deleted a part of it.
@@ -556,9 +556,7 @@ impl IpManager {
             driver.protocol.take_forwardings()
         };
         if !sessions.is_empty() {
-            tracing::info!(
-                "another program changed the nftables table for connection draining: restoring it"
-            );
+            tracing::info!("another program changed the nftables forwarding table: restoring it");
         }
         for session in sessions {
             self.start_forwarding(session).await;
@@ -569,12 +567,9 @@ impl IpManager {
     fn ensure_drain_polling(self: &Arc<Self>) {
         self.notify_drain_changed();
         let mut driver = self.draining.lock();
-        if driver.protocol.is_idle() || std::mem::replace(&mut driver.poll_task_running, true) {
-            return;
+        if !driver.protocol.is_idle() && driver.poll_task.is_none() {
+            driver.poll_task = Some(BackgroundTask::spawn(run_poll_loop(Arc::downgrade(self))));
         }
-        let task = tokio::spawn(run_poll_loop(Arc::downgrade(self))).abort_handle();
-        drop(driver);
-        lock(&self.tasks).draining = Some(task);
     }
 
     fn notify_drain_changed(&self) {
@@ -586,10 +581,8 @@ impl IpManager {
     /// Resets the draining connections whose deadline has passed, counts the rest, and checks on
     /// the former holders. Returns the delay until the next call; `None` if the protocol is idle.
     async fn poll_draining(self: &Arc<Self>) -> Option<Duration> {
-        let deadlines: Vec<_> = {
-            let driver = self.draining.lock();
-            driver.protocol.draining().iter().map(|(address, it)| (*address, it.until)).collect()
-        };
+        let deadlines: Vec<_> =
+            self.draining.lock().protocol.draining.iter().map(|(address, it)| (*address, it.until)).collect();
         if !deadlines.is_empty()
             && let Some(connections) = self.connections.get().cloned()
         {
@@ -612,8 +605,11 @@ impl IpManager {
         }
         self.notify_drain_changed();
         let mut driver = self.draining.lock();
-        driver.poll_task_running = !driver.protocol.is_idle();
-        driver.poll_task_running.then_some(delay)
+        if driver.protocol.is_idle() {
+            // This is the calling task, which ends before its next await.
+            driver.poll_task = None;
+        }
+        driver.poll_task.is_some().then_some(delay)
     }
 
     /// Sends an ARP or NDP probe to the host of each former holder that is down. Returns whether
@@ -686,7 +682,7 @@ async fn watch_forwarder_table(manager: Weak<IpManager>) {
     loop {
         let mut subscription = match nftables::subscribe() {
             Ok(subscription) => subscription,
-            Err(error) => return tracing::warn!(%error, "cannot watch changes of nftables"),
+            Err(error) => return tracing::warn!(%error, "cannot watch for nftables changes"),
         };
         // The lost notifications may have been deletions.
         if has_overflowed {
@@ -715,7 +711,7 @@ pub(crate) fn release(marks: impl Iterator<Item = u8>) -> io::Result<Vec<Removal
     for mark in marks {
         for (address, _) in hidden_address::list_installed(&mut netlink, mark)? {
             let error = hidden_address::remove(&mut netlink, mark, address, false).err();
-            removed.push(RemovalResult { what: format!("{address}, which served older connections"), error });
+            removed.push(RemovalResult { what: format!("the draining address {address}"), error });
         }
         hidden_address::remove_stale(&mut netlink, mark, &[])?;
         Forwarder::new(mark - PROTOCOL).delete_table();

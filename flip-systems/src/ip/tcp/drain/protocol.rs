@@ -72,7 +72,7 @@ pub(super) const KERNEL_EXPIRY_MARGIN: Duration = Duration::from_secs(15);
 /// How many ARP or NDP probes the host of a former holder that is down may leave unanswered.
 const MAX_UNANSWERED_PROBES: u32 = 4;
 
-/// What the protocol reads about the local server.
+/// The protocol's view of the local server.
 pub(super) trait DrainHost {
     /// Returns how long the connections of an address may drain; `None` without `finish`.
     fn drain_timeout(&self, address: IpAddr) -> Option<Duration>;
@@ -83,7 +83,7 @@ pub(super) trait DrainHost {
     fn has_mac(&self, mac: Mac) -> bool;
 }
 
-/// What the driver has to do, in order.
+/// An action for the driver, which performs them in order.
 pub(super) enum DrainAction {
     /// Send to one server, or to all.
     Send {
@@ -132,7 +132,7 @@ pub(super) struct DrainProtocol {
     /// State "requested", and since when.
     forward_requests: BTreeMap<IpAddr, (ForwardRequest, Time)>,
     /// State "forwarding".
-    forwardings: BTreeMap<IpAddr, ForwardingSession>,
+    pub(super) forwardings: BTreeMap<IpAddr, ForwardingSession>,
     table_may_exist: bool,
     /// When this daemon started, and took over what its previous run left in the kernel.
     recovered_at: Time,
@@ -143,11 +143,11 @@ pub(super) struct DrainProtocol {
     /// The addresses for which `ForwardRefused` has arrived.
     refused: BTreeSet<IpAddr>,
     /// State "draining".
-    draining: BTreeMap<IpAddr, DrainingAddress>,
+    pub(super) draining: BTreeMap<IpAddr, DrainingAddress>,
     shutting_down: bool,
 
     /// The latest report of each server that drains an address.
-    reports: BTreeMap<(IpAddr, usize), PeerDrainReport>,
+    pub(super) reports: BTreeMap<(IpAddr, usize), PeerDrainReport>,
 }
 
 /// The forwarding of one address to its former holder.
@@ -218,18 +218,6 @@ impl DrainProtocol {
             && self.forwardings.is_empty()
             && self.reports.is_empty()
             && !self.table_may_exist
-    }
-
-    pub(super) const fn forwardings(&self) -> &BTreeMap<IpAddr, ForwardingSession> {
-        &self.forwardings
-    }
-
-    pub(super) const fn draining(&self) -> &BTreeMap<IpAddr, DrainingAddress> {
-        &self.draining
-    }
-
-    pub(super) const fn reports(&self) -> &BTreeMap<(IpAddr, usize), PeerDrainReport> {
-        &self.reports
     }
 
     fn send(&mut self, to: Option<usize>, messages: Vec<DrainMessage>) {
@@ -321,7 +309,7 @@ impl DrainProtocol {
                         self.accept_forward_request(request, host, now);
                     }
                 }
-                // It goes to all servers, and this one answers the probe of another.
+                // `ProbeAck` is broadcast, and this one is for another server's probe.
                 DrainMessageBody::ProbeAck(_) => {}
                 DrainMessageBody::ForwardConfirmed(mac) => {
                     self.refused.remove(&address);
@@ -390,8 +378,8 @@ impl DrainProtocol {
         if self.path_probes.has_failed(address, now) {
             tracing::info!(
                 %address,
-                "cannot forward client packets to the former holder, because the network drops unknown source \
-                 addresses: open connections end with the move"
+                "cannot forward to the former holder: the network filters source addresses; open \
+                 connections will be dropped"
             );
         }
         let (mut request, accepted_at) = self.forward_requests.remove(&address)?;
@@ -427,8 +415,8 @@ impl DrainProtocol {
     /// Acts on a request whose path is verified.
     fn accept_forward_request(&mut self, request: ForwardRequest, host: &dyn DrainHost, now: Time) {
         if let Some(device) = host.device_holding(request.address) {
-            self.actions
-                .push_back(DrainAction::StartForwarding(ForwardingSession::new(request, device, now)));
+            let session = ForwardingSession::new(request, device, now);
+            self.actions.push_back(DrainAction::StartForwarding(session));
         } else {
             self.forward_requests.insert(request.address, (request, now));
         }

@@ -73,7 +73,7 @@ impl Server {
     }
 
     fn poll(&mut self, now: Time) {
-        if let Some(draining) = self.protocol.draining().get(&ADDRESS) {
+        if let Some(draining) = self.protocol.draining.get(&ADDRESS) {
             if draining.until <= now {
                 self.kernel.connections = 0;
             }

@@ -35,18 +35,17 @@ use flip_core::config::{IP_FINISH, IP_KILL_CONNECTIONS, IP_TICKLE, IsolationPoli
 use rustix::io::Errno;
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::sync::Semaphore;
-use tokio::task::AbortHandle;
 
 use self::page::{ClientPage, TcpClient};
 use self::publisher::{ClientPublisher, SCAN_INTERVAL, SEND_RATE};
 use self::table::PeerClientTable;
-use crate::linux::clock;
-use crate::linux::conntrack;
+use crate::ip::BackgroundTask;
 use crate::linux::interfaces::address_of;
 use crate::linux::netlink::Netlink;
 use crate::linux::nftables::Nftables;
 use crate::linux::sockdiag::{self, SockDiag, SocketEnd, TcpConnection};
 use crate::linux::sync::lock;
+use crate::linux::{clock, conntrack};
 use crate::system::bus::{Bus, topic};
 use crate::system::capability_missing;
 
@@ -118,7 +117,7 @@ struct ResetterState {
     peer_clients: Mutex<PeerClientTable>,
     /// The sockets for IPv4 and IPv6.
     raw_sockets: [OnceLock<Socket>; 2],
-    tickle_tasks: Mutex<BTreeMap<IpAddr, AbortHandle>>,
+    tickle_tasks: Mutex<BTreeMap<IpAddr, BackgroundTask>>,
     /// Addresses that have left, and whose connections are still there.
     pending_sweep: Mutex<BTreeSet<IpAddr>>,
     /// Held by the task that is sending tickle ACKs.
@@ -136,8 +135,7 @@ enum ResetOperation {
 
 impl Drop for ResetterState {
     fn drop(&mut self) {
-        let tasks = self.tickle_tasks.get_mut().unwrap_or_else(PoisonError::into_inner);
-        tasks.values().for_each(AbortHandle::abort);
+        lock(&self.tickle_tasks).clear();
         self.sweep();
     }
 }
@@ -234,9 +232,8 @@ impl ConnectionResetter {
         }
         let mut lists = Vec::new();
         for &address in addresses {
-            let sockets = diag.connections(&[address], SocketEnd::Local, sockdiag::OPEN_STATES);
-            let sockets = sockets.inspect_err(|error| self.0.warn_once(ResetOperation::List, error));
-            let mut open = sockets.unwrap_or_default();
+            let found = self.0.list(diag, &[address], SocketEnd::Local, sockdiag::OPEN_STATES);
+            let mut open = found.unwrap_or_default();
             open.extend(translated.iter().filter(|connection| connection.local.0 == address));
             lists.push((address, open));
         }
@@ -311,21 +308,14 @@ impl ConnectionResetter {
         if clients.is_empty() {
             return;
         }
-        tracing::info!(
-            %address, clients = clients.len(),
-            "resetting the clients of the former holder"
-        );
-        let task = tokio::spawn(Arc::clone(&self.0).tickle_rounds(address, index, clients)).abort_handle();
-        if let Some(previous) = lock(&self.0.tickle_tasks).insert(address, task) {
-            previous.abort();
-        }
+        tracing::info!(%address, clients = clients.len(), "resetting the clients of the former holder");
+        let task = BackgroundTask::spawn(Arc::clone(&self.0).tickle_rounds(address, index, clients));
+        lock(&self.0.tickle_tasks).insert(address, task);
     }
 
     /// Stops sending tickle ACKs, because the address is about to leave.
     pub(crate) fn stop_tickling(&self, address: IpAddr) {
-        if let Some(task) = lock(&self.0.tickle_tasks).remove(&address) {
-            task.abort();
-        }
+        lock(&self.0.tickle_tasks).remove(&address);
     }
 
     /// Returns those of these addresses whose connections have to be killed.
@@ -351,21 +341,30 @@ impl ConnectionResetter {
 }
 
 impl ResetterState {
+    /// Lists the connections of any number of addresses. Logs a failure, and returns `None` then.
+    fn list(
+        &self,
+        diag: &mut SockDiag,
+        ips: &[IpAddr],
+        end: SocketEnd,
+        states: u32,
+    ) -> Option<Vec<TcpConnection>> {
+        let chunks = ips.chunks(sockdiag::MAX_FILTER_ADDRESSES);
+        let lists: io::Result<Vec<_>> = chunks.map(|chunk| diag.connections(chunk, end, states)).collect();
+        Some(lists.inspect_err(|error| self.warn_once(ResetOperation::List, error)).ok()?.concat())
+    }
+
     /// Returns the clients that are connected to each of these addresses; `None` if the kernel does
     /// not list them.
     fn clients(&self, addresses: Vec<IpAddr>) -> Option<BTreeMap<IpAddr, Vec<TcpClient>>> {
         let mut lists: BTreeMap<_, Vec<_>> = addresses.iter().map(|address| (*address, Vec::new())).collect();
         let mut diag = lock(&self.diag);
-        let diag = diag.as_mut()?;
-        for chunk in addresses.chunks(sockdiag::MAX_FILTER_ADDRESSES) {
-            let found = diag.connections(chunk, SocketEnd::Local, sockdiag::ESTABLISHED_STATES);
-            let found = found.inspect_err(|error| self.warn_once(ResetOperation::List, error)).ok()?;
-            for TcpConnection { local, remote, .. } in found {
-                // A connection from the address to itself dies with this host.
-                if remote.0 != local.0 {
-                    let client = TcpClient { ip: remote.0, port: remote.1, server_port: local.1 };
-                    lists.entry(local.0).or_default().push(client);
-                }
+        let found = self.list(diag.as_mut()?, &addresses, SocketEnd::Local, sockdiag::ESTABLISHED_STATES)?;
+        for TcpConnection { local, remote, .. } in found {
+            // A connection from the address to itself dies with this host.
+            if remote.0 != local.0 {
+                let client = TcpClient { ip: remote.0, port: remote.1, server_port: local.1 };
+                lists.entry(local.0).or_default().push(client);
             }
         }
         Some(lists)
@@ -419,10 +418,7 @@ impl ResetterState {
         let departed: Vec<_> = departed.into_iter().collect();
         let killed = self.kill(&departed, SocketEnd::Local, Instant::now() + SWEEP_TIMEOUT);
         if killed > 0 {
-            tracing::info!(
-                connections = killed,
-                "ended the connections of addresses that are no longer here"
-            );
+            tracing::info!(connections = killed, "closed connections to released addresses");
         }
     }
 
@@ -432,32 +428,21 @@ impl ResetterState {
         let mut diag = lock(&self.diag);
         let Some(diag) = diag.as_mut() else { return 0 };
         for _ in 0..KILL_ROUNDS {
-            let mut found = Vec::new();
-            for chunk in addresses.chunks(sockdiag::MAX_FILTER_ADDRESSES) {
-                match diag.connections(chunk, end, sockdiag::OPEN_STATES) {
-                    Ok(more) => found.extend(more),
-                    Err(error) => {
-                        self.warn_once(ResetOperation::List, &error);
-                        return killed;
-                    }
-                }
-            }
+            let found = self.list(diag, addresses, end, sockdiag::OPEN_STATES).unwrap_or_default();
             if found.is_empty() {
                 return killed;
             }
             for connection in found {
                 if Instant::now() >= deadline {
                     let first = addresses.first();
-                    tracing::warn!(?first, killed, "not all connections were ended in time");
+                    tracing::warn!(?first, killed, "timed out closing connections");
                     return killed;
                 }
-                match diag.destroy(&connection) {
-                    Ok(()) => killed += 1,
-                    Err(error) => {
-                        self.warn_once(ResetOperation::Kill, &error);
-                        return killed;
-                    }
+                if let Err(error) = diag.destroy(&connection) {
+                    self.warn_once(ResetOperation::Kill, &error);
+                    return killed;
                 }
+                killed += 1;
             }
         }
         killed
@@ -471,18 +456,19 @@ impl ResetterState {
         let (cannot, missing, effect) = match operation {
             ResetOperation::List => (
                 "list TCP connections",
-                "the kernel was built without CONFIG_INET_DIAG, or its modules inet_diag and tcp_diag are not there",
-                "connections to addresses that move are left as they are",
+                "the kernel was built without CONFIG_INET_DIAG, or the inet_diag and tcp_diag modules \
+                 are missing",
+                "connections will not be closed when an address moves",
             ),
             ResetOperation::Kill => (
-                "end TCP connections",
+                "close TCP connections",
                 "the kernel was built without CONFIG_INET_DIAG_DESTROY",
-                "when an address leaves, its clients notice only when they send something, or time out",
+                "clients will not detect a moved address until they send data or time out",
             ),
             ResetOperation::Send => (
                 "reset clients after a takeover",
-                "the kernel has no raw sockets",
-                "idle clients notice only when they time out",
+                "the kernel does not support raw sockets",
+                "idle clients will not detect a failover until they time out",
             ),
         };
         let why = match Errno::from_io_error(error) {

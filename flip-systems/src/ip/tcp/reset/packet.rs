@@ -7,14 +7,14 @@
 //! §3.5.2, group 1), and the client's connection ends at once instead of after minutes of
 //! retransmissions. A working connection is not harmed: its client also just answers.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 
+use crate::linux::interfaces::octets;
 use crate::net::checksum::internet_checksum;
 
 /// The length of a TCP header without options.
 const TCP_HEADER_LEN: usize = 20;
 const IPV4_HEADER_LEN: usize = 20;
-const IPV6_HEADER_LEN: usize = 40;
 const IPPROTO_TCP: u8 = 6;
 const HOP_LIMIT: u8 = 64;
 /// Only ACK.
@@ -28,12 +28,20 @@ pub(crate) type TcpEndpoint = (IpAddr, u16);
 /// Returns an acknowledgement from `holder` to `client` with these numbers, as a whole IP packet;
 /// `None` if the two are of different families.
 pub(crate) fn tickle(holder: TcpEndpoint, client: TcpEndpoint, sequence: u32) -> Option<Vec<u8>> {
-    let segment = segment(holder, client, sequence);
-    match (holder.0, client.0) {
-        (IpAddr::V4(from), IpAddr::V4(to)) => Some(packet4(from, to, segment)),
-        (IpAddr::V6(from), IpAddr::V6(to)) => Some(packet6(from, to, segment)),
-        _ => None,
-    }
+    let mut segment = segment(holder, client, sequence);
+    let addresses = [octets(holder.0), octets(client.0)].concat();
+    // The pseudo-headers of both families have the same sum (RFC 9293 §3.1, RFC 8200 §8.1).
+    let sum = internet_checksum(&[&addresses, &[0, IPPROTO_TCP, 0, TCP_HEADER_LEN as u8], &segment]);
+    segment[16..18].copy_from_slice(&sum.to_be_bytes());
+    let header = match (holder.0, client.0) {
+        (IpAddr::V4(_), IpAddr::V4(_)) => ipv4_header(&addresses),
+        // RFC 8200 §3.
+        (IpAddr::V6(_), IpAddr::V6(_)) => {
+            vec![0x60, 0, 0, 0, 0, TCP_HEADER_LEN as u8, IPPROTO_TCP, HOP_LIMIT]
+        }
+        _ => return None,
+    };
+    Some([&header[..], &addresses, &segment].concat())
 }
 
 /// Builds the TCP header (RFC 9293 §3.1).
@@ -50,45 +58,18 @@ fn segment(holder: TcpEndpoint, client: TcpEndpoint, sequence: u32) -> [u8; TCP_
     segment
 }
 
-/// Builds an IPv4 packet (RFC 791 §3.1).
-fn packet4(from: Ipv4Addr, to: Ipv4Addr, mut segment: [u8; TCP_HEADER_LEN]) -> Vec<u8> {
-    let mut pseudo = [from.octets(), to.octets()].concat();
-    pseudo.extend([0, IPPROTO_TCP, 0, TCP_HEADER_LEN as u8]);
-    set_tcp_checksum(&mut segment, &pseudo);
-    let mut header = [0; IPV4_HEADER_LEN];
-    header[0] = 0x45;
-    header[3] = (IPV4_HEADER_LEN + TCP_HEADER_LEN) as u8;
-    header[8] = HOP_LIMIT;
-    header[9] = IPPROTO_TCP;
-    header[12..16].copy_from_slice(&from.octets());
-    header[16..20].copy_from_slice(&to.octets());
-    let sum = internet_checksum(&[&header]);
-    header[10..12].copy_from_slice(&sum.to_be_bytes());
-    [&header[..], &segment].concat()
-}
-
-/// Builds an IPv6 packet (RFC 8200 §3 and §8.1).
-fn packet6(from: Ipv6Addr, to: Ipv6Addr, mut segment: [u8; TCP_HEADER_LEN]) -> Vec<u8> {
-    let mut pseudo = [from.octets(), to.octets()].concat();
-    pseudo.extend([0, 0, 0, TCP_HEADER_LEN as u8, 0, 0, 0, IPPROTO_TCP]);
-    set_tcp_checksum(&mut segment, &pseudo);
-    let mut header = [0; IPV6_HEADER_LEN];
-    header[0] = 0x60;
-    header[5] = TCP_HEADER_LEN as u8;
-    header[6] = IPPROTO_TCP;
-    header[7] = HOP_LIMIT;
-    header[8..24].copy_from_slice(&from.octets());
-    header[24..40].copy_from_slice(&to.octets());
-    [&header[..], &segment].concat()
-}
-
-fn set_tcp_checksum(segment: &mut [u8; TCP_HEADER_LEN], pseudo: &[u8]) {
-    let sum = internet_checksum(&[pseudo, segment]);
-    segment[16..18].copy_from_slice(&sum.to_be_bytes());
+/// Builds the part of the IPv4 header (RFC 791 §3.1) that precedes the source and destination address.
+fn ipv4_header(addresses: &[u8]) -> Vec<u8> {
+    let length = (IPV4_HEADER_LEN + TCP_HEADER_LEN) as u8;
+    let mut header = vec![0x45, 0, 0, length, 0, 0, 0, 0, HOP_LIMIT, IPPROTO_TCP];
+    header.extend(internet_checksum(&[&header, addresses]).to_be_bytes());
+    header
 }
 
 #[cfg(test)]
 mod tests {
+    use std::net::Ipv6Addr;
+
     use super::*;
 
     fn at(ip: &str, port: u16) -> TcpEndpoint {

@@ -1,7 +1,8 @@
-//! Decides what a holder reports of its connections, and when: each list that has changed, and all
-//! lists from time to time for servers that missed them, at a limited rate.
+//! Schedules the client lists that the holder of an address sends to the other servers, so that the
+//! next holder can reset those clients. A list is sent when it changes, and repeated periodically for
+//! servers that missed it. Lists are split into pages, which are queued and sent at a limited rate.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -25,7 +26,7 @@ pub(super) struct ClientPublisher {
     published: BTreeMap<IpAddr, PublishedClients>,
     queue: VecDeque<Vec<u8>>,
     /// Addresses with more connections than are reported, for which this was already logged.
-    truncated: Vec<IpAddr>,
+    truncated: BTreeSet<IpAddr>,
 }
 
 struct PublishedClients {
@@ -37,7 +38,7 @@ struct PublishedClients {
 impl ClientPublisher {
     /// `generation` differs between runs of this server's daemon.
     pub(super) const fn new(generation: u32) -> Self {
-        Self { generation, published: BTreeMap::new(), queue: VecDeque::new(), truncated: Vec::new() }
+        Self { generation, published: BTreeMap::new(), queue: VecDeque::new(), truncated: BTreeSet::new() }
     }
 
     /// Takes the current connections of all addresses that are here. Returns those addresses that
@@ -48,13 +49,10 @@ impl ClientPublisher {
         for (address, mut clients) in held {
             clients.sort_unstable();
             clients.dedup();
-            if clients.len() > MAX_REPORTED_CLIENTS {
-                clients.truncate(MAX_REPORTED_CLIENTS);
-                if !self.truncated.contains(&address) {
-                    self.truncated.push(address);
-                    newly_truncated.push(address);
-                }
+            if clients.len() > MAX_REPORTED_CLIENTS && self.truncated.insert(address) {
+                newly_truncated.push(address);
             }
+            clients.truncate(MAX_REPORTED_CLIENTS);
             let last = self.published.get(&address);
             let is_current = last.is_some_and(|last| {
                 last.clients == clients && now.since(last.published_at) < REPUBLISH_INTERVAL

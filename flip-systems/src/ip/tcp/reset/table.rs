@@ -1,5 +1,8 @@
 //! The connections that other servers reported. They are kept until this server takes an address
 //! and resets its clients.
+//!
+//! Each server sends the list of an address's clients in pages (the module `page`). A list has a
+//! *version*, which grows with each change, and a *generation*, which differs after a daemon's restart.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -64,23 +64,15 @@ pub enum ClientError {
     Refused(ErrorDetail),
 }
 
-impl ClientError {
-    /// Returns the exit code and the message for the command line.
-    fn into_parts(self) -> (u8, anyhow::Error) {
-        match self {
-            Self::NoDaemon(error) => (EXIT_NO_DAEMON, error),
-            Self::Refused(ErrorDetail { code, message, hint }) => {
-                let code = if code == UNACKNOWLEDGED { EXIT_PENDING } else { EXIT_REFUSED };
-                (code, if hint.is_empty() { anyhow!(message) } else { anyhow!("{message}; {hint}") })
-            }
-        }
-    }
-}
-
 impl From<ClientError> for Failure {
     fn from(error: ClientError) -> Self {
-        let (code, error) = error.into_parts();
-        Self { code, error }
+        match error {
+            ClientError::NoDaemon(error) => Self { code: EXIT_NO_DAEMON, error },
+            ClientError::Refused(ErrorDetail { code, message, hint }) => Self {
+                code: if code == UNACKNOWLEDGED { EXIT_PENDING } else { EXIT_REFUSED },
+                error: if hint.is_empty() { anyhow!(message) } else { anyhow!("{message}; {hint}") },
+            },
+        }
     }
 }
 
@@ -131,12 +123,8 @@ impl ApiClient {
     }
 
     fn new(target: ApiTarget, path_prefix: &'static str) -> Result<Self, ClientError> {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        Ok(Self {
-            runtime: runtime.map_err(|error| ClientError::NoDaemon(error.into()))?,
-            target,
-            path_prefix,
-        })
+        let runtime = crate::shared::runtime().map_err(|error| ClientError::NoDaemon(error.into()))?;
+        Ok(Self { runtime, target, path_prefix })
     }
 
     /// Sends a GET request and returns the body as text.
@@ -180,10 +168,8 @@ impl ApiClient {
         std::thread::spawn(move || {
             while events.send(ServerSentEvent { kind: String::new(), data }).is_ok() {
                 std::thread::sleep(STATUS_POLL_INTERVAL);
-                match self.get_text("/v1/status") {
-                    Ok(text) => data = text,
-                    Err(_) => return,
-                }
+                let Ok(text) = self.get_text("/v1/status") else { return };
+                data = text;
             }
         });
         Ok(receiver)
@@ -191,21 +177,14 @@ impl ApiClient {
 
     /// Opens the stream of server-sent events at a path. It ends with the daemon.
     pub fn stream(self, path: &str) -> Result<SseStream, ClientError> {
-        let response = self.runtime.block_on(async {
-            let response = self.send_request(Method::GET, path, None);
-            with_timeout(REQUEST_TIMEOUT, response).await
-        });
+        let request = with_timeout(REQUEST_TIMEOUT, self.send_request(Method::GET, path, None));
+        let response = self.runtime.block_on(request);
         let response = response.map_err(|error| self.no_response_error(error))?;
         if !response.status().is_success() {
             return Err(self.runtime.block_on(error_from_response(response)));
         }
-        Ok(SseStream {
-            client: self,
-            body: response.into_body(),
-            buffer: Vec::new(),
-            searched: 0,
-            events: VecDeque::new(),
-        })
+        let body = response.into_body();
+        Ok(SseStream { client: self, body, buffer: Vec::new(), searched: 0, events: VecDeque::new() })
     }
 
     /// Sends a request and returns the answer as text.
@@ -221,8 +200,8 @@ impl ApiClient {
             if !response.status().is_success() {
                 return Ok(Err(error_from_response(response).await));
             }
-            let body = response.into_body().collect().await.context("the answer was cut off")?.to_bytes();
-            Ok(Ok(String::from_utf8(body.to_vec()).context("the answer is not text")?))
+            let body = response.into_body().collect().await.context("the response was truncated")?.to_bytes();
+            Ok(Ok(String::from_utf8(body.to_vec()).context("the response is not valid UTF-8")?))
         }));
         answer.map_err(|error| self.no_response_error(error))?
     }
@@ -278,7 +257,7 @@ impl ApiClient {
                 let handshake = TlsConnector::from(Arc::clone(tls)).connect(name, stream);
                 let handshake = async { handshake.await.map_err(|error| anyhow!(tls::explain(&error))) };
                 let stream = with_timeout(CONNECT_TIMEOUT, handshake).await;
-                Ok(Box::new(stream.with_context(|| format!("no TLS with {}", self.target))?))
+                Ok(Box::new(stream.with_context(|| format!("TLS handshake with {} failed", self.target))?))
             }
         }
     }
@@ -298,20 +277,20 @@ impl std::error::Error for ConnectError {}
 
 fn no_socket_message(path: &Path) -> String {
     let help = match path.try_exists() {
-        Ok(true) => "the daemon that created it has stopped, or you lack permission to connect",
+        Ok(true) => "the daemon has stopped, or you lack permission to connect",
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
             "run this as root, or as the daemon's user"
         }
-        Ok(false) | Err(_) => "start one with `flip --config FILE`, or name its socket with --socket",
+        Ok(false) | Err(_) => "start one with `flip --config FILE`, or specify the socket with --socket",
     };
     format!("no daemon at {} ({help})", path.display())
 }
 
 async fn with_timeout<T>(
     limit: Duration,
-    future: impl Future<Output = anyhow::Result<T>>,
+    task: impl Future<Output = anyhow::Result<T>>,
 ) -> anyhow::Result<T> {
-    timeout(limit, future).await.unwrap_or_else(|_| Err(anyhow!("timed out after {limit:?}")))
+    timeout(limit, task).await.unwrap_or_else(|_| Err(anyhow!("timed out after {limit:?}")))
 }
 
 /// Returns the daemon's reason for a refusal.
@@ -319,12 +298,12 @@ async fn error_from_response(response: Response<ResponseBody>) -> ClientError {
     let status = response.status();
     let body = match response.into_body().collect().await {
         Ok(body) => body.to_bytes(),
-        Err(error) => return ClientError::NoDaemon(anyhow!(error).context("the answer was cut off")),
+        Err(error) => return ClientError::NoDaemon(anyhow!(error).context("the response was truncated")),
     };
     match serde_json::from_slice::<ErrorBody>(&body) {
         Ok(ErrorBody { error }) => ClientError::Refused(error),
         // This answer is not from flip: another program listens there.
-        Err(_) => ClientError::NoDaemon(anyhow!("it answered {status}, so it is not flip")),
+        Err(_) => ClientError::NoDaemon(anyhow!("unexpected HTTP status {status}: not a flip daemon")),
     }
 }
 
@@ -351,17 +330,16 @@ impl TcpTarget {
             Some(scheme) if *scheme == Scheme::HTTP => false,
             _ => bail!("--api {text}: {EXPECTED}"),
         };
-        let Some(authority) = uri.authority() else { bail!("--api {text}: {EXPECTED}") };
-        if !matches!(uri.path(), "" | "/") {
+        let (Some(authority), "" | "/") = (uri.authority(), uri.path()) else {
             bail!("--api {text}: {EXPECTED}");
-        }
+        };
         let host = authority.host().trim_start_matches('[').trim_end_matches(']').to_owned();
         let port = authority.port_u16().unwrap_or(if tls { 443 } else { 80 });
         let token = args.token_file.as_deref().map(read_token).transpose()?;
         let tls = if tls {
             Some(Arc::new(tls_client_config(args.ca.as_deref(), args.client_cert.as_deref())?))
         } else if let Some(file) = args.ca.as_ref().or(args.client_cert.as_ref()) {
-            bail!("{} is for TLS, and --api {text} is plain HTTP", file.display());
+            bail!("{} requires TLS, but --api {text} is plain HTTP", file.display());
         } else {
             None
         };
@@ -377,7 +355,7 @@ fn read_token(file: &Path) -> anyhow::Result<HeaderValue> {
     let line = text.lines().find(|line| !line.trim().is_empty() && !line.starts_with('#'));
     // As in the daemon's own file, a name may come before the token.
     let token = line.and_then(|line| line.split_whitespace().last());
-    let token = token.with_context(|| format!("there is no token in {shown}"))?;
+    let token = token.with_context(|| format!("no token found in {shown}"))?;
     let mut header = HeaderValue::from_str(&format!("Bearer {token}"))
         .with_context(|| format!("the token in {shown} contains invalid characters"))?;
     header.set_sensitive(true);
@@ -389,7 +367,7 @@ fn tls_client_config(ca: Option<&Path>, client_cert: Option<&Path>) -> anyhow::R
         Some(file) => tls::verifier(read_certificates(file)?)
             .map_err(|error| anyhow!("cannot use the certificates in {}: {error}", file.display()))?,
         None => tls::host_verifier().map_err(|_| {
-            anyhow!("this host trusts no certificates: install ca-certificates, or name a file with --ca")
+            anyhow!("no trusted CA certificates found: install ca-certificates, or specify a file with --ca")
         })?,
     };
     let provider = Arc::new(rustls::crypto::ring::default_provider());

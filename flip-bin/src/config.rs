@@ -28,8 +28,8 @@ pub fn require_cluster_config(
 ) -> Result<ConfigBundle, ConfigLoadError> {
     if bundle.joining.is_some() {
         return Err(ConfigLoadError(format!(
-            "error: {} is the config of a server that joins a cluster (it has `bind` and no `servers`), expected one \
-             that names the servers",
+            "error: {} is the config of a server that joins a cluster (it has `bind` and no `servers`); \
+             expected a config with `servers`",
             args.config.display()
         )));
     }
@@ -40,13 +40,8 @@ pub fn require_cluster_config(
 /// its interfaces exist.
 pub fn read_any(args: &ConfigArgs) -> Result<ConfigBundle, ConfigLoadError> {
     let id = args.id.as_deref();
-    check_interfaces(files::read_with(
-        &args.config,
-        id,
-        &Registry::default(),
-        false,
-        import::read_config_text,
-    ))
+    let read = files::read_with(&args.config, id, &Registry::default(), false, import::read_config_text);
+    check_interfaces(read)
 }
 
 /// Like [`read_any`], but also works on a host that is none of the servers. Its interfaces do not
@@ -58,9 +53,8 @@ pub fn read_on_any_host(args: &ConfigArgs) -> Result<ConfigBundle, ConfigLoadErr
 /// Like [`read_on_any_host`], for a file that will be installed at `place`.
 pub fn read_as_if_at(args: &ConfigArgs, place: &Path) -> Result<ConfigBundle, ConfigLoadError> {
     let id = args.id.as_deref();
-    let registry = Registry::default();
-    let mut bundle =
-        check_interfaces(files::inspect_copy(&args.config, place, id, &registry, import::read_config_text))?;
+    let read = files::inspect_copy(&args.config, place, id, &Registry::default(), import::read_config_text);
+    let mut bundle = check_interfaces(read)?;
     if !bundle.elsewhere {
         let file = bundle.files.file();
         bundle.warnings.extend(host_warnings(&bundle.files.source(&file), &bundle.config));
@@ -84,11 +78,9 @@ fn host_warnings(source: &ConfigSource, config: &Config) -> Vec<ConfigProblem> {
 }
 
 fn check_interfaces(read: Result<ConfigBundle, ReadError>) -> Result<ConfigBundle, ConfigLoadError> {
-    let mut read = read.map_err(|error| {
-        ConfigLoadError(match error {
-            ReadError::File(why) => format!("error: {why}"),
-            ReadError::Config(problems) => format_problems(&problems),
-        })
+    let mut read = read.map_err(|error| match error {
+        ReadError::File(why) => ConfigLoadError(format!("error: {why}")),
+        ReadError::Config(problems) => ConfigLoadError(format_problems(&problems)),
     })?;
     if !read.elsewhere {
         let file = read.files.file();
@@ -103,7 +95,8 @@ fn missing_interfaces(source: &ConfigSource, config: &Config) -> Vec<ConfigProbl
     let host = flip_systems::host::read().unwrap_or_default();
     let mut problems = Vec::new();
     let missing = |path: &[&str], name: &str| {
-        let message = format!("interface \"{name}\" is not on this host, so no address can be put on it");
+        let message =
+            format!("interface \"{name}\" is not on this host, so no address can be assigned to it");
         let help = format!("this host has: {}", names.join(", "));
         ConfigProblem::at(source, Severity::Warning, path, &message, Some(&help))
     };
@@ -146,21 +139,13 @@ fn auto_interface_warning(
     address: IpAddr,
     path: &[&str],
 ) -> Option<ConfigProblem> {
-    let message = match matching {
+    let found = match matching {
         [_] => return None,
-        [] => {
-            format!(
-                "the interface of {address} is `auto`, and no interface of this host is in its network now"
-            )
-        }
-        _ => {
-            format!(
-                "the interface of {address} is `auto`, and {} are all in its network",
-                matching.join(" and ")
-            )
-        }
+        [] => "no interface of this host is in its network now".to_owned(),
+        _ => format!("{} are all in its network", matching.join(" and ")),
     };
-    let help = "name the interface, unless this changes before the item comes here";
+    let message = format!("the interface of {address} is `auto`, but {found}");
+    let help = "specify the interface, unless the network changes before the item moves to this server";
     Some(ConfigProblem::at(source, Severity::Warning, path, &message, Some(help)))
 }
 

@@ -1,5 +1,6 @@
 //! The paths of a daemon's files: the state dir, and in it one folder per server id.
 
+use std::env::split_paths;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, lchown};
 use std::os::unix::net::UnixStream;
@@ -46,11 +47,9 @@ pub fn state_dir(args: &StateArgs) -> anyhow::Result<PathBuf> {
     }
     // A service that does not run as root has no other folder, and `flip status` finds it in the
     // same way.
-    if let Some(dirs) = std::env::var_os("STATE_DIRECTORY") {
-        let first = std::env::split_paths(&dirs).next();
-        if let Some(dir) = first.filter(|dir| dir.is_absolute()) {
-            return Ok(dir);
-        }
+    let from_systemd = std::env::var_os("STATE_DIRECTORY").and_then(|dirs| split_paths(&dirs).next());
+    if let Some(dir) = from_systemd.filter(|dir| dir.is_absolute()) {
+        return Ok(dir);
     }
     if rustix::process::geteuid().is_root() {
         return Ok(ROOT_STATE_DIR.into());
@@ -59,7 +58,7 @@ pub fn state_dir(args: &StateArgs) -> anyhow::Result<PathBuf> {
     match (absolute("XDG_STATE_HOME"), absolute("HOME")) {
         (Some(state), _) => Ok(state.join("flip")),
         (None, Some(home)) => Ok(home.join(".local/state/flip")),
-        (None, None) => bail!("neither XDG_STATE_HOME nor HOME is set; name a folder with --state-dir"),
+        (None, None) => bail!("neither XDG_STATE_HOME nor HOME is set; specify a folder with --state-dir"),
     }
 }
 
@@ -146,8 +145,7 @@ fn single_socket(
         return Ok(sockets.remove(0));
     }
     sockets.sort();
-    let names: Vec<_> =
-        sockets.iter().filter_map(|path| Some(name(path)?.to_string_lossy().into_owned())).collect();
+    let names: Vec<_> = sockets.iter().filter_map(|path| Some(name(path)?.to_string_lossy())).collect();
     bail!("several daemons run with the state dir {}; choose with --id: {}", dir.display(), names.join(", "))
 }
 
@@ -179,7 +177,7 @@ fn find_socket_in(args: &StateArgs, dir: &Path, id: Option<&str>) -> anyhow::Res
 
 fn not_allowed_message(dir: &Path) -> String {
     format!(
-        "this user may not ask the daemon with the state dir {}: run this as root, or as the daemon's user",
+        "permission denied for the daemon with the state dir {}: run this as root, or as the daemon's user",
         dir.display()
     )
 }
@@ -189,8 +187,8 @@ fn no_daemon_message(args: &StateArgs, dir: &Path) -> String {
     let alternative =
         if args.state_dir.is_none() && !is_root { format!(" or {ROOT_STATE_DIR}") } else { String::new() };
     format!(
-        "no daemon runs with the state dir {}{alternative} (start one with `flip --config FILE`, or name its socket with \
-         --socket)",
+        "no daemon runs with the state dir {}{alternative} (start one with `flip --config FILE`, or specify \
+         the socket with --socket)",
         dir.display()
     )
 }

@@ -26,6 +26,7 @@ use crate::cli::DaemonArgs;
 use crate::import::YaimServer;
 use crate::paths;
 use crate::shared::keys::{self, HexKey};
+use crate::shared::runtime;
 
 /// Files in the state dir: the generated config, the discovered cluster, and etcd's password.
 const CONFIG_FILE: &str = "yaim.json";
@@ -101,11 +102,9 @@ pub fn discover(file: &Path, args: &DaemonArgs) -> anyhow::Result<Option<EtcdDis
     };
     let text = |key: &HexKey| server.config(key.clone().into(), password.as_deref());
     let address = SocketAddr::new(server.ip, DEFAULT_PORT);
-    let stored = state
-        .read(CLUSTER_FILE, MAX_FILE_BYTES)?
-        .map(|bytes| serde_json::from_slice::<DiscoveredCluster>(&bytes));
-    let stored =
-        stored.transpose().with_context(|| format!("cannot read {}", dir.join(CLUSTER_FILE).display()))?;
+    let stored = state.read(CLUSTER_FILE, MAX_FILE_BYTES)?;
+    let stored = stored.map(|bytes| serde_json::from_slice::<DiscoveredCluster>(&bytes)).transpose();
+    let stored = stored.with_context(|| format!("cannot read {}", dir.join(CLUSTER_FILE).display()))?;
     let (cluster, registration) = match stored {
         Some(cluster) => (cluster, None),
         None => {
@@ -117,13 +116,10 @@ pub fn discover(file: &Path, args: &DaemonArgs) -> anyhow::Result<Option<EtcdDis
                 let problems: Vec<_> = problems.iter().map(ToString::to_string).collect();
                 anyhow!("{}: {}", file.display(), problems.join("\n"))
             })?;
-            let pool = loaded.config.pools.first().context("yaim.yml names no etcd")?;
+            let pool = loaded.config.pools.first().context("yaim.yml specifies no etcd endpoint")?;
             let bootstrap = BootstrapEntry { key, server: server.id.clone(), address };
-            let cluster = find_or_bootstrap(
-                pool,
-                &bootstrap,
-                args.join_timeout.map_or(DISCOVERY_TIMEOUT, Duration::from_secs),
-            )?;
+            let timeout = args.join_timeout.map_or(DISCOVERY_TIMEOUT, Duration::from_secs);
+            let cluster = find_or_bootstrap(pool, &bootstrap, timeout)?;
             let id = server.id.clone();
             let registration =
                 PendingRegistration { id, address, pool: Arc::clone(pool), cluster: cluster.clone() };
@@ -162,7 +158,7 @@ impl EtcdDiscovery {
             // Ignore a closed standard error.
             let _ = writeln!(
                 std::io::stderr(),
-                "server {id} begins a cluster; those that start with the same folder of etcd join it"
+                "server {id} creates a new cluster; servers that use the same etcd folder will join it"
             );
         } else {
             let name = format!("flip/servers/{id}");
@@ -172,10 +168,6 @@ impl EtcdDiscovery {
         StateDir::open(&self.dir)?.write(CLUSTER_FILE, &serde_json::to_vec(&cluster)?)?;
         Ok(())
     }
-}
-
-fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
-    tokio::runtime::Builder::new_current_thread().enable_all().build()
 }
 
 /// Looks up the cluster in etcd, and bootstraps it if there is none.
@@ -196,14 +188,14 @@ fn find_or_bootstrap(
             match lookup.await {
                 Ok((bootstrap, joined)) => {
                     let bootstrap: BootstrapEntry = serde_json::from_str(&bootstrap).with_context(|| {
-                        format!("etcd has no key of a cluster at {}flip/cluster", pool.service)
+                        format!("invalid cluster entry in etcd at {}flip/cluster", pool.service)
                     })?;
                     let joined = joined.into_iter().filter_map(|(id, at)| Some((id, at.parse().ok()?)));
                     return Ok(cluster_to_join(bootstrap, joined.collect(), &own.server));
                 }
                 Err(why) if Instant::now() < deadline => {
                     // Ignore a closed standard error.
-                    let _ = writeln!(std::io::stderr(), "looking for the other servers: {why}; trying again");
+                    let _ = writeln!(std::io::stderr(), "cannot discover the other servers: {why}; retrying");
                     tokio::time::sleep(DISCOVERY_RETRY_INTERVAL).await;
                 }
                 Err(why) => return Err(anyhow!("cannot find the other servers: {why}")),
@@ -221,10 +213,8 @@ fn cluster_to_join(
 ) -> DiscoveredCluster {
     joined.insert(0, (bootstrap.server, bootstrap.address));
     joined.retain(|(id, _)| id != me);
-    DiscoveredCluster {
-        key: bootstrap.key,
-        members: joined.into_iter().map(|(_, address)| address).collect(),
-    }
+    let members = joined.into_iter().map(|(_, address)| address).collect();
+    DiscoveredCluster { key: bootstrap.key, members }
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 //! dir, the service manager and status watchers.
 
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use flip_core::event::Event;
@@ -24,13 +24,14 @@ use super::host::HostMonitor;
 use super::log::EventLogger;
 use super::outages::OutageRecorder;
 use super::plugin_events::plugin_event;
-use super::pool::PoolProblems;
+use super::pool::{PoolHint, PoolProblems};
 use super::privileges::RetainedPrivileges;
 use super::reload::ConfigKeyId;
 use super::shutdown_progress::ShutdownProgress;
 use super::state::{StateDir, StateWriter};
 use super::status_throttle::StatusThrottle;
 use super::write_retry::PendingStateWrites;
+use crate::shared::lock;
 use crate::shared::service::ServiceNotifier;
 
 /// Time for the process to exit after the plugins have stopped.
@@ -65,11 +66,11 @@ pub struct OutdatedConfig {
     pub cluster_version: u64,
 }
 
-/// What the hooks remember from one turn of the event loop to the next.
+/// State that the hooks keep from one turn (iteration) of the event loop to the next.
 #[derive(Default)]
 pub struct TurnState {
-    /// The status that watchers got last, as [`without_volatile_fields`] leaves it.
-    last_published: Option<Status>,
+    /// The status that watchers got last, as [`without_volatile_fields`] leaves it, and its pool hints.
+    last_published: Option<(Status, Vec<PoolHint>)>,
     throttle: StatusThrottle,
     log: EventLogger,
     /// The config has changed since `missing_privileges_hint` was computed.
@@ -88,12 +89,13 @@ impl DaemonHooks {
     fn publish_status(&mut self, node: &Node, now: Time) {
         let mut status = node.status(now);
         self.picture(&mut status);
-        let stable = without_volatile_fields(status.clone());
+        let pool_hints = self.pool_problems.hints();
+        let stable = (without_volatile_fields(status.clone()), pool_hints.clone());
         if self.turns.last_published.as_ref() == Some(&stable) {
             return;
         }
         self.turns.last_published = Some(stable);
-        self.status_updates.send_replace(Some(StatusSnapshot::new(Arc::new(status))));
+        self.status_updates.send_replace(Some(StatusSnapshot::new(Arc::new(status), pool_hints)));
     }
 
     /// Returns a hint if the config file here is older than the one that the cluster runs. An
@@ -103,8 +105,8 @@ impl DaemonHooks {
         let is_still_ignored = status.catalog.as_ref().is_some_and(|catalog| catalog.version == running);
         is_still_ignored.then(|| {
             format!(
-                "the config file here has version {own}, and the cluster runs version {running}, so it is ignored. If it \
-                 is the right one, write `\"version\": {}` into it and run `flip reload`",
+                "the local config file is ignored: it has version {own}, but the cluster runs version \
+                 {running}. To apply the file, set `\"version\": {}` in it and run `flip reload`",
                 running + 1
             )
         })
@@ -141,7 +143,8 @@ impl Program for DaemonHooks {
     fn commands_run(&mut self) {
         if let Err(error) = self.state.record_commands_running() {
             tracing::warn!(
-                "{error:#}: if this daemon crashes, do not move items within the length of a lease after its next start"
+                "{error:#}: if this daemon crashes, wait one lease duration after the restart before moving \
+                 items"
             );
         }
     }
@@ -167,19 +170,20 @@ impl Program for DaemonHooks {
     }
 
     fn due(&self) -> Option<Time> {
-        let service = self.service.as_ref().map(ServiceNotifier::next_deadline);
         let deadlines = [
+            self.service.as_ref().map(ServiceNotifier::next_deadline),
             self.pending_writes.next_deadline(),
             self.turns.throttle.next_deadline(),
             self.turns.log.next_deadline(),
             self.turns.shutdown_progress.report_at,
         ];
-        deadlines.into_iter().chain([service]).flatten().min()
+        deadlines.into_iter().flatten().min()
     }
 
+    /// Adds what only the daemon knows to a status. The API adds the hints about pools.
     fn picture(&self, status: &mut Status) {
         status.privileges = Some(self.privileges.status.clone());
-        if let Some(id) = &*self.config_key_id.lock().unwrap_or_else(PoisonError::into_inner) {
+        if let Some(id) = &*lock(&self.config_key_id) {
             for key in &mut status.keys {
                 key.in_config = key.id == *id;
             }
@@ -191,7 +195,6 @@ impl Program for DaemonHooks {
         others.extend(self.outdated_config_hint(status));
         others.extend(self.pending_writes.hints());
         others.extend(self.host_monitor.hints());
-        others.extend(self.pool_problems.hints());
         others.extend(self.federation.iter().flat_map(FederationHandle::hints));
         let others = others.into_iter().map(OperatorHint::new);
         for hint in frozen.into_iter().chain(others) {
@@ -252,11 +255,6 @@ impl Program for DaemonHooks {
             }
         })
     }
-}
-
-fn lock(plugins: &Mutex<Plugins>) -> MutexGuard<'_, Plugins> {
-    // No update can panic halfway, so a poisoned value is still consistent.
-    plugins.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Clears the parts of a status that change all the time: ages, counters and estimates.

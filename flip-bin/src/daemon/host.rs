@@ -1,10 +1,12 @@
 //! Monitors this host for settings that would keep clients from reaching its items. Each problem is
 //! logged once, and is a hint in `flip status` while it lasts.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use flip_systems::Handle;
+
+use crate::shared::lock;
 
 /// The kernel does not report changes of an interface's settings.
 const HOST_CHECK_INTERVAL: Duration = Duration::from_secs(30);
@@ -16,7 +18,7 @@ pub struct HostMonitor(Arc<Mutex<Vec<String>>>);
 impl HostMonitor {
     /// Returns the problems, each with its remedy.
     pub fn hints(&self) -> Vec<String> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        lock(&self.0).clone()
     }
 
     /// Checks the host periodically, forever.
@@ -29,10 +31,7 @@ impl HostMonitor {
                 findings.map(|finding| format!("{}; {}", finding.text, finding.help)).collect::<Vec<_>>()
             });
             if let Ok(current) = check.await {
-                let before = std::mem::replace(
-                    &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner),
-                    current.clone(),
-                );
+                let before = std::mem::replace(&mut *lock(&self.0), current.clone());
                 for problem in current.iter().filter(|problem| !before.contains(problem)) {
                     tracing::warn!("{problem}");
                 }

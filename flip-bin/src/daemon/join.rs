@@ -49,10 +49,8 @@ pub fn ensure_membership(
     paths: &DaemonPaths,
 ) -> anyhow::Result<Option<MemberAddressSources>> {
     if bundle.joining.is_none() && !args.join.is_empty() {
-        bail!(
-            "--join needs a config with `bind` and without `servers`, but {} has `servers`",
-            bundle.files.file()
-        );
+        let file = bundle.files.file();
+        bail!("--join requires a config with `bind` and without `servers`, but {file} has `servers`");
     }
     let seeds = if args.join.is_empty() { bundle.members.clone() } else { args.join.clone() };
     privileges::prepare_state_dirs(&bundle.config.privilege_plan(), paths)?;
@@ -93,10 +91,8 @@ pub fn ensure_membership(
     {
         adopt_cluster_config(bundle, known)?;
     }
-    Ok(Some(MemberAddressSources {
-        addresses: [others, address_cache::last_members(&paths.server_dir)].concat(),
-        peers: seeds,
-    }))
+    let addresses = [others, address_cache::last_members(&paths.server_dir)].concat();
+    Ok(Some(MemberAddressSources { addresses, peers: seeds }))
 }
 
 /// Sends join requests until a member accepts. Returns `None` if a signal stopped the wait.
@@ -109,8 +105,8 @@ fn join_cluster(
     let id = &bundle.config.my().id;
     if seeds.is_empty() {
         bail!(
-            "server {id} has not joined a cluster yet: start it with --join HOST[:PORT] of any member, or add \"join\": \
-             [\"HOST\"] to {}",
+            "server {id} has not joined a cluster yet: start it with --join HOST[:PORT] of any member, or \
+             add \"join\": [\"HOST\"] to {}",
             bundle.files.file()
         );
     }
@@ -144,8 +140,8 @@ fn start_blocker(
         let systems =
             if systems.is_empty() { String::new() } else { format!(" --systems {}", systems.join(",")) };
         let reason = format!(
-            "server {id} was removed from the cluster, and holds nothing; to use it again, run `flip server add {id} \
-             {}{systems}` on another server",
+            "server {id} was removed from the clusterand holds no items; to add it again, run `flip server \
+             add {id} {}{systems}` on another server",
             own.place(),
             id = own.id
         );
@@ -162,8 +158,8 @@ fn start_blocker(
     }
     let file = bundle.files.file();
     let remedy = match nat_hint(&host::read().unwrap_or_default(), known.ip()) {
-        Some(remedy) => format!("correct it in {file}; {remedy}"),
-        None => format!("bring it up, or correct it in {file}"),
+        Some(remedy) => format!("correct the address in {file}; {remedy}"),
+        None => format!("bring the address up, or correct it in {file}"),
     };
     let id = &own.id;
     let ip = known.ip();
@@ -230,22 +226,18 @@ fn print_voter_status(catalog: &Catalog, bundle: &ConfigBundle) {
     let Ok(config) = catalog::config(catalog, &bundle.local) else { return };
     let Some(me) = config.servers.get(config.me) else { return };
     let voters: Vec<_> = config.voters.iter().map(|voter| config.servers[*voter].id.as_str()).collect();
+    let id = &me.id;
     let line = if config.voters.contains(&config.me) {
         format!(
-            "server {} has joined and votes: {} of {} voters are a quorum",
-            me.id,
+            "server {id} has joined and votes: the quorum is {} of {} voters",
             config.quorum,
             voters.len()
         )
-    } else if catalog.promises_vote(&me.id) {
-        format!("server {} has joined, and votes some seconds from now", me.id)
+    } else if catalog.promises_vote(id) {
+        format!("server {id} has joined, and will become a voter in a few seconds")
     } else {
-        format!(
-            "server {} has joined and does not vote; {} do. To give it a vote: flip server set {} votes=true",
-            me.id,
-            voters.join(", "),
-            me.id
-        )
+        let promote = format!("to make it a voter, run `flip server set {id} votes=true`");
+        format!("server {id} has joined and does not vote (voters: {}); {promote}", voters.join(", "))
     };
     let _ = writeln!(std::io::stderr(), "{line}");
 }
@@ -278,14 +270,14 @@ fn adopt_cluster_config(bundle: &mut ConfigBundle, catalog: &Catalog) -> anyhow:
     bundle.scripts = scripts.map_err(|problems| anyhow!("{}", problems.join("\n")))?;
     bundle.known = bundle.local.resolved_scripts().to_vec();
     let startup = catalog::load_at_start(&bundle.file, &bundle.local, Some(catalog.clone()));
-    let config = startup.context("cannot use the config of the cluster here")?.config;
+    let config = startup.context("cannot use the cluster config on this server")?.config;
     let own = bundle.config.my().addr;
     let known = config.my().addr;
     let id = &config.my().id;
     if own != known && config.my().host.is_none() && is_local_address(known.ip()) {
-        let message = format!("this file says {own}, but the cluster has {known} for {id}, and uses that");
-        let help =
-            format!("change it there (flip server set {id} ip=... port=...), or bring this file up to date");
+        let message =
+            format!("this file specifies {own}, but the cluster has {known} for {id}; using {known}");
+        let help = format!("update this file, or run `flip server set {id} ip=... port=...`");
         let file = bundle.files.file();
         let source = bundle.files.source(&file);
         let problem = ConfigProblem::at(&source, Severity::Warning, &[BIND], &message, Some(&help));

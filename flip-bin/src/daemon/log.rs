@@ -1,8 +1,12 @@
-//! Events as log lines: one line for each record.
+//! The daemon's log, on standard error: as text, as JSON, or in the journal's format.
+//!
+//! [`start`] sets up the output. [`EventLogger`] writes one line for each [`Record`] (an event of the
+//! node with its names and text), and rate-limits the kinds that can come in floods.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fmt;
+use std::io::IsTerminal as _;
 use std::time::Duration;
 
 use flip_core::Time;
@@ -86,17 +90,12 @@ pub fn start(format: LogFormat, level: LogLevel) -> WorkerGuard {
     let ours = ["flip", "flip_core", "flip_systems"].map(|target| (target, level));
     let filter = Targets::new().with_default(level.min(LevelFilter::WARN)).with_targets(ours);
     let registry = tracing_subscriber::registry().with(filter);
-    let layer = tracing_subscriber::fmt::layer()
-        .with_target(false)
-        .with_ansi(
-            std::io::IsTerminal::is_terminal(&std::io::stderr()) && std::env::var_os("NO_COLOR").is_none(),
-        )
-        .with_writer(writer);
+    let colour = std::io::stderr().is_terminal() && !crate::shared::no_color();
+    let layer = tracing_subscriber::fmt::layer().with_target(false).with_ansi(colour).with_writer(writer);
     // Only a second call in the same process could fail.
     let _ = match format {
         LogFormat::Text if journal::is_journal() => {
-            let format =
-                tracing_subscriber::fmt::format().without_time().with_level(false).with_target(false);
+            let format = Format::default().without_time().with_level(false).with_target(false);
             registry.with(layer.with_ansi(false).event_format(JournalFormat(format))).try_init()
         }
         LogFormat::Text => registry.with(layer).try_init(),
@@ -140,9 +139,9 @@ pub fn warning(problem: &ConfigProblem) {
 const REPEATED_REMOVAL_THRESHOLD: u64 = 5;
 /// Names programs that remove foreign addresses, and the setting that prevents it
 /// (systemd.network(5)).
-const REPEATED_REMOVAL_HINT: &str = "another program removes it again and again, and flip puts it back each time. \
-    Usually that is the manager of the interface: for systemd-networkd set KeepConfiguration=yes in the \
-    interface's .network file. NetworkManager removes it once when it activates a connection: that is normal";
+const REPEATED_REMOVAL_HINT: &str = "another program keeps removing the address, and flip restores it each \
+    time. The usual cause is the network manager: for systemd-networkd set KeepConfiguration=yes in the \
+    interface's .network file. A single removal is normal when NetworkManager activates a connection";
 
 /// How long repeats of a line are suppressed.
 const REPEAT_SUPPRESSION_WINDOW: Duration = Duration::from_secs(60);
@@ -172,19 +171,16 @@ enum RateLimitKey {
 impl EventLogger {
     /// Returns when [`EventLogger::report_suppressed`] has something to write.
     pub fn next_deadline(&self) -> Option<Time> {
-        [self.announced_limit.next_deadline(), self.confirmed_limit.next_deadline()]
-            .into_iter()
-            .flatten()
-            .min()
+        self.announced_limit.next_deadline().into_iter().chain(self.confirmed_limit.next_deadline()).min()
     }
 
     /// Logs how many lines about announcements were suppressed.
     pub fn report_suppressed(&mut self, now: Time) {
         if let Some(items) = self.announced_limit.take_suppressed(now) {
-            info!(items, "announced again: more items than those above");
+            info!(items, "announced again: messages for further items suppressed");
         }
         if let Some(items) = self.confirmed_limit.take_suppressed(now) {
-            info!(items, "announced, and confirmed: more items than those above");
+            info!(items, "announced, and confirmed: messages for further items suppressed");
         }
     }
 
@@ -248,13 +244,11 @@ impl EventLogger {
 /// Returns advice if the reason for dropping a datagram points to a misconfiguration.
 fn refusal_hint(why: &str) -> Option<&'static str> {
     if why == Refusal::Cluster.name() {
-        Some(
-            "another key or another cluster_id; compare \"key\", \"key_file\" and \"cluster_id\" of both configs",
-        )
+        Some("key or cluster_id mismatch; compare \"key\", \"key_file\" and \"cluster_id\" of both configs")
     } else if why == Refusal::Sender.name() {
-        Some("its sender is not in this config; compare \"servers\" of both configs")
+        Some("the sender is not in this config; compare \"servers\" of both configs")
     } else if why == Refusal::Version.name() {
-        Some("another version of the wire format; update the older server")
+        Some("wire format version mismatch; upgrade the older server")
     } else {
         None
     }

@@ -104,7 +104,7 @@ pub fn run(config_file: PathBuf, args: DaemonArgs) -> Outcome {
         return Ok(ExitCode::SUCCESS);
     }
     address_cache::store_address(&paths.server_dir, startup.config.my().addr);
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let runtime = crate::shared::runtime()?;
     let members = runtime.block_on(members.resolve());
     let config_dir = config_args.config.parent().unwrap_or(Path::new(""));
     let result = runtime.block_on(daemon.run(config_dir, members));
@@ -127,7 +127,7 @@ fn read_config(args: &ConfigArgs) -> Option<ConfigBundle> {
             return None;
         }
         if !is_waiting {
-            journal::log(SyslogPriority::Warning, &format!("{errors}\nwaiting for the name of this host"));
+            journal::log(SyslogPriority::Warning, &format!("{errors}\nwaiting for the host name to be set"));
             is_waiting = true;
         }
         std::thread::sleep(HOST_NAME_POLL_INTERVAL);
@@ -205,7 +205,7 @@ impl Daemon {
         let Self { bundle, startup, paths, state, privileges, outdated_config, watched_items } = self;
         // The items matter more than the service manager, so start even if it is unreachable.
         let service = ServiceNotifier::from_environment().unwrap_or_else(|error| {
-            tracing::warn!("{error:#}; running without");
+            tracing::warn!("{error:#}; continuing without notifications");
             None
         });
         let federation_key = federation::read_key(&bundle.config, config_dir)?;
@@ -224,12 +224,12 @@ impl Daemon {
             None => None,
         };
         let builder = builder.scripts(bundle.scripts)?;
-        let engine = builder.engine().cloned().context("the builder has no engine for scripts")?;
+        let engine = builder.engine().cloned().context("the script engine is not initialized")?;
         let plugins = match config.lua.plugins.as_slice() {
             [] => None,
             names => {
                 let started = Plugins::start(&engine, names, config.timing.hook_timeout);
-                Some(Arc::new(Mutex::new(started.map_err(|name| anyhow!("there is no script {name}"))?)))
+                Some(Arc::new(Mutex::new(started.map_err(|name| anyhow!("script {name} not found"))?)))
             }
         };
 
@@ -242,8 +242,8 @@ impl Daemon {
         if keys.as_ref().is_some_and(|keys| !keys.has(&config.key)) {
             let id = to_hex(&[key_id(&config.key)]);
             tracing::warn!(
-                "the config has a new key: all servers learn it now, and the present one stays in use until you run `flip key \
-                 use {id}`"
+                "the config has a new key: it is distributed to all servers now; the current key stays in \
+                 use until you run `flip key use {id}`"
             );
         }
         let builder = builder
@@ -268,12 +268,13 @@ impl Daemon {
         let site = config.federation.clone().zip(federation_key);
         let federation = site.map(|(settings, key)| FederationHandle::new(settings, key, node.clone()));
         let recorder = OutageRecorder::open(&paths.server_dir, node.clone());
-        let (status_sender, status_updates) = watch::channel(None);
+        let (status_updates, updates) = watch::channel(None);
+        let pools = pool::PoolProblems::default();
         let hooks = DaemonHooks {
             state,
             pending_writes,
             host_monitor: host::HostMonitor::default(),
-            pool_problems: pool::PoolProblems::default(),
+            pool_problems: pools.clone(),
             federation: federation.clone(),
             writer,
             plugins,
@@ -284,11 +285,11 @@ impl Daemon {
             recorder: recorder.clone(),
             address_cache: address_cache::MemberAddressCache::new(&paths.server_dir),
             outdated_config,
-            status_updates: status_sender,
+            status_updates,
             turns: TurnState::default(),
         };
         tokio::spawn(hooks.host_monitor.clone().watch(node.clone()));
-        tokio::spawn(pool::watch(node.clone(), hooks.pool_problems.clone(), paths.server_dir));
+        tokio::spawn(pool::watch(node.clone(), pools.clone(), paths.server_dir));
         tokio::spawn(recorder.clone().run(watched_items));
         let flip = builder.program(hooks).start().await?;
         // Before the API answers: a client may send a signal as soon as it does.
@@ -300,21 +301,15 @@ impl Daemon {
         if let Some(federation) = &federation {
             tokio::spawn(federation.clone().run());
         }
-        let api = ApiState::new(
-            node,
-            Some(Arc::clone(&reloader)),
-            federation,
-            Some(recorder.clone()),
-            status_updates,
-        );
+        let api =
+            ApiState::new(node, Some(reloader.clone()), federation, Some(recorder.clone()), pools, updates);
         let router = api.clone().router();
         tokio::spawn(socket.serve(router.clone()));
-        api::serve_readers(&mut read_only_socket, tcp, router)
-            .context("cannot start the thread of the API")?;
+        api::serve_readers(&mut read_only_socket, tcp, router).context("cannot start the API thread")?;
         tokio::spawn(async {
             // As PID 1 of a container, the daemon inherits the orphans of checks and hooks.
             let Err(error) = children::reap().await;
-            tracing::warn!(%error, "cannot wait for processes that checks and hooks leave behind");
+            tracing::warn!(%error, "cannot reap orphaned processes of checks and hooks");
         });
         run_node(flip, signals, reloader, recorder, api).await
     }
@@ -322,9 +317,9 @@ impl Daemon {
 
 fn raise_priority() {
     let priority = clock::raise_priority();
-    tracing::debug!(?priority, "priority raised for a profile of milliseconds");
+    tracing::debug!(?priority, "raised the scheduling priority for the timing profile");
     if priority == clock::Priority::Unchanged {
-        tracing::warn!("cannot raise the priority: without CAP_SYS_NICE a busy machine delays this profile");
+        tracing::warn!("cannot raise the priority without CAP_SYS_NICE; high load may delay failover");
     }
 }
 

@@ -38,8 +38,8 @@ pub fn resolve_listen_address(
     let first_try = runtime.block_on(own_address(&host, config, previous));
     let wait = async |reporter: &startup_wait::WaitReporter| loop {
         reporter.report(&format!(
-            "server {} waits for its address: {} resolves to no local address, and this host has several or none; correct the \
-             name in DNS or in /etc/hosts, or write the address instead",
+            "server {} waits for its address: {} resolves to no local address, and this host has no unique \
+             address; correct the name in DNS or in /etc/hosts, or configure an IP address instead",
             config.my().id,
             host.name
         ));
@@ -80,11 +80,15 @@ async fn own_address(host: &HostName, config: &Config, previous: [Option<SocketA
     let why = match &lookup {
         Ok(ips) => {
             let ips: Vec<_> = ips.iter().map(ToString::to_string).collect();
-            format!("{} resolves to {}, where no other server reaches this host", host.name, ips.join(", "))
+            format!(
+                "{} resolves to {}, which no other server can use to reach this host",
+                host.name,
+                ips.join(", ")
+            )
         }
-        Err(why) => format!("cannot find {}: {why}", host.name),
+        Err(why) => format!("cannot resolve {}: {why}", host.name),
     };
-    let message = format!("{why}; server {} listens at {address}", config.my().id);
+    let message = format!("{why}; server {} listens on {address}", config.my().id);
     // Debian maps a host's own name to a loopback address, so that is normal.
     match lookup.is_ok_and(|ips| ips.iter().all(IpAddr::is_loopback)) {
         true => tracing::info!("{message}"),

@@ -3,14 +3,14 @@
 use flip_core::HookAction;
 use flip_core::event::{Event, ItemState, Reason};
 use flip_core::record::Record;
-use flip_systems::lua::plugin::{self, HookPhase};
+use flip_systems::lua::plugin::{HookPhase, PluginEvent};
 use flip_systems::lua::reason;
 
 /// Converts an event for plugins, with the names from its record; `None` if plugins do not receive
 /// its kind.
-pub fn plugin_event(event: &Event, record: &Record) -> Option<plugin::PluginEvent> {
+pub fn plugin_event(event: &Event, record: &Record) -> Option<PluginEvent> {
     let item_event = |up, phase, why: Reason, error| {
-        Some(plugin::PluginEvent::Item {
+        Some(PluginEvent::Item {
             up,
             phase,
             system: record.system.clone()?,
@@ -31,7 +31,7 @@ pub fn plugin_event(event: &Event, record: &Record) -> Option<plugin::PluginEven
             item_event(*action != HookAction::Down, HookPhase::Did, Reason::HookFailed, Some(error.clone()))
         }
         Event::MemberUp { .. } | Event::MemberDown { .. } | Event::MemberLeft { .. } => {
-            Some(plugin::PluginEvent::View)
+            Some(PluginEvent::View)
         }
         _ => None,
     }

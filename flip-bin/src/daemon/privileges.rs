@@ -42,10 +42,8 @@ pub fn drop_privileges(config: &Config, paths: &DaemonPaths) -> anyhow::Result<R
     let was_root = geteuid().is_root();
     let identity = prepare_state_dirs(&plan, paths)?;
     privileges::drop_privileges(&plan, identity.as_ref())?;
-    Ok(RetainedPrivileges {
-        status: status(&plan, privileges::current_privileges()?),
-        plan: was_root.then_some(plan),
-    })
+    let status = status(&plan, privileges::current_privileges()?);
+    Ok(RetainedPrivileges { status, plan: was_root.then_some(plan) })
 }
 
 /// Creates the folders so that the daemon's new user can use them.
@@ -64,15 +62,17 @@ pub fn prepare_state_dirs(plan: &PrivilegePlan, paths: &DaemonPaths) -> anyhow::
 fn create_dir(path: &Path, mode: u32) -> anyhow::Result<()> {
     let created = DirBuilder::new().recursive(true).mode(mode).create(path);
     created.with_context(|| {
-        format!("cannot make the state dir {}; choose another folder with --state-dir", path.display())
+        format!("cannot create the state dir {}; choose another folder with --state-dir", path.display())
     })
 }
 
 /// Returns the privileges of the daemon as `flip status` shows them.
 fn status(plan: &PrivilegePlan, held: ProcessPrivileges) -> PrivilegeStatus {
     let why = || match &plan.programs {
-        Some(programs) => format!("{programs}; `user` or \"privileges\": \"least\" would limit it"),
-        None => "the config says \"privileges\": \"keep\"".to_owned(),
+        Some(programs) => {
+            format!("{programs}; `user` or \"privileges\": \"least\" would restrict the privileges")
+        }
+        None => "the config sets \"privileges\": \"keep\"".to_owned(),
     };
     PrivilegeStatus {
         kept_everything: plan.keep.is_none().then(why),
@@ -119,11 +119,8 @@ fn chown_server_dir(paths: &DaemonPaths, identity: Option<&Identity>) -> anyhow:
         chown(dir)
     };
     let name = identity.map_or("root", |identity| &identity.name);
-    chown_all().with_context(|| format!("cannot give the state dir {} to user {name}", dir.display()))?;
-    if let Some(identity) = identity {
-        check_dir_reachable(dir, identity)?;
-    }
-    Ok(())
+    chown_all().with_context(|| format!("cannot chown the state dir {} to user {name}", dir.display()))?;
+    identity.map_or(Ok(()), |identity| check_dir_reachable(dir, identity))
 }
 
 /// Returns an error if `identity` cannot reach its folder.
@@ -139,13 +136,10 @@ fn check_dir_reachable(dir: &Path, identity: &Identity) -> anyhow::Result<()> {
             Mode::XOTH
         };
         if metadata.mode() & needed.bits() == 0 {
+            let (user, dir, ancestor) = (&identity.name, dir.display(), ancestor.display());
             anyhow::bail!(
-                "user {} cannot reach the state dir {}: {} is closed to it; `chmod a+x {}`, or choose another \
-                 folder with --state-dir",
-                identity.name,
-                dir.display(),
-                ancestor.display(),
-                ancestor.display()
+                "user {user} cannot access the state dir {dir}: no search permission on {ancestor}; run \
+                 `chmod a+x {ancestor}`, or choose another folder with --state-dir"
             );
         }
     }

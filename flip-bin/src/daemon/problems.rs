@@ -1,5 +1,8 @@
 //! Publishes this server's problems to its peers, and reports items that no server could take over.
 //!
+//! A problem is a short text that says why an item fails on this server. An item is exposed if no other
+//! server could take it over.
+//!
 //! ```text
 //!  events ─▶ pause ─▶ status ─┬▶ texts for the other servers, when they change
 //!                             └▶ event `standby` and hints with commands, when they last for a while
@@ -92,10 +95,8 @@ struct StandbyMonitor {
 
 impl StandbyMonitor {
     fn next_deadline(&self) -> Option<Instant> {
-        self.current
-            .as_ref()
-            .filter(|(text, _)| *text != self.reported)
-            .map(|(_, since)| *since + REPORT_DELAY)
+        let (text, since) = self.current.as_ref()?;
+        (*text != self.reported).then(|| *since + REPORT_DELAY)
     }
 
     /// Returns the event that is due.
@@ -144,10 +145,10 @@ impl PersistentHints {
 /// `system/item`.
 fn item_problems(status: &Status, config: &Config) -> BTreeMap<String, String> {
     let mut systems: BTreeMap<&str, BTreeMap<String, Vec<&str>>> = BTreeMap::new();
-    let mut conflicts = BTreeMap::new();
+    let mut problems = BTreeMap::new();
     for item in &status.items {
         if let Some(conflict) = item.conflict() {
-            conflicts.insert(format!("{}/{}", item.system, item.item), conflict);
+            problems.insert(format!("{}/{}", item.system, item.item), conflict);
         }
         let failing = item.holders.iter().any(|h| h.server == status.node && h.state == ItemState::Failing);
         if !failing {
@@ -163,7 +164,6 @@ fn item_problems(status: &Status, config: &Config) -> BTreeMap<String, String> {
             systems.entry(&item.system).or_default().entry(why).or_default().push(&item.item);
         }
     }
-    let mut problems = conflicts;
     for (system, reasons) in systems {
         let has_one_reason = reasons.len() == 1;
         for (why, items) in reasons {

@@ -2,7 +2,7 @@
 //! and checked before they replace the old ones together. Then the new config is compared with the
 //! running one, and the differences are applied.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use flip_core::Command;
 use flip_core::catalog::{FileChange, FileLayer, ResolvedScript};
@@ -13,6 +13,7 @@ use flip_systems::lua::{Engine, Plugins, Scripts};
 
 use super::api::AccessControl;
 use crate::shared::keys::to_hex;
+use crate::shared::lock;
 
 /// The id of the config's key at the last reload; `None` before the first one.
 pub type ConfigKeyId = Arc<Mutex<Option<String>>>;
@@ -108,7 +109,7 @@ impl ConfigReloader {
                 Err(why) => {
                     self.engine.replace(before);
                     if let Err(why) = self.reload_plugins(&applied.scripts).await {
-                        tracing::error!("not all previous plugins run again: {why}");
+                        tracing::error!("cannot restart all previous plugins: {why}");
                     }
                     return Err(format!("{why}; the previous config and scripts stay in use"));
                 }
@@ -123,12 +124,12 @@ impl ConfigReloader {
             Some(_) | None => true,
         };
         if key.is_some() {
-            *self.config_key_id.lock().unwrap_or_else(PoisonError::into_inner) = key;
+            *lock(&self.config_key_id) = key;
         }
         let key_note = if is_known {
             ""
         } else {
-            "; the config has a new key: from the next start on all servers know it, and the present one \
+            "; the config has a new key: all servers receive it after the next restart, and the current key \
              stays in use until `flip key use`"
         };
         Ok(format!("{script_changes}; {done}{key_note}"))
@@ -159,7 +160,7 @@ fn describe_script_changes(before: &Scripts, after: &Scripts, restarted: &[Strin
         ([], _) => "no script changed".to_owned(),
         (names, all) => format!("{} of {all} scripts changed: {}", names.len(), names.join(", ")),
     };
-    for (script_changes, names) in [("gone", gone.as_slice()), ("plugins started again", restarted)] {
+    for (script_changes, names) in [("gone", gone.as_slice()), ("plugins restarted", restarted)] {
         if !names.is_empty() {
             text += &format!("; {script_changes}: {}", names.join(", "));
         }

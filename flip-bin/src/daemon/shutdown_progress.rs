@@ -34,11 +34,8 @@ impl ShutdownProgress {
         let waits =
             remaining.moving.iter().take(MAX_EXPLAINED_ITEMS).filter_map(|item| node.explain(item, now).ok());
         for why in waits.filter(|why| !why.waits.is_empty()) {
-            tracing::warn!(
-                "shutdown is waiting for {}: {}",
-                why.item,
-                explain::describe_waits(&why).join("; ")
-            );
+            let reasons = explain::describe_waits(&why).join("; ");
+            tracing::warn!("shutdown is waiting for {}: {reasons}", why.item);
         }
     }
 }

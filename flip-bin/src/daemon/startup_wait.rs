@@ -49,7 +49,7 @@ pub fn serve_while_waiting<T>(
     socket: &Path,
     wait: impl AsyncFnOnce(&WaitReporter) -> T,
 ) -> anyhow::Result<Option<T>> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let runtime = crate::shared::runtime()?;
     runtime.block_on(async {
         let (reporter, wait_reason) = watch::channel(String::new());
         let mut socket = UnixApiListener::bind(socket)?;
@@ -101,6 +101,6 @@ async fn status(State(state): State<StartupApiState>) -> Response {
 }
 
 async fn refuse(State(state): State<StartupApiState>) -> ApiError {
-    let message = format!("this server is in no cluster yet: {}", state.wait_reason.borrow().as_str());
+    let message = format!("this server is not a cluster member yet: {}", state.wait_reason.borrow().as_str());
     ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "outside", message)
 }

@@ -1,5 +1,7 @@
-//! The state that survives the daemon: its generation, and the lock that keeps a second daemon
-//! away.
+//! The state dir: the files that survive a restart, and the lock that keeps a second daemon out.
+//!
+//! A generation (SWIM's incarnation number) tells the runs of one server apart. It is stored here; the
+//! other files have a submodule each.
 //!
 //! # Guarantees for generations
 //!
@@ -46,21 +48,15 @@ impl StateDir {
     /// Creates the folder if it is missing, readable by its owner only, and locks it.
     pub fn open(dir: &Path) -> anyhow::Result<Self> {
         let help = "; choose another folder with --state-dir";
-        DirBuilder::new()
-            .recursive(true)
-            .mode(0o700)
-            .create(dir)
-            .with_context(|| format!("cannot make the state dir {}{help}", dir.display()))?;
+        let cannot = |verb: &str| format!("cannot {verb} the state dir {}{help}", dir.display());
+        DirBuilder::new().recursive(true).mode(0o700).create(dir).with_context(|| cannot("create"))?;
         let path = dir.join("lock");
-        let folder =
-            File::open(dir).with_context(|| format!("cannot read the state dir {}{help}", dir.display()))?;
+        let folder = File::open(dir).with_context(|| cannot("read"))?;
         let file =
             OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(&path);
         let mut file = match file {
             Err(error) if is_disk_unwritable(&error) => None,
-            file => {
-                Some(file.with_context(|| format!("cannot write to the state dir {}{help}", dir.display()))?)
-            }
+            file => Some(file.with_context(|| cannot("write to"))?),
         };
         let is_locked_by_other =
             |lock: &File, path: &Path| match flock(lock, FlockOperation::NonBlockingLockExclusive) {
@@ -96,12 +92,8 @@ impl StateDir {
 
     /// Like [`StateDir::next_generation`], at the time `wall` in milliseconds.
     fn next_generation_at(&self, wall: u64) -> anyhow::Result<u64> {
-        let stored = GENERATION_FILES.map(|name| self.read_generation(name));
-        let mut last = None;
-        for stored in stored {
-            last = last.max(stored?);
-        }
-        Ok(Start::next_generation(last, wall))
+        let [file, copy] = GENERATION_FILES.map(|name| self.read_generation(name));
+        Ok(Start::next_generation(file?.max(copy?), wall))
     }
 
     /// Replaces the stored generation durably.

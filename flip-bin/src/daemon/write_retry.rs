@@ -63,10 +63,7 @@ impl PendingStateWrites {
     fn record_failure(&mut self, stored: anyhow::Result<()>) -> Option<String> {
         let error = format!("{:#}", stored.err()?);
         if self.logged_errors.insert(error.clone()) {
-            tracing::error!(
-                "{error}; running on, and trying again every {} s",
-                WRITE_RETRY_INTERVAL.as_secs()
-            );
+            tracing::error!("{error}; continuing, and retrying every {} s", WRITE_RETRY_INTERVAL.as_secs());
         }
         self.retry_at = Some(clock::now() + WRITE_RETRY_INTERVAL);
         Some(error)
@@ -98,34 +95,26 @@ impl PendingStateWrites {
             self.store_keys(state, &keys);
         }
         if self.retry_at.is_none() {
-            tracing::info!("the state dir can be written again");
+            tracing::info!("the state dir is writable again");
             self.logged_errors.clear();
         }
     }
 
     /// Returns hints for `flip status` about data that is at risk while the disk is full.
     pub fn hints(&self) -> impl Iterator<Item = String> + '_ {
-        let generation = self.generation.as_ref().map(|(_, error)| {
-            format!(
-                "{error}: make room; until then the next start relies on the clock, so do not set it back"
-            )
-        });
+        let hint = |error: &str, risk: &str| format!("{error}: free up disk space; until then {risk}");
+        let generation = self.generation.as_ref();
+        let generation = generation
+            .map(|(_, error)| hint(error, "the next start relies on the clock, so do not set it back"));
         let lease = self.lease.as_ref().map(|(lease, error)| {
             if self.lease_not_persisted {
-                format!(
-                    "{error}: make room; until then this server grants no leases for \"drop\" items"
-                )
-            } else {
-                format!(
-                    "{error}: make room; until then do not start this server with a `lease` below {} ms, or two servers \
-                     may hold a \"drop\" item",
-                    lease.as_millis()
-                )
+                return hint(error, "this server grants no leases for \"drop\" items");
             }
+            let ms = lease.as_millis();
+            let risk = "or two servers may hold a \"drop\" item";
+            hint(error, &format!("do not start this server with a `lease` below {ms} ms, {risk}"))
         });
-        let keys = self.keys.as_ref().map(|(_, error)| {
-            format!("{error}: make room; until then this server forgets the new key if it is restarted")
-        });
+        let keys = self.keys.as_ref().map(|(_, error)| hint(error, "a restart loses the new key"));
         [generation, lease, keys].into_iter().flatten()
     }
 }

@@ -22,14 +22,14 @@ pub const MAX_RUN_BODY_BYTES: usize = 1 << 20;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[schema(as = Done)]
 pub struct CommandResponse {
-    /// What was done, in one line.
+    /// The result of the command, in one line.
     pub done: String,
 }
 
 /// An error response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ErrorBody {
-    /// What went wrong.
+    /// The error details.
     pub error: ErrorDetail,
 }
 
@@ -38,7 +38,7 @@ pub struct ErrorBody {
 pub struct ErrorDetail {
     /// A machine-readable code, such as `not_found`.
     pub code: String,
-    /// A message for people.
+    /// A human-readable message.
     pub message: String,
     /// The next step to take; may be empty.
     pub hint: String,
@@ -50,7 +50,7 @@ pub struct ErrorDetail {
 pub struct NewSite {
     /// The site's name, as in its own config.
     pub name: String,
-    /// Its address.
+    /// The site's IP address.
     pub ip: String,
     /// The port at that address.
     pub port: u16,
@@ -61,8 +61,7 @@ pub struct NewSite {
 #[serde(deny_unknown_fields)]
 #[schema(as = Lost)]
 pub struct LostEvents {
-    /// How many. Absent if unknown, because the first requested event is from before the daemon's
-    /// restart.
+    /// The number of lost events. Absent if the first requested event predates the daemon's restart.
     pub lost: Option<u64>,
 }
 

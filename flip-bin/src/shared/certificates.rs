@@ -15,7 +15,7 @@ pub fn read_certificates(file: &Path) -> anyhow::Result<Vec<CertificateDer<'stat
         CertificateDer::pem_file_iter(file).map_err(|error| unusable(&error))?.collect();
     let certificates = certificates.map_err(|error| unusable(&error))?;
     if certificates.is_empty() {
-        return Err(unusable(&"there is none"));
+        return Err(unusable(&"no certificate found"));
     }
     Ok(certificates)
 }

@@ -1,4 +1,7 @@
-//! Explains in sentences why an item is where it is.
+//! The text of `flip why`: explains why an item is where it is.
+//!
+//! The node supplies the facts as an [`ItemExplanation`]. Each `describe_` function turns one part of it
+//! into the lines of one section. An item's home is the server on which it runs while all are healthy.
 
 use std::fmt::Write;
 
@@ -16,13 +19,14 @@ pub fn render(why: &ItemExplanation) -> String {
     // Writing to a string does not fail.
     let _ = writeln!(out, "{} of {}, as {} sees it", why.item, why.system, why.node);
     if why.trial {
-        let _ = writeln!(out, "A trial: another tool has it, and flip reports what it would do");
+        let _ =
+            writeln!(out, "Trial mode: another tool manages the item; flip only reports what it would do");
     }
     section(&mut out, "Now", &describe_holders(why));
     section(&mut out, "Home", &describe_home(why));
     section(&mut out, "Servers", &why.servers.iter().map(describe_candidate).collect::<Vec<_>>());
     section(&mut out, "Placement", &[describe_placement(why)]);
-    section(&mut out, "Pending", &or_placeholder(describe_waits(why), "nothing: it is where it belongs"));
+    section(&mut out, "Pending", &or_placeholder(describe_waits(why), "nothing: the item is in place"));
     section(&mut out, "Lease", &describe_lease(why));
     section(&mut out, "Open cases", &describe_cases(why));
     section(&mut out, "Last moves", &describe_moves(why));
@@ -56,28 +60,25 @@ fn or_placeholder(lines: Vec<String>, placeholder: &str) -> Vec<String> {
 }
 
 fn describe_holders(why: &ItemExplanation) -> Vec<String> {
-    let mut lines: Vec<_> = why
-        .holders
-        .iter()
-        .map(|holder| {
-            let what = match holder.state {
-                ItemState::Standby => "does not have it",
-                ItemState::Acquiring => "is taking it",
-                ItemState::Active => "holds it",
-                ItemState::Releasing => "is releasing it",
-                ItemState::Failing => "cannot hold it",
-                ItemState::Unclean => "may still have it, though it should not",
-            };
-            format!("{} {what}, for {}", holder.server, format_millis(holder.since_ms))
-        })
-        .collect();
+    let mut lines = Vec::new();
+    for holder in &why.holders {
+        let what = match holder.state {
+            ItemState::Standby => "does not have it",
+            ItemState::Acquiring => "is taking it",
+            ItemState::Active => "holds it",
+            ItemState::Releasing => "is releasing it",
+            ItemState::Failing => "cannot hold it",
+            ItemState::Unclean => "may have failed to release the item",
+        };
+        lines.push(format!("{} {what}, for {}", holder.server, format_millis(holder.since_ms)));
+    }
     if !why.holders.iter().any(|holder| holder.state == ItemState::Active) {
         lines.insert(0, "no server holds it".to_owned());
     }
     if let Some(failure) = &why.failure {
         let retry =
             failure.retry_ms.map_or_else(String::new, |ms| format!("; next try in {}", format_millis(ms)));
-        lines.push(format!("its hooks failed on {}: {}{retry}", why.node, failure.error));
+        lines.push(format!("hooks failed on {}: {}{retry}", why.node, failure.error));
     }
     lines
 }
@@ -85,15 +86,15 @@ fn describe_holders(why: &ItemExplanation) -> Vec<String> {
 fn describe_home(why: &ItemExplanation) -> Vec<String> {
     match &why.home {
         None if why.replicated => {
-            vec!["none: every server that may have it holds it (\"type\": \"replicate\")".to_owned()]
+            vec!["none: the item runs on every eligible server (\"type\": \"replicate\")".to_owned()]
         }
-        None => vec!["none: no server takes part in its system".to_owned()],
+        None => vec!["none: no server takes part in the item's system".to_owned()],
         Some(home) if home.kept => {
-            vec![format!("{}: it was moved there, or was there when servers or items changed", home.server)]
+            vec![format!("{}: assigned by a move, or retained when servers or items changed", home.server)]
         }
-        Some(home) if home.preferred => vec![format!("{}, as `prefer` in the config says", home.server)],
+        Some(home) if home.preferred => vec![format!("{}, set by `prefer` in the config", home.server)],
         Some(home) => vec![format!(
-            "{}: it is item {} of its system, and items are distributed in turn over {}",
+            "{}: item {} of its system; items are distributed round-robin over {}",
             home.server,
             home.place,
             home.dealt_over.join(", ")
@@ -105,37 +106,39 @@ fn describe_candidate(candidate: &CandidateServer) -> String {
     let against: Vec<_> = candidate.against.iter().map(describe_obstacle).collect();
     let CandidateServer { server, items, .. } = candidate;
     match (candidate.eligible, &against[..]) {
-        (true, []) => format!("{server} may have it (items of this system there: {items})"),
+        (true, []) => format!("{server} is eligible (items of this system: {items})"),
         (true, _) => {
-            format!("{server} may have it, because no server is in better health ({})", against.join("; "))
+            format!("{server} is eligible, because no server is healthier ({})", against.join("; "))
         }
-        (false, []) => format!("{server} may not: another server is in better health"),
-        (false, _) => format!("{server} may not: {}", against.join("; ")),
+        (false, []) => format!("{server} is not eligible: another server is healthier"),
+        (false, _) => format!("{server} is not eligible: {}", against.join("; ")),
     }
 }
 
 /// The fallback for a variant that has no text here yet.
-const UNKNOWN_REASON: &str = "for a reason that only `flip why --json` names";
+const UNKNOWN_REASON: &str = "see `flip why --json` for the reason";
 
 fn describe_obstacle(obstacle: &PlacementObstacle) -> String {
     match obstacle {
-        PlacementObstacle::NotInSystem => "it does not take part in the system".to_owned(),
-        PlacementObstacle::NotListed => "it is not in `servers` of the item or its system".to_owned(),
-        PlacementObstacle::Apart { from } => format!("it has {from}, and the two must be `apart`"),
+        PlacementObstacle::NotInSystem => "not a member of the system".to_owned(),
+        PlacementObstacle::NotListed => "not listed in `servers` of the item or its system".to_owned(),
+        PlacementObstacle::Apart { from } => {
+            format!("holds {from}, which must be kept `apart` from this item")
+        }
         PlacementObstacle::Down { since_ms, voters } => {
             let by =
                 if voters.is_empty() { String::new() } else { format!(", agreed by {}", voters.join(", ")) };
             format!("down for {}{by}", format_millis(*since_ms))
         }
-        PlacementObstacle::Left { since_ms } => format!("it was stopped {} ago", format_millis(*since_ms)),
-        PlacementObstacle::OutOfReach => "it does not answer, and there is no quorum".to_owned(),
+        PlacementObstacle::Left { since_ms } => format!("stopped {} ago", format_millis(*since_ms)),
+        PlacementObstacle::OutOfReach => "the server does not answer, and there is no quorum".to_owned(),
         PlacementObstacle::Drained => "drained until flip undrain".to_owned(),
         PlacementObstacle::Inactive { reasons } => {
-            format!("it reports that it is not fit for items: {}", reasons.join(", "))
+            format!("reports itself as inactive: {}", reasons.join(", "))
         }
-        PlacementObstacle::Leaving => "it is shutting down".to_owned(),
+        PlacementObstacle::Leaving => "shutting down".to_owned(),
         PlacementObstacle::Immature { for_ms } => {
-            format!("it is warming up, and gets no items for {}", format_millis(*for_ms))
+            format!("warming up; accepts no items for {}", format_millis(*for_ms))
         }
         PlacementObstacle::Unhealthy { checks, trouble } => {
             let describe_check = |check: &flip_core::why::FailedCheck| match &check.error {
@@ -144,27 +147,27 @@ fn describe_obstacle(obstacle: &PlacementObstacle) -> String {
             };
             let texts: Vec<_> = trouble.iter().cloned().chain(checks.iter().map(describe_check)).collect();
             if texts.is_empty() {
-                "unhealthy there".to_owned()
+                "unhealthy".to_owned()
             } else {
-                format!("unhealthy there ({})", texts.join("; "))
+                format!("unhealthy ({})", texts.join("; "))
             }
         }
         PlacementObstacle::Unproven { returns_in_ms: Some(ms) } => {
-            format!("its link there is back, and has to stay up for {}", format_millis(*ms))
+            format!("the link has recovered, and must stay up for {}", format_millis(*ms))
         }
         PlacementObstacle::Unproven { returns_in_ms: None } => {
-            "its health checks there have not finished yet".to_owned()
+            "health checks have not finished yet".to_owned()
         }
         PlacementObstacle::Preparing { for_ms: Some(ms) } => {
-            format!("its program under `notify` still runs there, for at most {}", format_millis(*ms))
+            format!("waiting for the `notify` program, for at most {}", format_millis(*ms))
         }
         PlacementObstacle::Preparing { for_ms: None } => {
-            "its health checks or its program under `notify` have not finished there yet".to_owned()
+            "waiting for the health checks or the `notify` program".to_owned()
         }
-        PlacementObstacle::HooksFailing { error: Some(error) } => format!("its hooks fail there ({error})"),
-        PlacementObstacle::HooksFailing { error: None } => "its hooks fail there".to_owned(),
-        PlacementObstacle::Unclean { on } => format!("it may still be on {on}"),
-        PlacementObstacle::HostHas { on } => format!("its address is set up on {on} outside of flip"),
+        PlacementObstacle::HooksFailing { error: Some(error) } => format!("hooks are failing ({error})"),
+        PlacementObstacle::HooksFailing { error: None } => "hooks are failing".to_owned(),
+        PlacementObstacle::Unclean { on } => format!("the item may still be on {on}"),
+        PlacementObstacle::HostHas { on } => format!("the address is configured on {on} outside of flip"),
         _ => UNKNOWN_REASON.to_owned(),
     }
 }
@@ -173,11 +176,11 @@ fn describe_placement(why: &ItemExplanation) -> String {
     let to = why.wanted.join(", ");
     if let Some(stay) = why.stay.as_ref().filter(|stay| why.wanted == [stay.server.as_str()]) {
         let until = match stay.home_in_ms {
-            Some(ms) => format!("and goes home in {}", format_millis(ms)),
+            Some(ms) => format!("and fails back in {}", format_millis(ms)),
             None => "until that server fails".to_owned(),
         };
         return format!(
-            "on {to}: it stays there (\"failback\": {}) {until}; to move it now: flip move {} home",
+            "on {to}: the item stays (\"failback\": {}) {until}; to move it now: flip move {} home",
             stay.failback, why.item
         );
     }
@@ -185,12 +188,12 @@ fn describe_placement(why: &ItemExplanation) -> String {
         PlacementReason::Home => format!("on {to}, its home"),
         PlacementReason::Fewest => {
             let home = why.home.as_ref().map_or("its home", |home| home.server.as_str());
-            format!("on {to}: {home} may not have it, and of the servers that may, {to} had the fewest items")
+            format!("on {to}: {home} is not eligible, and {to} was the eligible server with the fewest items")
         }
-        PlacementReason::Replicated => format!("on {to}: every server that may have it"),
-        PlacementReason::Nobody => "nowhere: no server may have it".to_owned(),
+        PlacementReason::Replicated => format!("on {to}: all eligible servers"),
+        PlacementReason::Nobody => "nowhere: no server is eligible".to_owned(),
         PlacementReason::InReach => {
-            format!("on {to}: there is no quorum, and \"isolated\": \"take\" gives it to a server in reach")
+            format!("on {to}: there is no quorum, and \"isolated\": \"take\" selects a reachable server")
         }
     }
 }
@@ -201,37 +204,39 @@ fn describe_wait(reason: &WaitReason, item: &str, node: &str) -> String {
             format!("no quorum ({live} servers up, {quorum} needed), so no item is taken")
         }
         WaitReason::Settling => {
-            "waiting a moment in case more servers are down, to move everything once".to_owned()
+            "waiting briefly for further server failures, so that items move only once".to_owned()
         }
-        WaitReason::NobodyMay => "no server may have it: see Servers above".to_owned(),
+        WaitReason::NobodyMay => "no server is eligible: see Servers above".to_owned(),
         WaitReason::HostHas { on } => format!(
-            "its address is set up on {on} outside of flip, which takes it when the tool that set it up has \
-             removed it"
+            "the address is configured on {on} outside of flip; flip takes over once the other tool removes \
+             it"
         ),
         WaitReason::Unclean { on } => {
             format!(
-                "it may still be on {on}: make sure that it is not, then run flip confirm-released {item}"
+                "the item may still be on {on}: verify that it is released, then run flip confirm-released \
+                 {item}"
             )
         }
         WaitReason::Case { server, heard_by, .. } if !heard_by.is_empty() => {
             let reach = if heard_by.len() == 1 { "reaches" } else { "reach" };
             format!(
-                "{server} does not answer {node}, but {} {reach} it: check the network path between {node} and {server}",
+                "{server} does not answer {node}, but {} {reach} it: check the network path between {node} \
+                 and {server}",
                 heard_by.join(", ")
             )
         }
         WaitReason::Case { server, ballots, quorum, .. } => {
-            format!("{server} does not answer: {ballots} of {quorum} ballots say that it is down")
+            format!("{server} does not answer: {ballots} of {quorum} votes to declare it down")
         }
         WaitReason::NotYet { server, state } => {
-            format!("{server} is to take it, and its state there is {}", state.name())
+            format!("{server} is due to take the item; current state: {}", state.name())
         }
         WaitReason::HookRuns { action, since_ms } => {
-            format!("its {action} hook has been running for {}", format_millis(*since_ms))
+            format!("the {action} hook has been running for {}", format_millis(*since_ms))
         }
         WaitReason::Retry { error, in_ms } => {
             format!(
-                "its hook failed ({error}); next try in {}, or now with flip retry {item}",
+                "the hook failed ({error}); next try in {}, or now with flip retry {item}",
                 format_millis(*in_ms)
             )
         }
@@ -239,11 +244,13 @@ fn describe_wait(reason: &WaitReason, item: &str, node: &str) -> String {
             format!("{running} hooks of the system are running; the limit (parallel) is {limit}")
         }
         WaitReason::OtherConfig { holder } => {
-            format!("{holder} has it and runs a different config: it moves when both run the same one")
+            format!(
+                "{holder} holds the item and runs a different config; the item moves once the configs match"
+            )
         }
-        WaitReason::AsksHolder { holder } => format!("{holder} has to answer before the item is moved"),
+        WaitReason::AsksHolder { holder } => format!("{holder} must respond before the item is moved"),
         WaitReason::WordMissing { server } => {
-            format!("{server} may still hold it: its latest list of items has not arrived here")
+            format!("{server} may still hold the item: its latest item list has not been received")
         }
         WaitReason::PathBlocked { what } => what.clone(),
         WaitReason::StillAnswered { by, mac, since_ms, taken_in_ms } => {
@@ -256,17 +263,20 @@ fn describe_wait(reason: &WaitReason, item: &str, node: &str) -> String {
             )
         }
         WaitReason::Lease { granted, needed } => {
-            format!("the lease: {granted} of {needed} voters have granted it")
+            format!("waiting for the lease: granted by {granted} of {needed} voters")
         }
-        WaitReason::Handover { from, to } => format!("{from} keeps it until {} has it", to.join(" or ")),
+        WaitReason::Handover { from, to } => {
+            format!("{from} keeps the item until {} has acquired it", to.join(" or "))
+        }
         WaitReason::Lingers { from, to } => {
-            format!("{} has it, and {from} releases it as soon as clients know that", to.join(" or "))
+            format!("{} holds the item; {from} releases it once clients have switched", to.join(" or "))
         }
         WaitReason::VotersChanged { from, in_ms } => format!(
-            "{from} keeps it for {} more: the voters have changed, and grant no new leases until then",
+            "{from} keeps the item for another {}: the voter set changed, so no new leases are granted until \
+             then",
             format_millis(*in_ms)
         ),
-        WaitReason::Releasing { from } => format!("{from} has to release it first"),
+        WaitReason::Releasing { from } => format!("{from} must release the item first"),
         _ => UNKNOWN_REASON.to_owned(),
     }
 }
@@ -275,22 +285,22 @@ fn describe_lease(why: &ItemExplanation) -> Vec<String> {
     let Some(lease) = &why.lease else { return Vec::new() };
     let mut lines = Vec::new();
     match (lease.claimed, lease.held_for_ms) {
-        (_, Some(ms)) => lines.push(format!("{} may hold it for {}", why.node, format_millis(ms))),
-        (true, None) => lines.push(format!("{} asks for it and may not hold it yet", why.node)),
-        (false, None) => lines.push(format!("{} does not ask for it", why.node)),
+        (_, Some(ms)) => lines.push(format!("{} holds the lease for {}", why.node, format_millis(ms))),
+        (true, None) => lines.push(format!("{} is waiting for the lease", why.node)),
+        (false, None) => lines.push(format!("{} is not requesting the lease", why.node)),
     }
     if lease.claimed {
         let by = if lease.granted.is_empty() { "no voter".to_owned() } else { lease.granted.join(", ") };
-        lines.push(format!("granted by {by}; {} have to grant it", lease.needed));
+        lines.push(format!("granted by {by}; {} grants required", lease.needed));
     }
     for refused in &lease.refused {
-        lines.push(format!("{} refuses it for {}", refused.voter, format_millis(refused.for_ms)));
+        lines.push(format!("{} refuses the lease for {}", refused.voter, format_millis(refused.for_ms)));
     }
     if let Some(to) = &lease.promised_to {
-        lines.push(format!("{} has granted it to {to}", why.node));
+        lines.push(format!("{} has granted the lease to {to}", why.node));
     }
     if let Some(ms) = lease.silent_for_ms {
-        lines.push(format!("{} has just started and grants nothing for {}", why.node, format_millis(ms)));
+        lines.push(format!("{} has just started and grants no leases for {}", why.node, format_millis(ms)));
     }
     lines
 }
@@ -300,7 +310,7 @@ fn describe_cases(why: &ItemExplanation) -> Vec<String> {
         let by =
             if case.ballots.is_empty() { String::new() } else { format!(" ({})", case.ballots.join(", ")) };
         let abstains =
-            if case.abstains { "; this server casts none, because the fault may be here" } else { "" };
+            if case.abstains { "; this server abstains, because the fault may be local" } else { "" };
         format!(
             "{} for {} ({}): {} of {} ballots{by}{abstains}",
             case.server,
@@ -372,24 +382,24 @@ Now
   a is taking it, for 40 ms
 
 Home
-  b: it is item 2 of its system, and items are distributed in turn over a, b, c
+  b: item 2 of its system; items are distributed round-robin over a, b, c
 
 Servers
-  a may have it (items of this system there: 2)
-  b may not: down for 1 s, agreed by a, c
-  c may not: drained until flip undrain; unhealthy there (tcp :80: refused)
+  a is eligible (items of this system: 2)
+  b is not eligible: down for 1 s, agreed by a, c
+  c is not eligible: drained until flip undrain; unhealthy (tcp :80: refused)
 
 Placement
-  on a: b may not have it, and of the servers that may, a had the fewest items
+  on a: b is not eligible, and a was the eligible server with the fewest items
 
 Pending
-  the lease: 1 of 2 voters have granted it
+  waiting for the lease: granted by 1 of 2 voters
 
 Lease
-  a asks for it and may not hold it yet
-  granted by a; 2 have to grant it
-  c refuses it for 3 s
-  a has granted it to a
+  a is waiting for the lease
+  granted by a; 2 grants required
+  c refuses the lease for 3 s
+  a has granted the lease to a
 
 Open cases
   c for 90 ms (probe_failed): 1 of 2 ballots (a)
@@ -402,6 +412,6 @@ Last moves
         let at_home =
             ItemExplanation { waits: Vec::new(), lease: None, cases: Vec::new(), moves: Vec::new(), ..why };
         let text = render(&at_home);
-        assert!(text.ends_with("\nPending\n  nothing: it is where it belongs\n"), "{text}");
+        assert!(text.ends_with("\nPending\n  nothing: the item is in place\n"), "{text}");
     }
 }

@@ -57,7 +57,7 @@ impl TryFrom<String> for HexKey {
         let found = text.len();
         text.zeroize();
         let mut bytes = bytes.filter(|bytes| bytes.len() == key.0.len()).ok_or_else(|| {
-            format!("expected 64 hexadecimal digits, as `flip keygen` prints them, found {found} characters")
+            format!("expected 64 hexadecimal digits (see `flip keygen`), found {found} characters")
         })?;
         key.0.copy_from_slice(&bytes);
         bytes.zeroize();
@@ -83,7 +83,7 @@ impl std::str::FromStr for KeyId {
         let is_two_digits = text.len() == 2 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
         match u8::from_str_radix(text, 16) {
             Ok(id) if is_two_digits => Ok(Self(id)),
-            _ => Err("expected a key's id: two hexadecimal digits, as `flip key list` shows".to_owned()),
+            _ => Err("expected a key ID of two hexadecimal digits (see `flip key list`)".to_owned()),
         }
     }
 }

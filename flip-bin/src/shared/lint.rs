@@ -13,8 +13,8 @@ const WRITABLE_DIRS: [&str; 5] = ["/dev/", "/proc/", "/sys/", "/tmp/", "/var/lib
 const UNIT_DROP_IN_DIR: &str = "/etc/systemd/system/flip.service.d";
 
 /// The remedy for a file that the unit makes read-only.
-const READ_WRITE_PATHS_HELP: &str = "run `systemctl edit flip`, and add under [Service] the line ReadWritePaths= with the folder of \
-                     that file (docs/install.md, \"The unit\")";
+const READ_WRITE_PATHS_HELP: &str = "run `systemctl edit flip`, and add the file's folder to ReadWritePaths= \
+    under [Service] (docs/install.md, \"The unit\")";
 
 /// The service and process names of the tools that flip replaces.
 const REPLACED_TOOLS: [&str; 7] =
@@ -30,7 +30,7 @@ pub struct LintWarning {
 /// Returns all warnings about a program in the config. `is_check` is true for a health check.
 pub fn check_program(program: &Executable, is_check: bool) -> Vec<LintWarning> {
     let read_only = find_read_only_write(program).map(|file| LintWarning {
-        message: format!("this program writes {file}, which is read-only for it in the systemd unit of flip"),
+        message: format!("this program writes {file}, which is read-only in flip's systemd unit"),
         help: READ_WRITE_PATHS_HELP,
     });
     read_only.into_iter().chain(replaced_tool_warnings(program, is_check)).collect()
@@ -50,11 +50,9 @@ pub fn replaced_tool_warnings(program: &Executable, is_check: bool) -> Vec<LintW
                 if place.starts_with('/') { format!("{place}, line {}", at + 1) } else { place.clone() };
             let help = match (is_check, stops) {
                 (true, true) if fails_after(&lines[at..]) => continue,
-                (true, true) => {
-                    "write `exit 1` there instead: the check then fails, and another server takes over"
-                }
-                (false, true) => "remove that; `flip drain` gives all items of this server to others",
-                (_, false) => "remove that",
+                (true, true) => "use `exit 1` instead: the check then fails, and another server takes over",
+                (false, true) => "remove the command; use `flip drain` to move all items off this server",
+                (_, false) => "remove the command",
             };
             found.push(LintWarning { message: format!("{place}: `{command}` has no effect on flip"), help });
         }
@@ -109,10 +107,8 @@ fn find_read_only_write(program: &Executable) -> Option<String> {
 /// Returns the path and text of a program, and of all files that its arguments name, if they are
 /// scripts.
 fn scripts(program: &Executable) -> impl Iterator<Item = (String, String)> {
-    let words = program
-        .args
-        .iter()
-        .flat_map(|arg| arg.split(|c: char| c.is_whitespace() || "'\"`;|&()<>".contains(c)));
+    let is_separator = |c: char| c.is_whitespace() || "'\"`;|&()<>".contains(c);
+    let words = program.args.iter().flat_map(move |arg| arg.split(is_separator));
     let named = words.filter(|word| word.starts_with('/')).chain([program.path.as_str()]);
     named.filter_map(|path| Some((path.to_owned(), read_script(Path::new(path))?)))
 }
@@ -128,15 +124,10 @@ fn read_script(path: &Path) -> Option<String> {
 /// Returns the folders that the administrator has made writable.
 fn configured_writable_dirs() -> Vec<String> {
     let files = std::fs::read_dir(UNIT_DROP_IN_DIR).into_iter().flatten().flatten();
-    let texts = files.filter_map(|file| std::fs::read_to_string(file.path()).ok());
-    let folders = |text: String| -> Vec<String> {
-        let lines = text.lines().filter_map(|line| line.trim().strip_prefix("ReadWritePaths="));
-        lines
-            .flat_map(str::split_whitespace)
-            .map(|word| word.trim_start_matches(['-', '+']).to_owned())
-            .collect()
-    };
-    texts.flat_map(folders).collect()
+    let texts: Vec<_> = files.filter_map(|file| std::fs::read_to_string(file.path()).ok()).collect();
+    let lines = texts.iter().flat_map(|text| text.lines());
+    let values = lines.filter_map(|line| line.trim().strip_prefix("ReadWritePaths="));
+    values.flat_map(str::split_whitespace).map(|dir| dir.trim_start_matches(['-', '+']).to_owned()).collect()
 }
 
 /// Returns the absolute paths after `>`, `>>` and `tee`, including those in variables.

@@ -9,7 +9,10 @@ use flip_systems::{program, trust};
 /// Returns the programs of a system, each with its config key and the consequence if it cannot run.
 pub fn programs(system: &System) -> impl Iterator<Item = (&'static str, &Executable, &'static str)> {
     let hooks = system.hooks.programs.iter().flat_map(|programs| {
-        [("alive", &programs.alive, "the item fails here"), ("down", &programs.down, "no item leaves")]
+        [
+            ("alive", &programs.alive, "items fail on this server"),
+            ("down", &programs.down, "items cannot be released"),
+        ]
     });
     let notify = system.items.iter().find_map(|item| item.notify.as_deref());
     hooks.chain(notify.map(|program| ("notify", program, "no notifications are sent")))
@@ -22,10 +25,8 @@ pub fn missing_programs(config: &Config) -> Vec<(String, String)> {
     for system in config.my().systems.iter().map(|system| &config.systems[*system]) {
         for (key, program, consequence) in programs(system) {
             if let Err(why) = check_executable(Path::new(&program.path)) {
-                missing.push((
-                    format!("{} {key}", system.name),
-                    format!("{} {why}: {consequence}", program.path),
-                ));
+                let message = format!("{} {why}: {consequence}", program.path);
+                missing.push((format!("{} {key}", system.name), message));
             }
         }
     }

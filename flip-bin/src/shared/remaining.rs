@@ -1,4 +1,5 @@
-//! The items that remain on a server that is draining or shutting down.
+//! Queries on a status: whether a server is up, what it holds, and which items remain on it while it
+//! is draining or shutting down.
 
 use flip_core::event::ItemState;
 use flip_core::status::Status;
@@ -6,6 +7,11 @@ use flip_core::status::Status;
 /// Returns whether a server in this state has the item, or a part of it.
 pub const fn holds(state: ItemState) -> bool {
     matches!(state, ItemState::Acquiring | ItemState::Active | ItemState::Releasing)
+}
+
+/// Returns whether a server is up.
+pub(crate) fn is_up(status: &Status, server: &str) -> bool {
+    status.members.iter().any(|member| member.id == server && member.state.is_up())
 }
 
 /// Returns whether an item is active on a server.

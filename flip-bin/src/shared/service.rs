@@ -56,12 +56,8 @@ impl ServiceNotifier {
         let socket = UnixDatagram::unbound().with_context(unreachable)?;
         socket.set_nonblocking(true).with_context(unreachable)?;
         socket.connect_addr(&address.with_context(unreachable)?).with_context(unreachable)?;
-        Ok(Self {
-            socket,
-            supervisor: Supervisor::new(watchdog),
-            unsent: String::new(),
-            failure_logged: false,
-        })
+        let supervisor = Supervisor::new(watchdog);
+        Ok(Self { socket, supervisor, unsent: String::new(), failure_logged: false })
     }
 
     /// Sends the messages that are due at the end of a turn of the loop.

@@ -205,11 +205,11 @@ fn read_tokens(path: &Path, role: ClientRole) -> anyhow::Result<Vec<ApiToken>> {
     let mut text = Zeroizing::new(String::new());
     let file = std::fs::File::open(path);
     let file = file.with_context(|| {
-        format!("cannot read the tokens in {shown}; make one with: flip keygen --out {shown}")
+        format!("cannot read the tokens in {shown}; create a token with: flip keygen --out {shown}")
     })?;
     let mode = file.metadata().with_context(|| format!("cannot stat {shown}"))?.permissions().mode() & 0o777;
     if mode & 0o007 != 0 {
-        bail!("everybody on this host can read the tokens in {shown} (mode {mode:03o}); chmod 600 it");
+        bail!("token file {shown} is world-accessible (mode {mode:03o}); run: chmod 600 {shown}");
     }
     file.take(MAX_TOKEN_FILE_BYTES)
         .read_to_string(&mut text)
@@ -225,14 +225,12 @@ fn read_tokens(path: &Path, role: ClientRole) -> anyhow::Result<Vec<ApiToken>> {
             _ => bail!("{shown}:{number}: expected one token, or a name and its token"),
         };
         if token.len() < MIN_TOKEN_LEN {
-            bail!(
-                "{shown}:{number}: a token has at least {MIN_TOKEN_LEN} characters; flip keygen prints one"
-            );
+            bail!("{shown}:{number}: a token must have at least {MIN_TOKEN_LEN} characters; use flip keygen");
         }
         tokens.push(ApiToken { name: name.to_owned(), role, hash: blake3::hash(token.as_bytes()) });
     }
     if tokens.is_empty() {
-        bail!("there is no token in {shown}; make one with: flip keygen --out {shown}");
+        bail!("no token found in {shown}; create a token with: flip keygen --out {shown}");
     }
     Ok(tokens)
 }
@@ -345,9 +343,9 @@ mod tests {
     #[test]
     fn files_of_tokens_that_protect_nothing_are_refused() {
         for (text, why) in [
-            ("", "there is no token"),
-            ("# nothing\n", "there is no token"),
-            ("short\n", ":1: a token has at least 16"),
+            ("", "no token found"),
+            ("# nothing\n", "no token found"),
+            ("short\n", ":1: a token must have at least 16"),
             ("a b 0123456789abcdef", ":1: expected one token"),
         ] {
             let error = access(text, "look-look-look-look").unwrap_err().to_string();
@@ -357,7 +355,7 @@ mod tests {
         let file = dir.path().join("token");
         std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o604)).unwrap();
         let error = access.reload().unwrap_err().to_string();
-        assert!(error.contains("everybody on this host can read") && error.contains("mode 604"), "{error}");
+        assert!(error.contains("is world-accessible") && error.contains("mode 604"), "{error}");
         std::fs::remove_file(&file).unwrap();
         assert!(access.reload().unwrap_err().to_string().contains("flip keygen --out"));
     }

@@ -1,4 +1,5 @@
-//! Routes for the commands of operators.
+//! Routes for operator commands: drain, retry, announce, reload and key rotation. Each passes a
+//! [`Command`] to the event loop, and responds with its one-line result.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +11,7 @@ use flip_systems::flip::CommandError;
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 
-use super::error::{ApiError, ErrorResponses};
+use super::error::{ApiError, ApiResult, ErrorResponses};
 use super::guard::AuditResult;
 use super::json::{self, JsonBody, PathName, QueryParams};
 use super::{ApiState, NODE_RESPONSE_TIMEOUT, with_timeout};
@@ -25,7 +26,7 @@ const RELOAD_TIMEOUT: Duration = Duration::from_secs(80);
 pub async fn await_command(
     limit: Duration,
     command: impl Future<Output = Result<String, CommandError>>,
-) -> Result<Response, ApiError> {
+) -> ApiResult {
     with_timeout(limit, command).await.map(command_response)
 }
 
@@ -34,7 +35,7 @@ fn command_response(done: String) -> Response {
     AuditResult(Ok(done.clone())).attach(json::response(&CommandResponse { done }))
 }
 
-async fn run_command(api: &ApiState, command: Command) -> Result<Response, ApiError> {
+async fn run_command(api: &ApiState, command: Command) -> ApiResult {
     await_command(NODE_RESPONSE_TIMEOUT, api.node.command(command)).await
 }
 
@@ -68,14 +69,14 @@ pub struct DrainQuery {
 /// have moved.
 #[utoipa::path(
     post, path = "/v1/drain/{server}", tag = "operate",
-    params(("server" = String, Path, description = "its id"), DrainQuery),
-    responses((status = 200, body = CommandResponse, description = "what was done"), ErrorResponses),
+    params(("server" = String, Path, description = "the server ID"), DrainQuery),
+    responses((status = 200, body = CommandResponse, description = "the command result"), ErrorResponses),
 )]
 pub async fn drain(
     State(api): State<ApiState>,
     PathName(server): PathName,
     QueryParams(query): QueryParams<DrainQuery>,
-) -> Result<Response, ApiError> {
+) -> ApiResult {
     let drained = run_command(&api, Command::Drain { server: server.clone() }).await?;
     if query.reset {
         // If the node has stopped, there is nothing left to reset.
@@ -87,52 +88,49 @@ pub async fn drain(
 /// Lets a drained server have items again.
 #[utoipa::path(
     post, path = "/v1/undrain/{server}", tag = "operate",
-    params(("server" = String, Path, description = "its id")),
-    responses((status = 200, body = CommandResponse, description = "what was done"), ErrorResponses),
+    params(("server" = String, Path, description = "the server ID")),
+    responses((status = 200, body = CommandResponse, description = "the command result"), ErrorResponses),
 )]
-pub async fn undrain(State(api): State<ApiState>, PathName(server): PathName) -> Result<Response, ApiError> {
+pub async fn undrain(State(api): State<ApiState>, PathName(server): PathName) -> ApiResult {
     run_command(&api, Command::Undrain { server }).await
 }
 
 /// Confirms that an unclean item is released. Make sure that it is, because flip does not check it.
 #[utoipa::path(
     post, path = "/v1/confirm-released/{item}", tag = "operate",
-    params(("item" = String, Path, description = "its name, or one of its addresses")),
-    responses((status = 200, body = CommandResponse, description = "what was done"), ErrorResponses),
+    params(("item" = String, Path, description = "the name or an address of the item")),
+    responses((status = 200, body = CommandResponse, description = "the command result"), ErrorResponses),
 )]
-pub async fn confirm_released(
-    State(api): State<ApiState>,
-    PathName(item): PathName,
-) -> Result<Response, ApiError> {
+pub async fn confirm_released(State(api): State<ApiState>, PathName(item): PathName) -> ApiResult {
     run_command(&api, Command::ConfirmReleased { item }).await
 }
 
 /// Runs the failed hooks of an item on this server again.
 #[utoipa::path(
     post, path = "/v1/retry/{item}", tag = "operate",
-    params(("item" = String, Path, description = "its name, or one of its addresses")),
-    responses((status = 200, body = CommandResponse, description = "what was done"), ErrorResponses),
+    params(("item" = String, Path, description = "the name or an address of the item")),
+    responses((status = 200, body = CommandResponse, description = "the command result"), ErrorResponses),
 )]
-pub async fn retry(State(api): State<ApiState>, PathName(item): PathName) -> Result<Response, ApiError> {
+pub async fn retry(State(api): State<ApiState>, PathName(item): PathName) -> ApiResult {
     run_command(&api, Command::Retry { item }).await
 }
 
 /// Announces an item of this server again.
 #[utoipa::path(
     post, path = "/v1/announce/{item}", tag = "operate",
-    params(("item" = String, Path, description = "its name, or one of its addresses")),
-    responses((status = 200, body = CommandResponse, description = "what was done"), ErrorResponses),
+    params(("item" = String, Path, description = "the name or an address of the item")),
+    responses((status = 200, body = CommandResponse, description = "the command result"), ErrorResponses),
 )]
-pub async fn announce(State(api): State<ApiState>, PathName(item): PathName) -> Result<Response, ApiError> {
+pub async fn announce(State(api): State<ApiState>, PathName(item): PathName) -> ApiResult {
     run_command(&api, Command::Announce { item: Some(item) }).await
 }
 
 /// Announces all items of this server again.
 #[utoipa::path(
     post, path = "/v1/announce", tag = "operate",
-    responses((status = 200, body = CommandResponse, description = "what was done"), ErrorResponses),
+    responses((status = 200, body = CommandResponse, description = "the command result"), ErrorResponses),
 )]
-pub async fn announce_all(State(api): State<ApiState>) -> Result<Response, ApiError> {
+pub async fn announce_all(State(api): State<ApiState>) -> ApiResult {
     run_command(&api, Command::Announce { item: None }).await
 }
 
@@ -141,12 +139,9 @@ pub async fn announce_all(State(api): State<ApiState>) -> Result<Response, ApiEr
 #[utoipa::path(
     post, path = "/v1/reload", tag = "operate",
     params(ForceQuery),
-    responses((status = 200, body = CommandResponse, description = "what was done"), ErrorResponses),
+    responses((status = 200, body = CommandResponse, description = "the command result"), ErrorResponses),
 )]
-pub async fn reload(
-    State(api): State<ApiState>,
-    QueryParams(query): QueryParams<ForceQuery>,
-) -> Result<Response, ApiError> {
+pub async fn reload(State(api): State<ApiState>, QueryParams(query): QueryParams<ForceQuery>) -> ApiResult {
     // Spawned, so that the reload continues if the client disconnects.
     let reload = reloader(&api)?;
     let run = tokio::spawn(async move { reload.run(query.force).await });
@@ -156,14 +151,14 @@ pub async fn reload(
 /// Shows what `POST` would change, without changing anything.
 #[utoipa::path(
     get, path = "/v1/reload", tag = "operate",
-    responses((status = 200, body = CommandResponse, description = "what would be done"), ErrorResponses),
+    responses((status = 200, body = CommandResponse, description = "the pending changes"), ErrorResponses),
 )]
-pub async fn reload_preview(State(api): State<ApiState>) -> Result<Response, ApiError> {
+pub async fn reload_preview(State(api): State<ApiState>) -> ApiResult {
     await_command(RELOAD_TIMEOUT, reloader(&api)?.preview()).await
 }
 
 fn reloader(api: &ApiState) -> Result<Arc<ConfigReloader>, ApiError> {
-    api.reload.clone().ok_or_else(|| ApiError::not_found("the federation has no files of its own"))
+    api.reload.clone().ok_or_else(|| ApiError::not_found("the federation has no config files to reload"))
 }
 
 /// A new key.
@@ -180,13 +175,13 @@ pub struct NewKey {
     post, path = "/v1/keys", tag = "keys",
     params(ForceQuery),
     request_body = NewKey,
-    responses((status = 200, body = CommandResponse, description = "what was done"), ErrorResponses),
+    responses((status = 200, body = CommandResponse, description = "the command result"), ErrorResponses),
 )]
 pub async fn key_add(
     State(api): State<ApiState>,
     QueryParams(query): QueryParams<ForceQuery>,
     JsonBody(body): JsonBody<NewKey>,
-) -> Result<Response, ApiError> {
+) -> ApiResult {
     let add = match body.key {
         KeyToAdd::OfConfig => Command::KeyAddOwn,
         KeyToAdd::Given(HexKey(key)) => Command::KeyAdd { key },
@@ -197,28 +192,28 @@ pub async fn key_add(
 /// Makes all servers use this key.
 #[utoipa::path(
     post, path = "/v1/keys/{key}/use", tag = "keys",
-    params(("key" = String, Path, description = "its id: two hexadecimal digits"), ForceQuery),
-    responses((status = 200, body = CommandResponse, description = "what was done"), ErrorResponses),
+    params(("key" = String, Path, description = "the key ID: two hexadecimal digits"), ForceQuery),
+    responses((status = 200, body = CommandResponse, description = "the command result"), ErrorResponses),
 )]
 pub async fn key_use(
     State(api): State<ApiState>,
     PathName(key): PathName,
     QueryParams(query): QueryParams<ForceQuery>,
-) -> Result<Response, ApiError> {
+) -> ApiResult {
     run_command(&api, query.apply(Command::KeyUse { id: parse_key_id(&key)?.0 })).await
 }
 
 /// Removes a key that is not in use.
 #[utoipa::path(
     delete, path = "/v1/keys/{key}", tag = "keys",
-    params(("key" = String, Path, description = "its id: two hexadecimal digits"), ForceQuery),
-    responses((status = 200, body = CommandResponse, description = "what was done"), ErrorResponses),
+    params(("key" = String, Path, description = "the key ID: two hexadecimal digits"), ForceQuery),
+    responses((status = 200, body = CommandResponse, description = "the command result"), ErrorResponses),
 )]
 pub async fn key_remove(
     State(api): State<ApiState>,
     PathName(key): PathName,
     QueryParams(query): QueryParams<ForceQuery>,
-) -> Result<Response, ApiError> {
+) -> ApiResult {
     run_command(&api, query.apply(Command::KeyRemove { id: parse_key_id(&key)?.0 })).await
 }
 

@@ -1,4 +1,5 @@
-//! Routes that show and change the catalog.
+//! Routes that show and change the catalog: the replicated config of the cluster, with its servers,
+//! systems and items.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -7,7 +8,6 @@ use std::time::Duration;
 
 use axum::extract::State;
 use axum::http::StatusCode;
-use axum::response::Response;
 use flip_core::Command;
 use flip_core::catalog::{Edit, Listing};
 use flip_core::limits::MAX_EDITS_PER_COMMAND;
@@ -16,15 +16,13 @@ use serde::Deserialize;
 use serde_json::Value;
 use utoipa::ToSchema;
 
-use super::ApiState;
 use super::commands::await_command;
-use super::error::{ApiError, ErrorResponses};
+use super::error::{ApiError, ApiResult, ErrorResponses};
 use super::json::{self, JsonBody};
+use super::{ApiState, NODE_RESPONSE_TIMEOUT, with_timeout};
 use crate::shared::api::CommandResponse;
 use crate::shared::programs::check_executable;
 
-/// How long the loop may take to return its catalog.
-const CATALOG_TIMEOUT: Duration = Duration::from_secs(5);
 /// The default of `timeout_ms`.
 pub const DEFAULT_EDIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The largest `timeout_ms`.
@@ -55,12 +53,9 @@ pub struct EditRequestBody {
 #[utoipa::path(
     post, path = "/v1/edit", tag = "edit",
     request_body = EditRequestBody,
-    responses((status = 200, body = CommandResponse, description = "what was done"), ErrorResponses),
+    responses((status = 200, body = CommandResponse, description = "the command result"), ErrorResponses),
 )]
-pub async fn edit(
-    State(api): State<ApiState>,
-    JsonBody(body): JsonBody<EditRequestBody>,
-) -> Result<Response, ApiError> {
+pub async fn edit(State(api): State<ApiState>, JsonBody(body): JsonBody<EditRequestBody>) -> ApiResult {
     let EditRequestBody { edits, local, force, timeout_ms } = body;
     let invalid = |message: String| ApiError::new(StatusCode::UNPROCESSABLE_ENTITY, "invalid", message);
     if edits.is_empty() || edits.len() > MAX_EDITS_PER_COMMAND {
@@ -130,11 +125,7 @@ fn find_files(value: &Value, under: &[&str], found: &mut BTreeSet<String>) {
                 find_files(value, under, found);
             }
         }
-        Value::Array(values) => {
-            for value in values {
-                find_files(value, under, found);
-            }
-        }
+        Value::Array(values) => values.iter().for_each(|value| find_files(value, under, found)),
         _ => {}
     }
 }
@@ -145,10 +136,7 @@ fn find_files(value: &Value, under: &[&str], found: &mut BTreeSet<String>) {
     get, path = "/v1/catalog", tag = "edit",
     responses((status = 200, body = Listing, description = "servers, systems and items"), ErrorResponses),
 )]
-pub async fn catalog(State(api): State<ApiState>) -> Result<Response, ApiError> {
-    match tokio::time::timeout(CATALOG_TIMEOUT, api.node.catalog()).await {
-        Ok(Ok(catalog)) => json::render_blocking(move || Ok(json::response(&catalog.list()))).await,
-        Ok(Err(refusal)) => Err(refusal.into()),
-        Err(_) => Err(ApiError::timed_out(CATALOG_TIMEOUT)),
-    }
+pub async fn catalog(State(api): State<ApiState>) -> ApiResult {
+    let catalog = with_timeout(NODE_RESPONSE_TIMEOUT, api.node.catalog()).await?;
+    json::render_blocking(move || Ok(json::response(&catalog.list()))).await
 }

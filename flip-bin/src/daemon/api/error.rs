@@ -24,6 +24,9 @@ pub enum ErrorResponses {
     Server(#[to_schema] ErrorBody),
 }
 
+/// The result of a route's handler.
+pub(super) type ApiResult = Result<Response, ApiError>;
+
 /// An error response.
 #[derive(Clone, Debug)]
 pub struct ApiError {
@@ -42,6 +45,16 @@ impl ApiError {
         Self::new(StatusCode::BAD_REQUEST, code, message)
     }
 
+    /// The client lacks the right to send this request.
+    pub(super) fn forbidden(message: impl Into<String>) -> Self {
+        Self::new(StatusCode::FORBIDDEN, "forbidden", message)
+    }
+
+    /// The name in the request exists in several systems.
+    pub(super) fn ambiguous(message: String) -> Self {
+        Self::new(StatusCode::CONFLICT, "ambiguous", message).hint("add ?system=NAME")
+    }
+
     pub fn hint(self, hint: impl Into<String>) -> Self {
         Self { hint: hint.into(), ..self }
     }
@@ -54,7 +67,7 @@ impl ApiError {
     /// The daemon is shutting down.
     pub fn shutting_down() -> Self {
         Self::new(StatusCode::SERVICE_UNAVAILABLE, "ending", "the daemon is shutting down")
-            .hint("ask the daemon of another server")
+            .hint("send the request to another server")
     }
 
     /// The event loop did not respond in time.
@@ -76,7 +89,7 @@ impl From<flip::CommandError> for ApiError {
             flip::CommandError::Refused(why) => Self::new(StatusCode::CONFLICT, "refused", why),
             flip::CommandError::Late(progress) => {
                 Self::new(StatusCode::GATEWAY_TIMEOUT, UNACKNOWLEDGED, progress)
-                    .hint("do not repeat it: the change was made")
+                    .hint("the change was applied; do not repeat the request")
             }
         }
     }
@@ -94,13 +107,12 @@ impl IntoResponse for ApiError {
 
 /// The fallback for unknown paths.
 pub async fn path_not_found(uri: axum::http::Uri) -> ApiError {
-    ApiError::not_found(format!("there is nothing at {}", uri.path()))
-        .hint("GET /openapi.json lists all paths")
+    ApiError::not_found(format!("no such path: {}", uri.path())).hint("GET /openapi.json lists all paths")
 }
 
 /// The fallback for methods that a path does not support.
 pub async fn method_not_allowed(method: axum::http::Method, uri: axum::http::Uri) -> ApiError {
     let message = format!("{method} is not supported at {}", uri.path());
     ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed", message)
-        .hint(format!("the header {ALLOW} of this response lists the supported methods"))
+        .hint(format!("the {ALLOW} header of this response lists the supported methods"))
 }

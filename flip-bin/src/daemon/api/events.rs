@@ -3,14 +3,13 @@
 use axum::Extension;
 use axum::extract::State;
 use axum::http::HeaderMap;
-use axum::response::Response;
 use flip_systems::flip::HistoryEntry;
 use serde::Deserialize;
 use utoipa::IntoParams;
 
 use super::ApiState;
 use super::access::ClientRole;
-use super::error::{ApiError, ErrorResponses};
+use super::error::{ApiError, ApiResult, ErrorResponses};
 use super::json::QueryParams;
 use super::stream::SseWriter;
 use crate::shared::api::LostEvents;
@@ -37,11 +36,7 @@ pub struct EventsQuery {
     get, path = "/v1/events", tag = "look",
     params(
         EventsQuery,
-        (
-            "Last-Event-ID" = Option<u64>,
-            Header,
-            description = "the number of the last event received",
-        ),
+        ("Last-Event-ID" = Option<u64>, Header, description = "the number of the last event received"),
     ),
     responses(
         (
@@ -58,14 +53,14 @@ pub async fn events(
     Extension(role): Extension<ClientRole>,
     QueryParams(query): QueryParams<EventsQuery>,
     headers: HeaderMap,
-) -> Result<Response, ApiError> {
+) -> ApiResult {
     let last = headers.get("last-event-id").map(|id| id.to_str().ok().and_then(|id| id.parse::<u64>().ok()));
     let from = match last {
         Some(Some(last)) => last.saturating_add(1),
         Some(None) => {
-            let message = "the header Last-Event-ID is not the number of an event";
+            let message = "the Last-Event-ID header must be an event number";
             return Err(ApiError::bad_request("bad_header", message)
-                .hint("leave it out, or send the id of the last event received"));
+                .hint("omit the header, or send the id of the last event received"));
         }
         None => query.from.unwrap_or_else(|| api.node.newest() + 1),
     };

@@ -4,7 +4,7 @@ use axum::Extension;
 use axum::extract::State;
 
 use axum::http::header::CONTENT_TYPE;
-use axum::response::{IntoResponse, Response};
+use axum::response::IntoResponse;
 use flip_core::outages::FullOutageReport;
 use flip_core::plan::{Plan, WhatIf};
 use flip_core::why::{ItemExplanation, ItemMoveSummary};
@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
 use super::access::ClientRole;
-use super::error::{ApiError, ErrorResponses};
+use super::error::{ApiResult, ErrorResponses};
 use super::json::{self, JsonBody, PathName, QueryParams};
 use super::{ApiState, NODE_RESPONSE_TIMEOUT, with_timeout};
 use crate::shared::explain;
@@ -22,7 +22,7 @@ use crate::shared::explain;
 /// Waits up to [`NODE_RESPONSE_TIMEOUT`] for a query, and responds with its result as JSON.
 async fn query_response<T: Serialize + Send + 'static>(
     query: impl Future<Output = Result<T, CommandError>>,
-) -> Result<Response, ApiError> {
+) -> ApiResult {
     let result = with_timeout(NODE_RESPONSE_TIMEOUT, query).await?;
     json::render_blocking(move || Ok(json::response(&result))).await
 }
@@ -41,17 +41,17 @@ pub struct FormatQuery {
 #[utoipa::path(
     get, path = "/v1/why/{item}", tag = "look",
     params(
-        ("item" = String, Path, description = "its name, one of its addresses, or system/name"),
+        ("item" = String, Path, description = "the item's name, address, or SYSTEM/NAME"),
         FormatQuery,
     ),
-    responses((status = 200, body = ItemExplanation, description = "the reasons"), ErrorResponses),
+    responses((status = 200, body = ItemExplanation, description = "the placement reasons"), ErrorResponses),
 )]
 pub async fn why(
     State(api): State<ApiState>,
     Extension(role): Extension<ClientRole>,
     PathName(item): PathName,
     QueryParams(format): QueryParams<FormatQuery>,
-) -> Result<Response, ApiError> {
+) -> ApiResult {
     let why = async { api.node.why(&item).await.map(|why| role.redacted(why)) };
     if format.text {
         return Ok(explain::render(&with_timeout(NODE_RESPONSE_TIMEOUT, why).await?).into_response());
@@ -71,9 +71,9 @@ pub struct MovesResponse {
 /// The moves of all items.
 #[utoipa::path(
     get, path = "/v1/moves", tag = "look",
-    responses((status = 200, body = MovesResponse, description = "what happened, oldest first"), ErrorResponses),
+    responses((status = 200, body = MovesResponse, description = "item moves, oldest first"), ErrorResponses),
 )]
-pub async fn moves(State(api): State<ApiState>) -> Result<Response, ApiError> {
+pub async fn moves(State(api): State<ApiState>) -> ApiResult {
     query_response(async {
         let moves = api.node.moves().await.ok_or(CommandError::Ended)?;
         Ok(MovesResponse { wall_ms: clock::wall_millis(), moves })
@@ -94,11 +94,11 @@ pub struct PlanRequest {
 #[utoipa::path(
     get, path = "/v1/plan", tag = "look",
     responses(
-        (status = 200, body = Plan, description = "who holds what, and what would move"),
+        (status = 200, body = Plan, description = "the holders and planned moves"),
         ErrorResponses,
     ),
 )]
-pub async fn plan_now(State(api): State<ApiState>) -> Result<Response, ApiError> {
+pub async fn plan_now(State(api): State<ApiState>) -> ApiResult {
     query_response(api.node.plan(Vec::new())).await
 }
 
@@ -107,7 +107,7 @@ pub async fn plan_now(State(api): State<ApiState>) -> Result<Response, ApiError>
     post, path = "/v1/plan", tag = "look",
     request_body = PlanRequest,
     responses(
-        (status = 200, body = Plan, description = "who holds what, and what would move"),
+        (status = 200, body = Plan, description = "the holders and planned moves"),
         ErrorResponses,
     ),
 )]
@@ -115,7 +115,7 @@ pub async fn plan(
     State(api): State<ApiState>,
     Extension(role): Extension<ClientRole>,
     JsonBody(request): JsonBody<PlanRequest>,
-) -> Result<Response, ApiError> {
+) -> ApiResult {
     query_response(async { api.node.plan(request.what_if).await.map(|plan| role.redacted(plan)) }).await
 }
 
@@ -138,9 +138,9 @@ pub struct OutagesQuery {
 pub async fn outages(
     State(api): State<ApiState>,
     QueryParams(OutagesQuery { since_ms }): QueryParams<OutagesQuery>,
-) -> Result<Response, ApiError> {
+) -> ApiResult {
     let Some(recorder) = &api.recorder else {
-        let why = "the node of a site records nothing; ask its cluster";
+        let why = "outages are not recorded for the federation; query the cluster of a site";
         return Err(CommandError::Refused(why.to_owned()).into());
     };
     query_response(async { Ok(recorder.report(since_ms).await) }).await
@@ -150,16 +150,11 @@ pub async fn outages(
 #[utoipa::path(
     get, path = "/metrics", tag = "health",
     responses(
-        (
-            status = 200,
-            body = String,
-            content_type = "application/openmetrics-text",
-            description = "metrics",
-        ),
+        (status = 200, body = String, content_type = "application/openmetrics-text", description = "metrics"),
         ErrorResponses,
     ),
 )]
-pub async fn metrics(State(api): State<ApiState>) -> Result<Response, ApiError> {
+pub async fn metrics(State(api): State<ApiState>) -> ApiResult {
     let metrics = async { api.node.metrics().await.ok_or(CommandError::Ended) };
     let text = with_timeout(NODE_RESPONSE_TIMEOUT, metrics).await?;
     let text = match &api.federation {

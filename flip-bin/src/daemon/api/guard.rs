@@ -29,7 +29,7 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 
 use super::access::{AccessControl, AuthResult, ClientRole, TOKEN_HEADER};
-use super::error::ApiError;
+use super::error::{ApiError, ApiResult};
 use super::listen::ConnectionSlot;
 use super::queue::RequestCost;
 use super::{ApiState, json, readers};
@@ -63,8 +63,7 @@ impl AuditResult {
 pub async fn guard(State(api): State<ApiState>, mut request: Request, next: Next) -> Response {
     let Some(peer) = request.extensions().get::<ApiPeer>().cloned() else {
         // Cannot happen: every listener adds the peer.
-        return ApiError::new(StatusCode::FORBIDDEN, "forbidden", "the sender of the request is unknown")
-            .into_response();
+        return ApiError::forbidden("cannot identify the client").into_response();
     };
     let method = request.method().clone();
     let what = format!("{method} {}", request.uri().path());
@@ -116,12 +115,7 @@ pub async fn guard(State(api): State<ApiState>, mut request: Request, next: Next
 }
 
 /// Runs a reader's request through the queue for its cost.
-async fn run_reader_request(
-    api: &ApiState,
-    cost: RequestCost,
-    request: Request,
-    next: Next,
-) -> Result<Response, ApiError> {
+async fn run_reader_request(api: &ApiState, cost: RequestCost, request: Request, next: Next) -> ApiResult {
     // A slow body must not hold up the queue.
     let (head, body) = request.into_parts();
     let body = json::read_body(Request::from_parts(head.clone(), body)).await?;
@@ -192,8 +186,7 @@ fn authorize(
         ApiPeer::ReadOnly { uid } if is_read => return Ok((format!("user {uid}"), ClientRole::Read)),
         ApiPeer::ReadOnly { .. } => {
             let message = "this user may only read the status, items and events";
-            return Err(ApiError::new(StatusCode::FORBIDDEN, "forbidden", message)
-                .hint("run this as root, or as the daemon's user"));
+            return Err(ApiError::forbidden(message).hint("run this as root, or as the daemon's user"));
         }
         ApiPeer::Remote { tls, access, .. } => (*tls, access),
     };
@@ -203,25 +196,26 @@ fn authorize(
     if is_read && request.uri().path() == "/" {
         return anybody();
     }
-    let refuse = |message: &str| ApiError::new(StatusCode::FORBIDDEN, "forbidden", message);
+    let unauthorized = |message: &str| {
+        ApiError::new(StatusCode::UNAUTHORIZED, "unauthorized", message)
+            .hint("send the header Authorization: Bearer TOKEN, with a token from admin.token_file")
+    };
     match access.authenticate(headers) {
-        AuthResult::Valid(name, role) if is_read || role == ClientRole::Admin => Ok((format!("token {name}"), role)),
+        AuthResult::Valid(name, role) if is_read || role == ClientRole::Admin => {
+            Ok((format!("token {name}"), role))
+        }
         AuthResult::Valid(name, _) => {
-            Err(refuse(&format!("token {name} may only read, and not the settings")).hint("use one of admin.token_file"))
+            let message = format!("token {name} is read-only and has no access to the settings");
+            Err(ApiError::forbidden(message).hint("use a token from admin.token_file"))
         }
-        // No token is configured, so this one cannot be for flip: a proxy passes on its own
-        // password.
-        AuthResult::Missing | AuthResult::Invalid if is_read && access.allows_anonymous_read() => anybody(),
-        AuthResult::Missing | AuthResult::Invalid if !is_read && !access.has_admin_token() => {
-            Err(refuse("nobody may change anything or read the settings by this address, because admin.token_file is not set")
-                .hint("set it, or use the Unix socket"))
+        // No token is configured, so an invalid one is not meant for flip: it is a proxy's password.
+        _ if is_read && access.allows_anonymous_read() => anybody(),
+        _ if !is_read && !access.has_admin_token() => {
+            let message = "admin access is disabled on this address, because admin.token_file is not set";
+            Err(ApiError::forbidden(message).hint("set admin.token_file, or use the Unix socket"))
         }
-        AuthResult::Missing => {
-            Err(ApiError::new(StatusCode::UNAUTHORIZED, "unauthorized", "there is no token in the request")
-                .hint("send the header Authorization: Bearer TOKEN, with a token of admin.token_file"))
-        }
-        AuthResult::Invalid => Err(ApiError::new(StatusCode::UNAUTHORIZED, "unauthorized", "the token is wrong")
-            .hint("the header is Authorization: Bearer TOKEN, with a token of admin.token_file")),
+        AuthResult::Missing => Err(unauthorized("the request has no token")),
+        AuthResult::Invalid => Err(unauthorized("the token is invalid")),
     }
 }
 
@@ -241,7 +235,7 @@ fn check_host<'h>(headers: &'h HeaderMap, access: &AccessControl) -> Result<&'h 
     };
     let refuse = |message: String| ApiError::new(StatusCode::MISDIRECTED_REQUEST, "wrong_host", message);
     let Some((host, authority)) = host.and_then(|host| Some((host, host.parse::<Authority>().ok()?))) else {
-        return Err(refuse("send one header Host, with the name of this server".to_owned()));
+        return Err(refuse("expected exactly one Host header with the name of this server".to_owned()));
     };
     let name = authority.host().trim_start_matches('[').trim_end_matches(']').to_ascii_lowercase();
     let own = flip_systems::files::host_name().to_ascii_lowercase();
@@ -250,19 +244,15 @@ fn check_host<'h>(headers: &'h HeaderMap, access: &AccessControl) -> Result<&'h 
         return Ok(host);
     }
     Err(refuse(format!("the request is for {name:?}, which is not a name of this server"))
-        .hint("ask by its address, or list the name in admin.hosts"))
+        .hint("use the server's IP address, or add the name to admin.hosts"))
 }
 
 /// Checks that the request does not come from a page of another site.
 fn check_origin(headers: &HeaderMap, host: &str, tls: bool) -> Result<(), ApiError> {
     let own = format!("{}://{host}", if tls { "https" } else { "http" });
-    match headers.get(ORIGIN) {
-        None => Ok(()),
-        Some(origin) if origin.as_bytes().eq_ignore_ascii_case(own.as_bytes()) => Ok(()),
-        Some(_) => {
-            let message = "the request comes from a page of another site";
-            Err(ApiError::new(StatusCode::FORBIDDEN, "wrong_origin", message)
-                .hint(format!("only pages of {own} may send requests")))
-        }
+    if headers.get(ORIGIN).is_none_or(|origin| origin.as_bytes().eq_ignore_ascii_case(own.as_bytes())) {
+        return Ok(());
     }
+    Err(ApiError::new(StatusCode::FORBIDDEN, "wrong_origin", "cross-origin requests are not allowed")
+        .hint(format!("the allowed origin is {own}")))
 }

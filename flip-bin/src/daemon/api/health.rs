@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use axum::extract::State;
 use axum::http::StatusCode;
-use axum::response::{IntoResponse, Response};
+use axum::response::IntoResponse;
 use flip_core::event::ItemState;
 use flip_core::status::{MemberState, Status};
 use serde::Serialize;
 use tokio::time::timeout;
 use utoipa::ToSchema;
 
-use super::error::{ApiError, ErrorResponses};
+use super::error::{ApiError, ApiResult, ErrorResponses};
 use super::status::current_status;
 use super::{ApiState, json};
 
@@ -31,7 +31,7 @@ pub struct HealthResponse {
     get, path = "/healthz", tag = "health",
     responses((status = 200, body = HealthResponse, description = "the daemon is responsive"), ErrorResponses),
 )]
-pub async fn healthz(State(api): State<ApiState>) -> Result<Response, ApiError> {
+pub async fn healthz(State(api): State<ApiState>) -> ApiResult {
     match timeout(HEALTHZ_TIMEOUT, api.node.answers()).await {
         Ok(true) => Ok(json::response(&HealthResponse { healthy: true })),
         Ok(false) => Err(ApiError::shutting_down()),
@@ -56,11 +56,11 @@ pub struct ReadinessResponse {
     get, path = "/readyz", tag = "health",
     responses(
         (status = 200, body = ReadinessResponse, description = "ready"),
-        (status = 503, body = ReadinessResponse, description = "not ready, and why"),
+        (status = 503, body = ReadinessResponse, description = "not ready; the body lists the reasons"),
         ErrorResponses,
     ),
 )]
-pub async fn readyz(State(api): State<ApiState>) -> Result<Response, ApiError> {
+pub async fn readyz(State(api): State<ApiState>) -> ApiResult {
     let ready = readiness(&*current_status(&api).await?);
     let code = if ready.ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     Ok((code, json::response(&ready)).into_response())

@@ -1,4 +1,5 @@
-//! Reads and writes JSON bodies.
+//! JSON responses, and the extractors for the body, query and path of a request. Unlike axum's own,
+//! they reject a request with an [`ApiError`].
 
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use http_body_util::{BodyExt, LengthLimitError, Limited};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::error::ApiError;
+use super::error::{ApiError, ApiResult};
 
 /// The largest body of a request, in bytes.
 pub const MAX_BODY_BYTES: usize = 1024 * 1024;
@@ -39,10 +40,7 @@ pub fn response<T: Serialize>(value: &T) -> Response {
 }
 
 /// Builds a response on a blocking thread: it may be large, and must not stall the event loop.
-pub async fn render_blocking<F>(render: F) -> Result<Response, ApiError>
-where
-    F: FnOnce() -> Result<Response, ApiError> + Send + 'static,
-{
+pub async fn render_blocking(render: impl FnOnce() -> ApiResult + Send + 'static) -> ApiResult {
     tokio::task::spawn_blocking(render).await.map_err(|_| ApiError::shutting_down())?
 }
 
@@ -54,7 +52,7 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for JsonBody<T> {
 
     async fn from_request(request: Request, _state: &S) -> Result<Self, ApiError> {
         if !is_json(request.headers()) {
-            let message = "the request does not say that its body is JSON";
+            let message = "the content type of the request must be JSON";
             return Err(ApiError::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "unsupported_media_type", message)
                 .hint("send the header Content-Type: application/json"));
         }
@@ -70,7 +68,7 @@ fn is_json(headers: &HeaderMap) -> bool {
 /// Reads the whole body of a request.
 pub async fn read_body(request: Request) -> Result<Bytes, ApiError> {
     let too_large = || {
-        let message = format!("the body has more than {MAX_BODY_BYTES} bytes");
+        let message = format!("the request body exceeds {MAX_BODY_BYTES} bytes");
         ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "too_large", message)
             .hint("send fewer changes at a time")
     };
@@ -82,9 +80,11 @@ pub async fn read_body(request: Request) -> Result<Bytes, ApiError> {
     match tokio::time::timeout(BODY_READ_TIMEOUT, body).await {
         Ok(Ok(body)) => Ok(body.to_bytes()),
         Ok(Err(error)) if error.is::<LengthLimitError>() => Err(too_large()),
-        Ok(Err(error)) => Err(ApiError::bad_request("bad_request", format!("the body ended early: {error}"))),
+        Ok(Err(error)) => {
+            Err(ApiError::bad_request("bad_request", format!("incomplete request body: {error}")))
+        }
         Err(_) => {
-            let message = format!("the body did not arrive within {BODY_READ_TIMEOUT:?}");
+            let message = format!("timed out after {BODY_READ_TIMEOUT:?} reading the request body");
             Err(ApiError::new(StatusCode::REQUEST_TIMEOUT, "timeout", message))
         }
     }
@@ -107,7 +107,7 @@ pub fn parse<T: DeserializeOwned>(text: &[u8]) -> Result<T, ApiError> {
         }
     })?;
     source.end().map_err(|error| {
-        ApiError::bad_request("bad_json", format!("something follows the JSON of the body: {error}"))
+        ApiError::bad_request("bad_json", format!("unexpected data after the JSON body: {error}"))
     })?;
     Ok(value)
 }
@@ -133,13 +133,10 @@ impl<S: Send + Sync> FromRequestParts<S> for PathName {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, ApiError> {
-        match Path::<Vec<(String, String)>>::from_request_parts(parts, state).await {
-            Ok(Path(found)) => {
-                let found: Vec<_> = found.into_iter().map(|(_, part)| part).collect();
-                Ok(Self(found.join("/")))
-            }
+        match Path::<Vec<String>>::from_request_parts(parts, state).await {
+            Ok(Path(segments)) => Ok(Self(segments.join("/"))),
             Err(error) => Err(ApiError::bad_request("bad_path", error.body_text())
-                .hint("write every character except letters, digits and . _ - ~ as % and two hexadecimal digits, in UTF-8")),
+                .hint("percent-encode (as UTF-8) all characters except letters, digits and . _ - ~")),
         }
     }
 }
@@ -171,7 +168,7 @@ mod tests {
             (r#"{"list": [}"#, 400, "the body is not JSON"),
             ("", 400, "the body is not JSON"),
             ("\u{feff}{\"list\": []}", 200, ""),
-            (r#"{"list": []} x"#, 400, "something follows"),
+            (r#"{"list": []} x"#, 400, "unexpected data after"),
         ];
         for (text, status, message) in table {
             match parse::<Outer>(text.as_bytes()) {

@@ -79,7 +79,7 @@ pub fn serve_readers(
     tcp: Option<TcpApiListener>,
     router: Router,
 ) -> io::Result<()> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let runtime = crate::shared::runtime()?;
     runtime.spawn(socket.serve(router.clone()));
     if let Some(tcp) = tcp {
         runtime.spawn(tcp.serve(router));
@@ -99,20 +99,19 @@ impl UnixApiListener {
     /// Binds the socket. The caller holds the lock of the state dir, so an existing socket is a
     /// leftover.
     pub fn bind(path: &Path) -> anyhow::Result<Self> {
+        let shown = path.display();
         let listener = match bind_unix(path, 0o600) {
             Err(error) if is_disk_unwritable(&error) => {
                 tracing::error!(
-                    "cannot make the socket {}: {error}; running on without, and trying again every {} s; until then no tool \
-                     reaches this daemon by it",
-                    path.display(),
+                    "cannot create the socket {shown}: {error}; continuing without it, and retrying every {} \
+                     s; clients cannot connect to the socket until then",
                     BIND_RETRY_INTERVAL.as_secs()
                 );
                 None
             }
             listener => Some(listener.with_context(|| {
                 format!(
-                    "cannot make the socket {}; choose another path (of at most 107 bytes) with --socket",
-                    path.display()
+                    "cannot create the socket {shown}; choose another path (at most 107 bytes) with --socket"
                 )
             })?),
         };
@@ -126,10 +125,8 @@ impl UnixApiListener {
             paths::create_read_only_socket_dir(&paths.state_dir, geteuid().as_raw(), getegid().as_raw());
         let listener = created.and_then(|()| bind_unix(path, 0o666));
         if let Err(error) = &listener {
-            tracing::info!(
-                "only root and this daemon's user can ask it: cannot make {}: {error}",
-                path.display()
-            );
+            let path = path.display();
+            tracing::info!("cannot create {path}: {error}; only root and the daemon's user can connect");
         }
         Self { path: path.to_owned(), listener: listener.ok(), read_only: true }
     }
@@ -159,12 +156,8 @@ impl UnixApiListener {
                         });
                         // Changes by an unknown peer could not be attributed to anybody.
                         let Ok(peer) = peer else { continue };
-                        tokio::spawn(serve_connection(
-                            stream,
-                            peer,
-                            router.clone(),
-                            ConnectionSlot::new(slot),
-                        ));
+                        let slot = ConnectionSlot::new(slot);
+                        tokio::spawn(serve_connection(stream, peer, router.clone(), slot));
                     }
                     Err(error) => back_off_after_accept_error(&error).await,
                 }
@@ -191,7 +184,7 @@ async fn retry_bind_unix(path: &Path) -> std::os::unix::net::UnixListener {
         tokio::time::sleep(BIND_RETRY_INTERVAL).await;
         match bind_unix(path, 0o600) {
             Ok(listener) => return listener,
-            Err(error) => tracing::debug!(%error, "still no socket"),
+            Err(error) => tracing::debug!(%error, "still cannot create the socket"),
         }
     }
 }
@@ -213,7 +206,7 @@ impl TcpApiListener {
     pub async fn bind(access: AccessControl) -> anyhow::Result<Self> {
         let listen = access.listen_addr();
         let listener = TcpListener::bind(listen).await.with_context(|| {
-            format!("cannot listen at {listen}; choose another address with admin.listen")
+            format!("cannot listen on {listen}; choose another address with admin.listen")
         })?;
         Ok(Self { listener: listener.into_std()?, access: Arc::new(access) })
     }

@@ -40,7 +40,6 @@ use flip_systems::flip::CommandError;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
 use utoipa::OpenApi;
-use utoipa::openapi::OpenApi as Document;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
@@ -50,8 +49,10 @@ pub use listen::{TcpApiListener, UnixApiListener, serve_readers};
 pub use status::StatusSnapshot;
 
 use self::access::ClientRole;
+use self::link::endpoints;
 use super::federation::FederationHandle;
 use super::outages::OutageRecorder;
+use super::pool::PoolProblems;
 use super::reload::ConfigReloader;
 use crate::shared::api::{ErrorBody, ErrorDetail};
 
@@ -78,6 +79,7 @@ pub struct ApiStateInner {
     federation: Option<FederationHandle>,
     /// `None` for a site's node in a federation.
     recorder: Option<OutageRecorder>,
+    pool_problems: PoolProblems,
     /// The runtime of the loop.
     runtime: tokio::runtime::Handle,
     /// The status after each change.
@@ -105,7 +107,7 @@ impl std::ops::Deref for ApiState {
 impl ApiState {
     /// Returns the API of a site's node in its federation.
     pub fn for_federation(node: Handle) -> Self {
-        Self::new(node, None, None, None, watch::channel(None).1)
+        Self::new(node, None, None, None, PoolProblems::default(), watch::channel(None).1)
     }
 
     pub fn new(
@@ -113,6 +115,7 @@ impl ApiState {
         reload: Option<Arc<ConfigReloader>>,
         federation: Option<FederationHandle>,
         recorder: Option<OutageRecorder>,
+        pool_problems: PoolProblems,
         status_updates: watch::Receiver<Option<Arc<StatusSnapshot>>>,
     ) -> Self {
         Self(Arc::new(ApiStateInner {
@@ -120,6 +123,7 @@ impl ApiState {
             reload,
             federation,
             recorder,
+            pool_problems,
             runtime: tokio::runtime::Handle::current(),
             status_updates,
             admin_streams: Arc::new(Semaphore::new(stream::MAX_STREAMS)),
@@ -188,7 +192,7 @@ struct ApiDoc;
 
 /// Returns all paths that are in the OpenAPI document.
 fn documented_routes() -> OpenApiRouter<ApiState> {
-    let mut document: Document = ApiDoc::openapi();
+    let mut document = ApiDoc::openapi();
     document.info.version = env!("CARGO_PKG_VERSION").to_owned();
     OpenApiRouter::with_openapi(document)
         .routes(routes!(health::healthz))
@@ -216,15 +220,10 @@ fn documented_routes() -> OpenApiRouter<ApiState> {
         .routes(routes!(link::get, link::remove, link::patch, link::put))
         .routes(routes!(link::failover))
         .routes(routes!(link::lock))
-        .routes(routes!(link::endpoints::list, link::endpoints::add))
-        .routes(routes!(
-            link::endpoints::get,
-            link::endpoints::remove,
-            link::endpoints::patch,
-            link::endpoints::put
-        ))
-        .routes(routes!(link::endpoints::failover))
-        .routes(routes!(link::endpoints::hosts))
+        .routes(routes!(endpoints::list, endpoints::add))
+        .routes(routes!(endpoints::get, endpoints::remove, endpoints::patch, endpoints::put))
+        .routes(routes!(endpoints::failover))
+        .routes(routes!(endpoints::hosts))
         .routes(routes!(link::version))
         .routes(routes!(commands::key_use))
         .routes(routes!(commands::key_remove))

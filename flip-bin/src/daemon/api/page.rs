@@ -2,9 +2,9 @@
 
 use axum::http::HeaderValue;
 use axum::http::header::{CONTENT_SECURITY_POLICY, REFERRER_POLICY};
-use axum::response::{Html, IntoResponse, Response};
+use axum::response::{Html, IntoResponse};
 
-use super::error::{ApiError, ErrorResponses};
+use super::error::{ApiError, ApiResult, ErrorResponses};
 use crate::shared::keys::to_hex;
 
 const PAGE: &str = include_str!("page.html");
@@ -15,16 +15,11 @@ const NONCE_PLACEHOLDER: &str = "{{nonce}}";
 #[utoipa::path(
     get, path = "/", tag = "look",
     responses(
-        (
-            status = 200,
-            body = String,
-            content_type = "text/html",
-            description = "a self-contained HTML page",
-        ),
+        (status = 200, body = String, content_type = "text/html", description = "a self-contained HTML page"),
         ErrorResponses,
     ),
 )]
-pub async fn page() -> Result<Response, ApiError> {
+pub async fn page() -> ApiResult {
     let mut random = [0; 16];
     flip_systems::entropy(&mut random).map_err(|_| ApiError::shutting_down())?;
     let nonce = to_hex(&random);

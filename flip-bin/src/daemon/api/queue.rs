@@ -1,5 +1,5 @@
-//! Queues for readers' requests, so that no number of them can overload the event loop or fill its
-//! inbox. Admin requests bypass the queues.
+//! Queues for the requests of read-only clients, so that no number of them can overload the event
+//! loop or fill its inbox. Admin requests bypass the queues.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,7 @@ const BACKOFF_FACTOR: u32 = 2;
 /// The longest pause. A request also seems slow if the process was suspended meanwhile.
 const MAX_QUEUE_BACKOFF: Duration = Duration::from_secs(1);
 
-/// What a request costs the daemon. Each cost has its own queue, so that a load balancer's probe
+/// The load that a request puts on the daemon. Each cost has its own queue, so that a load balancer's probe
 /// never waits behind a plan, nor a status behind an unreachable peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RequestCost {

@@ -1,5 +1,8 @@
-//! What readers may request and see. A reader is a client of the read-only socket, one with a token
-//! from `read_token_file`, or one without a token where TCP needs none. All have the same rights.
+//! Access rules for read-only clients: the routes that they may request, and how responses are
+//! redacted for them.
+//!
+//! A reader is a client of the read-only socket, one with a token from `read_token_file`, or one
+//! without a token where TCP needs none. All have the same rights.
 //!
 //! Readers learn names, states, and that something fails. They get no settings, and no text that a
 //! check, a hook, a script or the config parser wrote, because such a text may quote a setting.
@@ -11,7 +14,6 @@ use flip_core::status::{CheckStatus, FailureStatus, Status};
 use flip_core::why::{ItemExplanation, PlacementObstacle, WaitReason};
 
 use super::queue::RequestCost;
-use crate::daemon::pool;
 
 /// The routes for readers, each with all paths below it. Any other route needs full rights.
 const READER_ROUTES: [(&str, RequestCost); 19] = [
@@ -119,9 +121,6 @@ impl Redact for Status {
         for sentence in exposed.chain(details).chain(&mut self.hints) {
             for text in &quoted {
                 *sentence = sentence.replace(&format!(": {text}"), &format!(": {REDACTED}"));
-            }
-            if sentence.starts_with(pool::HINT_PREFIX) {
-                redact_after_colon(sentence);
             }
         }
         self.summary = self.in_one_line();

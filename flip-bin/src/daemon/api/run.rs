@@ -27,14 +27,13 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::StatusCode;
-use axum::response::Response;
 use axum::{Extension, extract::Request};
 use flip_core::Time;
 use flip_core::lease::LeaseStatus;
 use flip_systems::run::{CommandHandle, CommandRegistration, PrerequisiteProgress};
 use http_body_util::BodyExt as _;
 
-use super::error::ApiError;
+use super::error::{ApiError, ApiResult};
 use super::guard::ApiPeer;
 use super::json::{PathName, QueryParams};
 use super::listen::ConnectionSlot;
@@ -54,25 +53,21 @@ pub async fn run(
     PathName(item): PathName,
     QueryParams(query): QueryParams<RunQuery>,
     request: Request,
-) -> Result<Response, ApiError> {
+) -> ApiResult {
     if !matches!(peer, ApiPeer::Local { .. }) {
-        let message = "a command runs on the host of its daemon";
-        return Err(ApiError::new(StatusCode::FORBIDDEN, "forbidden", message).hint("use the Unix socket"));
+        return Err(ApiError::forbidden("`flip run` requires a local daemon").hint("use the Unix socket"));
     }
     let (writer, response) = SseWriter::open(&api.run_streams)?;
     // Commands can wait for days, so they do not count against the connection limit.
     if let Some(ConnectionSlot { permit, .. }) = request.extensions().get() {
         drop(permit.lock().ok().and_then(|mut permit| permit.take()));
     }
+    let progress = if query.ready { PrerequisiteProgress::Ready } else { PrerequisiteProgress::Waits };
     let registration = CommandRegistration {
         grace: Duration::from_millis(query.grace_ms),
         runs: query.runs,
         until: query.until_ns.map(Time::from_nanos),
-        first: query.first.then_some(if query.ready {
-            PrerequisiteProgress::Ready
-        } else {
-            PrerequisiteProgress::Waits
-        }),
+        first: query.first.then_some(progress),
     };
     let command = with_timeout(NODE_RESPONSE_TIMEOUT, api.node.seat(&item, registration)).await;
     let command = command.map_err(|error| match error.status {
@@ -152,8 +147,7 @@ impl RunReportReader {
             }
             if let Some(end) = self.buffer.iter().position(|byte| *byte == b'\n') {
                 let line: Vec<u8> = self.buffer.drain(..=end).collect();
-                return parse_progress(String::from_utf8_lossy(&line[..end]).as_ref())
-                    .map(RunReport::Progress);
+                return parse_progress(&String::from_utf8_lossy(&line[..end])).map(RunReport::Progress);
             }
             let data = self.body.frame().await?.ok()?.into_data().ok()?;
             self.buffer.extend_from_slice(&data);

@@ -3,7 +3,7 @@
 use axum::Extension;
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
-use axum::response::{IntoResponse, Response};
+use axum::response::IntoResponse;
 use flip_core::status::FederationStatus;
 use http_body_util::BodyExt as _;
 use hyper::service::Service as _;
@@ -11,10 +11,10 @@ use hyper_util::service::TowerToHyperService;
 
 use super::ApiState;
 use super::access::ClientRole;
-use super::error::{ApiError, ErrorResponses};
+use super::error::{ApiError, ApiResult, ErrorResponses};
 use super::guard::AuditResult;
 use super::json::{self, JsonBody, PathName};
-use crate::daemon::federation::{self, FederationResponse};
+use crate::daemon::federation::{FederationRequest, FederationResponse};
 use crate::shared::api::{CommandResponse, FEDERATION_PREFIX, NewSite};
 
 async fn forward_to_leader(
@@ -23,14 +23,14 @@ async fn forward_to_leader(
     method: &str,
     path: &str,
     body: String,
-) -> Result<Response, ApiError> {
+) -> ApiResult {
     let Some(federation) = &api.federation else {
         let message = "this cluster is not a site: its config has no `federation`";
-        return Err(ApiError::not_found(message).hint("docs/federation.md says how to set it up"));
+        return Err(ApiError::not_found(message).hint("see docs/federation.md to set up a federation"));
     };
     let request = match role {
-        ClientRole::Admin => federation::FederationRequest::new(method, path, body),
-        ClientRole::Read => federation::FederationRequest::new_read_only(method, path, body),
+        ClientRole::Admin => FederationRequest::new(method, path, body),
+        ClientRole::Read => FederationRequest::new_read_only(method, path, body),
     };
     let unreachable = |why| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "no_voice", why);
     let FederationResponse { status, body } = federation.request(request).await.map_err(unreachable)?;
@@ -41,11 +41,8 @@ async fn forward_to_leader(
         true => text(&parsed["done"]).map(Ok),
         false => text(&parsed["error"]["message"]).map(Err),
     });
-    let mut response = json::raw_response((status, body));
-    if let Some(audit) = audit {
-        response.extensions_mut().insert(AuditResult(audit));
-    }
-    Ok(response)
+    let audit = audit.map(|audit| Extension(AuditResult(audit)));
+    Ok((audit, json::raw_response((status, body))).into_response())
 }
 
 /// The sites of the federation, as this site sees them.
@@ -53,10 +50,7 @@ async fn forward_to_leader(
     get, path = "/v1/sites", operation_id = "sites", tag = "sites",
     responses((status = 200, body = FederationStatus, description = "the sites"), ErrorResponses),
 )]
-pub async fn list(
-    State(api): State<ApiState>,
-    Extension(role): Extension<ClientRole>,
-) -> Result<Response, ApiError> {
+pub async fn list(State(api): State<ApiState>, Extension(role): Extension<ClientRole>) -> ApiResult {
     forward_to_leader(&api, role, "GET", "/v1/sites", String::new()).await
 }
 
@@ -64,12 +58,9 @@ pub async fn list(
 #[utoipa::path(
     post, path = "/v1/sites", operation_id = "site_add", tag = "sites",
     request_body = NewSite,
-    responses((status = 200, body = CommandResponse, description = "what was done"), ErrorResponses),
+    responses((status = 200, body = CommandResponse, description = "the command result"), ErrorResponses),
 )]
-pub async fn add(
-    State(api): State<ApiState>,
-    JsonBody(site): JsonBody<NewSite>,
-) -> Result<Response, ApiError> {
+pub async fn add(State(api): State<ApiState>, JsonBody(site): JsonBody<NewSite>) -> ApiResult {
     let body = String::from_utf8_lossy(&json::bytes(&site)).into_owned();
     forward_to_leader(&api, ClientRole::Admin, "POST", "/v1/sites", body).await
 }
@@ -77,10 +68,10 @@ pub async fn add(
 /// Removes a site from the federation, after its global items are elsewhere.
 #[utoipa::path(
     delete, path = "/v1/sites/{site}", operation_id = "site_remove", tag = "sites",
-    params(("site" = String, Path, description = "its name")),
-    responses((status = 200, body = CommandResponse, description = "what was done"), ErrorResponses),
+    params(("site" = String, Path, description = "the site name")),
+    responses((status = 200, body = CommandResponse, description = "the command result"), ErrorResponses),
 )]
-pub async fn remove(State(api): State<ApiState>, PathName(site): PathName) -> Result<Response, ApiError> {
+pub async fn remove(State(api): State<ApiState>, PathName(site): PathName) -> ApiResult {
     forward_to_leader(&api, ClientRole::Admin, "DELETE", &format!("/v1/sites/{site}"), String::new()).await
 }
 
@@ -90,7 +81,7 @@ pub async fn federation(
     State(api): State<ApiState>,
     Extension(role): Extension<ClientRole>,
     request: Request,
-) -> Result<Response, ApiError> {
+) -> ApiResult {
     let method = request.method().to_string();
     let full_path = request.uri().path_and_query().map(ToString::to_string).unwrap_or_default();
     let path = full_path.strip_prefix(FEDERATION_PREFIX).unwrap_or(&full_path).to_owned();
@@ -100,8 +91,8 @@ pub async fn federation(
 
 impl ApiState {
     /// Serves a request that the forwarding daemon has authorized already.
-    pub async fn handle_forwarded(self, request: federation::FederationRequest) -> FederationResponse {
-        let federation::FederationRequest { method, path, body, read_only, .. } = request;
+    pub async fn handle_forwarded(self, request: FederationRequest) -> FederationResponse {
+        let FederationRequest { method, path, body, read_only, .. } = request;
         let is_stream = ["/v1/status/watch", "/v1/events"].iter().any(|stream| path.starts_with(stream));
         let request = Request::builder()
             .method(method.as_str())
@@ -114,7 +105,7 @@ impl ApiState {
                 let Ok(response) = TowerToHyperService::new(self.routes()).call(request).await;
                 response
             }
-            _ => ApiError::not_found(format!("the federation has nothing at {path}")).into_response(),
+            _ => ApiError::not_found(format!("{path} is not available for the federation")).into_response(),
         };
         let status = response.status().as_u16();
         let body = response.into_body().collect().await.map(|body| body.to_bytes()).unwrap_or_default();

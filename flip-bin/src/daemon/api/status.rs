@@ -5,30 +5,50 @@ use std::sync::{Arc, OnceLock};
 
 use axum::Extension;
 use axum::extract::State;
-use axum::response::Response;
 use bytes::Bytes;
-use flip_core::config::SystemKind;
+use flip_core::config::{Config, SystemKind};
+use flip_core::hint::OperatorHint;
 use flip_core::status::{ItemStatus, KeyStatus, MemberStatus, Status};
 use flip_systems::flip::CommandError;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
 use super::access::ClientRole;
-use super::error::{ApiError, ErrorResponses};
+use super::error::{ApiError, ApiResult, ErrorResponses};
 use super::json::{self, PathName, QueryParams};
 use super::stream::{self, SseWriter};
 use super::{ApiState, NODE_RESPONSE_TIMEOUT, with_timeout};
+use crate::daemon::pool::PoolHint;
 
-/// A status for watchers, serialized at most once per role.
+/// A status and the hints about pools, which depend on the client's role. For watchers, it is
+/// serialized at most once per role.
 pub struct StatusSnapshot {
     status: Arc<Status>,
+    pool_hints: Vec<PoolHint>,
     for_admins: OnceLock<Bytes>,
     for_readers: OnceLock<Bytes>,
 }
 
 impl StatusSnapshot {
-    pub fn new(status: Arc<Status>) -> Arc<Self> {
-        Arc::new(Self { status, for_admins: OnceLock::new(), for_readers: OnceLock::new() })
+    pub(crate) fn new(status: Arc<Status>, pool_hints: Vec<PoolHint>) -> Arc<Self> {
+        Arc::new(Self { status, pool_hints, for_admins: OnceLock::new(), for_readers: OnceLock::new() })
+    }
+
+    async fn current(api: &ApiState) -> Result<Arc<Self>, ApiError> {
+        Ok(Self::new(current_status(api).await?, api.pool_problems.hints()))
+    }
+
+    /// Returns the status as a client with this role gets it.
+    fn for_role(&self, role: ClientRole) -> Cow<'_, Status> {
+        let mut status = match role {
+            ClientRole::Admin => Cow::Borrowed(&*self.status),
+            ClientRole::Read => Cow::Owned(role.redacted(Status::clone(&self.status))),
+        };
+        for PoolHint { summary, error } in &self.pool_hints {
+            let text = format!("{summary}: {}", role.redacted(error.clone()));
+            status.to_mut().add_hint(&OperatorHint::new(text));
+        }
+        status
     }
 
     /// Returns the status as an event of a stream.
@@ -39,18 +59,10 @@ impl StatusSnapshot {
         };
         let serialize = || {
             // Serializing a status cannot fail.
-            let line = serde_json::to_string(&status_for_role(&self.status, role)).unwrap_or_default();
+            let line = serde_json::to_string(&self.for_role(role)).unwrap_or_default();
             stream::format_event(None, None, &line)
         };
         cached.get_or_init(serialize).clone()
-    }
-}
-
-/// Returns the status as a client with this role gets it.
-fn status_for_role(status: &Status, role: ClientRole) -> Cow<'_, Status> {
-    match role {
-        ClientRole::Admin => Cow::Borrowed(status),
-        ClientRole::Read => Cow::Owned(role.redacted(status.clone())),
     }
 }
 
@@ -60,13 +72,13 @@ pub async fn current_status(api: &ApiState) -> Result<Arc<Status>, ApiError> {
 }
 
 /// Responds with a part of the current status.
-async fn respond_with_part<T, F>(api: &ApiState, role: ClientRole, part: F) -> Result<Response, ApiError>
+async fn respond_with_part<T, F>(api: &ApiState, role: ClientRole, part: F) -> ApiResult
 where
     T: Serialize,
     F: FnOnce(&Status) -> Result<T, ApiError> + Send + 'static,
 {
-    let status = current_status(api).await?;
-    let render = move || part(&status_for_role(&status, role)).map(|part| json::response(&part));
+    let snapshot = StatusSnapshot::current(api).await?;
+    let render = move || part(&snapshot.for_role(role)).map(|part| json::response(&part));
     json::render_blocking(render).await
 }
 
@@ -75,12 +87,9 @@ where
     get, path = "/v1/status", tag = "look",
     responses((status = 200, body = Status, description = "the status"), ErrorResponses),
 )]
-pub async fn status(
-    State(api): State<ApiState>,
-    Extension(role): Extension<ClientRole>,
-) -> Result<Response, ApiError> {
-    let status = current_status(&api).await?;
-    json::render_blocking(move || Ok(json::response(&status_for_role(&status, role)))).await
+pub async fn status(State(api): State<ApiState>, Extension(role): Extension<ClientRole>) -> ApiResult {
+    let snapshot = StatusSnapshot::current(&api).await?;
+    json::render_blocking(move || Ok(json::response(&snapshot.for_role(role)))).await
 }
 
 /// The whole status, at once and after every change.
@@ -99,15 +108,12 @@ pub async fn status(
         ErrorResponses,
     ),
 )]
-pub async fn watch(
-    State(api): State<ApiState>,
-    Extension(role): Extension<ClientRole>,
-) -> Result<Response, ApiError> {
+pub async fn watch(State(api): State<ApiState>, Extension(role): Extension<ClientRole>) -> ApiResult {
     // Subscribe before the first status is made, so that no change is lost in between.
     let mut changes = api.status_updates.clone();
     changes.mark_unchanged();
     let (writer, response) = SseWriter::open(api.stream_slots(role))?;
-    let mut next = Some(StatusSnapshot::new(current_status(&api).await?));
+    let mut next = Some(StatusSnapshot::current(&api).await?);
     tokio::spawn(async move {
         while let Some(snapshot) = next {
             let Ok(event) = tokio::task::spawn_blocking(move || snapshot.event(role)).await else { return };
@@ -136,28 +142,26 @@ pub struct MembersResponse {
     get, path = "/v1/members", tag = "look",
     responses((status = 200, body = MembersResponse, description = "all servers"), ErrorResponses),
 )]
-pub async fn members(
-    State(api): State<ApiState>,
-    Extension(role): Extension<ClientRole>,
-) -> Result<Response, ApiError> {
+pub async fn members(State(api): State<ApiState>, Extension(role): Extension<ClientRole>) -> ApiResult {
     respond_with_part(&api, role, |status| Ok(MembersResponse { members: status.members.clone() })).await
 }
 
 /// One server.
 #[utoipa::path(
     get, path = "/v1/members/{server}", tag = "look",
-    params(("server" = String, Path, description = "its id")),
+    params(("server" = String, Path, description = "the server ID")),
     responses((status = 200, body = MemberStatus, description = "the server"), ErrorResponses),
 )]
 pub async fn member(
     State(api): State<ApiState>,
     Extension(role): Extension<ClientRole>,
     PathName(server): PathName,
-) -> Result<Response, ApiError> {
+) -> ApiResult {
     respond_with_part(&api, role, move |status| {
         let found = status.members.iter().find(|member| member.id == server).cloned();
         found.ok_or_else(|| {
-            ApiError::not_found(format!("there is no server {server}")).hint("GET /v1/members lists them")
+            ApiError::not_found(format!("server {server} not found"))
+                .hint("GET /v1/members lists all servers")
         })
     })
     .await
@@ -168,10 +172,16 @@ pub async fn member(
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct ItemFilter {
-    /// Only those of this system.
+    /// Return only the items of this system.
     pub system: Option<String>,
-    /// Only those that this server holds, is about to take, or is releasing.
+    /// Return only the items that this server holds, is about to take, or is releasing.
     pub holder: Option<String>,
+}
+
+impl ItemFilter {
+    fn items_of_system<'a>(&'a self, status: &'a Status) -> impl Iterator<Item = &'a ItemStatus> {
+        status.items.iter().filter(|item| self.system.as_ref().is_none_or(|system| item.system == *system))
+    }
 }
 
 /// Items, in listed order.
@@ -191,16 +201,12 @@ pub async fn items(
     State(api): State<ApiState>,
     Extension(role): Extension<ClientRole>,
     QueryParams(filter): QueryParams<ItemFilter>,
-) -> Result<Response, ApiError> {
+) -> ApiResult {
     respond_with_part(&api, role, move |status| {
-        let wanted = |item: &&ItemStatus| {
-            filter.system.as_ref().is_none_or(|system| item.system == *system)
-                && filter
-                    .holder
-                    .as_ref()
-                    .is_none_or(|id| item.holders.iter().any(|holder| holder.server == *id))
+        let is_held = |item: &&ItemStatus| {
+            filter.holder.as_ref().is_none_or(|id| item.holders.iter().any(|holder| holder.server == *id))
         };
-        Ok(ItemsResponse { items: status.items.iter().filter(wanted).cloned().collect() })
+        Ok(ItemsResponse { items: filter.items_of_system(status).filter(is_held).cloned().collect() })
     })
     .await
 }
@@ -208,7 +214,7 @@ pub async fn items(
 /// One item.
 #[utoipa::path(
     get, path = "/v1/items/{item}", tag = "look",
-    params(("item" = String, Path, description = "its name"), ItemFilter),
+    params(("item" = String, Path, description = "the item name"), ItemFilter),
     responses((status = 200, body = ItemStatus, description = "the item"), ErrorResponses),
 )]
 pub async fn item(
@@ -216,20 +222,15 @@ pub async fn item(
     Extension(role): Extension<ClientRole>,
     PathName(name): PathName,
     QueryParams(filter): QueryParams<ItemFilter>,
-) -> Result<Response, ApiError> {
+) -> ApiResult {
     respond_with_part(&api, role, move |status| {
-        let in_system =
-            |item: &&ItemStatus| filter.system.as_ref().is_none_or(|system| item.system == *system);
-        let mut found = status.items.iter().filter(in_system).filter(|item| item.item == name);
+        let mut found = filter.items_of_system(status).filter(|item| item.item == name);
         match (found.next(), found.next()) {
             (Some(item), None) => Ok(item.clone()),
-            (None, _) => {
-                Err(ApiError::not_found(format!("there is no item {name}")).hint("GET /v1/items lists them"))
-            }
+            (None, _) => Err(ApiError::not_found(format!("item {name} not found")).hint("see GET /v1/items")),
             (Some(one), Some(other)) => {
-                let message = format!("the systems {} and {} have an item {name}", one.system, other.system);
-                Err(ApiError::new(axum::http::StatusCode::CONFLICT, "ambiguous", message)
-                    .hint("add ?system=NAME"))
+                let message = format!("item {name} exists in systems {} and {}", one.system, other.system);
+                Err(ApiError::ambiguous(message))
             }
         }
     })
@@ -246,7 +247,7 @@ pub struct SystemsResponse {
 /// A system: a list of items and how they are placed and acted on.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct SystemInfo {
-    /// Its name.
+    /// The system name.
     pub name: String,
     /// How its items are placed: `shard` on one server each, `replicate` on all.
     pub placement: &'static str,
@@ -267,10 +268,7 @@ pub struct SystemInfo {
     get, path = "/v1/systems", tag = "look",
     responses((status = 200, body = SystemsResponse, description = "all systems"), ErrorResponses),
 )]
-pub async fn systems(
-    State(api): State<ApiState>,
-    Extension(role): Extension<ClientRole>,
-) -> Result<Response, ApiError> {
+pub async fn systems(State(api): State<ApiState>, Extension(role): Extension<ClientRole>) -> ApiResult {
     let config = api.node.config();
     json::render_blocking(move || {
         let systems = config.systems.iter().enumerate().map(|(at, system)| SystemInfo {
@@ -283,14 +281,17 @@ pub async fn systems(
             down: system.down.clone(),
             config: role.redacted(system.config.clone()),
             items: system.items.iter().filter(|item| !item.retired).count(),
-            servers: (0..config.servers.len())
-                .filter(|server| config.takes_part(*server, at))
-                .map(|server| config.servers[server].id.clone())
-                .collect(),
+            servers: system_servers(&config, at),
         });
         Ok(json::response(&SystemsResponse { systems: systems.collect() }))
     })
     .await
+}
+
+/// Returns the ids of the servers of a system.
+pub(super) fn system_servers(config: &Config, system: usize) -> Vec<String> {
+    let members = (0..config.servers.len()).filter(|server| config.takes_part(*server, system));
+    members.map(|server| config.servers[server].id.clone()).collect()
 }
 
 /// The keys of the cluster, by their ids.
@@ -303,11 +304,8 @@ pub struct KeysResponse {
 /// The keys of the cluster, and the servers that know them.
 #[utoipa::path(
     get, path = "/v1/keys", tag = "keys",
-    responses((status = 200, body = KeysResponse, description = "the keys, by their ids"), ErrorResponses),
+    responses((status = 200, body = KeysResponse, description = "the keys, listed by ID"), ErrorResponses),
 )]
-pub async fn keys(
-    State(api): State<ApiState>,
-    Extension(role): Extension<ClientRole>,
-) -> Result<Response, ApiError> {
+pub async fn keys(State(api): State<ApiState>, Extension(role): Extension<ClientRole>) -> ApiResult {
     respond_with_part(&api, role, |status| Ok(KeysResponse { keys: status.keys.clone() })).await
 }

@@ -1,7 +1,7 @@
 //! Server-sent events: a response that continues as long as the client keeps up.
 
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -15,6 +15,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::timeout;
 
 use super::error::ApiError;
+use crate::shared::lock;
 
 /// The limit on open streams, for readers and for admins each. Every stream occupies a connection.
 pub const MAX_STREAMS: usize = 64;
@@ -40,9 +41,9 @@ impl SseWriter {
     /// Opens a stream, if `streams` has a free slot.
     pub fn open(streams: &Arc<Semaphore>) -> Result<(Self, Response), ApiError> {
         let slot = Arc::clone(streams).try_acquire_owned().map_err(|_| {
-            let message = "too many streams are open, and no more are served";
+            let message = "too many open streams";
             ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "too_many_streams", message)
-                .hint("close one of them, or poll instead")
+                .hint("close a stream, or poll instead")
         })?;
         let (chunks, inbox) = mpsc::channel(MAX_QUEUED_CHUNKS);
         let final_chunk = Arc::new(Mutex::new(None));
@@ -59,7 +60,7 @@ impl SseWriter {
         self.send_chunk(format_event(id, kind, data)).await
     }
 
-    /// Waits for `what`, and keeps the stream alive meanwhile.
+    /// Waits for `future`, and keeps the stream alive meanwhile.
     pub async fn with_keepalive<T>(&self, future: impl Future<Output = T>) -> Result<T, SseClosedError> {
         let mut future = std::pin::pin!(future);
         loop {
@@ -77,8 +78,7 @@ impl SseWriter {
             Ok(Ok(())) => Ok(()),
             Ok(Err(_)) => Err(SseClosedError),
             Err(_) => {
-                let message =
-                    format!("the client read nothing for {SLOW_READER_TIMEOUT:?}, so the stream ends");
+                let message = format!("stream closed: the client read nothing for {SLOW_READER_TIMEOUT:?}");
                 tracing::info!("API: {message}");
                 let why = ApiError::new(StatusCode::REQUEST_TIMEOUT, "slow_reader", message)
                     .hint("resume from the last id received, with the header Last-Event-ID");
@@ -91,8 +91,7 @@ impl SseWriter {
     /// Sets the `error` event that is sent last, after this writer is dropped.
     pub fn close_with_error(&self, why: &ApiError) {
         let line = String::from_utf8(super::json::bytes(&why.body()).to_vec()).unwrap_or_default();
-        *self.final_chunk.lock().unwrap_or_else(PoisonError::into_inner) =
-            Some(format_event(None, Some("error"), line.trim_end()));
+        *lock(&self.final_chunk) = Some(format_event(None, Some("error"), line.trim_end()));
     }
 }
 
@@ -117,11 +116,9 @@ impl hyper::body::Body for SseBody {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
-        self.inbox.poll_recv(cx).map(|chunk| {
-            let chunk =
-                chunk.or_else(|| self.final_chunk.lock().unwrap_or_else(PoisonError::into_inner).take());
-            chunk.map(|chunk| Ok(Frame::data(chunk)))
-        })
+        self.inbox
+            .poll_recv(cx)
+            .map(|chunk| chunk.or_else(|| lock(&self.final_chunk).take()).map(|chunk| Ok(Frame::data(chunk))))
     }
 }
 

@@ -40,10 +40,8 @@ impl<S> WriteTimeoutStream<S> {
             self.timer.as_mut().reset(Instant::now() + self.timeout);
         }
         ready!(self.timer.as_mut().poll(cx));
-        Poll::Ready(Err(io::Error::new(
-            io::ErrorKind::TimedOut,
-            format!("the other end read nothing for {:?}", self.timeout),
-        )))
+        let message = format!("write timed out: the peer read nothing for {:?}", self.timeout);
+        Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, message)))
     }
 }
 

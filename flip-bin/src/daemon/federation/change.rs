@@ -1,4 +1,8 @@
-//! Adds and removes sites, and prepares edits of global items.
+//! Adds and removes the sites (clusters) of a federation, and prepares edits of global items, which can
+//! move between sites.
+//!
+//! In the federation's config each site appears as a server. [`SiteAddition`] decides the steps of an
+//! addition and their rollback; this module carries them out.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -16,6 +20,7 @@ use super::leader::{SiteLeader, no_majority_hint};
 use super::{
     FederationRequest, FederationResponse, LEADER_REQUEST_TIMEOUT, STEP_TIMEOUT, SiteMessage, submit_edits,
 };
+use crate::shared::remaining::is_up;
 
 /// How long a majority of the sites may take to store an edit.
 const EDIT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -32,12 +37,12 @@ const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(250);
 impl SiteLeader {
     /// Adds a site (`flip dc add`). If one step fails, all are rolled back.
     pub async fn add_site(&self, name: &str, address: SocketAddr) -> Result<String, String> {
-        let _guard = self.change_lock.try_lock().map_err(|_| "another change of the sites is in progress")?;
+        let _guard = self.change_lock.try_lock().map_err(|_| "another site change is in progress")?;
         self.apply_step(&SiteTransition::Found).await?;
         let node = self.node.clone();
         let config = node.config();
         if config.servers.iter().any(|site| site.id == name && !site.retired) {
-            return Err(format!("the federation has a site {name} already"));
+            return Err(format!("site {name} already exists in the federation"));
         }
         if let Some(site) = config.servers.iter().find(|site| site.addr == address && !site.retired) {
             return Err(format!("{address} is the address of site {}", site.id));
@@ -61,19 +66,16 @@ impl SiteLeader {
                         members: addresses.collect(),
                         until_ms: addition.until_ms,
                     };
-                    self.send_step(address, step)
-                        .await
-                        .map_err(|why| format!("site {name} at {address}: {why}"))
+                    let sent = self.send_step(address, step).await;
+                    sent.map_err(|why| format!("site {name} at {address}: {why}"))
                 }
                 AdditionAction::Tell(site, step) if site == own => self.apply_step(&step).await,
                 AdditionAction::Tell(site, step) => {
-                    match config.servers.iter().find(|known| known.id == site) {
-                        Some(known) => self
-                            .send_step(known.addr, step)
-                            .await
-                            .map_err(|why| format!("site {site}: {why}")),
+                    let sent = match config.servers.iter().find(|known| known.id == site) {
+                        Some(known) => self.send_step(known.addr, step).await,
                         None => Ok(()),
-                    }
+                    };
+                    sent.map_err(|why| format!("site {site}: {why}"))
                 }
                 AdditionAction::Dismiss(step) => self.send_step(address, step).await,
                 AdditionAction::Enter => {
@@ -87,16 +89,15 @@ impl SiteLeader {
                 }
                 AdditionAction::Arrive => {
                     let left = addition.until_ms.saturating_sub(clock::wall_millis());
-                    let is_up = |status: &Status| {
-                        status.members.iter().any(|site| site.id == name && site.state.is_up())
-                    };
+                    let is_up = |status: &Status| is_up(status, name);
                     let arrived = wait_for_status(&node, Duration::from_millis(left), is_up).await;
-                    arrived.map_err(|()| format!("site {name} was admitted but did not come up"))
+                    if arrived {
+                        Ok(())
+                    } else {
+                        Err(format!("site {name} was admitted but did not come up"))
+                    }
                 }
-                AdditionAction::Remove => {
-                    let remove = vec![Edit::RemoveServer { id: name.to_owned() }];
-                    edit_voters(&node, remove, clock::wall_millis() + VOTER_EDIT_RETRY_WINDOW_MS).await
-                }
+                AdditionAction::Remove => remove_voter(&node, name).await,
             };
             addition.done(result);
         }
@@ -104,7 +105,7 @@ impl SiteLeader {
 
     /// Removes a site (`flip dc remove`), after its global items are elsewhere.
     pub async fn remove_site(&self, name: &str) -> Result<String, String> {
-        let _guard = self.change_lock.try_lock().map_err(|_| "another change of the sites is in progress")?;
+        let _guard = self.change_lock.try_lock().map_err(|_| "another site change is in progress")?;
         let node = self.node.clone();
         let config = node.config();
         let sites: Vec<_> = config.servers.iter().filter(|site| !site.retired).collect();
@@ -113,15 +114,15 @@ impl SiteLeader {
             return Err(format!("there is no site {name}; the federation has {}", known.join(", ")));
         };
         if sites.len() == 1 {
-            return Err(format!("{name} is the only site; there is nothing to leave"));
+            return Err(format!("{name} is the only site and cannot be removed"));
         }
         let index = config.servers.iter().position(|other| other.id == name);
         let items = config.systems.iter().flat_map(|system| &system.items);
         if let Some(item) = items.into_iter().find(|item| item.prefer == index && !item.retired) {
             let item = &item.name;
             return Err(format!(
-                "the home of {item} is {name}: give it another one with `flip item set --global SYSTEM {item} prefer=SITE`, \
-                 or null for none"
+                "the home of {item} is {name}: choose another site with `flip item set --global SYSTEM \
+                 {item} prefer=SITE`, or clear it with prefer=null"
             ));
         }
         if site.id == config.my().id {
@@ -134,17 +135,12 @@ impl SiteLeader {
         let _ = self.send_step(site.addr, SiteTransition::Leave).await;
         node.drain(name).await.map_err(|refusal| refusal.to_string())?;
         let is_empty = |status: &Status| {
-            let is_up = status.members.iter().any(|site| site.id == name && site.state.is_up());
-            !is_up || !status.items.iter().any(|item| item.holders.iter().any(|holder| holder.server == name))
+            let mut holders = status.items.iter().flat_map(|item| &item.holders);
+            !is_up(status, name) || !holders.any(|holder| holder.server == name)
         };
         let emptied = wait_for_status(&node, HANDOVER_TIMEOUT, is_empty).await;
-        let caveat = match emptied {
-            Ok(()) => "",
-            Err(()) => ", although it has global items that no other site takes",
-        };
-        let remove = vec![Edit::RemoveServer { id: name.to_owned() }];
-        if let Err(why) = edit_voters(&node, remove, clock::wall_millis() + VOTER_EDIT_RETRY_WINDOW_MS).await
-        {
+        let caveat = if emptied { "" } else { ", although no other site took over its global items" };
+        if let Err(why) = remove_voter(&node, name).await {
             // Roll back: the site remains a full member.
             let _ = node.undrain(name).await;
             let _ = self.send_step(site.addr, SiteTransition::Admitted).await;
@@ -160,11 +156,8 @@ impl SiteLeader {
         let mut last_error = String::new();
         for site in sites.iter().filter(|site| site.id != *own) {
             let request = FederationRequest::new("DELETE", &format!("/v1/sites/{own}"), String::new());
-            match self
-                .federation
-                .send_to_leader(site.addr, &SiteMessage::Request(request), LEADER_REQUEST_TIMEOUT)
-                .await
-            {
+            let message = SiteMessage::Request(request);
+            match self.federation.send_to_leader(site.addr, &message, LEADER_REQUEST_TIMEOUT).await {
                 Ok(reply) => {
                     let reply: FederationResponse =
                         serde_json::from_value(reply).map_err(|error| error.to_string())?;
@@ -195,19 +188,21 @@ async fn edit_voters(node: &Handle, edits: Vec<Edit>, until_ms: u64) -> Result<(
     }
 }
 
-/// Waits up to `limit` until the status satisfies `is_done`.
-async fn wait_for_status(
-    node: &Handle,
-    limit: Duration,
-    is_done: impl Fn(&Status) -> bool,
-) -> Result<(), ()> {
+/// Removes a site from the federation's catalog, and so from the voter set.
+async fn remove_voter(node: &Handle, site: &str) -> Result<(), String> {
+    let remove = vec![Edit::RemoveServer { id: site.to_owned() }];
+    edit_voters(node, remove, clock::wall_millis() + VOTER_EDIT_RETRY_WINDOW_MS).await
+}
+
+/// Waits up to `limit` until the status satisfies `is_done`. Returns false on a timeout.
+async fn wait_for_status(node: &Handle, limit: Duration, is_done: impl Fn(&Status) -> bool) -> bool {
     let mut events = node.events();
     let done = async {
         while !node.status().await.is_some_and(|status| is_done(&status)) {
             let _ = tokio::time::timeout(STATUS_POLL_INTERVAL, events.recv()).await;
         }
     };
-    tokio::time::timeout(limit, done).await.map_err(drop)
+    tokio::time::timeout(limit, done).await.is_ok()
 }
 
 /// Completes edits of global items: their systems need the handlers of a federation, and all sites

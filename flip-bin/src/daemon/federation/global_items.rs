@@ -1,5 +1,7 @@
-//! Global items: a site holds one by having it in the catalog of its own cluster, whose servers then
-//! place it as any other item.
+//! The hooks for global items, which can move between the sites of a federation.
+//!
+//! A site acquires a global item by adding it to the catalog of its own cluster, whose servers then
+//! place it like any other item. It releases the item by removing it from that catalog.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,14 +1,16 @@
 //! The site leader: the server that holds the site's address. It runs the site's node in the
 //! federation.
+//!
+//! Two nodes appear here. The cluster's node, whose members are servers, stores the site's state
+//! ([`SiteStore`]). The site's node, whose members are sites, runs only on the leader ([`SiteLeader`]).
+//! Each run of the site's node is a generation; joining or leaving a federation starts a new one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use flip_core::Start;
-use flip_core::Time;
 use flip_core::catalog::{self, Catalog, CatalogKey, Edit, FileLayer, LocalSettings, ResolvedScript};
 use flip_core::config::{self, Config, ConfigOverrides, ConfigSource, NamedScript, ScriptFileStatus};
 use flip_core::event::{Event, ItemState};
@@ -16,6 +18,7 @@ use flip_core::federation::{SiteMembership, SiteTransition};
 use flip_core::record::Record;
 use flip_core::status::{FederationStatus, MemberState, SiteStatus, Status};
 use flip_core::stored::{StoredFlags, StoredKeys};
+use flip_core::{Start, Time};
 use flip_systems::flip::{NodeExit, Program, ProgramRequest, StoreCallback};
 use flip_systems::{Flip, Handle, Registry, clock, join};
 use serde::Deserialize;
@@ -30,6 +33,7 @@ use super::{
 };
 use crate::daemon::api::ApiState;
 use crate::shared::keys::HexKey;
+use crate::shared::lock;
 use crate::shared::remaining::is_active_on;
 
 /// How often the site's state and the leadership are checked.
@@ -78,7 +82,7 @@ async fn run_as_leader(federation: &FederationHandle, node: &Handle) {
         () = address_lost => {}
         () = run_generations(federation, node) => {}
     }
-    let leader = federation.0.leader.lock().unwrap_or_else(PoisonError::into_inner).take();
+    let leader = lock(&federation.0.leader).take();
     if let Some(leader) = leader {
         leader.node.abort();
         leader.node.ended().await;
@@ -138,7 +142,7 @@ async fn run_generation(federation: &FederationHandle, node: &Handle) -> Result<
         published: AsyncMutex::default(),
         change_lock: AsyncMutex::new(()),
     });
-    *federation.0.leader.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::clone(&leader));
+    *lock(&federation.0.leader) = Some(Arc::clone(&leader));
     let mut running = tokio::spawn(flip.run());
     let mut ticks = pin!(async {
         loop {
@@ -218,14 +222,13 @@ struct SiteStore {
 
 impl SiteStore {
     fn get(&self) -> StoredSiteState {
-        self.stored.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        lock(&self.stored).clone()
     }
 
     async fn update(&self, change: impl FnOnce(&mut StoredSiteState)) -> Result<(), String> {
-        change(&mut self.stored.lock().unwrap_or_else(PoisonError::into_inner));
+        change(&mut lock(&self.stored));
         let _guard = self.write_lock.lock().await;
-        let stored = self.get();
-        stored.store(&self.node).await
+        self.get().store(&self.node).await
     }
 }
 
@@ -336,25 +339,22 @@ impl SiteLeader {
 
     /// Does the periodic work of the current membership state.
     async fn tick(&self) {
+        let name = &self.federation.0.settings.site;
         let site = self.state.get().site;
         let now = clock::wall_millis();
         match &site {
             SiteMembership::Invited { members, until_ms, .. } if now < *until_ms => {
-                let members = members.clone();
-                let config = self.node.config();
-                // An invited site is admitted when the config of the federation names it.
-                let found = join::catalog(&members, &config, Duration::ZERO).await;
-                let own = CatalogKey::Server(self.federation.0.settings.site.clone());
-                if let Some(catalog) = found.ok().filter(|catalog| catalog.value(&own).is_some())
-                    && let Ok(site) =
-                        site.after(&SiteTransition::Admitted, &self.federation.0.settings.site, now)
+                // An invited site is admitted once the federation's catalog lists it.
+                if let Ok(catalog) = join::catalog(members, &self.node.config(), Duration::ZERO).await
+                    && catalog.value(&CatalogKey::Server(name.clone())).is_some()
+                    && let Ok(site) = site.after(&SiteTransition::Admitted, name, now)
                 {
                     let change = |stored: &mut StoredSiteState| {
                         stored.site = site;
                         stored.set_catalog(&catalog);
                     };
                     if self.state.update(change).await.is_ok() {
-                        tracing::info!("site {} has joined a federation", self.federation.0.settings.site);
+                        tracing::info!("site {name} has joined a federation");
                         self.restart.notify_one();
                     }
                 }
@@ -395,7 +395,7 @@ impl SiteLeader {
         let Ok(catalog) = found else { return };
         self.state.maybe_removed.store(false, Ordering::Relaxed);
         if catalog.value(&CatalogKey::Server(own.clone())).is_none() {
-            tracing::warn!("site {own} was removed from its federation while it was off");
+            tracing::warn!("site {own} was removed from its federation while it was offline");
             if self.state.update(StoredSiteState::leave).await.is_ok() {
                 self.restart.notify_one();
             }
@@ -436,7 +436,7 @@ impl SiteLeader {
                 let reply = self.federation.serve_once(self, request).await;
                 serde_json::to_value(reply).map_err(|error| error.to_string())
             }
-            Err(error) => Err(format!("this release of flip does not understand the request: {error}")),
+            Err(error) => Err(format!("the request is not supported by this flip release: {error}")),
         }
     }
 
@@ -482,10 +482,8 @@ impl SiteLeader {
         let Some(status) = self.node.status().await else { return FederationStatus::default() };
         let mut held: BTreeMap<&str, Vec<String>> = BTreeMap::new();
         for item in &status.items {
-            let holders = item.holders.iter().filter(|holder| holder.state == ItemState::Active);
-            let name = format!("{}/{}", item.system, item.item);
-            for holder in holders {
-                held.entry(&holder.server).or_default().push(name.clone());
+            for holder in item.holders.iter().filter(|holder| holder.state == ItemState::Active) {
+                held.entry(&holder.server).or_default().push(format!("{}/{}", item.system, item.item));
             }
         }
         let shown = status.members.iter().filter(|member| !member.retired).map(|member| SiteStatus {
@@ -495,13 +493,12 @@ impl SiteLeader {
             since_ms: member.since_ms,
             items: held.remove(member.id.as_str()).unwrap_or_default(),
         });
-        let sites: Vec<_> = shown.collect();
         FederationStatus {
             site: self.federation.0.settings.site.clone(),
             state: site.name().to_owned(),
             voice: self.state.node.config().my().id.clone(),
             hints: hints(&status),
-            sites,
+            sites: shown.collect(),
         }
     }
 }
@@ -520,12 +517,14 @@ fn hints(status: &Status) -> Vec<String> {
     let mut hints = Vec::new();
     if status.members.iter().filter(|site| site.votes && !site.retired).count() == 2 {
         hints.push(
-            "two sites cannot tell a dead site from a cut line, so neither takes over: add a third one, which may be a \
-             single server without global items"
+            "two sites cannot distinguish a site failure from a network partition, so neither takes over: \
+             add a third site, which may be a single server without global items"
                 .to_owned(),
         );
     }
-    hints.extend(no_majority_hint(status).map(|why| format!("{why}. Until then it takes no global items")));
+    hints.extend(
+        no_majority_hint(status).map(|why| format!("{why}. Until then this site takes no global items")),
+    );
     hints
 }
 
@@ -535,8 +534,8 @@ pub fn no_majority_hint(status: &Status) -> Option<String> {
     let away: Vec<_> = away.map(|site| site.id.as_str()).collect();
     (!status.has_quorum && !away.is_empty()).then(|| {
         format!(
-            "this site sees no majority of the sites, because these do not answer: {}. Start them; or, if they are gone \
-             for good, run `flip server remove --global {} --force`",
+            "this site sees no majority of the sites, because these sites are not responding: {}. Start them \
+             or, if they are permanently lost, run `flip server remove --global {} --force`",
             away.join(", "),
             away.join(" ")
         )

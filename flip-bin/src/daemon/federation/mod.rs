@@ -20,7 +20,7 @@ use std::collections::VecDeque;
 use std::fmt::Write as _;
 use std::net::SocketAddr;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::Context;
@@ -37,6 +37,7 @@ use serde_json::Value;
 use self::leader::SiteLeader;
 use self::stored_state::StoredSiteState;
 use crate::shared::keys;
+use crate::shared::lock;
 
 /// Every federation uses the default cluster id; only its key separates it from other clusters.
 const CLUSTER_ID: &str = "flip";
@@ -137,11 +138,8 @@ fn changed_sites<'a>(
     before: Option<&FederationStatus>,
     now: Option<&'a FederationStatus>,
 ) -> Vec<&'a SiteStatus> {
-    let was_up = |name: &str| {
-        let mut sites = before.iter().flat_map(|sites| &sites.sites);
-        sites.any(|site| site.name == name && site.is_up())
-    };
-    let (Some(_), Some(now)) = (before, now) else { return Vec::new() };
+    let (Some(before), Some(now)) = (before, now) else { return Vec::new() };
+    let was_up = |name: &str| before.sites.iter().any(|site| site.name == name && site.is_up());
     now.sites.iter().filter(|site| site.name != now.site && site.is_up() != was_up(&site.name)).collect()
 }
 
@@ -154,9 +152,8 @@ async fn submit_edits(node: &Handle, edits: Vec<Edit>, timeout: Duration) -> Res
 /// Reads the key of the federation. The daemon may not be able to do so later.
 pub fn read_key(config: &Config, config_dir: &Path) -> anyhow::Result<Option<ClusterKey>> {
     let Some(settings) = &config.federation else { return Ok(None) };
-    keys::read(&config_dir.join(&settings.key_file))
-        .map(|key| Some(key.0))
-        .context("the key of the federation")
+    let key = keys::read(&config_dir.join(&settings.key_file)).context("cannot load the federation key")?;
+    Ok(Some(key.0))
 }
 
 impl FederationHandle {
@@ -189,7 +186,7 @@ impl FederationHandle {
             let reply = self.request_with_timeout(request, SITES_POLL_INTERVAL).await;
             let current: Option<FederationStatus> =
                 reply.ok().and_then(|reply| serde_json::from_str(&reply.body).ok());
-            let before = std::mem::replace(&mut *self.lock_last_sites(), current.clone());
+            let before = std::mem::replace(&mut *lock(&self.0.last_sites), current.clone());
             // Without a leader the sites are unknown, so compare with the last known state.
             let before = before.or(known);
             for site in changed_sites(before.as_ref(), current.as_ref()) {
@@ -199,18 +196,14 @@ impl FederationHandle {
         }
     }
 
-    fn lock_last_sites(&self) -> MutexGuard<'_, Option<FederationStatus>> {
-        self.0.last_sites.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns the sites from the last poll; `None` while this site has no leader.
     pub fn sites(&self) -> Option<FederationStatus> {
-        self.lock_last_sites().clone()
+        lock(&self.0.last_sites).clone()
     }
 
     /// Returns the metrics of the sites, in the text format of Prometheus.
     pub fn metrics(&self) -> String {
-        let current = self.lock_last_sites();
+        let current = lock(&self.0.last_sites);
         let sites = || current.iter().flat_map(|sites| &sites.sites);
         let mut text = String::from("# HELP flip_site_up 1 if the site is up\n# TYPE flip_site_up gauge\n");
         // Writing to a string does not fail.
@@ -228,13 +221,10 @@ impl FederationHandle {
 
     /// Returns the hints about sites for `flip status`.
     pub fn hints(&self) -> Vec<String> {
-        let current = self.lock_last_sites();
+        let current = lock(&self.0.last_sites);
         let Some(sites) = &*current else {
-            return vec![format!(
-                "site {} has no leader: no server has its address {}",
-                self.0.settings.site,
-                self.0.settings.address.ip()
-            )];
+            let FederationConfig { site, address, .. } = &self.0.settings;
+            return vec![format!("site {site} has no leader: no server has its address {}", address.ip())];
         };
         let away = sites.sites.iter().filter(|site| site.state != "up");
         let away = away.map(|site| format!("site {} is {}; see `flip dc status`", site.name, site.state));
@@ -254,7 +244,7 @@ impl FederationHandle {
             tokio::time::sleep(RESPONSE_POLL_INTERVAL).await;
         }
         let reply = leader.serve(request).await;
-        let mut cache = self.0.response_cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = lock(&self.0.response_cache);
         if let Some((_, response)) = cache.iter_mut().find(|(known, _)| *known == id) {
             *response = Some(reply.clone());
         }
@@ -264,7 +254,7 @@ impl FederationHandle {
     /// Registers a new request and returns `None`. For a duplicate, returns its response, which is
     /// itself `None` while the original is in progress.
     fn get_or_register_request(&self, id: u64) -> Option<Option<FederationResponse>> {
-        let mut cache = self.0.response_cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = lock(&self.0.response_cache);
         let known = cache.iter().find(|(known, _)| *known == id).map(|(_, response)| response.clone());
         if known.is_none() {
             cache.push_back((id, None));
@@ -285,7 +275,7 @@ impl FederationHandle {
         request: FederationRequest,
         timeout: Duration,
     ) -> Result<FederationResponse, String> {
-        let leader = self.0.leader.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let leader = lock(&self.0.leader).clone();
         if let Some(leader) = leader {
             return Ok(leader.serve(request).await);
         }

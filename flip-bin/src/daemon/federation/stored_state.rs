@@ -1,4 +1,7 @@
 //! The state of a site and of its node in the federation: notes in the catalog of its cluster.
+//!
+//! A note is a named text that the catalog replicates to all servers. The state is one JSON text, split
+//! over as many notes as it needs.
 
 use std::time::Duration;
 
@@ -28,7 +31,7 @@ pub struct StoredSiteState {
     pub generation: u64,
     /// The federation's catalog in its disk format, as Base64. The keys and flags below are alike.
     #[serde(default)]
-    catalog: String,
+    catalog: Base64Bytes,
     #[serde(default)]
     pub keys: Base64Bytes,
     #[serde(default)]
@@ -61,7 +64,7 @@ impl StoredSiteState {
         if text.is_empty() {
             return Ok(Self::default());
         }
-        serde_json::from_str(&text).map_err(|error| format!("the state of this site is damaged: {error}"))
+        serde_json::from_str(&text).map_err(|error| format!("the stored site state is damaged: {error}"))
     }
 
     /// Writes the state to the disks of a majority.
@@ -69,10 +72,8 @@ impl StoredSiteState {
         let text = serde_json::to_string(self).map_err(|error| error.to_string())?;
         // The text is ASCII, including the site names, so it can be split at any byte.
         let parts: Vec<_> = text.as_bytes().chunks(MAX_NOTE_BYTES).map(String::from_utf8_lossy).collect();
-        let set = parts.iter().enumerate();
-        let mut edits: Vec<_> = set
-            .map(|(at, part)| Edit::SetNote { name: note_name(at), text: Some(part.to_string()) })
-            .collect();
+        let set = |at: usize| Edit::SetNote { name: note_name(at), text: Some(parts[at].to_string()) };
+        let mut edits: Vec<_> = (0..parts.len()).map(set).collect();
         edits.push(Edit::SetNote { name: note_name(parts.len()), text: None });
         submit_edits(node, edits, STORE_TIMEOUT).await
     }
@@ -84,23 +85,22 @@ impl StoredSiteState {
 
     /// Returns the catalog of the federation, if there is one.
     pub fn catalog(&self) -> Option<Catalog> {
-        let bytes = STANDARD.decode(&self.catalog).ok().filter(|bytes| !bytes.is_empty())?;
-        disk::read(&bytes).ok().map(|(catalog, _)| catalog)
+        disk::read(&self.catalog.decode()?).ok().map(|(catalog, _)| catalog)
     }
 
     pub fn set_catalog(&mut self, catalog: &Catalog) {
-        self.catalog = STANDARD.encode(disk::encode_file(catalog));
+        self.catalog = Base64Bytes::encode(&disk::encode_file(catalog));
     }
 
     /// Applies a catalog write of the node: it replaces the catalog if `whole`, and appends
     /// otherwise.
     pub fn write_catalog(&mut self, bytes: &[u8], whole: bool) {
-        let mut all = if whole { Vec::new() } else { STANDARD.decode(&self.catalog).unwrap_or_default() };
+        let mut all = if whole { Vec::new() } else { self.catalog.decode().unwrap_or_default() };
         all.extend(bytes);
         // Compact it: re-encoding drops superseded entries.
         match disk::read(&all) {
             Ok((catalog, _)) => self.set_catalog(&catalog),
-            Err(_) => self.catalog = STANDARD.encode(all),
+            Err(_) => self.catalog = Base64Bytes::encode(&all),
         }
     }
 }

@@ -1,5 +1,8 @@
 //! The outage log: one line of JSON for each change, so that it survives a restart. The older half
 //! is dropped when the file is full.
+//!
+//! Each line opens or closes a span: a period in which one observation held for one item. A `Watched`
+//! span with an empty item is a run of the daemon; a `Blind` span is a period without observations.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -152,17 +155,12 @@ impl OutageLog {
 
     /// Replaces the file with the remaining spans.
     fn rewrite(&mut self) {
-        let mut lines: Vec<OutageLogLine> = Vec::new();
+        let line = |what, item: &String, is, at| OutageLogLine { at, what, item: item.clone(), is };
+        let mut lines = Vec::new();
         for ObservedSpan { what, item, from, to } in &self.closed {
-            let line = |at: u64, is| OutageLogLine { at, what: *what, item: item.clone(), is };
-            lines.extend([line(*from, true), line(*to, false)]);
+            lines.extend([line(*what, item, true, *from), line(*what, item, false, *to)]);
         }
-        lines.extend(self.open.iter().map(|((what, item), from)| OutageLogLine {
-            at: *from,
-            what: *what,
-            item: item.clone(),
-            is: true,
-        }));
+        lines.extend(self.open.iter().map(|((what, item), from)| line(*what, item, true, *from)));
         let text = encode_lines(&lines);
         self.size = text.len() as u64;
         self.writer.replace(text);

@@ -1,6 +1,10 @@
 //! Records what this server observes about the addresses, and merges that with the logs of the
 //! other servers for `flip outages`.
 //!
+//! The log consists of spans: periods in which one thing was true, such as "this host has the address"
+//! or "this peer is down" (see [`SpanKind`]). In a trial, another tool still moves the addresses, so
+//! they are pinged.
+//!
 //! ```text
 //!  netlink address notifications ─────────┐
 //!  pings to the addresses of a trial ─────┼─► OutageLog ─► file in the state dir
@@ -15,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use flip_core::Time;
@@ -37,6 +41,8 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use log::OutageLog;
+
+use crate::shared::lock;
 
 /// The shortest delay before the addresses are listed again after netlink notifications were lost.
 const RELIST_DELAY: Duration = Duration::from_millis(200);
@@ -113,12 +119,8 @@ impl OutageRecorder {
         Self { log: Arc::new(Mutex::new(log)), clock: steady, node, config_changed: Arc::default() }
     }
 
-    fn lock_log(&self) -> MutexGuard<'_, OutageLog> {
-        self.log.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn record(&self, what: SpanKind, item: &str, is_open: bool, at: u64) {
-        self.lock_log().record(what, item, is_open, at);
+        lock(&self.log).record(what, item, is_open, at);
     }
 
     /// Records what an event of the node means for outages.
@@ -145,7 +147,7 @@ impl OutageRecorder {
             ("stalled", _) => {
                 if let Some(late) = record.late_ms.map(|late| late as u64).filter(|late| *late > MIN_STALL_MS)
                 {
-                    self.lock_log().record_stall(at.saturating_sub(late), at);
+                    lock(&self.log).record_stall(at.saturating_sub(late), at);
                 }
             }
             ("config_changed", _) => self.config_changed.notify_one(),
@@ -187,7 +189,7 @@ impl OutageRecorder {
             let items = WatchedItem::all(&config);
             let before = std::mem::replace(&mut known, WatchedItemNames::of_items(&items));
             for added in known.0.difference(&before.0) {
-                self.lock_log().record_item_added(added, at);
+                lock(&self.log).record_item_added(added, at);
             }
             for removed in before.0.difference(&known.0) {
                 self.record(SpanKind::Has, removed, false, at);
@@ -237,7 +239,7 @@ impl OutageRecorder {
     pub fn record_shutdown(&self) {
         let Ok(here) = interfaces::addresses() else { return };
         let at = self.clock.now();
-        let mut log = self.lock_log();
+        let mut log = lock(&self.log);
         for item in WatchedItem::all(&self.node.config()) {
             if !item.addresses.iter().any(|ip| here.contains(ip)) {
                 log.record(SpanKind::Has, &item.name, false, at);
@@ -282,7 +284,7 @@ impl OutageRecorder {
 
     fn spans_since(&self, from: u64) -> OutageLogResponse {
         let wall_ms = self.clock.now();
-        let mut spans = self.lock_log().spans_since(from, wall_ms);
+        let mut spans = lock(&self.log).spans_since(from, wall_ms);
         let config = self.node.config();
         let here = interfaces::addresses().unwrap_or_default();
         let is_here = |server: &&Server| server.addr.ip().is_loopback() || here.contains(&server.addr.ip());
@@ -325,8 +327,7 @@ impl OutageRecorder {
         let to_ms = clock::wall_millis();
         let spans = shift_to_clock(own.spans, own.wall_ms, to_ms);
         let spans = spans.into_iter().filter(|span| span.to > fetch_since).collect();
-        let own = ServerSpans { server: config.my().id.clone(), spans };
-        let mut records = vec![own];
+        let mut records = vec![ServerSpans { server: config.my().id.clone(), spans }];
         while let Some(response) = fetches.join_next().await {
             match response {
                 Ok((server, Ok(spans))) => records.push(ServerSpans { server, spans }),
@@ -372,7 +373,7 @@ async fn fetch_spans(addr: SocketAddr, config: &Config, since: u64) -> Result<Ve
     // Assume that the response was made halfway through the round trip.
     let here = before.midpoint(clock::wall_millis());
     let OutageLogResponse { wall_ms, spans } =
-        serde_json::from_str(&response).map_err(|_| "it runs an incompatible release".to_owned())?;
+        serde_json::from_str(&response).map_err(|_| "incompatible flip release".to_owned())?;
     Ok(shift_to_clock(spans, wall_ms, here))
 }
 
@@ -410,11 +411,8 @@ impl WatchedItem {
             for item in &system.items {
                 let Some(ip) = &item.ip else { continue };
                 let addresses = ip.parts.iter().map(|part| part.net.addr()).collect();
-                all.push(Self {
-                    name: format!("{}/{}", system.name, item.name),
-                    addresses,
-                    trial: system.trial,
-                });
+                let name = format!("{}/{}", system.name, item.name);
+                all.push(Self { name, addresses, trial: system.trial });
             }
         }
         all

@@ -1,4 +1,5 @@
-//! The difference between a pool and the items of its system.
+//! Compares a pool (the addresses that etcd lists for a system) with the items of that system, and
+//! returns the edits that make the items match.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -7,7 +8,9 @@ use flip_core::catalog::Edit;
 use flip_core::config::{Config, EtcdPool, Item};
 use flip_core::status::Status;
 use flip_systems::etcd::PoolListing;
-use serde_json::{Value, json};
+use serde_json::json;
+
+use crate::shared::remaining::is_up;
 
 /// The difference between a pool and the items of its system.
 pub struct PoolDiff {
@@ -54,23 +57,16 @@ impl PoolDiff {
     /// Returns the edits that bring the items in line with the pool. An address whose holder is not
     /// a live flip server is skipped.
     pub fn into_edits(self, pool: &EtcdPool, status: &Status) -> Vec<Edit> {
-        let is_ours = |holder: &String| {
-            status.members.iter().any(|member| member.id == *holder && member.state.is_up())
-        };
-        let new = self.added.into_iter().filter(|(_, holder)| holder.as_ref().is_none_or(is_ours));
-        let item = |address: IpAddr| -> Value {
-            let net = format!("{address}/{}", pool.prefix_of(address));
-            json!({ "name": address.to_string(), "ip": net, "pool": true })
-        };
-        let removed =
-            self.removed.into_iter().map(|item| Edit::RemoveItem { system: pool.system.clone(), item });
-        removed
-            .chain(new.map(|(address, _)| Edit::SetItem {
-                system: pool.system.clone(),
-                value: item(address),
-                new: false,
-            }))
-            .collect()
+        let remove = |item| Edit::RemoveItem { system: pool.system.clone(), item };
+        let mut edits: Vec<_> = self.removed.into_iter().map(remove).collect();
+        for (address, holder) in self.added {
+            if holder.is_none_or(|holder| is_up(status, &holder)) {
+                let net = format!("{address}/{}", pool.prefix_of(address));
+                let value = json!({ "name": address.to_string(), "ip": net, "pool": true });
+                edits.push(Edit::SetItem { system: pool.system.clone(), value, new: false });
+            }
+        }
+        edits
     }
 }
 

@@ -12,14 +12,13 @@ mod change;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use flip_core::Command;
-use flip_core::Time;
 use flip_core::catalog::Edit;
 use flip_core::config::{Config, EtcdPool};
 use flip_core::status::Status;
+use flip_core::{Command, Time};
 use flip_systems::etcd::{Etcd, PoolListing, Revision};
 use flip_systems::flip::CommandError;
 use flip_systems::{Handle, clock};
@@ -30,10 +29,8 @@ use tokio::time::{MissedTickBehavior, interval};
 use self::change::{PoolDiff, pool_items};
 use super::etcd_discovery;
 use crate::shared::durations::format_minutes;
-use crate::shared::remaining::is_active_on;
-
-/// The prefix of the hint about a failing pool.
-pub const HINT_PREFIX: &str = "the pool of system";
+use crate::shared::lock;
+use crate::shared::remaining::{is_active_on, is_up};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The delay after the cluster refused an entry. Only an operator can fix it.
@@ -44,28 +41,32 @@ const EDIT_TIMEOUT: Duration = Duration::from_secs(10);
 const POLLS_PER_RENEWAL: u32 = 4;
 const REGISTRATION_TTL_SECS: u64 = 7;
 
+/// A hint about a failing pool. The error is separate, because it may quote settings and so is redacted
+/// for readers.
+#[derive(Clone, PartialEq)]
+pub(crate) struct PoolHint {
+    pub summary: String,
+    pub error: String,
+}
+
 /// The current error of each failing pool and since when it fails, by system.
 #[derive(Clone, Default)]
 pub struct PoolProblems(Arc<Mutex<BTreeMap<String, (String, Time)>>>);
 
 impl PoolProblems {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, (String, Time)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns a hint for each failing pool.
-    pub fn hints(&self) -> Vec<String> {
-        let now = clock::now();
-        let line = |(system, (why, since)): (&String, &(String, Time))| {
-            let time = format_minutes(now.since(*since).as_millis() as u64);
-            format!("{HINT_PREFIX} {system} has been failing for {time}: {why}")
+    pub(crate) fn hints(&self) -> Vec<PoolHint> {
+        let hint = |(system, (why, since)): (&String, &(String, Time))| {
+            let time = format_minutes(clock::now().since(*since).as_millis() as u64);
+            let summary = format!("the pool of system {system} has been failing for {time}");
+            PoolHint { summary, error: why.clone() }
         };
-        self.lock().iter().map(line).collect()
+        lock(&self.0).iter().map(hint).collect()
     }
 
     /// Records the result of a poll. Each error is logged once.
     fn record(&self, system: &str, outcome: Result<(), String>) {
-        let mut all = self.lock();
+        let mut all = lock(&self.0);
         match outcome {
             Err(why) => {
                 let known = all.get(system);
@@ -90,16 +91,15 @@ pub async fn watch(node: Handle, problems: PoolProblems, dir: PathBuf) {
     let mut events = node.events();
     loop {
         let pools: Vec<Arc<EtcdPool>> = node.config().my_pools().cloned().collect();
-        problems.lock().retain(|system, _| pools.iter().any(|pool| pool.system == *system));
+        lock(&problems.0).retain(|system, _| pools.iter().any(|pool| pool.system == *system));
         let mut reconcilers = JoinSet::new();
         for pool in &pools {
             let own = etcd_discovery::with_own_password(pool, &dir);
             reconcilers.spawn(PoolReconciler::new(node.clone(), own).run(problems.clone()));
         }
         while node.config().my_pools().eq(&pools) {
-            match events.recv().await {
-                Ok(_) | Err(RecvError::Lagged(_)) => {}
-                Err(RecvError::Closed) => return,
+            if matches!(events.recv().await, Err(RecvError::Closed)) {
+                return;
             }
         }
     }
@@ -131,12 +131,12 @@ enum PoolSyncError {
 impl PoolSyncError {
     fn into_message(self) -> String {
         match self {
-            Self::Etcd(why) => format!("{why}; all its addresses stay as they are"),
+            Self::Etcd(why) => format!("{why}; keeping the current addresses"),
             Self::InvalidEntry(why) | Self::Refused(why) => why,
             Self::ApiVersionMismatch(why) => {
                 format!(
-                    "its addresses are stored for version 2 of etcd's API only, and will be gone when \
-                     etcd drops that: {why}"
+                    "the addresses are stored only in the etcd v2 API, and will be lost when etcd drops v2 \
+                     support: {why}"
                 )
             }
         }
@@ -145,13 +145,8 @@ impl PoolSyncError {
 
 impl PoolReconciler {
     fn new(node: Handle, pool: Arc<EtcdPool>) -> Self {
-        Self {
-            node,
-            etcd: Etcd::new(Arc::clone(&pool)),
-            pool,
-            last_complete_revision: None,
-            last_listing: None,
-        }
+        let etcd = Etcd::new(Arc::clone(&pool));
+        Self { node, pool, etcd, last_complete_revision: None, last_listing: None }
     }
 
     async fn run(mut self, problems: PoolProblems) {
@@ -173,21 +168,18 @@ impl PoolReconciler {
         let mut listing = self.etcd.list().await.map_err(PoolSyncError::Etcd)?;
         let config = self.node.config();
         let diff = PoolDiff::of(&config, &self.pool, &listing);
-        if diff.removed.is_empty() || has_lost_nothing(self.last_complete_revision, &listing) {
-            self.last_complete_revision = Some(listing.at);
-        } else {
+        if !diff.removed.is_empty() && !has_lost_nothing(self.last_complete_revision, &listing) {
             return Err(PoolSyncError::Etcd(format!(
-                "etcd has a new database, which lists only {} of the {} addresses; remove the others with \
-                 `flip item remove` if that is right",
+                "etcd has a new database, which lists only {} of the {} addresses; if this is intended, \
+                 remove the missing addresses with `flip item remove`",
                 diff.kept,
                 diff.kept + diff.removed.len(),
             )));
         }
+        self.last_complete_revision = Some(listing.at);
         let reconciled = self.reconcile(&config, diff, &listing, renews).await;
-        self.etcd
-            .align(&mut listing, self.last_listing.as_ref())
-            .await
-            .map_err(PoolSyncError::ApiVersionMismatch)?;
+        let aligned = self.etcd.align(&mut listing, self.last_listing.as_ref()).await;
+        aligned.map_err(PoolSyncError::ApiVersionMismatch)?;
         self.last_listing = Some(listing);
         reconciled
     }
@@ -254,12 +246,8 @@ fn has_lost_nothing(last_complete: Option<Revision>, listing: &PoolListing) -> b
 }
 
 fn check_entries_valid(listing: &PoolListing) -> Result<(), PoolSyncError> {
-    match listing.strange.first() {
-        Some(first) => {
-            Err(PoolSyncError::InvalidEntry(format!("etcd lists \"{first}\", which is not an address")))
-        }
-        None => Ok(()),
-    }
+    let Some(first) = listing.strange.first() else { return Ok(()) };
+    Err(PoolSyncError::InvalidEntry(format!("etcd lists \"{first}\", which is not an address")))
 }
 
 /// Returns the addresses of the pool that this server holds.
@@ -279,12 +267,8 @@ fn is_healthy(config: &Config, system: &str, status: &Status) -> bool {
 /// Returns whether this server is the first of the system that is up.
 fn is_first_live_server(config: &Config, system: &str, status: &Status) -> bool {
     let Some(system) = config.systems.iter().position(|known| known.name == system) else { return false };
-    let is_up = |server: &usize| {
-        let id = &config.servers[*server].id;
-        status.members.iter().any(|member| member.id == *id && member.state.is_up())
-    };
-    (0..config.servers.len()).filter(|server| config.takes_part(*server, system)).find(is_up)
-        == Some(config.me)
+    let mut servers = (0..config.servers.len()).filter(|server| config.takes_part(*server, system));
+    servers.find(|server| is_up(status, &config.servers[*server].id)) == Some(config.me)
 }
 
 #[cfg(test)]

@@ -7,16 +7,17 @@
 
 use std::fs::File;
 use std::io::{self, Write};
-use std::sync::{Arc, Mutex, PoisonError, mpsc};
+use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
 use anyhow::Context;
 use flip_core::catalog::{Catalog, disk};
-use flip_core::stored::StoredFlags;
+use flip_core::stored::{CorruptFile, StoredFlags};
 use flip_systems::flip::StoreCallback;
 
 use super::StateDir;
 use crate::daemon::disk::{replace_file, spawn_writer};
+use crate::shared::lock;
 
 /// The largest catalog that is read. A longer file counts as damaged.
 const MAX_CATALOG_BYTES: usize = 512 << 20;
@@ -42,13 +43,13 @@ impl StateWriter {
         if let Err(mpsc::SendError(WriteJob::Catalog { done, .. })) =
             self.jobs.send(WriteJob::Catalog { bytes, whole, done })
         {
-            done(Err("the thread that writes the catalog is gone".into()));
+            done(Err("the catalog writer thread has exited".into()));
         }
     }
 
     /// Queues a write of the flags.
     pub fn store_flags(&self, flags: &StoredFlags) {
-        let mut pending = self.pending_flags.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pending = lock(&self.pending_flags);
         if pending.replace(flags.clone()).is_none() {
             // The thread exits only when this writer is dropped.
             let _ = self.jobs.send(WriteJob::Flags);
@@ -62,24 +63,20 @@ impl StateDir {
     pub fn load_catalog(&self, notes: &mut Vec<String>) -> anyhow::Result<Option<Catalog>> {
         let path = self.dir.join(FILE_NAME);
         let Some(bytes) = self.read(FILE_NAME, MAX_CATALOG_BYTES + 1)? else { return Ok(None) };
-        let read = if bytes.len() > MAX_CATALOG_BYTES {
-            Err(flip_core::stored::CorruptFile)
-        } else {
-            disk::read(&bytes)
-        };
+        let read = if bytes.len() > MAX_CATALOG_BYTES { Err(CorruptFile) } else { disk::read(&bytes) };
         match read {
             Ok((catalog, torn)) => {
                 if torn {
                     let file = path.display();
-                    notes.push(format!("the last write of {file} was not finished, and is ignored"));
+                    notes.push(format!("ignoring an incomplete write at the end of {file}"));
                 }
                 Ok(Some(catalog))
             }
             Err(error) => {
                 let aside = self.quarantine(FILE_NAME);
                 notes.push(format!(
-                    "the stored catalog {} is {error}, and was set aside as {}; continuing with the config file, and with \
-                     what the others know",
+                    "the stored catalog {} is {error}, and was moved to {}; continuing with the config file \
+                     and the catalog of the other servers",
                     path.display(),
                     aside.display()
                 ));
@@ -114,20 +111,20 @@ impl StateDir {
                 done(result.map_err(|error| format!("{}: {error}", dir.join(FILE_NAME).display())));
             }
             Some(WriteJob::Flags) => {
-                let flags = newest_flags.lock().unwrap_or_else(PoisonError::into_inner).take();
+                let flags = lock(&newest_flags).take();
                 if let Some(flags) = flags {
                     super::flags::write(&dir, &flags);
                 }
             }
             None => {}
         });
-        let jobs = jobs.context("cannot start the thread that writes the catalog")?;
+        let jobs = jobs.context("cannot start the catalog writer thread")?;
         Ok(StateWriter { jobs, pending_flags })
     }
 }
 
 fn append(file: &mut Option<File>, bytes: &[u8]) -> io::Result<()> {
-    let file = file.as_mut().ok_or_else(|| io::Error::other("there is no file to append to"))?;
+    let file = file.as_mut().ok_or_else(|| io::Error::other("cannot append: the file is not open"))?;
     file.write_all(bytes)?;
     file.sync_data()
 }

@@ -16,7 +16,7 @@ impl StateDir {
         let path = self.dir.join(FILE_NAME);
         let boot = std::fs::read(BOOT_ID_PATH).with_context(|| format!("cannot read {BOOT_ID_PATH}"))?;
         std::fs::write(&path, boot)
-            .with_context(|| format!("cannot note in {} that commands run", path.display()))
+            .with_context(|| format!("cannot record running commands in {}", path.display()))
     }
 
     /// Returns whether commands from before the restart may still run.

@@ -15,8 +15,8 @@ pub(super) fn write(dir: &Path, flags: &StoredFlags) {
     if let Err(error) = replace_file(dir, FILE_NAME, &flags.to_bytes()) {
         tracing::error!(
             file = %dir.join(FILE_NAME).display(), %error,
-            "cannot store which servers are drained and which items are unclean: make room, or a restart \
-             of all servers at once forgets it"
+            "cannot store the drained and unclean flags: free up disk space, or the flags are lost if all \
+             servers restart at once"
         );
     }
 }
@@ -31,8 +31,8 @@ impl StateDir {
                 let aside = self.quarantine(FILE_NAME);
                 tracing::warn!(
                     file = %self.dir.join(FILE_NAME).display(), set_aside = %aside.display(),
-                    "the stored flags are {error}: the other servers know which servers are drained and \
-                     which items are unclean"
+                    "the stored flags are {error}; recovering the drained and unclean flags from the other \
+                     servers"
                 );
                 Ok(None)
             }

@@ -1,7 +1,5 @@
 //! The key ring on disk: a file that only its owner may read.
 
-use std::path::PathBuf;
-
 use anyhow::Context;
 use flip_core::stored::{MAX_FILE_LEN, StoredKeys};
 
@@ -11,7 +9,7 @@ impl StateDir {
     /// Replaces the stored keys durably.
     pub fn store_keys(&self, keys: &StoredKeys) -> anyhow::Result<()> {
         let written = self.write("keys", &keys.to_bytes());
-        written.with_context(|| format!("cannot store the keys in {}", self.keys_file().display()))
+        written.with_context(|| format!("cannot store the keys in {}", self.dir.join("keys").display()))
     }
 
     /// Reads the keys of the previous run. A damaged file is renamed: the key of the config is
@@ -23,16 +21,12 @@ impl StateDir {
             Err(error) => {
                 let aside = self.quarantine("keys");
                 tracing::warn!(
-                    file = %self.keys_file().display(), set_aside = %aside.display(),
-                    "the stored keys are {error}; continuing with the key of the config"
+                    file = %self.dir.join("keys").display(), set_aside = %aside.display(),
+                    "the stored keys are {error}; continuing with the configured key"
                 );
                 Ok(None)
             }
         }
-    }
-
-    fn keys_file(&self) -> PathBuf {
-        self.dir.join("keys")
     }
 }
 

@@ -11,7 +11,7 @@ impl StateDir {
     /// Replaces the stored duration durably.
     pub fn store_lease(&self, lease: Duration) -> anyhow::Result<()> {
         let written = self.write("lease", format!("{}\n", lease.as_millis()).as_bytes());
-        written.with_context(|| format!("cannot store the length of leases in {}", self.dir.display()))
+        written.with_context(|| format!("cannot store the lease duration in {}", self.dir.display()))
     }
 
     /// Returns the duration that the previous run stored; `None` if it granted no leases. A damaged
@@ -23,7 +23,7 @@ impl StateDir {
         if stored.is_none() {
             tracing::warn!(
                 file = %self.dir.join("lease").display(), wait = ?limits::MAX_LEASE_TTL,
-                "the stored length of leases is damaged: this server grants no leases until the longest possible one has expired"
+                "the stored lease duration is damaged: granting no leases for the maximum lease duration"
             );
         }
         Ok(Some(stored.unwrap_or(limits::MAX_LEASE_TTL)))

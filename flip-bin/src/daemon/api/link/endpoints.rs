@@ -1,19 +1,18 @@
-//! The API of LINK's version 3. An endpoint with the plugin `arp` is an IP of version 2; flip has
-//! no other plugins.
+//! Version 3 of the API of LINK (Scalingo's virtual IP manager). An endpoint with the plugin `arp` is
+//! what version 2 calls an IP; flip supports no other plugins.
 
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
-use axum::response::Response;
-use flip_core::config::Config;
 use flip_core::link::LinkCompatState;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::ip::{self, LinkHealthCheck, LinkIp, LinkIpList, NewLinkIp, UpdateChecksRequest};
-use super::{IpSystemQuery, ItemRequest, LinkApiError, add_to_this_server, created, list_as};
+use super::{IpSystemQuery, ItemRequest, LinkApiError, LinkResult, add_to_this_server, created, list_as};
 use crate::daemon::api::ApiState;
 use crate::daemon::api::error::ErrorResponses;
 use crate::daemon::api::json::{self, QueryParams};
+use crate::daemon::api::status::system_servers;
 
 /// The only plugin.
 const ARP_PLUGIN: &str = "arp";
@@ -79,7 +78,7 @@ pub struct LinkHostList {
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = Host)]
 pub struct LinkHost {
-    /// Its id.
+    /// The server ID.
     hostname: String,
 }
 
@@ -112,7 +111,7 @@ impl NewLinkEndpoint {
         let invalid = |msg: String| LinkApiError::Msg(StatusCode::UNPROCESSABLE_ENTITY, msg);
         if new.plugin != ARP_PLUGIN {
             let plugin = &new.plugin;
-            return Err(invalid(format!("there is no plugin {plugin:?}: flip only has {ARP_PLUGIN:?}")));
+            return Err(invalid(format!("plugin {plugin:?} is not supported; use {ARP_PLUGIN:?}")));
         }
         let ip = new.plugin_config.map(|config| config.ip).unwrap_or_default();
         NewLinkIp::new(&ip, new.checks, Some(new.healthcheck_interval)).map_err(|error| match error {
@@ -129,10 +128,7 @@ impl NewLinkEndpoint {
     params(IpSystemQuery),
     responses((status = 200, body = LinkEndpointList, description = "all endpoints"), ErrorResponses),
 )]
-pub async fn list(
-    State(api): State<ApiState>,
-    QueryParams(query): QueryParams<IpSystemQuery>,
-) -> Result<Response, LinkApiError> {
+pub async fn list(State(api): State<ApiState>, QueryParams(query): QueryParams<IpSystemQuery>) -> LinkResult {
     list_as::<LinkEndpointList>(&api, &query).await
 }
 
@@ -148,7 +144,7 @@ pub async fn add(
     State(api): State<ApiState>,
     QueryParams(query): QueryParams<IpSystemQuery>,
     request: Request,
-) -> Result<Response, LinkApiError> {
+) -> LinkResult {
     let mut new = NewLinkEndpoint::parse(&json::read_body(request).await?)?;
     let (id, done) = add_to_this_server(&api, &query, &mut new).await.map_err(|error| match error {
         LinkApiError::Msg(StatusCode::BAD_REQUEST, msg) => LinkApiError::Msg(StatusCode::CONFLICT, msg),
@@ -171,7 +167,7 @@ pub async fn add(
     params(("id" = String, Path, description = "as listed by GET /endpoints"), IpSystemQuery),
     responses((status = 200, body = LinkEndpointEnvelope, description = "the endpoint"), ErrorResponses),
 )]
-pub async fn get(target: ItemRequest) -> Result<Response, LinkApiError> {
+pub async fn get(target: ItemRequest) -> LinkResult {
     Ok(json::response(&LinkEndpointEnvelope { endpoint: target.current_ip().await?.into() }))
 }
 
@@ -182,7 +178,7 @@ pub async fn get(target: ItemRequest) -> Result<Response, LinkApiError> {
     params(("id" = String, Path, description = "as listed by GET /endpoints"), IpSystemQuery),
     responses((status = 204, description = "done"), ErrorResponses),
 )]
-pub async fn remove(target: ItemRequest) -> Result<Response, LinkApiError> {
+pub async fn remove(target: ItemRequest) -> LinkResult {
     super::remove(target).await
 }
 
@@ -194,7 +190,7 @@ pub async fn remove(target: ItemRequest) -> Result<Response, LinkApiError> {
     request_body = UpdateChecksRequest,
     responses((status = 200, body = LinkEndpoint, description = "the endpoint with its new checks"), ErrorResponses),
 )]
-pub async fn patch(target: ItemRequest, request: Request) -> Result<Response, LinkApiError> {
+pub async fn patch(target: ItemRequest, request: Request) -> LinkResult {
     target.replace_checks::<LinkEndpoint>(request).await
 }
 
@@ -206,7 +202,7 @@ pub async fn patch(target: ItemRequest, request: Request) -> Result<Response, Li
     request_body = UpdateChecksRequest,
     responses((status = 200, body = LinkEndpoint, description = "the endpoint with its new checks"), ErrorResponses),
 )]
-pub async fn put(target: ItemRequest, request: Request) -> Result<Response, LinkApiError> {
+pub async fn put(target: ItemRequest, request: Request) -> LinkResult {
     patch(target, request).await
 }
 
@@ -217,7 +213,7 @@ pub async fn put(target: ItemRequest, request: Request) -> Result<Response, Link
     params(("id" = String, Path, description = "as listed by GET /endpoints"), IpSystemQuery),
     responses((status = 204, description = "done"), ErrorResponses),
 )]
-pub async fn failover(target: ItemRequest) -> Result<Response, LinkApiError> {
+pub async fn failover(target: ItemRequest) -> LinkResult {
     super::failover(target).await
 }
 
@@ -228,18 +224,12 @@ pub async fn failover(target: ItemRequest) -> Result<Response, LinkApiError> {
     params(("id" = String, Path, description = "as listed by GET /endpoints"), IpSystemQuery),
     responses((status = 200, body = LinkHostList, description = "the servers"), ErrorResponses),
 )]
-pub async fn hosts(target: ItemRequest) -> Result<Response, LinkApiError> {
+pub async fn hosts(target: ItemRequest) -> LinkResult {
     let (config, system, item) = target.find()?;
     let item = &config.systems[system].items[item];
     let servers = ip::servers(&config, item).unwrap_or_else(|| system_servers(&config, system));
     let hosts = servers.into_iter().map(|hostname| LinkHost { hostname }).collect();
     Ok(json::response(&LinkHostList { hosts }))
-}
-
-/// Returns the servers of a system.
-fn system_servers(config: &Config, system: usize) -> Vec<String> {
-    let members = (0..config.servers.len()).filter(|server| config.takes_part(*server, system));
-    members.map(|server| config.servers[server].id.clone()).collect()
 }
 
 #[cfg(test)]

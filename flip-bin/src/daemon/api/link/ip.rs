@@ -1,4 +1,5 @@
-//! LINK's JSON types for IPs, and their conversion to and from items.
+//! The JSON types for IPs in the API of LINK (Scalingo's virtual IP manager, which flip can replace),
+//! and their conversion to and from flip's items.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -232,7 +233,7 @@ fn validate_checks(checks: Option<Vec<LinkHealthCheck>>) -> Result<Vec<LinkHealt
     let checks = checks.unwrap_or_default();
     match checks.iter().all(|check| check.kind.eq_ignore_ascii_case("tcp") && check.port > 0) {
         true => Ok(checks),
-        false => Err(LinkApiError::bad_request("invalid check: the type is TCP, the port 1 to 65535")),
+        false => Err(LinkApiError::bad_request("invalid check: expected type TCP and a port of 1 to 65535")),
     }
 }
 

@@ -33,6 +33,7 @@ use super::error::{ApiError, ErrorResponses};
 use super::guard::{ApiPeer, AuditResult};
 use super::json::{self, PathName, QueryParams};
 use super::status::current_status;
+use crate::shared::remaining::is_up;
 use ip::{LinkIp, LinkIpEnvelope, LinkIpList, NewLinkIp, UpdateChecksRequest};
 
 /// How long the holder of a removed IP may take to release it.
@@ -47,9 +48,12 @@ const REPLICATION_TIMEOUT: Duration = Duration::from_millis(500);
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct IpSystemQuery {
-    /// Its name. Not needed if there is only one.
+    /// The name of the ip system. Optional if there is only one.
     pub system: Option<String>,
 }
+
+/// The result of a route's handler.
+type LinkResult = Result<Response, LinkApiError>;
 
 /// An error response, in LINK's format where LINK has one.
 #[derive(Debug)]
@@ -65,11 +69,6 @@ pub enum LinkApiError {
 impl LinkApiError {
     fn bad_request(msg: &str) -> Self {
         Self::Msg(StatusCode::BAD_REQUEST, msg.to_owned())
-    }
-
-    /// The IP is on this server, or belongs to something else.
-    fn already_assigned() -> Self {
-        Self::bad_request("IP already assigned")
     }
 
     fn not_found() -> Self {
@@ -133,14 +132,11 @@ impl ItemRequest {
     }
 
     /// Replaces the checks of the IP with those in the body, and responds with the IP as a `T`.
-    async fn replace_checks<T: From<LinkIp> + Serialize>(
-        &self,
-        request: Request,
-    ) -> Result<Response, LinkApiError> {
+    async fn replace_checks<T: From<LinkIp> + Serialize>(&self, request: Request) -> LinkResult {
         let update = UpdateChecksRequest::parse(&json::read_body(request).await?)?;
         let (config, system, item) = self.find()?;
         let Some(change) = update.to_item_change(&config.systems[system].items[item]) else {
-            let msg = "this IP was not made by this API: change its checks where it was made";
+            let msg = "this IP was not created through this API; change its checks where it is defined";
             return Err(LinkApiError::Msg(StatusCode::UNPROCESSABLE_ENTITY, msg.to_owned()));
         };
         let name = config.systems[system].items[item].name.clone();
@@ -154,10 +150,7 @@ impl ItemRequest {
 }
 
 /// Responds with all IPs of the requested system as a `T`.
-async fn list_as<T: From<LinkIpList> + Serialize>(
-    api: &ApiState,
-    query: &IpSystemQuery,
-) -> Result<Response, LinkApiError> {
+async fn list_as<T: From<LinkIpList> + Serialize>(api: &ApiState, query: &IpSystemQuery) -> LinkResult {
     let config = api.node.config();
     let system = find_ip_system(&config, query)?;
     let status = current_status(api).await?;
@@ -180,13 +173,11 @@ fn find_ip_system(config: &Config, query: &IpSystemQuery) -> Result<usize, ApiEr
     let found: Vec<_> = (0..config.systems.len()).filter(ip).filter(named).collect();
     match found.as_slice() {
         [only] => Ok(*only),
-        [] => {
-            Err(ApiError::not_found("there is no such ip system").hint("GET /v1/systems lists all systems"))
-        }
+        [] => Err(ApiError::not_found("no such ip system").hint("GET /v1/systems lists all systems")),
         several => {
             let names: Vec<_> = several.iter().map(|at| config.systems[*at].name.as_str()).collect();
             let message = format!("there are several ip systems: {}", names.join(", "));
-            Err(ApiError::new(StatusCode::CONFLICT, "ambiguous", message).hint("add ?system=NAME"))
+            Err(ApiError::ambiguous(message))
         }
     }
 }
@@ -197,19 +188,14 @@ fn find_ip_system(config: &Config, query: &IpSystemQuery) -> Result<usize, ApiEr
     params(IpSystemQuery),
     responses((status = 200, body = LinkIpList, description = "all IPs"), ErrorResponses),
 )]
-pub async fn list(
-    State(api): State<ApiState>,
-    QueryParams(query): QueryParams<IpSystemQuery>,
-) -> Result<Response, LinkApiError> {
+pub async fn list(State(api): State<ApiState>, QueryParams(query): QueryParams<IpSystemQuery>) -> LinkResult {
     list_as::<LinkIpList>(&api, &query).await
 }
 
 /// Returns whether a system sets `isolated` explicitly.
 fn sets_isolated_policy(catalog: &Catalog, system: &str) -> bool {
-    let entry = catalog.value(&CatalogKey::System(system.to_owned()));
-    entry.is_some_and(|entry| {
-        serde_json::from_str::<Value>(&entry).is_ok_and(|entry| entry.get("isolated").is_some())
-    })
+    let Some(entry) = catalog.value(&CatalogKey::System(system.to_owned())) else { return false };
+    serde_json::from_str::<Value>(&entry).is_ok_and(|entry| entry.get("isolated").is_some())
 }
 
 /// Returns the servers to which an IP was added through this API; `None` if an older release added
@@ -231,7 +217,7 @@ pub async fn add(
     State(api): State<ApiState>,
     QueryParams(query): QueryParams<IpSystemQuery>,
     request: Request,
-) -> Result<Response, LinkApiError> {
+) -> LinkResult {
     let mut new = NewLinkIp::parse(&json::read_body(request).await?)?;
     let (id, done) = add_to_this_server(&api, &query, &mut new).await?;
     Ok(created(&new.to_response(&id), done))
@@ -259,14 +245,16 @@ async fn add_to_this_server(
         let status = current_status(api).await?;
         if let Some(old) = status.members.iter().find(|member| member.older_release) {
             return Err(LinkApiError::bad_request(&format!(
-                "IP already assigned. Another server may have it too when {} runs a newer release of flip",
+                "IP already assigned. To add it to another server, first upgrade {} to a newer release of \
+                 flip",
                 old.id
             )));
         }
         let checks = ip::checks(item);
         if !new.checks.iter().all(|check| checks.contains(check)) {
             return Err(LinkApiError::bad_request(&format!(
-                "{} has other health checks on {}. flip runs the same checks on all hosts: change them there first",
+                "{} has different health checks on {}. All hosts must use the same checks; update the \
+                 existing checks first",
                 new.net,
                 servers.join(", ")
             )));
@@ -288,7 +276,7 @@ async fn add_to_this_server(
         interfaces.iter().flat_map(|interface| &interface.addresses).any(|net| net.addr() == address)
     });
     if ip::is_item_address(&config, address) || is_on_host.await.unwrap_or(false) {
-        return Err(LinkApiError::already_assigned());
+        return Err(LinkApiError::bad_request("IP already assigned"));
     }
     let id = ip::new_id();
     // Use no newer keys, so that servers of every release can read the item.
@@ -307,7 +295,7 @@ async fn add_to_this_server(
     params(("id" = String, Path, description = "as listed by GET /ips"), IpSystemQuery),
     responses((status = 204, description = "done"), ErrorResponses),
 )]
-pub async fn remove(target: ItemRequest) -> Result<Response, LinkApiError> {
+pub async fn remove(target: ItemRequest) -> LinkResult {
     let ItemRequest { api, id, query } = target;
     let config = api.node.config();
     let system = find_ip_system(&config, &query)?;
@@ -338,10 +326,9 @@ pub async fn remove(target: ItemRequest) -> Result<Response, LinkApiError> {
             return Ok(no_content(done));
         }
         if Instant::now() >= deadline {
-            return Err(LinkApiError::Text(format!(
-                "removed, but after {RELEASE_TIMEOUT:?} still on {}",
-                holders.join(", ")
-            )));
+            let holders = holders.join(", ");
+            let message = format!("the IP was removed, but is still on {holders} after {RELEASE_TIMEOUT:?}");
+            return Err(LinkApiError::Text(message));
         }
         let _ = timeout(STATUS_POLL_INTERVAL, changes.changed()).await;
     }
@@ -349,17 +336,11 @@ pub async fn remove(target: ItemRequest) -> Result<Response, LinkApiError> {
 
 /// Returns the ids of the servers that are up and hold an item.
 fn holders(status: &Status, system: &str, item: &str) -> Vec<String> {
-    let up = |id: &str| {
-        let member = status.members.iter().find(|member| member.id == id);
-        member.is_some_and(|member| member.state.is_up())
-    };
     let holds = |state| !matches!(state, ItemState::Standby | ItemState::Failing);
     let found = status.items.iter().filter(|found| found.system == system && found.item == item);
     let holders = found.flat_map(|found| &found.holders);
-    holders
-        .filter(|holder| holds(holder.state) && up(&holder.server))
-        .map(|holder| holder.server.clone())
-        .collect()
+    let holders = holders.filter(|holder| holds(holder.state) && is_up(status, &holder.server));
+    holders.map(|holder| holder.server.clone()).collect()
 }
 
 /// One IP.
@@ -367,25 +348,14 @@ fn holders(status: &Status, system: &str, item: &str) -> Vec<String> {
     get, path = "/ips/{id}", tag = "link",
     params(("id" = String, Path, description = "as listed by GET /ips"), IpSystemQuery),
     responses(
-        (
-            status = 200,
-            body = LinkIp,
-            description = "the IP; LINK's own client gets it as `{\"ip\": …}`",
-        ),
+        (status = 200, body = LinkIp, description = "the IP; for the LINK client, wrapped as `{\"ip\": …}`"),
         ErrorResponses,
     ),
 )]
-pub async fn get(
-    Extension(peer): Extension<ApiPeer>,
-    target: ItemRequest,
-    headers: HeaderMap,
-) -> Result<Response, LinkApiError> {
+pub async fn get(Extension(peer): Extension<ApiPeer>, target: ItemRequest, headers: HeaderMap) -> LinkResult {
     let ip = target.current_ip().await?;
-    Ok(if matches!(peer, ApiPeer::Remote { .. }) && is_links_client(&headers) {
-        json::response(&LinkIpEnvelope { ip })
-    } else {
-        json::response(&ip)
-    })
+    let needs_envelope = matches!(peer, ApiPeer::Remote { .. }) && is_links_client(&headers);
+    Ok(if needs_envelope { json::response(&LinkIpEnvelope { ip }) } else { json::response(&ip) })
 }
 
 /// Returns whether the client is LINK's own. That one needs the envelope and accepts no other key,
@@ -422,7 +392,7 @@ pub async fn version() -> Response {
     params(("id" = String, Path, description = "as listed by GET /ips"), IpSystemQuery),
     responses((status = 204, description = "done"), ErrorResponses),
 )]
-pub async fn failover(target: ItemRequest) -> Result<Response, LinkApiError> {
+pub async fn failover(target: ItemRequest) -> LinkResult {
     let (config, system, item) = target.find()?;
     let api = target.api;
     let item = config.systems[system].items[item].name.clone();
@@ -446,9 +416,9 @@ pub async fn failover(target: ItemRequest) -> Result<Response, LinkApiError> {
 #[utoipa::path(
     post, path = "/ips/{id}/lock", tag = "link",
     params(("id" = String, Path, description = "as listed by GET /ips"), IpSystemQuery),
-    responses((status = 204, description = "it tries, if the IP is free"), ErrorResponses),
+    responses((status = 204, description = "retry started if the IP is free"), ErrorResponses),
 )]
-pub async fn lock(target: ItemRequest) -> Result<Response, LinkApiError> {
+pub async fn lock(target: ItemRequest) -> LinkResult {
     let (config, system, item) = target.find()?;
     let item = config.systems[system].items[item].name.clone();
     // The retry is refused if nothing has failed here, which is not an error.
@@ -464,7 +434,7 @@ pub async fn lock(target: ItemRequest) -> Result<Response, LinkApiError> {
     request_body = UpdateChecksRequest,
     responses((status = 200, body = LinkIp, description = "the IP with its new checks"), ErrorResponses),
 )]
-pub async fn patch(target: ItemRequest, request: Request) -> Result<Response, LinkApiError> {
+pub async fn patch(target: ItemRequest, request: Request) -> LinkResult {
     target.replace_checks::<LinkIp>(request).await
 }
 
@@ -475,7 +445,7 @@ pub async fn patch(target: ItemRequest, request: Request) -> Result<Response, Li
     request_body = UpdateChecksRequest,
     responses((status = 200, body = LinkIp, description = "the IP with its new checks"), ErrorResponses),
 )]
-pub async fn put(target: ItemRequest, request: Request) -> Result<Response, LinkApiError> {
+pub async fn put(target: ItemRequest, request: Request) -> LinkResult {
     patch(target, request).await
 }
 
@@ -483,10 +453,8 @@ pub async fn put(target: ItemRequest, request: Request) -> Result<Response, Link
 /// each host must know the previous edits.
 async fn wait_for_replication(api: &ApiState) {
     let mut changes = api.status_updates.clone();
-    while current_status(api)
-        .await
-        .is_ok_and(|status| status.catalog.as_ref().is_some_and(|catalog| catalog.pushes > 0))
-    {
+    let is_replicating = |status: Arc<Status>| status.catalog.as_ref().is_some_and(|own| own.pushes > 0);
+    while current_status(api).await.is_ok_and(is_replicating) {
         let _ = timeout(STATUS_POLL_INTERVAL, changes.changed()).await;
     }
 }

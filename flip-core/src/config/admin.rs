@@ -1,13 +1,12 @@
-//! The address of the daemon's HTTP API beside its Unix socket: the key `admin`. It concerns one
-//! server alone.
+//! The key `admin`: the TCP listener of the daemon's HTTP API, in addition to its Unix socket, with its
+//! tokens and certificates. The key is local to each server and is not replicated.
 
 use std::net::SocketAddr;
 
 use super::forms::{Custom, FILE_PATH, Optional};
 use super::problem::Problems;
-use super::raw::{JsonNode, abbreviate};
+use super::raw::JsonNode;
 use super::rows::{Settings, settings};
-use super::source::LocatedValue;
 
 /// Number of names under which clients may reach the API.
 const MAX_HOST_NAMES: usize = 32;
@@ -18,23 +17,20 @@ settings! {
     /// The TCP listener of the API, and who may use it. Paths are relative to the config's folder.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct AdminConfig {
-        /// The address to listen at. If other hosts can reach it, `token_file` and `tls` are
-        /// required.
+        /// The address to listen on. If other hosts can reach it, `token_file` and `tls` are required.
         listen: SocketAddr = "listen", Custom("`\"IP:PORT\"`", read_listen), r#""127.0.0.1:7600""#,
-            required "the address to listen at",
-            help r#"write for instance {"listen": "127.0.0.1:7600", "token_file": "token"}"#,
+            required "the address to listen on",
+            help r#"for example: {"listen": "127.0.0.1:7600", "token_file": "token"}"#,
             default ([0; 4], 0).into();
-        /// Tokens with which clients may read and change things: one per line, optionally after a
-        /// name. Without them, nobody can change anything by TCP. `flip keygen --out FILE` makes a
-        /// file with one.
+        /// Read-write tokens, one per line, optionally after a name. Without this file, the TCP API is
+        /// read-only. `flip keygen --out FILE` creates such a file.
         token_file: Option<String> = "token_file", Optional(FILE_PATH), r#""token""#;
-        /// Tokens with which clients may only read. Without any token file, everybody on this host
-        /// may read.
+        /// Read-only tokens. Without any token file, every local user may read.
         read_token_file: Option<String> = "read_token_file", Optional(FILE_PATH), r#""read-token""#;
         /// The certificate of this server, for HTTPS.
         tls: Option<AdminTls> = "tls", Optional(Custom("an object", read_tls)),
             r#"{"cert": "cert.pem", "key": "key.pem"}"#, default_text "none, plain HTTP";
-        /// Host names that clients may use for it, besides IP addresses and `localhost`.
+        /// Host names that clients may use, besides IP addresses and `localhost`.
         hosts: Vec<String> = "hosts",
             Custom(format_args!("an array of up to {MAX_HOST_NAMES} host names"), read_hosts),
             r#"["flip.example.org"]"#, default_json [];
@@ -46,12 +42,12 @@ settings! {
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct AdminTls {
         /// The certificate, followed by its intermediate certificates.
-        cert: String = "cert", FILE_PATH, r#""cert.pem""#, required "the path of a file in PEM",
+        cert: String = "cert", FILE_PATH, r#""cert.pem""#, required "the path of a PEM file",
             help "TLS needs a certificate (`cert`) and its private key (`key`)";
-        /// Its private key.
-        key: String = "key", FILE_PATH, r#""key.pem""#, required "the path of a file in PEM",
+        /// The private key.
+        key: String = "key", FILE_PATH, r#""key.pem""#, required "the path of a PEM file",
             help "TLS needs a certificate (`cert`) and its private key (`key`)";
-        /// Clients then need a certificate that this authority signed, beside their token.
+        /// Requires a client certificate signed by this CA, in addition to the token.
         client_ca: Option<String> = "client_ca", Optional(FILE_PATH), r#""clients.pem""#;
     }
 }
@@ -69,13 +65,22 @@ impl AdminConfig {
 pub(super) fn read(node: &JsonNode, problems: &mut Problems) -> Option<AdminConfig> {
     let fields = node.fields("an object with the key `listen`", &["admin"], problems)?;
     let (admin, given) = AdminConfig::parse(&fields, problems);
-    let listen = LocatedValue { value: admin.listen, at: given.at("listen")?.clone() };
-    check_remote_access(&listen, fields.get("token_file").is_some(), fields.get("tls").is_some(), problems);
-    let local = listen.value.ip().to_canonical().is_loopback();
-    if local && fields.get("token_file").is_none() && fields.get("read_token_file").is_none() {
-        let message = "without a token, every user of this host can read the cluster's state here, and \
-                       nobody can change it";
-        let help = "name a `token_file`; make one with: flip keygen > token && chmod 600 token";
+    let at = given.at("listen")?;
+    let has = |key| fields.get(key).is_some();
+    if !admin.listen.ip().to_canonical().is_loopback() {
+        // Without a token and TLS, other hosts could control the cluster.
+        let (lacks, help) = match (has("token_file"), has("tls")) {
+            (true, true) => return Some(admin),
+            (false, false) => ("`token_file` and `tls` are", "add both keys"),
+            (false, true) => ("`token_file` is", "create a token file with `flip keygen --out FILE`"),
+            (true, false) => ("`tls` is", "set `tls` with `cert` and `key` to encrypt the token in transit"),
+        };
+        let message = format!("{} is reachable from other hosts, but {lacks} missing", admin.listen);
+        problems.error(at, message, format!("{help}, or listen on 127.0.0.1:{}", admin.listen.port()));
+    } else if !has("token_file") && !has("read_token_file") {
+        let message =
+            "no token is configured: any local user can read the cluster state, and the API is read-only";
+        let help = "set `token_file`; create the file with: flip keygen > token && chmod 600 token";
         problems.warning(&node.at, message, help);
     }
     Some(admin)
@@ -83,34 +88,10 @@ pub(super) fn read(node: &JsonNode, problems: &mut Problems) -> Option<AdminConf
 
 fn read_listen(node: &JsonNode, problems: &mut Problems) -> Option<SocketAddr> {
     const EXPECTED: &str = "an address with a port such as \"127.0.0.1:7600\" or \"[::1]:7600\"";
-    let text = node.text(EXPECTED, problems)?;
-    match text.value.parse::<SocketAddr>() {
+    match node.text(EXPECTED, problems)?.value.parse::<SocketAddr>() {
         Ok(address) if address.port() > 0 => Some(address),
-        _ => {
-            node.reject(EXPECTED, problems);
-            None
-        }
+        _ => node.invalid(EXPECTED, problems),
     }
-}
-
-/// Reports an address that others can reach without a token and TLS, because they could control the
-/// cluster.
-fn check_remote_access(listen: &LocatedValue<SocketAddr>, token: bool, tls: bool, problems: &mut Problems) {
-    if listen.value.ip().to_canonical().is_loopback() || (token && tls) {
-        return;
-    }
-    let (lacks, help) = match (token, tls) {
-        (false, false) => ("`token_file` and `tls` are missing", "add both"),
-        (false, true) => {
-            ("`token_file` is missing", "add it; make one with: flip keygen > token && chmod 600 token")
-        }
-        _ => (
-            "`tls` is missing",
-            "add it with `cert` and `key`: without it, others on the network can read the token",
-        ),
-    };
-    let message = format!("{} can be reached from other hosts, and {lacks}", listen.value);
-    problems.error(&listen.at, message, format!("{help}, or listen at 127.0.0.1:{}", listen.value.port()));
 }
 
 fn read_tls(node: &JsonNode, problems: &mut Problems) -> Option<AdminTls> {
@@ -128,8 +109,7 @@ fn read_hosts(node: &JsonNode, problems: &mut Problems) -> Option<Vec<String>> {
         if (1..=MAX_HOST_NAME_BYTES).contains(&name.value.len()) && name.value.chars().all(allowed) {
             hosts.push(name.value.to_ascii_lowercase());
         } else {
-            let message =
-                format!("found \"{}\", expected the name of a host without a port", abbreviate(&name.value));
+            let message = format!("found \"{name}\", expected a host name without a port");
             problems.plain_error(&name.at, message);
         }
     }

@@ -26,14 +26,14 @@ settings! {
     pub struct AnnounceSchedule {
         /// The number of announcements when the address is added.
         count: u32 = "count", WholeNumber("a whole number", bounds::ANNOUNCE_COUNT), "5", default 3;
-        /// The time between these.
+        /// The time between them.
         interval: Duration = "interval", Millis(bounds::ANNOUNCE_INTERVAL), "200",
             default Duration::from_millis(100);
-        /// When it is announced again, counted from the first time: for switch ports that were not
+        /// Delays of repeat announcements, counted from the first, for switch ports that were not
         /// ready.
         again_after: Vec<Duration> = "again_after", AgainAfterForm, "[1000, 5000, 20000]",
             default vec![Duration::from_secs(1), Duration::from_secs(5)];
-        /// How often it is announced after that, as long as it is here. 0 is never.
+        /// The interval of periodic announcements after that. 0 disables them.
         refresh: Duration = "refresh", RefreshForm, "30000", default Duration::from_secs(60);
     }
 }
@@ -51,18 +51,12 @@ impl AnnounceSchedule {
         let mut read = base.clone();
         let Some(Value::Object(given)) = settings.get("announce") else { return read };
         let number = |key: &str| given.get(key).and_then(Value::as_u64);
-        if let Some(count) = number("count") {
-            read.count = u32::try_from(count).unwrap_or(base.count);
-        }
-        if let Some(interval) = number("interval") {
-            read.interval = Duration::from_millis(interval);
-        }
+        read.count = number("count").and_then(|count| count.try_into().ok()).unwrap_or(base.count);
+        read.interval = number("interval").map_or(base.interval, Duration::from_millis);
+        read.refresh = number("refresh").map_or(base.refresh, Duration::from_millis);
         if let Some(value) = given.get("again_after") {
             let times = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
             read.again_after = times.iter().filter_map(Value::as_u64).map(Duration::from_millis).collect();
-        }
-        if let Some(refresh) = number("refresh") {
-            read.refresh = Duration::from_millis(refresh);
         }
         read
     }
@@ -91,18 +85,17 @@ settings! {
     /// the hosts that get a unicast announcement.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct NotifySettings {
-        /// How many announcements the daemon sends a second at most. Of several systems, the lowest
-        /// number counts.
-        rate: u32 = "announce_rate", WholeNumber("a whole number of frames a second", bounds::ANNOUNCE_RATE),
+        /// The maximum number of announcements per second. With several systems, the lowest value
+        /// applies.
+        rate: u32 = "announce_rate", WholeNumber("a number of frames per second", bounds::ANNOUNCE_RATE),
             "200", default 1000;
-        /// How often servers exchange the neighbours in their ARP caches. 0 is never. Of several
-        /// systems, the lowest number above 0 counts.
+        /// How often servers exchange the neighbours in their ARP caches. 0 is never. With several
+        /// systems, the lowest value above 0 applies.
         arp_cache: Duration = "arp_cache", Seconds(bounds::ARP_CACHE), "300", default Duration::from_secs(60);
         /// True if each known neighbour gets a unicast announcement (`"arp-cache"` in `notify`).
         known: bool, default true;
-        /// Which hosts get a unicast announcement, in addition to the broadcast. `arp-cache` stands
-        /// for the neighbours that the servers know. Of several systems, the first one's list
-        /// counts.
+        /// Which hosts get a unicast announcement, in addition to the broadcast. `arp-cache` stands for
+        /// the neighbours that the servers know. With several systems, the first list applies.
         nets: Vec<IpNet> = "notify",
             Custom(format_args!("an array of up to {} entries: `\"arp-cache\"` and networks of up to {} \
                 hosts", bounds::NOTIFY, 1 << bounds::NOTIFY_BITS), read_networks),
@@ -122,16 +115,11 @@ impl NotifySettings {
     pub fn read(settings: &Map<String, Value>) -> Self {
         let mut read = Self::default();
         let number = |key: &str| settings.get(key).and_then(Value::as_u64);
-        if let Some(rate) = number("announce_rate") {
-            read.rate = u32::try_from(rate).unwrap_or(read.rate);
-        }
-        if let Some(seconds) = number("arp_cache") {
-            read.arp_cache = Duration::from_secs(seconds);
-        }
+        read.rate = number("announce_rate").and_then(|rate| rate.try_into().ok()).unwrap_or(read.rate);
+        read.arp_cache = number("arp_cache").map_or(read.arp_cache, Duration::from_secs);
         if let Some(Value::Array(entries)) = settings.get("notify") {
             read.known = entries.iter().any(|entry| entry == ARP_CACHE_KEYWORD);
-            read.nets =
-                entries.iter().filter_map(Value::as_str).filter_map(|entry| entry.parse().ok()).collect();
+            read.nets = entries.iter().filter_map(|entry| entry.as_str()?.parse().ok()).collect();
         }
         read
     }
@@ -152,7 +140,7 @@ impl NotifySettings {
 pub(super) fn read_schedule(node: &JsonNode, problems: &mut Problems) -> Option<AnnounceSchedule> {
     let expected = format!("an object with {}", format_names(reference::keys_at(&["announce"])));
     let Some(fields) = node.fields(&expected, &["announce"], problems) else {
-        problems.add_help(&node.at, r#"for instance {"count": 5, "interval": 200}"#);
+        problems.add_help(&node.at, r#"for example: {"count": 5, "interval": 200}"#);
         return None;
     };
     AnnounceSchedule::parse_valid(&fields, problems)
@@ -168,8 +156,7 @@ impl ValueForm<Vec<Duration>> for AgainAfterForm {
         let times = elements.iter().map(|time| Millis(bounds::ANNOUNCE_AFTER).read(time, problems));
         let times: Vec<_> = times.collect::<Option<_>>()?;
         if !times.is_sorted() {
-            let message = "found a time that is earlier than the one before it, expected them in order";
-            problems.plain_error(&node.at, message);
+            problems.plain_error(&node.at, "the times must be in ascending order");
         }
         Some(times)
     }
@@ -180,7 +167,7 @@ impl ValueForm<Vec<Duration>> for AgainAfterForm {
 
     fn values(&self) -> Values {
         let time = Millis(bounds::ANNOUNCE_AFTER).values();
-        Values::Text(format!("up to {} times of {time}, in order", bounds::ANNOUNCE_AGAIN_ENTRIES).into())
+        Values::Text(format!("up to {} ascending values of {time}", bounds::ANNOUNCE_AGAIN_ENTRIES).into())
     }
 }
 
@@ -193,7 +180,7 @@ impl ValueForm<Duration> for RefreshForm {
             return Some(Duration::ZERO);
         }
         let what = "0 for never, or a whole number of milliseconds";
-        Some(Duration::from_millis(node.integer(what, bounds::ANNOUNCE_REFRESH, problems)?.value))
+        Some(Duration::from_millis(node.integer(what, bounds::ANNOUNCE_REFRESH, problems)?))
     }
 
     fn write(&self, time: &Duration) -> Value {
@@ -220,15 +207,17 @@ fn read_networks(node: &JsonNode, problems: &mut Problems) -> Option<Vec<IpNet>>
                 let message = format!("found {net}, expected a prefix length of at least {shortest}");
                 let most = 1 << bounds::NOTIFY_BITS;
                 let help =
-                    format!("each host gets a unicast announcement, so a network may have at most {most}");
+                    format!("each host gets a unicast announcement, so a network is limited to {most} hosts");
                 problems.error(&element.at, message, help);
             }
             Ok(net) => networks.push(net),
             Err(_) if text == ARP_CACHE_KEYWORD => {}
-            Err(_) if nearest(text, [ARP_CACHE_KEYWORD]).is_some() => {
-                element.reject_with_help(EXPECTED, "did you mean \"arp-cache\"?", problems);
+            Err(_) => {
+                element.reject(EXPECTED, problems);
+                if nearest(text, [ARP_CACHE_KEYWORD]).is_some() {
+                    problems.add_help(&element.at, "did you mean \"arp-cache\"?");
+                }
             }
-            Err(_) => element.reject(EXPECTED, problems),
         }
     }
     Some(networks)

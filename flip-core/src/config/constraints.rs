@@ -1,4 +1,6 @@
-//! The constraints on the placement of an item: the keys `prefer`, `servers` and `apart`.
+//! Placement constraints of an item: `prefer` (preferred servers; the first is the item's home),
+//! `servers` (allowed servers) and `apart` (anti-affinity). [`ConstraintResolver`] turns the names in
+//! these keys into server positions and item ids.
 
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
@@ -8,7 +10,7 @@ use super::forms::{Custom, Optional, ValueForm};
 use super::nearest::suggest;
 use super::parsed::{ParsedConfig, ParsedItem, ParsedSystem};
 use super::problem::Problems;
-use super::raw::{JsonNode, abbreviate};
+use super::raw::JsonNode;
 use super::reference::Values;
 use super::rows::settings;
 use super::source::LocatedValue;
@@ -45,18 +47,17 @@ impl Item {
 settings! {
     /// The keys of an item that constrain its placement.
     pub(super) struct ParsedConstraints {
-        /// Its home: the server that holds it when all are well. The next ones in an array follow
-        /// when those before may not have it.
+        /// The item's home: its preferred server. Further entries of an array are fallbacks, in order.
         prefer: Vec<LocatedValue<String>> = "prefer", ServerIds, r#"["web2", "web1"]"#,
             default_text "assigned in the order of the file";
         /// The servers that may hold it. In a system with scripts it is a setting for them, unless
         /// the system has `servers` too.
         servers: Option<Vec<LocatedValue<String>>> = "servers", Optional(ServerIds), r#"["web1", "web2"]"#,
             default_text "as its system";
-        /// Items that are never on one server with it, even if it is then nowhere. During a planned
-        /// move they may meet for a moment.
+        /// Items that never share a server with it, even if it then stays unassigned. They may overlap
+        /// briefly in a planned move.
         apart: Vec<LocatedValue<String>> = "apart",
-            Custom(format_args!("the name of an item of its system, or an array of up to {}",
+            Custom(format_args!("an item name from the same system, or an array of up to {}",
                 bounds::NAMES_PER_KEY), read_item_names),
             r#"["10.0.0.101"]"#, default_json [];
     }
@@ -88,13 +89,6 @@ pub(super) fn read_names(
     let elements = node.one_or_many(problems);
     node.at_most(elements.len(), bounds::NAMES_PER_KEY, "names", problems)?;
     Some(elements.iter().filter_map(|element| element.text(what, problems)).collect())
-}
-
-/// The reason why an item names a server.
-#[derive(Clone, Copy)]
-enum ServerRole {
-    Home,
-    Allowed,
 }
 
 /// Finds the servers and items that the items of one system name.
@@ -136,9 +130,8 @@ impl<'p> ConstraintResolver<'p> {
         if let (Some(ids), None) = (&given.servers, own)
             && ids.iter().all(|id| self.is_server(id))
         {
-            let message =
-                "`servers` is a setting for the item's script here, and does not limit its placement";
-            let help = "to limit that, add `servers` to the system as well";
+            let message = "`servers` is passed to the item's script and does not restrict placement";
+            let help = "to restrict placement, add `servers` to the system as well";
             problems.warning(&ids[0].at, message, help);
         }
         let servers = match own {
@@ -148,11 +141,10 @@ impl<'p> ConstraintResolver<'p> {
 
         let mut prefer = Vec::new();
         for id in &given.prefer {
-            let Some(server) = self.resolve_member(id, ServerRole::Home, problems) else { continue };
+            let Some(server) = self.find_member(id, "prefer", problems) else { continue };
             if servers.as_ref().is_some_and(|servers| !servers.contains(&server)) {
-                let message =
-                    format!("server `{}` is preferred, and is not in `servers`", abbreviate(&id.value));
-                problems.dangling_reference(&id.at, message, "add it there, or prefer another one");
+                let message = format!("preferred server `{id}` is not listed in `servers`");
+                problems.warn_dangling(&id.at, message, "add the server to `servers`, or change `prefer`");
             } else if !prefer.contains(&server) {
                 prefer.push(server);
             }
@@ -160,9 +152,9 @@ impl<'p> ConstraintResolver<'p> {
         if let Some(first) = given.prefer.first()
             && self.system.kind == SystemKind::Replicate
         {
-            let name = abbreviate(&self.system.name.value);
-            let message = format!("a home has no effect in system `{name}`: every server holds every item");
-            problems.warning(&first.at, message, "remove it, or set `type` to \"shard\"");
+            let name = &self.system.name;
+            let message = format!("`prefer` has no effect in replicated system `{name}`");
+            problems.warning(&first.at, message, "remove this key, or set `type` to \"shard\"");
         }
         let home = prefer.first().copied();
         let next = prefer.split_off(prefer.len().min(1));
@@ -180,9 +172,12 @@ impl<'p> ConstraintResolver<'p> {
     /// too.
     pub(super) fn is_server_constrained(&self, item: &ParsedItem) -> bool {
         let Some(ids) = &item.constraints.servers else { return false };
-        let is_asked_for =
-            self.system.servers.is_some() || !handlers::is_user_defined(&handlers::alive_name(self.system));
-        ip::is_ip(self.system) || is_asked_for && ids.iter().all(|id| self.is_server(id))
+        let is_enabled = self.system.servers.is_some() || !self.has_user_handler();
+        ip::is_ip(self.system) || is_enabled && ids.iter().all(|id| self.is_server(id))
+    }
+
+    fn has_user_handler(&self) -> bool {
+        handlers::is_user_defined(&handlers::alive_name(self.system))
     }
 
     fn is_server(&self, id: &LocatedValue<String>) -> bool {
@@ -191,47 +186,41 @@ impl<'p> ConstraintResolver<'p> {
 
     fn resolve_servers(&self, ids: &[LocatedValue<String>], problems: &mut Problems) -> Vec<usize> {
         let mut servers: Vec<_> =
-            ids.iter().filter_map(|id| self.resolve_member(id, ServerRole::Allowed, problems)).collect();
+            ids.iter().filter_map(|id| self.find_member(id, "servers", problems)).collect();
         servers.sort_unstable();
         servers.dedup();
         servers
     }
 
-    /// Returns the position of a server that takes part in the system.
-    fn resolve_member(
-        &self,
-        id: &LocatedValue<String>,
-        role: ServerRole,
-        problems: &mut Problems,
-    ) -> Option<usize> {
-        let (purpose, verb) = match role {
-            ServerRole::Home => ("that is its home", "is preferred"),
-            ServerRole::Allowed => ("that may hold it", "is in `servers`"),
-        };
+    /// Returns the position of a server that is a member of the system. `key` is the key that lists it.
+    fn find_member(&self, id: &LocatedValue<String>, key: &str, problems: &mut Problems) -> Option<usize> {
         let Some(index) = self.parsed.server_ids().position(|known| known == id.value) else {
             // True for the first element of an item in array form: ["node2", "10.0.0.1"].
-            let in_list = ip::is_ip(self.system)
+            let is_array_form = ip::is_ip(self.system)
                 && id.at.path.ends_with(']')
                 && id.at.path.contains(".data[")
                 && !id.at.path.contains(".prefer")
                 && !id.at.path.contains(".servers");
-            let what = if in_list { "an address, or the id of the server" } else { "the id of the server" };
+            let what = if is_array_form {
+                "an IP address or a server id"
+            } else {
+                &format!("a server id in `{key}`")
+            };
             let help = suggest(&id.value, "servers", self.parsed.server_ids());
-            let message = format!("found \"{}\", expected {what} {purpose}", abbreviate(&id.value));
-            if in_list {
+            let message = format!("found \"{id}\", expected {what}");
+            if is_array_form {
                 // It may be a mistyped address.
                 problems.error(&id.at, message, help);
             } else {
-                problems.dangling_reference(&id.at, message, help);
+                problems.warn_dangling(&id.at, message, help);
             }
             return None;
         };
         if !self.members.get(index).is_some_and(|member| *member) {
-            let name = abbreviate(&self.system.name.value);
-            let message =
-                format!("server `{}` {verb}, and takes no part in system `{name}`", abbreviate(&id.value));
-            let help = format!("add \"{name}\" to its `systems`, or name a server that has it");
-            problems.dangling_reference(&id.at, message, help);
+            let name = &self.system.name;
+            let message = format!("server `{id}` in `{key}` is not a member of system `{name}`");
+            let help = format!("add \"{name}\" to the server's `systems`, or choose a different server");
+            problems.warn_dangling(&id.at, message, help);
             return None;
         }
         Some(index)
@@ -246,17 +235,15 @@ impl<'p> ConstraintResolver<'p> {
                 items.get(&address.to_string())
             });
             if known.is_none() {
-                let system = abbreviate(&self.system.name.value);
-                let found = abbreviate(&name.value);
-                let message =
-                    format!("system `{system}` has no item \"{found}\", so nothing is kept apart from it");
-                problems.warning(&name.at, message, "name an item of the same system as in `flip status`");
+                let system = &self.system.name;
+                let message = format!("`apart` has no effect: system `{system}` has no item \"{name}\"");
+                problems.warning(&name.at, message, "run `flip status` to list the items of the system");
             } else if known.is_some_and(|known| *known == item.name.value) {
-                let message = "the item names itself in `apart`; expected another item";
-                problems.dangling_reference(&name.at, message, "remove it");
+                let message = "an item cannot list itself in `apart`";
+                problems.warn_dangling(&name.at, message, "remove this entry");
                 continue;
             }
-            if known.is_none() && handlers::is_user_defined(&handlers::alive_name(self.system)) {
+            if known.is_none() && self.has_user_handler() {
                 continue;
             }
             let known = known.map_or(name.value.as_str(), |known| known);

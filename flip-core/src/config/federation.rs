@@ -60,8 +60,8 @@ fn read_site(node: &JsonNode, problems: &mut Problems) -> Option<String> {
 fn read_ip(node: &JsonNode, problems: &mut Problems) -> Option<IpAddr> {
     let ip = node.text("the address of this site", problems)?.value.parse().ok();
     if ip.is_none() {
-        let help = "write the address of an item without its prefix, such as \"192.0.2.99\"";
-        problems.error(&node.at, "found no IP address, expected that of this site", help);
+        let help = "specify an item's address without the prefix length, such as \"192.0.2.99\"";
+        problems.error(&node.at, "invalid IP address for this site", help);
     }
     ip
 }
@@ -71,11 +71,10 @@ fn read_ip(node: &JsonNode, problems: &mut Problems) -> Option<IpAddr> {
 pub(super) fn warn(parsed: &ParsedConfig, problems: &mut Problems) {
     let Some(LocatedValue { value, at }) = &parsed.local.federation else { return };
     let address = value.address.ip();
-    let items = parsed.cluster.systems.iter().flat_map(|system| &system.items);
-    let is_there = items.flat_map(|item| &item.addresses).any(|part| part.net.addr() == address);
-    if !is_there && !parsed.cluster.systems.is_empty() {
+    let is_item = parsed.items().flat_map(|item| &item.addresses).any(|part| part.net.addr() == address);
+    if !is_item && !parsed.cluster.systems.is_empty() {
         let message =
             format!("no item has the address {address}, so no server represents site {}", value.site);
-        problems.warning(at, message, "add it to `data` of a system for addresses");
+        problems.warning(at, message, "add the address to the `data` of an ip system");
     }
 }

@@ -23,7 +23,7 @@ pub(super) fn check_system(system: &ParsedSystem, problems: &mut Problems) {
     if system.policy.isolated == IsolationPolicy::Drop {
         let message = "`finish` cannot be used with \"isolated\": \"drop\"";
         let help =
-            "remove it: draining connections could write to the old server while the new one is active";
+            "remove `finish`: draining connections could write to the old server while the new one is active";
         problems.error(&given.key.at, message, help);
     }
 }

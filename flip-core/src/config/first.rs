@@ -23,8 +23,8 @@ settings! {
         /// Runs before the address is added. flip waits until it exits.
         start: String = "start",
             Custom(format_args!("a command of up to {} bytes", bounds::COMMAND), read_command),
-            r#""mount /srv/db""#, required "the command that comes first",
-            help r#"write for instance {"start": "mount /srv/db", "stop": "umount /srv/db"}"#;
+            r#""mount /srv/db""#, required "the command to run before the address is added",
+            help r#"for example: {"start": "mount /srv/db", "stop": "umount /srv/db"}"#;
         /// Undoes it after the address is removed.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         stop: Option<String> = "stop",
@@ -36,9 +36,8 @@ settings! {
 pub(super) fn read(node: &JsonNode, problems: &mut Problems) -> Option<Arc<[StartStopCommands]>> {
     const EXPECTED: &str = "an array of objects with the keys `start` and `stop`";
     if !matches!(node.value, Value::Array(_)) {
-        let help = r#"write for instance [{"start": "mount /srv/db", "stop": "umount /srv/db"}]"#;
-        node.reject_with_help(EXPECTED, help, problems);
-        return None;
+        let help = r#"for example: [{"start": "mount /srv/db", "stop": "umount /srv/db"}]"#;
+        return node.invalid_hint(EXPECTED, help, problems);
     }
     let elements = node.elements(EXPECTED, problems)?;
     node.at_most(elements.len(), bounds::FIRST_ENTRIES, "entries", problems)?;
@@ -52,17 +51,16 @@ fn read_entry(node: &JsonNode, problems: &mut Problems) -> Option<StartStopComma
 }
 
 fn read_command(node: &JsonNode, problems: &mut Problems) -> Option<String> {
-    let expected = format!("a command for the shell, of 1 to {} bytes", bounds::COMMAND);
+    let expected = format!("a shell command of 1 to {} bytes", bounds::COMMAND);
     let text = node.text(&expected, problems)?.value;
     if text.trim().is_empty() || text.len() > bounds::COMMAND || text.contains(['\0', '\n']) {
-        node.reject(&expected, problems);
-        return None;
+        return node.invalid(&expected, problems);
     }
     Some(text)
 }
 
-/// Makes items that have `first` `drop`, unless the config says otherwise: two servers that write
-/// to one disk would destroy it.
+/// Defaults `isolated` to `drop` for items that have `first`: two servers that write to the same disk
+/// would corrupt it.
 pub(super) fn apply_default_isolation(parsed: &mut ParsedConfig) {
     for system in parsed.cluster.systems.iter_mut().filter(|system| system.kind == SystemKind::Shard) {
         let is_set_by_system = system.given_keys.at("isolated").is_some();
@@ -81,13 +79,12 @@ pub(super) fn apply_default_isolation(parsed: &mut ParsedConfig) {
 /// Reports a lease that leaves the commands no time to stop.
 pub(super) fn check_lease(parsed: &ParsedConfig, problems: &mut Problems) {
     let Some(lease) = &parsed.timings.lease else { return };
-    let mut items = parsed.cluster.systems.iter().flat_map(|system| &system.items);
-    let needs_time =
-        items.any(|item| item.ip_keys.first.is_some() && item.policy.isolated == IsolationPolicy::Drop);
+    let mut with_first = parsed.items().filter(|item| item.ip_keys.first.is_some());
+    let needs_time = with_first.any(|item| item.policy.isolated == IsolationPolicy::Drop);
     let millis = lease.value.as_millis();
     if needs_time && millis < u128::from(bounds::MIN_HOOK_LEASE_MS) {
-        let message = format!("a lease of {millis} ms leaves the commands of `first` no time to stop");
-        let help = format!("set `lease` to at least {}, or remove it", bounds::MIN_HOOK_LEASE_MS);
+        let message = format!("a lease of {millis} ms is too short to stop the `first` commands");
+        let help = format!("set `lease` to at least {}, or use the default", bounds::MIN_HOOK_LEASE_MS);
         problems.error(&lease.at, message, help);
     }
 }

@@ -1,5 +1,6 @@
-//! The forms of values in the rows of [`settings!`](super::rows::settings). A form reads a value,
-//! and describes the valid values for the reference.
+//! The value types for the rows of [`settings!`](super::rows::settings), called *forms*. A form, such as
+//! [`Millis`], parses and validates one JSON value, and describes the valid values for the generated
+//! config reference. [`Optional`], [`WithLocation`] and [`WithHelp`] wrap another form.
 
 use std::fmt::Display;
 use std::ops::RangeInclusive;
@@ -31,7 +32,7 @@ pub(super) struct TrueOrFalse;
 
 impl ValueForm<bool> for TrueOrFalse {
     fn read(&self, node: &JsonNode, problems: &mut Problems) -> Option<bool> {
-        Some(node.boolean(problems)?.value)
+        node.boolean(problems)
     }
 
     fn write(&self, value: &bool) -> Value {
@@ -48,8 +49,7 @@ pub(super) struct Millis(pub RangeInclusive<u64>);
 
 impl ValueForm<Duration> for Millis {
     fn read(&self, node: &JsonNode, problems: &mut Problems) -> Option<Duration> {
-        let number = node.integer("a whole number of milliseconds", self.0.clone(), problems)?;
-        Some(Duration::from_millis(number.value))
+        node.integer("a whole number of milliseconds", self.0.clone(), problems).map(Duration::from_millis)
     }
 
     fn write(&self, value: &Duration) -> Value {
@@ -66,7 +66,7 @@ pub(super) struct Seconds(pub RangeInclusive<u64>);
 
 impl ValueForm<Duration> for Seconds {
     fn read(&self, node: &JsonNode, problems: &mut Problems) -> Option<Duration> {
-        Some(Duration::from_secs(node.integer("a whole number of seconds", self.0.clone(), problems)?.value))
+        Some(Duration::from_secs(node.integer("a whole number of seconds", self.0.clone(), problems)?))
     }
 
     fn write(&self, value: &Duration) -> Value {
@@ -85,7 +85,7 @@ pub(super) const PORT: WholeNumber = WholeNumber("a port", super::bounds::PORT);
 
 impl<T: Copy + TryFrom<u64> + Into<Value>> ValueForm<T> for WholeNumber {
     fn read(&self, node: &JsonNode, problems: &mut Problems) -> Option<T> {
-        T::try_from(node.integer(self.0, self.1.clone(), problems)?.value).ok()
+        T::try_from(node.integer(self.0, self.1.clone(), problems)?).ok()
     }
 
     fn write(&self, value: &T) -> Value {
@@ -102,7 +102,7 @@ pub(super) struct OneOf<T: 'static>(pub &'static [(&'static str, T)]);
 
 impl<T: Copy + PartialEq> ValueForm<T> for OneOf<T> {
     fn read(&self, node: &JsonNode, problems: &mut Problems) -> Option<T> {
-        Some(node.one_of(self.0, problems)?.value)
+        node.one_of(self.0, problems)
     }
 
     fn write(&self, value: &T) -> Value {
@@ -122,7 +122,7 @@ pub(super) struct Keyword(pub &'static [&'static str]);
 impl ValueForm<&'static str> for Keyword {
     fn read(&self, node: &JsonNode, problems: &mut Problems) -> Option<&'static str> {
         let table: Vec<_> = self.0.iter().map(|word| (*word, *word)).collect();
-        Some(node.one_of(&table, problems)?.value)
+        node.one_of(&table, problems)
     }
 
     fn write(&self, value: &&'static str) -> Value {

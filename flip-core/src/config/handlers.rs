@@ -1,4 +1,6 @@
-//! The handlers that a system may name: pairs of native ones, and scripts.
+//! Validates the handlers of a system. `alive` names the handler that brings an item up, and `down` the
+//! handler that takes it down. Both must be of one kind: a built-in (native) pair such as `ip_up` and
+//! `ip_down`, Lua scripts, or paths of programs.
 
 use super::nearest::nearest;
 use super::parsed::{ParsedConfig, ParsedSystem};
@@ -6,7 +8,6 @@ use super::problem::Problems;
 use super::programs::{ParsedHandler, is_program};
 use super::raw::{abbreviate, format_names};
 use super::scripts::{self, NamedScript, ScriptFileStatus};
-use super::source::SourceLocation;
 use super::{HANDLERS, IsolationPolicy, RUN_HANDLERS, SITE_HANDLERS};
 
 /// Returns the name of the handler that brings an item up; by default `<name>_up`.
@@ -41,8 +42,8 @@ pub(super) fn is_run_handler(alive: &str, scripts: &[NamedScript]) -> bool {
     alive == RUN_HANDLERS.0 && !is_script(alive, scripts)
 }
 
-/// Makes the items of `flip run` `drop`, unless the config says otherwise: a command that runs on
-/// one server at most is what they are for.
+/// Defaults `isolated` to `drop` for the items of `flip run`, whose commands must run on at most one
+/// server.
 pub(super) fn apply_default_isolation(parsed: &mut ParsedConfig, scripts: &[NamedScript]) {
     for system in &mut parsed.cluster.systems {
         if system.given_keys.at("isolated").is_some() || !is_run_handler(&alive_name(system), scripts) {
@@ -83,7 +84,7 @@ pub(super) fn check(system: &ParsedSystem, scripts: &[NamedScript], problems: &m
         if is_script(&alive, scripts) {
             check_scripts(system, scripts, problems);
         } else {
-            report_unknown_handler(system, &alive, scripts, problems);
+            report_unknown_handler(system, scripts, problems);
         }
         return;
     };
@@ -93,10 +94,10 @@ pub(super) fn check(system: &ParsedSystem, scripts: &[NamedScript], problems: &m
     match &system.down {
         Some(handler) => {
             let found = abbreviate(&handler.name);
-            let message = format!("found \"{found}\", expected \"{partner}\", which belongs to `{alive}`");
+            let message = format!("found \"{found}\", expected \"{partner}\" to match `{alive}`");
             problems.plain_error(&handler.at, message);
         }
-        None => reject_default_handler(system, "down", &down, [*partner], problems),
+        None => reject_default_handler(system, "down", &[*partner], problems),
     }
 }
 
@@ -105,14 +106,15 @@ fn check_program(system: &ParsedSystem, down: &str, problems: &mut Problems) {
     match &system.down {
         Some(_) if is_program(down) => {}
         Some(handler) => {
-            let message =
-                format!("found \"{}\", expected the path of a program, as under `alive`", abbreviate(down));
+            let message = format!(
+                "found \"{}\", expected the path of a program, because `alive` is a program",
+                abbreviate(down)
+            );
             problems.plain_error(&handler.at, message);
         }
         None => {
-            let message = format!("system `{}` has no `down`", abbreviate(&system.name.value));
-            let help =
-                "name the program that takes an item down, for instance \"down\": \"/etc/flip/down.sh\"";
+            let message = format!("system `{}` has no `down`", system.name);
+            let help = "specify the program that stops an item, for example \"down\": \"/etc/flip/down.sh\"";
             problems.error(&system.name.at, message, help);
         }
     }
@@ -124,33 +126,25 @@ fn is_script(name: &str, scripts: &[NamedScript]) -> bool {
 }
 
 /// Reports that no handler has the name under `alive`.
-fn report_unknown_handler(
-    system: &ParsedSystem,
-    alive: &str,
-    scripts: &[NamedScript],
-    problems: &mut Problems,
-) {
-    let known = HANDLERS.iter().map(|(up, _)| *up);
+fn report_unknown_handler(system: &ParsedSystem, scripts: &[NamedScript], problems: &mut Problems) {
     if let (Some(handler), Some(down)) = (&system.alive, &system.down)
         && is_program(&down.name)
     {
         let found = abbreviate(&handler.name);
-        let message = format!("found \"{found}\", expected the path of a program, as under `down`");
-        return problems.error(
-            &handler.at,
-            message,
-            "write the whole path, for instance \"/etc/flip/up.sh\"",
-        );
+        let message =
+            format!("found \"{found}\", expected the path of a program, because `down` is a program");
+        let help = "use an absolute path, for example \"/etc/flip/up.sh\"";
+        return problems.error(&handler.at, message, help);
     }
     match &system.alive {
-        Some(handler) => reject_handler(&handler.at, "alive", &handler.name, known, scripts, problems),
-        None => reject_default_handler(system, "alive", alive, known, problems),
+        Some(handler) => reject_handler(handler, "alive", scripts, problems),
+        None => reject_default_handler(system, "alive", &HANDLERS.map(|(up, _)| up), problems),
     }
-    if let Some(handler) = &system.down {
-        let known = || HANDLERS.iter().map(|(_, down)| *down);
-        if !known().any(|name| name == handler.name) && !is_script(&handler.name, scripts) {
-            reject_handler(&handler.at, "down", &handler.name, known(), scripts, problems);
-        }
+    if let Some(down) = &system.down
+        && !HANDLERS.iter().any(|(_, name)| *name == down.name)
+        && !is_script(&down.name, scripts)
+    {
+        reject_handler(down, "down", scripts, problems);
     }
 }
 
@@ -166,101 +160,87 @@ fn check_scripts(system: &ParsedSystem, scripts: &[NamedScript], problems: &mut 
             Some(ScriptFileStatus::Functions(functions)) => {
                 let names = format_names(functions.iter().map(String::as_str));
                 let message =
-                    format!("script `{}` has no function `{role}`; it has {names}", abbreviate(&name));
-                problems.error(at, message, format!("add the function, or name another script for `{role}`"));
+                    format!("script `{}` has no function `{role}` (found {names})", abbreviate(&name));
+                problems.error(at, message, format!("add the function, or use another script for `{role}`"));
             }
             Some(ScriptFileStatus::Wrong(why)) => problems.plain_error(at, why.to_owned()),
             Some(ScriptFileStatus::Missing(_)) | None => {
-                report_missing_down_script(system, &name, given.as_ref(), scripts, problems)
+                report_missing_down_script(system, scripts, problems)
             }
         }
     }
 }
 
 /// Reports that the script under `alive` has no counterpart.
-fn report_missing_down_script(
-    system: &ParsedSystem,
-    name: &str,
-    given: Option<&ParsedHandler>,
-    scripts: &[NamedScript],
-    problems: &mut Problems,
-) {
+fn report_missing_down_script(system: &ParsedSystem, scripts: &[NamedScript], problems: &mut Problems) {
+    let name = &down_name(system);
     let alive = alive_name(system);
-    let both = match scripts::find(&alive, scripts) {
+    let defines_down = match scripts::find(&alive, scripts) {
         Some(ScriptFileStatus::Functions(functions)) => functions.iter().any(|known| known == "down"),
         _ => false,
     };
-    if given.is_none() && both {
-        let message = format!("system `{}` has no `down`", abbreviate(&system.name.value));
-        let help =
-            format!("add \"down\": \"{}\": that script has the function `down` too", abbreviate(&alive));
+    if system.down.is_none() && defines_down {
+        let message = format!("system `{}` has no `down`", system.name);
+        let help = format!("add \"down\": \"{}\": the script also defines `down`", abbreviate(&alive));
         return problems.error(&system.name.at, message, help);
     }
     let path_hint = match scripts::find(name, scripts) {
-        Some(ScriptFileStatus::Missing(path)) => format!("; there is no {path}"),
+        Some(ScriptFileStatus::Missing(path)) => format!("; {path} does not exist"),
         _ => String::new(),
     };
-    match given {
+    match &system.down {
         Some(handler) => {
-            let message =
-                format!("found \"{}\", expected a script, as under `alive`{path_hint}", abbreviate(name));
+            let message = format!(
+                "found \"{}\", expected a script, because `alive` is a script{path_hint}",
+                abbreviate(name)
+            );
             if is_native(name) {
                 return problems.plain_error(&handler.at, message);
             }
-            problems.dangling_reference(&handler.at, message, "write it, and run `flip reload`");
+            problems.warn_dangling(&handler.at, message, "create the script and run `flip reload`");
         }
         None => {
             let message = format!(
                 "system `{}` has no `down`, and the default `{}` is not a script{path_hint}",
-                abbreviate(&system.name.value),
+                system.name,
                 abbreviate(name)
             );
-            problems.error(&system.name.at, message, "name the script that takes an item down");
+            problems.error(&system.name.at, message, "set `down` to the script that stops an item");
         }
     }
 }
 
-fn reject_handler<'k>(
-    at: &SourceLocation,
-    role: &str,
-    found: &str,
-    known: impl Iterator<Item = &'k str> + Clone,
-    scripts: &[NamedScript],
-    problems: &mut Problems,
-) {
-    let names = format_names(known.clone());
+/// Reports an unknown handler under the key `role`, which is `alive` or `down`.
+fn reject_handler(handler: &ParsedHandler, role: &str, scripts: &[NamedScript], problems: &mut Problems) {
+    let (at, found) = (&handler.at, handler.name.as_str());
+    let known = HANDLERS.map(|(up, down)| if role == "alive" { up } else { down });
+    let names = format_names(known);
     let message = format!("found \"{}\", expected a handler for `{role}`: {names}", abbreviate(found));
     match (nearest(found, known), scripts::find(found, scripts)) {
         (Some(near), _) => problems.error(at, message, format!("did you mean \"{near}\"?")),
         (None, Some(ScriptFileStatus::Missing(path))) => {
             let message = format!("{message}, or a script");
-            problems.dangling_reference(at, message, format!("write the script {path}"));
+            problems.warn_dangling(at, message, format!("create the script {path}"));
         }
         (None, Some(ScriptFileStatus::Wrong(why))) => problems.plain_error(at, why.to_owned()),
         (None, _) if found.contains('/') => {
-            problems.error(at, message, "write the whole path of a program: it begins with /");
+            problems.error(at, message, "a program path must be absolute");
         }
         (None, None) if !is_native(found) => {
-            let help = format!("a script `{}` is known once `flip reload` has read it", abbreviate(found));
-            problems.dangling_reference(at, message, help);
+            let help = format!("if `{}` is a new script, run `flip reload` to load it", abbreviate(found));
+            problems.warn_dangling(at, message, help);
         }
         (None, _) => problems.plain_error(at, message),
     }
 }
 
-fn reject_default_handler<'k>(
-    system: &ParsedSystem,
-    role: &str,
-    default: &str,
-    known: impl IntoIterator<Item = &'k str>,
-    problems: &mut Problems,
-) {
-    let name = abbreviate(&system.name.value);
-    let known: Vec<_> = known.into_iter().collect();
+/// Reports a system without the key `role` whose default handler does not exist.
+fn reject_default_handler(system: &ParsedSystem, role: &str, known: &[&str], problems: &mut Problems) {
+    let name = &system.name;
+    let default = abbreviate(&if role == "alive" { alive_name(system) } else { down_name(system) });
+    let names = format_names(known.iter().copied());
     let message = format!(
-        "system `{name}` has no `{role}`, and the default `{}` is not a handler; expected {}",
-        abbreviate(default),
-        format_names(known.iter().copied())
+        "system `{name}` has no `{role}`, and the default `{default}` is not a handler; expected {names}"
     );
-    problems.error(&system.name.at, message, format!("add for instance \"{role}\": \"{}\"", known[0]));
+    problems.error(&name.at, message, format!("add the key, for example \"{role}\": \"{}\"", known[0]));
 }

@@ -1,7 +1,7 @@
 //! Servers that the config names by a host name, and the addresses to which these names resolve.
 //!
 //! ```text
-//!  not found ──► an answer ──► known ──► a lookup fails ──► the old answer stays in use
+//!  unresolved ─► an answer ──► known ──► a lookup fails ──► the old answer stays in use
 //!                                ▲                                    │
 //!                                └──────────── an answer ◄────────────┘
 //! ```
@@ -189,8 +189,7 @@ impl ResolvedHosts {
             let use_v6 = if usable.iter().any(|ip| ip.is_ipv6() == v6) { v6 } else { !v6 };
             usable.retain(|ip| ip.is_ipv6() == use_v6);
             let port = server.addr.port();
-            let all = usable.iter().map(|ip| SocketAddr::new(*ip, port));
-            let addr = all.into_iter().find(|addr| !taken.contains(addr));
+            let addr = usable.iter().map(|ip| SocketAddr::new(*ip, port)).find(|addr| !taken.contains(addr));
             server.addr = addr.unwrap_or(SocketAddr::new(UNRESOLVED_IP, port));
             taken.extend(addr);
             host.leads_to = usable.into();
@@ -212,22 +211,18 @@ impl ResolvedHosts {
         let subject = format!("{found} of server {}", spec.id);
         if let Some((ip, item)) = answer.iter().find_map(|ip| Some((ip, items.get(ip)?))) {
             let message = format!("{subject} resolves to {ip}, which is the address of item {item}");
-            let help = "give each server a name of its own, which resolves to the host and not to an item";
+            let help = "use a host name that resolves to the server's fixed address, not to a floating IP";
             return Some((message, help.to_owned()));
         }
         let taken = |ip: &IpAddr| config.servers.with_addr(SocketAddr::new(*ip, spec.addr.port()));
         if let Some((ip, other)) = answer.iter().find_map(|ip| Some((ip, taken(ip)?))) {
             let other = &config.servers[other].id;
             let message = format!("{subject} resolves to {ip}, which is the address of server {other}");
-            let help = "correct the name that resolves to the wrong host, in DNS or in /etc/hosts";
+            let help = "correct the host name's address in DNS or /etc/hosts";
             return Some((message, help.to_owned()));
         }
-        Some((
-            format!("{subject} resolves to {first} on this host, which is not routable"),
-            format!(
-                "make {found} resolve to an address at which other hosts reach it, in DNS or in /etc/hosts"
-            ),
-        ))
+        let help = format!("map {found} to a routable address in DNS or /etc/hosts");
+        Some((format!("{subject} resolves to {first} on this host, which is not routable"), help))
     }
 }
 
@@ -242,7 +237,7 @@ impl fmt::Display for ResolvedHosts {
     }
 }
 
-/// Returns the items that are addresses. They are on one server now and on another one later.
+/// Returns the floating IPs of all items, each with the name of its item.
 fn item_addresses(config: &Config) -> BTreeMap<IpAddr, String> {
     let items = config.systems.iter().flat_map(|system| &system.items);
     let parts = items.flat_map(|item| item.ip.iter().flat_map(|ip| &ip.parts).map(|part| (part, &item.name)));

@@ -1,4 +1,5 @@
-//! Maps positions in one config to positions in the next.
+//! Maps positions in one config to positions in the next. A node refers to servers, systems and items
+//! by their index in the config, so it must reindex its state when the config changes.
 //!
 //! Each `reindex` function destructures its type and names every field, also those without a
 //! position. So a new field does not compile before somebody has decided what becomes of it.
@@ -23,7 +24,6 @@ impl IndexMap {
     /// by their names.
     #[must_use]
     pub fn new(old: &Config, new: &Config) -> Self {
-        let server = |before: &crate::config::Server| new.servers.with_id(&before.id);
         let systems: Vec<_> = (old.systems.iter())
             .map(|before| new.systems.iter().position(|after| after.name == before.name))
             .collect();
@@ -33,11 +33,10 @@ impl IndexMap {
             let positions = item_positions(&before.items, &new.systems[system].items).into_iter();
             positions.map(|item| item.map(|item| ItemRef { system, item })).collect()
         });
-        let items = items.collect();
         Self {
-            servers: old.servers.iter().map(server).collect(),
+            servers: old.servers.iter().map(|before| new.servers.with_id(&before.id)).collect(),
+            items: items.collect(),
             systems,
-            items,
             server_counts: (new.servers.len(), new.named_servers()),
         }
     }
@@ -90,11 +89,8 @@ impl IndexMap {
     /// Reindexes a vector with one entry for each server. New servers get a fresh entry.
     pub fn row_of_servers<V>(&self, vector: &mut Vec<V>, fresh: impl FnMut() -> V) {
         let servers = std::mem::take(vector).into_iter().zip(&self.servers);
-        *vector = vec_from_positions(
-            self.servers(),
-            servers.filter_map(|(entry, at)| Some(((*at)?, entry))),
-            fresh,
-        );
+        let kept = servers.filter_map(|(entry, at)| Some(((*at)?, entry)));
+        *vector = vec_from_positions(self.servers(), kept, fresh);
     }
 }
 

@@ -1,5 +1,5 @@
 //! The config file of a server that joins a running cluster. It has the server's id, the address at
-//! which the others reach it, and settings for this server alone. The cluster provides everything
+//! which the others reach it, and its local settings. The cluster provides everything
 //! else.
 
 use std::net::IpAddr;
@@ -7,9 +7,7 @@ use std::str::FromStr;
 
 use serde_json::{Map, Value, json};
 
-use super::VOTES;
 use super::forms::{Custom, Optional, Text, TrueOrFalse};
-use super::key;
 use super::parsed::{self, MemberKeys, ParsedConfig, ParsedServer, ServerAddress};
 use super::problem::{ConfigProblem, Problems};
 use super::raw::{self, JsonNode};
@@ -17,7 +15,7 @@ use super::read::{ConfigOverrides, read_source};
 use super::resolve::{self, ClusterKeyOrigin};
 use super::rows::{Settings, settings};
 use super::source::{ConfigSource, LocatedValue};
-use super::{ClusterKey, Config, DEFAULT_PORT, bounds};
+use super::{ClusterKey, Config, DEFAULT_PORT, VOTES, bounds, key, secrets};
 
 /// The address at which the others reach the server. A file with this key is a file for joining.
 pub const BIND: &str = "bind";
@@ -27,20 +25,20 @@ settings! {
     pub(super) struct JoinKeys {
         /// The address at which the other servers reach this one.
         address: ServerAddress = "bind", Custom("an IP address", parsed::read_addresses), r#""10.0.0.4""#,
-            required "the address at which the others reach this server";
-        /// Members of the cluster, of which one has to answer. A host name may resolve to several,
-        /// and each is tried. `--join` overrides it.
+            required "the address that other servers use to reach this server";
+        /// Members of the cluster; at least one must respond. A host name may resolve to several, and
+        /// each is tried. `--join` overrides it.
         seeds: Vec<SeedAddress> = "join",
             Custom("`\"HOST\"` or `\"HOST:PORT\"`, or an array of them", read_seeds),
             r#"["flip.example.net", "10.0.0.2:2201"]"#, default_text "`--join`";
         member: MemberKeys => flatten(MemberKeys::defaults());
-        /// Where this server puts addresses that name no interface.
+        /// This server's interface for addresses that specify none.
         interface: Option<String> = "interface",
             Optional(Text("the name of an interface", "the name of an interface")), r#""eth1""#,
-            default_text "that of the systems";
+            default_text "the system's `interface`";
         /// Whether it [votes](failover.md#voters).
         votes: Option<bool> = "votes", Optional(TrueOrFalse), "true",
-            default_text "`true` while fewer than three servers vote";
+            default_text "`true` if the cluster has fewer than three voters";
     }
 }
 
@@ -74,11 +72,9 @@ impl FromStr for SeedAddress {
         if let Ok(ip) = bare(text).parse::<IpAddr>() {
             return Ok(Self { host: ip.to_string(), port: DEFAULT_PORT });
         }
+        let invalid = |port| format!("`{port}` is not a valid port; expected HOST or HOST:PORT");
         let (host, port) = match text.rsplit_once(':') {
-            Some((host, port)) => (
-                host,
-                port.parse().map_err(|_| format!("`{port}` is not a port; expected HOST or HOST:PORT"))?,
-            ),
+            Some((host, port)) => (host, port.parse().map_err(|_| invalid(port))?),
             None => (text, DEFAULT_PORT),
         };
         match bare(host) {
@@ -136,7 +132,7 @@ fn read(
     key_origin: ClusterKeyOrigin<'_>,
     problems: &mut Problems,
 ) -> Option<JoinConfig> {
-    problems.text.redact(raw::secret_spans(root.value));
+    problems.text.redact(secrets::spans(root.value));
     let fields = root.fields("an object with the keys `id` and `bind`", &["joining", "local"], problems)?;
     let named = fields.get("id").and_then(|node| node.text("the id of this server", problems));
     let host = overrides.host_name.map(resolve::first_label);
@@ -144,8 +140,9 @@ fn read(
         (Some(id), ..) | (None, None, Some(id)) => LocatedValue { value: id.to_owned(), at: root.at.clone() },
         (None, Some(named), _) => named,
         (None, None, None) => {
-            let message = "which server is this? found neither `id` nor --id, and the host name is unknown";
-            problems.error(&root.at, message, "add for instance \"id\": \"web3\"");
+            let message =
+                "cannot identify this server: `id` and --id are not set, and the host name is unknown";
+            problems.error(&root.at, message, "add the key, for example \"id\": \"web3\"");
             return None;
         }
     };
@@ -154,8 +151,7 @@ fn read(
     let mut server = ParsedServer { id: id.clone(), address, member, config: Vec::new() };
     let mut entry = Map::new();
     let first = server.address.ip.as_ref()?.value;
-    let all: Vec<_> =
-        std::iter::once(first).chain(server.address.extra_ips.iter().map(|ip| ip.value)).collect();
+    let all: Vec<_> = server.address.ips().map(|ip| ip.value).collect();
     entry.insert("ip".into(), if all.len() == 1 { json!(first) } else { json!(all) });
     entry.insert("port".into(), json!(server.member.port));
     // The cluster checks whether these systems exist.
@@ -189,7 +185,7 @@ fn read_seeds(node: &JsonNode, problems: &mut Problems) -> Option<Vec<SeedAddres
     };
     let mut members = Vec::new();
     for element in elements {
-        let Some(text) = element.text("a member, as HOST or HOST:PORT", problems) else { continue };
+        let Some(text) = element.text("a member address (HOST or HOST:PORT)", problems) else { continue };
         match text.value.parse() {
             Ok(member) => members.push(member),
             Err(why) => problems.plain_error(&text.at, &why),
@@ -238,8 +234,8 @@ mod tests {
     fn invalid_files_are_reported() {
         for (wrong, expected) in [
             ("", "expected an object with the key `bind`"),
-            (r#"{"id": "c"}"#, "found no `bind`"),
-            (r#"{"bind": "10.0.0.3"}"#, "found neither `id` nor --id"),
+            (r#"{"id": "c"}"#, "missing key `bind`"),
+            (r#"{"bind": "10.0.0.3"}"#, "`id` and --id are not set"),
             (r#"{"id": "c d", "bind": "10.0.0.3"}"#, "expected the id of a server"),
             (r#"{"id": "c", "bind": "10.0.0.3:2200"}"#, "10.0.0.3:2200"),
             (r#"{"id": "c", "bind": "10.0.0.3", "port": 0}"#, "expected a port"),

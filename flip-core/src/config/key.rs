@@ -1,11 +1,10 @@
-//! The cluster's key: 32 bytes as given, or derived from a passphrase so slowly that guessing is
-//! costly.
+//! Reads the cluster's key from `key` or `key_file`. 64 hexadecimal digits are used directly. Any other
+//! text is a passphrase, from which Argon2 derives the key.
 
 use argon2::{Algorithm, Argon2, Error, Params, Version};
 
 use super::parsed::ParsedConfig;
 use super::problem::Problems;
-use super::raw::abbreviate;
 use super::source::SourceLocation;
 use super::{ClusterKey, bounds};
 
@@ -25,31 +24,31 @@ pub(super) fn select_secret<'a>(
     let Some(path) = &parsed.local.key_file else {
         return match &parsed.local.key {
             Some(key) if !key.value.is_empty() => read(key.value.as_bytes(), &key.at, problems),
-            Some(_) | None if parsed.key_given && parsed.local.key.is_none() => ClusterSecret::None,
+            // An invalid `key` has been reported already.
+            None if parsed.key_given => ClusterSecret::None,
             Some(_) | None => {
                 let at = parsed.local.key.as_ref().map_or(&parsed.at, |key| &key.at);
                 let message = "no key: everyone on the network can forge messages of this cluster";
-                let help = "set `key` or `key_file` on all servers to one key that `flip keygen` prints";
+                let help = "set `key` or `key_file` on all servers, using one key from `flip keygen`";
                 problems.warning(at, message, help);
                 ClusterSecret::None
             }
         };
     };
     if parsed.key_given {
-        let message = "found `key` and `key_file`, expected one of them";
-        problems.error(&path.at, message, "remove `key`, so that the config may be readable by others");
+        let message = "`key` and `key_file` are mutually exclusive";
+        problems.error(&path.at, message, "remove `key` to keep the secret out of the config file");
         return ClusterSecret::None;
     }
     let Some(content) = key_file.map(<[u8]>::trim_ascii) else {
-        let message = format!("the key file {} was not read", abbreviate(&path.value));
-        problems.error(&path.at, message, "it must exist and be readable by the user that runs flip");
+        let message = format!("cannot read the key file {path}");
+        problems.error(&path.at, message, "the file must exist and be readable by the user that runs flip");
         return ClusterSecret::None;
     };
     if content.is_empty() || content.len() > bounds::PASSPHRASE {
-        let file = abbreviate(&path.value);
         let bytes = content.len();
-        let message = format!("the key file {file} holds {bytes} bytes, expected 64 hexadecimal digits");
-        problems.error(&path.at, message, "write into it what `flip keygen` prints");
+        let message = format!("the key file {path} contains {bytes} bytes, expected 64 hexadecimal digits");
+        problems.error(&path.at, message, "generate a key with `flip keygen` and save it in this file");
         return ClusterSecret::None;
     }
     read(content, &path.at, problems)
@@ -86,13 +85,13 @@ fn read<'a>(text: &'a [u8], at: &SourceLocation, problems: &mut Problems) -> Clu
         return ClusterSecret::Key(key);
     }
     let found = match text.len() {
-        64 => "this key has 64 characters, but they are not all hexadecimal digits",
+        64 => "this key contains non-hexadecimal characters",
         _ => "this key is not 64 hexadecimal digits",
     };
     let message = format!(
-        "{found}: it is taken as a passphrase, which can be guessed offline from one recorded datagram"
+        "{found}, so it is used as a passphrase, which can be brute-forced offline from a captured packet"
     );
-    problems.warning(at, message, "replace it on all servers by one key that `flip keygen` prints");
+    problems.warning(at, message, "generate a key with `flip keygen` and use it on all servers");
     ClusterSecret::Passphrase(text)
 }
 

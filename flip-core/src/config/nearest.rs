@@ -29,18 +29,18 @@ pub(crate) fn nearest<'k>(word: &str, known: impl IntoIterator<Item = &'k str>) 
 pub(super) fn suggest<'k>(word: &str, what: &str, known: impl Iterator<Item = &'k str> + Clone) -> String {
     match nearest(word, known.clone()) {
         Some(near) => format!("did you mean \"{near}\"?"),
-        None => format!("the {what} are {}", format_names(known)),
+        None => format!("known {what}: {}", format_names(known)),
     }
 }
 
 /// Keys of similar programs, each with the corresponding key of flip and the way to write it.
 const OTHER_TOOL_KEYS: [(&str, &str, &str); 6] = [
-    ("nopreempt", "failback", "write \"failback\": \"never\": the item stays with the server that took it"),
-    ("preempt_delay", "failback", "write \"failback\" with a time in milliseconds, for instance 300000"),
-    ("sticky", "failback", "write \"failback\": \"never\": the item stays with the server that took it"),
-    ("addresses", "data", "the addresses are the `data` of an ip system"),
-    ("ips", "data", "the addresses are the `data` of an ip system"),
-    ("virtual_ipaddress", "data", "the addresses are the `data` of an ip system"),
+    ("nopreempt", "failback", "use \"failback\": \"never\" to keep an item on its current server"),
+    ("preempt_delay", "failback", "set \"failback\" to a delay in milliseconds, for example 300000"),
+    ("sticky", "failback", "use \"failback\": \"never\" to keep an item on its current server"),
+    ("addresses", "data", "list the addresses in the `data` of an ip system"),
+    ("ips", "data", "list the addresses in the `data` of an ip system"),
+    ("virtual_ipaddress", "data", "list the addresses in the `data` of an ip system"),
 ];
 
 /// Returns the help text for a key of another program that flip has under another name.

@@ -1,5 +1,6 @@
-//! The config as written. Types and ranges of single values are checked; references between them
-//! are not.
+//! The first stage of loading: reads the JSON into a [`ParsedConfig`], which mirrors the file. Types and
+//! ranges of single values are checked here; `resolve` checks the references between them. `rows`
+//! explains the `settings!` macro.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -15,14 +16,14 @@ use super::ip::item::{IpItemKeys, ParsedAddress};
 use super::pool::{self, EtcdPool};
 use super::problem::Problems;
 use super::programs::{self, ParsedHandler};
-use super::raw::{self, Fields, JsonEntry, JsonNode, abbreviate};
+use super::raw::{Fields, JsonEntry, JsonNode};
 use super::reference::name_syntax;
 use super::rows::{GivenKeys, Settings, settings};
 use super::scripts::{self, ParsedLua};
 use super::source::{LocatedValue, SourceLocation};
 use super::{
     Check, ClusterRules, DEFAULT_ORPHAN_TTL, DEFAULT_PORT, HostName, ItemPolicy, LogLevel, PrivilegeSettings,
-    Profile, SystemKind, Timing, bounds, checks, ip, policy, privileges,
+    Profile, SystemKind, Timing, bounds, checks, ip, policy, privileges, secrets,
 };
 
 /// The sections of the reference that describe the top of a file.
@@ -62,8 +63,8 @@ settings! {
         /// The servers that [vote](failover.md#voters) on whether a silent server is down.
         voters: Option<LocatedValue<Vec<LocatedValue<String>>>> = "voters",
             WithLocation(Custom("an array of server ids", read_voters)), r#"["web1", "web2", "vote"]"#,
-            default_text "all servers; {LARGE_CLUSTER_VOTERS} of them if there are more than \
-                {MAX_ALL_VOTING_SERVERS}";
+            default_text "all servers; {LARGE_CLUSTER_VOTERS} in clusters of more than \
+                {MAX_ALL_VOTING_SERVERS} servers";
         /// How many voters must find a server silent before it counts as down. With a lower number
         /// than the default, both sides of a split network may hold the same items.
         quorum: Option<LocatedValue<u64>> = "quorum",
@@ -115,7 +116,7 @@ settings! {
         key: Option<LocatedValue<String>> = "key", Optional(Custom("64 hexadecimal digits", read_key)),
             r#""8f3c0b6d5e1a49c7a2d4f60b9e7c1835d6a0f2b84c9e3175608bdf2a4c7e9130""#,
             default_text "`key_file`";
-        /// Keeps clusters apart that share a key. It must be the same on all servers.
+        /// Separates clusters that share a key. It must be the same on all servers.
         cluster_id: String = "cluster_id", Custom(name_syntax(), read_cluster_id), r#""office""#,
             default_json "flip", default "flip".into();
         /// The lowest level that is logged; `fatal` logs only the error that stops the daemon.
@@ -141,14 +142,14 @@ settings! {
     /// An entry of `servers`.
     pub(super) struct ParsedServer {
         id: LocatedValue<String>;
-        /// The address at which the other servers reach it, or a [host
-        /// name](operating.md#host-names) that resolves to it. With several addresses, one for each
-        /// [network between the servers](network.md#a-second-network), a cut cable costs nothing.
+        /// The address at which the other servers reach it, or a [host name](operating.md#host-names)
+        /// that resolves to it. With several addresses, one for each [network between the
+        /// servers](network.md#a-second-network), one network may fail.
         address: ServerAddress = "ip",
             Custom("an IP address, a host name, or an array of up to 4 IP addresses",
                 read_host_or_addresses),
-            r#"["10.0.0.1", "192.168.9.1"]"#, required "the address of its daemon",
-            help r#"add for instance "ip": "10.0.0.1""#;
+            r#"["10.0.0.1", "192.168.9.1"]"#, required "the server's IP address or host name",
+            help r#"add the key, for example "ip": "10.0.0.1""#;
         member: MemberKeys => flatten(MemberKeys::defaults());
         /// [Settings](#settings) for this server. They override those of `cluster` and of its
         /// systems.
@@ -167,6 +168,13 @@ pub(super) struct ServerAddress {
     pub host: Option<HostName>,
 }
 
+impl ServerAddress {
+    /// Returns the valid addresses in all networks.
+    pub(super) fn ips(&self) -> impl Iterator<Item = &LocatedValue<IpAddr>> {
+        self.ip.iter().chain(&self.extra_ips)
+    }
+}
+
 settings! {
     /// The keys that an entry of `servers` shares with the file of a server that joins.
     pub(super) struct MemberKeys {
@@ -177,7 +185,7 @@ settings! {
             r#"["ip"]"#, alias "system", default_json [];
         /// Servers with a lower number come first when homes are assigned, and when an item could
         /// go to several that hold equally many.
-        priority: u64 = "priority", WholeNumber("a whole number (lower is first)", bounds::PRIORITY), "1",
+        priority: u64 = "priority", WholeNumber("a whole number (lower is preferred)", bounds::PRIORITY), "1",
             default_text "after all others", default u64::MAX;
     }
 }
@@ -208,21 +216,21 @@ settings! {
         /// `shard`: each item is on one server. `replicate`: each item is on all servers of the
         /// system. `sharded` and `replicated` are other spellings.
         kind: SystemKind = "type", OneOf(&SYSTEM_KINDS), r#""replicate""#, default SystemKind::Shard;
-        /// What brings an item up. `ip_up` is for addresses, `run_up` for [programs that run on one
-        /// server](run.md); `memory_up` does nothing, for trials. [Programs](scripts.md#programs)
-        /// may have arguments: `["/etc/flip/up.sh", "fast"]`.
+        /// The start handler. `ip_up` is for addresses, `run_up` for [programs that run on one
+        /// server](run.md); `memory_up` does nothing, for trials. [Programs](scripts.md#programs) may
+        /// have arguments: `["/etc/flip/up.sh", "fast"]`.
         alive: Option<ParsedHandler> = "alive",
             Optional(Custom("`\"ip_up\"`, `\"run_up\"`, `\"memory_up\"`, the name of a script, or the path \
                 of a program", programs::read_handler)),
-            r#""ip_up""#, default_text "the system's name and `_up`";
-        /// What takes an item down.
+            r#""ip_up""#, default_text "the system name followed by `_up`";
+        /// The stop handler.
         down: Option<ParsedHandler> = "down",
             Optional(Custom("`\"ip_down\"`, `\"run_down\"`, `\"memory_down\"`, the name of a script, or \
                 the path of a program", programs::read_handler)),
-            r#""ip_down""#, default_text "the system's name and `_down`";
+            r#""ip_down""#, default_text "the system name followed by `_down`";
         /// The servers that may hold its items, unless an item has its own `servers`.
         servers: Option<Vec<LocatedValue<String>>> = "servers", Optional(constraints::ServerIds),
-            r#"["web1", "web2"]"#, default_text "all that have it in their `systems`";
+            r#"["web1", "web2"]"#, default_text "all servers that list the system in `systems`";
         /// More addresses, which [etcd lists](addresses.md#addresses-from-etcd). They come and go
         /// with their entries there.
         pool: Option<LocatedValue<EtcdPool>> = "pool", WithLocation(Custom("an object", pool::read)),
@@ -261,7 +269,7 @@ settings! {
 settings! {
     /// An entry of a system's `data`.
     pub(super) struct ParsedItem {
-        /// What commands and `flip status` call it. Required in systems without addresses.
+        /// Its name in commands and `flip status`. Required in systems without addresses.
         name: LocatedValue<String> = "name",
             Custom(format_args!("1 to {} bytes", bounds::ITEM_NAME_BYTES), read_item_name), r#""shop""#,
             default_text "the first address";
@@ -285,12 +293,8 @@ settings! {
 
 impl ParsedItem {
     /// Returns an item with a name and the policy of its system.
-    pub(super) fn plain(
-        name: LocatedValue<String>,
-        addresses: Vec<ParsedAddress>,
-        policy: ItemPolicy,
-    ) -> Self {
-        Self { name, addresses, policy, ..Self::defaults() }
+    pub(super) fn plain(name: LocatedValue<String>, policy: ItemPolicy) -> Self {
+        Self { name, policy, ..Self::defaults() }
     }
 
     /// Reads the keys that any item may have. `policy` is that of its system.
@@ -310,7 +314,7 @@ pub(super) struct ParsedSetting {
 
 /// Reads a file's root value. Invalid values are reported and left out.
 pub(super) fn read(root: &JsonNode, problems: &mut Problems) -> Option<ParsedConfig> {
-    problems.text.redact(raw::secret_spans(root.value));
+    problems.text.redact(secrets::spans(root.value));
     let fields = root.fields("an object with the key `servers`", TOP_LEVEL_SECTIONS, problems)?;
     let (mut parsed, _) = ParsedConfig::parse(&fields, problems);
     parsed.read_timings_and_local_keys(root, &fields, problems);
@@ -320,6 +324,11 @@ pub(super) fn read(root: &JsonNode, problems: &mut Problems) -> Option<ParsedCon
 impl ParsedConfig {
     pub(super) fn server_ids(&self) -> impl Iterator<Item = &str> + Clone {
         self.servers.iter().map(|server| server.id.value.as_str())
+    }
+
+    /// Returns the items of all systems.
+    pub(super) fn items(&self) -> impl Iterator<Item = &ParsedItem> {
+        self.cluster.systems.iter().flat_map(|system| &system.items)
     }
 
     /// Reads the rest of the top level, once `servers` is set.
@@ -352,18 +361,13 @@ pub(super) fn check_name(name: &LocatedValue<String>, what: &str, problems: &mut
     if (1..=bounds::NAME_LENGTH).contains(&name.value.chars().count()) && name.value.chars().all(allowed) {
         return true;
     }
-    let message = format!(
-        "found \"{}\", expected {what}: 1 to {} of the characters A-Z a-z 0-9 . _ -",
-        abbreviate(&name.value),
-        bounds::NAME_LENGTH,
-    );
-    problems.plain_error(&name.at, message);
+    problems.plain_error(&name.at, format!("found \"{name}\", expected {what}: {}", name_syntax()));
     false
 }
 
 /// Only checks the version: the catalog interprets it.
 fn read_version(node: &JsonNode, problems: &mut Problems) -> Option<u64> {
-    Some(node.integer("the version of this file", bounds::VERSION, problems)?.value)
+    node.integer("the version of this file", bounds::VERSION, problems)
 }
 
 fn read_voters(node: &JsonNode, problems: &mut Problems) -> Option<Vec<LocatedValue<String>>> {
@@ -378,20 +382,20 @@ fn read_quorum(node: &JsonNode, problems: &mut Problems) -> Option<LocatedValue<
     {
         return Some(node.spanned(value));
     }
-    node.integer("a number of voters", 1..=bounds::SERVERS as u64, problems)
+    Some(node.spanned(node.integer("a number of voters", 1..=bounds::SERVERS as u64, problems)?))
 }
 
 /// Like [`JsonNode::text`], but a message about the key does not repeat it.
 fn read_key(node: &JsonNode, problems: &mut Problems) -> Option<LocatedValue<String>> {
     let Value::StringLit(text) = node.value else {
-        let help = "`flip keygen` prints a key; put it into double quotes";
+        let help = "generate a key with `flip keygen` and enclose it in double quotes";
         problems.error(&node.at, "expected a string of 64 hexadecimal digits", help);
         return None;
     };
     if text.value.len() > bounds::PASSPHRASE {
         let message =
             format!("the key has {} bytes, expected at most {}", text.value.len(), bounds::PASSPHRASE);
-        problems.error(&node.at, message, "use 64 hexadecimal digits, as `flip keygen` prints them");
+        problems.error(&node.at, message, "generate a key of 64 hexadecimal digits with `flip keygen`");
         return None;
     }
     Some(node.spanned(text.value.clone().into_owned()))
@@ -405,8 +409,8 @@ fn read_cluster_id(node: &JsonNode, problems: &mut Problems) -> Option<String> {
 fn read_servers(node: &JsonNode, problems: &mut Problems) -> Option<Vec<ParsedServer>> {
     let entries = node.entries("an object with one entry for each server", problems)?;
     if entries.is_empty() {
-        let help = r#"for instance "servers": {"web1": {"ip": "10.0.0.1"}}"#;
-        problems.error(&node.at, "found no server, expected at least one", help);
+        let help = r#"for example: "servers": {"web1": {"ip": "10.0.0.1"}}"#;
+        problems.error(&node.at, "no servers are defined; at least one is required", help);
     }
     node.at_most(entries.len(), bounds::SERVERS, "servers", problems)?;
     Some(entries.iter().map(|entry| read_server(entry, problems)).collect())
@@ -433,7 +437,7 @@ pub(super) fn read_addresses(node: &JsonNode, problems: &mut Problems) -> Option
     let elements = node.one_or_many(problems);
     if elements.is_empty() || elements.len() > MAX_NETWORKS {
         let message = format!("found {} addresses, expected 1 to {MAX_NETWORKS}", elements.len());
-        problems.error(&node.at, message, "name one address for each network between the servers");
+        problems.error(&node.at, message, "specify one address per cluster network");
         return None;
     }
     let mut ips = elements.iter().map(|node| ip::read_server_address(node, problems));
@@ -493,14 +497,14 @@ fn read_trial(node: &JsonNode, problems: &mut Problems) -> Option<TrialMode> {
     if matches!(&node.value, Value::StringLit(text) if text.value == "both") {
         return Some(TrialMode::Both);
     }
-    Some(if node.boolean(problems)?.value { TrialMode::On } else { TrialMode::Off })
+    Some(if node.boolean(problems)? { TrialMode::On } else { TrialMode::Off })
 }
 
 fn read_items(node: &JsonNode, system: &ParsedSystem, problems: &mut Problems) -> Vec<ParsedItem> {
     let elements = node.elements("an array with one entry for each item", problems).unwrap_or_default();
     if elements.len() > bounds::ITEMS {
         let message = format!("found {} items, expected at most {}", elements.len(), bounds::ITEMS);
-        problems.error(&node.at, message, "split them across several systems");
+        problems.error(&node.at, message, "split the items across several systems");
         return Vec::new();
     }
     let read = if ip::is_ip(system) { ip::item::read } else { policy::read_named_item };

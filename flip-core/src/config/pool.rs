@@ -1,4 +1,5 @@
-//! Pools: systems whose addresses are listed in etcd (the key `pool`).
+//! The key `pool`: an `ip` system can take further addresses from a list in etcd. This module reads the
+//! etcd endpoints, the key prefix and the credentials.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -7,7 +8,7 @@ use super::checks::url;
 use super::forms::{Custom, FILE_PATH, Optional, Text, WholeNumber};
 use super::parsed::ParsedConfig;
 use super::problem::Problems;
-use super::raw::{JsonNode, abbreviate};
+use super::raw::JsonNode;
 use super::rows::{Settings, settings};
 use super::{Config, bounds, constraints, ip};
 
@@ -71,26 +72,26 @@ impl Config {
 settings! {
     /// The value of `pool`.
     pub(super) struct PoolKeys {
-        /// The members of etcd.
+        /// The etcd endpoints.
         etcd: Vec<String> = "etcd",
             Custom(format_args!("a URL, or an array of up to {}", bounds::NAMES_PER_KEY), read_members),
-            r#"["http://10.0.0.5:2379", "http://10.0.0.6:2379"]"#, required "the URLs of its members";
-        /// Where the addresses are: each has an entry in the folder `ips` of this one.
+            r#"["http://10.0.0.5:2379", "http://10.0.0.6:2379"]"#, required "the etcd endpoint URLs";
+        /// The key prefix. Each address has an entry in `ips` below it.
         service: String = "service", Custom("a folder", read_service), r#""/service/shop/""#,
             default_json DEFAULT_POOL_SERVICE, default DEFAULT_POOL_SERVICE.into();
         /// The prefix that the addresses get on the interface.
         prefix: Option<u8> = "prefix", Optional(WholeNumber("a prefix", bounds::POOL_PREFIX)), "24",
             default_text "32, or 128 for IPv6";
-        /// The user of etcd.
-        user: Option<String> = "user", Optional(Text("a text", "a name")),
+        /// The etcd user.
+        user: Option<String> = "user", Optional(Text("a string", "a name")),
             r#""flip", "password_file": "/etc/flip/etcd""#;
         /// The password of that user.
         password_file: Option<String> = "password_file", Optional(FILE_PATH),
             r#""/etc/flip/etcd", "user": "flip""#;
-        /// The certificates that etcd may have, with `https://`.
+        /// The CA certificates to trust, with `https://`.
         ca_file: Option<String> = "ca_file", Optional(FILE_PATH), r#""/etc/flip/etcd-ca.pem""#,
-            default_text "those that the host trusts";
-        /// The certificate that flip shows to etcd. If etcd has users, it must have no common name.
+            default_text "the system's CA certificates";
+        /// The client certificate for etcd. If etcd has users, it must have no common name.
         cert_file: Option<String> = "cert_file", Optional(FILE_PATH),
             r#""/etc/flip/etcd.pem", "key_file": "/etc/flip/etcd.key""#;
         /// The key of that certificate.
@@ -109,7 +110,7 @@ pub(super) fn read(node: &JsonNode, problems: &mut Problems) -> Option<EtcdPool>
             (None, Some(node)) => (node, other, one),
             _ => continue,
         };
-        problems.plain_error(&node.at, format!("found `{given}` alone, expected `{missing}` beside it"));
+        problems.plain_error(&node.at, format!("`{given}` requires `{missing}`"));
     }
     fields.get("etcd")?;
     Some(EtcdPool {
@@ -124,17 +125,16 @@ pub(super) fn read(node: &JsonNode, problems: &mut Problems) -> Option<EtcdPool>
 }
 
 fn read_members(node: &JsonNode, problems: &mut Problems) -> Option<Vec<String>> {
-    let urls = constraints::read_names(node, "the URL of a member of etcd", problems)?;
+    let urls = constraints::read_names(node, "an etcd endpoint URL", problems)?;
     if urls.is_empty() {
-        node.reject("the URL of at least one member of etcd", problems);
+        node.reject("at least one etcd endpoint URL", problems);
     }
     let mut members = Vec::with_capacity(urls.len());
     for text in &urls {
         match parse_etcd_url(&text.value) {
             Ok(url) => members.push(url),
             Err(help) => {
-                let message =
-                    format!("found \"{}\", expected the URL of a member of etcd", abbreviate(&text.value));
+                let message = format!("found \"{text}\", expected an etcd endpoint URL");
                 problems.error(&text.at, message, help);
             }
         }
@@ -144,10 +144,10 @@ fn read_members(node: &JsonNode, problems: &mut Problems) -> Option<Vec<String>>
 
 /// Returns the URL of a member with its port, or the remedy.
 fn parse_etcd_url(text: &str) -> Result<String, &'static str> {
-    const EXAMPLE: &str = "write for instance http://10.0.0.5:2379";
+    const EXAMPLE: &str = "for example: http://10.0.0.5:2379";
     let mut url = url::parse(text).map_err(|_| EXAMPLE)?;
     if url.path != "/" {
-        return Err("write only the host and its port: the folder goes into `service`");
+        return Err("specify only the host and port; use `service` to set the key prefix");
     }
     if !text.trim_end_matches('/').ends_with(&format!(":{}", url.endpoint.port)) {
         url.endpoint.port = DEFAULT_ETCD_PORT;
@@ -156,9 +156,9 @@ fn parse_etcd_url(text: &str) -> Result<String, &'static str> {
 }
 
 fn read_service(node: &JsonNode, problems: &mut Problems) -> Option<String> {
-    let text = node.text("a folder of etcd", problems)?.value;
+    let text = node.text("an etcd key prefix", problems)?.value;
     if text.is_empty() || !text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/._-".contains(&byte)) {
-        node.reject_with_help("a folder of etcd", "write for instance \"/service/shop/\"", problems);
+        return node.invalid_hint("an etcd key prefix", "for example: \"/service/shop/\"", problems);
     }
     let name = text.trim_matches('/');
     Some(if name.is_empty() { "/".to_owned() } else { format!("/{name}/") })
@@ -168,10 +168,9 @@ fn read_service(node: &JsonNode, problems: &mut Problems) -> Option<String> {
 pub(super) fn check(parsed: &ParsedConfig, problems: &mut Problems) {
     for system in parsed.cluster.systems.iter().filter(|system| !ip::is_ip(system)) {
         if let Some(pool) = &system.pool {
-            let name = abbreviate(&system.name.value);
-            let message =
-                format!("a pool lists addresses, and the items of system `{name}` are not addresses");
-            problems.error(&pool.at, message, "remove it, or set `alive` to \"ip_up\"");
+            let name = &system.name;
+            let message = format!("`pool` is supported only in ip systems, not in system `{name}`");
+            problems.error(&pool.at, message, "remove `pool`, or set `alive` to \"ip_up\"");
         }
     }
 }
@@ -187,8 +186,8 @@ mod tests {
             ("http://10.0.0.5:80/", Ok("http://10.0.0.5:80")),
             ("https://[fd00::5]:2379", Ok("https://[fd00::5]:2379")),
             ("https://etcd1", Ok("https://etcd1:2379")),
-            ("http://10.0.0.5:2379/v2", Err("write only the host and its port")),
-            ("10.0.0.5:2379", Err("write for instance http://10.0.0.5:2379")),
+            ("http://10.0.0.5:2379/v2", Err("specify only the host and port")),
+            ("10.0.0.5:2379", Err("for example: http://10.0.0.5:2379")),
         ] {
             match (parse_etcd_url(text), url) {
                 (Ok(found), Ok(url)) => assert_eq!(found, url),

@@ -41,9 +41,9 @@ settings! {
         /// [privileges](install.md#privileges) that it needs.
         user: Option<String> = "user", Optional(Custom("the name or number of a user", read_user)),
             r#""flip""#, default_text "the user that starts the daemon";
-        /// What a daemon that was started as root keeps. `least`: only the
-        /// [privileges](install.md#privileges) that it needs. `keep`: all of them. `auto`: all if
-        /// it runs scripts or programs and has no `user`, else `least`.
+        /// The privileges kept by a daemon started as root. `least`: only the
+        /// [privileges](install.md#privileges) that it needs. `keep`: all of them. `auto`: all if it
+        /// runs scripts or programs and has no `user`, else `least`.
         keep: PrivilegeMode = "privileges", OneOf(&PrivilegeMode::NAMES), r#""least""#;
     }
 }
@@ -100,8 +100,8 @@ pub struct PrivilegePlan {
     pub user: Option<String>,
     /// The capabilities to keep, ascending; none to keep everything.
     pub keep: Option<Vec<Capability>>,
-    /// Those of them without which the config cannot work. Whether the others are needed depends on
-    /// the host: on the owner of a file, for example. That shows only at run time.
+    /// The kept capabilities that the config requires. Whether the others are needed depends on the
+    /// host: on the owner of a file, for example. That shows only at run time.
     pub vital: Vec<Capability>,
     /// The kept capabilities that the daemon passes on to the programs that it runs.
     pub pass_on: Vec<Capability>,
@@ -121,29 +121,28 @@ impl PrivilegePlan {
         now.vital.iter().filter(|capability| !kept.contains(capability)).copied().collect()
     }
 
-    /// Returns the privileges that a daemon lacks after a change of its config, because it gave
-    /// them up when it started with this plan. One line for the operator; none if it has all that
-    /// it needs.
+    /// Returns a message about the privileges that the new plan `now` requires and that the daemon
+    /// dropped when it started with this plan; none if nothing is missing.
     #[must_use]
     pub fn misses(&self, now: &Self) -> Option<String> {
         let kept = self.keep.as_ref()?;
         let list = |all: Vec<&Capability>| all.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
         let Some(needed) = &now.keep else {
-            let why = now.programs.as_deref().unwrap_or("the config says \"privileges\": \"keep\"");
+            let why = now.programs.as_deref().unwrap_or("the config sets \"privileges\": \"keep\"");
             let kept = if kept.is_empty() { "nothing".into() } else { list(kept.iter().collect()) };
             return Some(format!(
-                "{why}, and of root's privileges this daemon kept {kept} when it was started: restart it if that is too \
-                 little, or set \"privileges\": \"least\""
+                "{why}, but the daemon dropped root privileges at startup and kept {kept}: restart the \
+                 daemon if more are required, or set \"privileges\": \"least\""
             ));
         };
         // A check that lacks one of the other capabilities fails and reports that. A missing
         // real-time priority would go unnoticed.
-        let noticed =
+        let is_reported =
             |capability: &&Capability| now.vital.contains(capability) || **capability == Capability::SysNice;
         let missing =
-            list(needed.iter().filter(noticed).filter(|capability| !kept.contains(capability)).collect());
+            list(needed.iter().filter(is_reported).filter(|capability| !kept.contains(capability)).collect());
         let line =
-            format!("the config needs {missing}, which this daemon gave up when it was started: restart it");
+            format!("the config requires {missing}, which the daemon dropped at startup: restart the daemon");
         (!missing.is_empty()).then_some(line)
     }
 }
@@ -171,22 +170,14 @@ impl Config {
         let vital = if all { Vec::new() } else { self.required_capabilities(server) };
         let keep = (!all).then(|| self.capabilities_to_keep(server, user.is_none(), &vital));
         let pass_on = match (&keep, &programs) {
-            (Some(keep), Some(_)) => {
-                let network = |capability: &&Capability| {
-                    matches!(capability, Capability::NetAdmin | Capability::NetRaw)
-                };
-                keep.iter().filter(network).copied().collect()
-            }
+            (Some(keep), Some(_)) => [Capability::NetAdmin, Capability::NetRaw]
+                .into_iter()
+                .filter(|net| keep.contains(net))
+                .collect(),
             _ => Vec::new(),
         };
-        PrivilegePlan {
-            no_new_privileges: keep.is_some() && programs.is_none(),
-            user,
-            keep,
-            vital,
-            pass_on,
-            programs,
-        }
+        let no_new_privileges = keep.is_some() && programs.is_none();
+        PrivilegePlan { user, keep, vital, pass_on, no_new_privileges, programs }
     }
 
     /// Returns whether `ping_timeout` is so short that the daemon needs real-time priority.
@@ -212,9 +203,9 @@ impl Config {
         .collect()
     }
 
-    /// Returns the capabilities that this server's daemon needs or may need, ascending. If it stays
-    /// `root`, it may read the files that checks and `admin` name whoever owns them, as root always
-    /// could. Another user reads its own files.
+    /// Returns the capabilities that this server's daemon needs or may need, ascending. A daemon that
+    /// stays `root` keeps the right to read the files of checks and `admin`, regardless of their owner.
+    /// Any other user must have access to these files.
     fn capabilities_to_keep(&self, server: usize, root: bool, vital: &[Capability]) -> Vec<Capability> {
         // Some hosts allow pings to everybody.
         let pings = self.checks_of(server).any(|(_, check)| matches!(check.kind, CheckKind::Ping { .. }));
@@ -278,7 +269,7 @@ impl Config {
             }
             _ => None,
         });
-        let plugin = self.lua.plugins.first().map(|name| format!("the plugin {name} runs"));
+        let plugin = self.lua.plugins.first().map(|name| format!("the plugin {name} is enabled"));
         hook.or(check).or(plugin)
     }
 }
@@ -292,7 +283,8 @@ pub(super) fn check(settings: &PrivilegeSettings, given: &GivenKeys, problems: &
     if let (Some(user), Some(at)) = (&settings.user, given.at("privileges"))
         && settings.keep == PrivilegeMode::All
     {
-        let message = format!("the daemon becomes `{}`, which has no privileges to keep", abbreviate(user));
+        let message =
+            format!("\"privileges\": \"keep\" cannot be combined with `user` (`{}`)", abbreviate(user));
         problems.error(at, message, "remove `user`, or set \"privileges\": \"least\"");
     }
 }
@@ -301,15 +293,14 @@ fn read_user(node: &JsonNode, problems: &mut Problems) -> Option<String> {
     let expected = "the name or number of a user such as \"flip\"";
     let user = node.text(expected, problems)?;
     // Each host knows its own users, so their existence is not checked here.
-    let fits = |c: char| c.is_ascii_alphanumeric() || "._-$@\\".contains(c);
-    let number = user.value.starts_with(|c: char| c.is_ascii_digit());
-    let wrong = user.value.is_empty()
-        || user.value.len() > bounds::NAME_LENGTH
-        || !user.value.chars().all(fits)
-        || (number && !user.value.parse::<u32>().is_ok_and(|uid| uid < u32::MAX));
-    if wrong {
-        node.reject(expected, problems);
-        return None;
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-$@\\".contains(c);
+    let is_numeric = user.value.starts_with(|c: char| c.is_ascii_digit());
+    let is_valid_uid = user.value.parse::<u32>().is_ok_and(|uid| uid < u32::MAX);
+    let is_well_formed =
+        (1..=bounds::NAME_LENGTH).contains(&user.value.len()) && user.value.chars().all(is_allowed);
+    if is_well_formed && (!is_numeric || is_valid_uid) {
+        Some(user.value)
+    } else {
+        node.invalid(expected, problems)
     }
-    Some(user.value)
 }

@@ -1,8 +1,10 @@
-//! Problems of a config, reported so that an operator at 3 a.m. knows what to do next.
+//! Errors and warnings about a config. A [`ConfigProblem`] has a message, a location in the file and
+//! optional help. Readers add them to [`Problems`] and continue, so one run reports all of them.
 
 use std::fmt;
 
 use super::raw::{self, JsonNode};
+use super::secrets;
 use super::source::{ConfigSource, SourceLocation, SourceText, Span};
 
 /// The severity of a problem.
@@ -62,7 +64,7 @@ impl ConfigProblem {
             text.redact_likely_secrets();
         }
         if let Ok(Some(root)) = &parsed {
-            text.redact(raw::secret_spans(root));
+            text.redact(secrets::spans(root));
             let mut node = JsonNode::root(root);
             for key in path {
                 let Some(child) = node.child(key) else { break };
@@ -98,7 +100,7 @@ impl fmt::Display for ConfigProblem {
     }
 }
 
-/// Collects the problems of one file. After many, it only counts them.
+/// Collects the problems of one file. Beyond [`MAX_REPORTED_PROBLEMS`], they are only counted.
 pub(super) struct Problems<'a> {
     pub text: SourceText<'a>,
     errors: ProblemList,
@@ -121,30 +123,20 @@ impl<'a> Problems<'a> {
         Self { text, errors: ProblemList::default(), warnings: ProblemList::default() }
     }
 
-    pub(super) fn plain_error(&mut self, at: &SourceLocation, message: impl Into<String>) {
-        self.add(Severity::Error, at, message.into(), None);
+    pub(super) fn plain_error(&mut self, at: &SourceLocation, message: impl ToString) {
+        self.add(Severity::Error, at, message.to_string(), None);
     }
 
-    pub(super) fn error(&mut self, at: &SourceLocation, message: impl Into<String>, help: impl Into<String>) {
-        self.add(Severity::Error, at, message.into(), Some(help.into()));
+    pub(super) fn error(&mut self, at: &SourceLocation, message: impl ToString, help: impl ToString) {
+        self.add(Severity::Error, at, message.to_string(), Some(help.to_string()));
     }
 
-    pub(super) fn warning(
-        &mut self,
-        at: &SourceLocation,
-        message: impl Into<String>,
-        help: impl Into<String>,
-    ) {
-        self.add(Severity::Warning, at, message.into(), Some(help.into()));
+    pub(super) fn warning(&mut self, at: &SourceLocation, message: impl ToString, help: impl ToString) {
+        self.add(Severity::Warning, at, message.to_string(), Some(help.to_string()));
     }
 
     /// Warns of a name that refers to nothing. The name is ignored, and the config stays valid.
-    pub(super) fn dangling_reference(
-        &mut self,
-        at: &SourceLocation,
-        message: impl Into<String>,
-        help: impl Into<String>,
-    ) {
+    pub(super) fn warn_dangling(&mut self, at: &SourceLocation, message: impl ToString, help: impl ToString) {
         let known = self.warnings.list.len();
         self.warning(at, message, help);
         if let Some((_, problem)) = self.warnings.list.get_mut(known) {
@@ -159,6 +151,11 @@ impl<'a> Problems<'a> {
         {
             error.help.get_or_insert_with(|| help.to_owned());
         }
+    }
+
+    /// Formats a location for a message: its key path and line.
+    pub(super) fn locate(&self, at: &SourceLocation) -> String {
+        format!("{} on line {}", at.path, self.text.line(at.span.start))
     }
 
     pub(super) fn has_errors(&self) -> bool {

@@ -62,31 +62,23 @@ pub(super) fn for_system(system: &ParsedSystem) -> Option<HookPrograms> {
 
 /// The form of `notify`.
 pub(super) const PROGRAM: Custom<&str, Arc<Executable>> =
-    Custom("the path of a program, or an array of it and its arguments", |node, problems| {
+    Custom("the path of a program, or an array of the path and arguments", |node, problems| {
         read_executable(node, problems).map(Arc::new)
     });
 
 /// Reads a program: its path, or an array of the path and arguments.
 fn read_executable(node: &JsonNode, problems: &mut Problems) -> Option<Executable> {
-    const EXPECTED: &str = "the absolute path of a program, or an array of it and its arguments";
-    let words: Vec<_> = match node.value {
-        Value::Array(_) => {
-            let elements = node.elements(EXPECTED, problems)?;
-            let words: Vec<_> = elements.iter().filter_map(|word| word.text("a text", problems)).collect();
-            if words.len() < elements.len() {
-                return None;
-            }
-            words.into_iter().map(|word| word.value).collect()
-        }
-        _ => vec![node.text(EXPECTED, problems)?.value],
-    };
-    let mut words = words.into_iter();
+    const EXPECTED: &str = "the absolute path of a program, or an array of the path and arguments";
+    let expected = if matches!(node.value, Value::Array(_)) { "a string" } else { EXPECTED };
+    let elements = node.one_or_many(problems);
+    // Collected first, so that every invalid element is reported.
+    let words: Vec<_> = elements.iter().map(|word| Some(word.text(expected, problems)?.value)).collect();
+    let mut words = words.into_iter().collect::<Option<Vec<_>>>()?.into_iter();
     let path = words.next().filter(|path| is_program(path) && !path.contains('\0'));
     let args: Vec<_> = words.collect();
     let Some(path) = path else {
-        let help = "it is run without a shell: write the whole path, for instance \"/etc/flip/up.sh\"";
-        node.reject_with_help(EXPECTED, help, problems);
-        return None;
+        let help = "no shell is used: specify an absolute path, for example \"/etc/flip/up.sh\"";
+        return node.invalid_hint(EXPECTED, help, problems);
     };
     if args.len() > bounds::ARGS || args.iter().any(|arg| arg.contains('\0')) {
         let message =

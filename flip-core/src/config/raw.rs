@@ -1,5 +1,6 @@
-//! JSON with positions: the parser, and readers of single values whose errors name the found and
-//! the expected value.
+//! JSON with source positions. A [`JsonNode`] is a value and its location in the file; [`Fields`] are
+//! the keys of an object. Each reader (`text`, `integer`, …) returns the value, or reports
+//! "found …, expected …" to [`Problems`] and returns `None`.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -84,7 +85,7 @@ impl<'t> JsonNode<'t> {
                 let element = array.elements.get(key.parse::<usize>().ok()?)?;
                 Some(self.child_at(element, join_path(&self.at.path, key)))
             }
-            Value::StringLit(_) | Value::NumberLit(_) | Value::BooleanLit(_) | Value::NullKeyword(_) => None,
+            _ => None,
         }
     }
 
@@ -106,19 +107,27 @@ impl<'t> JsonNode<'t> {
         }
     }
 
+    /// Reports that this value is not what was `expected`.
     pub(super) fn reject(&self, expected: &str, problems: &mut Problems) {
         problems.plain_error(&self.at, format!("found {}, expected {expected}", self.describe()));
     }
 
-    pub(super) fn reject_with_help(&self, expected: &str, help: impl Into<String>, problems: &mut Problems) {
+    /// Like [`Self::reject`], and returns `None` as the result of a reader.
+    pub(super) fn invalid<T>(&self, expected: &str, problems: &mut Problems) -> Option<T> {
+        self.reject(expected, problems);
+        None
+    }
+
+    /// Like [`Self::invalid`], with a help text.
+    pub(super) fn invalid_hint<T>(&self, expected: &str, help: &str, problems: &mut Problems) -> Option<T> {
         problems.error(&self.at, format!("found {}, expected {expected}", self.describe()), help);
+        None
     }
 
     /// Returns the entries of an object, in order. If a key is there twice, the first one counts.
     pub(super) fn entries(&self, expected: &str, problems: &mut Problems) -> Option<Vec<JsonEntry<'t>>> {
         let Value::Object(object) = self.value else {
-            self.reject(expected, problems);
-            return None;
+            return self.invalid(expected, problems);
         };
         let mut seen = BTreeMap::new();
         let mut entries = Vec::new();
@@ -129,9 +138,8 @@ impl<'t> JsonNode<'t> {
             let at = SourceLocation { span, path: join_path(&self.at.path, key) };
             if let Some(first) = seen.get(key) {
                 let line = problems.text.line(*first);
-                let name = abbreviate(key);
-                let message = format!("the key `{name}` is there twice, first on line {line}; expected once");
-                problems.error(&at, message, "remove or rename one of the two");
+                let message = format!("duplicate key `{}` (first defined on line {line})", abbreviate(key));
+                problems.error(&at, message, "remove or rename the duplicate");
                 continue;
             }
             seen.insert(key, at.span.start);
@@ -166,8 +174,7 @@ impl<'t> JsonNode<'t> {
 
     pub(super) fn elements(&self, expected: &str, problems: &mut Problems) -> Option<Vec<Self>> {
         let Value::Array(array) = self.value else {
-            self.reject(expected, problems);
-            return None;
+            return self.invalid(expected, problems);
         };
         let child = |(index, value)| self.child_at(value, format!("{}[{index}]", self.at.path));
         Some(array.elements.iter().enumerate().map(child).collect())
@@ -181,33 +188,22 @@ impl<'t> JsonNode<'t> {
         }
     }
 
-    /// Reports that this value has more than `most` entries, and returns none then. `what` names
-    /// the entries in the message.
-    pub(super) fn at_most(
-        &self,
-        found: usize,
-        most: usize,
-        what: &str,
-        problems: &mut Problems,
-    ) -> Option<()> {
-        if found > most {
-            problems.plain_error(&self.at, format!("found {found} {what}, expected at most {most}"));
-            return None;
+    /// Reports an error and returns `None` if this value has more than `max` entries. `what` names the
+    /// entries in the message.
+    pub(super) fn at_most(&self, len: usize, max: usize, what: &str, problems: &mut Problems) -> Option<()> {
+        if len > max {
+            problems.plain_error(&self.at, format!("found {len} {what}, expected at most {max}"));
         }
-        Some(())
+        (len <= max).then_some(())
     }
 
     pub(super) fn text(&self, expected: &str, problems: &mut Problems) -> Option<LocatedValue<String>> {
         match self.value {
             Value::StringLit(text) => Some(self.spanned(text.value.clone().into_owned())),
             Value::NumberLit(_) | Value::BooleanLit(_) => {
-                self.reject_with_help(expected, "put it into double quotes", problems);
-                None
+                self.invalid_hint(expected, "enclose the value in double quotes", problems)
             }
-            Value::NullKeyword(_) | Value::Object(_) | Value::Array(_) => {
-                self.reject(expected, problems);
-                None
-            }
+            _ => self.invalid(expected, problems),
         }
     }
 
@@ -217,59 +213,44 @@ impl<'t> JsonNode<'t> {
         what: &str,
         range: RangeInclusive<u64>,
         problems: &mut Problems,
-    ) -> Option<LocatedValue<u64>> {
+    ) -> Option<u64> {
         let expected = format!("{what} from {} to {}", range.start(), range.end());
+        let in_range = |text: &str| text.parse().ok().filter(|number| range.contains(number));
         match self.value {
-            Value::NumberLit(number) => match number.value.parse() {
-                Ok(value) if range.contains(&value) => return Some(self.spanned(value)),
-                Err(_) if number.value.contains(['.', 'e', 'E']) => {
-                    self.reject_with_help(&expected, "write it without fraction and exponent", problems);
-                }
-                Ok(_) | Err(_) => self.reject(&expected, problems),
-            },
-            Value::StringLit(text) if text.value.parse::<u64>().is_ok_and(|n| range.contains(&n)) => {
-                self.reject_with_help(&expected, "remove the quotes", problems);
+            Value::NumberLit(number) if number.value.contains(['.', 'e', 'E']) => {
+                self.invalid_hint(&expected, "use an integer without a fraction or exponent", problems)
             }
-            Value::StringLit(_)
-            | Value::BooleanLit(_)
-            | Value::NullKeyword(_)
-            | Value::Object(_)
-            | Value::Array(_) => self.reject(&expected, problems),
+            Value::NumberLit(number) => in_range(number.value).or_else(|| self.invalid(&expected, problems)),
+            Value::StringLit(text) if in_range(&text.value).is_some() => {
+                self.invalid_hint(&expected, "remove the quotes", problems)
+            }
+            _ => self.invalid(&expected, problems),
         }
-        None
     }
 
     /// Reads one of several words.
-    pub(super) fn one_of<T: Copy>(
-        &self,
-        table: &[(&str, T)],
-        problems: &mut Problems,
-    ) -> Option<LocatedValue<T>> {
+    pub(super) fn one_of<T: Copy>(&self, table: &[(&str, T)], problems: &mut Problems) -> Option<T> {
         let words = || table.iter().map(|(word, _)| *word);
         let expected = format!("one of {}", format_names(words()));
-        if let Value::StringLit(text) = self.value {
-            if let Some((_, meaning)) = table.iter().find(|(word, _)| *word == text.value) {
-                return Some(self.spanned(*meaning));
-            }
-            if let Some(near) = nearest(&text.value, words()) {
-                self.reject_with_help(&expected, format!("did you mean \"{near}\"?"), problems);
-                return None;
-            }
+        let Value::StringLit(text) = self.value else { return self.invalid(&expected, problems) };
+        if let Some((_, meaning)) = table.iter().find(|(word, _)| *word == text.value) {
+            return Some(*meaning);
         }
-        self.reject(&expected, problems);
-        None
+        match nearest(&text.value, words()) {
+            Some(near) => self.invalid_hint(&expected, &format!("did you mean \"{near}\"?"), problems),
+            None => self.invalid(&expected, problems),
+        }
     }
 
     /// Reads `true` or `false`.
-    pub(super) fn boolean(&self, problems: &mut Problems) -> Option<LocatedValue<bool>> {
+    pub(super) fn boolean(&self, problems: &mut Problems) -> Option<bool> {
         match self.value {
-            Value::BooleanLit(bool) => return Some(self.spanned(bool.value)),
+            Value::BooleanLit(bool) => Some(bool.value),
             Value::StringLit(text) if matches!(&*text.value, "true" | "false") => {
-                self.reject_with_help("`true` or `false`", "remove the quotes", problems);
+                self.invalid_hint("`true` or `false`", "remove the quotes", problems)
             }
-            _ => self.reject("`true` or `false`", problems),
+            _ => self.invalid("`true` or `false`", problems),
         }
-        None
     }
 
     /// Reads any JSON value. Objects must not have a key twice, and numbers must fit.
@@ -280,17 +261,12 @@ impl<'t> JsonNode<'t> {
             Value::NullKeyword(_) => serde_json::Value::Null,
             Value::NumberLit(number) => match number.value.parse() {
                 Ok(number) => serde_json::Value::Number(number),
-                Err(_) => {
-                    self.reject("a number that fits into 64 bits", problems);
-                    return None;
-                }
+                Err(_) => return self.invalid("a number that fits in 64 bits", problems),
             },
             Value::Object(_) => {
                 let entries = self.entries("an object", problems)?;
-                let values = entries.iter().filter_map(|entry| {
-                    entry.node.json(problems).map(|value| (entry.key.value.to_owned(), value))
-                });
-                serde_json::Value::Object(values.collect())
+                let read = |entry: &JsonEntry| Some((entry.key.value.to_owned(), entry.node.json(problems)?));
+                serde_json::Value::Object(entries.iter().filter_map(read).collect())
             }
             Value::Array(_) => {
                 let elements = self.elements("an array", problems)?;
@@ -314,9 +290,9 @@ pub(super) fn report_unknown_key(
     let help = match (help_for_other_tool_key(key.value, known), near) {
         (Some(help), _) => help.to_owned(),
         (None, Some(near)) => format!("did you mean `{near}`?"),
-        (None, None) => format!("the keys here are {}", format_names(known.iter().copied())),
+        (None, None) => format!("valid keys: {}", format_names(known.iter().copied())),
     };
-    problems.error(&key.at, format!("unknown key `{}`", abbreviate(key.value)), help);
+    problems.error(&key.at, format!("unknown key `{key}`"), help);
     near
 }
 
@@ -341,38 +317,29 @@ impl<'t> Fields<'t> {
     /// Reports that a required key is missing, unless a typo of it has been reported.
     pub(super) fn report_missing(&self, key: &str, what: &str, help: String, problems: &mut Problems) {
         if !self.misspelled.contains(&key) {
-            problems.error(&self.at, format!("found no `{key}`, expected {what}"), help);
+            problems.error(&self.at, format!("missing key `{key}`: expected {what}"), help);
         }
     }
 
     /// Removes a key if its value matches.
-    pub(super) fn remove_if(
-        &mut self,
-        key: &str,
-        matches: impl Fn(&JsonNode<'t>) -> bool,
-    ) -> Option<JsonNode<'t>> {
+    pub(super) fn remove_if(&mut self, key: &str, matches: fn(&JsonNode) -> bool) -> Option<JsonNode<'t>> {
         let at = self.entries.iter().position(|entry| entry.key.value == key && matches(&entry.node))?;
         Some(self.entries.remove(at).node)
     }
 
     /// Returns the value of a key that has two spellings.
-    pub(super) fn get_with_alias(
+    pub(super) fn get_aliased(
         &self,
         key: &str,
         other: &str,
         problems: &mut Problems,
     ) -> Option<&JsonNode<'t>> {
         if let (Some(_), Some(second)) = (self.get(key), self.get(other)) {
-            let message = format!("`{key}` and `{other}` are two spellings of one key; expected one of them");
-            problems.error(&second.at, message, "move everything under one of the two");
+            let message = format!("`{other}` is an alias of `{key}`; only one of them may be set");
+            problems.error(&second.at, message, "merge both values under one key");
         }
         self.get(key).or_else(|| self.get(other))
     }
-}
-
-/// Returns the spans of the secrets, and of the cluster's key also under a misspelt name.
-pub(super) fn secret_spans(root: &Value) -> Vec<Span> {
-    super::secrets::find(root).into_iter().map(|(_, span)| span).collect()
 }
 
 /// Returns the part of a value that a message marks: a whole scalar, or the opening bracket of an
@@ -381,9 +348,7 @@ fn highlight_span(value: &Value) -> Span {
     let range = value.range();
     match value {
         Value::Object(_) | Value::Array(_) => Span::new(range.start, range.start + 1),
-        Value::StringLit(_) | Value::NumberLit(_) | Value::BooleanLit(_) | Value::NullKeyword(_) => {
-            Span::new(range.start, range.end)
-        }
+        _ => Span::new(range.start, range.end),
     }
 }
 

@@ -47,9 +47,8 @@ pub fn key_file_path(source: &ConfigSource) -> Option<String> {
     node.value.as_string_lit().map(|path| path.value.clone().into_owned())
 }
 
-/// Returns the first server of a config that does not determine which server a host of this name
-/// is. With it, such a config can be checked on any host. `None` if the config determines the
-/// server, or names no servers.
+/// Returns the first server's id if neither `id` nor the host name selects a server, so that the config
+/// can be checked on any host. `None` if a server is selected, or if there are no servers.
 #[must_use]
 pub fn fallback_server_id(source: &ConfigSource, host_name: &str) -> Option<String> {
     if source.text.len() > bounds::FILE_BYTES {
@@ -64,9 +63,9 @@ pub fn fallback_server_id(source: &ConfigSource, host_name: &str) -> Option<Stri
     (root.child("id").is_none() && !is_named).then(|| first.to_owned())
 }
 
-/// Returns the id of the only server whose address `is_here`, for a host whose name is none of the
-/// servers: it may get its name later than its address. `None` if the config determines the server.
-/// Loopback addresses do not tell hosts apart.
+/// Identifies this server by its address, for a host whose name matches no server (at boot, the name
+/// may be set later than the address). Returns the id of the only server for whose address `is_here` is
+/// true; loopback addresses are ignored. `None` if `id` or the host name already selects a server.
 #[must_use]
 pub fn find_local_server(
     source: &ConfigSource,
@@ -177,17 +176,16 @@ fn read_root<T>(
     if text.len() > max_bytes {
         let mib = max_bytes >> 20;
         let message = format!("the file has {} bytes, expected at most {max_bytes} ({mib} MiB)", text.len());
-        problems.error(&start, message, "is this really a flip config?");
+        problems.error(&start, message, "check that this is a flip config file");
         return None;
     }
     let root = match raw::parse(text) {
         Ok(Some(root)) => root,
         Ok(None) => {
-            let message =
-                format!("found nothing in the file, expected an object with the key `{required_key}`");
+            let message = format!("the file is empty, expected an object with the key `{required_key}`");
             let help = match required_key {
-                "servers" => "write at least {\"servers\": {\"web1\": {\"ip\": \"10.0.0.1\"}}}",
-                _ => "write at least {\"id\": \"web1\", \"bind\": \"10.0.0.1\"}",
+                "servers" => "minimal config: {\"servers\": {\"web1\": {\"ip\": \"10.0.0.1\"}}}",
+                _ => "minimal config: {\"id\": \"web1\", \"bind\": \"10.0.0.1\"}",
             };
             problems.error(&start, message, help);
             return None;

@@ -166,7 +166,7 @@ struct RowReader<'a, 't, 'p> {
 impl RowVisitor for RowReader<'_, '_, '_> {
     fn row<T>(&mut self, row: &Row, field: &mut T, form: &dyn ValueForm<T>) {
         let node = match row.alias {
-            Some((alias, _)) => self.fields.get_with_alias(row.name, alias, self.problems),
+            Some((alias, _)) => self.fields.get_aliased(row.name, alias, self.problems),
             None => self.fields.get(row.name),
         };
         if let Some(node) = node {
@@ -179,7 +179,8 @@ impl RowVisitor for RowReader<'_, '_, '_> {
             }
         } else if let Some(what) = row.required {
             self.given.invalid.push(row.name);
-            let help = row.help.map_or_else(|| format!("add for instance {}", row.example), str::to_owned);
+            let help =
+                row.help.map_or_else(|| format!("add the key, for example {}", row.example), str::to_owned);
             self.fields.report_missing(row.name, what, help, self.problems);
         }
     }

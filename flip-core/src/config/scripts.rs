@@ -8,7 +8,7 @@ use super::forms::{Custom, Optional, Text, TrueOrFalse, ValueForm, WholeNumber, 
 use super::handlers::is_native;
 use super::problem::Problems;
 use super::programs::is_program;
-use super::raw::{self, JsonNode, abbreviate};
+use super::raw::{self, JsonNode};
 use super::reference::Values;
 use super::rows::settings;
 use super::source::{ConfigSource, LocatedValue};
@@ -103,11 +103,7 @@ pub(crate) fn script_names_in(text: &str) -> ScriptNames {
     for used in find_uses(&root) {
         add(used.name.value);
     }
-    if let Some(Value::Array(plugins)) = root.child("plugins").map(|node| node.value) {
-        for name in plugins.elements.iter().map(JsonNode::root).filter_map(text_of) {
-            add(name);
-        }
-    }
+    array_under(&root, "plugins").filter_map(text_of).for_each(add);
     names
 }
 
@@ -116,11 +112,11 @@ settings! {
     pub(super) struct ParsedLua {
         /// The folder of the [Lua scripts](scripts.md).
         dir: Option<String> = "scripts_dir",
-            Optional(Text("the path of a directory", "the path of a folder")), r#""/etc/flip/scripts""#,
-            default_text "`scripts` beside the config";
+            Optional(Text("the path of a directory", "the path of a directory")), r#""/etc/flip/scripts""#,
+            default_text "`scripts` in the config directory";
         /// Scripts that run [as long as the daemon](scripts.md#plugins).
         plugins: Vec<LocatedValue<String>> = "plugins",
-            Custom(format_args!("an array of up to {} names of scripts", bounds::PLUGINS), read_plugins),
+            Custom(format_args!("an array of up to {} script names", bounds::PLUGINS), read_plugins),
             r#"["watch"]"#, default_json [];
         /// Memory that one call of a script may use.
         memory_mib: Option<u32> = "lua_memory", Optional(MemoryForm), "128",
@@ -149,7 +145,7 @@ impl ValueForm<u32> for MemoryForm {
 }
 
 fn read_plugins(node: &JsonNode, problems: &mut Problems) -> Option<Vec<LocatedValue<String>>> {
-    let names = node.elements("an array of names of scripts", problems)?;
+    let names = node.elements("an array of script names", problems)?;
     node.at_most(names.len(), bounds::PLUGINS, "plugins", problems)?;
     Some(names.iter().filter_map(|name| name.text("the name of a script", problems)).collect())
 }
@@ -177,29 +173,27 @@ pub(super) struct ScriptUse {
 /// Returns the scripts under `post` and in checks of type `lua`.
 pub(super) fn find_uses(root: &JsonNode) -> Vec<ScriptUse> {
     let mut uses = Vec::new();
-    let Some(systems) = root.descendant(&["cluster", "system"]) else {
-        return uses;
-    };
+    let Some(systems) = root.descendant(&["cluster", "system"]) else { return uses };
     let Value::Object(object) = systems.value else { return uses };
     for property in &object.properties {
         let Some(system) = systems.child(property.name.as_str()) else { continue };
         push_use(&mut uses, system.child("post"), "post");
         push_checks(&mut uses, &system);
-        let data = system.child("data");
-        let Some((data, Value::Array(items))) = data.as_ref().map(|data| (data, data.value)) else {
-            continue;
-        };
-        for item in (0..items.elements.len()).filter_map(|at| data.child(&at.to_string())) {
+        for item in array_under(&system, "data") {
             push_checks(&mut uses, &item);
         }
     }
     uses
 }
 
+/// Returns the elements of the array under a key; none if the value is missing or not an array.
+fn array_under<'t>(node: &JsonNode<'t>, key: &str) -> impl Iterator<Item = JsonNode<'t>> {
+    let array = node.child(key).filter(|child| matches!(child.value, Value::Array(_)));
+    (0_usize..).map_while(move |at| array.as_ref()?.child(&at.to_string()))
+}
+
 fn push_checks(uses: &mut Vec<ScriptUse>, of: &JsonNode) {
-    let Some(checks) = of.child("checks") else { return };
-    let Value::Array(elements) = checks.value else { return };
-    for check in (0..elements.elements.len()).filter_map(|at| checks.child(&at.to_string())) {
+    for check in array_under(of, "checks") {
         let kind = check.child("type").and_then(|node| node.value.as_string_lit());
         if kind.is_some_and(|kind| kind.value == "lua") {
             push_use(uses, check.child("script"), "check");
@@ -222,9 +216,8 @@ pub(super) fn check_uses(uses: &[ScriptUse], scripts: &[NamedScript], problems: 
             Some(ScriptFileStatus::Functions(functions))
                 if functions.iter().any(|given| given == function) => {}
             Some(ScriptFileStatus::Functions(functions)) => {
-                let found = abbreviate(&name.value);
                 let names = raw::format_names(functions.iter().map(String::as_str));
-                let message = format!("script \"{found}\" returns {names}, expected a function `{function}`");
+                let message = format!("script \"{name}\" returns {names}, expected a function `{function}`");
                 problems.plain_error(&name.at, message);
             }
             other => reject_script(name, other, problems),
@@ -233,10 +226,10 @@ pub(super) fn check_uses(uses: &[ScriptUse], scripts: &[NamedScript], problems: 
 }
 
 fn reject_script(name: &LocatedValue<String>, found: Option<ScriptFileStatus>, problems: &mut Problems) {
-    let expected = format!("found \"{}\", expected the name of a script", abbreviate(&name.value));
+    let expected = format!("found \"{name}\", expected the name of a script");
     let message = match found {
         Some(ScriptFileStatus::Wrong(why)) => why.to_owned(),
-        Some(ScriptFileStatus::Missing(path)) => format!("{expected}; there is no {path}"),
+        Some(ScriptFileStatus::Missing(path)) => format!("{expected}; {path} does not exist"),
         Some(ScriptFileStatus::Body | ScriptFileStatus::Functions(_)) | None => expected,
     };
     problems.plain_error(&name.at, message);
@@ -250,13 +243,13 @@ pub(super) fn find<'s>(name: &str, scripts: &[NamedScript<'s>]) -> Option<Script
 /// Warns of `unsafe_lua`, and checks that every plugin exists.
 pub(super) fn check_lua(lua: &ParsedLua, scripts: &[NamedScript], problems: &mut Problems) {
     if let Some(LocatedValue { value: true, at }) = &lua.unsafe_lua {
-        let message = "the sandbox is off: scripts can use and modify the whole standard library";
-        problems.warning(at, message, "remove it where the functions of `flip` are enough (docs/scripts.md)");
+        let message = "the Lua sandbox is disabled: scripts can use and modify the whole standard library";
+        problems.warning(at, message, "remove `unsafe_lua` unless a script requires it (docs/scripts.md)");
     }
     for (at, name) in lua.plugins.iter().enumerate() {
         if lua.plugins[..at].iter().any(|other| other.value == name.value) {
-            let message = format!("plugin \"{}\" is named twice", abbreviate(&name.value));
-            problems.error(&name.at, message, "remove one of the two");
+            let message = format!("plugin \"{name}\" is listed twice");
+            problems.error(&name.at, message, "remove the duplicate");
             continue;
         }
         match find(&name.value, scripts) {

@@ -32,8 +32,13 @@ pub fn secret_paths(source: &ConfigSource) -> Vec<Vec<String>> {
     secrets.map(|(path, _)| path).collect()
 }
 
+/// Returns the spans of the secrets, including the cluster's key under a misspelt name.
+pub(super) fn spans(root: &Value) -> impl Iterator<Item = Span> {
+    find(root).into_iter().map(|(_, span)| span)
+}
+
 /// Returns the key path and the span of each secret.
-pub(super) fn find(root: &Value) -> Vec<(Vec<String>, Span)> {
+fn find(root: &Value) -> Vec<(Vec<String>, Span)> {
     let Value::Object(object) = root else { return Vec::new() };
     let mut found = Vec::new();
     for property in &object.properties {

@@ -1,6 +1,8 @@
 //! Locations in a config file: turns byte offsets into lines, columns and excerpts that hide
 //! secrets.
 
+use std::fmt;
+
 use super::problem::{ConfigProblem, Severity};
 use super::{nearest, raw};
 
@@ -39,6 +41,13 @@ pub(super) struct SourceLocation {
 pub(super) struct LocatedValue<T> {
     pub value: T,
     pub at: SourceLocation,
+}
+
+/// Displays a text from the file as messages quote it: on one line, and abbreviated.
+impl<T: AsRef<str>> fmt::Display for LocatedValue<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&raw::abbreviate(self.value.as_ref()))
+    }
 }
 
 /// Longest excerpt of a line, in characters.
@@ -107,8 +116,7 @@ impl<'a> SourceText<'a> {
         let shown = content.char_indices().skip(first).take(MAX_EXCERPT_CHARS);
         let mut excerpt = String::from(if first > 0 { "…" } else { "" });
         excerpt.extend(shown.map(|(at_char, c)| printable(c, hidden(line_start + at_char))));
-        let cut_off = length > first + MAX_EXCERPT_CHARS;
-        if cut_off {
+        if length > first + MAX_EXCERPT_CHARS {
             excerpt.push('…');
         }
         let caret = before - first + usize::from(first > 0);
@@ -152,11 +160,11 @@ pub(super) fn is_secret(key: &str) -> bool {
 /// Finds the texts that follow the word `key`, in a file that may not be JSON.
 fn likely_secrets(text: &str) -> Vec<Span> {
     let bytes = text.as_bytes();
-    let between = |b: &u8| b" \t\r\n:=,\"'".contains(b);
+    let is_separator = |b: &u8| b" \t\r\n:=,\"'".contains(b);
     let mut found: Vec<Span> = Vec::new();
     for (at, _) in text.to_ascii_lowercase().match_indices("key") {
-        let after = bytes[at + 3..].iter().take_while(|b| between(b)).count();
-        let starts_a_word = at == 0 || between(&bytes[at - 1]) || bytes[at - 1] == b'{';
+        let after = bytes[at + 3..].iter().take_while(|b| is_separator(b)).count();
+        let starts_a_word = at == 0 || is_separator(&bytes[at - 1]) || bytes[at - 1] == b'{';
         // A word within a hidden range would be scanned again and again.
         let inside = found.last().is_some_and(|last| at < last.end);
         if after == 0 || !starts_a_word || inside {

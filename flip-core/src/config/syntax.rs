@@ -1,4 +1,5 @@
-//! Messages about files that are not JSON.
+//! Turns the JSON parser's syntax errors into messages with help. They quote at most one character,
+//! because the invalid text may contain the cluster's key.
 
 use jsonc_parser::ParseStringErrorKind;
 use jsonc_parser::errors::{ParseError, ParseErrorKind};
@@ -12,19 +13,15 @@ pub(super) fn report(error: &ParseError, problems: &mut Problems) {
     let mut span = Span::new(range.start, range.end);
     let text = problems.text.text();
     let found = describe_first_char(text, &span);
+    let expected = |what: &str| format!("found {found}, expected {what}");
     let (message, help) = match error.kind() {
-        Kind::ExpectedComma => (
-            "expected a comma after this value, before the next one".to_owned(),
-            "add a comma, or remove what follows",
-        ),
-        Kind::ExpectedColonAfterObjectKey => {
-            (format!("found {found}, expected `:` after the key"), "an entry is written \"key\": value")
+        Kind::ExpectedComma => {
+            ("expected a comma after this value".into(), "add a comma, or remove the text after the value")
         }
-        Kind::ExpectedObjectValue => {
-            ("expected a value after `key:`, found the end of the file".to_owned(), "the file looks cut off")
-        }
+        Kind::ExpectedColonAfterObjectKey => (expected("`:` after the key"), "use the form \"key\": value"),
+        Kind::ExpectedObjectValue => ("unexpected end of file".into(), "the file may be truncated"),
         Kind::ExpectedStringObjectProperty => {
-            (format!("found {found}, expected a key in double quotes"), "put the key into double quotes")
+            (expected("a key in double quotes"), "enclose the key in double quotes")
         }
         Kind::ExpectedDigit
         | Kind::ExpectedDigitFollowingNegativeSign
@@ -33,56 +30,54 @@ pub(super) fn report(error: &ParseError, problems: &mut Problems) {
         | Kind::HexadecimalNumbersNotAllowed
         | Kind::NonFiniteNumbersNotAllowed
         | Kind::UnaryPlusNumbersNotAllowed => (
-            format!("found {found}, expected a number in decimal digits"),
-            "write numbers like 2200, anything else in double quotes",
+            expected("a decimal number"),
+            "use a decimal number such as 2200, or enclose the value in double quotes",
         ),
         Kind::MultipleRootJsonValues => (
-            format!("found {found} after the end of the config, expected nothing more"),
-            "remove it, or a bracket before it that closes too early",
+            format!("unexpected {found} after the end of the config"),
+            "remove the trailing text, or check for an extra closing bracket",
         ),
         Kind::SingleQuotedStringsNotAllowed => {
-            (format!("found {found}, expected a string in double quotes"), "replace ' by \" on both sides")
+            (expected("a string in double quotes"), "use double quotes instead of single quotes")
         }
         Kind::String(ParseStringErrorKind::UnterminatedStringLiteral) => {
             span.end = text[span.start..].find('\n').map_or(text.len(), |at| span.start + at);
-            ("this string has no closing quote".to_owned(), "add the missing \"")
+            ("unterminated string".into(), "add the missing \"")
         }
-        Kind::String(_) => {
-            ("this string has an invalid escape sequence".to_owned(), "write a backslash as \\\\")
-        }
+        Kind::String(_) => ("invalid escape sequence in string".into(), "write a backslash as \\\\"),
         Kind::UnexpectedCloseBrace
         | Kind::UnexpectedCloseBracket
         | Kind::UnexpectedColon
         | Kind::UnexpectedComma
         | Kind::UnexpectedToken
         | Kind::UnexpectedWord => (
-            format!("found {found}, expected a value"),
-            "a value is a string in double quotes, a number, `true`, `false`, an object or an array",
+            expected("a value"),
+            "a value must be a string in double quotes, a number, `true`, `false`, an object or an array",
         ),
         Kind::UnexpectedTokenInObject if found == "`,`" => {
-            (format!("found {found}, expected a key in double quotes"), "remove this comma")
+            (expected("a key in double quotes"), "remove this comma")
         }
         Kind::UnexpectedTokenInObject => {
-            (format!("found {found}, expected a key in double quotes or `}}`"), "is a bracket misplaced?")
+            (expected("a key in double quotes or `}`"), "check for a misplaced bracket")
         }
         Kind::UnterminatedArray => {
             span.end = span.start + 1;
-            ("this `[` is never closed".to_owned(), "add the missing `]`, or the file is cut off")
+            ("unclosed `[`".into(), "add the missing `]`, or check whether the file is truncated")
         }
         Kind::UnterminatedObject => {
             span.end = span.start + 1;
-            ("this `{` is never closed".to_owned(), "add the missing `}`, or the file is cut off")
+            ("unclosed `{`".into(), "add the missing `}`, or check whether the file is truncated")
         }
         Kind::UnterminatedCommentBlock => {
             span.end = span.start + 2;
-            ("this comment is never closed".to_owned(), "add the missing */")
+            ("unterminated comment".into(), "add the missing */")
         }
         Kind::NestingDepthExceeded => {
-            ("brackets are nested too deeply".to_owned(), "a config needs no more than ten levels")
+            ("brackets are nested too deeply".into(), "a valid config requires at most ten levels of nesting")
         }
         // These two cannot occur, because the options allow comments and trailing commas.
         Kind::CommentsNotAllowed | Kind::TrailingCommasNotAllowed => {
-            (format!("found {found}, which is not JSON"), "remove it")
+            (format!("invalid JSON: unexpected {found}"), "remove this text")
         }
     };
     problems.error(&SourceLocation { span, path: String::new() }, message, help);

@@ -1,4 +1,7 @@
-//! The timings of a node, and the named sets of them.
+//! The timeouts and intervals of failure detection ([`Timing`]), and their presets ([`Profile`]).
+//!
+//! A server that leaves pings unanswered for a quarter of `ping_timeout` is suspected. The rest of that
+//! time is the *suspicion window*, in which it is pinged repeatedly. After that, voters vote it down.
 
 use std::time::Duration;
 
@@ -22,15 +25,15 @@ settings! {
         // peer is pinged every `probe_interval / pings_per_interval` (SWIM).
         pings_per_interval: usize = "ping_per_interval",
             WholeNumber("a number of pings", bounds::PING_PER_INTERVAL), "3",
-            default_text "all others; 1 with more than nine servers";
+            default_text "all other servers; 1 with more than nine servers";
         /// Number of pings in the suspicion window, if nothing is lost. With loss the window grows,
         /// and the time between two pings stays.
         case_pings: u32;
-        /// When several servers seem to die together, their items wait up to this long, and are
-        /// then placed in one go. 0 does not wait.
+        /// When several servers fail together, their items wait up to this long and are then placed
+        /// together. 0 does not wait.
         settle: Duration = "settle", Millis(bounds::SETTLE), "300";
-        /// How long a server that was declared down must be back before it gets items. Each further
-        /// time within {FLAP_MEMORY} minutes doubles the wait, up to {MATURE_MAX} ms.
+        /// How long a server that was declared down must be back before it gets items. Each repeat
+        /// within {FLAP_MEMORY} minutes doubles the wait, up to {MATURE_MAX} ms.
         mature: Duration = "mature", Millis(bounds::MATURE), "30000";
         /// How long a server must be up after each start of its daemon before it gets items, unless
         /// no other server may have them. `flip status` counts it down.

@@ -1,5 +1,5 @@
-//! The trade-off of timings: the failover time, against the stall that a live server survives and
-//! the number of datagrams.
+//! Estimates what a config's timings mean in practice, as a summary for the operator: how long a server
+//! may be silent, how long a failover takes, and how much traffic failure detection causes.
 
 use std::fmt;
 use std::time::Duration;
@@ -71,16 +71,12 @@ fn format_estimate(span: Duration) -> String {
 
 impl fmt::Display for TimingTradeoff {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "a server that is away for {} or longer loses its items; those of a dead one answer again after about {}",
-            format_estimate(self.forgives),
-            format_estimate(self.outage),
-        )?;
+        let (silence, outage) = (format_estimate(self.forgives), format_estimate(self.outage));
+        write!(f, "a server loses its items after {silence} of silence; failover takes about {outage}")?;
         if let Some(leased) = self.leased {
-            write!(f, ", those with \"drop\" after {}", format_estimate(leased))?;
+            write!(f, " ({} for \"drop\" items)", format_estimate(leased))?;
         }
-        write!(f, "; each server sends about {:.0} datagrams a second", self.datagrams)
+        write!(f, "; each server sends about {:.0} datagrams per second", self.datagrams)
     }
 }
 
@@ -94,17 +90,13 @@ mod tests {
     fn it_is_displayed_in_one_line() {
         let mut config = testing::config("abc", "a");
         config.timing = Profile::Balanced.timing(3);
-        let expected = "a server that is away for 500 ms or longer loses its items; those of a dead one answer again after about \
-                    580 ms; each server sends about 8 datagrams a second";
+        let expected = "a server loses its items after 500 ms of silence; failover takes about 580 ms; each \
+                        server sends about 8 datagrams per second";
         assert_eq!(config.trade().to_string(), expected);
         config.systems[0].release = ReleaseMechanism::Kernel;
         config.systems[0].items = testing::items(1);
         config.systems[0].items[0].policy.isolated = IsolationPolicy::Drop;
         config.lease = Duration::from_millis(1500);
-        assert!(
-            config.trade().to_string().contains(", those with \"drop\" after 1.5 s;"),
-            "{}",
-            config.trade()
-        );
+        assert!(config.trade().to_string().contains(" (1.5 s for \"drop\" items);"), "{}", config.trade());
     }
 }

@@ -1,9 +1,10 @@
-//! Whether a check tests for a role that one server has at a time: the key `passes_on`, and the
-//! default for a check without it.
+//! Role checks: checks that only one server passes at a time, such as "is the database primary". Failing
+//! such a check is normal for a standby. The key `passes_on` marks them; without it, they are recognized
+//! by their type, or by words such as "primary" in the URL or command.
 
 use super::{Check, CheckKind, PostgresRole};
 
-/// The servers that pass a check while all is well (the key `passes_on`).
+/// The servers of a healthy cluster that pass a check (the key `passes_on`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum PassesOn {
@@ -19,14 +20,14 @@ impl PassesOn {
 }
 
 impl Check {
-    /// Returns whether it succeeds on one server at most while all is well.
+    /// Returns whether at most one server of a healthy cluster passes the check.
     #[must_use]
     pub const fn asks_for_one(&self) -> bool {
         matches!(self.kind, CheckKind::Postgres { role: Some(PostgresRole::Primary), .. })
     }
 
-    /// Returns whether other servers may fail it while all is well, because it looks for a role
-    /// that one server has at a time.
+    /// Returns whether healthy servers may fail the check, because it tests for a role that one server
+    /// has at a time.
     #[must_use]
     pub fn looks_for_role(&self) -> bool {
         self.expected_passes() == Some(PassesOn::One)
@@ -44,7 +45,8 @@ impl Check {
     }
 }
 
-/// Returns whether a check has the name of a role as a whole word. Released configs rely on that.
+/// Returns whether a check's path, program or arguments contain a role such as "primary" as a whole
+/// word. This guess is the default of `passes_on`, and released configs rely on it.
 fn mentions_role(kind: &CheckKind) -> bool {
     match kind {
         CheckKind::Http(http) => has_role_word(&normalize_words(&http.path), true),
@@ -56,8 +58,8 @@ fn mentions_role(kind: &CheckKind) -> bool {
     }
 }
 
-/// Returns whether a program is called like `is-primary` or `check_master.sh`. Postfix has one that
-/// is called `master`.
+/// Returns whether a program has a name like `is-primary` or `check_master.sh`. Plain `master` does not
+/// count, because that is a Postfix daemon.
 fn is_named_for_role(program: &str) -> bool {
     let name = program.rsplit('/').next().unwrap_or(program);
     has_role_word(&normalize_words(name), name != "master")

@@ -15,24 +15,26 @@ pub(in crate::config) struct CheckUrl {
 /// Parses a URL.
 ///
 /// # Errors
-/// Returns the remedy.
+/// Returns the help text for the error.
 pub(in crate::config) fn parse(text: &str) -> Result<CheckUrl, &'static str> {
     if text.bytes().any(|byte| !byte.is_ascii_graphic()) {
         return Err("percent-encode spaces and non-ASCII characters, as in %20");
     }
-    let (scheme, rest) = text.split_once("://").ok_or("write for instance http://127.0.0.1:8080/health")?;
+    let (scheme, rest) = text.split_once("://").ok_or("for example: http://127.0.0.1:8080/health")?;
     let tls = match scheme {
         "http" => false,
         "https" => true,
-        _ => return Err("a check supports only http:// or https://"),
+        _ => return Err("only http:// and https:// are supported"),
     };
     if rest.contains('#') {
-        return Err("a fragment (#…) is never sent; remove it");
+        return Err("remove the fragment (#…) from the URL");
     }
     let end = rest.find(['/', '?']).unwrap_or(rest.len());
     let (authority, path) = rest.split_at(end);
     if authority.contains('@') {
-        return Err("send a name and password by \"headers\": {\"Authorization\": \"Basic …\"}");
+        return Err(
+            "credentials in the URL are not supported; use \"headers\": {\"Authorization\": \"Basic …\"}",
+        );
     }
     let (host, port) = match authority.strip_prefix('[') {
         Some(rest) => {
@@ -43,16 +45,14 @@ pub(in crate::config) fn parse(text: &str) -> Result<CheckUrl, &'static str> {
         None => authority.split_at(authority.find(':').unwrap_or(authority.len())),
     };
     if host.is_empty() {
-        return Err("name a host, for instance http://127.0.0.1/");
+        return Err("specify a host, for example http://127.0.0.1/");
     }
-    let port = match port.strip_prefix(':') {
+    let digits = port.strip_prefix(':').filter(|digits| digits.bytes().all(|byte| byte.is_ascii_digit()));
+    let port = match digits.map(str::parse) {
         None if port.is_empty() && tls => 443,
         None if port.is_empty() => 80,
-        Some(digits) if digits.bytes().all(|byte| byte.is_ascii_digit()) => match digits.parse() {
-            Ok(port) if port > 0 => port,
-            Ok(_) | Err(_) => return Err("a port is a number from 1 to 65535"),
-        },
-        Some(_) | None => return Err("a port is a number from 1 to 65535"),
+        Some(Ok(port)) if port > 0 => port,
+        _ => return Err("the port must be a number from 1 to 65535"),
     };
     let path = if path.starts_with('/') { path.to_owned() } else { format!("/{path}") };
     Ok(CheckUrl { tls, endpoint: CheckEndpoint { host: host.to_owned(), port }, path })

@@ -8,11 +8,10 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use super::super::Item;
-use super::super::policy;
-use super::super::problem::Problems;
-use super::super::raw::{JsonNode, abbreviate};
-use super::super::source::{LocatedValue, SourceLocation};
+use crate::config::Item;
+use crate::config::problem::Problems;
+use crate::config::raw::JsonNode;
+use crate::config::source::{LocatedValue, SourceLocation};
 
 /// The first five bytes of an IPv4 virtual router's address.
 const VRRP_MAC_PREFIX: [u8; 5] = [0x00, 0x00, 0x5e, 0x00, 0x01];
@@ -28,18 +27,20 @@ pub(in crate::config) enum ParsedMac {
 
 /// Reads the value of `mac`.
 pub(super) fn read(node: &JsonNode, problems: &mut Problems) -> Option<ParsedMac> {
-    let expected =
-        "\"virtual\", \"virtual:NUMBER\" with 1 to 255, or a MAC address such as 02:00:5e:00:00:07";
+    let expected = "\"virtual\", \"virtual:NUMBER\" (1 to 255), or a MAC address such as 02:00:5e:00:00:07";
     let text = node.text(expected, problems)?;
     let Some(mac) = parse(&text.value) else {
-        node.reject(expected, problems);
-        return None;
+        return node.invalid(expected, problems);
     };
     if let ParsedMac::Explicit(given) = mac
         && (given[0] & 1 != 0 || given == [0; 6])
     {
-        let message = format!("found \"{}\", which is not the address of a host", abbreviate(&text.value));
-        problems.error(&node.at, message, "the first byte must be even; 02:… is locally administered");
+        let message = format!("\"{text}\" is not a unicast MAC address");
+        problems.error(
+            &node.at,
+            message,
+            "the first byte must be even, for example 02 (locally administered)",
+        );
         return None;
     }
     Some(mac)
@@ -69,7 +70,7 @@ fn parse(text: &str) -> Option<ParsedMac> {
 pub fn describe_mac_conflict(mac: [u8; 6], by: IpAddr) -> String {
     let (value, remedy) = match mac {
         [.., number] if mac == vrrp_mac(number) => (format!("virtual:{number}"), "choose another number"),
-        _ => (format_mac(mac), "choose another"),
+        _ => (format_mac(mac), "choose another MAC address"),
     };
     format!("{by} has the same MAC address (\"mac\": \"{value}\"): {remedy}")
 }
@@ -96,13 +97,13 @@ pub(in crate::config) fn assign(
                 continue;
             };
             if let Some(first) = taken.get(&given) {
-                let message = format!(
-                    "two items have the MAC address {}, the first is {}; each needs its own, because they \
-                     may be on different servers",
-                    format_mac(given),
-                    policy::describe_location(first, problems),
+                let first = problems.locate(first);
+                let message = format!("MAC address {} is already used by {first}", format_mac(given));
+                problems.error(
+                    &mac.at,
+                    message,
+                    "use a unique MAC address for each item, or merge the items into one group",
                 );
-                problems.error(&mac.at, message, "give one of them another, or make them one group");
                 continue;
             }
             taken.insert(given, &mac.at);
@@ -110,12 +111,16 @@ pub(in crate::config) fn assign(
         }
     }
     for (system, item, at) in automatic {
-        let crate::base::id::ItemId(id) = items[system][item].id;
+        let id = items[system][item].id.0;
         // 1 to 255, because 0 is not a valid VRID.
         let mut numbers = (0..255u64).filter_map(|step| u8::try_from((id % 255 + step) % 255 + 1).ok());
         let Some(mac) = numbers.find_map(|n| Some(vrrp_mac(n)).filter(|mac| !taken.contains_key(mac))) else {
             let message = "found more than 255 items with virtual MAC addresses";
-            problems.error(at, message, "give the others an address each: \"mac\": \"02:…\"");
+            problems.error(
+                at,
+                message,
+                "set explicit MAC addresses for the remaining items: \"mac\": \"02:…\"",
+            );
             return;
         };
         taken.insert(mac, at);

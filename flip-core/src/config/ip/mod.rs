@@ -1,4 +1,6 @@
-//! The settings of an `ip` system: addresses and their interfaces.
+//! Systems whose items are floating IPs (`ip` systems): their `config` settings, and the parsers for IP
+//! addresses and interface names. `item` reads the entries of `data`, `group` has the resulting types,
+//! `options` reads routes and rules, and `mac` assigns virtual MAC addresses.
 
 mod group;
 pub(super) mod item;
@@ -26,15 +28,17 @@ use super::{
     AnnounceSchedule, CONFLICT_NAMES, DEFAULT_PROBE_MS, NotifySettings, announce, bounds, finish, reference,
 };
 
-const CONFLICT_HELP: &str = "\"defend\" announces the address again, \"release\" gives the item up";
-const PROBE_HELP: &str = "with 0, flip does not probe for a duplicate address before it takes one";
-const FINISH_HELP: &str = "600000 gives open connections ten minutes to drain after a planned move";
+pub(super) const WITNESS_HELP: &str = "use the gateway or another host that is always reachable";
+const PING_PORT_HELP: &str = "specify the address without a port";
+const CONFLICT_HELP: &str = "use \"defend\" to re-announce the address, or \"release\" to release the item";
+const PROBE_HELP: &str = "use 0 to disable duplicate address detection";
+const FINISH_HELP: &str = "for example, 600000 drains connections for ten minutes after a planned move";
 
 settings! {
     /// The keys of a `config` that an `ip` system reads. The rows only check and describe them:
     /// like any handler, the ip handler gets the merged settings as JSON.
     pub(super) struct IpSettings {
-        /// Where addresses are put; required, unless each address names its own. `auto` chooses the
+        /// The default interface; required, unless each address names its own. `auto` chooses the
         /// interface that is [in the same network](addresses.md#interfaces).
         interface: Option<Interface> = "interface",
             Optional(Custom("the name of an interface, or `\"auto\"`", read_interface)), r#""eth0""#;
@@ -42,9 +46,9 @@ settings! {
         announce: AnnounceSchedule = "announce", Custom("an object", announce::read_schedule),
             r#"{"count": 5, "interval": 200}"#, default_json {};
         notify: NotifySettings => flatten(NotifySettings::default());
-        /// What a server does when a host outside the cluster uses [one of its
-        /// addresses](network.md#conflicts). `defend`: it announces the address again. `release`:
-        /// it gives the item up.
+        /// The response when a host outside the cluster uses [one of its
+        /// addresses](network.md#conflicts). `defend`: it announces the address again. `release`: it
+        /// gives the item up.
         conflict: &'static str = "conflict", WithHelp(Keyword(&CONFLICT_NAMES), CONFLICT_HELP),
             r#""release""#, default CONFLICT_NAMES[0];
         /// How long a server probes for another host that uses an address, before it takes the
@@ -79,97 +83,65 @@ pub fn parse_vip(text: &str) -> Result<IpNet, String> {
     let example = "an IP address such as 192.168.0.1, 192.168.0.1/24 or fd00::1";
     let address: IpAddr = address.parse().map_err(|_| example.to_owned())?;
     if let Some(why) = unusable_reason(address) {
-        return Err(format!("the address of a host, and this is {why}"));
+        return Err(format!("a unicast address, not {why}"));
     }
     let most = if address.is_ipv4() { 32 } else { 128 };
-    let invalid = || format!("a prefix length from 1 to {most}");
     let length = match prefix {
-        None => most,
-        Some(digits) if digits.bytes().all(|b| b.is_ascii_digit()) => {
-            digits.parse().map_err(|_| invalid())?
-        }
-        Some(_) => return Err(invalid()),
+        None => Some(most),
+        Some(digits) if digits.bytes().all(|b| b.is_ascii_digit()) => digits.parse().ok(),
+        Some(_) => None,
     };
-    if length == 0 {
-        return Err(invalid());
-    }
-    IpNet::new(address, length).map_err(|_| invalid())
+    let net = length.filter(|length| *length > 0).and_then(|length| IpNet::new(address, length).ok());
+    net.ok_or_else(|| format!("a prefix length from 1 to {most}"))
 }
 
 /// Reads the address of a server, which is not a host name.
 pub(super) fn read_server_address(node: &JsonNode, problems: &mut Problems) -> Option<LocatedValue<IpAddr>> {
-    const HINTS: AddressHints = AddressHints {
-        port: "the port goes into the key `port`",
-        prefix: "an address of a server has no prefix",
-        link_local: "flip does not listen on link-local addresses; use a global or unique local one",
-        expected: "the address of one server",
-        help: "give the address at which the other servers reach this one",
-    };
-    read_host_address(node, &HINTS, problems)
+    let help = "specify an address that the other servers can reach";
+    read_host_address(node, "use `port` to set the port", help, problems)
 }
 
 /// Reads the value of `ping` in `witness`.
 pub(super) fn read_witness_address(node: &JsonNode, problems: &mut Problems) -> Option<LocatedValue<IpAddr>> {
-    const HINTS: AddressHints = AddressHints {
-        port: "an echo request goes to no port; give the address alone",
-        prefix: "the address of a witness has no prefix",
-        link_local: "a witness has no link-local address; use a global or unique local one",
-        expected: "the address of one host",
-        help: "name the gateway, or another host that is always there",
-    };
-    read_host_address(node, &HINTS, problems)
+    read_host_address(node, PING_PORT_HELP, WITNESS_HELP, problems)
 }
 
 /// Reads the value of `ip` in a `ping` check.
 pub(super) fn read_ping_address(node: &JsonNode, problems: &mut Problems) -> Option<LocatedValue<IpAddr>> {
-    const HINTS: AddressHints = AddressHints {
-        port: "an echo request goes to no port; give the address alone",
-        prefix: "the address of a host has no prefix",
-        link_local: "a link-local address is ambiguous without an interface; use a global one",
-        expected: "the address of one host",
-        help: "name the host that has to answer",
-    };
-    read_host_address(node, &HINTS, problems)
+    read_host_address(node, PING_PORT_HELP, "specify the address of the host to ping", problems)
 }
 
-/// The parts of error messages about a host address that depend on its purpose.
-struct AddressHints {
-    port: &'static str,
-    prefix: &'static str,
-    link_local: &'static str,
-    expected: &'static str,
-    help: &'static str,
-}
-
+/// Reads the unicast address of a host. `port_help` is the help for an address with a port, and `help`
+/// for an address that no host can have.
 fn read_host_address(
     node: &JsonNode,
-    hints: &AddressHints,
+    port_help: &str,
+    help: &str,
     problems: &mut Problems,
 ) -> Option<LocatedValue<IpAddr>> {
     let expected = "an IP address such as 10.0.0.1";
     let text = node.text(expected, problems)?;
     let Ok(address) = text.value.parse::<IpAddr>() else {
         let help = if text.value.parse::<std::net::SocketAddr>().is_ok() {
-            hints.port
+            port_help
         } else if text.value.contains('/') {
-            hints.prefix
+            "remove the prefix length from the address"
         } else if text.value.contains('%') {
-            hints.link_local
+            "link-local addresses are not supported; use a global or unique local address"
         } else if is_host_name(&text.value) {
-            "host names are not looked up here; give the address"
+            "host names are not supported here; use an IP address"
         } else if text.value.contains(|c: char| c.is_ascii_alphabetic()) && !text.value.contains(':') {
-            "a host name has only letters, digits, `-` and dots"
+            "a host name may contain only letters, digits, hyphens and dots"
         } else {
-            "an IPv4 address has four numbers from 0 to 255 without leading zeros"
+            "an IPv4 address consists of four numbers from 0 to 255 without leading zeros"
         };
-        node.reject_with_help(expected, help, problems);
-        return None;
+        return node.invalid_hint(expected, help, problems);
     };
     let link_local = matches!(address, IpAddr::V6(v6) if v6.is_unicast_link_local());
     let why = unusable_reason(address).or(link_local.then_some("a link-local address"));
     if let Some(why) = why {
-        let message = format!("found \"{address}\", which is {why}, expected {}", hints.expected);
-        problems.error(&node.at, message, hints.help);
+        let message = format!("{address} is {why} and cannot be used here");
+        problems.error(&node.at, message, help);
         return None;
     }
     Some(node.spanned(address))
@@ -226,12 +198,11 @@ fn check_config(root: &JsonNode, path: &[&str], only_for_ip: bool, problems: &mu
     }
     let known = reference::keys_at(&["settings"]);
     for JsonEntry { key, .. } in fields.all().iter().filter(|entry| !known.contains(&entry.key.value)) {
-        let name = abbreviate(key.value);
         if let Some(near) = nearest(key.value, known.iter().copied()) {
-            problems.error(&key.at, format!("unknown key `{name}`"), format!("did you mean `{near}`?"));
+            problems.error(&key.at, format!("unknown key `{key}`"), format!("did you mean `{near}`?"));
         } else {
-            let help = format!("an ip system reads {}; remove this key", format_names(known.iter().copied()));
-            problems.warning(&key.at, format!("`{name}` has no effect here"), help);
+            let help = format!("remove this key; ip systems support {}", format_names(known.iter().copied()));
+            problems.warning(&key.at, format!("`{key}` has no effect here"), help);
         }
     }
 }
@@ -247,21 +218,14 @@ fn read_interface(node: &JsonNode, problems: &mut Problems) -> Option<Interface>
     if is_interface_name(&name.value) {
         return Some(Interface::of(&name.value));
     }
-    let found = abbreviate(&name.value);
-    let mut help = "`ip link` lists the interfaces";
-    let message = if has_interface_length(&name.value) {
-        if name.value.contains(':') {
-            help = "name the interface itself: addresses need no alias like eth0:1";
-        }
-        format!("found \"{found}\", expected {EXPECTED_INTERFACE}")
-    } else {
-        let bytes = name.value.len();
-        format!(
-            "found \"{found}\" ({bytes} bytes), expected {EXPECTED_INTERFACE} of 1 to {} bytes",
-            bounds::INTERFACE
-        )
-    };
-    problems.error(&name.at, message, help);
+    let list_help = "run `ip link` to list the interfaces";
+    if has_interface_length(&name.value) {
+        let alias_help = "use the base interface; aliases such as eth0:1 are not needed";
+        let help = if name.value.contains(':') { alias_help } else { list_help };
+        return node.invalid_hint(EXPECTED_INTERFACE, help, problems);
+    }
+    let message = format!("invalid interface name \"{name}\": expected 1 to {} bytes", bounds::INTERFACE);
+    problems.error(&name.at, message, list_help);
     None
 }
 
@@ -286,19 +250,14 @@ fn check_has_interface(parsed: &ParsedConfig, system: &ParsedSystem, problems: &
     if all_have_one || has_interface(&parsed.cluster.config) || has_interface(&system.config) {
         return;
     }
-    let name = abbreviate(&system.name.value);
+    let name = &system.name;
     let members = parsed.servers.iter().filter(|server| takes_part(server, system));
     let without = members.filter(|server| !has_interface(&server.config));
     let without: Vec<_> = without.map(|server| server.id.value.as_str()).collect();
     let Some(first) = without.first() else { return };
-    let message = format!(
-        "system `{name}` names no `interface` for {}, expected one for each server that takes part",
-        format_names(without.iter().copied())
-    );
-    let help = format!(
-        "add \"config\": {{\"interface\": \"eth0\"}} to `{name}`, or to `{}` for that server alone",
-        abbreviate(first)
-    );
+    let first = abbreviate(first);
+    let message = format!("system `{name}` has no `interface` configured for {}", format_names(without));
+    let help = format!("add \"config\": {{\"interface\": \"eth0\"}} to system `{name}` or server `{first}`");
     problems.error(&system.name.at, message, help);
 }
 
@@ -311,17 +270,16 @@ fn reject_server_address(
     problems: &mut Problems,
 ) {
     let is_same = |ip: &LocatedValue<IpAddr>| ip.value == address.to_canonical();
-    let owns =
-        |server: &&ParsedServer| server.address.ip.iter().chain(&server.address.extra_ips).any(is_same);
+    let owns = |server: &&ParsedServer| server.address.ips().any(is_same);
     let Some(server) = parsed.servers.iter().find(owns) else { return };
-    let id = abbreviate(&server.id.value);
-    let message = format!("found {address}, the address of server `{id}` itself, expected one that may move");
-    let help = format!("remove it from `data`, or correct `ip` of `{id}`");
+    let id = &server.id;
+    let message = format!("{address} cannot be a floating IP: it is the address of server `{id}`");
+    let help = format!("remove the address from `data`, or correct the `ip` of `{id}`");
     if server.address.ip.iter().any(is_same) {
         problems.error(at, message, help);
     } else {
         // Edits that add it are rejected, but a released config that has it stays valid.
-        problems.dangling_reference(at, message, help);
+        problems.warn_dangling(at, message, help);
     }
 }
 

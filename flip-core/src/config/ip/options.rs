@@ -1,7 +1,7 @@
 //! The options of an address: its scope, its prefix route, and the routes and rules that come with
 //! it.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 
 use ipnet::IpNet;
 
@@ -9,7 +9,7 @@ use super::Ipv4Scope;
 use crate::config::bounds;
 use crate::config::forms::{Optional, ReadLater, WholeNumber};
 use crate::config::problem::Problems;
-use crate::config::raw::{Fields, JsonNode, abbreviate};
+use crate::config::raw::{Fields, JsonNode};
 use crate::config::rows::{Settings, settings};
 use crate::config::source::LocatedValue;
 
@@ -22,7 +22,7 @@ settings! {
     pub struct IpRoute {
         /// The destination.
         to: IpNet = "to", NETWORK, r#""10.1.0.0/16""#, required "the destination of the route",
-            help r#"write for instance {"to": "default", "via": "10.0.0.254", "table": 100}"#;
+            help r#"for example: {"to": "default", "via": "10.0.0.254", "table": 100}"#;
         /// The next hop.
         via: Option<IpAddr> = "via", ReadLater("an IP address"), r#""10.0.0.254""#,
             default_text "the link itself";
@@ -54,10 +54,10 @@ settings! {
     pub(in crate::config) struct RuleKeys {
         /// The routing table to look in.
         table: u32 = "table", ROUTE_NUMBER, "100", required "the number of a routing table",
-            help r#"write for instance {"table": 100}: packets from the address itself"#;
+            help r#"for example, {"table": 100} routes packets from this address via table 100"#;
         /// The source of the packets.
         from: Option<IpNet> = "from", NETWORK, r#""10.0.0.0/24""#,
-            default_text "the address itself, unless there is a `to`";
+            default_text "the item's address, unless `to` is set";
         /// The destination of the packets.
         to: Option<IpNet> = "to", NETWORK, r#""10.1.0.0/16""#, default_text "anywhere";
         /// The rule with the lowest number is evaluated first.
@@ -70,7 +70,7 @@ settings! {
 pub(super) fn reject_in_group(fields: &Fields, problems: &mut Problems) {
     for key in ["routes", "rules"] {
         if let Some(node) = fields.get(key) {
-            let message = format!("`{key}` applies to one address, but this is a group");
+            let message = format!("`{key}` must be set on a single address, not on a group");
             let help = format!("write {{\"ip\": …, \"{key}\": …}} within the group");
             problems.error(&node.at, message, help);
         }
@@ -78,22 +78,19 @@ pub(super) fn reject_in_group(fields: &Fields, problems: &mut Problems) {
 }
 
 pub(super) fn check_scope(scope: &LocatedValue<Ipv4Scope>, net: IpNet, problems: &mut Problems) {
-    if scope.value == Ipv4Scope::Global {
-        return;
-    }
     match net {
+        _ if scope.value == Ipv4Scope::Global => {}
         IpNet::V6(_) => {
-            let message = format!("found a scope for {net}, expected one for IPv4 addresses only");
-            let help = "remove it: the scope of an IPv6 address is implied, and flip's are never a source \
-                 address";
+            let message = format!("`scope` is not supported for IPv6 address {net}");
+            let help = "remove `scope`: floating IPv6 addresses are never selected as a source address";
             problems.error(&scope.at, message, help);
         }
         IpNet::V4(v4) if v4.prefix_len() < 32 => {
             let message = format!(
-                "{net} has a prefix and a scope: the kernel rejects it, or the host's own address, if \
-                 both are in the same subnet"
+                "{net} has both a prefix length and a scope: the kernel rejects addresses with different \
+                 scopes in the same subnet"
             );
-            problems.warning(&scope.at, message, "remove the prefix, or the scope");
+            problems.warning(&scope.at, message, "remove either the prefix length or `scope`");
         }
         IpNet::V4(_) => {}
     }
@@ -140,17 +137,12 @@ fn read_rule(node: &JsonNode, net: IpNet, problems: &mut Problems) -> Option<IpR
 fn read_network(node: &JsonNode, of: IpNet, problems: &mut Problems) -> Option<IpNet> {
     let expected = "a network such as 10.1.0.0/16, or \"default\"";
     let text = node.text(expected, problems)?;
-    let unspecified: IpAddr = match of {
-        IpNet::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
-        IpNet::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
-    };
     if text.value == "default" {
-        return IpNet::new(unspecified, 0).ok();
+        return IpNet::new(of.addr(), 0).ok().map(|net| net.trunc());
     }
     let parsed = text.value.parse::<IpNet>().or_else(|_| text.value.parse::<IpAddr>().map(IpNet::from));
     let Ok(net) = parsed else {
-        node.reject(expected, problems);
-        return None;
+        return node.invalid(expected, problems);
     };
     check_same_family(node, net.addr(), of, problems).then(|| net.trunc())
 }
@@ -159,8 +151,7 @@ fn read_ip(node: &JsonNode, of: IpNet, problems: &mut Problems) -> Option<IpAddr
     let expected = "an IP address such as 10.0.0.254";
     let text = node.text(expected, problems)?;
     let Ok(address) = text.value.parse::<IpAddr>() else {
-        node.reject(expected, problems);
-        return None;
+        return node.invalid(expected, problems);
     };
     check_same_family(node, address, of, problems).then_some(address)
 }
@@ -169,8 +160,7 @@ fn check_same_family(node: &JsonNode, address: IpAddr, of: IpNet, problems: &mut
     let same = address.is_ipv4() == of.addr().is_ipv4();
     if !same {
         let family = if of.addr().is_ipv4() { "an IPv4" } else { "an IPv6" };
-        let other = abbreviate(&of.to_string());
-        let message = format!("found {address} beside {other}, expected {family} address like that one");
+        let message = format!("address family mismatch: {address} must be {family} address to match {of}");
         problems.plain_error(&node.at, message);
     }
     same

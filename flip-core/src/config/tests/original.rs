@@ -44,9 +44,10 @@ fn it_means_what_it_meant() {
     let rendered = render(&warnings);
     assert_eq!(
         rendered,
-        "warning: this key is not 64 hexadecimal digits: it is taken as a passphrase, which can be guessed \
-         offline from one recorded datagram\n --> cluster.json:5:11 (key key)\n  | \t,\"key\" : ********\n  \
-         | \t         ^^^^^^^^\n  help: replace it on all servers by one key that `flip keygen` prints\n"
+        "warning: this key is not 64 hexadecimal digits, so it is used as a passphrase, which can be \
+         brute-forced offline from a captured packet\n --> cluster.json:5:11 (key key)\n  \
+         | \t,\"key\" : ********\n  \
+         | \t         ^^^^^^^^\n  help: generate a key with `flip keygen` and use it on all servers\n"
     );
 }
 

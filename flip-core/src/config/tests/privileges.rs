@@ -120,9 +120,9 @@ fn what_was_given_up_is_missed_by_a_later_config() {
     assert_eq!(ip.misses(&none), None);
     assert_eq!(script.misses(&ip), None, "it kept everything");
     let missed = none.misses(&ip).expect("it needs more");
-    assert!(missed.starts_with("the config needs CAP_NET_ADMIN, CAP_NET_RAW, which"), "{missed}");
+    assert!(missed.starts_with("the config requires CAP_NET_ADMIN, CAP_NET_RAW, which"), "{missed}");
     let missed = ip.misses(&script).expect("hooks of scripts may need anything");
-    assert!(missed.starts_with("system s runs the script job_up, and of root's"), "{missed}");
+    assert!(missed.starts_with("system s runs the script job_up, but the daemon"), "{missed}");
     assert_eq!(ip.misses(&plan(r#""privileges": "least","#, SCRIPT, "a")), None);
 }
 

@@ -490,7 +490,7 @@ mod tests {
         let key = rcgen::KeyPair::generate().unwrap();
         std::fs::write(&other, params.self_signed(&key).unwrap().pem()).unwrap();
         let Err(ClientError::NoDaemon(refused)) = ask(&["--ca", other.to_str().unwrap()]) else { panic!() };
-        assert!(format!("{refused:#}").contains("it is self-signed"), "{refused:#}");
+        assert!(format!("{refused:#}").contains("the certificate is self-signed"), "{refused:#}");
     }
 
     #[test]

@@ -26,7 +26,7 @@ pub fn there_and_back(lua: &Lua, value: &Json) {
     let given = json::to_lua(lua, value, &meter::Meter).expect("it has time");
     match json::from_lua(lua, &given, &meter::Meter) {
         Ok(again) => assert_eq!(in_floats(&again), in_floats(value)),
-        Err(error) => assert!(error.starts_with("deeper than"), "{error}: {value}"),
+        Err(error) => assert!(error.starts_with("nested deeper than"), "{error}: {value}"),
     }
 }
 

@@ -307,7 +307,7 @@ mod tests {
         assert_eq!(admin(&["10.0.0.1"], 2999), None);
         assert_eq!(admin(&["web1"], 2999), None);
         let other = admin(&["other.example.org"], 2999).unwrap();
-        assert!(other.contains("it is for other.example.org, not for flip.example.org"), "{other}");
+        assert!(other.contains("is valid for other.example.org, not for flip.example.org"), "{other}");
         assert!(admin(&["flip.example.org"], 2021).is_some_and(|why| why.contains("expired")));
     }
 }

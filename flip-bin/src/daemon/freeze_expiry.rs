@@ -80,7 +80,7 @@ mod tests {
         let frozen = ClusterFreeze { by: "anna on web1".into(), since_ms: 1_000, until_ms: Some(3_601_000) };
         let text = hint(&frozen, false, 601_000).to_string();
         let expected = "frozen by anna on web1 10 min ago: items move only if their server fails. To end it now, run \
-                        `flip unfreeze`. It ends by itself within 50 min";
+                        `flip unfreeze`. This clears automatically within 50 min";
         assert_eq!(text, expected);
         assert!(hint(&frozen, true, 601_000).to_string().contains("no health check runs"));
     }

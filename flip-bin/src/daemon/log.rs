@@ -180,7 +180,7 @@ impl EventLogger {
             info!(items, "announced again: messages for further items suppressed");
         }
         if let Some(items) = self.confirmed_limit.take_suppressed(now) {
-            info!(items, "announced, and confirmed: messages for further items suppressed");
+            info!(items, "announcement confirmed: messages for further items suppressed");
         }
     }
 

@@ -155,7 +155,7 @@ fn another_member_confirms_who_answers() {
     }
     let table = String::from_utf8(tell(&cluster, 0, &["status"]).stdout).unwrap();
     assert!(table.contains("announced, confirmed by h"), "{table}");
-    until_logged(&cluster, &[0], &["announced, and confirmed"], TIMEOUT);
+    until_logged(&cluster, &[0], &["announcement confirmed"], TIMEOUT);
     // After a failover, a member that is up confirms the address as well.
     cluster.lab().cut(0).unwrap();
     cluster.wait_settled_among(&[1, 2], TIMEOUT).unwrap();
@@ -240,7 +240,7 @@ fn flip_announce_and_sigusr1_are_seen_on_the_wire() {
     let refused = tell(&cluster, 2, &["announce", &text]);
     assert_eq!(refused.status.code(), Some(1));
     let why = String::from_utf8_lossy(&refused.stderr).into_owned();
-    assert!(why.contains("not on h2 but on h0"), "{why}");
+    assert!(why.contains("not active on h2: run this command on h0"), "{why}");
     let unknown = tell(&cluster, 0, &["announce", "192.0.2.1"]);
     assert!(String::from_utf8_lossy(&unknown.stderr).contains("no item 192.0.2.1"));
     // SIGUSR1 announces all addresses of this server, and no others.

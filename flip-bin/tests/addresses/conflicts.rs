@@ -207,7 +207,7 @@ fn an_address_is_given_up_to_a_foreign_host_and_taken_back_when_that_is_gone() {
         until_logged(
             &cluster,
             &HOSTS,
-            &["address conflict", &address.to_string(), &mac, "released here"],
+            &["address conflict", &address.to_string(), &mac, "releasing the address"],
             TIMEOUT,
         );
         wait_held(cluster.lab(), address, TIMEOUT, BTreeSet::is_empty).unwrap();

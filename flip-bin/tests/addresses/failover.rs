@@ -196,7 +196,7 @@ fn a_paused_server_announces_what_another_server_had_meanwhile() {
     (0..2).for_each(|n| cluster.restart(n).unwrap());
     cluster.wait_healthy(TIMEOUT).unwrap();
     let announced = |cluster: &Cluster| cluster.log(0).matches("announced again").count();
-    until_logged(&cluster, &[0], &["announced, and confirmed"], TIMEOUT);
+    until_logged(&cluster, &[0], &["announcement confirmed"], TIMEOUT);
 
     cluster.stop(0).unwrap();
     wait_held(cluster.lab(), vip(0), TIMEOUT, |hosts| hosts.contains(&1)).unwrap();

@@ -395,7 +395,7 @@ fn connections_end_with_the_move_where_the_network_drops_senders_that_it_does_no
     let (mut older, _) = connect(&cluster, &addresses);
     assert!(flip(&cluster, 0, &["drain"]).status.success());
     let log = cluster.log(1);
-    assert!(log.contains("open connections end with the move"), "{log}");
+    assert!(log.contains("open connections will be dropped"), "{log}");
     older.iter_mut().for_each(|client| assert_eq!(client.ask(), Err(ErrorKind::ConnectionReset)));
     let (mut newer, host) = connect(&cluster, &addresses);
     assert_eq!(host, 1);

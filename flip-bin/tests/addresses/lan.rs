@@ -98,7 +98,7 @@ fn a_server_in_another_network_does_not_take_the_address() {
     run(cluster.lab(), Who::Client, "ping -nc 1 -W 5 198.51.100.1");
     (0..3).for_each(|n| cluster.restart(n).unwrap());
     for host in [1, 2] {
-        until_logged(&cluster, &[host], &["only other servers get answers on 198.51.100.0/24"], TIMEOUT);
+        until_logged(&cluster, &[host], &["hosts on 198.51.100.0/24 respond only to other servers"], TIMEOUT);
     }
     let is_known = |status: &flip_core::status::Status| {
         status.problems().any(|trouble| trouble.contains("no other server could take 198.51.100.9"))
@@ -114,11 +114,11 @@ fn nothing_moves_while_nobody_answers_any_server() {
     }
     let cluster = start();
     drop_on_switch(cluster.lab(), "", "198.51.100.0/24");
-    until_logged(&cluster, &[0], &["no host on 198.51.100.0/24 answers any server"], TIMEOUT);
+    until_logged(&cluster, &[0], &["no host on 198.51.100.0/24 responds to any server"], TIMEOUT);
     wait_held_by(&cluster, &[0]);
     assert!(!cluster.log(0).contains("check its VLAN"), "{}", cluster.log(0));
     heal_switch(cluster.lab());
-    until_logged(&cluster, &[0], &["hosts on 198.51.100.0/24 answer again"], TIMEOUT);
+    until_logged(&cluster, &[0], &["hosts on 198.51.100.0/24 are responding again"], TIMEOUT);
     wait_held_by(&cluster, &[0]);
 }
 
@@ -153,7 +153,7 @@ fn an_address_goes_home_when_the_port_of_the_switch_works() {
     wait_held_by(&cluster, &[1, 2]);
     drop_on_switch(cluster.lab(), "iifname p0", "198.51.100.0/24");
     run(cluster.lab(), Who::Bridge, "ip link set p0 up");
-    until_logged(&cluster, &[0], &["no host has answered there yet"], TIMEOUT);
+    until_logged(&cluster, &[0], &["no neighbour has responded yet"], TIMEOUT);
     wait_held_by(&cluster, &[1, 2]);
     heal_switch(cluster.lab());
     wait_held_by(&cluster, &[0]);

@@ -55,7 +55,7 @@ fn a_thousand_addresses_under_leases_come_soon_and_none_fails() {
     // The log also reports delays of the loop on a busy machine. They do not matter here.
     let troubles: Vec<_> = log
         .lines()
-        .filter(|line| line.contains("hook failed") || line.contains("another program removed"))
+        .filter(|line| line.contains("hook failed") || line.contains("removed by another program"))
         .collect();
     assert_eq!(troubles, [] as [&str; 0]);
 }
@@ -115,5 +115,5 @@ fn a_member_that_comes_back_raises_no_storm() {
     println!("{lines} lines:\n{log}");
     // A quiet run has some 70 lines. A pause of the machine has all addresses announced once more.
     assert!(lines < COUNT, "{lines} lines");
-    assert!(log.contains("announced again: more items than those above"), "{log}");
+    assert!(log.contains("announced again: messages for further items suppressed"), "{log}");
 }

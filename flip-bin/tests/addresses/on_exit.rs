@@ -66,7 +66,7 @@ fn what_is_kept_at_the_end_is_adopted_at_the_next_start() {
         cluster.wait_healthy(TIMEOUT).unwrap();
         let seen = holders.stop().unwrap();
         assert_eq!(seen.unheld(vip(0), begin, Instant::now()), [], "{key}: it was there all the time");
-        until_logged(&cluster, &[0], &["from a previous run: kept"], TIMEOUT);
+        until_logged(&cluster, &[0], &["adopted ", " from a previous run"], TIMEOUT);
         until_logged(&cluster, &[0], &["reason=\"adopted\""], TIMEOUT);
     }
     // The default.
@@ -117,7 +117,7 @@ fn each_address_stays_while_no_daemon_runs() {
         release.arg("--config").arg(cluster.config_path());
         release.arg("--state-dir").arg(cluster.socket(n).parent().unwrap().parent().unwrap());
         let said = String::from_utf8(release.output().unwrap().stdout).unwrap();
-        assert!(said.contains("the addresses stay"), "{said}");
+        assert!(said.contains("keeping the addresses"), "{said}");
     }
     // The first two have a quorum, and the third one's address is on its host.
     (0..2).for_each(|n| cluster.restart(n).unwrap());

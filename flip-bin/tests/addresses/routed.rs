@@ -223,7 +223,7 @@ impl Network {
         let file = self.dir.path().join("network.json");
         fs::write(&file, text.replace(SIX, &format!("{SIX}/64"))).unwrap();
         let warned = String::from_utf8(check(&file).stderr).unwrap();
-        assert!(warned.contains("2001:db8::10/64 is on `lo`: with this prefix"), "{warned}");
+        assert!(warned.contains("2001:db8::10/64 is on `lo`: this prefix"), "{warned}");
     }
 
     /// Runs a command of flip on a server.

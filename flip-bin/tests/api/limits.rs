@@ -61,7 +61,7 @@ fn who_is_slow_is_cut_and_keeps_nobody_waiting() {
     assert!(began.elapsed() < Duration::from_secs(15), "{:?}", began.elapsed());
     bodiless.read_to_end(&mut rest).unwrap();
     let rest = String::from_utf8(rest).unwrap();
-    assert!(rest.contains("HTTP/1.0 408") && rest.contains("did not arrive within"), "{rest}");
+    assert!(rest.contains("HTTP/1.0 408") && rest.contains("reading the request body"), "{rest}");
     assert!(began.elapsed() < Duration::from_secs(25), "{:?}", began.elapsed());
     drop(crowd);
 }

@@ -160,10 +160,7 @@ fn the_document_lists_all_there_is_and_all_of_it_is_served() {
             .replace("{key}", "zz")
             .replace("{id}", "zzz");
         let answer = one.ask(method, &path, None);
-        assert!(
-            !answer.body.contains("there is nothing at") && answer.code != 405,
-            "{method} {path}: {answer:?}"
-        );
+        assert!(!answer.body.contains("no such path") && answer.code != 405, "{method} {path}: {answer:?}");
     }
 }
 
@@ -253,7 +250,7 @@ fn what_is_wished_is_done_and_written_down() {
     let one = One::with_tokens();
     for (method, path, body, done) in [
         ("POST", "/v1/drain/a", None, "a is drained"),
-        ("POST", "/v1/undrain/a", None, "a gets items again"),
+        ("POST", "/v1/undrain/a", None, "a can take items again"),
         ("POST", "/v1/reload", None, "there are no scripts"),
         (
             "POST",
@@ -534,7 +531,7 @@ fn drain_waits_until_the_server_is_empty() {
     let (code, _, told) = run(&["drain", "b"]);
     assert_eq!(code, Some(1));
     let why =
-        "b may not stop now: no server would have one and two. Wait for a (drained until `flip undrain a`)";
+        "b may not stop now: no server would hold one and two. Wait for a (drained until `flip undrain a`)";
     assert!(told.contains(why), "{told}");
     assert_eq!(run(&["undrain", "a"]).0, Some(0));
     assert_eq!(run(&["drain", "b", "--no-wait"]).0, Some(0));

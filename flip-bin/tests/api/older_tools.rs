@@ -47,7 +47,7 @@ fn an_ip_of_link_is_on_one_of_the_hosts_that_were_told() {
     checked["checks"] = json!([{ "type": "TCP", "host": "127.0.0.1", "port": 80 }]);
     let (code, refused) = ask(&cluster, 1, "POST", "/ips", Some(&checked));
     let msg = refused["msg"].as_str().unwrap();
-    assert!(code == 400 && msg.contains("has other health checks"), "{refused}");
+    assert!(code == 400 && msg.contains("has different health checks"), "{refused}");
     let (code, again) = ask(&cluster, 1, "POST", "/ips", Some(&ip));
     assert_eq!((code, &again["id"]), (201, &added["id"]), "{again}");
     let (code, twice) = ask(&cluster, 1, "POST", "/ips", Some(&ip));

@@ -207,7 +207,7 @@ async fn a_death_is_seen_as_it_happens() {
         "document.getElementById('why').open && document.querySelector('#why pre').textContent",
     )
     .await;
-    assert!(why.as_str().unwrap().contains("c may not: down for"), "{why}");
+    assert!(why.as_str().unwrap().contains("c is not eligible: down for"), "{why}");
     picture(&page, "why.png").await;
     // The page is complete in itself: the browser loaded nothing else, from any server.
     let asked = until(&page, "what was asked for", "performance.getEntriesByType('resource').map(r => new URL(r.name))\
@@ -277,7 +277,7 @@ async fn it_works_behind_a_proxy_with_a_path_and_a_password() {
         page.execute("document.querySelectorAll('#items button')[2].click()", Vec::new()).await.unwrap();
         let why = "document.getElementById('why').open && document.querySelector('#why pre').textContent";
         let why = until(&page, "the reasons", why).await;
-        assert!(why.as_str().unwrap().contains("c may not: down for"), "{why}");
+        assert!(why.as_str().unwrap().contains("c is not eligible: down for"), "{why}");
         page.close().await.unwrap();
     }
 }

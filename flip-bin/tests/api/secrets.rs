@@ -241,7 +241,7 @@ fn search_for_secrets() {
         (0, events, planted("systems-config")),
         (0, "/v1/status", planted("checks.http-body_contains")),
         (0, "/v1/status", planted("checks.exec-args")),
-        (0, "/v1/status", format!("etcd answered 200: {MARK}")),
+        (0, "/v1/status", format!("etcd returned HTTP 200: {MARK}")),
         (2, events, planted("reload")),
         (2, "/v1/why/standby", MARK.to_owned()),
         (2, events, "no other server could take standby (b: /".to_owned()),

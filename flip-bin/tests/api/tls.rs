@@ -56,7 +56,7 @@ fn by_tls_with_the_certificate_of_a_client() {
     assert!(String::from_utf8_lossy(&fine.stdout).starts_with("[{\"id\":\"a\""), "{fine:?}");
     let without_token = run(&["--ca", &ca, "--client-cert", &me]);
     assert_eq!(without_token.status.code(), Some(1));
-    assert!(told(&without_token).contains("there is no token"), "{}", told(&without_token));
+    assert!(told(&without_token).contains("the request has no token"), "{}", told(&without_token));
     for (what, args) in [
         ("no certificate of its own", vec!["--token-file", &token, "--ca", &ca]),
         (
@@ -99,7 +99,7 @@ fn certificates_that_do_not_fit_stop_the_start() {
         Local::prepare(flip, 1, 0, &["one"], Map::from_iter([("admin".to_owned(), admin)])).unwrap();
     secret(local.state_dir(), "token", ADMIN);
     for (cert, key, why) in
-        [("", key.as_str(), "there is none"), (cert.as_str(), key.as_str(), "do not match")]
+        [("", key.as_str(), "no certificate found"), (cert.as_str(), key.as_str(), "do not match")]
     {
         secret(local.state_dir(), "cert.pem", cert);
         secret(local.state_dir(), "key.pem", key);

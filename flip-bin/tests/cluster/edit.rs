@@ -113,9 +113,9 @@ fn items_are_only_where_they_may_be() {
     assert_eq!(ask(&local, 0, &["drain", "c"]).status.code(), Some(0));
     everywhere(&local, |status| active(status, "z") == ["b"] && active(status, "w") == ["a"]);
     let why = refused(&local, 0, &["move", "z", "a"]);
-    assert!(why.contains("z may be on b, c only"), "{why}");
+    assert!(why.contains("z is restricted to b, c;"), "{why}");
     let out = text(&ask(&local, 0, &["why", "z"]).stdout);
-    assert!(out.contains("a may not: it is not in `servers` of the item or its system"), "{out}");
+    assert!(out.contains("a is not eligible: not listed in `servers` of the item or its system"), "{out}");
 }
 
 #[test]
@@ -150,14 +150,14 @@ fn items_come_change_move_and_go_by_command() {
     everywhere(&local, |status| status.healthy() && active(status, "z") == ["c"]);
     // It has a new home since.
     let out = ask(&local, 0, &["move", "z", "home"]);
-    let said = "z is on c, its home. To bring it to another server: flip move z a\n";
+    let said = "z is already on its home server c. To move it: flip move z a\n";
     assert_eq!((out.status.code(), text(&out.stderr)), (Some(0), said.to_owned()));
     // A server that may hold nothing at the moment can become the home, and gets the item later.
     assert_eq!(ask(&local, 0, &["drain", "a"]).status.code(), Some(0));
     let out = ask(&local, 1, &["move", "z", "a"]);
     assert_eq!(out.status.code(), Some(3), "{}", text(&out.stderr));
     assert!(
-        text(&out.stderr).contains("a is the home of z now, but cannot take it yet"),
+        text(&out.stderr).contains("a is now the home of z, but cannot take it yet"),
         "{}",
         text(&out.stderr)
     );
@@ -166,16 +166,16 @@ fn items_come_change_move_and_go_by_command() {
 
     // Every server refuses a wrong edit in the same way, and nothing changes.
     for (words, why) in [
-        (&["item", "add", "items", "z"][..], "item items/z exists already; use `flip item set` to change it"),
+        (&["item", "add", "items", "z"][..], "item items/z already exists; use `flip item set` to change it"),
         (&["item", "add", "itmes", "q"], "there is no system itmes; did you mean system items?"),
         (&["item", "set", "items", "wz", "isolated=drop"], "there is no item items/wz"),
         (&["item", "set", "items", "x", "isolated=off"], "item items/x: found \"off\", expected"),
-        (&["item", "set", "items", "x", "name=q"], "item items/x would become item items/q; remove the old"),
+        (&["item", "set", "items", "x", "name=q"], "cannot rename item items/x to item items/q; remove"),
         (&["item", "remove", "q"], "there is no item q; `flip status` lists them"),
         (&["item", "remove", "items", "q"], "there is no item items/q; `flip status` lists"),
         (&["move", "z", "q"], "there is no server q"),
         (&["move", "q", "a"], "there is no item q"),
-        (&["server", "add", "a", "127.0.0.1"], "server a exists already; use `flip server set` to change it"),
+        (&["server", "add", "a", "127.0.0.1"], "server a already exists; use `flip server set` to change it"),
         (&["system", "remove", "itmes"], "there is no system itmes; did you mean system items?"),
     ] {
         for n in [0, 2] {
@@ -230,7 +230,7 @@ fn what_was_acknowledged_outlives_the_death_of_all() {
     let said = text(&out.stderr);
     assert_eq!(out.status.code(), Some(3), "{said}");
     assert!(said.contains("but saved on 1 of 3 voters only (2 are needed)"), "{said}");
-    assert!(said.contains("do not repeat it"), "{said}");
+    assert!(said.contains("do not repeat the request"), "{said}");
     let out = ask(&local, 0, &["item", "add", "items", "later", "--timeout", "1", "--json"]);
     let said: Value = serde_json::from_slice(&out.stdout).unwrap();
     assert_eq!((out.status.code(), &said["error"]["code"]), (Some(3), &json!("unacknowledged")));
@@ -277,7 +277,7 @@ fn systems_and_servers_come_and_go() {
         "config={\"k\": 1}",
     ];
     let said = done(&local, 0, &add);
-    assert!(said.contains("server d added; it votes as soon as it runs"), "{said}");
+    assert!(said.contains("server d added; it becomes a voter once it is running"), "{said}");
     everywhere(&local, |status| {
         let d = status.members.iter().find(|member| member.id == "d");
         d.is_some_and(|d| d.address == address && d.priority == Some(9) && !d.votes) && status.quorum == 2
@@ -463,7 +463,7 @@ fn the_running_config_becomes_a_file_and_a_reload_is_told_in_advance() {
 
     std::fs::write(&file, config.to_string()).unwrap();
     let dry = || text(&ask(&local, 0, &["reload", "--dry-run"]).stdout);
-    assert_eq!(dry(), "flip reload would change nothing: the file is what the cluster runs\n");
+    assert_eq!(dry(), "flip reload would change nothing: the file matches the running config\n");
     config["cluster"]["system"]["items"]["data"] = json!(["x", "z"]);
     std::fs::write(&file, config.to_string()).unwrap();
     let told = "would, on all servers, remove item items/y; revert runtime edits of item items/x\n";
@@ -522,7 +522,7 @@ fn a_file_that_would_undo_a_change_elsewhere_names_it_first() {
     local.signal(1, Signal::TERM).unwrap();
     local.wait(1).unwrap();
     local.start(1).unwrap();
-    let ignored = "has version 1, and the cluster runs version 2, so it is ignored";
+    let ignored = "is ignored: it has version 1, but the cluster runs version 2";
     local
         .watch(1)
         .unwrap()
@@ -557,7 +557,7 @@ fn a_check_may_name_a_file_that_the_daemon_can_read() {
     std::fs::set_permissions(&file, std::os::unix::fs::PermissionsExt::from_mode(0o600)).unwrap();
     std::os::unix::fs::chown(&file, Some(65534), None).unwrap();
     let said = done(&local, 0, &["system", "set", "items", &check(2)]);
-    let why = "cannot be read: Permission denied: flip gave up the right to read files of other users";
+    let why = "cannot be read: Permission denied: flip dropped the capability to read other users' files";
     assert!(said.contains(&format!("; warning: on a, {} {why}", file.display())), "{said}");
 }
 

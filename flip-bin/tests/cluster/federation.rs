@@ -29,11 +29,11 @@ fn sites_take_over_from_each_other() {
 
     // Bad input changes nothing.
     let add = |name: &str, at: usize| sites.flip(1, &["dc", "add", &format!("{name},{},9610", vip(at))]);
-    assert!(add("x", 1).unwrap_err().contains("the site there is called b, not x"));
+    assert!(add("x", 1).unwrap_err().contains("the remote site is named b, not x"));
     assert!(add("b", 9).unwrap_err().contains("nothing has changed"));
-    assert!(add("a", 1).unwrap_err().contains("has a site a already"));
+    assert!(add("a", 1).unwrap_err().contains("site a already exists"));
     assert_eq!(add("b", 1).unwrap(), "site b joined a");
-    assert!(add("b", 1).unwrap_err().contains("has a site b already"));
+    assert!(add("b", 1).unwrap_err().contains("site b already exists"));
     assert_eq!(add("c", 2).unwrap(), "site c joined a, b");
     for n in [0, 4, 6] {
         until_ok("everybody sees all sites", TIMEOUT, || {
@@ -194,7 +194,7 @@ fn a_site_leaves_without_its_global_items() {
     sites.held(address, of(1)).unwrap();
 
     let name = format!("{address}/24");
-    assert!(sites.flip(4, &["dc", "remove", "b"]).unwrap_err().contains("give it another one"));
+    assert!(sites.flip(4, &["dc", "remove", "b"]).unwrap_err().contains("choose another site"));
     sites.flip(4, &["item", "set", "--global", "ip", &name, "prefer=null"]).unwrap();
     assert_eq!(sites.flip(4, &["dc", "remove", "b"]).unwrap(), "site b removed");
     sites.held(address, |held| held.len() == 1 && !of(1)(held)).unwrap();

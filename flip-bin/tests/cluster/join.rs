@@ -89,7 +89,7 @@ fn two_servers_join_at_once_and_are_like_the_others_from_then_on() {
     local.start_with(4, &e, &["--join", &nobody, "--join", &by_b, "--join-timeout", "120"]).unwrap();
     everywhere(&local, 3, |status| whole(status, 5));
     everywhere(&local, 5, |status| whole(status, 5));
-    until("the log names it", TIMEOUT, || local.log(4), || local.log(4).contains("it does not answer"));
+    until("the log names it", TIMEOUT, || local.log(4), || local.log(4).contains("does not answer"));
     let events = [0, 1].map(|n| ask(&local, n, &["events"])).concat();
     assert!(events.contains("server d") && events.contains("server e"), "who joined is told: {events}");
 
@@ -119,7 +119,7 @@ fn two_servers_join_at_once_and_are_like_the_others_from_then_on() {
     assert!(String::from_utf8_lossy(&out.stderr).contains("loud"), "{out:?}");
     std::fs::write(&e, text.replace("debug", "info")).unwrap();
     let said = ask(&local, 4, &["reload"]);
-    assert!(said.contains("has settings of this server only; a restart is needed for: log_level"), "{said}");
+    assert!(said.contains("contains only local settings; a restart is needed for: log_level"), "{said}");
     everywhere(&local, 5, |status| whole(status, 5));
 }
 
@@ -164,15 +164,15 @@ fn who_cannot_join_is_told_why() {
     assert!(said.contains("server d has not joined a cluster yet") && said.contains("--join"), "{said}");
     let other = file(&local, "o", json!({ "key": KEY.replace('0', "1") }));
     let said = refused(&local, &other, &["--join", &by_a, "--join-timeout", "1"]);
-    assert!(said.contains("`key` or `cluster_id` differs"), "{said}");
+    assert!(said.contains("a different `key` or `cluster_id`"), "{said}");
     let taken = file(&local, "b", json!({}));
     let said = refused(&local, &taken, &["--join", &by_a]);
-    assert!(said.contains("has a server b at") && said.contains("choose another id"), "{said}");
+    assert!(said.contains("server b is already running at") && said.contains("choose another id"), "{said}");
     let said = refused(&local, &local.config(), &["--id", "a", "--join", &by_a]);
     assert!(said.contains("without `servers`"), "{said}");
     let nobody = format!("127.0.0.1:{}", free_port());
     let said = refused(&local, &d, &["--join", &nobody, "--join-timeout", "3"]);
-    assert!(said.contains("If there is no cluster yet, begin it on one server"), "{said}");
+    assert!(said.contains("If the cluster does not exist yet, bootstrap it"), "{said}");
     let unknown = file(&local, "u", json!({ "systems": ["itemz"] }));
     let said = refused(&local, &unknown, &["--join", &by_a, "--join-timeout", "1"]);
     assert!(said.contains("did you mean \"items\"?"), "{said}");

@@ -166,11 +166,11 @@ fn a_silent_resolver_stops_nothing_and_makes_nobody_take_over() {
     fs::remove_dir_all(state(&cluster, 0, "")).unwrap();
     resolvers.write(0, &[]);
     cluster.restart(0).unwrap();
-    let hint = "cannot find h1.example.net of server h1";
+    let hint = "cannot resolve h1.example.net (server h1)";
     let says = |status: &Status| status.hints.iter().any(|said| said.contains(hint));
     let status = cluster.wait_for(0, TIMEOUT, says).unwrap();
     assert!(!status.has_quorum && cluster.real_holders(vip(0)).unwrap().is_empty(), "{status:?}");
-    until_logged(&cluster, &[0], &["cannot find the address of h1.example.net"], TIMEOUT);
+    until_logged(&cluster, &[0], &["cannot resolve h1.example.net"], TIMEOUT);
 
     // The name leads to a host that does not answer. That is silence, and one vote is enough.
     resolvers.write(0, &ips([1]));
@@ -208,9 +208,7 @@ fn a_server_joins_by_a_name_of_several_members() {
     command.stdout(Stdio::null()).stderr(fs::File::create(&log).unwrap());
     let joins = cluster.lab().spawn(command).unwrap();
     let said = || fs::read_to_string(&log).unwrap();
-    until("it says which name", TIMEOUT, said, || {
-        said().contains("cannot find the address of flip.example.net")
-    });
+    until("it says which name", TIMEOUT, said, || said().contains("cannot resolve flip.example.net"));
 
     let [dead, member] = [Ipv4Addr::new(10, 77, 0, 60), host_ip(Who::Host(1))];
     let hosts = format!("{dead} flip.example.net\n{member} flip.example.net\n");
@@ -243,7 +241,7 @@ fn flip_check_says_what_each_name_resolves_to() {
     for expected in [
         "h2.example.net of server h2 resolves to 127.0.1.1 on this host, which is not routable",
         "h3.example.net of server h3 resolves to 10.77.0.200, which is the address of item 10.77.0.200",
-        "cannot find h4.example.net: ",
+        "cannot resolve h4.example.net: ",
     ] {
         assert!(warned.contains(expected), "{expected}:\n{warned}");
     }

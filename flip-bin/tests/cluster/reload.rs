@@ -88,8 +88,7 @@ fn scripts_are_read_again_all_or_none() {
     // A hook of the old version is running, and finishes with that version.
     one.job("2");
     one.plugin("2");
-    let done =
-        "2 of 2 scripts changed: job, watch; plugins started again: watch; the config did not change\n";
+    let done = "2 of 2 scripts changed: job, watch; plugins restarted: watch; the config did not change\n";
     assert_eq!(one.flip("reload"), (Some(0), done.to_owned()));
     assert_eq!(one.notes("plugin"), "start 1\nstop 1\nstart 2\n");
     one.write("go", "");
@@ -125,7 +124,7 @@ fn scripts_are_read_again_all_or_none() {
     // SIGHUP does the same, and its outcome is in the log.
     one.plugin("4");
     one.local.signal(0, Signal::HUP).unwrap();
-    let done = "reloaded: 2 of 2 scripts changed: job, watch; plugins started again: watch";
+    let done = "reloaded: 2 of 2 scripts changed: job, watch; plugins restarted: watch";
     // The first reload has logged the same line.
     wait("the log says so", || one.local.log(0).matches(done).count() == 2);
     one.write("well", "");
@@ -215,7 +214,7 @@ fn the_first_scripts_come_while_the_daemon_runs() {
     let status = local.watch(0).unwrap().until(TIMEOUT, runs).unwrap();
     let root = rustix::process::geteuid().is_root();
     let hint =
-        status.hints.iter().any(|hint| hint.starts_with("system jobs runs the script job, and of root's"));
+        status.hints.iter().any(|hint| hint.starts_with("system jobs runs the script job, but the daemon"));
     assert_eq!(hint, root, "{:?}", status.hints);
 
     // A script that the cluster needs cannot be removed.

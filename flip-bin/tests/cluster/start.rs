@@ -71,7 +71,7 @@ fn a_server_that_was_removed_enters_when_it_is_added_again() {
     });
     assert!(hint.starts_with("server c was removed from the cluster"), "{hint}");
     let (code, said) = ask(&local, 2, &["drain"]);
-    assert!(code == Some(1) && said.contains("this server is in no cluster yet"), "{said}");
+    assert!(code == Some(1) && said.contains("this server is not a cluster member yet"), "{said}");
     let command = hint.split('`').nth(1).unwrap().strip_prefix("flip ").unwrap().to_owned();
     // Voters that have just started agree to no change of the voters.
     until_ok("c is added", TIMEOUT, || match ask(&local, 0, &command.split(' ').collect::<Vec<_>>()) {

@@ -49,7 +49,10 @@ fn a_copy_is_checked_as_the_file_that_it_will_be() {
     assert_eq!(check(&[]).status.code(), Some(2), "there is no key beside the copy");
     let out = check(&["--as", file]);
     let said = text(&out.stderr);
-    assert!(out.status.success() && !said.contains("cannot") && !said.contains("write the script"), "{said}");
+    assert!(
+        out.status.success() && !said.contains("cannot") && !said.contains("create the script"),
+        "{said}"
+    );
 }
 
 /// Starts `a`, `b` and the arbiter `c`, and waits until all are up and each item is in its place.
@@ -103,12 +106,12 @@ fn a_config_is_checked_on_any_host() {
     std::fs::write(&file, example.replace("192.0.2.", "203.0.113.")).unwrap();
     let out = run(&["check", "--config", &file]);
     assert_eq!(out.status.code(), Some(0), "{}", text(&out.stderr));
-    assert!(text(&out.stdout).contains("3 servers") && text(&out.stdout).contains("name it with --id"));
+    assert!(text(&out.stdout).contains("3 servers") && text(&out.stdout).contains("use --id to select"));
     assert!(!text(&out.stderr).contains("is not on this host"), "{}", text(&out.stderr));
     // A daemon has to be one of the servers.
     let out = run(&["--config", &file]);
     assert_eq!(out.status.code(), Some(2));
-    assert!(text(&out.stderr).contains("which server is this?"), "{}", text(&out.stderr));
+    assert!(text(&out.stderr).contains("cannot identify this server"), "{}", text(&out.stderr));
 }
 
 #[test]
@@ -124,7 +127,7 @@ fn interfaces_of_items_are_looked_for_on_this_host() {
     assert_eq!(code, Some(0), "{told}");
     assert!(
         told.contains(
-            "the interface of fd77:1:2:3::9 is `auto`, and no interface of this host is in its network now"
+            "the interface of fd77:1:2:3::9 is `auto`, but no interface of this host is in its network now"
         ),
         "{told}"
     );
@@ -144,7 +147,7 @@ fn never_two_holders_takes_more_than_half_of_the_votes() {
     assert_eq!(code, Some(2), "{told}");
     assert!(told.contains("cluster.json:7:15 (key quorum)"), "{told}");
     assert!(told.contains("cluster.system.ip.data[0].isolated on line 22 is \"drop\""), "{told}");
-    assert!(told.contains("add an arbiter"), "{told}");
+    assert!(told.contains("as an arbiter"), "{told}");
 }
 
 #[test]
@@ -191,9 +194,9 @@ fn a_check_whose_program_cannot_be_run_here_is_named() {
     );
     let (code, told) = check(&config, &[]);
     assert_eq!(code, Some(0), "{told}");
-    assert!(told.contains("/no/such, which a check runs, cannot be read"), "{told}");
+    assert!(told.contains("check command /no/such cannot be read"), "{told}");
     assert!(told.contains("key cluster.system.memory.checks.1.command"), "{told}");
-    assert!(told.contains(&format!("{plain}, which a check runs, is not executable")), "{told}");
+    assert!(told.contains(&format!("check command {plain} is not executable")), "{told}");
     assert!(told.contains("key cluster.system.memory.data.1.checks.0.command"), "{told}");
     assert!(!told.contains("/bin/true, which"), "{told}");
 }
@@ -214,7 +217,7 @@ fn keys_are_random_and_accepted_from_a_file() {
     assert_eq!(std::fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
     let out = write();
     assert_eq!(out.status.code(), Some(1));
-    assert!(text(&out.stderr).contains("exists already"), "{}", text(&out.stderr));
+    assert!(text(&out.stderr).contains("already exists"), "{}", text(&out.stderr));
     assert_eq!(std::fs::read_to_string(&file).unwrap(), written, "it is kept");
     let (config, key) = (dir.path().join("c.json"), dir.path().join("key"));
     let servers = r#"{"a": {"ip": "10.0.0.1"}, "b": {"ip": "10.0.0.2"}, "c": {"ip": "10.0.0.3"}}"#;
@@ -232,10 +235,10 @@ fn keys_are_random_and_accepted_from_a_file() {
     std::fs::set_permissions(&key, PermissionsExt::from_mode(0o640)).unwrap();
     let (code, told) = check();
     assert_eq!(code, Some(1), "{told}");
-    assert!(told.contains("its group can read the key file"), "{told}");
+    assert!(told.contains("is group-readable"), "{told}");
 
     std::fs::set_permissions(&key, PermissionsExt::from_mode(0o644)).unwrap();
-    let help = format!("(mode 644), and so forge messages of this cluster; chmod 600 {}", key.display());
+    let help = format!("can forge cluster messages; run: chmod 600 {}", key.display());
     let (code, told) = check();
     assert_eq!(code, Some(2), "{told}");
     assert!(told.contains(&help), "{told}");

@@ -62,7 +62,7 @@ fn root_sees_a_real_address_move_on_one_screen() {
 fn another_user_sees_a_failover_on_loopback() {
     let dir = public_dir();
     install(flip(), &dir.path().join("flip"));
-    assert_on_loopback(&mut without_root(&dir.path().join("flip")), "need root");
+    assert_on_loopback(&mut without_root(&dir.path().join("flip")), "require root");
 }
 
 #[test]

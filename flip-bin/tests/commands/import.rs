@@ -72,8 +72,8 @@ fn the_encoding_and_the_line_ends_do_not_matter() {
 fn what_is_no_config_is_refused() {
     for (bytes, error) in [
         (&b""[..], "error: a.conf is empty"),
-        (b"hello\n", "error: a.conf: found nothing of keepalived"),
-        (b"\0\x01", "error: cannot read a.conf: it is not a text file"),
+        (b"hello\n", "error: a.conf: not recognized as a config of keepalived"),
+        (b"\0\x01", "error: cannot read a.conf: not a text file"),
         (b"{ vips: [\n 1 2] }", "error: a.conf:2: found `2]`, expected `,` or `]`"),
         (b"VirtualInterfaces {\n eth0:10.0.0.9/24\n", "error: a.conf:1: this `{` is never closed"),
         (b"include a.conf\n", "error: a.conf:1: includes are nested more than"),
@@ -84,7 +84,10 @@ fn what_is_no_config_is_refused() {
     }
     let (code, _, said) = import(&examples(), &["vippy/vippy.conf", "link/web1.env"]);
     assert_eq!(code, Some(2));
-    assert!(said.contains("vippy/vippy.conf is of vippy and link/web1.env of LINK"), "{said}");
+    assert!(
+        said.contains("vippy/vippy.conf is a vippy config, but link/web1.env is a LINK config"),
+        "{said}"
+    );
 }
 
 #[test]
@@ -129,7 +132,7 @@ fn a_check_that_stops_keepalived_is_named() {
     std::fs::write(dir.path().join("keepalived.conf"), text).unwrap();
     let (code, _, said) = import(dir.path(), &["keepalived.conf"]);
     let expected =
-        format!("note: {path}, line 3: `service keepalived stop` has no effect on flip; write `exit 1`");
+        format!("note: {path}, line 3: `service keepalived stop` has no effect on flip; use `exit 1`");
     assert!(code == Some(0) && said.contains(&expected), "{said}");
 }
 

@@ -110,9 +110,9 @@ fn lists_reasons_plans_events_and_metrics_for_people_and_programs() {
     for line in [
         "i0 of items, as b sees it",
         "  a holds it, for ",
-        "  a: it is item 1 of its system, and items are distributed in turn over a, b, c, d, e",
+        "  a: item 1 of its system; items are distributed round-robin over a, b, c, d, e",
         "  on a, its home",
-        "  nothing: it is where it belongs",
+        "  nothing: the item is in place",
     ] {
         assert!(why.contains(line), "{line}\n{why}");
     }
@@ -129,7 +129,7 @@ fn lists_reasons_plans_events_and_metrics_for_people_and_programs() {
     assert_eq!(out.status.code(), Some(3), "{}", text(&out.stdout));
     let told = text(&out.stdout);
     assert!(
-        told.contains("nobody would hold: items/i0") && told.contains("fewer than the quorum of 3"),
+        told.contains("no server would hold: items/i0") && told.contains("of 3 required voters are up"),
         "{told}"
     );
     assert_eq!(ask(&local, 0, &["plan", "--down", "z"]).status.code(), Some(1));
@@ -148,7 +148,10 @@ fn lists_reasons_plans_events_and_metrics_for_people_and_programs() {
     let out = BufReader::new(follow.stdout.take().unwrap());
     std::thread::spawn(move || out.lines().map_while(Result::ok).try_for_each(|line| sender.send(line)));
     let evicted = said(&local, 0, &["evict", "e"]);
-    assert!(evicted.contains("e is drained") && evicted.contains("e is up: its items move"), "{evicted}");
+    assert!(
+        evicted.contains("e is drained") && evicted.contains("e is up: its items are moving"),
+        "{evicted}"
+    );
     let end = Instant::now() + TIMEOUT;
     let mut seq = last;
     loop {
@@ -164,13 +167,16 @@ fn lists_reasons_plans_events_and_metrics_for_people_and_programs() {
     follow.kill().unwrap();
     follow.wait().unwrap();
     let newest = said(&local, 0, &["events", "--from", &seq.to_string()]);
-    assert!(newest.contains("INFO  drained: gets no items until flip undrain server=e on=true"), "{newest}");
+    assert!(
+        newest.contains("INFO  drained: no items are assigned until flip undrain server=e on=true"),
+        "{newest}"
+    );
     let why: Value = json(&local, 0, &["why", "i4"]);
     assert_eq!(why["servers"][4]["against"][0]["kind"], "drained", "{why}");
 
     // A number from an earlier life is larger than any of this life.
     let other = said(&local, 0, &["events", "--from", "99999999"]);
-    assert!(other.starts_with("(the daemon has restarted since that event"), "{other}");
+    assert!(other.starts_with("(the daemon has restarted: showing"), "{other}");
     assert_eq!(ask(&local, 0, &["evict", "z"]).status.code(), Some(1));
 
     let metrics = said(&local, 0, &["metrics"]);
@@ -187,7 +193,7 @@ fn lists_reasons_plans_events_and_metrics_for_people_and_programs() {
     let gone = lost.members.iter().find(|member| member.state == MemberState::Suspect).unwrap();
     let out = ask(&local, 0, &["evict", &gone.id]);
     assert_eq!(out.status.code(), Some(3), "{}", text(&out.stdout));
-    assert!(text(&out.stderr).contains("may be cut off and not down"), "{}", text(&out.stderr));
+    assert!(text(&out.stderr).contains("may only be partitioned"), "{}", text(&out.stderr));
     let out = ask(&local, 1, &["members"]);
     assert_eq!((out.status.code(), text(&out.stderr).lines().count()), (Some(2), 1), "a killed daemon");
 }

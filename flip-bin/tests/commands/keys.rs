@@ -43,14 +43,14 @@ fn keys_are_changed_while_all_run() {
     assert_eq!(line, format!("key {new} added on all servers that are up\n"));
     assert_eq!(printed.len(), 64);
     let again = refused(key(&local, 1, &["remove", &old]));
-    assert!(again.contains("is in use; use another one first"), "{again}");
-    assert!(refused(key(&local, 1, &["use", "00"])).contains("there is no key 00"));
+    assert!(again.contains("is in use; switch to another key first"), "{again}");
+    assert!(refused(key(&local, 1, &["use", "00"])).contains("key 00 does not exist"));
     let mut same = local.command();
     same.args(["key", "add", "--file", "-", "--id", "b", "--state-dir"]).arg(local.state_dir());
     same.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut same = same.spawn().unwrap();
     same.stdin.take().unwrap().write_all(printed.as_bytes()).unwrap();
-    assert!(refused(same.wait_with_output().unwrap()).contains("is there already"));
+    assert!(refused(same.wait_with_output().unwrap()).contains("already exists"));
 
     done(key(&local, 1, &["use", &new]));
     done(key(&local, 2, &["remove", &old]));

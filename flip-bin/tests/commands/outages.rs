@@ -69,7 +69,7 @@ fn the_death_of_a_holder_counts_and_its_time_of_service_does_not() {
     let served = LONG.as_millis() as u64 - TOLERANCE;
     assert!(compare(&cluster, "dead", missed) >= served);
     let text = ask(&cluster, 1, &["outages"]);
-    assert!(text.contains("h0 was declared down") && text.contains("unknown, and not counted"), "{text}");
+    assert!(text.contains("h0 was declared down") && text.contains("no data (not counted)"), "{text}");
     ask(&cluster, 1, &["server", "remove", &name(0)]);
     assert!(compare(&cluster, "removed", missed) >= served);
 }

@@ -240,7 +240,7 @@ fn a_change_can_take_its_time() {
     println!("one after the other: {outages:?}");
     assert!(outages.iter().all(|(_, outage)| *outage <= NOTHING), "{outages:?}\n{said}{}", trial.logs());
     let again = run(&trial.cluster, &["trial", "end"]);
-    assert!(text(&again).contains("there is no trial"), "{}", text(&again));
+    assert!(text(&again).contains("no trial is in progress"), "{}", text(&again));
 
     // keepalived comes back in the same way, and each of them takes the address from the last.
     let begin = trial.ask(&["trial", "begin"]);

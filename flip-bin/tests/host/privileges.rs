@@ -216,7 +216,7 @@ fn every_user_of_the_host_may_look_and_nothing_else() {
         // An operator can close it, and then the message does not say that nothing runs.
         fs::set_permissions(&state, fs::Permissions::from_mode(0o700)).unwrap();
         let (code, why) = ask(&["status"]);
-        assert!(code == Some(2) && why.contains("this user may not ask the daemon"), "{code:?} {why}");
+        assert!(code == Some(2) && why.contains("permission denied for the daemon"), "{code:?} {why}");
         fs::set_permissions(&state, fs::Permissions::from_mode(0o711)).unwrap();
         daemon.signal(Signal::TERM).unwrap();
         assert!(daemon.wait(TIMEOUT).unwrap().success());
@@ -316,13 +316,16 @@ fn what_is_wrong_with_the_user_is_said_with_its_remedy() {
     let dir = open_dir();
     let (code, error) = said("no.such.user", dir.path());
     assert_eq!(code, Some(1), "{error}");
-    assert!(error.contains("no user `no.such.user`") && error.contains("useradd"), "{error}");
+    assert!(error.contains("user `no.such.user` does not exist") && error.contains("useradd"), "{error}");
     let closed = tempfile::tempdir().unwrap();
     fs::set_permissions(closed.path(), fs::Permissions::from_mode(0o700)).unwrap();
     let (code, error) = said("65534", closed.path());
     assert_eq!(code, Some(1), "{error}");
     let path = closed.path().display().to_string();
-    assert!(error.contains(&format!("{path} is closed to it")) && error.contains("chmod a+x"), "{error}");
+    assert!(
+        error.contains(&format!("no search permission on {path};")) && error.contains("chmod a+x"),
+        "{error}"
+    );
 }
 
 #[test]

@@ -341,7 +341,7 @@ fn what_a_killed_daemon_left_is_released() {
         assert!(said.contains(&format!("removed {address}/")), "{said}");
     }
     let (code, said) = release(&cluster, &[]);
-    assert_eq!((code, said.as_str()), (Some(0), "this host has no addresses of flip\n"));
+    assert_eq!((code, said.as_str()), (Some(0), "no flip addresses found on this host\n"));
 
     // The link, routes and rules of an address are removed with it.
     let mut text =
@@ -369,7 +369,7 @@ fn what_a_killed_daemon_left_is_released() {
     }
     // The kernel removed the route together with the last address of its link, so nothing of it is
     // left to find.
-    assert_eq!(release(&cluster, &[]).1, "this host has no addresses of flip\n");
+    assert_eq!(release(&cluster, &[]).1, "no flip addresses found on this host\n");
     cluster.set_config(&before).unwrap();
 
     // --force works although the daemon runs. Without a usable config, the addresses of all daemons
@@ -382,7 +382,7 @@ fn what_a_killed_daemon_left_is_released() {
     cluster.set_config(&serde_json::json!({"servers": 7})).unwrap();
     let (code, said) = release(&cluster, &with_config);
     assert_eq!(code, Some(0), "{said}");
-    assert!(said.contains("removing the addresses of every flip daemon"), "{said}");
+    assert!(said.contains("removing the addresses of all flip daemons"), "{said}");
     assert_eq!(held(&cluster), 0);
 }
 

@@ -255,7 +255,7 @@ fn http_exec_ping_and_tcp_checks_move_addresses() {
     held(&cluster, 0, &[]);
     let told = cluster.wait_for(0, TIMEOUT, |status| failing(status, 0, "h0")).unwrap();
     let error = told.items[0].checks[0].error.clone();
-    assert_eq!(error.as_deref(), Some("the body is not what was expected; it begins with \"all is lost\""));
+    assert_eq!(error.as_deref(), Some("unexpected response body, starting with \"all is lost\""));
     std::fs::write(web.path().join("health"), "all is well").unwrap();
     held(&cluster, 0, &[0]);
     servers[1].kill().unwrap();

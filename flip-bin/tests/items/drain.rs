@@ -46,7 +46,8 @@ fn what_a_drain_waits_for_is_named() {
         for (from, to) in [(0, 1), (1, 0)] {
             cluster.lab().cut_one_way(Who::Host(from), Who::Host(to)).unwrap();
         }
-        let path = "h1 does not answer this server, but h2 hears it. Fix the path between h0 and h1";
+        let path =
+            "h1 does not answer this server, but is reachable from h2. Check the network between h0 and h1";
         cluster.wait_for(0, TIMEOUT, |status| status.hints.iter().any(|hint| hint == path)).unwrap();
     };
     cut(&cluster);
@@ -67,7 +68,7 @@ fn what_a_drain_waits_for_is_named() {
     cluster.term(0).unwrap();
     assert!(cluster.wait_exit(0, TIMEOUT).unwrap().success());
     let log = cluster.log(0);
-    assert!(log.contains("shutdown is waiting for ") && log.contains("h1 is to take it"), "{log}");
+    assert!(log.contains("shutdown is waiting for ") && log.contains("h1 is due to take the item"), "{log}");
 }
 
 #[test]

@@ -173,7 +173,7 @@ fn what_an_address_needs_starts_before_it_and_stops_after_it() {
     let next = (here + 1) % 3;
     let second = servers.flip(here, &["run", "db"]);
     let said = String::from_utf8_lossy(&second.stderr).into_owned();
-    assert!(second.status.code() == Some(125) && said.contains("runs on this server"), "{said}");
+    assert!(second.status.code() == Some(125) && said.contains("is already running"), "{said}");
     servers.tell(here, &["move", "db", &name(next)]);
     servers.settle(|n| n == next);
     let mut expected = [comes(here), goes(here), comes(next)].concat();
@@ -212,7 +212,7 @@ fn a_command_that_fails_or_hangs_sends_everything_to_another_server() {
         assert_eq!(servers.lines(), expected, "{}", servers.logs());
         let why = servers.flip(next, &["why", "db"]);
         let why = String::from_utf8_lossy(&why.stdout).into_owned();
-        let said = if fault == "broken" { "ended with code 1" } else { "has not ended after 1s" };
+        let said = if fault == "broken" { "exited with code 1" } else { "timed out after 1s" };
         assert!(why.contains(said), "{why}");
     }
 }
@@ -233,7 +233,7 @@ fn what_does_not_stop_is_started_nowhere_else() {
     until("a warning", TIMEOUT, || servers.logs(), is_unclean);
     let status = servers.cluster.status(here).unwrap();
     let why = status.items[0].failure.as_ref().map_or("", |failure| &failure.error[..]);
-    assert!(why.contains("[ ! -e $DIR/busy-$SERVER ]` ended with code 1"), "{why}\n{}", servers.logs());
+    assert!(why.contains("[ ! -e $DIR/busy-$SERVER ]` exited with code 1"), "{why}\n{}", servers.logs());
     fs::remove_file(&busy).unwrap();
     servers.settle(|n| n == next);
     let lines = servers.lines();

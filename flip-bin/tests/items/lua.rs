@@ -353,11 +353,11 @@ fn hooks_by_hand_have_an_exit_code() {
     assert_eq!(code, Some(1), "{said}");
     assert!(said.contains("native check n: exec /bin/true: ok in "), "{said}");
     assert!(said.contains("native check n: exec /bin/false: failed in "), "{said}");
-    assert!(said.contains("\n  /bin/false ended with exit code 1\n"), "{said}");
+    assert!(said.contains("\n  /bin/false failed with exit code 1\n"), "{said}");
     for (args, expected) in [
         (["s", "check", "good"], "has no function `check`"),
         (["s", "alive", "none"], "has no item none"),
-        (["t", "alive", "good"], "no system t; there are: s, native"),
+        (["t", "alive", "good"], "no system t; available: s, native"),
         (["native", "check", "m"], "m of system native has no `checks` in the config"),
     ] {
         let (code, said) = hook(&args);
@@ -403,11 +403,11 @@ fn check_names_what_is_wrong_with_a_script() {
     }
     for (system, expected) in [
         (pair("syntax", "good"), "scripts/syntax.lua:2: Expected identifier"),
-        (pair("../outside", "good"), "is not a plain name"),
-        (pair("/etc/passwd", "good"), "expected the path of a program, as under `alive`"),
-        (pair("link", "good"), "is a link that leaves"),
+        (pair("../outside", "good"), "is not a valid script name"),
+        (pair("/etc/passwd", "good"), "expected the path of a program, because `alive`"),
+        (pair("link", "good"), "is a symlink that points outside"),
         (pair("half", "half"), "has no function `down`"),
-        (pair("good", "ip_down"), "expected a script, as under `alive`"),
+        (pair("good", "ip_down"), "expected a script, because `alive`"),
         (pair("ip_up", "good"), "expected \"ip_down\""),
         (json!({"alive": "good", "data": ["x"]}), "add \"down\": \"good\""),
     ] {
@@ -417,8 +417,8 @@ fn check_names_what_is_wrong_with_a_script() {
     }
     // The daemon runs without them, and takes no item that needs them.
     for (system, expected) in [
-        (pair("none", "good"), "write the script"),
-        (pair("good", "none"), "expected a script, as under `alive`"),
+        (pair("none", "good"), "create the script"),
+        (pair("good", "none"), "expected a script, because `alive`"),
     ] {
         let (code, said) = check(system.clone(), json!({}));
         assert_eq!(code, Some(0), "{system}: {said}");
@@ -426,9 +426,9 @@ fn check_names_what_is_wrong_with_a_script() {
     }
     for (extra, code, expected) in [
         (json!({"plugins": ["body"]}), 0, "2 scripts"),
-        (json!({"plugins": ["nothing"]}), 2, "there is no "),
-        (json!({"plugins": ["body", "body"]}), 2, "named twice"),
-        (json!({"unsafe_lua": true}), 0, "the sandbox is off"),
+        (json!({"plugins": ["nothing"]}), 2, "does not exist"),
+        (json!({"plugins": ["body", "body"]}), 2, "listed twice"),
+        (json!({"unsafe_lua": true}), 0, "the Lua sandbox is disabled"),
         (json!({"lua_memory": 1}), 2, "expected a number of MiB from 2 to 4096"),
         (json!({"scripts_dir": 5}), 2, "expected the path of a directory"),
     ] {

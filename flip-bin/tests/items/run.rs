@@ -543,7 +543,7 @@ fn a_unit_is_ready_where_its_command_waits() {
     let mut message = [0; 512];
     let length = manager.recv(&mut message).unwrap();
     let message = String::from_utf8_lossy(&message[..length]).into_owned();
-    assert!(message.contains("READY=1") && message.contains("STATUS=waits for the daemon"), "{message}");
+    assert!(message.contains("READY=1") && message.contains("STATUS=waiting for the daemon"), "{message}");
     kill_process(Pid::from_child(&waits), Signal::TERM).unwrap();
     assert_eq!(waits.wait().unwrap().code(), Some(128 + 15));
 }

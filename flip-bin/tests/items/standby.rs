@@ -49,7 +49,8 @@ fn a_cluster_that_could_not_lose_a_server_is_not_healthy() {
 
     fs::write(sick("b"), "").unwrap();
     fs::write(sick("c"), "").unwrap();
-    let reasons = "(b: /bin/sh ended with exit code 1: no disk; c: /bin/sh ended with exit code 1: no disk)";
+    let reasons =
+        "(b: /bin/sh failed with exit code 1: no disk; c: /bin/sh failed with exit code 1: no disk)";
     status_says(&local, 1, &format!("\nbecause no other server could take x and y {reasons}\n"));
     // y has come here, because its service was ill and not its server.
     let log = local.log(0);
@@ -115,7 +116,7 @@ fn a_drain_says_no_while_another_server_reboots() {
     let out = local.command_about(0, &["drain", "b"]).output().unwrap();
     let said = String::from_utf8(out.stderr).unwrap();
     assert_eq!(out.status.code(), Some(1), "{said}");
-    assert_eq!(said, "b may not stop now: no server would have x, y and z. Wait for c (stopped)\n");
+    assert_eq!(said, "b may not stop now: no server would hold x, y and z. Wait for c (stopped)\n");
     local.until_all(2, TIMEOUT, |status| drained(status).is_empty());
     local.start(2).unwrap();
     local.until_all(3, TIMEOUT, Status::healthy);

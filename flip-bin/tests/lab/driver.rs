@@ -120,7 +120,7 @@ fn a_drained_server_holds_nothing_until_it_is_undrained() {
     assert!(why.starts_with("error: there is no server nobody"), "{why}");
     let (code, _, why) = tell(&local, "b", &["confirm-released", "one"]);
     assert_eq!(code, Some(1));
-    assert!(why.contains("one is not unclean"), "{why}");
+    assert!(why.contains("one is not marked unclean"), "{why}");
 
     // Any daemon can undrain any server.
     assert_eq!(tell(&local, "b", &["undrain", "a"]).0, Some(0));
@@ -167,7 +167,7 @@ fn a_twin_is_refused_and_says_where_the_other_is() {
     let told = String::from_utf8(out.stderr).unwrap();
     assert_eq!(out.status.code(), Some(3), "{told}");
     let last = told.lines().last().unwrap();
-    assert!(last.starts_with("error: another daemon runs as server \"a\", heard from "), "{told}");
+    assert!(last.starts_with("error: server id \"a\" is already in use by the daemon at "), "{told}");
     assert!(last.contains(&known), "{known}: {told}");
     assert!(local.watch(0).unwrap().until(TIMEOUT, Status::healthy).is_ok(), "the first one goes on");
 }

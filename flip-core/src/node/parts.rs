@@ -569,7 +569,7 @@ impl NodeParts {
         if !self.accept_sender(from, state.generation) {
             return;
         }
-        reached!("state: exchanged by stream");
+        reached!("state: full state was exchanged over TCP");
         self.items.start_member_batch();
         for known in state.members {
             self.on_member_record(from, known);
@@ -625,7 +625,7 @@ impl NodeParts {
     fn accept_sender(&mut self, server: usize, generation: u64) -> bool {
         let LowerLayers { cx, members, .. } = &mut self.base;
         if members.may_be_send_only(cx, server, generation) {
-            reached!("view: a voice that has to answer first");
+            reached!("view: the sender must answer a ping before it is marked up");
             members.ping(cx, server, PingPurpose::Probe);
             return false;
         }

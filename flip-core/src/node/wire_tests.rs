@@ -605,7 +605,7 @@ fn a_second_daemon_gives_way() {
     }
     for n in [0, 1] {
         let hints = lan.nodes[n].1.status(lan.now).hints;
-        assert!(hints.iter().any(|hint| hint.contains("a second daemon runs as server a at 127.0.0.1:2999")));
+        assert!(hints.iter().any(|hint| hint.contains("daemons are running at both 127.0.0.1:2999")));
     }
 
     // The second daemon is silent from then on, and the hint disappears.

@@ -32,7 +32,7 @@ impl BallotBox {
         if let Some(old) = self.newest.get(&(subject, voter))
             && (old.voter_generation, old.seq) > (ballot.voter_generation, ballot.seq)
         {
-            reached!("ballot: an old voter's Down came after its Up");
+            reached!("ballot: an out-of-order ballot was ignored");
             return false;
         }
         let entry = BallotEntry {

@@ -466,7 +466,7 @@ impl SimWorld {
             let what = format!("n{index} runs {} hooks of system {system} at once, of {most}", running + 1);
             self.broken("P7", what);
         } else if running + 1 == most {
-            super::reached!("hook: as many as may run");
+            super::reached!("hook: the concurrency limit was reached");
         }
     }
 

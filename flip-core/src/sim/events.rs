@@ -10,32 +10,38 @@ impl SimWorld {
             Event::Started { .. } => {}
             Event::MemberUp { server, .. } => {
                 if self.checker.verdicts > 0 && self.hosts[*server].run_id > 1 {
-                    reached!("member: came back as a new generation");
+                    reached!("member: rejoined with a new generation");
                 }
             }
             Event::MemberDown { .. } => reached!("member: down"),
             Event::MemberLeft { .. } => reached!("member: left"),
             Event::CaseOpened { cause, .. } => match cause {
-                CaseCause::ProbeFailed => reached!("case: opened by a failed probe"),
-                CaseCause::Suspicion => reached!("case: opened by a suspicion"),
-                CaseCause::Ballot => reached!("case: opened by a ballot or hint"),
-                CaseCause::PortUnreachable => reached!("case: opened by an unreachable port"),
-                CaseCause::NeverSeen => reached!("case: opened for a server never seen"),
+                CaseCause::ProbeFailed => reached!("failure detection: started by a failed probe"),
+                CaseCause::Suspicion => reached!("failure detection: started by a SWIM suspicion"),
+                CaseCause::Ballot => {
+                    reached!("failure detection: started by another server's vote or request")
+                }
+                CaseCause::PortUnreachable => reached!("failure detection: started by ICMP port unreachable"),
+                CaseCause::NeverSeen => {
+                    reached!("failure detection: started for a server that was never seen")
+                }
             },
-            Event::CaseClosed { .. } => reached!("case: closed by a pong"),
+            Event::CaseClosed { .. } => reached!("failure detection: suspicion cleared by a ping reply"),
             Event::BallotCast { .. } => {}
             Event::Abstained { reason, .. } => match reason {
                 AbstainReason::NoContact => reached!("abstained: no contact"),
                 AbstainReason::Stalled => reached!("abstained: stalled"),
                 AbstainReason::WitnessSilent => reached!("abstained: witness silent"),
             },
-            Event::DeclaredDown { .. } => reached!("generation: declared down and goes on"),
+            Event::DeclaredDown { .. } => {
+                reached!("generation: incremented after the node was declared down")
+            }
             Event::Isolated => reached!("isolated"),
             Event::QuorumSeen => reached!("quorum: seen again"),
             Event::Stalled { .. } => reached!("stalled"),
             Event::DuplicateId { .. } => reached!("duplicate id"),
             Event::ConfigDiffers { .. } => reached!("config: differs"),
-            Event::ConfigChanged { .. } => reached!("adopt: a config was adopted"),
+            Event::ConfigChanged { .. } => reached!("config: a new config was applied"),
             Event::Outcast | Event::Outside => {}
             Event::Item { to, reason, .. } => cover_item(*to, *reason),
             Event::HookFailed { failures, .. } => {
@@ -53,15 +59,17 @@ impl SimWorld {
             | Event::ClockDiffers { .. } => {}
             // The simulator does not probe which host answers.
             Event::Confirmed { .. } | Event::AnsweredByOther { .. } | Event::SameMac { .. } => {}
-            Event::CatalogFile { from: Some(_), .. } => reached!("catalog: a file came from another"),
+            Event::CatalogFile { from: Some(_), .. } => {
+                reached!("catalog: a config file was received from a peer")
+            }
             Event::CatalogFile { from: None, .. }
             | Event::CatalogConflict { .. }
             | Event::CatalogInvalid { .. }
             | Event::CatalogNotStored { .. } => {}
             Event::Drift { .. } => reached!("item: drift repaired"),
-            Event::Usable { trouble: Some(_), .. } => reached!("ground: lost"),
-            Event::Usable { trouble: None, .. } => reached!("ground: usable again"),
-            Event::Returning { .. } => reached!("ground: returning"),
+            Event::Usable { trouble: Some(_), .. } => reached!("link: lost"),
+            Event::Usable { trouble: None, .. } => reached!("link: usable again"),
+            Event::Returning { .. } => reached!("link: recovering"),
             // The simulator has no hosts outside of the cluster.
             Event::Conflict { .. } => {}
             Event::Lease { held: true, .. } => reached!("lease: held"),
@@ -91,11 +99,11 @@ fn cover_item(to: ItemState, reason: Reason) {
         Reason::Failback => reached!("item: fail-back"),
         Reason::Adopted => reached!("item: adopted"),
         Reason::Shutdown => reached!("item: shutdown"),
-        Reason::Isolated => reached!("item: taken in isolation"),
-        Reason::LeaseLost => reached!("item: given up with its lease"),
+        Reason::Isolated => reached!("item: acquired without a quorum"),
+        Reason::LeaseLost => reached!("item: released because its lease expired"),
         Reason::Drain => reached!("item: drain"),
-        Reason::Unusable => reached!("item: given up without ground"),
-        Reason::OtherConfig => reached!("item: given up to who has another config"),
+        Reason::Unusable => reached!("item: released because its link is unusable"),
+        Reason::OtherConfig => reached!("item: released to a server with a different config"),
         Reason::Removed => reached!("item: removed"),
         Reason::Redefined => reached!("item: redefined"),
         Reason::Inactive

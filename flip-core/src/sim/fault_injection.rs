@@ -69,7 +69,7 @@ impl SimWorld {
             Fault::Split { groups, .. } => {
                 let size = |group| groups.iter().filter(|other| **other == group).count();
                 if size(0) * 2 == groups.len() && size(1) == size(0) {
-                    super::reached!("world: half of the cluster on each side");
+                    super::reached!("world: the cluster was partitioned into equal halves");
                 }
                 self.network_fault(end, NetworkFault::Split(groups));
             }
@@ -89,7 +89,7 @@ impl SimWorld {
             Fault::Freeze { host, ms: span } => self.freeze(host, ms(span)),
             Fault::FreezeAt { host, point, ms: span } => {
                 if self.hosts[host].node.is_some() {
-                    super::reached!("world: frozen in the middle of a call");
+                    super::reached!("world: the process was paused during a system call");
                     self.hosts[host].trap = Some((point, ms(span)));
                 }
             }

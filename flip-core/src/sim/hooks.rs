@@ -232,7 +232,7 @@ impl SimWorld {
         match doing.stage {
             StallPoint::BeforeCheck => {
                 if lifetime.is_late(now) {
-                    super::reached!("world: a lifetime came too late before the call");
+                    super::reached!("world: the lease deadline was missed before the system call");
                     doing.gone.clone_from(&items);
                     for item in items {
                         self.remove(index, item);
@@ -250,7 +250,7 @@ impl SimWorld {
             StallPoint::BeforeCall => {
                 if doing.interrupted {
                     // Exception X1: the address exists, unannounced, until the next check.
-                    super::reached!("world: stopped between the clock and the kernel (X1)");
+                    super::reached!("world: paused between the clock read and the system call (X1)");
                     self.excuse(index, Duration::from_millis(1), "X1");
                     doing.raced = true;
                 }
@@ -266,10 +266,10 @@ impl SimWorld {
             }
             StallPoint::AfterCall => {
                 if lifetime.is_late(now) {
-                    super::reached!("world: a lifetime came too late after the call");
+                    super::reached!("world: the lease deadline was missed during the system call");
                 }
                 if !doing.recreated.is_empty() {
-                    super::reached!("world: a refresh brought an address back (R6 a)");
+                    super::reached!("world: a refresh recreated an expired address (R6 a)");
                 }
                 let goes = |item: &usize| !lifetime.may_stay(!doing.recreated.contains(item), now);
                 doing.gone = items.into_iter().filter(goes).collect();

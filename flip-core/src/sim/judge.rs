@@ -33,10 +33,10 @@ impl SimWorld {
         self.note(Some(index), || format!("{} item {item}", if holds { "has" } else { "lost" }));
         self.judge(item);
         if self.truth.none_since(item).is_some() {
-            super::reached!("world: no holder of an item");
+            super::reached!("world: an item is not active on any server");
         }
         if self.truth.holders(item).len() > 1 && self.things[item].policy == IsolationPolicy::Keep {
-            super::reached!("world: two holders of an item that is kept");
+            super::reached!("world: split brain with isolated=keep");
         }
         let thing = &self.things[item];
         if let Some(since) = self.truth.two_since(item)
@@ -90,7 +90,7 @@ impl SimWorld {
             self.broken("P3", format!("item {item} is held by n{plain:?} at the same time"));
         }
         if let Some((host, by)) = excuses.first().copied() {
-            super::reached!("world: two holders of an item that is dropped, excused");
+            super::reached!("world: tolerated split brain with isolated=drop");
             self.checker.overlaps.entry(item).or_insert(ExcusedOverlap { since: now, host, by });
         }
     }

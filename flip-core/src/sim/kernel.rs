@@ -93,7 +93,7 @@ impl SimWorld {
                 self.queue.push(at, WorldEvent::Fence { host: index, item });
             }
             Some(_) => {
-                super::reached!("world: the fence ended an address that the kernel still had");
+                super::reached!("world: an address was fenced before the kernel removed it");
                 self.note(Some(index), || format!("the fence silences item {item}"));
                 self.changed(index, item);
             }
@@ -122,7 +122,7 @@ impl SimWorld {
             self.queue.push(at, WorldEvent::Expire { host: index, item });
             return;
         }
-        super::reached!("world: the kernel removed an address by itself");
+        super::reached!("world: the kernel removed an expired address");
         self.note(Some(index), || format!("the kernel removes item {item}"));
         self.remove(index, item);
         self.observe(index, item, false);
@@ -232,7 +232,7 @@ impl SimWorld {
             let span = late + Duration::from_millis(5) + host.each * 4;
             self.excuse(index, if bad { span.max(latest.since(now)) } else { span }, "X2");
         } else if !runs {
-            super::reached!("world: woke while frozen or dead");
+            super::reached!("world: resumed from suspend with the daemon stopped or dead");
             // Exception X3: no daemon runs that could compare the clocks.
             self.excuse(index, latest.since(now) + Duration::from_millis(1), "X3");
         }

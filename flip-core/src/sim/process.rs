@@ -124,7 +124,7 @@ impl SimWorld {
             DiskAfterCrash::Kept => {}
             DiskAfterCrash::Unsynced => host.stored = host.stored_before,
             DiskAfterCrash::Torn | DiskAfterCrash::Gone => {
-                super::reached!("world: disk lost its generation");
+                super::reached!("world: the generation file was lost");
                 host.stored = None;
                 host.promised = None;
                 if disk == DiskAfterCrash::Gone {
@@ -155,7 +155,7 @@ impl SimWorld {
         self.hosts[index].stop();
         self.forget_checks(index);
         if self.hosts.iter().all(|host| host.node.is_none()) {
-            super::reached!("world: everybody is down");
+            super::reached!("world: all servers are down");
         }
         self.checker.ended(index, self.now);
         for item in 0..self.things.len() {

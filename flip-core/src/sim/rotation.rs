@@ -77,7 +77,7 @@ impl SimWorld {
         } else if ring.active() != id {
             Command::KeyUse { id }
         } else {
-            super::reached!("keys: changed from the first step to the last");
+            super::reached!("keys: a full key rotation completed");
             self.stop_rotating();
             return;
         };

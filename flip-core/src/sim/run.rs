@@ -155,9 +155,9 @@ impl SimPhases<'_> {
         let servers = world.hosts.len();
         let all: Vec<_> = (0..servers).collect();
         match servers {
-            1 => super::reached!("world: cluster of one"),
-            2 => super::reached!("world: cluster of two"),
-            10.. => super::reached!("world: cluster of more than nine"),
+            1 => super::reached!("world: single-server cluster"),
+            2 => super::reached!("world: two-server cluster"),
+            10.. => super::reached!("world: cluster of more than nine servers"),
             _ => {}
         }
         let mut order = all.clone();
@@ -181,7 +181,7 @@ impl SimPhases<'_> {
         }
         let core = if plan.core.is_empty() { all.clone() } else { plan.core.clone() };
         if core.len() < servers {
-            super::reached!("world: healed only a quorum");
+            super::reached!("world: only a quorum of the servers recovered");
             self.leave_broken(world, &core);
         } else {
             world.heal(&all);

@@ -8,10 +8,10 @@ impl SimWorld {
         let wire = data.first().map_or(0, |first| first & 0x0F);
         let speaks = self.hosts[index].speaks;
         if wire > crate::wire::seal::WIRE_VERSION {
-            super::reached!("wire: the next version is spoken");
+            super::reached!("wire: the next protocol version was used");
         }
         if wire < speaks && wire < self.hosts[from].speaks {
-            super::reached!("wire: two that speak the next version speak the present one");
+            super::reached!("wire: two upgraded servers used the old protocol version");
         }
         if wire > speaks {
             self.broken("wire", format!("n{from} speaks version {wire} to n{index}, which speaks {speaks}"));

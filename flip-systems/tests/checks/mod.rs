@@ -172,20 +172,20 @@ fn http_is_well_when_the_answer_is_what_was_expected() {
         }
 
         let refused = |text: &str| Err(text.to_owned());
-        assert_eq!(asked(http(port, "/strict")).await, refused("answered 411, expected 200 to 299"));
-        assert_eq!(asked(http(port, "/sick")).await, refused("answered 503, expected 200 to 299"));
+        assert_eq!(asked(http(port, "/strict")).await, refused("HTTP status 411, expected 200 to 299"));
+        assert_eq!(asked(http(port, "/sick")).await, refused("HTTP status 503, expected 200 to 299"));
         assert_eq!(
             asked(HttpCheck { status: vec![(200, 200), (204, 210)], ..http(port, "/moved") }).await,
-            refused("answered 302, expected 200 or 204 to 210"),
+            refused("HTTP status 302, expected 200 or 204 to 210"),
             "no redirect is followed"
         );
         assert_eq!(
             asked(HttpCheck { body_equals: some("all is"), ..http(port, "/health") }).await,
-            refused("the body is not what was expected; it begins with \"all is well\"")
+            refused("unexpected response body, starting with \"all is well\"")
         );
         assert_eq!(
             asked(HttpCheck { body_contains: some("x"), status: vec![(404, 404)], ..http(port, "/a") }).await,
-            refused("the body does not contain \"x\"; it begins with \"nothing at /a\"")
+            refused("the response body does not contain \"x\"; it starts with \"nothing at /a\"")
         );
         let long = asked(HttpCheck { body_contains: some("y"), ..http(port, "/long") }).await;
         assert!(long.unwrap_err().starts_with("cannot read the body (at most 1048576 bytes)"));
@@ -208,7 +208,7 @@ fn http_names_what_is_no_http() {
             }
         });
         let error = asked(http(port, "/")).await.unwrap_err();
-        assert!(error.starts_with("no HTTP answer: "), "{error}");
+        assert!(error.starts_with("no HTTP response: "), "{error}");
     });
 }
 
@@ -233,11 +233,11 @@ fn tls_is_verified_unless_the_config_says_otherwise() {
         assert_eq!(ask(None, None, false).await, Ok(()));
         let refused = "invalid peer certificate";
         let wrong = ask(Some("check.test"), wrong_file, true).await.unwrap_err();
-        assert!(wrong.starts_with(&format!("no TLS with check.test: {refused}")), "{wrong}");
+        assert!(wrong.starts_with(&format!("TLS handshake with check.test failed: {refused}")), "{wrong}");
         let other = ask(Some("other.test"), right_file.clone(), true).await.unwrap_err();
-        assert!(other.starts_with(&format!("no TLS with other.test: {refused}")), "{other}");
+        assert!(other.starts_with(&format!("TLS handshake with other.test failed: {refused}")), "{other}");
         let unnamed = ask(None, right_file, true).await.unwrap_err();
-        assert!(unnamed.starts_with(&format!("no TLS with 127.0.0.1: {refused}")), "{unnamed}");
+        assert!(unnamed.starts_with(&format!("TLS handshake with 127.0.0.1 failed: {refused}")), "{unnamed}");
         let unknown = ask(Some("check.test"), None, true).await.unwrap_err();
         assert!(unknown.contains("certificate"), "{unknown}");
         let missing = ask(Some("check.test"), Some("/nowhere.pem".into()), true).await.unwrap_err();
@@ -245,11 +245,11 @@ fn tls_is_verified_unless_the_config_says_otherwise() {
         let empty = dir.path().join("empty.pem");
         std::fs::write(&empty, "").unwrap();
         let none = ask(Some("check.test"), Some(empty.to_str().unwrap().into()), true).await;
-        assert!(none.unwrap_err().ends_with("there is none"));
+        assert!(none.unwrap_err().ends_with("no certificates found"));
         let plain = http_server(None).await;
         let tls = Some(CheckTls { name: None, ca_file: None, verify: false });
         let error = asked(HttpCheck { tls, ..http(plain, "/health") }).await.unwrap_err();
-        assert!(error.starts_with("no TLS with 127.0.0.1"), "{error}");
+        assert!(error.starts_with("TLS handshake with 127.0.0.1 failed"), "{error}");
     });
 }
 
@@ -275,16 +275,16 @@ fn exec_is_well_with_exit_code_zero() {
         assert_eq!(run(program(dir.path(), "ok", ok)).await, Ok(()), "no shell touches arguments");
         let bad =
             program(dir.path(), "bad", "#!/bin/sh\necho first >&2; echo disk is full >&2; echo >&2; exit 3");
-        assert_eq!(run(bad).await, Err(format!("{} ended with exit code 3: disk is full", at("bad"))));
+        assert_eq!(run(bad).await, Err(format!("{} failed with exit code 3: disk is full", at("bad"))));
         let killed = program(dir.path(), "killed", "#!/bin/sh\nkill -9 $$");
-        assert_eq!(run(killed).await, Err(format!("{} was ended by signal 9", at("killed"))));
+        assert_eq!(run(killed).await, Err(format!("{} was killed by signal 9", at("killed"))));
         // More output than is kept, and than fits into a pipe, must not block the program.
         let loud = program(dir.path(), "loud", "#!/bin/sh\nhead -c 300000 /dev/zero >&2; exit 0");
         assert_eq!(run(loud).await, Ok(()));
         // The check does not wait for a child that keeps the pipe open.
         let forks = program(dir.path(), "forks", "#!/bin/sh\nsleep 3 & exit 1");
         let began = Instant::now();
-        assert_eq!(run(forks).await, Err(format!("{} ended with exit code 1", at("forks"))));
+        assert_eq!(run(forks).await, Err(format!("{} failed with exit code 1", at("forks"))));
         assert!(began.elapsed() < Duration::from_secs(2));
         let gone = CheckKind::Exec { command: "/nowhere/x".into(), args: Vec::new() };
         assert_eq!(run(gone).await, Err("cannot run /nowhere/x: No such file or directory".into()));

@@ -276,7 +276,7 @@ fn a_renamed_link_is_another_one() {
         ip("link set v0 down");
         ip("link set v0 name v9");
         assert_eq!(systems.drift().await, (item(0), false));
-        assert_eq!(alive(&systems, 0).await.unwrap_err(), "no interface v0; there are: lo, v1, v9");
+        assert_eq!(alive(&systems, 0).await.unwrap_err(), "no interface v0; available: lo, v1, v9");
     });
 }
 
@@ -284,7 +284,7 @@ fn a_renamed_link_is_another_one() {
 fn errors_are_for_people() {
     in_namespace(|| async {
         let systems = Systems::open(&config("lo0", &[V4])).unwrap();
-        assert_eq!(alive(&systems, 0).await.unwrap_err(), "no interface lo0; there are: lo, v1, v0");
+        assert_eq!(alive(&systems, 0).await.unwrap_err(), "no interface lo0; available: lo, v1, v0");
         down(&systems, 0).await.unwrap();
 
         ip("link set v0 down");
@@ -293,7 +293,7 @@ fn errors_are_for_people() {
         ip("link set v0 up");
         std::fs::write("/proc/sys/net/ipv6/conf/v0/disable_ipv6", "1").unwrap();
         let error = alive(&systems, 1).await.unwrap_err();
-        assert!(error.contains("IPv6 is disabled there"), "{error}");
+        assert!(error.contains("IPv6 is disabled on the interface"), "{error}");
 
         let open = |config: &Config| Systems::open(config).err().map(|e| e.to_string()).unwrap();
         assert_eq!(open(&config("v0", &["web"])), "system ip: item \"web\": expected addresses (`Item::ip`)");

@@ -56,7 +56,7 @@ fn a_group_that_cannot_be_whole_is_not_there_at_all() {
     in_namespace(|| async {
         let missing = groups("v0", &[&["10.9.0.5@v0", "2001:db8:9::5@wan"]]);
         let systems = Systems::open(&missing).unwrap();
-        assert_eq!(alive(&systems, 0).await.unwrap_err(), "no interface wan; there are: lo, v1, v0");
+        assert_eq!(alive(&systems, 0).await.unwrap_err(), "no interface wan; available: lo, v1, v0");
         assert_eq!(there(), NONE);
 
         // The kernel refuses the second of three addresses after it accepted the first.
@@ -65,7 +65,7 @@ fn a_group_that_cannot_be_whole_is_not_there_at_all() {
         let error = alive(&systems, 0).await.unwrap_err();
         assert_eq!(
             error,
-            "cannot add 2001:db8:9::5/128 to v1: IPv6 is disabled there (sysctl \
+            "cannot add 2001:db8:9::5/128 to v1: IPv6 is disabled on the interface (sysctl \
              net.ipv6.conf.v1.disable_ipv6); the other addresses of the group were removed too"
         );
         assert_eq!(there(), NONE);
@@ -141,8 +141,8 @@ fn auto_finds_the_interface_by_its_network() {
         let error = alive(&systems, 0).await.unwrap_err();
         assert_eq!(
             error,
-            "no interface for 10.9.0.5 (auto): the interfaces have only the networks 127.0.0.0/8 on lo; \
-             name the interface"
+            "no interface for 10.9.0.5 (auto): the address is not in any local subnet: 127.0.0.0/8 on lo; \
+             set `interface`"
         );
         ip("addr add 10.9.0.1/24 dev v1");
         ip("addr add 2001:db8:9::1/64 dev v0 nodad");
@@ -159,7 +159,7 @@ fn auto_finds_the_interface_by_its_network() {
         let error = alive(&systems, 0).await.unwrap_err();
         assert_eq!(
             error,
-            "no interface for 10.9.0.5 (auto): v1 and v0 have the same network; name one of them"
+            "no interface for 10.9.0.5 (auto): v1 and v0 are on the same subnet; set `interface`"
         );
     });
 }

@@ -126,7 +126,7 @@ fn a_link_of_its_own_is_made_kept_and_removed() {
 
         // A failed hook leaves no link behind, and neither does a stop.
         let systems = Systems::open(&with_mac(groups("v0", &[&[V4, "10.9.1.5@wan"]]))).unwrap();
-        assert_eq!(alive(&systems, 0).await.unwrap_err(), "no interface wan; there are: lo, v1, v0");
+        assert_eq!(alive(&systems, 0).await.unwrap_err(), "no interface wan; available: lo, v1, v0");
         assert_eq!(own_links(), [] as [String; 0]);
         let systems = Systems::open(&config).unwrap();
         alive(&systems, 0).await.unwrap();
@@ -137,7 +137,7 @@ fn a_link_of_its_own_is_made_kept_and_removed() {
         let systems = Systems::open(&with_mac(groups("v0", &[&[V4], &["10.9.0.6"]]))).unwrap();
         alive(&systems, 0).await.unwrap();
         let error = alive(&systems, 1).await.unwrap_err();
-        assert!(error.contains("cannot make the link flip") && error.contains("on v0"), "{error}");
+        assert!(error.contains("cannot create macvlan flip") && error.contains("on v0"), "{error}");
         assert_eq!(own_links().len(), 1);
     });
 }
@@ -452,7 +452,7 @@ fn routes_of_an_earlier_life_are_found_by_their_number() {
         ip("route add default via 10.9.0.9 table 100");
         let systems = Systems::open(&routed()).unwrap();
         let error = alive(&systems, 0).await.unwrap_err();
-        assert!(error.ends_with("there is another route to it, which is not flip's"), "{error}");
+        assert!(error.ends_with("a route not managed by flip already exists"), "{error}");
         assert!(ip("route show table 100").contains("via 10.9.0.9"));
     });
 }

@@ -194,8 +194,8 @@ fn without_time_left_nothing_stays_and_nothing_is_announced() {
             assert_eq!(
                 error,
                 format!(
-                    "the lease of {address}/{} ended before it was on v0: this process was stopped or slow; \
-                     nothing is left there",
+                    "the lease of {address}/{} expired before it was added to v0: this process was paused or stalled; \
+                     the address was removed",
                     if at == 0 { 32 } else { 128 }
                 )
             );

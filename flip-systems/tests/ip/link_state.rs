@@ -55,7 +55,7 @@ fn a_link_that_is_removed_or_renamed_is_told_of_and_comes_back() {
         let systems = Systems::open(&config("v0", &[V4, V6])).unwrap();
         alive(&systems, 0).await.unwrap();
         ip("link del v0");
-        assert_eq!(both(&systems).await, trouble("there is no interface v0"));
+        assert_eq!(both(&systems).await, trouble("interface v0 does not exist"));
         assert_eq!(systems.drift().await, (item(0), false));
         down(&systems, 0).await.unwrap();
         cable();

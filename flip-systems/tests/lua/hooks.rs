@@ -181,7 +181,7 @@ fn errors_name_file_and_line() {
         (
             "option",
             "flip.exec('/bin/true', {}, { timout = 5 })",
-            "scripts/option.lua:1: exec: unknown option \"timout\"; there are: timeout, stdin, env",
+            "scripts/option.lua:1: exec: unknown option \"timout\"; available: timeout, stdin, env",
         ),
         (
             "missing",
@@ -249,9 +249,9 @@ fn a_log_has_its_limits() {
     assert_eq!(bench.result("talks", ScriptHook::Alive), Ok(ScriptOutcome::Yes));
     let lines = bench.lines.0.lock().unwrap();
     assert_eq!(lines.len(), 1001);
-    assert!(lines[0].1.ends_with("… (2952 bytes more)"), "{}", lines[0].1);
+    assert!(lines[0].1.ends_with("… (2952 more bytes)"), "{}", lines[0].1);
     assert!(lines[1].1.ends_with("x: a b"), "{}", lines[1].1);
-    assert!(lines[1000].1.ends_with("this call wrote 1000 lines; the rest is left out"));
+    assert!(lines[1000].1.ends_with("the script logged 1000 lines in one call; suppressing further lines"));
 }
 
 #[test]
@@ -282,5 +282,5 @@ fn unsafe_lua_opens_the_library_and_keeps_the_limits() {
     };
     assert_eq!(run("opened").result, Ok(ScriptOutcome::Yes));
     let error = run("spins").result.unwrap_err();
-    assert!(error.contains("made more than 100000 steps"), "{error}");
+    assert!(error.contains("ran more than 100000 steps"), "{error}");
 }

@@ -116,14 +116,14 @@ const SCRIPTS: &[(&str, End, &str)] = &[
         End::Error("more than"),
         "local t = {} for i = 1, 40 do t = { t, t } end flip.json.encode(t)",
     ),
-    ("table that holds itself", End::Error("holds itself"), "local t = {} t.t = t flip.json.encode(t)"),
+    ("table that holds itself", End::Error("contains itself"), "local t = {} t.t = t flip.json.encode(t)"),
     ("long JSON", End::Error("at most"), "flip.json.decode(('['):rep(2e6))"),
     ("deep JSON", End::Error("recursion limit"), "flip.json.decode(('['):rep(1000))"),
     ("endless sleep", End::Time, "while true do flip.sleep(1) end"),
     ("one long sleep", End::Time, "flip.sleep(1e9)"),
     ("process that does not end", End::Time, "flip.exec('/bin/sleep', {'60'})"),
     ("process that ignores its end", End::Time, "flip.exec('/bin/sh', {'-c', 'trap \"\" TERM INT; while :; do :; done'})"),
-    ("output without end", End::Error("longer than"), "flip.exec('/bin/cat', {'/dev/zero'})"),
+    ("output without end", End::Error("output exceeds"), "flip.exec('/bin/cat', {'/dev/zero'})"),
     ("file without end", End::Error("not a regular file"), "flip.read('/dev/zero')"),
     ("wait in a coroutine", End::Error("a coroutine"), "coroutine.wrap(function() flip.sleep(1) end)()"),
     (
@@ -230,7 +230,7 @@ fn steps_are_counted() {
     let report =
         runtime.block_on(engine.call(ScriptCall { timeout: AMPLE, ..call(&engine, "endless loop") }));
     let error = report.result.unwrap_err();
-    assert_eq!(error, "bad.lua:1: made more than 10000 steps (`lua_steps`) and was stopped");
+    assert_eq!(error, "bad.lua:1: ran more than 10000 steps (`lua_steps`) and was stopped");
 }
 
 #[test]

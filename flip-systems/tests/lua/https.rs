@@ -74,7 +74,10 @@ fn https_is_verified_against_the_file_or_the_host() {
         assert_eq!(ask(&url, Some(&right_file)), Ok(ScriptOutcome::Yes), "{url}");
         let refused = ask(&url, Some(&wrong_file)).unwrap_err();
         assert!(refused.starts_with("ask.lua:2: http: https://"), "{refused}");
-        assert!(refused.contains(&format!("no TLS with {host}: invalid peer certificate")), "{refused}");
+        assert!(
+            refused.contains(&format!("TLS handshake with {host} failed: invalid peer certificate")),
+            "{refused}"
+        );
         // No host trusts an authority that was created a moment ago.
         let refused = ask(&url, None).unwrap_err();
         assert!(refused.contains("certificate"), "{refused}");
@@ -84,7 +87,7 @@ fn https_is_verified_against_the_file_or_the_host() {
     assert!(missing.contains("cannot use the certificates of /nowhere.pem"), "{missing}");
     let other = serve(right.server(&["other.test"]));
     let refused = ask(&format!("https://localhost:{other}/"), Some(&right_file)).unwrap_err();
-    assert!(refused.contains("no TLS with localhost: invalid peer certificate"), "{refused}");
+    assert!(refused.contains("TLS handshake with localhost failed: invalid peer certificate"), "{refused}");
 }
 
 #[test]

@@ -132,7 +132,7 @@ fn a_program_that_fails_is_tried_again_and_its_last_line_is_the_reason() {
             }
         }
         let error = error.expect("it failed first");
-        assert!(error.ends_with("up ended with exit code 3: no licence"), "{error}");
+        assert!(error.ends_with("up failed with exit code 3: no licence"), "{error}");
         node.leave();
         node.ended().await;
     });

@@ -658,7 +658,7 @@ mod tests {
         };
         let expected = "\
 degraded: 2 of 3 members live, quorum 2, view 00c0ffee00c0ffee, seen by a
-because bee does not answer; c was not heard yet; export is active nowhere: may still be on bee; and 2 more
+because bee does not answer; c has not been seen yet; export is active nowhere: may still be on bee; and 2 more
 
 MEMBER  STATE    SINCE      ADDRESS         PRIORITY  GENERATION  LOSS  NOTES
 a       up       1 min 1 s  192.0.2.1:2200  1         1700000000  -     this node

@@ -282,7 +282,7 @@ impl Ctx {
         }
         let is_duplicate = self.channel.sessions.is_duplicate_session(header, self.now);
         if vacant && !is_duplicate && at != self.addr_of(server) {
-            reached!("place: a server has moved");
+            reached!("address: a server changed its address");
             self.record_address(server, at);
             self.challenge_at(at, header, hello);
             return false;

@@ -354,7 +354,7 @@ impl Ctx {
         let len = u32::try_from(len).unwrap_or(u32::MAX);
         self.send(from, &Message::MorePieces(FragmentRequest { id, from: len, to: len }));
         let message = decode_all(&data).ok().and_then(|mut all| all.pop())?;
-        reached!("long: a message arrived in pieces");
+        reached!("fragmentation: a message was reassembled");
         if in_reply_to == 0 {
             return Some(ReassembledMessage::Request(FRAGMENTED_CONN_BASE + u64::from(id), message));
         }

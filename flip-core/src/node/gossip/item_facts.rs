@@ -176,7 +176,7 @@ impl Gossip {
         let pause = Duration::from_millis(20);
         if self.sync.facts_requested_at.get(&server).is_none_or(|asked| cx.now.since(*asked) >= pause) {
             self.sync.facts_requested_at.insert(server, cx.now);
-            reached!("facts: asked for again");
+            reached!("gossip: a member's item list was requested again");
             cx.send(server, &Message::FactsWanted);
             // Datagrams of that length may get lost on this path.
             let missing_for = self.facts_missing_for(server, cx.now);

@@ -76,7 +76,7 @@ impl Items {
     pub(crate) fn wait_to_take(&mut self, base: &mut LowerLayers, at: ItemRef, wait: TakeWait) {
         match wait {
             TakeWait::MissingFacts(_) => {
-                reached!("word: nothing is taken beside a server whose word is missing");
+                reached!("takeover: blocked by a missing item list from a live server");
                 base.cx.timers.set_earlier(NodeTimer::Item(at), base.cx.now + base.cx.item_retry_interval());
             }
             TakeWait::Holder(_) => {}

@@ -177,7 +177,7 @@ impl Items {
         if let Some(max_delay) = self.takeover_delay_limit(base, at)
             && let HolderProbeStep::TakeAnyway(holder) = self.holder_probe_step(at, max_delay, base.cx.now)
         {
-            reached!("wire: taken though somebody still answers");
+            reached!("takeover: forced although another host answers ARP");
             report_responder(base, at, holder, true);
         }
     }
@@ -216,7 +216,7 @@ impl Items {
                 let since = before.map_or(base.cx.now, |before| before.since);
                 let holder = ObservedHolder { server, mac, since, missed: false };
                 if before.is_none() {
-                    reached!("wire: the former holder answers");
+                    reached!("takeover: the previous holder still answers ARP");
                     report_responder(base, at, holder, false);
                 }
                 Some(holder)

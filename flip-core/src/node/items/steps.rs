@@ -102,7 +102,7 @@ impl Items {
             NextStep::Forget => self.cancel_acquisition(base, at),
             NextStep::Run(action, reason) => {
                 if matches!(demand, ItemDemand::Gone(_)) {
-                    reached!("adopt: an item goes");
+                    reached!("config: an item was removed");
                 }
                 self.start_transition(base, at, action, reason);
             }

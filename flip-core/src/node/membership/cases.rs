@@ -396,7 +396,7 @@ impl Membership {
         if ballot.down && self.has_just_stalled(cx, cx.now) {
             // The ballot may have waited in the socket while this node was stopped, and may have
             // been withdrawn since. A voter that still suspects the server repeats it.
-            reached!("ballot: too soon after a stall to count");
+            reached!("ballot: ignored shortly after a stall");
             return self.open_case(cx, server, CaseCause::Ballot);
         }
         if !self.ballots.record(server, voter, &ballot, cx.now) || !ballot.down {

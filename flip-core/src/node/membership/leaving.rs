@@ -85,7 +85,7 @@ impl Membership {
         }
         if waiting.is_empty() || leaving.attempts > limits::MAX_RETRANSMITS {
             if !waiting.is_empty() {
-                reached!("leave: gave up waiting for somebody");
+                reached!("leave: timed out waiting for a peer");
             }
             leaving.done = true;
             cx.outputs.push_back(Output::Left);

@@ -110,12 +110,12 @@ impl Membership {
             AliveOutcome::Known => {}
             AliveOutcome::NewlyUp => self.swim.declare_up(self.peer(cx, server), cx.now),
             AliveOutcome::Over => {
-                reached!("view: a voice from a life that is over");
+                reached!("view: message from a generation that has ended");
                 self.send_verdict(cx, server, server);
                 self.send_later_generation(cx, server, generation);
             }
             AliveOutcome::Old => {
-                reached!("view: a voice from the past");
+                reached!("view: message from an outdated generation");
                 self.send_later_generation(cx, server, generation);
             }
         }
@@ -184,7 +184,7 @@ impl Membership {
         {
             return None;
         }
-        reached!("swim: gossip told of a member");
+        reached!("swim: a member was discovered through gossip");
         self.clear_last_heard(server, cx.now);
         Some(server)
     }

@@ -163,7 +163,7 @@ impl Membership {
             cx.timers.set(NodeTimer::Digest, cx.now + cx.config.timing.digest_interval);
         }
         if self.leaving.is_none() && after.iter().any(|server| !before.contains(server)) {
-            reached!("adopt: a server is new");
+            reached!("config: a server was added");
             self.wait_for_unseen(cx);
             self.schedule_discovery(cx);
         }

@@ -247,7 +247,7 @@ impl Membership {
     /// known before.
     pub(crate) fn report_removal(&mut self, cx: &mut Ctx, was_removed: bool) {
         if self.is_removed() && !was_removed {
-            reached!("outside: the cluster goes on without this server");
+            reached!("removal: this server is no longer a cluster member");
             cx.event(Event::Outside);
             cx.changes.reachability_changed = true;
         }

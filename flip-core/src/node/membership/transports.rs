@@ -308,7 +308,7 @@ mod tests {
         fail(&mut cluster);
         assert!(hints(&cluster)[0].starts_with("full-size TCP packets are lost"), "{:?}", hints(&cluster));
         starve(&mut cluster);
-        let busy = |hints: &[String]| hints.len() == 1 && hints[0].contains("too busy a moment ago");
+        let busy = |hints: &[String]| hints.len() == 1 && hints[0].contains("paused or overloaded");
         assert!(busy(&hints(&cluster)), "{:?}", hints(&cluster));
         let blamed = |(_, event): &(usize, Event)| matches!(event, Event::Transport { .. });
         assert_eq!(cluster.events.iter().filter(|event| blamed(event)).count(), 1, "{:?}", cluster.events);

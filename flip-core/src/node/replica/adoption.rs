@@ -116,7 +116,7 @@ impl ReplicaManager {
             self.replica.as_ref().map_or_else(Vec::new, |replica| replica.pending_voters(&config));
         let old_index = std::mem::replace(&mut cx.item_index, ItemIndex::new(&config));
         if VoterSet::of(old) != VoterSet::of(&config) {
-            reached!("adopt: other voters");
+            reached!("config: the voter set changed");
             leases.voter_set_changed(&config, cx.now);
         }
         // A server that is up only by gossip may have moved meanwhile.
@@ -257,7 +257,7 @@ impl ReplicaManager {
         items.on_isolation_policy(base, &old, &to);
         self.start_additions(base, items, &old, &fresh_checks);
         if merged.is_self_removed && base.members.leaving.is_none() {
-            reached!("adopt: the own server is gone");
+            reached!("config: the local server was removed");
             base.cx.event(Event::Outcast);
             items.leave(base);
         }

@@ -297,7 +297,7 @@ impl ReplicaManager {
             return JoinResponse::Entered;
         }
         if let_go {
-            reached!("outside: a stranger let go of items");
+            reached!("removal: a removed server released its items");
             items.reannounce_all(base);
         }
         JoinResponse::Unknown { quorum: base.members.has_quorum && base.members.leaving.is_none() }

@@ -111,7 +111,7 @@ fn a_key_that_is_not_in_use_yet_is_reported() {
     let start = Start { generation: 9, seed: [9; 32], keys: lan.stored.get(&0).cloned() };
     let node = Node::new(Arc::new(Config { key: NEW.clone(), ..config }), start, lan.now);
     let expected = format!(
-        "the config has a key, but the cluster still works without one, so anybody may join. Run \
+        "a key is configured but not in use yet, so any host can join the cluster. Run \
          `flip key use {:02x}`. Run `flip key remove {:02x}`",
         key_id(&NEW),
         key_id(&none)

@@ -87,12 +87,12 @@ impl SimWorld {
         let stored = match stored {
             Some(Ok((catalog, torn))) => {
                 if torn {
-                    crate::sim::reached!("catalog: a torn append was left out");
+                    crate::sim::reached!("catalog: a torn write was discarded");
                 }
                 Some(catalog)
             }
             Some(Err(_)) => {
-                crate::sim::reached!("catalog: a damaged one was set aside");
+                crate::sim::reached!("catalog: a corrupt file was moved aside");
                 shelf.bytes = None;
                 None
             }

@@ -92,7 +92,7 @@ impl SimWorld {
         let made = made.into_iter().filter(|(key, _)| alone || !matches!(key, CatalogKey::Home(..)));
         for (key, record) in made {
             if local {
-                crate::sim::reached!("catalog: an edit was acknowledged by one disk");
+                crate::sim::reached!("catalog: an edit was acknowledged after a local write only");
             }
             if !local {
                 crate::sim::reached!("catalog: an edit was acknowledged");
@@ -154,7 +154,7 @@ impl SimWorld {
             let mut disks = disks.iter();
             let anywhere = disks.any(|disk| has_or_later(disk, (&acked.key, &acked.record), &catalogs.made));
             if !anywhere && (lost || away) {
-                crate::sim::reached!("catalog: all disks that had an edit were lost");
+                crate::sim::reached!("catalog: all copies of an edit were lost");
                 acked.excused = true;
             }
         }
@@ -259,10 +259,10 @@ impl SimWorld {
             }
             let shelf = &mut catalogs.shelves[host];
             if std::mem::take(&mut shelf.bereft) && !catalog.is_empty() {
-                crate::sim::reached!("catalog: a lost one came back from the others");
+                crate::sim::reached!("catalog: restored from peers after data loss");
             }
             if catalog.floor() > 0 {
-                crate::sim::reached!("catalog: what was removed was forgotten");
+                crate::sim::reached!("catalog: tombstones were purged");
             }
             let text = shelf.written.text(&catalogs.pool, &catalogs.plan);
             let loaded = super::text::load(&text);

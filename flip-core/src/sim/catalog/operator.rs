@@ -206,7 +206,9 @@ impl SimWorld {
         };
         match (asked.what, result) {
             (RequestKind::File { version }, Ok(_)) => catalogs.files.push((index, version, self.now)),
-            (RequestKind::File { .. }, Err(_)) => crate::sim::reached!("catalog: an older file was refused"),
+            (RequestKind::File { .. }, Err(_)) => {
+                crate::sim::reached!("catalog: an outdated config file was rejected")
+            }
             (RequestKind::Edits { made: Some(made), .. }, Ok(_)) => {
                 self.acknowledged(index, made, asked.local, asked.since);
             }
@@ -225,16 +227,16 @@ impl SimWorld {
             (RequestKind::Edits { made: None, words, keys }, Err(why)) => {
                 let lost = why.contains("has lost its catalog");
                 if lost {
-                    crate::sim::reached!("catalog: an edit was refused where it was lost");
+                    crate::sim::reached!("catalog: an edit was rejected after data loss");
                 }
                 if !lost && keys.len() > 1 {
-                    crate::sim::reached!("catalog: a batch was refused");
+                    crate::sim::reached!("catalog: a batch of edits was rejected");
                 }
                 catalogs.refused.extend(words);
             }
             (RequestKind::Edits { made: Some(_), .. }, Err(why)) => {
                 if why.contains("another server changed the same") {
-                    crate::sim::reached!("catalog: an edit was beaten");
+                    crate::sim::reached!("catalog: an edit was overwritten by a concurrent edit");
                 }
             }
         }
@@ -286,7 +288,7 @@ impl SimWorld {
         if status.invalid.is_some() {
             return self.repair_catalog(index);
         }
-        crate::sim::reached!("catalog: files of one version differ");
+        crate::sim::reached!("catalog: config files with the same version differ");
         let Some(catalogs) = &self.catalogs else { return };
         let version = catalogs.version.max(status.version) + 1;
         let written = WrittenConfig { version, ..catalogs.shelves[index].written.clone() };
@@ -296,7 +298,7 @@ impl SimWorld {
     /// Gives new addresses to all but one of the items that share one. They change in a single
     /// request, because an edit is refused if the catalog is still invalid after it.
     fn repair_catalog(&mut self, index: usize) {
-        crate::sim::reached!("catalog: edits made no config together");
+        crate::sim::reached!("catalog: concurrent edits produced an invalid config");
         let Some(catalogs) = &mut self.catalogs else { return };
         let clash = address(0);
         let items = 0..catalogs.pool.len();

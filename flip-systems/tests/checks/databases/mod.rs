@@ -63,15 +63,15 @@ fn certificates_are_taken_as_psql_takes_them_or_refused_with_a_remedy() {
     // it is trusted itself.
     let table = [
         ("version 1, as in PostgreSQL's manual", [&request, sign], Some("X.509 version 1"), None),
-        ("signed by itself, as in PostgreSQL's manual", [&self_signed, ""], Some("it is self-signed"), None),
+        ("signed by itself, as in PostgreSQL's manual", [&self_signed, ""], Some("is self-signed"), None),
         (
             "signed by itself, with a subjectAltName",
             [&format!("{self_signed} -addext subjectAltName=DNS:db.test"), ""],
-            Some("it is self-signed"),
+            Some("is self-signed"),
             None,
         ),
-        ("a common name alone", [&request, &v3], Some("it has no subjectAltName"), None),
-        ("P-521", [&p521, &alt], Some("a key of RSA, P-256"), Some("a key of RSA, P-256")),
+        ("a common name alone", [&request, &v3], Some("the certificate has no subjectAltName"), None),
+        ("P-521", [&p521, &alt], Some("an RSA, P-256"), Some("an RSA, P-256")),
         ("a subjectAltName", [&request, &alt], None, None),
     ];
     for (what, commands, by_authority, by_itself) in table {
@@ -88,7 +88,7 @@ fn certificates_are_taken_as_psql_takes_them_or_refused_with_a_remedy() {
             }
             expect(&what, postgres(login(&server, verify("db.test", &ca))), by_authority);
             expect(&what, postgres(login(&server, verify("db.test", &own))), by_itself);
-            let other = by_itself.unwrap_or("it is for db.test, not for other.test");
+            let other = by_itself.unwrap_or("is valid for db.test, not for other.test");
             expect(&what, postgres(login(&server, verify("other.test", &own))), Some(other));
         }
     }
@@ -110,7 +110,7 @@ fn the_commands_of_the_page_make_certificates_that_are_taken() {
         let ca_file = server.dir.join(ca_file);
         expect(commands, postgres(login(&server, verify("db1.example.org", &ca_file))), None);
         expect(commands, postgres(login(&server, verify("10.0.0.1", &ca_file))), None);
-        let other = Some("it is for db1.example.org, 10.0.0.1, not for 10.0.0.2");
+        let other = Some("is valid for db1.example.org, 10.0.0.1, not for 10.0.0.2");
         expect(commands, postgres(login(&server, verify("10.0.0.2", &ca_file))), other);
     }
 }
@@ -131,7 +131,7 @@ fn checks_leave_nothing_in_the_log_of_a_database() {
         let query = "SELECT 1".into();
         let standby =
             CheckKind::Postgres { login: login(&server, tls), query, role: Some(PostgresRole::Standby) };
-        expect("a primary", standby, Some("it is a primary, expected a standby"));
+        expect("a primary", standby, Some("the database is a primary, expected a standby"));
     }
     // A session writes its last line before it ends.
     while server.ask("SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'client backend'") != "1" {}
@@ -198,7 +198,7 @@ fn a_pooler_that_is_paused_is_seen_and_databases_of_the_star_are_known() {
     let mut client = pooler.client();
     on_runtime(async {
         // Older poolers reveal the pause only while a client waits.
-        while run(check("postgres")).await != Err("pgbouncer is paused, with all its databases".into()) {}
+        while run(check("postgres")).await != Err("pgbouncer is paused for all databases".into()) {}
     });
     pooler.console("RESUME");
     assert!(client.wait().unwrap().success(), "the client has its answer");

@@ -33,7 +33,7 @@ fn with_two_of_three_dead_it_is_clear_what_is_lost_and_what_to_do() {
     let expected = "no quorum: 1 of 3 voters is up, and 2 are needed; b and c do not answer. y was active on \
                     unreachable servers, and may be down. Start them, or fix the network. \
                     If b and c are permanently gone, run \
-                    `flip server remove b c --force`. Changes that only they had saved are lost then";
+                    `flip server remove b c --force`. This discards changes that were saved only on the removed servers";
     assert_eq!(shown.hints, [expected]);
     assert_eq!(commands(&shown), ["flip server remove b c --force"]);
     // The refusal of a change that needs a majority names the same remedy.

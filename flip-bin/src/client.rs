@@ -281,7 +281,9 @@ fn no_socket_message(path: &Path) -> String {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
             "run this as root, or as the daemon's user"
         }
-        Ok(false) | Err(_) => "start one with `flip --config FILE`, or specify the socket with --socket",
+        Ok(false) | Err(_) => {
+            "start the daemon with `flip --config FILE`, or specify the socket with --socket"
+        }
     };
     format!("no daemon at {} ({help})", path.display())
 }
@@ -310,7 +312,7 @@ async fn error_from_response(response: Response<ResponseBody>) -> ClientError {
 /// Parses a response. An error means that the daemon runs another version.
 pub fn parse_response<T: DeserializeOwned>(text: &str) -> Result<T, ClientError> {
     serde_json::from_str(text)
-        .context("the daemon runs another version of flip")
+        .context("the daemon is running a different version of flip")
         .map_err(ClientError::NoDaemon)
 }
 

@@ -141,11 +141,12 @@ fn auto_interface_warning(
 ) -> Option<ConfigProblem> {
     let found = match matching {
         [_] => return None,
-        [] => "no interface of this host is in its network now".to_owned(),
-        _ => format!("{} are all in its network", matching.join(" and ")),
+        [] => "no interface of this host is currently in the same subnet".to_owned(),
+        _ => format!("{} are each in the same subnet", matching.join(" and ")),
     };
     let message = format!("the interface of {address} is `auto`, but {found}");
-    let help = "specify the interface, unless the network changes before the item moves to this server";
+    let help = "specify the interface; ignore this warning if the network will change before the item moves \
+     to this server";
     Some(ConfigProblem::at(source, Severity::Warning, path, &message, Some(help)))
 }
 

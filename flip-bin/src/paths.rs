@@ -58,7 +58,7 @@ pub fn state_dir(args: &StateArgs) -> anyhow::Result<PathBuf> {
     match (absolute("XDG_STATE_HOME"), absolute("HOME")) {
         (Some(state), _) => Ok(state.join("flip")),
         (None, Some(home)) => Ok(home.join(".local/state/flip")),
-        (None, None) => bail!("neither XDG_STATE_HOME nor HOME is set; specify a folder with --state-dir"),
+        (None, None) => bail!("neither XDG_STATE_HOME nor HOME is set; specify a directory with --state-dir"),
     }
 }
 
@@ -146,7 +146,11 @@ fn single_socket(
     }
     sockets.sort();
     let names: Vec<_> = sockets.iter().filter_map(|path| Some(name(path)?.to_string_lossy())).collect();
-    bail!("several daemons run with the state dir {}; choose with --id: {}", dir.display(), names.join(", "))
+    bail!(
+        "several daemons are using the state dir {}; select one with --id: {}",
+        dir.display(),
+        names.join(", ")
+    )
 }
 
 /// Finds the socket of a daemon with this state dir.
@@ -177,7 +181,8 @@ fn find_socket_in(args: &StateArgs, dir: &Path, id: Option<&str>) -> anyhow::Res
 
 fn not_allowed_message(dir: &Path) -> String {
     format!(
-        "permission denied for the daemon with the state dir {}: run this as root, or as the daemon's user",
+        "permission denied for the daemon that uses the state dir {}: run this command as root or as the \
+         daemon's user",
         dir.display()
     )
 }
@@ -187,8 +192,8 @@ fn no_daemon_message(args: &StateArgs, dir: &Path) -> String {
     let alternative =
         if args.state_dir.is_none() && !is_root { format!(" or {ROOT_STATE_DIR}") } else { String::new() };
     format!(
-        "no daemon runs with the state dir {}{alternative} (start one with `flip --config FILE`, or specify \
-         the socket with --socket)",
+        "no daemon is running with the state dir {}{alternative} (start one with `flip --config FILE`, or \
+         specify the socket with --socket)",
         dir.display()
     )
 }

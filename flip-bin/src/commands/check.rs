@@ -91,13 +91,13 @@ fn print_summary(args: &CheckArgs, bundle: &ConfigBundle, resolved_lines: &[Stri
     }
     if let Some(server) = overloaded_server(config) {
         let id = &config.servers[server].id;
-        let hint =
-            "because every system starts with that server; set `\"spread_systems\": true` to balance them";
+        let hint = "because placement starts at that server in every system; set `\"spread_systems\": true` to \
+             balance the items";
         writeln!(out, "{id} gets more items than other servers, {hint}")?;
     }
     if bundle.elsewhere {
-        let hint = "this host is not one of these servers, so its interfaces and programs were not checked; \
-                    use --id to select a server";
+        let hint = "this host is not one of the configured servers, so its interfaces and programs were not \
+         checked; use --id to select a server";
         writeln!(out, "{hint}")?;
     } else if let Some(effect) = export::reload_effect(&bundle.file, &args.state, &me.id) {
         writeln!(out, "`flip reload` {effect}")?;
@@ -236,9 +236,9 @@ fn check_host_items(config: &Config, problems: &mut Vec<HostProblem>) {
         let path = system_key(&spec.name, &["data", &item.to_string()]);
         let name = &spec.items[item].name;
         let message = format!("{found} of item {name} is already set up on this host outside of flip");
-        let help = "no server takes the item while this address exists. If another tool manages the \
-                    address, see docs/coming-from.md; otherwise remove it from the host's network \
-                    configuration, or remove the item";
+        let help = "no server can acquire the item while this address exists. If another tool manages the \
+         address, see docs/coming-from.md; otherwise remove it from the host's network configuration, or \
+         remove the item";
         problems.push(HostProblem::warning(path, message, help));
     }
     let mut systems = config.my().systems.iter().map(|system| &config.systems[*system]);
@@ -251,8 +251,8 @@ fn check_host_items(config: &Config, problems: &mut Vec<HostProblem>) {
     {
         let path = system_key(&system.name, &[]);
         let message = format!("cannot fence the \"drop\" addresses of this system: {why}");
-        let help = "without fencing, this server uses leases of 4 s or more; if the daemon is killed, the \
-                    kernel may remove its addresses seconds to minutes late, causing duplicate addresses";
+        let help = "duplicate addresses are possible: if the daemon is killed, the kernel may remove its \
+         addresses seconds to minutes late. Without fencing, this server uses leases of 4 s or more";
         problems.push(HostProblem::warning(path, message, help));
     }
 }
@@ -269,7 +269,7 @@ fn check_prefixes_on_lo(config: &Config, problems: &mut Vec<HostProblem>) {
             let path = system_key(&system.name, &["data", &at.to_string()]);
             let (net, subnet) = (part.net, part.net.trunc());
             let message =
-                format!("{net} is on `lo`: this prefix makes all other hosts in {subnet} unreachable");
+                format!("{net} is on `lo`: this prefix length makes all other hosts in {subnet} unreachable");
             problems.push(HostProblem::warning(path, message, "remove the prefix"));
         }
     }

@@ -183,7 +183,9 @@ fn already_home_message(why: &ItemExplanation) -> Option<String> {
     let other = why.servers.iter().find(|other| other.eligible && other.server != *home);
     let other = other.map_or("SERVER", |other| &other.server);
     let item = &why.item;
-    Some(format!("{item} is already on its home server {home}. To move it: flip move {item} {other}"))
+    Some(format!(
+        "{item} is already on its preferred server {home}. To move it, run: flip move {item} {other}"
+    ))
 }
 
 /// Returns the id of the server that is an item's home.
@@ -199,7 +201,11 @@ fn only_system(client: &ApiClient) -> Result<String, Failure> {
     match &names[..] {
         [only] => Ok(only.clone()),
         [] => Err(anyhow!("no systems are configured: add one with `flip system add ip`").into()),
-        _ => Err(anyhow!("use `flip item add SYSTEM VALUE` to select one of: {}", names.join(", ")).into()),
+        _ => Err(anyhow!(
+            "specify the system with `flip item add SYSTEM VALUE`; available systems: {}",
+            names.join(", ")
+        )
+        .into()),
     }
 }
 
@@ -358,8 +364,8 @@ fn wait_for_move(
                 let place = if wanted.is_empty() { "no server".to_owned() } else { wanted.join(", ") };
                 writeln!(
                     io::stderr(),
-                    "{to} is now the home of {item}, but cannot take it yet; the item is currently placed \
-                     on {place} (see flip why {item})"
+                    "{to} is now the preferred server of {item}, but cannot acquire it yet; the item is \
+                     currently placed on {place} (see flip why {item})"
                 )?;
                 return Ok(false);
             }

@@ -31,7 +31,9 @@ fn describe_eviction(status: &Status, server: &str) -> Result<String, String> {
     let unclean: Vec<_> = unclean.map(|item| item.item.as_str()).collect();
     let confirm = match unclean.join(", ").as_str() {
         "" => String::new(),
-        items => format!("; unclean: {items}; verify that each is released, then run flip confirm-released"),
+        items => {
+            format!("; unclean items: {items}; verify that each is released, then run flip confirm-released")
+        }
     };
     let Some(member) = status.members.iter().find(|member| member.id == server) else {
         return Err(format!("server {server} does not exist"));
@@ -42,17 +44,18 @@ fn describe_eviction(status: &Status, server: &str) -> Result<String, String> {
             Ok(format!("{server} is up: its items are moving to other servers; {remove}{confirm}"))
         }
         MemberState::Down | MemberState::Left => Ok(format!(
-            "the cluster has declared {server} down: its items have moved, and it stays drained when it \
-             returns; {remove}{confirm}"
+            "the cluster has declared {server} down: its items have moved, and it will remain drained when \
+             it rejoins; {remove}{confirm}"
         )),
         MemberState::Suspect | MemberState::Unknown if status.has_quorum => Ok(format!(
-            "{server} does not answer: its items will move as soon as a quorum declares it down; it stays \
-             drained when it returns{confirm}"
+            "{server} does not answer: its items will move as soon as a quorum declares it down; it will \
+             remain drained when it rejoins{confirm}"
         )),
         MemberState::Suspect | MemberState::Unknown => Err(format!(
-            "{server} does not answer, but {} sees no quorum ({} of {} live voters needed), so {server} may \
-             only be partitioned. The drain takes effect once it is reachable. Start other servers, or \
-             remove lost voters; power off {server} before moving an item manually",
+            "{server} does not answer, but may still be running: power off {server} before moving an item \
+             manually. {} sees no quorum (live voters: {}, required: {}), so this may be a network \
+             partition. The drain takes effect once {server} is reachable. To restore quorum, start other \
+             servers or remove lost voters",
             status.node, status.live, status.quorum
         )),
     }

@@ -26,7 +26,11 @@ pub fn run(args: &ExportArgs) -> Outcome {
     let secrets = config::secret_paths(&ConfigSource { file: "", text: &text });
     if let Some(first) = secrets.first() {
         let help = "write it to a file that other users cannot read (umask 077)";
-        writeln!(io::stderr(), "warning: this config has secrets, such as `{}`: {help}", first.join("."))?;
+        writeln!(
+            io::stderr(),
+            "warning: this config contains secrets, such as `{}`: {help}",
+            first.join(".")
+        )?;
     }
     print_line(&text)
 }

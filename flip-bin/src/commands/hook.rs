@@ -40,7 +40,7 @@ pub fn run(args: &HookRunArgs) -> Outcome {
     let config = Arc::new(config);
     let Some(index) = config.systems.iter().position(|system| system.name == args.system) else {
         let known: Vec<_> = config.systems.iter().map(|system| system.name.as_str()).collect();
-        return not_run(&format!("error: no system {}; available: {}", args.system, known.join(", ")));
+        return not_run(&format!("error: unknown system {}; available: {}", args.system, known.join(", ")));
     };
     let system = &config.systems[index];
     let Some(item) = system.items.iter().position(|item| item.is_called(&args.item)) else {

@@ -112,7 +112,7 @@ fn wait_connections_drained(
             continue;
         }
         if reset_sent {
-            writeln!(io::stderr(), "{server} did not reset its open connections in {RESET_TIMEOUT:?}")?;
+            writeln!(io::stderr(), "{server} did not reset its open connections within {RESET_TIMEOUT:?}")?;
             return Ok(());
         }
         let path = format!("/v1/drain/{}?reset=true", percent_encode(server));
@@ -148,7 +148,7 @@ fn wait_empty(client: ApiClient, query_client: &ApiClient, server: &str) -> Resu
         match &remaining {
             Some(RemainingItems { moving, unclean, .. }) if moving.is_empty() && !unclean.is_empty() => {
                 return Ok(DrainOutcome::Unclean(format!(
-                    "{server} may still have these items, because their down hooks did not finish: {}. \
+                    "{server} may still hold these items, because their down hooks did not finish: {}. \
                      Verify that they are released, then run `flip confirm-released` for each",
                     unclean.join(", ")
                 )));

@@ -132,7 +132,7 @@ fn describe_error(error: &io::Error) -> String {
 }
 
 fn daemon_running_error(what: &str) -> Failure {
-    let help = "stop the daemon, which releases all items, or use --force";
+    let help = "stop the daemon (this releases all items), or use --force";
     Failure { code: EXIT_DAEMON_RUNNING, error: anyhow!("{what}: {help}") }
 }
 

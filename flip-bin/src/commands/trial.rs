@@ -79,12 +79,12 @@ fn end(args: &TrialArgs) -> Outcome {
     };
     let left = |status: &Status| {
         let others = TrialSwitchover::new(status, both).others().join(" and ");
-        (!others.is_empty()).then(|| format!("the other tool still has addresses on {others}"))
+        (!others.is_empty()).then(|| format!("the other tool still holds addresses on {others}"))
     };
     // A host that is still to be stopped may take an address from one that was.
     let status = wait_until_stable(&args.daemon, is_alone, left)?;
     send_edits_quietly(&client, &TrialSwitchover::new(&status, both).edits(&Value::Null), EDIT_TIMEOUT)?;
-    print_line("the trial is over: flip has all addresses, and announces and defends them");
+    print_line("the trial is over: flip now holds, announces and defends all addresses");
     Ok(ExitCode::SUCCESS)
 }
 
@@ -114,8 +114,8 @@ fn begin(args: &TrialArgs) -> Outcome {
         let first = !std::mem::replace(&mut prompted, true);
         first.then(|| {
             format!(
-                "Start {name} on {}, unless it is running:{start}\nWaiting until it has each address. You \
-                 can interrupt this command and run `flip trial begin` again later, or `flip trial end`",
+                "Start {name} on {}, unless it is running:{start}\nWaiting until it holds all addresses. \
+                 You can interrupt this command and run `flip trial begin` again later, or `flip trial end`",
                 candidate_servers(status)
             )
         })
@@ -142,7 +142,7 @@ fn begin(args: &TrialArgs) -> Outcome {
         send_edits_quietly(&client, &held.edits(&Value::Null), EDIT_TIMEOUT)?;
         return Err(anyhow!("{missing}: flip has taken back the addresses; start the other tool").into());
     }
-    print_line("the trial has begun: the other tool has all addresses, and flip only watches");
+    print_line("the trial has begun: the other tool holds all addresses, and flip only monitors them");
     Ok(ExitCode::SUCCESS)
 }
 
@@ -152,7 +152,7 @@ fn is_selected(args: &TrialArgs, item: &ItemStatus) -> bool {
 
 /// Fails if there are objections to the change.
 fn ensure_no_objections(objections: Vec<String>) -> anyhow::Result<()> {
-    anyhow::ensure!(objections.is_empty(), "nothing has changed, because {}", objections.join("; "));
+    anyhow::ensure!(objections.is_empty(), "no changes were made, because {}", objections.join("; "));
     Ok(())
 }
 

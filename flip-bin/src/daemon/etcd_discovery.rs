@@ -158,7 +158,8 @@ impl EtcdDiscovery {
             // Ignore a closed standard error.
             let _ = writeln!(
                 std::io::stderr(),
-                "server {id} creates a new cluster; servers that use the same etcd folder will join it"
+                "server {id} is creating a new cluster; servers that use the same etcd key prefix will join \
+                 it"
             );
         } else {
             let name = format!("flip/servers/{id}");

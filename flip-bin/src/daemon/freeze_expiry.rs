@@ -64,7 +64,7 @@ async fn unfreeze_at_expiry(node: &Handle) {
 pub fn hint(frozen: &ClusterFreeze, checks_pause: bool, now_ms: u64) -> OperatorHint {
     let since = format_minutes(now_ms.saturating_sub(frozen.since_ms));
     let left = frozen.until_ms.map(|until| until.saturating_sub(now_ms));
-    let checks = if checks_pause { ", and no health check runs" } else { "" };
+    let checks = if checks_pause { ", and health checks are paused" } else { "" };
     let text = format!("frozen by {} {since} ago: items move only if their server fails{checks}", frozen.by);
     let unfreeze = Command::from_edits(vec![Edit::Unfreeze { since_ms: None }], false);
     OperatorHint { ends: left.map(Duration::from_millis), ..OperatorHint::new(text) }
@@ -82,6 +82,6 @@ mod tests {
         let expected = "frozen by anna on web1 10 min ago: items move only if their server fails. To end it now, run \
                         `flip unfreeze`. This clears automatically within 50 min";
         assert_eq!(text, expected);
-        assert!(hint(&frozen, true, 601_000).to_string().contains("no health check runs"));
+        assert!(hint(&frozen, true, 601_000).to_string().contains("health checks are paused"));
     }
 }

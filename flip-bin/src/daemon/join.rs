@@ -105,8 +105,8 @@ fn join_cluster(
     let id = &bundle.config.my().id;
     if seeds.is_empty() {
         bail!(
-            "server {id} has not joined a cluster yet: start it with --join HOST[:PORT] of any member, or \
-             add \"join\": [\"HOST\"] to {}",
+            "server {id} has not joined a cluster yet: start it with --join HOST[:PORT] (the address of any \
+             member), or add \"join\": [\"HOST\"] to {}",
             bundle.files.file()
         );
     }
@@ -164,7 +164,7 @@ fn start_blocker(
     let id = &own.id;
     let ip = known.ip();
     let reason =
-        format!("server {id} waits for its address {ip}, which is not an address of this host: {remedy}");
+        format!("server {id} is waiting for its address {ip}, which is not assigned to this host: {remedy}");
     Some(StartBlocker { reason, addresses })
 }
 
@@ -229,7 +229,7 @@ fn print_voter_status(catalog: &Catalog, bundle: &ConfigBundle) {
     let id = &me.id;
     let line = if config.voters.contains(&config.me) {
         format!(
-            "server {id} has joined and votes: the quorum is {} of {} voters",
+            "server {id} has joined as a voter: the quorum is {} of {} voters",
             config.quorum,
             voters.len()
         )
@@ -237,7 +237,7 @@ fn print_voter_status(catalog: &Catalog, bundle: &ConfigBundle) {
         format!("server {id} has joined, and will become a voter in a few seconds")
     } else {
         let promote = format!("to make it a voter, run `flip server set {id} votes=true`");
-        format!("server {id} has joined and does not vote (voters: {}); {promote}", voters.join(", "))
+        format!("server {id} has joined as a non-voter (voters: {}); {promote}", voters.join(", "))
     };
     let _ = writeln!(std::io::stderr(), "{line}");
 }

@@ -177,10 +177,10 @@ impl EventLogger {
     /// Logs how many lines about announcements were suppressed.
     pub fn report_suppressed(&mut self, now: Time) {
         if let Some(items) = self.announced_limit.take_suppressed(now) {
-            info!(items, "announced again: messages for further items suppressed");
+            info!(items, "announced again: suppressed log messages for further items");
         }
         if let Some(items) = self.confirmed_limit.take_suppressed(now) {
-            info!(items, "announcement confirmed: messages for further items suppressed");
+            info!(items, "announcement confirmed: suppressed log messages for further items");
         }
     }
 

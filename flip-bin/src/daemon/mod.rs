@@ -242,8 +242,8 @@ impl Daemon {
         if keys.as_ref().is_some_and(|keys| !keys.has(&config.key)) {
             let id = to_hex(&[key_id(&config.key)]);
             tracing::warn!(
-                "the config has a new key: it is distributed to all servers now; the current key stays in \
-                 use until you run `flip key use {id}`"
+                "the config has a new key: distributing it to all servers; the current key stays in use \
+                 until you run `flip key use {id}`"
             );
         }
         let builder = builder

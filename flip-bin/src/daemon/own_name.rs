@@ -38,8 +38,8 @@ pub fn resolve_listen_address(
     let first_try = runtime.block_on(own_address(&host, config, previous));
     let wait = async |reporter: &startup_wait::WaitReporter| loop {
         reporter.report(&format!(
-            "server {} waits for its address: {} resolves to no local address, and this host has no unique \
-             address; correct the name in DNS or in /etc/hosts, or configure an IP address instead",
+            "server {} is waiting for its address: {} resolves to no local address, and this host has no \
+             unique address; correct the name in DNS or in /etc/hosts, or configure an IP address instead",
             config.my().id,
             host.name
         ));

@@ -62,7 +62,7 @@ pub fn prepare_state_dirs(plan: &PrivilegePlan, paths: &DaemonPaths) -> anyhow::
 fn create_dir(path: &Path, mode: u32) -> anyhow::Result<()> {
     let created = DirBuilder::new().recursive(true).mode(mode).create(path);
     created.with_context(|| {
-        format!("cannot create the state dir {}; choose another folder with --state-dir", path.display())
+        format!("cannot create the state dir {}; choose another directory with --state-dir", path.display())
     })
 }
 
@@ -70,7 +70,7 @@ fn create_dir(path: &Path, mode: u32) -> anyhow::Result<()> {
 fn status(plan: &PrivilegePlan, held: ProcessPrivileges) -> PrivilegeStatus {
     let why = || match &plan.programs {
         Some(programs) => {
-            format!("{programs}; `user` or \"privileges\": \"least\" would restrict the privileges")
+            format!("{programs}; to restrict privileges, set `user` or \"privileges\": \"least\"")
         }
         None => "the config sets \"privileges\": \"keep\"".to_owned(),
     };
@@ -139,7 +139,7 @@ fn check_dir_reachable(dir: &Path, identity: &Identity) -> anyhow::Result<()> {
             let (user, dir, ancestor) = (&identity.name, dir.display(), ancestor.display());
             anyhow::bail!(
                 "user {user} cannot access the state dir {dir}: no search permission on {ancestor}; run \
-                 `chmod a+x {ancestor}`, or choose another folder with --state-dir"
+                 `chmod a+x {ancestor}`, or choose another directory with --state-dir"
             );
         }
     }

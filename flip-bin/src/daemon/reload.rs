@@ -109,7 +109,7 @@ impl ConfigReloader {
                 Err(why) => {
                     self.engine.replace(before);
                     if let Err(why) = self.reload_plugins(&applied.scripts).await {
-                        tracing::error!("cannot restart all previous plugins: {why}");
+                        tracing::error!("cannot restart some of the previous plugins: {why}");
                     }
                     return Err(format!("{why}; the previous config and scripts stay in use"));
                 }

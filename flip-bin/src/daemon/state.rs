@@ -47,7 +47,7 @@ pub struct StateDir {
 impl StateDir {
     /// Creates the folder if it is missing, readable by its owner only, and locks it.
     pub fn open(dir: &Path) -> anyhow::Result<Self> {
-        let help = "; choose another folder with --state-dir";
+        let help = "; choose another directory with --state-dir";
         let cannot = |verb: &str| format!("cannot {verb} the state dir {}{help}", dir.display());
         DirBuilder::new().recursive(true).mode(0o700).create(dir).with_context(|| cannot("create"))?;
         let path = dir.join("lock");
@@ -75,7 +75,10 @@ impl StateDir {
             // The process id is only a hint for the operator.
             let _ = file.as_mut().map(|file| file.take(32).read_to_string(&mut pid));
             let pid = pid.trim();
-            bail!("another flip (process {pid}) uses the state dir {}; stop it{help}", dir.display());
+            bail!(
+                "another flip daemon (process {pid}) is using the state dir {}; stop it{help}",
+                dir.display()
+            );
         }
         if let Some(file) = &mut file {
             // The process id is only a hint for the operator, so a full disk does not matter.
@@ -135,7 +138,8 @@ impl StateDir {
         let aside = self.quarantine(name);
         tracing::warn!(
             file = %path.display(), set_aside = %aside.display(),
-            "a stored generation is damaged; continuing with its copy and the clock"
+            "a generation file is damaged; recovering the generation from the second copy and the system \
+             clock"
         );
         Ok(None)
     }

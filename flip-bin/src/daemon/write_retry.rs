@@ -104,8 +104,13 @@ impl PendingStateWrites {
     pub fn hints(&self) -> impl Iterator<Item = String> + '_ {
         let hint = |error: &str, risk: &str| format!("{error}: free up disk space; until then {risk}");
         let generation = self.generation.as_ref();
-        let generation = generation
-            .map(|(_, error)| hint(error, "the next start relies on the clock, so do not set it back"));
+        let generation = generation.map(|(_, error)| {
+            hint(
+                error,
+                "do not set the system clock back, because the next start relies \
+                on it",
+            )
+        });
         let lease = self.lease.as_ref().map(|(lease, error)| {
             if self.lease_not_persisted {
                 return hint(error, "this server grants no leases for \"drop\" items");
@@ -156,7 +161,7 @@ mod tests {
             let mut writes = PendingStateWrites::start(&state, 7, stored, &config(isolated));
             assert_eq!(writes.remembers_leases(), remembers, "{isolated} {stored:?}");
             let hints: Vec<_> = writes.hints().collect();
-            assert!(hints[0].contains("the next start relies on the clock"), "{hints:?}");
+            assert!(hints[0].contains("do not set the system clock back"), "{hints:?}");
             assert_eq!(hints.len(), if remembers { 1 } else { 2 }, "{hints:?}");
             // There is room again.
             for name in ["generation.new", "lease.new"] {

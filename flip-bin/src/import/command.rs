@@ -39,6 +39,6 @@ pub fn run(args: &ImportArgs) -> Outcome {
 fn write(path: &Path, text: &str) -> anyhow::Result<()> {
     let name = path.display();
     let file = File::options().write(true).create_new(true).open(path);
-    let mut file = file.with_context(|| format!("cannot create {name}, which must be a new file"))?;
+    let mut file = file.with_context(|| format!("cannot create {name} (the file must not already exist)"))?;
     file.write_all(text.as_bytes()).with_context(|| format!("cannot write {name}"))
 }

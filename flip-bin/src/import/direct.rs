@@ -56,11 +56,12 @@ format!("{file}: cannot determine this server's address: set `interface`, or lis
         let names_itself = |host: &str| host == id || host.parse() == Ok(ip);
         if let Some(host) = own.check_host.filter(|host| names_itself(host)) {
             anyhow::bail!(
-                "{file}: the check targets {host}, this server; all servers share the check, so use 127.0.0.1"
+                "{file}: the check targets this server ({host}); use 127.0.0.1 instead, because all servers \
+                 run the same check"
             );
         }
         // yaim asked etcd who may hold an address. Without a quorum, flip leaves it where it is.
-        let system = cluster.systems.first_mut().context("yaim.yml describes no addresses")?;
+        let system = cluster.systems.first_mut().context("yaim.yml defines no addresses")?;
         system.settings.push(ConfigSetting::new("isolated", "keep"));
         Ok(Self { id, ip, interface, password: own.password, cluster, source })
     }

@@ -33,7 +33,7 @@ pub use source::SourceFile;
 use crate::cli::ImportSource;
 
 // Reasons for ignoring a setting that several readers share.
-const UNKNOWN_SETTING: &str = "not known to `flip import`; check whether you need this setting";
+const UNKNOWN_SETTING: &str = "not recognized by `flip import`; check whether you need this setting";
 const USE_PROFILE: &str = "use `profile` to set the failover time";
 
 /// A config of flip, and the messages for the operator.
@@ -124,7 +124,7 @@ pub fn convert(
         ImportSource::Link => link::read(files, &mut report)?,
     };
     if trial {
-        let comment = format!("{tool} keeps the addresses until `flip trial end`.");
+        let comment = format!("{tool} continues to manage the addresses until you run `flip trial end`.");
         let setting = ConfigSetting { comments: vec![comment], ..ConfigSetting::new("trial", true) };
         for system in &mut cluster.systems {
             system.settings.push(setting.clone());

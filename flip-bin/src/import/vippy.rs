@@ -30,7 +30,10 @@ pub fn read(files: &[SourceFile], report: &mut ImportMessages) -> anyhow::Result
         let (one, two) = (main.path.display(), other.path.display());
         for key in ["vips", "nodes"] {
             if theirs.get(key) != node.get(key) {
-                report.note(format!("{one} and {two} differ in `{key}`; using {one} (version {highest})"));
+                report.note(format!(
+                    "{one} and {two} set `{key}` differently; using the value from {one} \
+                    (version {highest})"
+                ));
             }
         }
     }

@@ -46,7 +46,7 @@ pub fn read(files: &[SourceFile], report: &mut ImportMessages) -> anyhow::Result
             .get_or_insert_with(|| WackamoleHost { groups: host.groups.clone(), ..WackamoleHost::default() });
         if !first.groups.iter().flat_map(group_ips).eq(host.groups.iter().flat_map(group_ips)) {
             let (one, two) = (files[0].path.display(), file.path.display());
-            report.note(format!("{one} and {two} differ in `VirtualInterfaces`; merging both lists"));
+            report.note(format!("{one} and {two} have different `VirtualInterfaces`; merging both lists"));
             for group in host.groups {
                 let mut missing = group.clone();
                 missing.addresses.retain(|address| {
@@ -168,7 +168,8 @@ fn read_setting(
                 "spread" | "spreadretryinterval" | "group" => "flip does not use Spread",
                 "control" => "`flip status` finds the socket automatically",
                 "balance" => {
-                    "flip distributes items evenly, and moves them at once when a server returns (`failback`)"
+                    "flip distributes items evenly, and rebalances them as soon as a server returns \
+                     (`failback`)"
                 }
                 "moduledir" | "perluse" | "perluselib" => NO_CODE,
                 "logfacility" => "flip logs to standard error, at the level set by `log_level`",

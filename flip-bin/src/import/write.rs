@@ -69,7 +69,7 @@ pub fn render_config(
     let files: Vec<_> = files.iter().map(|file| file.path.display().to_string()).collect();
     let mut text = String::new();
     let header =
-        format!("Imported from {} of {tool}. Read the comments, then run `flip check`.", files.join(", "));
+        format!("Imported from {} ({tool}). Read the comments, then run `flip check`.", files.join(", "));
     write_comment(&mut text, 0, &header);
     write_value(&mut text, 0, &CommentedJson::Object(parts));
     text.push('\n');
@@ -112,9 +112,9 @@ fn handle_small_cluster(
     );
     vec![
         "Two servers cannot distinguish a dead peer from a partition, so both hold the items in a partition. \
-         Better: add a third server that only votes, \"vote\": { \"ip\": \"10.0.0.3\" }. Or let a `witness` decide: \
-         \"quorum\": 1, \"witness\": { \"ping\": \"10.0.0.254\" } with the address of your gateway. See \
-         docs/failover.md, \"Two servers\"."
+         To avoid this, add a third server that only votes: \"vote\": { \"ip\": \"10.0.0.3\" }. \
+         Alternatively, use your gateway as a `witness`: \"quorum\": 1, \"witness\": { \"ping\": \
+         \"10.0.0.254\" }. See docs/failover.md, \"Two servers\"."
             .to_owned(),
     ]
 }

@@ -17,7 +17,7 @@ use super::durations::format_millis;
 pub fn render(why: &ItemExplanation) -> String {
     let mut out = String::new();
     // Writing to a string does not fail.
-    let _ = writeln!(out, "{} of {}, as {} sees it", why.item, why.system, why.node);
+    let _ = writeln!(out, "{} of {}, as seen by {}", why.item, why.system, why.node);
     if why.trial {
         let _ =
             writeln!(out, "Trial mode: another tool manages the item; flip only reports what it would do");
@@ -63,7 +63,7 @@ fn describe_holders(why: &ItemExplanation) -> Vec<String> {
     let mut lines = Vec::new();
     for holder in &why.holders {
         let what = match holder.state {
-            ItemState::Standby => "does not have it",
+            ItemState::Standby => "is on standby",
             ItemState::Acquiring => "is taking it",
             ItemState::Active => "holds it",
             ItemState::Releasing => "is releasing it",
@@ -88,13 +88,13 @@ fn describe_home(why: &ItemExplanation) -> Vec<String> {
         None if why.replicated => {
             vec!["none: the item runs on every eligible server (\"type\": \"replicate\")".to_owned()]
         }
-        None => vec!["none: no server takes part in the item's system".to_owned()],
+        None => vec!["none: no server is a member of the item's system".to_owned()],
         Some(home) if home.kept => {
             vec![format!("{}: assigned by a move, or retained when servers or items changed", home.server)]
         }
         Some(home) if home.preferred => vec![format!("{}, set by `prefer` in the config", home.server)],
         Some(home) => vec![format!(
-            "{}: item {} of its system; items are distributed round-robin over {}",
+            "{}: this is item number {} in its system, and items are distributed round-robin over {}",
             home.server,
             home.place,
             home.dealt_over.join(", ")
@@ -108,7 +108,7 @@ fn describe_candidate(candidate: &CandidateServer) -> String {
     match (candidate.eligible, &against[..]) {
         (true, []) => format!("{server} is eligible (items of this system: {items})"),
         (true, _) => {
-            format!("{server} is eligible, because no server is healthier ({})", against.join("; "))
+            format!("{server} is eligible only because no server is healthier ({})", against.join("; "))
         }
         (false, []) => format!("{server} is not eligible: another server is healthier"),
         (false, _) => format!("{server} is not eligible: {}", against.join("; ")),
@@ -123,7 +123,7 @@ fn describe_obstacle(obstacle: &PlacementObstacle) -> String {
         PlacementObstacle::NotInSystem => "not a member of the system".to_owned(),
         PlacementObstacle::NotListed => "not listed in `servers` of the item or its system".to_owned(),
         PlacementObstacle::Apart { from } => {
-            format!("holds {from}, which must be kept `apart` from this item")
+            format!("holds {from}, and `apart` forbids placing both items on one server")
         }
         PlacementObstacle::Down { since_ms, voters } => {
             let by =
@@ -153,13 +153,13 @@ fn describe_obstacle(obstacle: &PlacementObstacle) -> String {
             }
         }
         PlacementObstacle::Unproven { returns_in_ms: Some(ms) } => {
-            format!("the link has recovered, and must stay up for {}", format_millis(*ms))
+            format!("the link has recovered, but must stay up for another {}", format_millis(*ms))
         }
         PlacementObstacle::Unproven { returns_in_ms: None } => {
             "health checks have not finished yet".to_owned()
         }
         PlacementObstacle::Preparing { for_ms: Some(ms) } => {
-            format!("waiting for the `notify` program, for at most {}", format_millis(*ms))
+            format!("waiting up to {} for the `notify` program", format_millis(*ms))
         }
         PlacementObstacle::Preparing { for_ms: None } => {
             "waiting for the health checks or the `notify` program".to_owned()
@@ -201,7 +201,7 @@ fn describe_placement(why: &ItemExplanation) -> String {
 fn describe_wait(reason: &WaitReason, item: &str, node: &str) -> String {
     match reason {
         WaitReason::NoQuorum { live, quorum } => {
-            format!("no quorum ({live} servers up, {quorum} needed), so no item is taken")
+            format!("no quorum ({live} servers up, {quorum} needed), so no items are taken over")
         }
         WaitReason::Settling => {
             "waiting briefly for further server failures, so that items move only once".to_owned()
@@ -236,12 +236,12 @@ fn describe_wait(reason: &WaitReason, item: &str, node: &str) -> String {
         }
         WaitReason::Retry { error, in_ms } => {
             format!(
-                "the hook failed ({error}); next try in {}, or now with flip retry {item}",
+                "the hook failed ({error}); next try in {}; to retry now, run flip retry {item}",
                 format_millis(*in_ms)
             )
         }
         WaitReason::Parallel { running, limit } => {
-            format!("{running} hooks of the system are running; the limit (parallel) is {limit}")
+            format!("{running} hooks of this system are already running; the limit (parallel) is {limit}")
         }
         WaitReason::OtherConfig { holder } => {
             format!(
@@ -256,8 +256,8 @@ fn describe_wait(reason: &WaitReason, item: &str, node: &str) -> String {
         WaitReason::StillAnswered { by, mac, since_ms, taken_in_ms } => {
             let who = by.as_ref().map_or_else(|| mac.clone(), |by| format!("{by} ({mac})"));
             format!(
-                "{who} has answered for the address for {}, although its daemon is silent; takeover in {} at \
-                 the latest",
+                "{who} is still answering for the address (for {} now), although its daemon is not \
+                 responding; takeover in {} at the latest",
                 format_millis(*since_ms),
                 format_millis(*taken_in_ms)
             )
@@ -285,7 +285,9 @@ fn describe_lease(why: &ItemExplanation) -> Vec<String> {
     let Some(lease) = &why.lease else { return Vec::new() };
     let mut lines = Vec::new();
     match (lease.claimed, lease.held_for_ms) {
-        (_, Some(ms)) => lines.push(format!("{} holds the lease for {}", why.node, format_millis(ms))),
+        (_, Some(ms)) => {
+            lines.push(format!("{} holds the lease for another {}", why.node, format_millis(ms)))
+        }
         (true, None) => lines.push(format!("{} is waiting for the lease", why.node)),
         (false, None) => lines.push(format!("{} is not requesting the lease", why.node)),
     }
@@ -294,13 +296,21 @@ fn describe_lease(why: &ItemExplanation) -> Vec<String> {
         lines.push(format!("granted by {by}; {} grants required", lease.needed));
     }
     for refused in &lease.refused {
-        lines.push(format!("{} refuses the lease for {}", refused.voter, format_millis(refused.for_ms)));
+        lines.push(format!(
+            "{} refuses to grant the lease for another {}",
+            refused.voter,
+            format_millis(refused.for_ms)
+        ));
     }
     if let Some(to) = &lease.promised_to {
         lines.push(format!("{} has granted the lease to {to}", why.node));
     }
     if let Some(ms) = lease.silent_for_ms {
-        lines.push(format!("{} has just started and grants no leases for {}", why.node, format_millis(ms)));
+        lines.push(format!(
+            "{} has just started and grants no leases for another {}",
+            why.node,
+            format_millis(ms)
+        ));
     }
     lines
 }
@@ -375,14 +385,14 @@ mod tests {
             "checks":[],"failure":null}"#;
         let why: ItemExplanation = serde_json::from_str(json).unwrap();
         let expected = "\
-192.0.2.7 of ip, as a sees it
+192.0.2.7 of ip, as seen by a
 
 Now
   no server holds it
   a is taking it, for 40 ms
 
 Home
-  b: item 2 of its system; items are distributed round-robin over a, b, c
+  b: this is item number 2 in its system, and items are distributed round-robin over a, b, c
 
 Servers
   a is eligible (items of this system: 2)
@@ -398,7 +408,7 @@ Pending
 Lease
   a is waiting for the lease
   granted by a; 2 grants required
-  c refuses the lease for 3 s
+  c refuses to grant the lease for another 3 s
   a has granted the lease to a
 
 Open cases

@@ -13,8 +13,8 @@ const WRITABLE_DIRS: [&str; 5] = ["/dev/", "/proc/", "/sys/", "/tmp/", "/var/lib
 const UNIT_DROP_IN_DIR: &str = "/etc/systemd/system/flip.service.d";
 
 /// The remedy for a file that the unit makes read-only.
-const READ_WRITE_PATHS_HELP: &str = "run `systemctl edit flip`, and add the file's folder to ReadWritePaths= \
-    under [Service] (docs/install.md, \"The unit\")";
+const READ_WRITE_PATHS_HELP: &str = "run `systemctl edit flip`, and add the file's directory to \
+    ReadWritePaths= under [Service] (docs/install.md, \"The unit\")";
 
 /// The service and process names of the tools that flip replaces.
 const REPLACED_TOOLS: [&str; 7] =

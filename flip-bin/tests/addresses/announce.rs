@@ -229,7 +229,7 @@ fn flip_announce_and_sigusr1_are_seen_on_the_wire() {
     let text = vip(0).to_string();
     let done = tell(&cluster, 0, &["announce", &text]);
     assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
-    assert_eq!(String::from_utf8_lossy(&done.stdout).trim(), format!("{text} is announced again by h0"));
+    assert_eq!(String::from_utf8_lossy(&done.stdout).trim(), format!("h0 is announcing {text} again"));
     let frames = spoken(vip(0));
     // Both forms of the announcement, byte by byte.
     let mac = frames.iter().find_map(|(_, frame)| announce::parse_claim(frame)).unwrap().1;
@@ -249,7 +249,7 @@ fn flip_announce_and_sigusr1_are_seen_on_the_wire() {
     cluster.process(1).unwrap().signal(Signal::USR1).unwrap();
     spoken(vip(1));
     assert_eq!(told_of(&tap, vip(0)), (0, 0), "h0 was not asked");
-    until_logged(&cluster, &[1], &["SIGUSR1: h1 announces 1 items again"], TIMEOUT);
+    until_logged(&cluster, &[1], &["SIGUSR1: h1 is announcing 1 items again"], TIMEOUT);
     assert!(cluster.live().contains(&1), "the daemon lives");
 }
 

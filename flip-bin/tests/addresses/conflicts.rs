@@ -253,7 +253,8 @@ fn a_hardware_address_that_is_in_use_is_not_taken() {
         }
     };
     know(&cluster, same);
-    let said = format!("{client} has the same MAC address (\"mac\": \"virtual:51\"): choose another number");
+    let said =
+        format!("host {client} uses the same MAC address (\"mac\": \"virtual:51\"): choose another number");
     start(&mut cluster);
     until_logged(&cluster, &HOSTS, &["hook failed", "choose another number"], TIMEOUT);
     assert!(cluster.real_holders(vip(0)).unwrap().is_empty());

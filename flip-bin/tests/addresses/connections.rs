@@ -128,7 +128,8 @@ fn with_tickle_an_idle_client_learns_of_a_dead_holder() {
         let cluster = cluster(address, &["tickle"]);
         let client = die(&cluster, address, true);
         assert_eq!(learns(&client, LONG), Some(ErrorKind::ConnectionReset), "{address}");
-        let told = |n: usize| cluster.log(n).matches("resetting the clients of the former holder").count();
+        let told =
+            |n: usize| cluster.log(n).matches("resetting client connections to the former holder").count();
         // A thread of its own writes the log, so the line may come later than the client's error.
         let found = || format!("{} and {}", told(1), told(2));
         until("one resets the clients, once", TIMEOUT, found, || told(1) + told(2) > 0);

@@ -356,7 +356,7 @@ fn a_frozen_daemon_comes_back_as_a_new_generation() {
     wait_held(cluster.lab(), vip(0), TIMEOUT, |hosts| *hosts == BTreeSet::from([0])).unwrap();
     // The daemon was suspended, so it knows that the missing answers prove nothing about the
     // others.
-    until_logged(&cluster, &[0], &["stopped, suspended or starved"], TIMEOUT);
+    until_logged(&cluster, &[0], &["paused, suspended or starved of CPU time"], TIMEOUT);
     assert_nobody_fell(&cluster, 1);
 }
 

@@ -115,5 +115,5 @@ fn a_member_that_comes_back_raises_no_storm() {
     println!("{lines} lines:\n{log}");
     // A quiet run has some 70 lines. A pause of the machine has all addresses announced once more.
     assert!(lines < COUNT, "{lines} lines");
-    assert!(log.contains("announced again: messages for further items suppressed"), "{log}");
+    assert!(log.contains("announced again: suppressed log messages for further items"), "{log}");
 }

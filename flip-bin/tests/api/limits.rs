@@ -97,5 +97,9 @@ fn a_burst_of_requests_does_not_hold_up_the_loop() {
         after.1 - before.1,
         "never late by more than 100 ms: {before:?} {after:?}"
     );
-    assert!(!one.local.log(0).contains("was stopped, suspended or starved"), "{}", one.local.log(0));
+    assert!(
+        !one.local.log(0).contains("was paused, suspended or starved of CPU time"),
+        "{}",
+        one.local.log(0)
+    );
 }

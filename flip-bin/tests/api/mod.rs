@@ -530,8 +530,8 @@ fn drain_waits_until_the_server_is_empty() {
     // interrupt them.
     let (code, _, told) = run(&["drain", "b"]);
     assert_eq!(code, Some(1));
-    let why =
-        "b may not stop now: no server would hold one and two. Wait for a (drained until `flip undrain a`)";
+    let why = "b cannot be stopped safely now: no server would hold one and two. Wait for a (drained until `flip \
+         undrain a`)";
     assert!(told.contains(why), "{told}");
     assert_eq!(run(&["undrain", "a"]).0, Some(0));
     assert_eq!(run(&["drain", "b", "--no-wait"]).0, Some(0));

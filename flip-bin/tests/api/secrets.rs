@@ -289,7 +289,7 @@ fn a_secret_in_a_config_that_everybody_can_read_is_a_warning_and_export_names_it
         run(&["check", "--strict"])
     };
     let (code, said) = run(&["export"]);
-    assert!(code == Some(0) && said.contains("has secrets, such as `key`"), "{said}");
+    assert!(code == Some(0) && said.contains("contains secrets, such as `key`"), "{said}");
     assert_eq!(strict(0o640), (Some(0), String::new()));
     let (code, said) = strict(0o644);
     assert!(code == Some(1) && said.contains("(mode 644) and the key"), "{said}");

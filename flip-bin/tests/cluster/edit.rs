@@ -150,14 +150,14 @@ fn items_come_change_move_and_go_by_command() {
     everywhere(&local, |status| status.healthy() && active(status, "z") == ["c"]);
     // It has a new home since.
     let out = ask(&local, 0, &["move", "z", "home"]);
-    let said = "z is already on its home server c. To move it: flip move z a\n";
+    let said = "z is already on its preferred server c. To move it, run: flip move z a\n";
     assert_eq!((out.status.code(), text(&out.stderr)), (Some(0), said.to_owned()));
     // A server that may hold nothing at the moment can become the home, and gets the item later.
     assert_eq!(ask(&local, 0, &["drain", "a"]).status.code(), Some(0));
     let out = ask(&local, 1, &["move", "z", "a"]);
     assert_eq!(out.status.code(), Some(3), "{}", text(&out.stderr));
     assert!(
-        text(&out.stderr).contains("a is now the home of z, but cannot take it yet"),
+        text(&out.stderr).contains("a is now the preferred server of z, but cannot acquire it yet"),
         "{}",
         text(&out.stderr)
     );
@@ -171,7 +171,7 @@ fn items_come_change_move_and_go_by_command() {
         (&["item", "set", "items", "wz", "isolated=drop"], "there is no item items/wz"),
         (&["item", "set", "items", "x", "isolated=off"], "item items/x: found \"off\", expected"),
         (&["item", "set", "items", "x", "name=q"], "cannot rename item items/x to item items/q; remove"),
-        (&["item", "remove", "q"], "there is no item q; `flip status` lists them"),
+        (&["item", "remove", "q"], "there is no item q; run `flip status` to list the items"),
         (&["item", "remove", "items", "q"], "there is no item items/q; `flip status` lists"),
         (&["move", "z", "q"], "there is no server q"),
         (&["move", "q", "a"], "there is no item q"),
@@ -201,7 +201,7 @@ fn items_come_change_move_and_go_by_command() {
         status.healthy() && names == ["y", "w", "l"]
     });
     let table = text(&local.status_command(0).output().unwrap().stdout);
-    assert!(table.contains("\ncatalog: config file of version 0 ("), "{table}");
+    assert!(table.contains("\ncatalog: config file version 0 ("), "{table}");
 }
 
 #[test]
@@ -229,7 +229,7 @@ fn what_was_acknowledged_outlives_the_death_of_all() {
     let out = ask(&local, 0, &["item", "add", "items", "late", "--timeout", "1"]);
     let said = text(&out.stderr);
     assert_eq!(out.status.code(), Some(3), "{said}");
-    assert!(said.contains("but saved on 1 of 3 voters only (2 are needed)"), "{said}");
+    assert!(said.contains("but the change is saved on only 1 of 3 voters (2 are needed)"), "{said}");
     assert!(said.contains("do not repeat the request"), "{said}");
     let out = ask(&local, 0, &["item", "add", "items", "later", "--timeout", "1", "--json"]);
     let said: Value = serde_json::from_slice(&out.stdout).unwrap();
@@ -515,7 +515,7 @@ fn a_file_that_would_undo_a_change_elsewhere_names_it_first() {
     let check = text(&ask(&local, 1, &["check", "--config", path.to_str().unwrap()]).stdout);
     assert!(check.ends_with(&format!("`flip reload` {would}\n")), "{check}");
     let said = reload(&local, 1, &[]);
-    assert!(said.ends_with("applies to the whole cluster now; removed: item items/one\n"), "{said}");
+    assert!(said.ends_with("now applies to the whole cluster; removed: item items/one\n"), "{said}");
 
     // Somebody puts an old file back, and restarts a daemon.
     write(1, &["x", "y", "one"]);
@@ -557,7 +557,7 @@ fn a_check_may_name_a_file_that_the_daemon_can_read() {
     std::fs::set_permissions(&file, std::os::unix::fs::PermissionsExt::from_mode(0o600)).unwrap();
     std::os::unix::fs::chown(&file, Some(65534), None).unwrap();
     let said = done(&local, 0, &["system", "set", "items", &check(2)]);
-    let why = "cannot be read: Permission denied: flip dropped the capability to read other users' files";
+    let why = "cannot be read: Permission denied: flip cannot read other users' files";
     assert!(said.contains(&format!("; warning: on a, {} {why}", file.display())), "{said}");
 }
 

@@ -119,7 +119,7 @@ fn two_servers_join_at_once_and_are_like_the_others_from_then_on() {
     assert!(String::from_utf8_lossy(&out.stderr).contains("loud"), "{out:?}");
     std::fs::write(&e, text.replace("debug", "info")).unwrap();
     let said = ask(&local, 4, &["reload"]);
-    assert!(said.contains("contains only local settings; a restart is needed for: log_level"), "{said}");
+    assert!(said.contains("contains only local settings; restart the daemon to apply: log_level"), "{said}");
     everywhere(&local, 5, |status| whole(status, 5));
 }
 

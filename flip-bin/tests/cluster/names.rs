@@ -239,7 +239,7 @@ fn flip_check_says_what_each_name_resolves_to() {
     assert!(said.contains("h1.example.net resolves to server h1 at 10.77.0.2\n"), "{said}");
     assert!(!warned.contains("h0.example.net resolves"), "the own name may resolve to 127.0.1.1: {warned}");
     for expected in [
-        "h2.example.net of server h2 resolves to 127.0.1.1 on this host, which is not routable",
+        "h2.example.net of server h2 resolves to the non-routable address 127.0.1.1 on this host",
         "h3.example.net of server h3 resolves to 10.77.0.200, which is the address of item 10.77.0.200",
         "cannot resolve h4.example.net: ",
     ] {

@@ -136,7 +136,7 @@ fn scripts_are_read_again_all_or_none() {
     config["cluster"]["system"]["items"]["data"] = json!(["x", "y"]);
     std::fs::write(one.local.config(), config.to_string()).unwrap();
     let said = "no script changed; the config file applies to this server only, because its version is still \
-                0; raise `version` to change all servers\n";
+                0; increase `version` to apply the file to all servers\n";
     assert_eq!(one.flip("reload"), (Some(0), said.to_owned()));
     wait("the log says that too", || {
         one.local.log(0).contains("the config file applies to this server only")

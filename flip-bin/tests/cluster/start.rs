@@ -50,7 +50,7 @@ fn a_server_says_that_its_host_does_not_have_its_address() {
     let mut sh = cluster.lab().command(Who::Host(0), "sh").unwrap();
     assert!(sh.args(["-c", change]).status().unwrap().success());
     cluster.restart(0).unwrap();
-    until_logged(&cluster, &[0], &["waits for its address"], TIMEOUT);
+    until_logged(&cluster, &[0], &["is waiting for its address"], TIMEOUT);
 }
 
 /// The old file still names the server, and the cluster does not. The daemon says what to do, and

@@ -127,7 +127,7 @@ fn interfaces_of_items_are_looked_for_on_this_host() {
     assert_eq!(code, Some(0), "{told}");
     assert!(
         told.contains(
-            "the interface of fd77:1:2:3::9 is `auto`, but no interface of this host is in its network now"
+            "the interface of fd77:1:2:3::9 is `auto`, but no interface of this host is currently in the same subnet"
         ),
         "{told}"
     );
@@ -315,7 +315,7 @@ fn a_second_daemon_of_the_same_server_is_refused() {
     second.arg("--config").arg(local.config()).args(["--id", "a", "--state-dir"]).arg(local.state_dir());
     let out = second.output().unwrap();
     assert_eq!(out.status.code(), Some(1));
-    assert!(text(&out.stderr).contains("another flip (process "), "{}", text(&out.stderr));
+    assert!(text(&out.stderr).contains("another flip daemon (process "), "{}", text(&out.stderr));
     assert_eq!(text(&out.stderr).lines().count(), 1, "{}", text(&out.stderr));
     assert_eq!(local.status_command(0).output().unwrap().status.code(), Some(1), "the first one still runs");
 }

@@ -46,7 +46,7 @@ fn demo(command: &mut Command) -> String {
 fn assert_on_loopback(command: &mut Command, reason: &str) {
     let text = demo(command);
     let first = text.lines().next().unwrap();
-    assert!(first.starts_with("On loopback") && first.contains(reason), "{text}");
+    assert!(first.starts_with("Running on loopback") && first.contains(reason), "{text}");
     assert!(text.contains("a down") && text.contains("job1 is on b"), "{text}");
 }
 

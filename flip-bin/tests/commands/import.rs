@@ -103,7 +103,7 @@ fn an_existing_file_is_not_replaced() {
     std::fs::write(&out, "mine").unwrap();
     let (code, _, said) = import(&folder, &args);
     assert_eq!(code, Some(2));
-    assert!(said.contains("which must be a new file"), "{said}");
+    assert!(said.contains("must not already exist"), "{said}");
     assert_eq!(std::fs::read_to_string(&out).unwrap(), "mine");
 }
 
@@ -114,7 +114,8 @@ fn a_trial_is_one_more_line() {
     let (code, trial, _) = import(&folder, &["--trial", "web1.conf", "web2.conf"]);
     let more: Vec<_> = trial.lines().filter(|line| !plain.lines().any(|known| known == *line)).collect();
     let more: Vec<_> = more.into_iter().map(str::trim).collect();
-    assert_eq!(more, ["// keepalived keeps the addresses until `flip trial end`.", "\"trial\": true,"]);
+    let comment = "// keepalived continues to manage the addresses until you run `flip trial end`.";
+    assert_eq!(more, [comment, "\"trial\": true,"]);
     assert_eq!(code, Some(0));
 }
 
@@ -163,5 +164,5 @@ fn warnings_of_a_translated_file_say_whose_lines_they_show() {
     std::fs::write(&file, text).unwrap();
     let check = Command::new(flip()).args(["check", "--id", "127.9.1", "-c"]).arg(&file).output();
     let said = String::from_utf8(check.unwrap().stderr).unwrap();
-    assert!(said.contains("vippy.conf, as `flip import` writes it:"), "{said}");
+    assert!(said.contains("vippy.conf, as converted by `flip import`:"), "{said}");
 }

@@ -108,9 +108,9 @@ fn lists_reasons_plans_events_and_metrics_for_people_and_programs() {
     // Reasons.
     let why = said(&local, 1, &["why", "items/i0"]);
     for line in [
-        "i0 of items, as b sees it",
+        "i0 of items, as seen by b",
         "  a holds it, for ",
-        "  a: item 1 of its system; items are distributed round-robin over a, b, c, d, e",
+        "  a: this is item number 1 in its system, and items are distributed round-robin over a, b, c, d, e",
         "  on a, its home",
         "  nothing: the item is in place",
     ] {
@@ -193,7 +193,7 @@ fn lists_reasons_plans_events_and_metrics_for_people_and_programs() {
     let gone = lost.members.iter().find(|member| member.state == MemberState::Suspect).unwrap();
     let out = ask(&local, 0, &["evict", &gone.id]);
     assert_eq!(out.status.code(), Some(3), "{}", text(&out.stdout));
-    assert!(text(&out.stderr).contains("may only be partitioned"), "{}", text(&out.stderr));
+    assert!(text(&out.stderr).contains("may be a network partition"), "{}", text(&out.stderr));
     let out = ask(&local, 1, &["members"]);
     assert_eq!((out.status.code(), text(&out.stderr).lines().count()), (Some(2), 1), "a killed daemon");
 }

@@ -212,7 +212,7 @@ fn a_change_can_take_its_time() {
     let refused = run(&trial.cluster, &["trial", "end"]);
     assert_eq!(refused.status.code(), Some(1), "{}", text(&refused));
     assert!(
-        text(&refused).contains("nothing has changed, because flip is stopped on h2"),
+        text(&refused).contains("no changes were made, because flip is stopped on h2"),
         "{}",
         text(&refused)
     );

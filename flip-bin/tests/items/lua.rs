@@ -190,7 +190,7 @@ fn what_a_hanging_down_hook_leaves_is_nobodys_before_it_is_confirmed() {
     watch.until(TIMEOUT, |status| at(status, "a", ItemState::Active)).unwrap();
     let drained = local.command_about(0, &["drain"]).output().unwrap();
     assert_eq!(drained.status.code(), Some(1), "{}", text(&drained.stderr));
-    assert!(text(&drained.stderr).contains("a may still have these items"), "{}", text(&drained.stderr));
+    assert!(text(&drained.stderr).contains("a may still hold these items"), "{}", text(&drained.stderr));
     watch.until(TIMEOUT, |status| at(status, "a", ItemState::Unclean)).unwrap();
     let sleeper = std::fs::read_to_string(dir.path().join("sleeper")).unwrap();
     wait("what the hook started is dead", || !Path::new("/proc").join(sleeper.trim()).exists());
@@ -357,7 +357,7 @@ fn hooks_by_hand_have_an_exit_code() {
     for (args, expected) in [
         (["s", "check", "good"], "has no function `check`"),
         (["s", "alive", "none"], "has no item none"),
-        (["t", "alive", "good"], "no system t; available: s, native"),
+        (["t", "alive", "good"], "unknown system t; available: s, native"),
         (["native", "check", "m"], "m of system native has no `checks` in the config"),
     ] {
         let (code, said) = hook(&args);

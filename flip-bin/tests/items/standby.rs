@@ -45,7 +45,7 @@ fn a_cluster_that_could_not_lose_a_server_is_not_healthy() {
         Local::prepare(flip(), 3, 0, &[], Map::from_iter([("cluster".to_owned(), cluster)])).unwrap();
     (0..3).for_each(|n| local.start(n).unwrap());
     local.until_all(3, TIMEOUT, Status::healthy);
-    status_says(&local, 0, "\nif one more server dies: the others take its items\n");
+    status_says(&local, 0, "\nif one more server dies: the remaining servers take over its items\n");
 
     fs::write(sick("b"), "").unwrap();
     fs::write(sick("c"), "").unwrap();
@@ -71,7 +71,7 @@ fn a_cluster_that_could_not_lose_a_server_is_not_healthy() {
 
     fs::remove_file(sick("b")).unwrap();
     fs::remove_file(sick("c")).unwrap();
-    status_says(&local, 0, "the others take its items");
+    status_says(&local, 0, "the remaining servers take over its items");
     // An operator wants this, so it is no trouble.
     for server in ["b", "c"] {
         assert_eq!(said(&local, &["drain", server]).0, Some(0));
@@ -116,7 +116,11 @@ fn a_drain_says_no_while_another_server_reboots() {
     let out = local.command_about(0, &["drain", "b"]).output().unwrap();
     let said = String::from_utf8(out.stderr).unwrap();
     assert_eq!(out.status.code(), Some(1), "{said}");
-    assert_eq!(said, "b may not stop now: no server would hold x, y and z. Wait for c (stopped)\n");
+    assert_eq!(
+        said,
+        "b cannot be stopped safely now: no server would hold x, y and z. Wait for c \
+                      (stopped)\n"
+    );
     local.until_all(2, TIMEOUT, |status| drained(status).is_empty());
     local.start(2).unwrap();
     local.until_all(3, TIMEOUT, Status::healthy);

@@ -142,12 +142,13 @@ impl Edit {
             Self::ChangeItem { system, item, .. } => format!("item {system}/{item} changed"),
             Self::RemoveItem { system, item } => format!("item {system}/{item} removed"),
             Self::MoveItem { system, item, to } => format!("item {system}/{item} moves to {to}"),
-            Self::Freeze(_) => "frozen: items move only on failure until `flip unfreeze`".to_owned(),
+            Self::Freeze(_) => "frozen: items move only on failure until you run `flip unfreeze`".to_owned(),
             Self::FreezeChecks(_) => {
-                "frozen with health checks paused: items move only on server failure until `flip unfreeze`"
+                "frozen with health checks paused: items move only on server failure until you run `flip \
+                 unfreeze`"
                     .to_owned()
             }
-            Self::Unfreeze { .. } => "no longer frozen: items return to their home servers".to_owned(),
+            Self::Unfreeze { .. } => "no longer frozen: items return to their preferred servers".to_owned(),
             Self::SetNote { name, .. } => format!("note {name} set"),
         }
     }

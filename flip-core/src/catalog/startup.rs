@@ -129,9 +129,9 @@ fn multi_voter_change_warning(before: &Config, after: &Config) -> Option<String>
     let item = items.find(|item| item.policy.isolated == IsolationPolicy::Drop)?;
     (changed.len() > 1).then(|| {
         format!(
-            "the config file changes several voters at once ({}), and {} has \"isolated\": \"drop\": if the \
-             network is partitioned before all servers have this file, both sides may hold the item; use \
-             `flip server add` and `flip server remove` to change one voter at a time",
+            "the config file changes several voters at once ({}), and {} has \"isolated\": \"drop\": two \
+             servers may hold the item if the network is partitioned before all servers have this file. \
+             Change one voter at a time with `flip server add` and `flip server remove`",
             changed.join(", "),
             item.name,
         )

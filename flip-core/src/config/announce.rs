@@ -195,8 +195,8 @@ impl ValueForm<Duration> for RefreshForm {
 /// Checks the value of `notify`, and returns the networks in it.
 fn read_networks(node: &JsonNode, problems: &mut Problems) -> Option<Vec<IpNet>> {
     const EXPECTED: &str = "\"arp-cache\" or a network such as \"10.0.0.0/24\"";
-    let elements =
-        node.elements("an array of \"arp-cache\" and networks such as \"10.0.0.0/24\"", problems)?;
+    let elements = node
+        .elements("an array whose entries are \"arp-cache\" or networks such as \"10.0.0.0/24\"", problems)?;
     node.at_most(elements.len(), bounds::NOTIFY, "entries", problems)?;
     let mut networks = Vec::new();
     for element in &elements {

@@ -49,7 +49,7 @@ settings! {
     pub(super) struct ParsedConstraints {
         /// The item's home: its preferred server. Further entries of an array are fallbacks, in order.
         prefer: Vec<LocatedValue<String>> = "prefer", ServerIds, r#"["web2", "web1"]"#,
-            default_text "assigned in the order of the file";
+            default_text "assigned in config file order";
         /// The servers that may hold it. In a system with scripts it is a setting for them, unless
         /// the system has `servers` too.
         servers: Option<Vec<LocatedValue<String>>> = "servers", Optional(ServerIds), r#"["web1", "web2"]"#,
@@ -57,7 +57,7 @@ settings! {
         /// Items that never share a server with it, even if it then stays unassigned. They may overlap
         /// briefly in a planned move.
         apart: Vec<LocatedValue<String>> = "apart",
-            Custom(format_args!("an item name from the same system, or an array of up to {}",
+            Custom(format_args!("the name of an item in the same system, or an array of up to {} names",
                 bounds::NAMES_PER_KEY), read_item_names),
             r#"["10.0.0.101"]"#, default_json [];
     }
@@ -72,7 +72,7 @@ impl ValueForm<Vec<LocatedValue<String>>> for ServerIds {
     }
 
     fn values(&self) -> Values {
-        Values::Text(format!("a server id, or an array of up to {}", bounds::NAMES_PER_KEY).into())
+        Values::Text(format!("a server id, or an array of up to {} ids", bounds::NAMES_PER_KEY).into())
     }
 }
 
@@ -237,7 +237,7 @@ impl<'p> ConstraintResolver<'p> {
             if known.is_none() {
                 let system = &self.system.name;
                 let message = format!("`apart` has no effect: system `{system}` has no item \"{name}\"");
-                problems.warning(&name.at, message, "run `flip status` to list the items of the system");
+                problems.warning(&name.at, message, "run `flip status` to list the system's items");
             } else if known.is_some_and(|known| *known == item.name.value) {
                 let message = "an item cannot list itself in `apart`";
                 problems.warn_dangling(&name.at, message, "remove this entry");

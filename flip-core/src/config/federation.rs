@@ -73,8 +73,7 @@ pub(super) fn warn(parsed: &ParsedConfig, problems: &mut Problems) {
     let address = value.address.ip();
     let is_item = parsed.items().flat_map(|item| &item.addresses).any(|part| part.net.addr() == address);
     if !is_item && !parsed.cluster.systems.is_empty() {
-        let message =
-            format!("no item has the address {address}, so no server represents site {}", value.site);
-        problems.warning(at, message, "add the address to the `data` of an ip system");
+        let message = format!("no item has the address {address}, so site {} has no leader", value.site);
+        problems.warning(at, message, "add the address to `data` in an ip system");
     }
 }

@@ -83,7 +83,7 @@ pub(super) fn check_lease(parsed: &ParsedConfig, problems: &mut Problems) {
     let needs_time = with_first.any(|item| item.policy.isolated == IsolationPolicy::Drop);
     let millis = lease.value.as_millis();
     if needs_time && millis < u128::from(bounds::MIN_HOOK_LEASE_MS) {
-        let message = format!("a lease of {millis} ms is too short to stop the `first` commands");
+        let message = format!("a lease of {millis} ms is too short to run the `stop` commands in `first`");
         let help = format!("set `lease` to at least {}, or use the default", bounds::MIN_HOOK_LEASE_MS);
         problems.error(&lease.at, message, help);
     }

@@ -113,7 +113,7 @@ fn check_program(system: &ParsedSystem, down: &str, problems: &mut Problems) {
             problems.plain_error(&handler.at, message);
         }
         None => {
-            let message = format!("system `{}` has no `down`", system.name);
+            let message = format!("`down` is not set for system `{}`", system.name);
             let help = "specify the program that stops an item, for example \"down\": \"/etc/flip/down.sh\"";
             problems.error(&system.name.at, message, help);
         }
@@ -180,8 +180,8 @@ fn report_missing_down_script(system: &ParsedSystem, scripts: &[NamedScript], pr
         _ => false,
     };
     if system.down.is_none() && defines_down {
-        let message = format!("system `{}` has no `down`", system.name);
-        let help = format!("add \"down\": \"{}\": the script also defines `down`", abbreviate(&alive));
+        let message = format!("`down` is not set for system `{}`", system.name);
+        let help = format!("add \"down\": \"{}\" to use the script's `down` function", abbreviate(&alive));
         return problems.error(&system.name.at, message, help);
     }
     let path_hint = match scripts::find(name, scripts) {
@@ -201,7 +201,7 @@ fn report_missing_down_script(system: &ParsedSystem, scripts: &[NamedScript], pr
         }
         None => {
             let message = format!(
-                "system `{}` has no `down`, and the default `{}` is not a script{path_hint}",
+                "`down` is not set for system `{}`, and the default `{}` is not a script{path_hint}",
                 system.name,
                 abbreviate(name)
             );
@@ -224,7 +224,7 @@ fn reject_handler(handler: &ParsedHandler, role: &str, scripts: &[NamedScript], 
         }
         (None, Some(ScriptFileStatus::Wrong(why))) => problems.plain_error(at, why.to_owned()),
         (None, _) if found.contains('/') => {
-            problems.error(at, message, "a program path must be absolute");
+            problems.error(at, message, "to run a program, specify its absolute path");
         }
         (None, None) if !is_native(found) => {
             let help = format!("if `{}` is a new script, run `flip reload` to load it", abbreviate(found));
@@ -240,7 +240,8 @@ fn reject_default_handler(system: &ParsedSystem, role: &str, known: &[&str], pro
     let default = abbreviate(&if role == "alive" { alive_name(system) } else { down_name(system) });
     let names = format_names(known.iter().copied());
     let message = format!(
-        "system `{name}` has no `{role}`, and the default `{default}` is not a handler; expected {names}"
+        "`{role}` is not set for system `{name}`, and the default `{default}` is not a known handler; \
+         expected {names}"
     );
     problems.error(&name.at, message, format!("add the key, for example \"{role}\": \"{}\"", known[0]));
 }

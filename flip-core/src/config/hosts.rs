@@ -222,7 +222,7 @@ impl ResolvedHosts {
             return Some((message, help.to_owned()));
         }
         let help = format!("map {found} to a routable address in DNS or /etc/hosts");
-        Some((format!("{subject} resolves to {first} on this host, which is not routable"), help))
+        Some((format!("{subject} resolves to the non-routable address {first} on this host"), help))
     }
 }
 

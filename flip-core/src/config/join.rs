@@ -29,7 +29,7 @@ settings! {
         /// Members of the cluster; at least one must respond. A host name may resolve to several, and
         /// each is tried. `--join` overrides it.
         seeds: Vec<SeedAddress> = "join",
-            Custom("`\"HOST\"` or `\"HOST:PORT\"`, or an array of them", read_seeds),
+            Custom("`\"HOST\"` or `\"HOST:PORT\"`, or an array of such addresses", read_seeds),
             r#"["flip.example.net", "10.0.0.2:2201"]"#, default_text "`--join`";
         member: MemberKeys => flatten(MemberKeys::defaults());
         /// This server's interface for addresses that specify none.
@@ -141,7 +141,7 @@ fn read(
         (None, Some(named), _) => named,
         (None, None, None) => {
             let message =
-                "cannot identify this server: `id` and --id are not set, and the host name is unknown";
+                "cannot identify this server: neither `id` nor --id is set, and the host name is unknown";
             problems.error(&root.at, message, "add the key, for example \"id\": \"web3\"");
             return None;
         }

@@ -28,8 +28,9 @@ pub(super) fn select_secret<'a>(
             None if parsed.key_given => ClusterSecret::None,
             Some(_) | None => {
                 let at = parsed.local.key.as_ref().map_or(&parsed.at, |key| &key.at);
-                let message = "no key: everyone on the network can forge messages of this cluster";
-                let help = "set `key` or `key_file` on all servers, using one key from `flip keygen`";
+                let message = "no key: everyone on the network can forge cluster messages";
+                let help = "generate a key with `flip keygen` and set it in `key` or `key_file` on all \
+                    servers";
                 problems.warning(at, message, help);
                 ClusterSecret::None
             }
@@ -86,10 +87,11 @@ fn read<'a>(text: &'a [u8], at: &SourceLocation, problems: &mut Problems) -> Clu
     }
     let found = match text.len() {
         64 => "this key contains non-hexadecimal characters",
-        _ => "this key is not 64 hexadecimal digits",
+        _ => "this key does not consist of 64 hexadecimal digits",
     };
     let message = format!(
-        "{found}, so it is used as a passphrase, which can be brute-forced offline from a captured packet"
+        "{found}, so it is treated as a passphrase; one captured packet is enough to brute-force a \
+         passphrase offline"
     );
     problems.warning(at, message, "generate a key with `flip keygen` and use it on all servers");
     ClusterSecret::Passphrase(text)

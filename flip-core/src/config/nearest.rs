@@ -38,9 +38,9 @@ const OTHER_TOOL_KEYS: [(&str, &str, &str); 6] = [
     ("nopreempt", "failback", "use \"failback\": \"never\" to keep an item on its current server"),
     ("preempt_delay", "failback", "set \"failback\" to a delay in milliseconds, for example 300000"),
     ("sticky", "failback", "use \"failback\": \"never\" to keep an item on its current server"),
-    ("addresses", "data", "list the addresses in the `data` of an ip system"),
-    ("ips", "data", "list the addresses in the `data` of an ip system"),
-    ("virtual_ipaddress", "data", "list the addresses in the `data` of an ip system"),
+    ("addresses", "data", "list the addresses under `data` in an ip system"),
+    ("ips", "data", "list the addresses under `data` in an ip system"),
+    ("virtual_ipaddress", "data", "list the addresses under `data` in an ip system"),
 ];
 
 /// Returns the help text for a key of another program that flip has under another name.

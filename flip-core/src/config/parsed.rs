@@ -52,7 +52,7 @@ settings! {
         /// file](#servers).
         servers: Vec<ParsedServer> = "servers", Custom("an object", read_servers),
             r#"{"web1": {"ip": "10.0.0.1"}, "web2": {"ip": "10.0.0.2"}}"#,
-            required "all servers of the cluster";
+            required "all servers in the cluster";
         /// The systems with their items, and settings for all systems.
         cluster: ParsedCluster = "cluster", Custom("an object", read_cluster),
             r#"{"system": {"ip": {"config": {"interface": "eth0"}, "data": ["10.0.0.100"]}}}"#,
@@ -185,7 +185,8 @@ settings! {
             r#"["ip"]"#, alias "system", default_json [];
         /// Servers with a lower number come first when homes are assigned, and when an item could
         /// go to several that hold equally many.
-        priority: u64 = "priority", WholeNumber("a whole number (lower is preferred)", bounds::PRIORITY), "1",
+        priority: u64 = "priority",
+            WholeNumber("a whole number (lower values take precedence)", bounds::PRIORITY), "1",
             default_text "after all others", default u64::MAX;
     }
 }
@@ -467,7 +468,7 @@ fn read_systems(node: &JsonNode, problems: &mut Problems) -> Option<Vec<ParsedSy
 fn read_system(entry: &JsonEntry, problems: &mut Problems) -> ParsedSystem {
     let mut system = ParsedSystem { name: owned_key(entry), ..ParsedSystem::defaults() };
     check_name(&system.name, "the name of a system", problems);
-    let expected = "an object with keys like `type` and `data`";
+    let expected = "an object with keys such as `type` and `data`";
     let Some(fields) = entry.node.fields(expected, &["systems"], problems) else {
         return system;
     };

@@ -74,7 +74,7 @@ settings! {
     pub(super) struct PoolKeys {
         /// The etcd endpoints.
         etcd: Vec<String> = "etcd",
-            Custom(format_args!("a URL, or an array of up to {}", bounds::NAMES_PER_KEY), read_members),
+            Custom(format_args!("a URL, or an array of up to {} URLs", bounds::NAMES_PER_KEY), read_members),
             r#"["http://10.0.0.5:2379", "http://10.0.0.6:2379"]"#, required "the etcd endpoint URLs";
         /// The key prefix. Each address has an entry in `ips` below it.
         service: String = "service", Custom("a folder", read_service), r#""/service/shop/""#,

@@ -39,7 +39,7 @@ settings! {
     pub struct PrivilegeSettings {
         /// The user that the daemon becomes when it was started as root. It keeps the
         /// [privileges](install.md#privileges) that it needs.
-        user: Option<String> = "user", Optional(Custom("the name or number of a user", read_user)),
+        user: Option<String> = "user", Optional(Custom("a user name or UID", read_user)),
             r#""flip""#, default_text "the user that starts the daemon";
         /// The privileges kept by a daemon started as root. `least`: only the
         /// [privileges](install.md#privileges) that it needs. `keep`: all of them. `auto`: all if it
@@ -132,7 +132,7 @@ impl PrivilegePlan {
             let kept = if kept.is_empty() { "nothing".into() } else { list(kept.iter().collect()) };
             return Some(format!(
                 "{why}, but the daemon dropped root privileges at startup and kept {kept}: restart the \
-                 daemon if more are required, or set \"privileges\": \"least\""
+                 daemon if it needs more privileges, or set \"privileges\": \"least\""
             ));
         };
         // A check that lacks one of the other capabilities fails and reports that. A missing
@@ -237,7 +237,7 @@ impl Config {
     fn reason_for_programs(&self, server: usize) -> Option<String> {
         let check = self.checks_of(server).find_map(|(system, check)| match &check.kind {
             CheckKind::Exec { command, .. } => {
-                Some(format!("a health check of system {} runs {command}", system.name))
+                Some(format!("a health check in system {} runs {command}", system.name))
             }
             _ => None,
         });
@@ -265,7 +265,7 @@ impl Config {
         });
         let check = self.checks_of(server).find_map(|(system, check)| match &check.kind {
             CheckKind::Lua { script } => {
-                Some(format!("a health check of system {} runs the script {script}", system.name))
+                Some(format!("a health check in system {} runs the script {script}", system.name))
             }
             _ => None,
         });
@@ -290,7 +290,7 @@ pub(super) fn check(settings: &PrivilegeSettings, given: &GivenKeys, problems: &
 }
 
 fn read_user(node: &JsonNode, problems: &mut Problems) -> Option<String> {
-    let expected = "the name or number of a user such as \"flip\"";
+    let expected = "a user name or UID, such as \"flip\"";
     let user = node.text(expected, problems)?;
     // Each host knows its own users, so their existence is not checked here.
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-$@\\".contains(c);

@@ -62,13 +62,14 @@ pub(super) fn for_system(system: &ParsedSystem) -> Option<HookPrograms> {
 
 /// The form of `notify`.
 pub(super) const PROGRAM: Custom<&str, Arc<Executable>> =
-    Custom("the path of a program, or an array of the path and arguments", |node, problems| {
+    Custom("the path of a program, or an array containing the path and its arguments", |node, problems| {
         read_executable(node, problems).map(Arc::new)
     });
 
 /// Reads a program: its path, or an array of the path and arguments.
 fn read_executable(node: &JsonNode, problems: &mut Problems) -> Option<Executable> {
-    const EXPECTED: &str = "the absolute path of a program, or an array of the path and arguments";
+    const EXPECTED: &str = "the absolute path of a program, or an array containing the path and its \
+        arguments";
     let expected = if matches!(node.value, Value::Array(_)) { "a string" } else { EXPECTED };
     let elements = node.one_or_many(problems);
     // Collected first, so that every invalid element is reported.
@@ -77,7 +78,8 @@ fn read_executable(node: &JsonNode, problems: &mut Problems) -> Option<Executabl
     let path = words.next().filter(|path| is_program(path) && !path.contains('\0'));
     let args: Vec<_> = words.collect();
     let Some(path) = path else {
-        let help = "no shell is used: specify an absolute path, for example \"/etc/flip/up.sh\"";
+        let help = "the program is not run through a shell: specify an absolute path, for example \
+            \"/etc/flip/up.sh\"";
         return node.invalid_hint(EXPECTED, help, problems);
     };
     if args.len() > bounds::ARGS || args.iter().any(|arg| arg.contains('\0')) {

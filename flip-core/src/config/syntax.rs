@@ -72,9 +72,11 @@ pub(super) fn report(error: &ParseError, problems: &mut Problems) {
             span.end = span.start + 2;
             ("unterminated comment".into(), "add the missing */")
         }
-        Kind::NestingDepthExceeded => {
-            ("brackets are nested too deeply".into(), "a valid config requires at most ten levels of nesting")
-        }
+        Kind::NestingDepthExceeded => (
+            "brackets are nested too deeply".into(),
+            "a valid config never needs more than ten levels of \
+                                                       nesting",
+        ),
         // These two cannot occur, because the options allow comments and trailing commas.
         Kind::CommentsNotAllowed | Kind::TrailingCommasNotAllowed => {
             (format!("invalid JSON: unexpected {found}"), "remove this text")

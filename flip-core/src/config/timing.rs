@@ -25,7 +25,7 @@ settings! {
         // peer is pinged every `probe_interval / pings_per_interval` (SWIM).
         pings_per_interval: usize = "ping_per_interval",
             WholeNumber("a number of pings", bounds::PING_PER_INTERVAL), "3",
-            default_text "all other servers; 1 with more than nine servers";
+            default_text "the number of other servers; 1 if there are more than nine servers";
         /// Number of pings in the suspicion window, if nothing is lost. With loss the window grows,
         /// and the time between two pings stays.
         case_pings: u32;

@@ -134,7 +134,7 @@ fn warn_partial_networks(parsed: &ParsedConfig, problems: &mut Problems) {
     let Some(most) = parsed.servers.iter().max_by_key(|server| count(server)) else { return };
     if let Some(server) = parsed.servers.iter().find(|server| count(server) < count(most)) {
         let message = format!(
-            "server `{}` has {} of {} addresses: it is not reachable on every cluster network",
+            "server `{}` has only {} of {} addresses: it is unreachable on at least one cluster network",
             server.id,
             count(server),
             count(most)

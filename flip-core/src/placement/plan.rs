@@ -284,7 +284,8 @@ pub fn plan(config: &Config, cluster: impl Into<ClusterState>, what_if: Vec<What
         let QuorumAfter { live_voters, needed, .. } = quorum;
         notes.push(format!(
             "no quorum ({live_voters} of {needed} required voters are up), so each item follows its \
-             \"isolated\" policy: keep stays in place, take moves to a remaining server, drop is released"
+             \"isolated\" policy: \"keep\" items stay in place, \"take\" items move to a remaining server, \
+             \"drop\" items are released"
         ));
     }
     Ok(Plan { what_if, quorum, moves, unheld, loads, notes, against: Vec::new() })

@@ -16,14 +16,17 @@ impl Status {
 
     /// Returns the reasons why the cluster is not healthy, one line each, the worst first.
     pub fn problems(&self) -> impl Iterator<Item = String> + '_ {
-        let quorum = (!self.has_quorum).then(|| "this server sees no quorum".to_owned());
+        let quorum = (!self.has_quorum).then(|| "this server has no quorum".to_owned());
         let (unheld, items): (Vec<_>, Vec<_>) =
             self.items.iter().filter(|item| !is_correctly_placed(item)).partition(|item| is_unheld(item));
         let items = items.into_iter().map(|item| {
             let name = &item.item;
             match item.silent_on.is_empty() || is_active(item) {
                 true => format!("{name} has not moved to its assigned server yet"),
-                false => format!("{name} was on {}, which does not answer", item.silent_on.join(", ")),
+                false => format!(
+                    "{name} was last active on {}, which is not responding",
+                    item.silent_on.join(", ")
+                ),
             }
         });
         let items = describe_unheld_items(&unheld).into_iter().chain(items);
@@ -52,7 +55,7 @@ impl Status {
             let mut inconclusive = item.checks.iter().filter(|check| check.unanswered);
             let check = inconclusive.find(|check| check.failures >= UNMONITORED_AFTER_FAILURES)?;
             let why = check.error.as_deref().unwrap_or("the check is inconclusive");
-            Some(format!("{} is not checked on {}: {why}", item.item, self.node))
+            Some(format!("{} is not being monitored on {}: {why}", item.item, self.node))
         })
     }
 
@@ -84,7 +87,11 @@ impl Status {
             return None;
         }
         let texts: Vec<_> = exposed.iter().map(|exposed| exposed.text.as_str()).collect();
-        Some(if texts.is_empty() { "the others take its items".to_owned() } else { texts.join("; ") })
+        Some(if texts.is_empty() {
+            "the remaining servers take over its items".to_owned()
+        } else {
+            texts.join("; ")
+        })
     }
 }
 

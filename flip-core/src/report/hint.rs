@@ -200,7 +200,7 @@ impl fmt::Display for StepPrecondition {
             Self::Gone(ids) => {
                 write!(f, "if {} {} permanently gone", join_names(ids), pluralize(ids.len(), "is", "are"))
             }
-            Self::Moved(id, to) => write!(f, "if {id} is at {to} now"),
+            Self::Moved(id, to) => write!(f, "if {id} has moved to {to}"),
             Self::Wish(what) => f.write_str(what),
         }
     }

@@ -602,7 +602,8 @@ mod tests {
         assert_eq!(report_text(dead, false), "unknown 0-1000", "b may be the one that is cut off");
         assert_eq!(
             report_text(&format!("{dead}, has 507-1000"), false),
-            "nobody 7 (a has no record of that time; b had no quorum or was stalled for 50 s) unknown 0-500"
+            "nobody 7 (a has no records for that period; b had no quorum or was stalled for 50 s) unknown \
+             0-500"
         );
         let rebooted =
             "a: watched 0-500, has 0-500, watched 800-1000, has 810-1000\n b: watched 0-1000, blind 500-802";

@@ -93,7 +93,7 @@ impl<'a> TrialSwitchover<'a> {
         let wrong = |item: &&ItemStatus| match &item.outside_on[..] {
             [] => Some(format!("no server has {}", item.item)),
             [host] if item.unhealthy_on.contains(host) => Some(format!(
-                "{} is on {host}, where it is unhealthy, so flip would move it: see `flip why {0}`",
+                "{} is active but unhealthy on {host}, so flip would move it: see `flip why {0}`",
                 item.item
             )),
             [_] => None,
@@ -140,7 +140,7 @@ fn member_problem(member: &MemberStatus) -> Option<String> {
     match member.state {
         MemberState::Up if member.config_differs => Some(format!("{id} runs another config")),
         MemberState::Up if member.older_release => Some(format!("{id} runs an older release of flip")),
-        MemberState::Up if member.drained => Some(format!("{id} is drained: `flip undrain {id}`")),
+        MemberState::Up if member.drained => Some(format!("{id} is drained: run `flip undrain {id}`")),
         MemberState::Up => None,
         MemberState::Left => Some(format!("flip is stopped on {id}")),
         MemberState::Unknown | MemberState::Suspect | MemberState::Down => {

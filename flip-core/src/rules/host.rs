@@ -187,7 +187,10 @@ pub fn check_firewall(
         "the firewall drops packets for {ip}: they arrive on a macvlan link (\"mac\"), but the rules \
          only match {parent}"
     );
-    let help = format!("copy the rules for {parent} to the links {MACVLAN_NAME_PREFIX}* (docs/addresses.md)");
+    let help = format!(
+        "apply the rules for {parent} also to the interfaces named {MACVLAN_NAME_PREFIX}* \
+                        (docs/addresses.md)"
+    );
     Some(HostFinding { item: Some(at), text, help })
 }
 
@@ -324,7 +327,7 @@ fn check_subnet(
         && !nic.has_neighbours
     {
         let text = format!(
-            "{ip} is on {name}, but its clients are on {}: they need about 30 s to notice a failover",
+            "{ip} is on {name}, but its clients are on {}: clients will take about 30 s to detect a failover",
             other.name
         );
         return Some((text, format!("set \"interface\": \"{}\"", other.name)));
@@ -370,7 +373,10 @@ fn check_arp_flux(host: &HostNetwork, nic: &Nic, ip: IpAddr, items: &BTreeSet<Ip
 fn check_proxy_arp(nic: &Nic) -> Option<Problem> {
     let name = &nic.name;
     nic.proxy_arp.then(|| {
-        let text = format!("proxy_arp is enabled on {name}: this host may attract traffic for other servers");
+        let text = format!(
+            "proxy_arp is enabled on {name}: this host may receive traffic intended for \
+             other servers"
+        );
         let name = name.replace('.', "/");
         (text, format!("run: sysctl -w net.ipv4.conf.all.proxy_arp=0 net.ipv4.conf.{name}.proxy_arp=0"))
     })

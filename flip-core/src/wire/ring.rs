@@ -57,7 +57,9 @@ impl fmt::Display for RingError {
             Self::SameId(id) => {
                 write!(f, "key id {id:02x} collides with an existing key; generate a new key")
             }
-            Self::Unknown(id) => write!(f, "key {id:02x} does not exist; run `flip key list` for a list"),
+            Self::Unknown(id) => {
+                write!(f, "key {id:02x} does not exist; run `flip key list` to see the keys")
+            }
             Self::InUse(id) => write!(f, "key {id:02x} is in use; switch to another key first"),
         }
     }

@@ -52,13 +52,14 @@ impl Checks {
     /// One line, if the config has a check that this program cannot run.
     pub fn new(config: Arc<Config>, scripts: Option<Arc<dyn Scripts>>) -> Result<Self, String> {
         let missing_feature = |kind: &CheckKind| match kind {
-            CheckKind::Lua { .. } if scripts.is_none() => {
-                Some("a check of type \"lua\", but this program does not support scripts: use \"exec\"")
-            }
+            CheckKind::Lua { .. } if scripts.is_none() => Some(
+                "a check of type \"lua\", but this build does not support Lua scripts: use type \
+                     \"exec\"",
+            ),
             CheckKind::Http(_) | CheckKind::Postgres { .. } | CheckKind::Pgbouncer { .. }
                 if !cfg!(feature = "checks") =>
             {
-                Some("a check that requires the feature `checks`: rebuild this program with that feature")
+                Some("a check that requires the `checks` feature: rebuild with that feature enabled")
             }
             _ => None,
         };
@@ -111,7 +112,7 @@ impl Checks {
             }
             CheckKind::Lua { script } => match &self.scripts {
                 Some(scripts) => Ok(scripts.check(script, call.check, call.timeout).await?),
-                None => Err("this program does not support scripts".to_owned().into()),
+                None => Err("this build does not support Lua scripts".to_owned().into()),
             },
             #[cfg(feature = "checks")]
             CheckKind::Postgres { login, query, role } => {
@@ -124,7 +125,7 @@ impl Checks {
             CheckKind::Ping { ip } => Ok(ping::probe(*ip).await?),
             #[cfg(not(feature = "checks"))]
             CheckKind::Http(_) | CheckKind::Postgres { .. } | CheckKind::Pgbouncer { .. } => {
-                Err("this program was built without the feature `checks`".to_owned().into())
+                Err("this program was built without the `checks` feature".to_owned().into())
             }
         }
     }

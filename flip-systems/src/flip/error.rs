@@ -76,8 +76,8 @@ impl fmt::Display for Error {
             Self::Observe(why) => write!(f, "cannot determine which items are on this server: {why}"),
             Self::Refused { id, other } => write!(
                 f,
-                "server id {id:?} is already in use by the daemon at {other}: stop that daemon, or start \
-                 this daemon with a different server id (--id); no items were acquired"
+                "server id {id:?} is already in use by the daemon at {other}: no items were acquired; stop \
+                 the other daemon, or use a different server id (--id)"
             ),
             Self::Late => {
                 f.write_str("could not release all items in time: some may be left behind on this host")

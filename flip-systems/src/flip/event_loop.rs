@@ -500,7 +500,7 @@ impl EventLoop {
             LoopRequest::RegisterCommand(item, registration, reply) => {
                 let handle = self.node.find(&item).and_then(|id| match registration.first {
                     Some(_) if !self.commands.has_first(id) => Err(format!(
-                        "{item} has no `first` commands: specify a command, as in `flip run {item} -- \
+                        "`first` is not set for {item}: specify a command, as in `flip run {item} -- \
                          COMMAND`"
                     )),
                     Some(_) if !registration.runs && self.commands.has_first_runner(id) => {
@@ -749,18 +749,20 @@ impl EventLoop {
     /// Switches everything that uses positions to another config, before the next output.
     fn apply_config(&mut self, config: Arc<Config>) {
         for (system, error) in self.systems.adopt(&self.registry, &config) {
-            tracing::error!(system, %error, "cannot open the system for all of its items");
+            tracing::error!(system, %error, "cannot initialize the system for its new items");
         }
         self.checks.adopt(&config);
         if config.witness != self.config.witness {
             self.witness = config.witness.map(Witness::open).transpose().unwrap_or_else(|error| {
-                    tracing::error!(%error, "cannot ping the new witness: this node's votes are ignored meanwhile");
+                tracing::error!(%error, "cannot ping the new witness: this node's votes are ignored \
+                         until this is fixed");
                 None
             });
         }
         if config.my().addr != self.config.my().addr {
             let (old, new) = (self.config.my().addr, config.my().addr);
-            tracing::warn!(%old, %new, "this server's address has changed: restart the daemon to apply it");
+            tracing::warn!(%old, %new, "this server's address has changed: restart the daemon to use the \
+                 new address");
         }
         self.inbox.set_config(&config);
         self.commands.configure(&config);

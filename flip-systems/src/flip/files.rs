@@ -211,8 +211,8 @@ fn read_config(
     let mut bundle = ConfigBundle { elsewhere, ..files.load(key).map_err(ReadError::Config)? };
     bundle.files.key = Some(bundle.config.key.clone());
     if let Some((_, Some(message))) = &key_file {
-        let help = "run chmod 600 on the file, unless you trust all group members: the key allows forging \
-         cluster messages";
+        let help = "anyone who can read the key can forge cluster messages: run chmod 600 on the file, \
+             unless you trust all group members";
         let source = files.file();
         let source = files.source(&source);
         let warning = ConfigProblem::at(&source, Severity::Warning, &["key_file"], message, Some(help));
@@ -232,7 +232,7 @@ fn exposed_secret_warning(files: &ConfigFiles) -> Option<ConfigProblem> {
     let secrets = config::secret_paths(&source);
     let path: Vec<_> = secrets.first()?.iter().map(String::as_str).collect();
     let (secret, alternative) = match path[..] {
-        ["key"] => ("the cluster key, which allows forging cluster messages", ", or use `key_file`"),
+        ["key"] => ("the cluster key, which can be used to forge cluster messages", ", or use `key_file`"),
         _ => ("a password or token", ""),
     };
     let message = format!("the config is world-readable (mode {mode:03o}) and contains {secret}");
@@ -253,7 +253,7 @@ impl ConfigFiles {
     pub fn file(&self) -> String {
         let path = self.path.display();
         // Line numbers in messages refer to the converted text.
-        if self.translated { format!("{path}, as `flip import` writes it") } else { path.to_string() }
+        if self.translated { format!("{path}, as converted by `flip import`") } else { path.to_string() }
     }
 
     /// Returns the text as it was read, for messages that point into it; `file` comes from
@@ -459,7 +459,7 @@ pub fn read_text(path: &Path) -> Result<String, String> {
     String::from_utf8(bytes).map_err(|error| {
         let at = error.utf8_error().valid_up_to();
         let line = error.as_bytes()[..at].iter().filter(|byte| **byte == b'\n').count() + 1;
-        format!("{file}:{line}: byte {at} is not UTF-8; save the file as UTF-8")
+        format!("{file}:{line}: invalid UTF-8 at byte {at}; save the file as UTF-8")
     })
 }
 

@@ -124,12 +124,12 @@ impl Metrics {
         let hook_duration = register_seconds(r, "hook_duration", help, hook_duration);
         let help = "Round-trip time of this node's answered probes";
         let round_trips = register_seconds(r, "probe_round_trip", help, RoundTripHistogram::default());
-        let help = "How long the membership view of any live member has differed from this node's";
+        let help = "How long this node's membership view has differed from that of any live member";
         let view_divergence = register_seconds(r, "view_divergence", help, SecondsGauge::default());
         let uptime = register_seconds(r, "uptime", "Time since this node started", SecondsGauge::default());
         let failover = FailoverMetrics::new(r);
         let metrics = Self {
-            events: register(r, "events", "Events by kind and level, as flip events shows them"),
+            events: register(r, "events", "Events by kind and level, as shown by `flip events`"),
             verdicts: register(r, "verdicts", "Times a quorum declared a server down, by server"),
             ballots: register(r, "ballots_cast", "Down votes cast by this node, by server"),
             abstained: register(
@@ -175,7 +175,7 @@ impl Metrics {
                 "Lease requests, by side (voter: answered by this node, holder: sent by it) and result \
                  (granted, refused, expired)",
             ),
-            members: register(r, "members", "Servers by their state, as this server sees it"),
+            members: register(r, "members", "Servers by state, as seen by this node"),
             member_up: register(r, "member_up", "1 when the server is up, 0 when it is not, by server"),
             items: register(r, "items", "Items by state and reporting server"),
             items_wrong: register(
@@ -193,7 +193,7 @@ impl Metrics {
             voters_needed: register(r, "quorum_size", "Votes needed to declare a server down"),
             cases_open: register(r, "cases_open", "Open suspicions of a server failure (cases)"),
             ballots_standing: register(r, "ballots_standing", "Down votes for currently suspected servers"),
-            drained: register(r, "members_drained", "Servers that an operator drained"),
+            drained: register(r, "members_drained", "Servers drained by an operator"),
             config_differs: register(
                 r,
                 "config_differs",
@@ -227,7 +227,7 @@ impl Metrics {
             catalog_conflicts_met: register(
                 r,
                 "catalog_conflicts_met",
-                "Times a config file with the same version as this node's but different content was seen",
+                "Config file conflicts detected (same version as this node's, different content)",
             ),
             catalog_pushes: register(
                 r,

@@ -263,7 +263,8 @@ impl Flip {
             ReadError::Config(problems) => Error::Config(problems),
         })?;
         if bundle.joining.is_some() {
-            let why = "has no `servers`: it is the config of a joining server, which only the daemon supports (flip --join)";
+            let why = "has no `servers`: a config for joining a cluster can only be used by the daemon \
+                 (flip --join)";
             return Err(Error::File(format!("{} {why}", path.display())));
         }
         let mut builder = Self::builder(Arc::new(bundle.config)).registry(registry);
@@ -471,7 +472,7 @@ impl Builder {
         let Some(host) = self.config.my().host.clone() else { return Ok(()) };
         let addresses = resolve_host(&host.name).await.unwrap_or_default();
         let Some(local) = addresses.into_iter().find(|ip| is_routable(ip) && is_local_address(*ip)) else {
-            let why = "does not resolve to an address of this host that other servers can reach";
+            let why = "does not resolve to a local address that is reachable from other servers";
             return Err(Error::File(format!("{} {why}", host.name)));
         };
         let mut config = Config::clone(&self.config);

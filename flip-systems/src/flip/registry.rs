@@ -102,7 +102,7 @@ impl Registry {
             system: system.name.clone(),
             key: "down",
             name,
-            known: vec!["the scripts of the directory".to_owned()],
+            known: vec!["any script in the scripts directory".to_owned()],
         }))
     }
 

@@ -84,7 +84,8 @@ impl IpManager {
         }
         let mut generation = [0; 4];
         if let Err(error) = crate::linux::entropy::entropy(&mut generation) {
-            tracing::warn!(%error, "cannot get random bytes: connections are not shared with other servers");
+            tracing::warn!(%error, "cannot get random bytes: the list of connected clients will not be \
+                 shared with other servers");
             return;
         }
         let weak = Arc::downgrade(self);

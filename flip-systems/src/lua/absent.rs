@@ -112,6 +112,6 @@ pub(crate) mod script {
     }
 
     pub fn find(_: &Path, name: &str) -> Result<Option<Script>, String> {
-        Err(format!("cannot load the Lua script {name}: this program was built without the feature `lua`"))
+        Err(format!("cannot load the Lua script {name}: this program was built without the `lua` feature"))
     }
 }

@@ -407,7 +407,7 @@ fn globals_table(shared: &EngineContext, sandbox: &Sandbox, call: &ScriptCall) -
 pub(super) fn stop_message(ApiContext { shared, meter, file, .. }: &ApiContext) -> Option<String> {
     let why = match meter.stop_reason()? {
         StopReason::Time => format!("took longer than {:?}", meter.timeout()),
-        StopReason::Steps => format!("ran more than {} steps (`lua_steps`)", shared.limits.steps),
+        StopReason::Steps => format!("exceeded the limit of {} steps (`lua_steps`)", shared.limits.steps),
     };
     Some(format!("{}: {why} and was stopped", meter.stop_location().as_ref().unwrap_or(file)))
 }

@@ -125,7 +125,7 @@ impl System for LuaSystem {
                         tracing::warn!(
                             item = name,
                             error,
-                            "observe failed: assuming that the item is not on this server"
+                            "`observe` failed: assuming that the item is not on this server"
                         )
                     }
                 }

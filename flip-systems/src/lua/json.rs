@@ -109,7 +109,7 @@ impl JsonReader<'_> {
         let bytes = text.as_bytes();
         self.bytes += bytes.len();
         if self.bytes > limits::MAX_TEXT_BYTES {
-            return Err(format!("more than {} bytes of text", limits::MAX_TEXT_BYTES));
+            return Err(format!("the text exceeds {} bytes", limits::MAX_TEXT_BYTES));
         }
         let text = std::str::from_utf8(&bytes).map_err(|_| "the string is not valid UTF-8".to_owned())?;
         Ok(text.to_owned())

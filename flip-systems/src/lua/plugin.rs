@@ -102,14 +102,17 @@ pub(super) fn create_function(lua: &Lua, name: &str, context: &Arc<ApiContext>) 
 fn register_timer(registry: &PluginRegistry, ms: &Value, function: Value) -> Result<(), String> {
     let interval = millis("every", ms)?;
     if interval < limits::MIN_TIMER_INTERVAL {
-        return Err(format!("every: expected at least {:?}, found {interval:?}", limits::MIN_TIMER_INTERVAL));
+        return Err(format!(
+            "every: expected an interval of at least {:?}, found {interval:?}",
+            limits::MIN_TIMER_INTERVAL
+        ));
     }
     let Value::Function(function) = function else {
         return Err(format!("every: expected a function, found {}", function.type_name()));
     };
     let mut registered = lock(&registry.callbacks);
     if registered.timers.len() >= limits::MAX_PLUGIN_HANDLERS {
-        return Err(format!("every: more than {} timers", limits::MAX_PLUGIN_HANDLERS));
+        return Err(format!("every: too many timers (maximum {})", limits::MAX_PLUGIN_HANDLERS));
     }
     registered.timers.push(PluginTimer { interval, due: Instant::now() + interval, function });
     Ok(())
@@ -125,7 +128,7 @@ fn register_handler(registry: &PluginRegistry, event: &Value, function: Value) -
     };
     let mut registered = lock(&registry.callbacks);
     if registered.handlers.len() >= limits::MAX_PLUGIN_HANDLERS {
-        return Err(format!("on: more than {} handlers", limits::MAX_PLUGIN_HANDLERS));
+        return Err(format!("on: too many handlers (maximum {})", limits::MAX_PLUGIN_HANDLERS));
     }
     registered.handlers.push((event, function));
     Ok(())

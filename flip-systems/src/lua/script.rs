@@ -58,11 +58,14 @@ impl Script {
     /// One line for the operator, with file and line.
     pub fn compile(name: &str, file: &str, text: &[u8]) -> Result<Self, String> {
         if text.len() > MAX_SCRIPT_BYTES {
-            return Err(format!("{file}: {} bytes, expected at most {MAX_SCRIPT_BYTES}", text.len()));
+            return Err(format!(
+                "{file}: the script is too large ({} bytes, maximum {MAX_SCRIPT_BYTES})",
+                text.len()
+            ));
         }
         let text = std::str::from_utf8(text).map_err(|error| {
             let line = text[..error.valid_up_to()].iter().filter(|byte| **byte == b'\n').count() + 1;
-            format!("{file}:{line}: not UTF-8; expected the text of a Lua script, not bytecode")
+            format!("{file}:{line}: not UTF-8; expected Lua source code, not bytecode")
         })?;
         // Messages need line numbers, and nothing is reordered in a way that a debugger would
         // notice.

@@ -506,8 +506,8 @@ fn describe_unexpected(response: &HttpResponse) -> String {
     let help = match (response.status, serde_json::from_slice::<Value>(&response.body)) {
         // Without the JSON gateway, etcd responds with a plain 404 page.
         (404, Err(_)) => {
-            "; the etcd JSON gateway is not available: set `enable-grpc-gateway: true` in its config file, \
-             and use etcd 3.4 or later"
+            "; the etcd JSON gateway is not available: set `enable-grpc-gateway: true` in the etcd config \
+             file, and use etcd 3.4 or later"
         }
         _ => "",
     };

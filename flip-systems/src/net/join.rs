@@ -158,7 +158,7 @@ async fn try_members(
                 }
                 Ok(Ok(found)) => members = found.into(),
                 Ok(Err(why)) => resolve_error = why,
-                Err(_) => return Err("the DNS resolver of this host timed out".to_owned()),
+                Err(_) => return Err("the DNS lookup timed out".to_owned()),
             }
         }
         let why = match members.pop_front() {

@@ -47,7 +47,7 @@ pub(crate) fn client_config(trust: TrustAnchors<'_>) -> Result<ClientConfig, Str
     let verifier: Arc<dyn ServerCertVerifier> = match trust {
         TrustAnchors::AcceptAny => Arc::new(AcceptAnyVerifier),
         TrustAnchors::File(file) => {
-            file_verifier(file).map_err(|error| format!("cannot use the certificates of {file}: {error}"))?
+            file_verifier(file).map_err(|error| format!("cannot use the certificates in {file}: {error}"))?
         }
         TrustAnchors::Host => cached_host_verifier().ok_or(
             "no trusted CA certificates found on this host: install ca-certificates, or set `ca_file`",

@@ -22,7 +22,7 @@ where
     let Ok(permit) = PIPE_PERMITS.try_acquire() else {
         tracing::warn!(
             "scripts and checks have left {MAX_BACKGROUND_PIPES} background processes running: closing the \
-             output of the newest process, which will get SIGPIPE on its next write"
+             output pipe of the newest one, which will receive SIGPIPE on its next write"
         );
         return;
     };

@@ -368,7 +368,7 @@ impl std::error::Error for OpenError {
 /// Returns the message for a missing capability, with the remedy.
 pub(crate) fn capability_missing(missing: &str) -> String {
     format!(
-        "{missing} is missing: restart flip as root, or grant it the capabilities (systemd: \
+        "{missing} is missing: restart flip as root, or grant it the required capabilities (systemd: \
          AmbientCapabilities=CAP_NET_ADMIN CAP_NET_RAW; otherwise: setcap cap_net_admin,cap_net_raw+ep)"
     )
 }

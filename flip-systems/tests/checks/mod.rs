@@ -241,7 +241,7 @@ fn tls_is_verified_unless_the_config_says_otherwise() {
         let unknown = ask(Some("check.test"), None, true).await.unwrap_err();
         assert!(unknown.contains("certificate"), "{unknown}");
         let missing = ask(Some("check.test"), Some("/nowhere.pem".into()), true).await.unwrap_err();
-        assert!(missing.starts_with("cannot use the certificates of /nowhere.pem"), "{missing}");
+        assert!(missing.starts_with("cannot use the certificates in /nowhere.pem"), "{missing}");
         let empty = dir.path().join("empty.pem");
         std::fs::write(&empty, "").unwrap();
         let none = ask(Some("check.test"), Some(empty.to_str().unwrap().into()), true).await;

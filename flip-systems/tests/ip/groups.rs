@@ -141,8 +141,8 @@ fn auto_finds_the_interface_by_its_network() {
         let error = alive(&systems, 0).await.unwrap_err();
         assert_eq!(
             error,
-            "no interface for 10.9.0.5 (auto): the address is not in any local subnet: 127.0.0.0/8 on lo; \
-             set `interface`"
+            "cannot auto-detect the interface for 10.9.0.5: the address is not in any local subnet \
+             (127.0.0.0/8 on lo); set `interface`"
         );
         ip("addr add 10.9.0.1/24 dev v1");
         ip("addr add 2001:db8:9::1/64 dev v0 nodad");
@@ -159,7 +159,7 @@ fn auto_finds_the_interface_by_its_network() {
         let error = alive(&systems, 0).await.unwrap_err();
         assert_eq!(
             error,
-            "no interface for 10.9.0.5 (auto): v1 and v0 are on the same subnet; set `interface`"
+            "cannot auto-detect the interface for 10.9.0.5: v1 and v0 are on the same subnet; set `interface`"
         );
     });
 }

@@ -194,7 +194,7 @@ fn without_time_left_nothing_stays_and_nothing_is_announced() {
             assert_eq!(
                 error,
                 format!(
-                    "the lease of {address}/{} expired before it was added to v0: this process was paused or stalled; \
+                    "the lease of {address}/{} expired before the address was added to v0: this process was paused or stalled; \
                      the address was removed",
                     if at == 0 { 32 } else { 128 }
                 )

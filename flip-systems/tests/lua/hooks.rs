@@ -282,5 +282,5 @@ fn unsafe_lua_opens_the_library_and_keeps_the_limits() {
     };
     assert_eq!(run("opened").result, Ok(ScriptOutcome::Yes));
     let error = run("spins").result.unwrap_err();
-    assert!(error.contains("ran more than 100000 steps"), "{error}");
+    assert!(error.contains("exceeded the limit of 100000 steps"), "{error}");
 }

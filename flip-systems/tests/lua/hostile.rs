@@ -230,7 +230,7 @@ fn steps_are_counted() {
     let report =
         runtime.block_on(engine.call(ScriptCall { timeout: AMPLE, ..call(&engine, "endless loop") }));
     let error = report.result.unwrap_err();
-    assert_eq!(error, "bad.lua:1: ran more than 10000 steps (`lua_steps`) and was stopped");
+    assert_eq!(error, "bad.lua:1: exceeded the limit of 10000 steps (`lua_steps`) and was stopped");
 }
 
 #[test]

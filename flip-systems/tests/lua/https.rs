@@ -84,7 +84,7 @@ fn https_is_verified_against_the_file_or_the_host() {
     }
     let url = format!("https://localhost:{port}/");
     let missing = ask(&url, Some("/nowhere.pem")).unwrap_err();
-    assert!(missing.contains("cannot use the certificates of /nowhere.pem"), "{missing}");
+    assert!(missing.contains("cannot use the certificates in /nowhere.pem"), "{missing}");
     let other = serve(right.server(&["other.test"]));
     let refused = ask(&format!("https://localhost:{other}/"), Some(&right_file)).unwrap_err();
     assert!(refused.contains("TLS handshake with localhost failed: invalid peer certificate"), "{refused}");

@@ -44,7 +44,10 @@ pub fn prepare(binary: &Path, profile: &str) -> anyhow::Result<Cluster> {
 pub fn run(mut cluster: Cluster) -> anyhow::Result<()> {
     let (ip, profile) = (vip(0), &cluster.spec().profile);
     writeln!(io::stdout(), "Three servers in network namespaces, with the profile {profile}.")?;
-    print_step(&format!("The servers start. A client probes {ip} every {} ms.", PROBE_INTERVAL.as_millis()))?;
+    print_step(&format!(
+        "The servers are starting. A client probes {ip} every {} ms.",
+        PROBE_INTERVAL.as_millis()
+    ))?;
     (0..cluster.lab().hosts()).try_for_each(|n| cluster.restart(n))?;
     show_at_home(&cluster)?;
     let probe = Probe::start(cluster.lab(), ip, PROBE_INTERVAL)?;
@@ -60,7 +63,7 @@ pub fn run(mut cluster: Cluster) -> anyhow::Result<()> {
     print_status(&cluster.wait_settled(STEP_TIMEOUT)?[&OBSERVER])?;
     std::thread::sleep(SETTLE_DELAY);
 
-    print_step(&format!("h{HOME} has power again, and takes its address back."))?;
+    print_step(&format!("h{HOME} is powered on again and takes its address back."))?;
     let power_back_at = probe.mark();
     // A host that loses its power also loses its addresses.
     cluster.lab().delete_address(Who::Host(HOME), ip)?;
@@ -69,7 +72,7 @@ pub fn run(mut cluster: Cluster) -> anyhow::Result<()> {
     show_at_home(&cluster)?;
     std::thread::sleep(SETTLE_DELAY);
 
-    print_step(&format!("h{HOME} is stopped (SIGTERM), and hands its address over first."))?;
+    print_step(&format!("h{HOME} is stopped (SIGTERM) and hands over its address before exiting."))?;
     let sigterm_at = probe.mark();
     cluster.term(HOME)?;
     let exit = cluster.wait_exit(HOME, STEP_TIMEOUT)?;
@@ -79,7 +82,7 @@ pub fn run(mut cluster: Cluster) -> anyhow::Result<()> {
     let end = probe.mark();
 
     let report = probe.stop()?;
-    print_step(&format!("The client got {} answers to {} requests:", report.answered(), report.sent()))?;
+    print_step(&format!("The client received {} replies to {} requests:", report.answered(), report.sent()))?;
     for (what, from, to) in [
         ("power lost", power_lost_at, power_back_at),
         ("power back", power_back_at, sigterm_at),

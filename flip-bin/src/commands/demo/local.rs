@@ -20,23 +20,23 @@ pub fn run(binary: &Path, profile: &str) -> anyhow::Result<()> {
     let is_on_b = |status: &Status| holder(&status.items[0]) == Some("b");
     let is_gone = |status: &Status| !status.members[0].state.is_up() && is_on_b(status);
 
-    print_step("The servers start.")?;
+    print_step("The servers are starting.")?;
     (0..3).try_for_each(|n| local.start(n))?;
     let watch = local.watch(2)?;
     print_status(&watch.until(STEP_TIMEOUT, is_at_home)?)?;
 
-    print_step("a is killed. The others agree that it is down, and b takes over.")?;
+    print_step("Server a is killed. The others agree that it is down, and b takes over.")?;
     let killed = Instant::now();
     local.kill(0)?;
     let status = watch.until(STEP_TIMEOUT, is_gone)?;
     let failover = killed.elapsed();
     print_status(&status)?;
 
-    print_step("a starts again, and takes its job back.")?;
+    print_step("Server a restarts and takes its job back.")?;
     local.start(0)?;
     print_status(&watch.until(STEP_TIMEOUT, is_at_home)?)?;
 
-    print_step("a is stopped (SIGTERM), and hands its job over first.")?;
+    print_step("Server a is stopped (SIGTERM) and hands over its job before exiting.")?;
     let asked = Instant::now();
     local.signal(0, Signal::TERM)?;
     watch.until(STEP_TIMEOUT, is_on_b)?;

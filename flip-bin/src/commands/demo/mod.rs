@@ -22,7 +22,7 @@ pub fn run(args: &DemoArgs) -> Outcome {
     match lab::prepare(&binary, &args.profile) {
         Ok(cluster) => lab::run(cluster)?,
         Err(reason) => {
-            writeln!(io::stdout(), "On loopback, without real addresses: {reason}.")?;
+            writeln!(io::stdout(), "Running on loopback, without real addresses: {reason}.")?;
             local::run(&binary, &args.profile)?;
         }
     }

@@ -40,9 +40,9 @@ pub fn render(full: &FullOutageReport, colour: bool) -> String {
     };
     let had = |outage: &Outage| outage.had;
     let flip = |outage: &Outage| outage.flip.unwrap_or_default();
-    let mut rows = vec![header_row(if trial { &["", "NOW", "FLIP WOULD HAVE HAD"] } else { &["", "TIME"] })];
+    let mut rows = vec![header_row(if trial { &["", "NOW", "EXPECTED WITH FLIP"] } else { &["", "TIME"] })];
     let parts: [(&str, Part); 3] = [
-        ("nobody reached an address", |times| times.nobody_ms),
+        ("address unreachable", |times| times.nobody_ms),
         ("address on two servers", |times| times.two_ms),
         ("partly unreachable", |times| times.partly_ms),
     ];
@@ -136,10 +136,10 @@ mod tests {
 2025-11-21 23:50:00 to 2025-11-22 00:06:40 UTC, as recorded by web1, web2
 no record of web3: it does not answer
 
-                           NOW    FLIP WOULD HAVE HAD
-nobody reached an address  2.4 s  0.6 s
-address on two servers     0.0 s  0.0 s
-partly unreachable         0.0 s  not known
+                        NOW    EXPECTED WITH FLIP
+address unreachable     2.4 s  0.6 s
+address on two servers  0.0 s  0.0 s
+partly unreachable      0.0 s  not known
 
 TIME                 ITEM     NOW           FLIP          SEEN
 2025-11-21 23:59:59  ip/SHOP  nobody 2.4 s  nobody 0.6 s  web1 recorded nothing for 10.0 s

@@ -62,8 +62,9 @@ fn supervise(args: &RunArgs) -> anyhow::Result<ExitCode> {
         if is_first { supervisor::detect_containment_for_first() } else { supervisor::detect_containment() };
     let containment = containment.map_err(|error| {
         anyhow!(
-            "cannot create a PID namespace for the command: {error}; run this as root with CAP_SYS_ADMIN, in a unit \
-             without RestrictNamespaces= and with --user in place of User=, or as the first process of a container"
+            "cannot create a PID namespace for the command: {error}; run this as root with CAP_SYS_ADMIN, \
+             or as the first process of a container. In a systemd unit, remove RestrictNamespaces= and use \
+             --user instead of User="
         )
     })?;
     let signals = SignalFd::open().context("cannot wait for signals")?;
@@ -327,7 +328,7 @@ impl CommandSupervisor<'_> {
         }
         if !self.args.no_wait && !std::mem::replace(&mut self.wait_logged, true) {
             self.log(&format!("waiting for the daemon: {error:#}"));
-            notify_service_manager(&format!("waiting for the daemon, to run {}", self.args.item));
+            notify_service_manager(&format!("waiting for the daemon before running {}", self.args.item));
         }
         Ok(())
     }

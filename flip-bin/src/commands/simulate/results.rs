@@ -166,7 +166,7 @@ impl SimulationResults {
         }
         let _ = write!(
             text,
-            "{seeds} simulated runs per kind of fault; a row counts only runs that affected its item"
+            "{seeds} simulated runs per kind of fault; each row counts only the runs that affected its item"
         );
         for (promise, what) in &self.violations {
             let _ = write!(text, "\nviolated guarantee {promise}: {what}");

@@ -80,7 +80,7 @@ pub fn render(status: &Status, age: Duration, colour: bool) -> String {
         let _ = writeln!(out, "\n{}", describe_catalog(catalog));
     }
     if let Some(fence) = &status.fence {
-        let _ = writeln!(out, "\nfence of leased addresses: {fence}");
+        let _ = writeln!(out, "\nfencing of leased addresses: {fence}");
     }
     if let Some(privileges) = &status.privileges {
         let _ = writeln!(out, "\n{}", describe_privileges(privileges));
@@ -111,7 +111,7 @@ pub fn write_sites(out: &mut String, sites: &FederationStatus, items: bool, colo
 /// Describes the catalog in brief. The hints have its problems.
 fn describe_catalog(catalog: &CatalogStatus) -> String {
     let file = match &catalog.hash {
-        Some(hash) => format!("config file of version {} ({hash})", catalog.version),
+        Some(hash) => format!("config file version {} ({hash})", catalog.version),
         None => "no config file".to_owned(),
     };
     let edits = match catalog.edits {
@@ -121,7 +121,7 @@ fn describe_catalog(catalog: &CatalogStatus) -> String {
     };
     let pushes = match catalog.pushes {
         0 => String::new(),
-        count => format!(", {count} not saved everywhere yet"),
+        count => format!(", {count} not yet saved on all servers"),
     };
     let complete =
         if catalog.complete { "" } else { ", read-only until synchronized with the other servers" };
@@ -176,7 +176,7 @@ fn member_row(member: &MemberStatus, age: Duration) -> Vec<TableCell> {
         notes.push(format!("inactive: {}", member.inactive.join(", ")));
     }
     if let Some(immature) = member.immature_ms {
-        notes.push(format!("recently started: no items for {}", format_remaining(immature, age)));
+        notes.push(format!("recently started: takes no items for {}", format_remaining(immature, age)));
     }
     // A problem that affects all systems has the same text for each.
     let problems: BTreeSet<_> = member.troubles.values().cloned().collect();
@@ -185,7 +185,7 @@ fn member_row(member: &MemberStatus, age: Duration) -> Vec<TableCell> {
         notes.push("older release".to_owned());
     }
     if member.config_differs {
-        notes.push("OTHER CONFIG: placement may differ".to_owned());
+        notes.push("CONFIG MISMATCH: placement may differ".to_owned());
     }
     if member.state == MemberState::Suspect
         && let Some(case) = &member.case
@@ -224,7 +224,7 @@ pub fn describe_draining(status: &Status, server: &str, age: Duration) -> Option
     let connections: u32 = all.clone().map(|drain| drain.connections).sum();
     let longest = all.map(|drain| drain.left_ms).max()?;
     let (count, verb) = (count_connections(connections, "open"), if connections == 1 { "is" } else { "are" });
-    Some(format!("{count} {verb} still served by {server}, for {} at most", format_remaining(longest, age)))
+    Some(format!("{count} {verb} still served by {server} for up to {}", format_remaining(longest, age)))
 }
 
 fn count_connections(count: u32, kind: &str) -> String {
@@ -336,7 +336,7 @@ fn item_rows(item: &ItemStatus, me: &str, age: Duration) -> Vec<Vec<TableCell>> 
             }
             [] if !item.unhealthy_on.is_empty() => "unhealthy on all live servers",
             [] => "no live server is eligible",
-            wanted => &format!("wanted on {}; see flip why {}", wanted.join(", "), item.item),
+            wanted => &format!("assigned to {}; see flip why {}", wanted.join(", "), item.item),
         };
         rows.push(row(styled("-", RED), styled("nowhere", RED), None, plain(note)));
     }
@@ -420,7 +420,7 @@ fn describe_announcement(status: &AnnouncementStatus) -> String {
         }
         AnnouncementStatus { confirmed_by: Some(by), .. } => format!("announced, confirmed by {by}"),
         AnnouncementStatus { other: Some(mac), seen_by: Some(by), .. } => {
-            format!("announced, but {by} sees {mac} answer")
+            format!("announced, but {by} gets replies from {mac}")
         }
         _ => "announced".to_owned(),
     }
@@ -662,10 +662,10 @@ because bee does not answer; c has not been seen yet; export is active nowhere: 
 
 MEMBER  STATE    SINCE      ADDRESS         PRIORITY  GENERATION  LOSS  NOTES
 a       up       1 min 1 s  192.0.2.1:2200  1         1700000000  -     this node
-bee     suspect  1 min 1 s  192.0.2.1:2200  -         1700000000  25 %  drained: no items until flip undrain, recently started: no items for 7 s, suspect for 250 ms: 1 of 2 down votes (a)
+bee     suspect  1 min 1 s  192.0.2.1:2200  -         1700000000  25 %  drained: no items until flip undrain, recently started: takes no items for 7 s, suspect for 250 ms: 1 of 2 down votes (a)
 c       unknown  1 min 1 s  192.0.2.1:2200  -         -           -     arbiter
 
-23 open connections are still served by c, for 9 min 58 s at most
+23 open connections are still served by c for up to 9 min 58 s
 
 SYSTEM  ITEM       ISOLATED  HOLDER  STATE      SINCE    NOTES
 ip      192.0.2.7  drop      a       active     2 d 1 h  unhealthy: tcp 127.0.0.1:80: cannot connect to 127.0.0.1:80: Connection refused, announced, confirmed by bee, 23 older connections at c, 1 command running, lease for 3 s
@@ -677,7 +677,7 @@ nfs     export     drop      bee     unclean    -        verify that it is relea
 
 hint: datagrams from 192.0.2.9 do not open
 
-catalog: config file of version 3 (00c0ffee00c0ffee), 1 edit, 2 not saved everywhere yet
+catalog: config file version 3 (00c0ffee00c0ffee), 1 edit, 2 not yet saved on all servers
 ";
         assert_eq!(render(&status, Duration::ZERO, false), expected);
         let other = AnnouncementStatus {
@@ -685,7 +685,7 @@ catalog: config file of version 3 (00c0ffee00c0ffee), 1 edit, 2 not saved everyw
             seen_by: Some("bee".to_owned()),
             ..AnnouncementStatus::default()
         };
-        assert_eq!(describe_announcement(&other), "announced, but bee sees 02:00:00:00:00:07 answer");
+        assert_eq!(describe_announcement(&other), "announced, but bee gets replies from 02:00:00:00:00:07");
         assert_eq!(describe_announcement(&AnnouncementStatus::default()), "announced");
         assert_eq!(describe_commands(2, ItemState::Releasing), "waiting for 2 commands to exit");
         let coloured = render(&status, Duration::ZERO, true);

@@ -160,7 +160,7 @@ fn member_row(member: &MemberStatus) -> Row<'static> {
         notes.push(format!("no items for {}", format_millis(ms)));
     }
     if member.config_differs {
-        notes.push("OTHER CONFIG".to_owned());
+        notes.push("CONFIG MISMATCH".to_owned());
     }
     let rtt = member.rtt_us.map_or_else(|| "-".to_owned(), |us| format!("{:.2} ms", f64::from(us) / 1000.0));
     Row::new([
@@ -178,8 +178,10 @@ fn case_line(member: &MemberStatus) -> Option<Line<'static>> {
     let voters =
         if case.down_ballots.is_empty() { "none yet".to_owned() } else { case.down_ballots.join(", ") };
     let (since, votes) = (format_millis(case.since_ms), case.down_ballots.len());
-    let text =
-        format!(" {} is silent for {since}: {votes} of {} down votes ({voters})", member.id, case.quorum);
+    let text = format!(
+        " {} has not responded for {since}: {votes} of {} down votes ({voters})",
+        member.id, case.quorum
+    );
     Some(Line::from(text).yellow())
 }
 
@@ -234,7 +236,7 @@ fn item_row(item: &ItemStatus) -> Row<'static> {
     if item.outside.is_some() {
         notes.push("set up outside of flip".to_owned());
     } else if !item.wanted.iter().all(|wanted| active.contains(&wanted.as_str())) {
-        notes.push(format!("wanted on {}", item.wanted.join(", ")));
+        notes.push(format!("assigned to {}", item.wanted.join(", ")));
     }
     if let Some(failure) = &item.failure {
         notes.push(failure.error.clone());

@@ -206,7 +206,7 @@ impl TopModel {
         let held =
             |item: &&ItemStatus| item.holders.iter().any(|h| h.server == id && h.state == ItemState::Active);
         let held = self.status.iter().flat_map(|s| &s.items).filter(held).count();
-        let question = format!("Move the {held} items of {id} to other servers, until it is undrained?");
+        let question = format!("Move the {held} items of {id} to other servers until {id} is undrained?");
         self.popup = Some(TopPopup::Confirm { question, request: TopRequest::Drain(id) });
         KeyEffect::Nothing
     }
@@ -251,7 +251,7 @@ fn help() -> TopPopup {
     let text = "\
 tab         members, items, events
 up, down    select a row, or scroll the events
-/           filter items by a part of the name, a system or a holder
+/           filter items by name or system (substring), or by holder
 w, enter    explain the placement of this item
 m           move this item to another server
 d           drain this server, or undrain it

@@ -41,7 +41,7 @@ fn all_parts_fit_into_80_by_24() {
         "MEMBER",
         "0.31 ms",
         "suspect",
-        "c is silent for",
+        "c has not responded for",
         "1 of 2 down votes (b)",
         "ITEM",
         "web",

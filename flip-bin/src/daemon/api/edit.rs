@@ -59,7 +59,10 @@ pub async fn edit(State(api): State<ApiState>, JsonBody(body): JsonBody<EditRequ
     let EditRequestBody { edits, local, force, timeout_ms } = body;
     let invalid = |message: String| ApiError::new(StatusCode::UNPROCESSABLE_ENTITY, "invalid", message);
     if edits.is_empty() || edits.len() > MAX_EDITS_PER_COMMAND {
-        return Err(invalid(format!("edits: found {}, expected 1 to {MAX_EDITS_PER_COMMAND}", edits.len())));
+        return Err(invalid(format!(
+            "invalid number of edits: found {}, expected 1 to {MAX_EDITS_PER_COMMAND}",
+            edits.len()
+        )));
     }
     let timeout = timeout_ms.map_or(DEFAULT_EDIT_TIMEOUT, Duration::from_millis);
     if timeout.is_zero() || timeout > MAX_EDIT_TIMEOUT {
@@ -92,7 +95,7 @@ fn missing_interfaces(edits: &[Edit], me: &str) -> String {
         return String::new();
     }
     let present: Vec<_> = host.nics.iter().map(|nic| nic.name.as_str()).collect();
-    format!("; warning: {me} has no interface {}, only {}", missing.join(" and "), present.join(", "))
+    format!("; warning: {me} has no interface {}; available: {}", missing.join(" and "), present.join(", "))
 }
 
 /// Warns about programs and files that edits name and that this daemon cannot run or read.

@@ -103,8 +103,8 @@ impl UnixApiListener {
         let listener = match bind_unix(path, 0o600) {
             Err(error) if is_disk_unwritable(&error) => {
                 tracing::error!(
-                    "cannot create the socket {shown}: {error}; continuing without it, and retrying every {} \
-                     s; clients cannot connect to the socket until then",
+                    "cannot create the socket {shown}: {error}; clients cannot connect to it until it \
+                     exists. Continuing without it and retrying every {} s",
                     BIND_RETRY_INTERVAL.as_secs()
                 );
                 None

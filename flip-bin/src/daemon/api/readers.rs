@@ -39,7 +39,7 @@ const READER_ROUTES: [(&str, RequestCost); 19] = [
 ];
 
 /// Replaces a text that readers do not get.
-const REDACTED: &str = "details only for root or an admin token";
+const REDACTED: &str = "details require root or an admin token";
 
 /// The event kinds whose `error` is flip's own text about a link or a disk, and needs no redaction.
 const PUBLIC_ERRORS: [&str; 3] = ["usable", "same_mac", "catalog_not_stored"];

@@ -25,7 +25,7 @@ async fn forward_to_leader(
     body: String,
 ) -> ApiResult {
     let Some(federation) = &api.federation else {
-        let message = "this cluster is not a site: its config has no `federation`";
+        let message = "this cluster is not a site: `federation` is not set in its config";
         return Err(ApiError::not_found(message).hint("see docs/federation.md to set up a federation"));
     };
     let request = match role {

@@ -111,7 +111,7 @@ impl SiteLeader {
         let sites: Vec<_> = config.servers.iter().filter(|site| !site.retired).collect();
         let Some(site) = sites.iter().find(|site| site.id == name) else {
             let known: Vec<_> = sites.iter().map(|site| site.id.as_str()).collect();
-            return Err(format!("there is no site {name}; the federation has {}", known.join(", ")));
+            return Err(format!("site {name} does not exist; available sites: {}", known.join(", ")));
         };
         if sites.len() == 1 {
             return Err(format!("{name} is the only site and cannot be removed"));
@@ -121,8 +121,8 @@ impl SiteLeader {
         if let Some(item) = items.into_iter().find(|item| item.prefer == index && !item.retired) {
             let item = &item.name;
             return Err(format!(
-                "the home of {item} is {name}: choose another site with `flip item set --global SYSTEM \
-                 {item} prefer=SITE`, or clear it with prefer=null"
+                "the preferred site of {item} is {name}: choose another site with `flip item set --global \
+                 SYSTEM {item} prefer=SITE`, or clear the preference with prefer=null"
             ));
         }
         if site.id == config.my().id {

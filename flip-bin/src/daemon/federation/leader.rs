@@ -534,8 +534,8 @@ pub fn no_majority_hint(status: &Status) -> Option<String> {
     let away: Vec<_> = away.map(|site| site.id.as_str()).collect();
     (!status.has_quorum && !away.is_empty()).then(|| {
         format!(
-            "this site sees no majority of the sites, because these sites are not responding: {}. Start them \
-             or, if they are permanently lost, run `flip server remove --global {} --force`",
+            "this site cannot reach a majority of sites, because the following are not responding: {}. \
+             Start them or, if they are permanently lost, run `flip server remove --global {} --force`",
             away.join(", "),
             away.join(" ")
         )

@@ -170,7 +170,7 @@ impl PoolReconciler {
         let diff = PoolDiff::of(&config, &self.pool, &listing);
         if !diff.removed.is_empty() && !has_lost_nothing(self.last_complete_revision, &listing) {
             return Err(PoolSyncError::Etcd(format!(
-                "etcd has a new database, which lists only {} of the {} addresses; if this is intended, \
+                "the etcd database was recreated and lists only {} of the {} addresses; if this is intended, \
                  remove the missing addresses with `flip item remove`",
                 diff.kept,
                 diff.kept + diff.removed.len(),

@@ -15,8 +15,8 @@ pub(super) fn write(dir: &Path, flags: &StoredFlags) {
     if let Err(error) = replace_file(dir, FILE_NAME, &flags.to_bytes()) {
         tracing::error!(
             file = %dir.join(FILE_NAME).display(), %error,
-            "cannot store the drained and unclean flags: free up disk space, or the flags are lost if all \
-             servers restart at once"
+            "cannot store the drained and unclean flags: they will be lost if all servers restart at once; \
+             free up disk space"
         );
     }
 }

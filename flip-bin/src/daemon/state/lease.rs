@@ -23,7 +23,8 @@ impl StateDir {
         if stored.is_none() {
             tracing::warn!(
                 file = %self.dir.join("lease").display(), wait = ?limits::MAX_LEASE_TTL,
-                "the stored lease duration is damaged: granting no leases for the maximum lease duration"
+                "the stored lease duration is damaged: no leases will be granted until the maximum lease \
+                 duration has elapsed"
             );
         }
         Ok(Some(stored.unwrap_or(limits::MAX_LEASE_TTL)))

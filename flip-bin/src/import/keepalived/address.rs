@@ -76,7 +76,9 @@ pub fn read(
                 _ if parse(word).is_some() => {
                     found.push(parse_virtual_address(word, line, item, comments, report))
                 }
-                _ => comments.push_unique(format!("{word} of {}: not known to `flip import`", last.text)),
+                _ => {
+                    comments.push_unique(format!("{word} of {}: not recognized by `flip import`", last.text))
+                }
             }
         }
     }

@@ -266,7 +266,10 @@ impl VrrpUnit {
     pub fn merge(&mut self, other: Self) {
         if !self.instances.is_empty() && self.keys.contains_key("mac") != other.keys.contains_key("mac") {
             let with = if self.keys.contains_key("mac") { &self.name } else { &other.name };
-            self.comments.push_unique(format!("use_vmac of {with} applies to all addresses of the item."));
+            self.comments.push_unique(format!(
+                "use_vmac is set in {with} and now applies to all addresses of \
+                the item."
+            ));
         }
         self.instances.extend(other.instances);
         self.addresses.extend(other.addresses);

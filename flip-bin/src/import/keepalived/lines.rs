@@ -109,7 +109,10 @@ impl PreprocessedLines {
         self.lines_read += 1;
         if depth > MAX_EXPANSION_DEPTH || text.len() > MAX_LINE_BYTES || self.lines_read > MAX_EXPANDED_LINES
         {
-            bail!("{location}: the definitions expand endlessly (limit: {MAX_EXPANDED_LINES} lines)");
+            bail!(
+                "{location}: the definitions expand recursively or are too large (limit: \
+                {MAX_EXPANDED_LINES} lines)"
+            );
         }
         let text = text.trim();
         if let Some(rest) = text.strip_prefix('@') {

@@ -115,7 +115,10 @@ fn add_peer_only_servers(
             // The same servers in another network, with another address each.
             for (ip, main) in peers.iter().zip(&first) {
                 if let Some(server) = servers.iter_mut().find(|server| server.id == *main) {
-                    let comment = format!("Peer {ip} of {} is assumed to be this server too.", unit.name);
+                    let comment = format!(
+                        "Peer {ip} of {} is assumed to be another address of this server.",
+                        unit.name
+                    );
                     server.comments.push_unique(comment);
                 }
             }
@@ -123,9 +126,13 @@ fn add_peer_only_servers(
         }
         for ip in &peers {
             let id = sanitize_id(&ip.to_string());
-            report.note(format!("replace the id {id} with the host name: the files list it only as a peer"));
-            let comments =
-                vec!["Listed only as a peer. Replace this id with the host name, also in items.".into()];
+            report.note(format!(
+                "replace the id {id} with the host name: the imported files list this server \
+                only as a peer"
+            ));
+            let comments = vec![
+                "Listed only as a peer. Replace this id with the host name, here and in the items.".into(),
+            ];
             let ip = Some(*ip).filter(|ip| known.is_usable_server_ip(*ip));
             servers.push(ImportedServer { comments, id: id.clone(), ip, interface: None });
             first.push(id);

@@ -41,7 +41,10 @@ pub fn add_item_settings(
     if differ {
         keys.insert("prefer".into(), json!(ids));
     } else if draft.len() > 1 {
-        comments.push_unique(format!("All servers have priority {priority}, so flip assigns round-robin."));
+        comments.push_unique(format!(
+            "All servers have priority {priority}, so flip distributes items \
+            round-robin."
+        ));
     } else if main.is_master {
         keys.insert("prefer".into(), json!(ids[0]));
     } else {
@@ -77,7 +80,11 @@ pub fn add_item_settings(
             let theirs = unit.keys.get(key).map_or_else(|| "nothing".to_owned(), Value::to_string);
             comments.push_unique(format!("{} has a different `{key}`: {theirs}", id(host)));
             let (one, other) = (display_name(first), display_name(host));
-            report.note(format!("{one} and {other} differ in `{key}` of {}; using {one}", main.name));
+            report.note(format!(
+                "{one} and {other} set `{key}` of {} differently; using the value from \
+                {one}",
+                main.name
+            ));
         }
     }
 }

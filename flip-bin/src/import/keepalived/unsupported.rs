@@ -195,7 +195,7 @@ const KEYWORDS_BY_REASON: &[(&str, &[&str])] = &[
     (TRACK, &["track_file", "track_bfd", "vrrp_track_file", "bfd_instance", "vrrp_bfd"]),
     ("use the `released` event instead", &["notify_stop", "notify_deleted"]),
     (
-        "after a split brain, the remaining holder runs the `alive` hook again",
+        "after a split brain, the server that keeps the item runs the `alive` hook again",
         &["notify_master_rx_lower_pri"],
     ),
     (

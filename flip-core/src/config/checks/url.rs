@@ -18,7 +18,7 @@ pub(in crate::config) struct CheckUrl {
 /// Returns the help text for the error.
 pub(in crate::config) fn parse(text: &str) -> Result<CheckUrl, &'static str> {
     if text.bytes().any(|byte| !byte.is_ascii_graphic()) {
-        return Err("percent-encode spaces and non-ASCII characters, as in %20");
+        return Err("percent-encode spaces and non-ASCII characters, for example %20 for a space");
     }
     let (scheme, rest) = text.split_once("://").ok_or("for example: http://127.0.0.1:8080/health")?;
     let tls = match scheme {

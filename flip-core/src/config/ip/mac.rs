@@ -72,7 +72,7 @@ pub fn describe_mac_conflict(mac: [u8; 6], by: IpAddr) -> String {
         [.., number] if mac == vrrp_mac(number) => (format!("virtual:{number}"), "choose another number"),
         _ => (format_mac(mac), "choose another MAC address"),
     };
-    format!("{by} has the same MAC address (\"mac\": \"{value}\"): {remedy}")
+    format!("host {by} uses the same MAC address (\"mac\": \"{value}\"): {remedy}")
 }
 
 fn vrrp_mac(number: u8) -> [u8; 6] {

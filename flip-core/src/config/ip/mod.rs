@@ -32,7 +32,8 @@ pub(super) const WITNESS_HELP: &str = "use the gateway or another host that is a
 const PING_PORT_HELP: &str = "specify the address without a port";
 const CONFLICT_HELP: &str = "use \"defend\" to re-announce the address, or \"release\" to release the item";
 const PROBE_HELP: &str = "use 0 to disable duplicate address detection";
-const FINISH_HELP: &str = "for example, 600000 drains connections for ten minutes after a planned move";
+const FINISH_HELP: &str = "for example, 600000 allows ten minutes for connections to drain after a \
+    planned move";
 
 settings! {
     /// The keys of a `config` that an `ip` system reads. The rows only check and describe them:
@@ -256,7 +257,7 @@ fn check_has_interface(parsed: &ParsedConfig, system: &ParsedSystem, problems: &
     let without: Vec<_> = without.map(|server| server.id.value.as_str()).collect();
     let Some(first) = without.first() else { return };
     let first = abbreviate(first);
-    let message = format!("system `{name}` has no `interface` configured for {}", format_names(without));
+    let message = format!("`interface` is not set in system `{name}` for {}", format_names(without));
     let help = format!("add \"config\": {{\"interface\": \"eth0\"}} to system `{name}` or server `{first}`");
     problems.error(&system.name.at, message, help);
 }

@@ -53,7 +53,7 @@ settings! {
     /// An entry of `rules`.
     pub(in crate::config) struct RuleKeys {
         /// The routing table to look in.
-        table: u32 = "table", ROUTE_NUMBER, "100", required "the number of a routing table",
+        table: u32 = "table", ROUTE_NUMBER, "100", required "a routing table number",
             help r#"for example, {"table": 100} routes packets from this address via table 100"#;
         /// The source of the packets.
         from: Option<IpNet> = "from", NETWORK, r#""10.0.0.0/24""#,
@@ -71,7 +71,7 @@ pub(super) fn reject_in_group(fields: &Fields, problems: &mut Problems) {
     for key in ["routes", "rules"] {
         if let Some(node) = fields.get(key) {
             let message = format!("`{key}` must be set on a single address, not on a group");
-            let help = format!("write {{\"ip\": …, \"{key}\": …}} within the group");
+            let help = format!("move the key to one of the group's addresses: {{\"ip\": …, \"{key}\": …}}");
             problems.error(&node.at, message, help);
         }
     }

@@ -44,8 +44,8 @@ fn it_means_what_it_meant() {
     let rendered = render(&warnings);
     assert_eq!(
         rendered,
-        "warning: this key is not 64 hexadecimal digits, so it is used as a passphrase, which can be \
-         brute-forced offline from a captured packet\n --> cluster.json:5:11 (key key)\n  \
+        "warning: this key does not consist of 64 hexadecimal digits, so it is treated as a passphrase; one \
+         captured packet is enough to brute-force a passphrase offline\n --> cluster.json:5:11 (key key)\n  \
          | \t,\"key\" : ********\n  \
          | \t         ^^^^^^^^\n  help: generate a key with `flip keygen` and use it on all servers\n"
     );

@@ -56,11 +56,11 @@ fn what_runs_programs_of_others_is_named() {
         (format!(r#"{MEMORY}, "post": "after""#), Some("system s runs the script after")),
         (
             check(r#""type": "exec", "command": "/bin/true""#),
-            Some("a health check of system s runs /bin/true"),
+            Some("a health check in system s runs /bin/true"),
         ),
         (
             check(r#""type": "lua", "script": "look""#),
-            Some("a health check of system s runs the script look"),
+            Some("a health check in system s runs the script look"),
         ),
         (check(r#""type": "tcp", "host": "10.0.0.1", "port": 80"#), None),
         (IP.to_owned(), None),

@@ -221,8 +221,8 @@ impl Observer<'_> {
             && members.needs_witness(cx)
         {
             let problem = format!(
-                "cannot reach another voter or the witness {witness}, so this server takes over no items; \
-                 its network may be down"
+                "cannot reach another voter or the witness {witness}, so this server will not take over any \
+                 items; the local network may be down"
             );
             return Some(
                 OperatorHint::new(problem).act(format!("check the network link, and ping {witness}")),
@@ -393,8 +393,10 @@ impl Observer<'_> {
                 Edit::MoveItem { system: system.name.clone(), item: item.name.clone(), to: HOME.to_owned() };
             (stay != home).then(|| {
                 let name = &item.name;
-                let problem =
-                    format!("item {name} stays on {stay}, and its home is {home} (\"failback\": \"manual\")");
+                let problem = format!(
+                    "item {name} stays on {stay}, although its preferred server is {home} \
+                             (\"failback\": \"manual\")"
+                );
                 let intent = StepPrecondition::Wish("to move the item back".into());
                 OperatorHint::new(problem).run(intent, Command::from_edits(vec![edit], false))
             })

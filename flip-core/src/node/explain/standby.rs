@@ -129,14 +129,14 @@ impl Observer<'_> {
         };
         let why: Vec<_> = others.map(why).collect();
         let next = match &why.iter().map(String::as_str).collect::<Vec<_>>()[..] {
-            [] if lost.has_quorum => "The config allows no other holder".to_owned(),
+            [] if lost.has_quorum => "The config allows no other server to take over".to_owned(),
             [] => "With this config, the server is required for a quorum".to_owned(),
             others => format!("Wait for {}", join_first_names(others)),
         };
         let names = lost.lost_items.iter().map(|at| config.systems[at.system].items[at.item].name.as_str());
         let names = join_first_names(&names.collect::<Vec<_>>());
         let id = &config.servers[server].id;
-        Some(format!("{id} may not stop now: no server would hold {names}. {next}"))
+        Some(format!("{id} cannot be stopped safely now: no server would hold {names}. {next}"))
     }
 
     /// Returns why a server is absent; none unless it is down or has left.

@@ -47,8 +47,8 @@ fn check_cost(config: &Config, what_if: &[WhatIf]) -> Result<(), String> {
     let items: usize = config.systems.iter().map(|system| system.items.len()).sum();
     if events > 1 && what_if.iter().map(visits).sum::<usize>().saturating_mul(items + added) > MAX_PLAN_COST {
         return Err(format!(
-            "a plan with these {events} events would block this server, which has {items} items; use \
-             fewer events per plan, especially fewer `stop` events"
+            "a plan with {events} events and {items} items would block this server for too long; use fewer \
+             events per plan, especially fewer `stop` events"
         ));
     }
     Ok(())
@@ -77,7 +77,7 @@ impl Observer<'_> {
             outside.map(|at| cx.config.systems[at.system].items[at.item].name.as_str()).collect();
         if !names.is_empty() {
             plan.notes.push(format!(
-                "currently set up outside of flip: {}. The plan assumes that flip manages these items",
+                "items currently set up outside of flip: {}. The plan assumes that flip manages these items",
                 abbreviated_list(&names)
             ));
         }

@@ -187,7 +187,10 @@ impl Gossip {
             (true, true) => format!("{id} is already drained"),
             (false, true) => format!("{id} is not drained"),
             (true, false) => {
-                format!("{id} is drained: items move off it and stay off until `flip undrain {id}`")
+                format!(
+                    "{id} is drained: its items move away, and it receives none until you run `flip \
+                         undrain {id}`"
+                )
             }
             (false, false) => format!("{id} can take items again"),
         })
@@ -207,7 +210,7 @@ impl Gossip {
             .map(|at| cx.item_id(at))
             .collect();
         if found.is_empty() {
-            return Err(format!("there is no item {name}; `flip status` lists them"));
+            return Err(format!("there is no item {name}; run `flip status` to list the items"));
         }
         if found.iter().all(|id| self.unclean_on(cx, *id).is_none()) {
             return Err(format!("{name} is not marked unclean; nothing to confirm"));

@@ -90,8 +90,8 @@ impl Gossip {
             Err(error) => {
                 let next = match (command, &error) {
                     (Command::KeyAddOwn, RingError::Present(_)) => {
-                        "; to admit a server with a different key, copy this server's key file to that \
-                         server and restart it"
+                        "; to admit a server that has a different key, copy the local key file to that \
+                         server and restart flip there"
                     }
                     _ => "",
                 };
@@ -147,7 +147,10 @@ impl Gossip {
             let absent = cx.joined_ids_where(|server| !members.view.is_up(server));
             let mut answer = format!("{} on all servers that are up", change.description);
             if !absent.is_empty() {
-                answer += &format!("; {absent} will be updated on reconnect, if a shared key is still valid");
+                answer += &format!(
+                    "; {absent} will be updated after reconnecting, provided that a key is \
+                                    still shared with the cluster"
+                );
             }
             cx.complete_command(change.requester, Ok(answer));
         }

@@ -62,8 +62,8 @@ impl Items {
             self.table.schedule(*at);
         }
         Ok(match name {
-            Some(name) => format!("{name} is announced again by {me}"),
-            None => format!("{me} announces {} items again", here.len()),
+            Some(name) => format!("{me} is announcing {name} again"),
+            None => format!("{me} is announcing {} items again", here.len()),
         })
     }
 
@@ -252,16 +252,16 @@ mod tests {
     #[test]
     fn what_is_here_is_announced_on_demand() {
         let mut single = SingleNode::new(2);
-        assert_eq!(single.announce(Some("1")), Ok("1 is announced again by a".into()));
+        assert_eq!(single.announce(Some("1")), Ok("a is announcing 1 again".into()));
         assert_eq!(single.end(), [(HookAction::Announce, 1)]);
-        assert_eq!(single.announce(None), Ok("a announces 2 items again".into()));
+        assert_eq!(single.announce(None), Ok("a is announcing 2 items again".into()));
         assert_eq!(single.end(), [(HookAction::Announce, 0), (HookAction::Announce, 1)]);
         assert!(single.announce(Some("7")).unwrap_err().contains("no item 7"));
         single.feed(Input::Leave);
         single.end();
         let refused = single.announce(Some("0")).unwrap_err();
         assert_eq!(refused, "0 is not on a, and no live server reports holding it");
-        assert_eq!(single.announce(None), Ok("a announces 0 items again".into()));
+        assert_eq!(single.announce(None), Ok("a is announcing 0 items again".into()));
         assert_eq!(single.end(), []);
     }
 
@@ -269,7 +269,7 @@ mod tests {
     fn what_is_on_lo_is_not_announced() {
         let on = |interface| IpItem::parse("192.0.2.1", &Interface::of(interface)).unwrap();
         for (interface, expected, hooks) in [
-            ("eth0", "0 is announced again by a", 1),
+            ("eth0", "a is announcing 0 again", 1),
             ("lo", "0 was not announced: interface `lo` does not use ARP or NDP", 0),
         ] {
             let mut single = SingleNode::with(1, Some(on(interface)));
@@ -293,7 +293,7 @@ mod tests {
         assert_eq!(single.hooks.len(), 0);
         single.feed(Input::Quiet { item, on: None });
         assert_eq!(link(&single), None);
-        assert_eq!(single.announce(Some("0")), Ok("0 is announced again by a".into()));
+        assert_eq!(single.announce(Some("0")), Ok("a is announcing 0 again".into()));
     }
 
     #[test]

@@ -274,8 +274,8 @@ impl Items {
     pub(crate) fn host_item_hint(&self, base: &LowerLayers) -> Option<OperatorHint> {
         if base.cx.config.systems.iter().any(|system| system.both) {
             let problem = "the handover between flip and another tool is not finished";
-            let act = "run `flip trial end` to give the addresses to flip, or `flip trial begin` to give them to \
-                       that tool";
+            let act = "run `flip trial end` to hand the addresses over to flip, or `flip trial begin` to \
+                       return them to the other tool";
             return Some(OperatorHint::new(problem).act(act));
         }
         let describe = |at: ItemRef| {
@@ -288,9 +288,10 @@ impl Items {
             Some(format!("{} on {host}{what}", base.cx.config.systems[at.system].items[at.item].name))
         };
         let copies: Vec<_> = base.cx.item_refs().filter_map(describe).collect();
-        let problem = format!("set up outside of flip and left unmanaged: {}", abbreviated_list(&copies));
-        let act = "to let flip manage an address, stop the tool that configured it, or remove it with \
-                   `ip address del` on that host if it was added manually";
+        let problem =
+            format!("addresses set up outside of flip and left unmanaged: {}", abbreviated_list(&copies));
+        let act = "to let flip manage an address, stop the tool that configured it; if the address was added \
+                   manually, remove it with `ip address del` on that host";
         (!copies.is_empty()).then(|| OperatorHint::new(problem).act(act))
     }
 }

@@ -62,7 +62,7 @@ impl Items {
         }
         let problem = format!(
             "this server's own address {addr} is no longer on the host, so other servers cannot reach it; \
-             releasing the items that they take over"
+             releasing items as the other servers take them over"
         );
         Some(OperatorHint::new(problem).act(format!(
             "restore the address, or configure the new one (flip server set {id} ip=ADDRESS on \

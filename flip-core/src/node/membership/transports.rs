@@ -205,7 +205,8 @@ impl Membership {
             };
             let rest = if at == first { "secondary" } else { "primary" };
             Some(format!(
-                "{what}; all traffic uses its {rest} address. Repair the network to restore redundancy"
+                "{what}; all traffic to that server uses its {rest} address. Repair the network to restore \
+                 redundancy"
             ))
         };
         cx.channel.paths.dead_paths(cx.now).into_iter().filter_map(hint).collect()

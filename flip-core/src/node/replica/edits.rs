@@ -291,8 +291,8 @@ impl ReplicaManager {
         let late: Vec<_> = push.waiters.extract_if(.., |waiter| waiter.deadline <= base.cx.now).collect();
         for EditWaiter { requester, description, .. } in late {
             let how_far = format!(
-                "{description}, but saved on {acks} of {voters} voters only ({needed} are needed); the \
-                 other servers will be updated when they reconnect"
+                "{description}, but the change is saved on only {acks} of {voters} voters ({needed} are \
+                 needed); the other servers will be updated when they reconnect"
             );
             self.answer_late(base, requester, how_far);
         }
@@ -586,7 +586,7 @@ impl Replica {
         if !file.is_empty() && file.rank() < current.rank() {
             let older = format!("the file has version {version}, but the cluster runs version {before}");
             if local.resolved_scripts() == self.local.resolved_scripts() {
-                return Err(format!("nothing was changed: {older}; raise `version`"));
+                return Err(format!("nothing was changed: {older}; increase `version` in the config file"));
             }
             // The cluster may wait for a script that is here now, so the scripts are adopted
             // without the file.
@@ -595,23 +595,23 @@ impl Replica {
         }
         let restart_note = match own.differing_keys(&local).as_slice() {
             [] => String::new(),
-            keys => format!("; a restart is needed for: {}", keys.join(", ")),
+            keys => format!("; restart the daemon to apply: {}", keys.join(", ")),
         };
         staged.local = Some(own);
         if file.is_empty() {
             return Ok(format!("config file applied; it contains only local settings{restart_note}"));
         }
         if file.hash == current.hash && file.text == current.text {
-            return Ok(format!("the config file is the same as the cluster's{restart_note}"));
+            return Ok(format!("the config file is identical to the cluster's config file{restart_note}"));
         }
         self.catalog.set_file_tentatively(file.clone());
         staged.file = Some(file);
         Ok(if version > before {
-            format!("version {version} of the config file applies to the whole cluster now{restart_note}")
+            format!("version {version} of the config file now applies to the whole cluster{restart_note}")
         } else {
             format!(
-                "the config file applies to this server only, because its version is still {version}; raise \
-                 `version` to change all servers{restart_note}"
+                "the config file applies to this server only, because its version is still {version}; \
+                 increase `version` to apply the file to all servers{restart_note}"
             )
         })
     }

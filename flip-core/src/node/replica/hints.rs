@@ -30,21 +30,26 @@ fn file_conflict_hint(catalog: &Catalog, me: &str, name: impl Fn(&ShortId) -> St
     }
     let files: Vec<_> =
         by_hash.iter().map(|(hash, (ids, _))| format!("{} ({hash:016x})", ids.join(", "))).collect();
-    let mut problem = format!("config files of version {version} differ: {}", files.join(" and "));
+    let mut problem =
+        format!("config files with the same version ({version}) differ: {}", files.join(" and "));
     let known = by_hash.values().filter_map(|(ids, changes)| Some((ids, changes.as_ref()?)));
     let changes = describe_changes_by_server(known);
     if !changes.is_empty() {
         problem += &format!(". With \"version\": {}, the file on {me} would, {changes}", version + 1);
     }
-    let hint = OperatorHint::new(problem)
-        .act("raise `version` in the correct file and run `flip reload` on that server");
+    let hint = OperatorHint::new(problem).act(
+        "increase `version` in the config file that you want to keep, then run `flip reload` on that \
+              server",
+    );
     let has_interface = by_hash.values().any(|(_, changes)| changes.as_ref().is_some_and(|it| it.interface));
     if has_interface { hint.act(PER_HOST_INTERFACE_HINT) } else { hint }
 }
 
 fn no_eligible_server_hint(system: &str, item: &str) -> OperatorHint {
-    let problem =
-        format!("no server may hold {item}: no server both matches its `servers` and runs system {system}");
+    let problem = format!(
+        "no server may hold {item}: no member of system {system} matches the item's `servers` \
+                 setting"
+    );
     let change = Map::from_iter([("servers".to_owned(), Value::Null)]);
     let allow_all = Edit::ChangeItem { system: system.into(), item: item.into(), change };
     let remove = Edit::RemoveItem { system: system.into(), item: item.into() };
@@ -74,7 +79,10 @@ impl ReplicaManager {
         {
             let server = name(server);
             let problem = format!("{key} is missing here but exists on {server}; cannot merge automatically");
-            hints.push(OperatorHint::new(problem).act(format!("re-add it here, or remove it on {server}")));
+            hints.push(OperatorHint::new(problem).act(format!(
+                "add the entry again on this server, or remove \
+                                                               it on {server}"
+            )));
         }
         if let Some(why) = &replica.config_error {
             let problem =

@@ -157,7 +157,7 @@ impl ReplicaManager {
             } else if spec.is_resolved() {
                 format!("; still using its last known address {}", spec.addr.ip())
             } else if !members.has_quorum {
-                "; until the name resolves, this server takes no items without a quorum".to_owned()
+                "; until the name resolves, this server cannot take over items without a quorum".to_owned()
             } else {
                 String::new()
             };

@@ -586,7 +586,7 @@ fn the_higher_file_counts_everywhere_and_equal_ones_are_named() {
     assert_eq!(cluster.items(0), ["x", "w", "z"], "neither wins");
     for at in 0..3 {
         let hints = cluster.node(at).status(cluster.now).hints;
-        assert!(hints.iter().any(|hint| hint.contains("version 2 differ")), "n{at}: {hints:?}");
+        assert!(hints.iter().any(|hint| hint.contains("same version (2) differ")), "n{at}: {hints:?}");
         assert!(cluster.node(at).catalog_conflicts() > 0);
         let there =
             ["on b, add item job/w; remove item job/v", "on a and c, add item job/v; remove item job/w"];
@@ -639,7 +639,7 @@ fn a_script_that_comes_late_is_read_though_the_file_is_old() {
         .expect("it has nothing to do with it");
     for at in [1, 2] {
         let why = reload(&mut cluster, at, 1, &[]).expect_err("a lower version, and nothing new");
-        assert!(why.contains("raise `version`"), "{why}");
+        assert!(why.contains("increase `version`"), "{why}");
         let message = reload(&mut cluster, at, 1, &scripts).expect("the script is new");
         assert!(message.contains("the config file is ignored"), "{message}");
         assert!(!stuck(&cluster, at));

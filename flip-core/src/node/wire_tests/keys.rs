@@ -78,7 +78,13 @@ fn a_returning_server_learns_the_keys() {
     lan.run(5 * SECOND);
     assert!(!lan.nodes[0].1.parts.base.members.view.is_up(4));
     let answer = lan.command(0, Command::KeyAdd { key: NEW.clone() }).expect("added");
-    assert!(answer.ends_with("e will be updated on reconnect, if a shared key is still valid"), "{answer}");
+    assert!(
+        answer.ends_with(
+            "e will be updated after reconnecting, provided that a key is still shared with \
+                              the cluster"
+        ),
+        "{answer}"
+    );
     assert!(lan.command(0, Command::KeyUse { id: new }).is_ok());
     let alone = lan.command(4, Command::KeyAdd { key: ClusterKey([43; 32]) });
     assert!(alone.is_err_and(|error| error.contains("no quorum")));
@@ -147,7 +153,7 @@ fn a_server_that_missed_a_key_rotation_is_let_in_by_a_command() {
     assert!(before.is_some_and(|(before, _)| before.contains("copy the key file of a working server")));
     lan.command(0, Command::KeyAddOwn).expect("added");
     let again = lan.command(0, Command::KeyAddOwn).expect_err("it is there");
-    assert!(again.contains("copy this server's key file to that server and restart it"), "{again}");
+    assert!(again.contains("copy the local key file to that server and restart flip there"), "{again}");
     lan.run(5 * SECOND);
     assert!(lan.nodes[2].1.has_quorum());
     lan.command(1, Command::KeyRemove { id: old }).expect("c has the new key by now");

@@ -95,8 +95,8 @@ fn nobody_takes_items_alone_because_a_name_was_not_found() {
         let status = lan.nodes[0].1.status(lan.now);
         assert!(status.items.iter().all(|item| item.holders.is_empty()), "{:?}", status.items);
         assert!(lan.record.is_empty() && lan.verdicts() == 0, "there is nobody to ask: {:?}", lan.events);
-        let hint = "cannot resolve b.net (server b): Name or service not known; until the name resolves, this \
-                    server takes no items without a quorum";
+        let hint = "cannot resolve b.net (server b): Name or service not known; until the name resolves, \
+                    this server cannot take over items without a quorum";
         assert!(status.hints.iter().any(|shown| shown.starts_with(hint)), "{:?}", status.hints);
         let pauses: Vec<_> = dns.asked.windows(2).map(|two| two[1].0.since(two[0].0).as_secs()).collect();
         assert!(pauses.is_sorted() && pauses.len() < 9 && pauses.last() > Some(&20), "{pauses:?}");

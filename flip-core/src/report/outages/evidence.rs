@@ -240,7 +240,7 @@ impl<'a> OutageEvidence<'a> {
                     format!("the daemon on {server} was not running for {length}")
                 }
                 EvidenceKind::CutOff if concerns => {
-                    format!("{server} was cut off or stalled for {length}")
+                    format!("{server} was isolated or stalled for {length}")
                 }
                 EvidenceKind::NoQuorumOrStalled if concerns && !is_also(EvidenceKind::CutOff, span.from) => {
                     format!("{server} had no quorum or was stalled for {length}")
@@ -266,7 +266,7 @@ impl<'a> OutageEvidence<'a> {
             (EvidenceKind::DeclaredDown, "was declared down"),
             (EvidenceKind::Left, "was stopped"),
             (EvidenceKind::NeverSeen, "was not seen"),
-            (EvidenceKind::Member, "has no record of that time"),
+            (EvidenceKind::Member, "has no records for that period"),
         ];
         for (kind, text) in seen {
             for EvidenceSpan { server, .. } in self.of_kind(kind).filter(|span| span.overlaps(from, to)) {

@@ -110,7 +110,7 @@ fn member_record(event: &Event, config: &Config) -> Record {
             Record { generation: Some(*generation), ..record }
         }
         Event::DeclaredDown { old, new } => {
-            let text = "the cluster declared this node down; rejoining with a new generation";
+            let text = "the cluster declared this server down; rejoining with a new generation";
             let record = plain("declared_down", Warning, text).with_server(config, config.me);
             Record { generation: Some(*new), old_generation: Some(*old), ..record }
         }
@@ -274,8 +274,8 @@ fn item_record(event: &Event, config: &Config) -> Record {
             let record = if *unclean {
                 let name = &config.systems[item.system].items[item.item].name;
                 let text = format!(
-                    "item may still be active on the member, so failover is blocked; make sure that it is \
-                     released, then run: flip confirm-released {name}"
+                    "item may still be active on the member, so failover is blocked; make sure that the item \
+                     is released there, then run: flip confirm-released {name}"
                 );
                 plain("unclean", Error, text)
             } else {
@@ -308,14 +308,15 @@ fn item_record(event: &Event, config: &Config) -> Record {
 fn catalog_record(event: &Event, config: &Config) -> Record {
     match event {
         Event::CatalogFile { version, from, ended } => {
-            let text = "config file version now applies to all servers";
+            let text = "this version of the config file now applies to all servers";
             let record = plain("catalog_file", Info, text);
             let by = from.map(|server| config.servers[server].id.clone());
             Record { version: Some(*version), by, ended: ended.clone(), ..record }
         }
         Event::CatalogConflict { server, version } => {
             let text = "member has a config file with the same `version` but different content; increase \
-                        `version` in the correct file and run `flip reload` on that server";
+                        `version` in the config file that you want to keep, then run `flip reload` on that \
+                        server";
             let record = plain("catalog_conflict", Error, text).with_server(config, *server);
             Record { version: Some(*version), ..record }
         }
@@ -342,7 +343,7 @@ fn network_record(event: &Event, config: &Config) -> Record {
             Record { by: Some(config.servers[*by].id.clone()), ..record }
         }
         Event::AnsweredByOther { item, by, mac } => {
-            let text = "another host answers for it: announced again";
+            let text = "another host answers for it: address announced again";
             let record = plain("answered_by_other", Warning, text).with_item(config, *item);
             Record { by: Some(config.servers[*by].id.clone()), mac: Some(format_mac(*mac)), ..record }
         }
@@ -368,7 +369,7 @@ fn network_record(event: &Event, config: &Config) -> Record {
             let text = if *give_up {
                 "address conflict with a host outside the cluster: releasing the address"
             } else {
-                "address conflict with a host outside the cluster: announced again"
+                "address conflict with a host outside the cluster: address announced again"
             };
             let record = plain("conflict", Error, text).with_item(config, *item);
             Record { on: Some(*give_up), mac: Some(with.clone()), ..record }
@@ -396,7 +397,12 @@ fn process_record(event: &Event) -> Record {
             Record { by: Some(by.clone()), address: Some(from.clone()), action, ..record }
         }
         Event::Stalled { late } => {
-            let record = plain("stalled", Warning, "this process was stopped, suspended or starved");
+            let record = plain(
+                "stalled",
+                Warning,
+                "this process was paused, suspended or starved of CPU \
+                                                    time",
+            );
             Record { late_ms: Some(fractional_millis(*late)), ..record }
         }
         Event::Suspended { by } => Record {
@@ -424,8 +430,11 @@ fn describe_isolation_policy(config: &Config) -> &'static str {
         items.any(|item| item.policy.isolated == policy)
     };
     match (any(IsolationPolicy::Drop), any(IsolationPolicy::Take)) {
-        (false, false) => "keeping current items, taking over none",
-        (true, false) => "releasing items with \"isolated\": \"drop\", keeping the rest, taking over none",
+        (false, false) => "keeping current items, not taking over any others",
+        (true, false) => {
+            "releasing items with \"isolated\": \"drop\", keeping the rest, not taking over any \
+                          others"
+        }
         (false, true) => {
             "keeping current items, taking over \"isolated\": \"take\" items that no reachable server holds"
         }

@@ -99,7 +99,7 @@ fn each_problem_is_reported_with_its_remedy() {
     let table: [(&[Nic], &str, &str, &[&str]); 23] = [
         (&[off()], "fd00::9", "eth0", &["so this server cannot hold fd00::9; run: sysctl -w net.ipv6"]),
         (&[off()], "10.0.0.9", "eth0", &[]),
-        (&[eth0(), lo()], "10.0.0.9", "lo", &["they need about 30 s to notice a failover"]),
+        (&[eth0(), lo()], "10.0.0.9", "lo", &["clients will take about 30 s to detect a failover"]),
         (&[eth0(), lo()], "198.51.100.9", "lo", &[]),
         (&[eth0()], "10.0.0.9", "eth0", &[]),
         (&[eth0()], "10.0.0.9/24", "eth0", &[]),
@@ -110,7 +110,7 @@ fn each_problem_is_reported_with_its_remedy() {
         (&[eth0(), eth1()], "10.1.0.9", "eth0", &["use interface eth1, whose subnet matches"]),
         (&[eth0()], "10.9.0.9/24", "eth0", &[]),
         (&[nic("eth0", &[])], "10.9.0.9", "eth0", &[]),
-        (&[eth0()], "10.0.0.0", "eth0", &["10.0.0.0 is the address of the network 10.0.0.0/24 on eth0"]),
+        (&[eth0()], "10.0.0.0", "eth0", &["10.0.0.0 is the network address of 10.0.0.0/24 on eth0"]),
         (&[eth0()], "10.0.0.255", "eth0", &["10.0.0.255 is the broadcast address of 10.0.0.0/24 on eth0"]),
         (&[eth0(), twin(1)], "10.0.0.9", "eth0", &[]),
         (&[eth0(), twin(0)], "10.0.0.9", "eth0", &["eth1 is in the same subnet as eth0"]),

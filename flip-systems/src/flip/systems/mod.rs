@@ -165,7 +165,7 @@ impl Systems {
         async move {
             let context = Context { reason: call.reason, timeout: call.timeout, lifetime: first.await? };
             let Some((instance, item)) = instance else {
-                return Err(format!("this server has no item {item} of system {system}"));
+                return Err(format!("item {item} of system {system} does not exist on this server"));
             };
             let (name, hook) = match call.action {
                 HookAction::Alive => ("alive", instance.alive(item, &context)),
@@ -186,10 +186,10 @@ impl Systems {
         let hook = self.posts.get(&call.system).map(|hook| hook.post.run(&hook.system, &call));
         async move {
             let Some(hook) = hook else {
-                return Err(format!("system {} of this server has no post hook", call.system));
+                return Err(format!("system {} has no `post` hook on this server", call.system));
             };
             let result = tokio::time::timeout(call.timeout, hook).await;
-            result.map_err(|_| format!("post timed out after {:?}", call.timeout))?
+            result.map_err(|_| format!("the `post` hook timed out after {:?}", call.timeout))?
         }
     }
 

@@ -76,12 +76,12 @@ impl IpManager {
                 _ if state.items[item].trial => {}
                 Some(text) => tracing::warn!(
                     item = managed.name,
-                    "{text} is set up on this host outside of flip; remove the address so that flip can \
+                    "{text} is configured on this host outside of flip; remove the address so that flip can \
                      assign the item"
                 ),
                 None => tracing::info!(
                     item = managed.name,
-                    "the address is no longer set up on this host outside of flip"
+                    "the address is no longer configured on this host outside of flip"
                 ),
             }
             self.drift.report(managed.item_ref, SystemReport::HostHas(text.clone()));

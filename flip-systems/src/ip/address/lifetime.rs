@@ -102,7 +102,9 @@ impl AddressState {
             && !managed.shared_with_tool
             && let Some(found) = &managed.host_copy
         {
-            return Err(format!("{found} is set up on this host outside of flip and will not be modified"));
+            return Err(format!(
+                "{found} is configured on this host outside of flip and will not be modified"
+            ));
         }
         self.update_fence(&[item], lifetime);
         let mut result = self.try_install(item, lifetime);
@@ -280,8 +282,10 @@ impl AddressState {
         let removed = self.remove_item(item);
         let part = self.items[item].addresses.start;
         let net = self.addresses[part].net;
-        let what =
-            format!("the lease of {net} expired before it was added to {}", self.interface_name_of(part));
+        let what = format!(
+            "the lease of {net} expired before the address was added to {}",
+            self.interface_name_of(part)
+        );
         match removed {
             Ok(()) => format!("{what}: this process was paused or stalled; the address was removed"),
             Err(error) => format!("{what}, and the address may still be present: {error}"),
@@ -548,7 +552,7 @@ impl AddressState {
         for messages in gone.collect::<Vec<_>>().chunks(MAX_ADDRESS_BATCH) {
             tracing::warn!(
                 addresses = messages.len(),
-                "the kernel deleted other addresses of the host: restoring them"
+                "the kernel also deleted other addresses on this host: restoring them"
             );
             // If this fails, the next reading of the list shows it.
             drop(self.netlink.set_addresses(messages.to_vec()));
@@ -598,7 +602,7 @@ pub(crate) fn promote_secondaries(interface: &str) -> bool {
         return true;
     }
     match fs::write(&path, "1") {
-        Ok(()) => tracing::info!("set {path} to 1 to safely remove an address added by an older release"),
+        Ok(()) => tracing::info!("changed {path} to 1 to safely remove an address added by an older release"),
         Err(error) => tracing::debug!(%error, "cannot set {path} to 1"),
     }
     fs::read_to_string(&path).is_ok_and(|text| text.trim() != "0")

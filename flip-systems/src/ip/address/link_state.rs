@@ -52,7 +52,7 @@ impl WatchedLinks {
             Ok(KernelLink { name, master, .. }) => {
                 let bridge = &links.get(&(*master)?).filter(|master| !master.vrf)?.name;
                 format!(
-                    "{name} belongs to {bridge}, so {address} is unreachable on it: use interface {bridge}"
+                    "{name} is a port of {bridge}, so {address} is unreachable on it: use interface {bridge}"
                 )
             }
             Err(InterfaceError::Missing { interface, .. }) => {
@@ -246,7 +246,7 @@ mod tests {
                 WantedAddress { net, interface: &interface, macvlan: None, ifindex: None, installed: None };
             WatchedLinks::default().problem(&wanted, &links, &[])
         };
-        assert!(problem("fd00::9/128", false).unwrap().contains("eth0 belongs to br0"));
+        assert!(problem("fd00::9/128", false).unwrap().contains("eth0 is a port of br0"));
         assert_eq!(problem("fd00::9/128", true), None, "a VRF");
         assert_eq!(problem("192.0.2.9/32", false), None, "the host answers for it on br0");
     }

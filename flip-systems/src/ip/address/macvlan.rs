@@ -226,8 +226,8 @@ impl AddressState {
             }
         } else if self.sysctl_restores.count == MAX_SYSCTL_RESTORES + 1 {
             tracing::warn!(
-                "another program keeps resetting rp_filter of {first}, so its address is unreachable: set \
-                 net.ipv4.conf.flip*.rp_filter = 2 in /etc/sysctl.d"
+                "another program keeps resetting rp_filter on {first}, which makes its address unreachable: \
+                 set net.ipv4.conf.flip*.rp_filter = 2 in /etc/sysctl.d"
             );
         }
     }
@@ -262,7 +262,7 @@ fn write_sysctl(family: &str, interface: &str, key: &str, value: i64) {
     }
     match fs::write(&path, value.to_string()) {
         Ok(()) if interface.starts_with(MACVLAN_NAME_PREFIX) => {}
-        Ok(()) => tracing::info!("set {path} to {value}, because an item has a virtual MAC"),
+        Ok(()) => tracing::info!("changed {path} to {value} because an item has a virtual MAC"),
         // Usual in a container. `flip_core::host` reports the consequences and the remedy.
         Err(error) if Errno::from_io_error(&error) == Some(Errno::ROFS) => {
             tracing::debug!(%error, "cannot set {path} to {value}");

@@ -33,7 +33,7 @@ impl AddressState {
             }
             match fs::write(&path, "1") {
                 Ok(()) => {
-                    tracing::info!("set {path} to 1 to allow binding to non-local addresses")
+                    tracing::info!("changed {path} to 1 to allow binding to non-local addresses")
                 }
                 Err(error) => tracing::debug!(%error, "cannot set {path} to 1"),
             }

@@ -90,17 +90,21 @@ impl fmt::Display for InterfaceError {
             }
             Self::Down { interface } => write!(f, "interface {interface} is down: bring it up"),
             Self::NoNetwork { address, networks } if networks.is_empty() => {
-                write!(f, "no interface for {address} (auto): no interface has a subnet; set `interface`")
+                write!(
+                    f,
+                    "cannot auto-detect the interface for {address}: no interface has a subnet; set \
+                     `interface`"
+                )
             }
             Self::NoNetwork { address, networks } => write!(
                 f,
-                "no interface for {address} (auto): the address is not in any local subnet: {}; set \
-                 `interface`",
+                "cannot auto-detect the interface for {address}: the address is not in any local subnet \
+                 ({}); set `interface`",
                 networks.join(", ")
             ),
             Self::Ambiguous { address, interfaces } => write!(
                 f,
-                "no interface for {address} (auto): {} are on the same subnet; set `interface`",
+                "cannot auto-detect the interface for {address}: {} are on the same subnet; set `interface`",
                 interfaces.join(" and ")
             ),
         }

@@ -281,7 +281,8 @@ impl AddressState {
                 format!("{link} has a carrier, but no neighbour has responded yet")
             } else if dropped.contains(&part.net.addr()) {
                 format!(
-                    "the network drops virtual addresses at {link}: allow them in the switch port security"
+                    "the network drops virtual addresses at {link}: allow them in the port security \
+                     settings of the switch"
                 )
             } else {
                 return None;

@@ -127,10 +127,11 @@ impl Fence {
     pub(crate) fn describe(&self) -> Option<String> {
         match &self.last_failure {
             _ if self.items.is_empty() => None,
-            Some((why, _)) if self.guard.is_some() => {
-                Some(format!("a process of its own (flip-guard): {why}"))
-            }
-            Some((why, _)) => Some(format!("lifetimes alone, which an idle kernel may expire late: {why}")),
+            Some((why, _)) if self.guard.is_some() => Some(format!("a separate process (flip-guard): {why}")),
+            Some((why, _)) => Some(format!(
+                "address lifetimes only, which may expire late on an idle host: \
+                 {why}"
+            )),
             None => Some("nftables".to_owned()),
         }
     }
@@ -294,8 +295,8 @@ impl Fence {
         let why = explain_error(error);
         if self.last_failure.is_none() {
             tracing::warn!(
-                "cannot fence leased addresses with nftables: {why}; the flip-guard process deletes them \
-                 if this daemon is killed or stopped"
+                "cannot fence leased addresses with nftables: {why}; the flip-guard process will delete the \
+                 addresses if this daemon is killed or stopped"
             );
         }
         self.token_expiry = None;
@@ -497,7 +498,7 @@ pub(crate) async fn watch(manager: Weak<IpManager>) {
             let deleted = own.is_some_and(|own| own.sees_foreign_deletion(notifications, &table));
             let needs_check = lost && state.fence.token_expiry.is_some();
             if deleted || (needs_check && !state.fence.table_exists()) {
-                tracing::info!(table, "another program changed the fence in nftables: restoring it");
+                tracing::info!(table, "another program changed the nftables fencing rules: restoring them");
                 state.fence.restore();
             }
             if lost {

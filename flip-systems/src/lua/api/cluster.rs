@@ -115,7 +115,10 @@ fn items(lua: &Lua, system: &str, status: &Status) -> mlua::Result<ApiResult<Tab
     if list.raw_len() == 0 {
         let known: BTreeSet<_> = status.items.iter().map(|item| item.system.as_str()).collect();
         let known = Vec::from_iter(known);
-        return Ok(Err(format!("items: no system {system:?} with items; available: {}", known.join(", "))));
+        return Ok(Err(format!(
+            "items: system {system:?} does not exist or has no items; available: {}",
+            known.join(", ")
+        )));
     }
     Ok(Ok(list))
 }

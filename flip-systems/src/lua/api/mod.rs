@@ -235,7 +235,11 @@ fn encode(lua: &Lua, value: &Value, meter: &Meter) -> ApiResult<String> {
 fn decode(text: &Value) -> ApiResult<serde_json::Value> {
     let text = bytes("json.decode", text)?;
     if text.len() > MAX_TEXT_BYTES {
-        return Err(format!("json.decode: {} bytes, expected at most {}", text.len(), MAX_TEXT_BYTES));
+        return Err(format!(
+            "json.decode: the input is {} bytes long, expected at most {}",
+            text.len(),
+            MAX_TEXT_BYTES
+        ));
     }
     serde_json::from_slice(&text).map_err(|error| format!("json.decode: {error}"))
 }
@@ -293,7 +297,7 @@ pub(super) fn millis(function: &str, value: &Value) -> ApiResult<Duration> {
     if (0.0..=MAX_MILLIS).contains(&number) {
         Ok(Duration::from_secs_f64(number / 1000.0))
     } else {
-        Err(format!("{function}: expected milliseconds, at most one year, found {number}"))
+        Err(format!("{function}: expected a duration in milliseconds (at most one year), found {number}"))
     }
 }
 
@@ -356,7 +360,7 @@ fn parse_exec_request(command: &Value, args: &Value, options: &Value) -> ApiResu
         Value::Nil => {}
         Value::Table(table) => {
             if table.raw_len() > 1000 {
-                return Err("exec: more than 1000 arguments".to_owned());
+                return Err("exec: too many arguments (maximum 1000)".to_owned());
             }
             for at in 1..=table.raw_len() {
                 let value = table.raw_get::<Value>(at).map_err(|error| error.to_string())?;

@@ -220,7 +220,7 @@ impl CommandRegistry {
             let (Some(until), Some(_)) = (until, call_lifetime.latest) else { return Ok(call_lifetime) };
             let lifetime = if call_lifetime.seconds == 0 { fenced_lifetime } else { lifetime };
             lifetime(until, clock::now())
-                .ok_or_else(|| "the lease expires too soon to add the address".to_owned())
+                .ok_or_else(|| "cannot add the address because the lease is about to expire".to_owned())
         }
     }
 

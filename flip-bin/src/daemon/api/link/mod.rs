@@ -416,7 +416,7 @@ pub async fn failover(target: ItemRequest) -> LinkResult {
 #[utoipa::path(
     post, path = "/ips/{id}/lock", tag = "link",
     params(("id" = String, Path, description = "as listed by GET /ips"), IpSystemQuery),
-    responses((status = 204, description = "retry started if the IP is free"), ErrorResponses),
+    responses((status = 204, description = "a retry was started, provided that the IP is free"), ErrorResponses),
 )]
 pub async fn lock(target: ItemRequest) -> LinkResult {
     let (config, system, item) = target.find()?;

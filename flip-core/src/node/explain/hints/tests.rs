@@ -29,7 +29,7 @@ fn with_two_of_three_dead_it_is_clear_what_is_lost_and_what_to_do() {
     assert_eq!((shown.live, shown.has_quorum), (1, false));
     let y = &shown.items[1];
     assert_eq!((&y.item[..], y.holders.len(), &y.silent_on[..]), ("y", 0, &["b".to_owned()][..]));
-    assert!(shown.problems().any(|problem| problem == "y was on b, which does not answer"));
+    assert!(shown.problems().any(|problem| problem == "y was last active on b, which is not responding"));
     let expected = "no quorum: 1 of 3 voters is up, and 2 are needed; b and c do not answer. y was active on \
                     unreachable servers, and may be down. Start them, or fix the network. \
                     If b and c are permanently gone, run \

@@ -226,8 +226,10 @@ impl Items {
                 && self.items_of_check(base, index).all(|at| self.is_placed_on_fit_peer(base, at))
             {
                 let secs = wait.as_secs();
-                let why =
-                    format!("check is passing again, but {why}: healthy after {secs} s without a failure");
+                let why = format!(
+                    "check is passing again, but {why}: it must pass for {secs} s to be considered \
+                             healthy"
+                );
                 self.health.trackers[index].error = Some((why, since));
                 return;
             }

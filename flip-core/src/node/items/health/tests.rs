@@ -185,7 +185,13 @@ fn an_inconclusive_check_changes_nothing() {
     });
     assert_eq!(reported.count(), 1, "once, not at each run");
     let status = cluster.nodes[0].status(cluster.now);
-    assert_eq!(status.problems().next().as_deref(), Some("0 is not checked on a: no connection left"));
+    assert_eq!(
+        status.problems().next().as_deref(),
+        Some(
+            "0 is not being monitored on a: no connection \
+                                                          left"
+        )
+    );
 
     // The same after a restart of the daemon, which finds the item there.
     cluster.nodes[0] = TestCluster::node("abc", 'a', 2, cluster.now, &|_| {});

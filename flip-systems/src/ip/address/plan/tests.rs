@@ -101,17 +101,21 @@ fn an_item_with_an_unusable_link_has_no_steps() {
         ("10.0.0.1@wan", "", "no interface wan; available: lo, eth0, eth1, off"),
         ("10.0.0.1 fd00::1@wan", "", "no interface wan; available: lo, eth0, eth1, off"),
         ("10.0.0.1 fd00::1@off", "", "interface off is down: bring it up"),
-        ("10.0.0.1@auto", "", "no interface for 10.0.0.1 (auto): no interface has a subnet; set `interface`"),
+        (
+            "10.0.0.1@auto",
+            "",
+            "cannot auto-detect the interface for 10.0.0.1: no interface has a subnet; set `interface`",
+        ),
         (
             "10.0.0.1@auto",
             "other 10.1.0.7/24@2, other 10.2.0.7/32@2, other fd00::1/64@3, us 10.0.0.8/24@3",
-            "no interface for 10.0.0.1 (auto): the address is not in any local subnet: 10.1.0.0/24 on eth0; \
-             set `interface`",
+            "cannot auto-detect the interface for 10.0.0.1: the address is not in any local subnet \
+             (10.1.0.0/24 on eth0); set `interface`",
         ),
         (
             "10.0.0.1@auto",
             "other 10.0.0.7/24@2, other 10.0.0.8/24@3",
-            "no interface for 10.0.0.1 (auto): eth0 and eth1 are on the same subnet; set `interface`",
+            "cannot auto-detect the interface for 10.0.0.1: eth0 and eth1 are on the same subnet; set `interface`",
         ),
         ("10.0.0.1@auto", "other 10.0.0.7/24@4", "interface off is down: bring it up"),
     ] {

@@ -344,7 +344,7 @@ impl IpManager {
         let recovered = self.draining.lock().recover(&state, clock::now());
         drop(state);
         if let Err(error) = recovered {
-            tracing::warn!(%error, "cannot recover draining connections from before the restart");
+            tracing::warn!(%error, "cannot resume connection draining after the restart");
         }
         self.ensure_drain_polling();
     }

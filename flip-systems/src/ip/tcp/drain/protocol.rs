@@ -378,8 +378,8 @@ impl DrainProtocol {
         if self.path_probes.has_failed(address, now) {
             tracing::info!(
                 %address,
-                "cannot forward to the former holder: the network filters source addresses; open \
-                 connections will be dropped"
+                "cannot forward to the former holder, so open connections will be dropped: the network \
+                 filters source addresses"
             );
         }
         let (mut request, accepted_at) = self.forward_requests.remove(&address)?;

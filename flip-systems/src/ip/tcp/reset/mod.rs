@@ -244,7 +244,8 @@ impl ConnectionResetter {
     pub(crate) fn kill_draining(&self, address: IpAddr, limit: Duration) {
         let killed = self.0.kill(&[address], SocketEnd::Local, Instant::now() + limit);
         if killed > 0 {
-            tracing::info!(%address, connections = killed, "drain timeout reached: reset the remaining connections");
+            tracing::info!(%address, connections = killed, "drain timeout reached: the remaining \
+                 connections were reset");
         }
     }
 
@@ -275,7 +276,8 @@ impl ConnectionResetter {
                 for address in publisher.update(lists, clock::now()) {
                     tracing::warn!(
                         %address,
-                        "more than {} clients are connected: the others will not be reset after a takeover",
+                        "more than {} clients are connected: clients beyond this limit will not be reset \
+                         after a takeover",
                         page::MAX_REPORTED_CLIENTS
                     );
                 }
@@ -308,7 +310,7 @@ impl ConnectionResetter {
         if clients.is_empty() {
             return;
         }
-        tracing::info!(%address, clients = clients.len(), "resetting the clients of the former holder");
+        tracing::info!(%address, clients = clients.len(), "resetting client connections to the former holder");
         let task = BackgroundTask::spawn(Arc::clone(&self.0).tickle_rounds(address, index, clients));
         lock(&self.0.tickle_tasks).insert(address, task);
     }

@@ -28,7 +28,7 @@ pub fn require_cluster_config(
 ) -> Result<ConfigBundle, ConfigLoadError> {
     if bundle.joining.is_some() {
         return Err(ConfigLoadError(format!(
-            "error: {} is the config of a server that joins a cluster (it has `bind` and no `servers`); \
+            "error: {} is a config for joining a cluster (it has `bind` but no `servers`); \
              expected a config with `servers`",
             args.config.display()
         )));
@@ -142,11 +142,11 @@ fn auto_interface_warning(
     let found = match matching {
         [_] => return None,
         [] => "no interface of this host is currently in the same subnet".to_owned(),
-        _ => format!("{} are each in the same subnet", matching.join(" and ")),
+        _ => format!("several interfaces ({}) are in its subnet", matching.join(" and ")),
     };
     let message = format!("the interface of {address} is `auto`, but {found}");
-    let help = "specify the interface; ignore this warning if the network will change before the item moves \
-     to this server";
+    let help = "specify the interface; ignore this warning if exactly one interface will be in that subnet \
+        by the time the item moves to this server";
     Some(ConfigProblem::at(source, Severity::Warning, path, &message, Some(help)))
 }
 

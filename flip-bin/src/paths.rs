@@ -181,8 +181,8 @@ fn find_socket_in(args: &StateArgs, dir: &Path, id: Option<&str>) -> anyhow::Res
 
 fn not_allowed_message(dir: &Path) -> String {
     format!(
-        "permission denied for the daemon that uses the state dir {}: run this command as root or as the \
-         daemon's user",
+        "permission denied when accessing the daemon that uses the state dir {}: run this command as root or \
+         as the daemon's user",
         dir.display()
     )
 }

@@ -26,7 +26,7 @@ pub fn command() -> Command {
         }
     }
     page.push_str(
-        "\n`flip COMMAND --help` explains a command.\n\nOptions of the daemon:\n{options}{after-help}",
+        "\nRun `flip COMMAND --help` for help on a command.\n\nDaemon options:\n{options}{after-help}",
     );
     command.help_template(page)
 }

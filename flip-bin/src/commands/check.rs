@@ -21,9 +21,9 @@ use flip_systems::lua::Scripts;
 use flip_systems::{privileges, tls};
 use rustls::pki_types::{ServerName, UnixTime};
 
-use super::exit_with;
 use crate::cli::CheckArgs;
 use crate::commands::export;
+use crate::commands::output::exit_with;
 use crate::config::{self, ConfigLoadError};
 use crate::daemon::api::AccessControl;
 use crate::shared::certificates::read_certificates;
@@ -68,7 +68,10 @@ fn print_summary(args: &CheckArgs, bundle: &ConfigBundle, resolved_lines: &[Stri
     let me = config.my();
     if bundle.joining.is_some() {
         let (id, addr) = (&me.id, me.addr);
-        return writeln!(out, "{file}: {verdict} as {id}, which joins a cluster and listens on {addr}");
+        return writeln!(
+            out,
+            "{file}: {verdict} for server {id}, which will join an existing cluster and listen on {addr}"
+        );
     }
     let script_count = files.names().iter().filter(|name| scripts.get(name).is_some()).count();
     let items: usize = config.systems.iter().map(|system| system.items.len()).sum();
@@ -141,8 +144,8 @@ fn host_problems(config: &Config, scripts: &Scripts, config_dir: &Path) -> Vec<H
     if let Some(why) =
         config.admin.as_ref().and_then(|admin| certificate_problem(admin, config_dir, &me.id, me.addr.ip()))
     {
-        let help = "clients will fail with this error: create a certificate with the correct subjectAltName \
-                    (see docs/checks.md)";
+        let help = "clients will reject this certificate: create one with the correct subjectAltName (see \
+            docs/checks.md)";
         problems.push(HostProblem::warning(["admin", "tls", "cert"].map(str::to_owned).to_vec(), why, help));
     }
     if let Some(Err(error)) = config.privileges.user.as_deref().map(privileges::find_user) {
@@ -236,7 +239,8 @@ fn check_host_items(config: &Config, problems: &mut Vec<HostProblem>) {
         let path = system_key(&spec.name, &["data", &item.to_string()]);
         let name = &spec.items[item].name;
         let message = format!("{found} of item {name} is already set up on this host outside of flip");
-        let help = "no server can acquire the item while this address exists. If another tool manages the \
+        let help = "no server can acquire the item until this address is \
+            removed. If another tool manages the \
          address, see docs/coming-from.md; otherwise remove it from the host's network configuration, or \
          remove the item";
         problems.push(HostProblem::warning(path, message, help));

@@ -7,9 +7,9 @@ use flip_core::status::FederationStatus;
 use hyper::Method;
 use serde_json::{Value, json};
 
-use super::{print, print_line};
 use crate::cli::{DcCommand, DcListArgs, SiteArg};
 use crate::client::{ApiClient, percent_encode};
+use crate::commands::output::{print, print_line};
 use crate::commands::status::{YELLOW, colourize, use_colour, write_sites};
 use crate::shared::api::{CommandResponse, NewSite};
 use crate::shared::outcome::Outcome;

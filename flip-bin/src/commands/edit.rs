@@ -17,7 +17,6 @@ use flip_core::why::ItemExplanation;
 use hyper::Method;
 use serde_json::{Map, Value, json};
 
-use super::{daemon_lost, exit_with};
 use crate::cli::{
     EditArgs, HostPortArg, ItemAddArgs, ItemCommand, ItemRemoveArgs, ItemSetArgs, KeyValueArg, MoveArgs,
     RemoveArgs, ServerAddArgs, ServerCommand, ServerRemoveArgs, SetArgs, SystemAddArgs, SystemCommand,
@@ -25,6 +24,7 @@ use crate::cli::{
 use crate::client::{ApiClient, ClientError, EXIT_PENDING, EXIT_REFUSED, parse_response};
 use crate::commands::inspect::explain_item;
 use crate::commands::operate::PROGRESS_DELAY;
+use crate::commands::output::{daemon_lost, exit_with};
 use crate::commands::pending::WaitProgress;
 use crate::shared::api::{CommandResponse, ErrorBody, UNACKNOWLEDGED};
 use crate::shared::outcome::{Failure, Outcome};
@@ -365,7 +365,7 @@ fn wait_for_move(
                 writeln!(
                     io::stderr(),
                     "{to} is now the preferred server of {item}, but cannot acquire it yet; the item is \
-                     currently placed on {place} (see flip why {item})"
+                     currently assigned to {place} (see flip why {item})"
                 )?;
                 return Ok(false);
             }
@@ -373,7 +373,9 @@ fn wait_for_move(
                 let text = match current {
                     MoveProgress::InProgress(on) if on.is_empty() => format!("is moving to {to}"),
                     MoveProgress::InProgress(on) => format!("is moving from {} to {to}", on.join(", ")),
-                    MoveProgress::AwaitingVerdict => "is waiting for a vote on a suspect server".to_owned(),
+                    MoveProgress::AwaitingVerdict => "is waiting for the vote on whether an unresponsive \
+                        server is down"
+                        .to_owned(),
                     _ => continue,
                 };
                 writeln!(io::stderr(), "{item} {text}")?;

@@ -7,9 +7,9 @@ use anyhow::anyhow;
 use flip_core::status::{MemberState, Status};
 use hyper::Method;
 
-use super::print_line;
 use crate::cli::EvictArgs;
 use crate::client::{ApiClient, EXIT_PENDING, REQUEST_TIMEOUT, percent_encode};
+use crate::commands::output::print_line;
 use crate::shared::api::CommandResponse;
 use crate::shared::outcome::{Failure, Outcome};
 
@@ -32,7 +32,10 @@ fn describe_eviction(status: &Status, server: &str) -> Result<String, String> {
     let confirm = match unclean.join(", ").as_str() {
         "" => String::new(),
         items => {
-            format!("; unclean items: {items}; verify that each is released, then run flip confirm-released")
+            format!(
+                "; unclean items: {items}; these may still be active, so verify that each is released, \
+                then run flip confirm-released"
+            )
         }
     };
     let Some(member) = status.members.iter().find(|member| member.id == server) else {
@@ -55,7 +58,7 @@ fn describe_eviction(status: &Status, server: &str) -> Result<String, String> {
             "{server} does not answer, but may still be running: power off {server} before moving an item \
              manually. {} sees no quorum (live voters: {}, required: {}), so this may be a network \
              partition. The drain takes effect once {server} is reachable. To restore quorum, start other \
-             servers or remove lost voters",
+             servers or remove permanently failed voters",
             status.node, status.live, status.quorum
         )),
     }

@@ -5,9 +5,9 @@ use std::io::{self, Write};
 use flip_core::catalog::{FileLayer, LOCAL_KEYS, Listing};
 use flip_core::config::{self, ConfigSource};
 
-use super::print_line;
 use crate::cli::{ExportArgs, StateArgs};
 use crate::client::ApiClient;
+use crate::commands::output::print_line;
 use crate::shared::outcome::Outcome;
 
 const CATALOG_PATH: &str = "/v1/catalog";
@@ -20,7 +20,11 @@ pub fn run(args: &ExportArgs) -> Outcome {
     let local_keys = local_keys.into_iter().filter(|(name, _)| LOCAL_KEYS.contains(&name.as_str())).collect();
     if let Err(error) = text {
         let file = args.config.display();
-        writeln!(io::stderr(), "warning: {file}: {error}: add the per-server settings, such as `key_file`")?;
+        writeln!(
+            io::stderr(),
+            "warning: {file}: {error}: add the per-server settings, such as `key_file`, \
+            to the exported config"
+        )?;
     }
     let text = format!("{:#}", list.to_file(local_keys));
     let secrets = config::secret_paths(&ConfigSource { file: "", text: &text });

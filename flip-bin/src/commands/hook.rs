@@ -21,8 +21,8 @@ use flip_systems::lua::{
 use flip_systems::system::Context;
 use flip_systems::{Checks, OpenError, Systems, clock};
 
-use super::exit_with;
 use crate::cli::{HookArg, HookRunArgs};
+use crate::commands::output::exit_with;
 use crate::config::{self, ConfigLoadError};
 use crate::shared::outcome::Outcome;
 

@@ -11,10 +11,10 @@ use hyper::Method;
 use serde_json::json;
 use zeroize::Zeroizing;
 
-use super::{print, print_line};
 use crate::cli::{KeyAddArgs, KeyCommand, KeyIdArgs, KeyListArgs, KeySource, KeygenArgs};
 use crate::client::{ApiClient, REQUEST_TIMEOUT};
 use crate::commands::operate::send_command;
+use crate::commands::output::{print, print_line};
 use crate::shared::api::CommandResponse;
 use crate::shared::keys::{KEY_FROM_CONFIG, random, read};
 use crate::shared::outcome::Outcome;

@@ -11,9 +11,9 @@ use flip_core::status::Status;
 use hyper::Method;
 use serde_json::{Value, json};
 
-use super::{daemon_lost, exit_with, print_line};
 use crate::cli::{AnnounceArgs, DrainArgs, ItemArgs, ReloadArgs, ServerArgs};
 use crate::client::{ApiClient, ClientError, EXIT_REFUSED, REQUEST_TIMEOUT, parse_response, percent_encode};
+use crate::commands::output::{daemon_lost, exit_with, print_line};
 use crate::commands::pending::WaitProgress;
 use crate::commands::status::describe_draining;
 use crate::shared::api::CommandResponse;
@@ -149,7 +149,7 @@ fn wait_empty(client: ApiClient, query_client: &ApiClient, server: &str) -> Resu
             Some(RemainingItems { moving, unclean, .. }) if moving.is_empty() && !unclean.is_empty() => {
                 return Ok(DrainOutcome::Unclean(format!(
                     "{server} may still hold these items, because their down hooks did not finish: {}. \
-                     Verify that they are released, then run `flip confirm-released` for each",
+                     Verify that the items are released, then run `flip confirm-released` for each",
                     unclean.join(", ")
                 )));
             }

@@ -17,8 +17,8 @@ use flip_systems::files::ConfigBundle;
 use flip_systems::ip;
 use rustix::fs::{FlockOperation, flock};
 
-use super::print_line;
 use crate::cli::{ConfigArgs, ReleaseArgs};
+use crate::commands::output::print_line;
 use crate::config::{self, ConfigLoadError};
 use crate::paths;
 use crate::shared::journal::{self, SyslogPriority};
@@ -53,7 +53,8 @@ pub fn run(args: &ReleaseArgs) -> Outcome {
             Err(ConfigLoadError(_)) => {
                 let file = file.display();
                 let text = format!(
-                    "warning: cannot use {file} (see `flip check`): removing the addresses of all flip daemons"
+                    "warning: cannot use {file} (see `flip check`): removing the addresses of all flip \
+                     daemons on this host"
                 );
                 journal::log(SyslogPriority::Warning, &text);
             }

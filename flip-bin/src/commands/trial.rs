@@ -61,13 +61,14 @@ fn end(args: &TrialArgs) -> Outcome {
         let names = switchover.without_copy().join(", ");
         if !names.is_empty() {
             print_line(&format!(
-                "flip has no copy of {names}: expect a 0.1 s outage when the other tool stops"
+                "flip could not add {names} in advance: expect a 0.1 s outage when the original failover \
+                 tool stops"
             ));
         }
         let stop =
             tool.map_or_else(String::new, |tool| format!("\n\n  sudo systemctl disable --now {tool}\n"));
         print_line(&format!(
-            "flip now has an unannounced copy of each address. Stop {} on {}, ideally all at once:{stop}\n\
+            "flip has added each address without announcing it. Stop {} on {}, ideally all at once:{stop}\n\
              Waiting. You can interrupt this command and run `flip trial end` again later",
             tool.unwrap_or("the other tool"),
             candidate_servers(&status),
@@ -79,12 +80,12 @@ fn end(args: &TrialArgs) -> Outcome {
     };
     let left = |status: &Status| {
         let others = TrialSwitchover::new(status, both).others().join(" and ");
-        (!others.is_empty()).then(|| format!("the other tool still holds addresses on {others}"))
+        (!others.is_empty()).then(|| format!("the previous failover tool still holds addresses on {others}"))
     };
     // A host that is still to be stopped may take an address from one that was.
     let status = wait_until_stable(&args.daemon, is_alone, left)?;
     send_edits_quietly(&client, &TrialSwitchover::new(&status, both).edits(&Value::Null), EDIT_TIMEOUT)?;
-    print_line("the trial is over: flip now holds, announces and defends all addresses");
+    print_line("the trial is over: flip now manages all addresses");
     Ok(ExitCode::SUCCESS)
 }
 
@@ -114,8 +115,9 @@ fn begin(args: &TrialArgs) -> Outcome {
         let first = !std::mem::replace(&mut prompted, true);
         first.then(|| {
             format!(
-                "Start {name} on {}, unless it is running:{start}\nWaiting until it holds all addresses. \
-                 You can interrupt this command and run `flip trial begin` again later, or `flip trial end`",
+                "Start {name} on {}, unless it is already running:{start}\nWaiting until it holds all \
+                 addresses. If you interrupt this command, run `flip trial begin` to resume or `flip trial \
+                 end` to cancel",
                 candidate_servers(status)
             )
         })
@@ -125,8 +127,8 @@ fn begin(args: &TrialArgs) -> Outcome {
     let status = wait_until_stable(&args.daemon, other_tool_has_all, prompt)?;
     if TrialSwitchover::new(&status, has_ipv4).is_empty() && io::stdin().is_terminal() {
         print_line(&format!(
-            "Start {name} on {}:{start}\nflip cannot detect its IPv6 addresses. Press Enter once it is \
-             running on all servers",
+            "Start {name} on {}:{start}\nPress Enter once it is running on all servers (flip cannot detect \
+             which server holds an IPv6 address)",
             candidate_servers(&status),
         ));
         io::stdin().read_line(&mut String::new()).context("cannot read from standard input")?;
@@ -140,9 +142,16 @@ fn begin(args: &TrialArgs) -> Outcome {
     if !is_given(&status) {
         let missing = TrialSwitchover::new(&status, ours).against_other().join("; ");
         send_edits_quietly(&client, &held.edits(&Value::Null), EDIT_TIMEOUT)?;
-        return Err(anyhow!("{missing}: flip has taken back the addresses; start the other tool").into());
+        return Err(anyhow!(
+            "{missing}: flip has reacquired the addresses; start the original failover \
+            tool"
+        )
+        .into());
     }
-    print_line("the trial has begun: the other tool holds all addresses, and flip only monitors them");
+    print_line(
+        "the trial has started: your existing failover tool holds all addresses, and flip only \
+        monitors them",
+    );
     Ok(ExitCode::SUCCESS)
 }
 

@@ -54,7 +54,7 @@ async fn unfreeze_at_expiry(node: &Handle) {
     match node.command(Command::Edit { edits, local: true, force: false, timeout: UNFREEZE_TIMEOUT }).await {
         Ok(_) => tracing::info!("the freeze has expired"),
         Err(why) => {
-            tracing::debug!(%why, "cannot lift the freeze now");
+            tracing::debug!(%why, "cannot lift the expired freeze yet; will retry");
             tokio::time::sleep(UNFREEZE_TIMEOUT).await;
         }
     }

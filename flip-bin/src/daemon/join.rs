@@ -159,7 +159,7 @@ fn start_blocker(
     let file = bundle.files.file();
     let remedy = match nat_hint(&host::read().unwrap_or_default(), known.ip()) {
         Some(remedy) => format!("correct the address in {file}; {remedy}"),
-        None => format!("bring the address up, or correct it in {file}"),
+        None => format!("add the address to an interface, or correct the address in {file}"),
     };
     let id = &own.id;
     let ip = known.ip();
@@ -275,8 +275,10 @@ fn adopt_cluster_config(bundle: &mut ConfigBundle, catalog: &Catalog) -> anyhow:
     let known = config.my().addr;
     let id = &config.my().id;
     if own != known && config.my().host.is_none() && is_local_address(known.ip()) {
-        let message =
-            format!("this file specifies {own}, but the cluster has {known} for {id}; using {known}");
+        let message = format!(
+            "this file specifies the address {own}, but {known} is registered in the cluster for \
+                {id}; using {known}"
+        );
         let help = format!("update this file, or run `flip server set {id} ip=... port=...`");
         let file = bundle.files.file();
         let source = bundle.files.source(&file);

@@ -246,7 +246,7 @@ fn refusal_hint(why: &str) -> Option<&'static str> {
     if why == Refusal::Cluster.name() {
         Some("key or cluster_id mismatch; compare \"key\", \"key_file\" and \"cluster_id\" of both configs")
     } else if why == Refusal::Sender.name() {
-        Some("the sender is not in this config; compare \"servers\" of both configs")
+        Some("the sender is not in this config; compare \"servers\" in the local config with the sender's")
     } else if why == Refusal::Version.name() {
         Some("wire format version mismatch; upgrade the older server")
     } else {

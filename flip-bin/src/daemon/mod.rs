@@ -317,9 +317,12 @@ impl Daemon {
 
 fn raise_priority() {
     let priority = clock::raise_priority();
-    tracing::debug!(?priority, "raised the scheduling priority for the timing profile");
+    tracing::debug!(?priority, "raised the scheduling priority as required by the timing profile");
     if priority == clock::Priority::Unchanged {
-        tracing::warn!("cannot raise the priority without CAP_SYS_NICE; high load may delay failover");
+        tracing::warn!(
+            "cannot raise the scheduling priority \
+            without CAP_SYS_NICE; high load may delay failover"
+        );
     }
 }
 
@@ -366,7 +369,8 @@ async fn run_node(
                 }
                 Some(first) if clock::now().since(first) < SIGNAL_DEBOUNCE_WINDOW => {}
                 Some(_) => {
-                    return Err(anyhow!("second signal received, exiting now: items may be left behind on this host").into());
+                    return Err(anyhow!("second signal received, exiting now: items may remain active on this \
+                        host").into());
                 }
             },
             Some(()) = hangup.recv() => {

@@ -38,8 +38,9 @@ pub fn resolve_listen_address(
     let first_try = runtime.block_on(own_address(&host, config, previous));
     let wait = async |reporter: &startup_wait::WaitReporter| loop {
         reporter.report(&format!(
-            "server {} is waiting for its address: {} resolves to no local address, and this host has no \
-             unique address; correct the name in DNS or in /etc/hosts, or configure an IP address instead",
+            "server {} is waiting for its address: {} does not resolve to a local address, and none can be \
+             selected automatically; correct the name in DNS or in /etc/hosts, or configure an IP address \
+             instead",
             config.my().id,
             host.name
         ));

@@ -129,8 +129,8 @@ impl ConfigReloader {
         let key_note = if is_known {
             ""
         } else {
-            "; the config has a new key: all servers receive it after the next restart, and the current key \
-             stays in use until `flip key use`"
+            "; the config has a new key: all servers receive it after the next restart, but the current key \
+             stays in use until you run `flip key use`"
         };
         Ok(format!("{script_changes}; {done}{key_note}"))
     }

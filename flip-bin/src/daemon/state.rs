@@ -104,7 +104,12 @@ impl StateDir {
         let [file, copy] = GENERATION_FILES;
         let line = format!("{generation}\n");
         self.write(file, line.as_bytes()).and_then(|()| self.write(copy, line.as_bytes())).with_context(
-            || format!("cannot store the generation in {file} and {copy} in {}", self.dir.display()),
+            || {
+                format!(
+                    "cannot write the generation number to the files {file} and {copy} in {}",
+                    self.dir.display()
+                )
+            },
         )
     }
 

@@ -102,13 +102,12 @@ impl PendingStateWrites {
 
     /// Returns hints for `flip status` about data that is at risk while the disk is full.
     pub fn hints(&self) -> impl Iterator<Item = String> + '_ {
-        let hint = |error: &str, risk: &str| format!("{error}: free up disk space; until then {risk}");
+        let hint = |error: &str, risk: &str| format!("{error}: free up disk space; until then, {risk}");
         let generation = self.generation.as_ref();
         let generation = generation.map(|(_, error)| {
             hint(
                 error,
-                "do not set the system clock back, because the next start relies \
-                on it",
+                "do not set the system clock back, because the next daemon start depends on the clock",
             )
         });
         let lease = self.lease.as_ref().map(|(lease, error)| {
@@ -119,7 +118,13 @@ impl PendingStateWrites {
             let risk = "or two servers may hold a \"drop\" item";
             hint(error, &format!("do not start this server with a `lease` below {ms} ms, {risk}"))
         });
-        let keys = self.keys.as_ref().map(|(_, error)| hint(error, "a restart loses the new key"));
+        let keys = self.keys.as_ref().map(|(_, error)| {
+            hint(
+                error,
+                "the new key will be lost if the daemon \
+            restarts",
+            )
+        });
         [generation, lease, keys].into_iter().flatten()
     }
 }

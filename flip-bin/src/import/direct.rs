@@ -142,8 +142,8 @@ fn resolve_servers(
     }
     if let Some(first) = missing.first() {
         anyhow::bail!(
-            "{}: cannot resolve the servers {}: add a line such as \"10.0.0.1 {first}\" \
-             to /etc/hosts for each server, on every server",
+            "{}: cannot resolve the servers {}: on every server, add each of these names to /etc/hosts, for \
+             example \"10.0.0.1 {first}\"",
             source.path.display(),
             missing.join(", "),
         );

@@ -99,6 +99,8 @@ pub(super) fn report_split(
     if count > MAX_GROUP_ADDRESSES {
         let limit = format!("item has at most {MAX_GROUP_ADDRESSES} addresses");
         report.note(format!("{name} has {count} addresses and is split into several items: an {limit}"));
-        comments.push_unique(format!("An {limit}. These items may be placed on different servers."));
+        comments.push_unique(format!(
+            "An {limit}, so the group was split. The resulting items may be placed on different servers."
+        ));
     }
 }

@@ -102,7 +102,7 @@ impl<'a> JsParser<'a> {
         self.skip_trivia()?;
         let line = self.line;
         if depth > MAX_NESTING_DEPTH {
-            return self.expected("less deeply nested values");
+            return self.expected("fewer levels of nesting");
         }
         let value = match self.rest.chars().next() {
             Some('{') => self.object(depth)?,

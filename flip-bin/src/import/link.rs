@@ -34,7 +34,7 @@ pub fn read(files: &[SourceFile], report: &mut ImportMessages) -> anyhow::Result
         cluster.servers.push(ImportedServer { id: server, interface, ..ImportedServer::default() });
     }
     system.comments.extend([
-        "Add each address to `data` once, or add it at run time:".to_owned(),
+        "List each address in `data` (without duplicates), or add it at run time:".to_owned(),
         "\tflip item add ip 10.0.0.9/32".to_owned(),
     ]);
     system.settings.push(failback_never(ImportSource::Link));
@@ -93,7 +93,8 @@ fn convert_settings(settings: &[(&str, &str)], cluster: &mut ImportedCluster, sy
         system.config.push(ConfigSetting::new("announce", announce));
     }
     system.comments.extend([
-        "For each address with a LINK health check, add this key and adjust the port:".to_owned(),
+        "For each address that has a health check in LINK, add the following key and adjust the port:"
+            .to_owned(),
         format!("\t\"checks\": [{check}]"),
     ]);
     comment_ignored_settings(&mut cluster.server_comments, &ignored);

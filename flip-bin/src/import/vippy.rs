@@ -148,7 +148,10 @@ fn read_group(
             }
         }
         if let Some(state) = part.get("state").and_then(JsNode::text) {
-            group.comments.push_unique(format!("state {state}: flip adds and removes its addresses itself."));
+            group.comments.push_unique(format!(
+                "state {state}: not needed; flip adds and removes the \
+                addresses automatically."
+            ));
         }
     }
     group

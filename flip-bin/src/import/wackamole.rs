@@ -262,11 +262,15 @@ fn read_notify(
             _ if lower == "none" => {}
             _ if lower == "throttle" => {
                 let rate = words.next().map_or("", |(_, rate)| rate);
-                setting.comments.push_unique(format!("throttle {rate}: use the global `announce_rate`."));
+                setting
+                    .comments
+                    .push_unique(format!("throttle {rate}: use the global setting `announce_rate` instead."));
             }
-            _ if lower == "ping" => {
-                setting.comments.push_unique("ping: echo requests are not supported.".into())
-            }
+            _ if lower == "ping" => setting.comments.push_unique(
+                "ping: announcing addresses with ICMP echo requests is not \
+                    supported."
+                    .into(),
+            ),
             Some(net) => all.push(json!(net)),
             None => {
                 report.note(format!("{}:{line}: flip cannot notify `{word}`", file.path.display()));

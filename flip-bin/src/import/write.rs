@@ -86,12 +86,12 @@ fn handle_small_cluster(
     if cluster.servers.len() > 2 {
         if tool == ImportSource::Vippy {
             let comment = "As in vippy, each server takes over the addresses of unreachable servers, even \
-                           during a network partition. Remove this line to require a majority.";
+                during a network partition. Remove this line to require a majority for takeover.";
             set_isolated_take(cluster, comment);
         } else if tool != ImportSource::Yaim {
             let comment = format!(
-                "In a network partition, {tool} holds an address on both sides. flip leaves the address \
-                 where it is, unless `isolated` is set."
+                "In a network partition, {tool} holds an address on both sides. flip keeps the address on \
+                 its current server only, unless `isolated` is set."
             );
             if let Some(system) = cluster.systems.first_mut() {
                 system.comments.push_unique(comment);
@@ -133,7 +133,7 @@ fn set_isolated_take(cluster: &mut ImportedCluster, comment: &str) {
 /// Returns the setting for a tool that leaves an address with the server that took it.
 pub fn failback_never(tool: ImportSource) -> ConfigSetting {
     let mut failback = ConfigSetting::new("failback", "never");
-    failback.comments.push(format!("Addresses do not fail back when a server returns, as with {tool}."));
+    failback.comments.push(format!("As with {tool}, addresses do not fail back when a server recovers."));
     failback
 }
 
@@ -143,7 +143,8 @@ fn server_entry(server: ImportedServer, systems: &[String], report: &mut ImportM
         None => {
             let id = &server.id;
             report.note(format!(
-                "fill in servers.{id}.ip, the address at which the other servers reach {id}: not found in the imported files"
+                "fill in servers.{id}.ip: the imported files do not contain the address at which the other \
+                 servers reach {id}"
             ));
             json!(format!("FILL IN the address of {id}"))
         }

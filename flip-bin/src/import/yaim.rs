@@ -225,10 +225,10 @@ fn convert_settings(
             "ttl" => super::USE_PROFILE,
             "label" => "labels are not supported; `ip -d address` shows flip's addresses with proto 0x66",
             "log-level" => "use `log_level`; the level names differ",
-            "retry-after" => "flip retries a check after its `interval`",
+            "retry-after" => "use the `interval` of the check, which also applies to retries",
             "etcd-password" | "dcs-password" => "set `user` and `password_file` in `pool`",
             key if key.starts_with("dcs-") || key.starts_with("etcd-") || key.starts_with("consul-") => {
-                "see the keys of `pool`"
+                "use the corresponding setting in `pool`"
             }
             key if key.starts_with("postgres-") || key.starts_with("db-") => {
                 "ignored by yaim; flip provides a `postgres` check type"
@@ -268,7 +268,11 @@ fn add_etcd_pool(settings: &YaimSettings, system: &mut ImportedSystem, report: &
     let members = etcd_endpoints(settings);
     let url = |member: String| if member.contains("://") { member } else { format!("http://{member}") };
     let members: Vec<_> = members.into_iter().map(url).collect();
-    report.note(format!("the addresses stay in etcd: flip reads {folder}ips from {}", members.join(", ")));
+    report.note(format!(
+        "the addresses stay in etcd: flip reads the key prefix {folder}ips \
+        from {}",
+        members.join(", ")
+    ));
     let mut pool = json!({ "etcd": members, "service": folder });
     if let Some(prefix) = get(settings, &["netmask"]).and_then(|prefix| prefix.parse::<u8>().ok()) {
         pool["prefix"] = prefix.into();
@@ -279,7 +283,7 @@ fn add_etcd_pool(settings: &YaimSettings, system: &mut ImportedSystem, report: &
     if let Some(user) = get(settings, &["etcd-user", "dcs-user"]) {
         pool["user"] = user.into();
         pool["password_file"] = "/etc/flip/etcd".into();
-        setting.comments.push("Store the etcd password in this `password_file`.".to_owned());
+        setting.comments.push("Store the etcd password in the file named by `password_file`.".to_owned());
     }
     setting.value = pool;
     system.settings.push(setting);

@@ -19,14 +19,25 @@ pub fn render(why: &ItemExplanation) -> String {
     // Writing to a string does not fail.
     let _ = writeln!(out, "{} of {}, as seen by {}", why.item, why.system, why.node);
     if why.trial {
-        let _ =
-            writeln!(out, "Trial mode: another tool manages the item; flip only reports what it would do");
+        let _ = writeln!(
+            out,
+            "Trial mode: another failover tool \
+                manages the item; flip only reports what it would do"
+        );
     }
     section(&mut out, "Now", &describe_holders(why));
     section(&mut out, "Home", &describe_home(why));
     section(&mut out, "Servers", &why.servers.iter().map(describe_candidate).collect::<Vec<_>>());
     section(&mut out, "Placement", &[describe_placement(why)]);
-    section(&mut out, "Pending", &or_placeholder(describe_waits(why), "nothing: the item is in place"));
+    section(
+        &mut out,
+        "Pending",
+        &or_placeholder(
+            describe_waits(why),
+            "nothing: the item does not need to \
+        move",
+        ),
+    );
     section(&mut out, "Lease", &describe_lease(why));
     section(&mut out, "Open cases", &describe_cases(why));
     section(&mut out, "Last moves", &describe_moves(why));
@@ -90,7 +101,11 @@ fn describe_home(why: &ItemExplanation) -> Vec<String> {
         }
         None => vec!["none: no server is a member of the item's system".to_owned()],
         Some(home) if home.kept => {
-            vec![format!("{}: assigned by a move, or retained when servers or items changed", home.server)]
+            vec![format!(
+                "{}: set by `flip move`, or kept from before a change to the servers or \
+                items",
+                home.server
+            )]
         }
         Some(home) if home.preferred => vec![format!("{}, set by `prefer` in the config", home.server)],
         Some(home) => vec![format!(
@@ -123,7 +138,7 @@ fn describe_obstacle(obstacle: &PlacementObstacle) -> String {
         PlacementObstacle::NotInSystem => "not a member of the system".to_owned(),
         PlacementObstacle::NotListed => "not listed in `servers` of the item or its system".to_owned(),
         PlacementObstacle::Apart { from } => {
-            format!("holds {from}, and `apart` forbids placing both items on one server")
+            format!("holds {from}, which must not share a server with this item (`apart`)")
         }
         PlacementObstacle::Down { since_ms, voters } => {
             let by =
@@ -190,10 +205,13 @@ fn describe_placement(why: &ItemExplanation) -> String {
             let home = why.home.as_ref().map_or("its home", |home| home.server.as_str());
             format!("on {to}: {home} is not eligible, and {to} was the eligible server with the fewest items")
         }
-        PlacementReason::Replicated => format!("on {to}: all eligible servers"),
+        PlacementReason::Replicated => format!("on {to}: the item runs on all eligible servers"),
         PlacementReason::Nobody => "nowhere: no server is eligible".to_owned(),
         PlacementReason::InReach => {
-            format!("on {to}: there is no quorum, and \"isolated\": \"take\" selects a reachable server")
+            format!(
+                "on {to}: there is no quorum, so \"isolated\": \"take\" assigns the item to a reachable \
+                server"
+            )
         }
     }
 }
@@ -204,24 +222,24 @@ fn describe_wait(reason: &WaitReason, item: &str, node: &str) -> String {
             format!("no quorum ({live} servers up, {quorum} needed), so no items are taken over")
         }
         WaitReason::Settling => {
-            "waiting briefly for further server failures, so that items move only once".to_owned()
+            "waiting briefly in case more servers fail, so that items move only once".to_owned()
         }
         WaitReason::NobodyMay => "no server is eligible: see Servers above".to_owned(),
         WaitReason::HostHas { on } => format!(
-            "the address is configured on {on} outside of flip; flip takes over once the other tool removes \
-             it"
+            "the address is configured on {on} outside of flip; flip takes over once the address is removed \
+             from that server"
         ),
         WaitReason::Unclean { on } => {
             format!(
-                "the item may still be on {on}: verify that it is released, then run flip confirm-released \
-                 {item}"
+                "the item may still be active on {on}: verify that it has been released, then run `flip \
+                 confirm-released {item}`"
             )
         }
         WaitReason::Case { server, heard_by, .. } if !heard_by.is_empty() => {
             let reach = if heard_by.len() == 1 { "reaches" } else { "reach" };
             format!(
-                "{server} does not answer {node}, but {} {reach} it: check the network path between {node} \
-                 and {server}",
+                "{server} does not answer {node}, although {} still {reach} that server: check the network \
+                 path between {node} and {server}",
                 heard_by.join(", ")
             )
         }
@@ -229,14 +247,14 @@ fn describe_wait(reason: &WaitReason, item: &str, node: &str) -> String {
             format!("{server} does not answer: {ballots} of {quorum} votes to declare it down")
         }
         WaitReason::NotYet { server, state } => {
-            format!("{server} is due to take the item; current state: {}", state.name())
+            format!("{server} is expected to take over the item; current state: {}", state.name())
         }
         WaitReason::HookRuns { action, since_ms } => {
             format!("the {action} hook has been running for {}", format_millis(*since_ms))
         }
         WaitReason::Retry { error, in_ms } => {
             format!(
-                "the hook failed ({error}); next try in {}; to retry now, run flip retry {item}",
+                "the hook failed ({error}); retrying in {}; to retry now, run `flip retry {item}`",
                 format_millis(*in_ms)
             )
         }
@@ -248,7 +266,10 @@ fn describe_wait(reason: &WaitReason, item: &str, node: &str) -> String {
                 "{holder} holds the item and runs a different config; the item moves once the configs match"
             )
         }
-        WaitReason::AsksHolder { holder } => format!("{holder} must respond before the item is moved"),
+        WaitReason::AsksHolder { holder } => format!(
+            "waiting for {holder} to respond before moving the \
+            item"
+        ),
         WaitReason::WordMissing { server } => {
             format!("{server} may still hold the item: its latest item list has not been received")
         }
@@ -256,8 +277,8 @@ fn describe_wait(reason: &WaitReason, item: &str, node: &str) -> String {
         WaitReason::StillAnswered { by, mac, since_ms, taken_in_ms } => {
             let who = by.as_ref().map_or_else(|| mac.clone(), |by| format!("{by} ({mac})"));
             format!(
-                "{who} is still answering for the address (for {} now), although its daemon is not \
-                 responding; takeover in {} at the latest",
+                "{who} has kept answering for the address for {}, although its daemon is not responding; \
+                 takeover in {} at the latest",
                 format_millis(*since_ms),
                 format_millis(*taken_in_ms)
             )
@@ -272,8 +293,7 @@ fn describe_wait(reason: &WaitReason, item: &str, node: &str) -> String {
             format!("{} holds the item; {from} releases it once clients have switched", to.join(" or "))
         }
         WaitReason::VotersChanged { from, in_ms } => format!(
-            "{from} keeps the item for another {}: the voter set changed, so no new leases are granted until \
-             then",
+            "{from} keeps the item for another {}: new leases are suspended after a change of voters",
             format_millis(*in_ms)
         ),
         WaitReason::Releasing { from } => format!("{from} must release the item first"),
@@ -297,7 +317,7 @@ fn describe_lease(why: &ItemExplanation) -> Vec<String> {
     }
     for refused in &lease.refused {
         lines.push(format!(
-            "{} refuses to grant the lease for another {}",
+            "{} will not grant the lease for the next {}",
             refused.voter,
             format_millis(refused.for_ms)
         ));
@@ -354,7 +374,7 @@ fn describe_move(summary: &MoveSummary) -> String {
         MoveKind::Came => "came to",
         MoveKind::Went => "was released by",
         MoveKind::Died => "died with",
-        MoveKind::Failed => "could not be held by",
+        MoveKind::Failed => "failed on",
         MoveKind::Stuck => "could not be released by",
     };
     let because = summary.trigger.as_ref().map_or_else(String::new, |trigger| format!(" ({trigger})"));
@@ -408,7 +428,7 @@ Pending
 Lease
   a is waiting for the lease
   granted by a; 2 grants required
-  c refuses to grant the lease for another 3 s
+  c will not grant the lease for the next 3 s
   a has granted the lease to a
 
 Open cases
@@ -422,6 +442,6 @@ Last moves
         let at_home =
             ItemExplanation { waits: Vec::new(), lease: None, cases: Vec::new(), moves: Vec::new(), ..why };
         let text = render(&at_home);
-        assert!(text.ends_with("\nPending\n  nothing: the item is in place\n"), "{text}");
+        assert!(text.ends_with("\nPending\n  nothing: the item does not need to move\n"), "{text}");
     }
 }

@@ -253,10 +253,12 @@ fn a_hardware_address_that_is_in_use_is_not_taken() {
         }
     };
     know(&cluster, same);
-    let said =
-        format!("host {client} uses the same MAC address (\"mac\": \"virtual:51\"): choose another number");
+    let said = format!(
+        "host {client} uses the same MAC address (\"mac\": \"virtual:51\"): choose another virtual \
+            MAC number"
+    );
     start(&mut cluster);
-    until_logged(&cluster, &HOSTS, &["hook failed", "choose another number"], TIMEOUT);
+    until_logged(&cluster, &HOSTS, &["hook failed", "choose another virtual MAC number"], TIMEOUT);
     assert!(cluster.real_holders(vip(0)).unwrap().is_empty());
     know(&cluster, &own);
     cluster.wait_healthy(TIMEOUT).unwrap();

@@ -296,7 +296,7 @@ fn what_others_delete_is_put_back_and_a_release_leaves_nothing() {
     // A host may save its firewall now, and load it again.
     run(1, "sh", &["-c", "set -e; nft list ruleset > /tmp/$$; nft -c -f /tmp/$$; rm /tmp/$$"]);
     run(1, "nft", &["flush", "ruleset"]);
-    until_logged(&cluster, &[1], &["another program changed the nftables table"], TIMEOUT);
+    until_logged(&cluster, &[1], &["another program changed the nftables forwarding table"], TIMEOUT);
     for family in ["-4", "-6"] {
         run(0, "ip", &[family, "rule", "delete", "priority", "10"]);
     }

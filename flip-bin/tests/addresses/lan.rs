@@ -98,7 +98,7 @@ fn a_server_in_another_network_does_not_take_the_address() {
     run(cluster.lab(), Who::Client, "ping -nc 1 -W 5 198.51.100.1");
     (0..3).for_each(|n| cluster.restart(n).unwrap());
     for host in [1, 2] {
-        until_logged(&cluster, &[host], &["hosts on 198.51.100.0/24 respond only to other servers"], TIMEOUT);
+        until_logged(&cluster, &[host], &["hosts on 198.51.100.0/24 respond to other servers"], TIMEOUT);
     }
     let is_known = |status: &flip_core::status::Status| {
         status.problems().any(|trouble| trouble.contains("no other server could take 198.51.100.9"))
@@ -114,7 +114,7 @@ fn nothing_moves_while_nobody_answers_any_server() {
     }
     let cluster = start();
     drop_on_switch(cluster.lab(), "", "198.51.100.0/24");
-    until_logged(&cluster, &[0], &["no host on 198.51.100.0/24 responds to any server"], TIMEOUT);
+    until_logged(&cluster, &[0], &["a response from any host on 198.51.100.0/24"], TIMEOUT);
     wait_held_by(&cluster, &[0]);
     assert!(!cluster.log(0).contains("check its VLAN"), "{}", cluster.log(0));
     heal_switch(cluster.lab());
@@ -130,7 +130,7 @@ fn an_address_leaves_a_port_that_drops_it() {
     let cluster = start();
     drop_on_switch(cluster.lab(), "iifname p0", ITEM);
     let holder = wait_held_by(&cluster, &[1, 2]);
-    until_logged(&cluster, &[0], &["the network drops virtual addresses at eth0"], TIMEOUT);
+    until_logged(&cluster, &[0], &["on eth0 drops traffic for virtual addresses"], TIMEOUT);
     // The other port lets it through, so it stays there.
     until_logged(&cluster, &[holder], &["confirmed"], TIMEOUT);
 }

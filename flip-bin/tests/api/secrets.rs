@@ -292,7 +292,7 @@ fn a_secret_in_a_config_that_everybody_can_read_is_a_warning_and_export_names_it
     assert!(code == Some(0) && said.contains("contains secrets, such as `key`"), "{said}");
     assert_eq!(strict(0o640), (Some(0), String::new()));
     let (code, said) = strict(0o644);
-    assert!(code == Some(1) && said.contains("(mode 644) and the key"), "{said}");
+    assert!(code == Some(1) && said.contains("(mode 644) and contains the cluster key"), "{said}");
     assert_eq!(run(&["check"]).0, Some(0));
 
     let mut written: Value = serde_json::from_str(&std::fs::read_to_string(&config).unwrap()).unwrap();

@@ -78,7 +78,7 @@ fn two_servers_join_at_once_and_are_like_the_others_from_then_on() {
     let mut check = local.command();
     let check = check.arg("check").arg("--config").arg(&d).output().unwrap();
     assert!(
-        check.status.success() && String::from_utf8_lossy(&check.stdout).contains("fine as d"),
+        check.status.success() && String::from_utf8_lossy(&check.stdout).contains("fine for server d"),
         "{check:?}"
     );
 

@@ -112,7 +112,7 @@ fn lists_reasons_plans_events_and_metrics_for_people_and_programs() {
         "  a holds it, for ",
         "  a: this is item number 1 in its system, and items are distributed round-robin over a, b, c, d, e",
         "  on a, its home",
-        "  nothing: the item is in place",
+        "  nothing: the item does not need to move",
     ] {
         assert!(why.contains(line), "{line}\n{why}");
     }

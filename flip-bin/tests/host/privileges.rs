@@ -216,7 +216,7 @@ fn every_user_of_the_host_may_look_and_nothing_else() {
         // An operator can close it, and then the message does not say that nothing runs.
         fs::set_permissions(&state, fs::Permissions::from_mode(0o700)).unwrap();
         let (code, why) = ask(&["status"]);
-        assert!(code == Some(2) && why.contains("permission denied for the daemon"), "{code:?} {why}");
+        assert!(code == Some(2) && why.contains("permission denied when accessing"), "{code:?} {why}");
         fs::set_permissions(&state, fs::Permissions::from_mode(0o711)).unwrap();
         daemon.signal(Signal::TERM).unwrap();
         assert!(daemon.wait(TIMEOUT).unwrap().success());

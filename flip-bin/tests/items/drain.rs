@@ -57,7 +57,8 @@ fn what_a_drain_waits_for_is_named() {
     let mut drain = flip.spawn().unwrap();
     let mut said = BufReader::new(drain.stderr.take().unwrap()).lines().map(Result::unwrap);
     let waits = said.find(|line| line.contains(" waits: ")).expect("a reason");
-    let path = "h1 does not answer h0, but h2 reaches it: check the network path between h0 and h1";
+    let path = "h1 does not answer h0, although h2 still reaches that server: \
+        check the network path between h0 and h1";
     assert!(waits.contains(path), "{waits}");
     cluster.lab().heal().unwrap();
     assert!(drain.wait().unwrap().success(), "{:?}", said.collect::<Vec<_>>());
@@ -68,7 +69,7 @@ fn what_a_drain_waits_for_is_named() {
     cluster.term(0).unwrap();
     assert!(cluster.wait_exit(0, TIMEOUT).unwrap().success());
     let log = cluster.log(0);
-    assert!(log.contains("shutdown is waiting for ") && log.contains("h1 is due to take the item"), "{log}");
+    assert!(log.contains("shutdown is waiting for ") && log.contains("h1 is expected to take over"), "{log}");
 }
 
 #[test]

@@ -144,8 +144,8 @@ impl Edit {
             Self::MoveItem { system, item, to } => format!("item {system}/{item} moves to {to}"),
             Self::Freeze(_) => "frozen: items move only on failure until you run `flip unfreeze`".to_owned(),
             Self::FreezeChecks(_) => {
-                "frozen with health checks paused: items move only on server failure until you run `flip \
-                 unfreeze`"
+                "frozen with health checks paused: until you run `flip unfreeze`, items move only if a \
+                 server fails"
                     .to_owned()
             }
             Self::Unfreeze { .. } => "no longer frozen: items return to their preferred servers".to_owned(),

@@ -184,7 +184,7 @@ impl fmt::Display for CatalogKey {
                 HomeKey::Home { system, item } => write!(f, "home of {system}/{item}"),
                 HomeKey::Stay { system, item } => write!(f, "place of {system}/{item}"),
                 HomeKey::Chosen { system, item } => write!(f, "chosen home of {system}/{item}"),
-                HomeKey::Freeze => f.write_str("freeze of the cluster"),
+                HomeKey::Freeze => f.write_str("cluster freeze"),
                 HomeKey::Note(name) => write!(f, "note {name}"),
             },
         }
@@ -275,7 +275,7 @@ mod tests {
                 b"\x04\x02ip\x02x\x02",
                 "chosen home of ip/x",
             ),
-            (CatalogKey::frozen(), HomeKey::Freeze, b"\x04\x00\x01\x03", "freeze of the cluster"),
+            (CatalogKey::frozen(), HomeKey::Freeze, b"\x04\x00\x01\x03", "cluster freeze"),
             (CatalogKey::note("n"), HomeKey::Note("n"), b"\x04\x00\x02\x04n", "note n"),
         ];
         for (key, kind, bytes, text) in cases {

@@ -101,7 +101,7 @@ pub fn load_at_start(
         }
         Ok(_) => {
             let why = format!(
-                "server {id} was removed from the cluster; to use it again, run `flip server add {id} \
+                "server {id} was removed from the cluster; to add it back, run `flip server add {id} \
                  ADDRESS` on another server, or delete its state dir and join again",
                 id = local.id
             );
@@ -109,9 +109,8 @@ pub fn load_at_start(
         }
         Err(invalid) => {
             let config = compose::config(&Catalog::new(file.clone()), local).map_err(|_| invalid.clone())?;
-            notes.push(format!(
-                "cannot use the stored config of the cluster, so only the config file applies: {invalid}"
-            ));
+            notes
+                .push(format!("cannot use the stored cluster config; using only the config file: {invalid}"));
             Ok(StartupState { catalog, config, notes })
         }
     }

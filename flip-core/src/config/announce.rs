@@ -179,7 +179,7 @@ impl ValueForm<Duration> for RefreshForm {
         if node.value.as_number_lit().is_some_and(|number| number.value == "0") {
             return Some(Duration::ZERO);
         }
-        let what = "0 for never, or a whole number of milliseconds";
+        let what = "a whole number of milliseconds (0 to disable)";
         Some(Duration::from_millis(node.integer(what, bounds::ANNOUNCE_REFRESH, problems)?))
     }
 

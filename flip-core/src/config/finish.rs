@@ -22,7 +22,7 @@ pub(super) fn check_system(system: &ParsedSystem, problems: &mut Problems) {
     let Some(given) = given.filter(|setting| setting.value.value != 0) else { return };
     if system.policy.isolated == IsolationPolicy::Drop {
         let message = "`finish` cannot be used with \"isolated\": \"drop\"";
-        let help = "remove `finish`: connections that are still draining could write to the old server while the \
+        let help = "remove `finish`: clients on draining connections could write to the old server while the \
              new one is active";
         problems.error(&given.key.at, message, help);
     }

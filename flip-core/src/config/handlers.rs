@@ -107,7 +107,7 @@ fn check_program(system: &ParsedSystem, down: &str, problems: &mut Problems) {
         Some(_) if is_program(down) => {}
         Some(handler) => {
             let message = format!(
-                "found \"{}\", expected the path of a program, because `alive` is a program",
+                "found \"{}\", expected the path of a program, because `alive` is set to a program",
                 abbreviate(down)
             );
             problems.plain_error(&handler.at, message);

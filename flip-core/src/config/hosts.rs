@@ -330,7 +330,7 @@ mod tests {
         assert_eq!(addresses(&config), ["10.0.0.1", "0.0.0.0", "10.0.0.3", "0.0.0.0"]);
         let problem = |server| answers.problem(&config, server).map(|(what, _)| what);
         assert_eq!(problem(0), None);
-        assert!(problem(1).is_some_and(|problem| problem.contains("resolves to 127.0.1.1 on this host")));
+        assert!(problem(1).is_some_and(|problem| problem.contains("address 127.0.1.1 on this host")));
         assert_eq!(problem(2), None);
         assert!(problem(3).is_some_and(|problem| problem.ends_with("which is the address of server c")));
     }

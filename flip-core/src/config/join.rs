@@ -235,7 +235,7 @@ mod tests {
         for (wrong, expected) in [
             ("", "expected an object with the key `bind`"),
             (r#"{"id": "c"}"#, "missing key `bind`"),
-            (r#"{"bind": "10.0.0.3"}"#, "`id` and --id are not set"),
+            (r#"{"bind": "10.0.0.3"}"#, "neither `id` nor --id is set"),
             (r#"{"id": "c d", "bind": "10.0.0.3"}"#, "expected the id of a server"),
             (r#"{"id": "c", "bind": "10.0.0.3:2200"}"#, "10.0.0.3:2200"),
             (r#"{"id": "c", "bind": "10.0.0.3", "port": 0}"#, "expected a port"),

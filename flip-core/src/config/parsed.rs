@@ -63,7 +63,7 @@ settings! {
         /// The servers that [vote](failover.md#voters) on whether a silent server is down.
         voters: Option<LocatedValue<Vec<LocatedValue<String>>>> = "voters",
             WithLocation(Custom("an array of server ids", read_voters)), r#"["web1", "web2", "vote"]"#,
-            default_text "all servers; {LARGE_CLUSTER_VOTERS} in clusters of more than \
+            default_text "all servers; {LARGE_CLUSTER_VOTERS} voters in clusters of more than \
                 {MAX_ALL_VOTING_SERVERS} servers";
         /// How many voters must find a server silent before it counts as down. With a lower number
         /// than the default, both sides of a split network may hold the same items.

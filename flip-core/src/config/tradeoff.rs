@@ -72,7 +72,11 @@ fn format_estimate(span: Duration) -> String {
 impl fmt::Display for TimingTradeoff {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (silence, outage) = (format_estimate(self.forgives), format_estimate(self.outage));
-        write!(f, "a server loses its items after {silence} of silence; failover takes about {outage}")?;
+        write!(
+            f,
+            "a server loses its items after {silence} without a response; failover takes about \
+            {outage}"
+        )?;
         if let Some(leased) = self.leased {
             write!(f, " ({} for \"drop\" items)", format_estimate(leased))?;
         }
@@ -90,7 +94,8 @@ mod tests {
     fn it_is_displayed_in_one_line() {
         let mut config = testing::config("abc", "a");
         config.timing = Profile::Balanced.timing(3);
-        let expected = "a server loses its items after 500 ms of silence; failover takes about 580 ms; each \
+        let expected = "a server loses its items after 500 ms without a response; failover takes about \
+                        580 ms; each \
                         server sends about 8 datagrams per second";
         assert_eq!(config.trade().to_string(), expected);
         config.systems[0].release = ReleaseMechanism::Kernel;

@@ -69,8 +69,8 @@ fn warn_quorum(parsed: &ParsedConfig, voters: usize, quorum: usize, problems: &m
             if servers == 2 { add_arbiter } else { "configure at least three voters, or remove `voters`" };
         if let Some(dropped) = dropped {
             let message = format!(
-                "two {who} with quorum 2, and {} is \"drop\": if one fails, the other loses quorum and \
-                 releases all \"drop\" items",
+                "two {who} with quorum 2, and {} is set to \"drop\": if one of the two fails, the other \
+                 loses quorum and releases all \"drop\" items",
                 problems.locate(dropped),
             );
             problems.warning(at, message, help);
@@ -87,7 +87,12 @@ fn warn_quorum(parsed: &ParsedConfig, voters: usize, quorum: usize, problems: &m
             problems.warning(at, message, format!("{help}; {or_one}{with}"));
         }
     } else if quorum == voters {
-        let then = if dropped.is_some() { ", and all \"drop\" items are released" } else { "" };
+        let then = if dropped.is_some() {
+            ", and all items with \"isolated\": \"drop\" are \
+            released"
+        } else {
+            ""
+        };
         let message = format!(
             "quorum {quorum} of {voters} voters: if one voter fails, failover is not possible{except}{then}"
         );
@@ -139,7 +144,7 @@ fn warn_partial_networks(parsed: &ParsedConfig, problems: &mut Problems) {
             count(server),
             count(most)
         );
-        let help = "list one address per network for each server, in the same order";
+        let help = "list one address per network, with the networks in the same order for every server";
         problems.warning(server.address.ip.as_ref().map_or(&server.id.at, |ip| &ip.at), message, help);
     }
 }
@@ -153,7 +158,7 @@ fn warn_unreachable_servers(parsed: &ParsedConfig, problems: &mut Problems) {
     let other = |apart: &dyn Fn(IpAddr) -> bool| given().find(|(_, ip)| apart(ip.value.to_canonical()));
     if let Some((server, ip)) = other(&|other| other.is_ipv4() != address.is_ipv4()) {
         let message = format!(
-            "server `{}` has {}, and `{id}` has {address}: IPv4 and IPv6 servers cannot communicate",
+            "server `{}` has address {}, but `{id}` has {address}: IPv4 and IPv6 servers cannot communicate",
             server.id, ip.value
         );
         problems.warning(
@@ -182,7 +187,12 @@ fn warn_unused(parsed: &ParsedConfig, problems: &mut Problems) {
         if let Some(setting) = server.config.first() {
             let id = &server.id;
             let message = format!("`config` has no effect: server `{id}` is not a member of any system");
-            problems.warning(&setting.key.at, message, "remove `config`, or add `systems`");
+            problems.warning(
+                &setting.key.at,
+                message,
+                "remove the `config` key, or set `systems` for this \
+                server",
+            );
         }
     }
 }

@@ -88,7 +88,7 @@ impl NodeParts {
             ("ballots", self.base.members.ballots().len(), servers * servers),
             ("pings in flight", self.base.members.pings.in_flight(), 1_000 + 200 * servers),
             ("outputs after draining", self.base.cx.outputs.len(), 0),
-            ("bodies after an input", self.base.cx.channel.outbox.len(), 0),
+            ("messages left in the outbox after an input", self.base.cx.channel.outbox.len(), 0),
         ]
     }
 

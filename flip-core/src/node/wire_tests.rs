@@ -735,8 +735,8 @@ fn a_wrong_key_is_hinted_at() {
         hints,
         [
             "datagrams from 127.0.0.1 (server d) cannot be decrypted: key or cluster_id mismatch; copy the key \
-          file of a working server (any server in a new cluster) to the servers with a different key, and \
-          restart them"
+          file of a working server to the servers with a different key, and restart them. In a new \
+          cluster, copy it from any server"
         ]
     );
     assert_eq!(lan.nodes[d].1.status(lan.now).hints.len(), 3, "and on the other side");

@@ -261,7 +261,7 @@ mod tests {
         );
         assert_eq!(
             hint.to_string(),
-            "frozen. Run `flip undrain b` on another server, such as a. It ends by itself within 2 min"
+            "frozen. Run `flip undrain b` on another server, such as a. This clears automatically within 2 min"
         );
     }
 

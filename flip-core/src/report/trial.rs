@@ -97,7 +97,7 @@ impl<'a> TrialSwitchover<'a> {
                 item.item
             )),
             [_] => None,
-            hosts => Some(format!("{} is on {} at the same time", item.item, hosts.join(" and "))),
+            hosts => Some(format!("{} is active on {} at the same time", item.item, hosts.join(" and "))),
         };
         self.items.iter().filter_map(wrong).collect()
     }
@@ -107,7 +107,7 @@ impl<'a> TrialSwitchover<'a> {
     pub fn against_flip(&self) -> Vec<String> {
         let wrong = |item: &&&ItemStatus| active_holders(item).count() != 1;
         let items = self.items.iter().filter(wrong);
-        items.map(|item| format!("flip does not hold {} on exactly one server", item.item)).collect()
+        items.map(|item| format!("flip holds {} on either no server or more than one", item.item)).collect()
     }
 
     /// Returns the items that flip does not yet hold on the same servers as the other tool.

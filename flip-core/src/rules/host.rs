@@ -188,7 +188,7 @@ pub fn check_firewall(
          only match {parent}"
     );
     let help = format!(
-        "apply the rules for {parent} also to the interfaces named {MACVLAN_NAME_PREFIX}* \
+        "extend the firewall rules for {parent} to the interfaces named {MACVLAN_NAME_PREFIX}* \
                         (docs/addresses.md)"
     );
     Some(HostFinding { item: Some(at), text, help })
@@ -327,7 +327,8 @@ fn check_subnet(
         && !nic.has_neighbours
     {
         let text = format!(
-            "{ip} is on {name}, but its clients are on {}: clients will take about 30 s to detect a failover",
+            "{ip} is on interface {name}, but its clients are on {}: clients will take about 30 s to detect \
+             a failover",
             other.name
         );
         return Some((text, format!("set \"interface\": \"{}\"", other.name)));
@@ -344,7 +345,7 @@ fn check_subnet(
     let text = format!("{ip} is outside the subnets of {name} ({networks}): clients need a route to it");
     let help = match other {
         Some(Nic { name, .. }) => {
-            format!("use interface {name}, whose subnet matches, or correct the address")
+            format!("use interface {name}, which is on the matching subnet, or correct the address")
         }
         None => "correct the address, or add its prefix length, as in 10.0.0.9/24; if the servers are in \
                  different networks, see docs/routed.md"

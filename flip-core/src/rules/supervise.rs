@@ -53,7 +53,7 @@ impl NodeSummary {
         let Self { up, servers, quorum, held, failing, .. } = *self;
         let items = if held == 1 { "item" } else { "items" };
         let mut line = if self.leaving {
-            format!("leaving: {held} {items} to hand over or release")
+            format!("leaving the cluster: {held} {items} left to hand over or release")
         } else {
             format!("holds {held} {items}")
         };
@@ -223,7 +223,7 @@ mod tests {
         let notices = supervisor.turn(at(3060), None, false, || NodeSummary { failing: 2, ..up(1) });
         assert_eq!(notices, [SupervisorNotice::Status(line)]);
         let leaving = NodeSummary { leaving: true, ..up(1) };
-        let line = "leaving: 1 item to hand over or release; 2 of 3 servers up".to_owned();
+        let line = "leaving the cluster: 1 item left to hand over or release; 2 of 3 servers up".to_owned();
         assert_eq!(
             supervisor.turn(at(3100), None, true, || leaving.clone()),
             [

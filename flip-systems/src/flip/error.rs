@@ -76,11 +76,11 @@ impl fmt::Display for Error {
             Self::Observe(why) => write!(f, "cannot determine which items are on this server: {why}"),
             Self::Refused { id, other } => write!(
                 f,
-                "server id {id:?} is already in use by the daemon at {other}: no items were acquired; stop \
-                 the other daemon, or use a different server id (--id)"
+                "server id {id:?} is already in use by the daemon at {other}: stop that daemon, or use a \
+                 different server id (--id); this daemon has not acquired any items"
             ),
             Self::Late => {
-                f.write_str("could not release all items in time: some may be left behind on this host")
+                f.write_str("could not release all items in time: some may still be active on this host")
             }
         }
     }

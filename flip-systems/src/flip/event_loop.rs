@@ -749,13 +749,13 @@ impl EventLoop {
     /// Switches everything that uses positions to another config, before the next output.
     fn apply_config(&mut self, config: Arc<Config>) {
         for (system, error) in self.systems.adopt(&self.registry, &config) {
-            tracing::error!(system, %error, "cannot initialize the system for its new items");
+            tracing::error!(system, %error, "cannot initialize the newly added items of this system");
         }
         self.checks.adopt(&config);
         if config.witness != self.config.witness {
             self.witness = config.witness.map(Witness::open).transpose().unwrap_or_else(|error| {
-                tracing::error!(%error, "cannot ping the new witness: this node's votes are ignored \
-                         until this is fixed");
+                tracing::error!(%error, "cannot ping the newly configured witness: this server's votes are \
+                    ignored until the error is resolved");
                 None
             });
         }

@@ -212,7 +212,7 @@ fn read_config(
     bundle.files.key = Some(bundle.config.key.clone());
     if let Some((_, Some(message))) = &key_file {
         let help = "anyone who can read the key can forge cluster messages: run chmod 600 on the file, \
-             unless you trust all group members";
+            unless you trust all members of the file's group";
         let source = files.file();
         let source = files.source(&source);
         let warning = ConfigProblem::at(&source, Severity::Warning, &["key_file"], message, Some(help));

@@ -352,7 +352,11 @@ impl Handle {
     pub async fn catalog(&self) -> Result<Catalog, CommandError> {
         let response = self.request(LoopRequest::Catalog).await.ok_or(CommandError::Ended)?;
         response.ok_or_else(|| {
-            CommandError::Refused("this server has no catalog, only its config file".to_owned())
+            CommandError::Refused(
+                "this server has no replicated catalog; it uses only its config \
+                file"
+                    .to_owned(),
+            )
         })
     }
 

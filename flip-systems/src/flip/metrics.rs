@@ -131,7 +131,12 @@ impl Metrics {
         let metrics = Self {
             events: register(r, "events", "Events by kind and level, as shown by `flip events`"),
             verdicts: register(r, "verdicts", "Times a quorum declared a server down, by server"),
-            ballots: register(r, "ballots_cast", "Down votes cast by this node, by server"),
+            ballots: register(
+                r,
+                "ballots_cast",
+                "Votes cast by this node to declare a server down, by \
+                server",
+            ),
             abstained: register(
                 r,
                 "ballots_abstained",
@@ -145,15 +150,15 @@ impl Metrics {
             cases_closed: register(
                 r,
                 "cases_closed",
-                "Suspicions of a server failure (cases) that were closed, by outcome (refuted, verdict, \
-                 left, replaced)",
+                "Closed cases of suspected server failure, by outcome (refuted: the server responded, \
+                 verdict: declared down, left: shut down cleanly, replaced: daemon restarted)",
             ),
             false_suspicions: register(
                 r,
                 "false_suspicions",
                 "False suspicions: servers that responded after this node voted them down",
             ),
-            view_changes: register(r, "view_changes", "Changes of the set of live members"),
+            view_changes: register(r, "view_changes", "Changes to the set of live members"),
             moves: register(
                 r,
                 "moves",
@@ -168,12 +173,12 @@ impl Metrics {
             messages: register(r, "messages", "Messages by kind and direction (sent, received)"),
             message_bytes: register(r, "message_bytes", "Plaintext message bytes, by kind and direction"),
             datagrams: register(r, "datagrams", "Datagrams by direction (sent, received)"),
-            datagram_bytes: register(r, "datagram_bytes", "Bytes of datagrams by direction"),
+            datagram_bytes: register(r, "datagram_bytes", "Datagram bytes by direction (sent, received)"),
             leases: register(
                 r,
                 "leases",
-                "Lease requests, by side (voter: answered by this node, holder: sent by it) and result \
-                 (granted, refused, expired)",
+                "Lease requests, by side (voter: answered by this node, holder: sent by this node) and \
+                 result (granted, refused, expired)",
             ),
             members: register(r, "members", "Servers by state, as seen by this node"),
             member_up: register(r, "member_up", "1 when the server is up, 0 when it is not, by server"),
@@ -181,18 +186,29 @@ impl Metrics {
             items_wrong: register(
                 r,
                 "items_wrong",
-                "Items in a faulty state (unheld, held_twice, unclean), as this node sees them",
+                "Items in a faulty state, as seen by this node (unheld: no holder, held_twice: multiple \
+                 holders, unclean: release not confirmed)",
             ),
             items_exposed: register(
                 r,
                 "items_exposed",
-                "Items that no server could take over if their holder failed, by cause (trouble, \
-                 operator, config)",
+                "Items that no server could take over if their holder failed, by cause (trouble = a fault, \
+                 operator = an operator action, config = the configuration)",
             ),
             quorum: register(r, "quorum_seen", "1 when this node sees a quorum, 0 when it is isolated"),
             voters_needed: register(r, "quorum_size", "Votes needed to declare a server down"),
-            cases_open: register(r, "cases_open", "Open suspicions of a server failure (cases)"),
-            ballots_standing: register(r, "ballots_standing", "Down votes for currently suspected servers"),
+            cases_open: register(
+                r,
+                "cases_open",
+                "Suspected server failures that are not yet resolved (open \
+                cases)",
+            ),
+            ballots_standing: register(
+                r,
+                "ballots_standing",
+                "Votes to declare currently suspected servers \
+                down",
+            ),
             drained: register(r, "members_drained", "Servers drained by an operator"),
             config_differs: register(
                 r,
@@ -208,15 +224,26 @@ impl Metrics {
             queue_depth: register(
                 r,
                 "queue_depth",
-                "Queued or running work, by queue (hooks, items, checks, asks, ends)",
+                "Queued or running work, by queue (hooks, items, checks, asks = requests to the event loop, \
+                 ends = task completions)",
             ),
             config_info: register(
                 r,
                 "config_info",
-                "Always 1; the label is the hash of the config that must be the same on all servers",
+                "Always 1; the label is the hash of the shared config, and must be the same on all servers",
             ),
-            catalog_version: register(r, "catalog_version", "Config file version that the catalog uses"),
-            catalog_edits: register(r, "catalog_edits", "Edit records in the catalog"),
+            catalog_version: register(
+                r,
+                "catalog_version",
+                "Config file version in effect in the cluster, \
+                as seen by this node",
+            ),
+            catalog_edits: register(
+                r,
+                "catalog_edits",
+                "Number of runtime config edits stored in the \
+                catalog",
+            ),
             catalog_conflicts: register(
                 r,
                 "catalog_conflicts",

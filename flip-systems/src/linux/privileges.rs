@@ -81,7 +81,7 @@ impl fmt::Display for Error {
             Self::NotAllowed(name) => write!(
                 f,
                 "cannot switch to user `{name}`: start flip as root, or as `{name}` with the required \
-                 capabilities, or remove `user` from the config"
+                 capabilities; alternatively, remove `user` from the config"
             ),
             Self::Threads(count) => {
                 write!(f, "cannot drop privileges: {count} threads are already running")
@@ -233,7 +233,8 @@ pub fn why_unreadable(error: &io::Error) -> String {
         && !capabilities(None).is_ok_and(reads_all)
     {
         return format!(
-            "{why}: flip cannot read other users' files because it dropped that capability at startup; \
+            "{why}: flip cannot read other users' files because it dropped the required capability at \
+             startup; \
              restart flip, or make root the owner of the file"
         );
     }

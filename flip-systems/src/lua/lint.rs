@@ -12,7 +12,7 @@ const UNAVAILABLE_FUNCTIONS: [(&str, &str); 7] = [
     ("os.getenv", "use flip.env"),
     ("os.exit", "return false and a reason"),
     ("require", "copy what you need into the script, or set `\"unsafe_lua\": true`"),
-    ("dofile", "copy what you need into the script"),
+    ("dofile", "copy the required code into the script"),
 ];
 
 /// Returns the remedy for each line that names a function which scripts do not have.

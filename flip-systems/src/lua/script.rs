@@ -96,7 +96,8 @@ impl Script {
     pub fn problem(&self) -> Option<String> {
         let (file, name) = (&self.file, self.unreturned_hook?);
         Some(format!(
-            "{file}: the function `{name}` is never called because it is not returned; end the script with `return {{ \
+            "{file}: the function `{name}` is never called because the script does not return \
+             it; end the script with `return {{ \
              {name} = {name} }}`, or with `return M` if the function belongs to a table M"
         ))
     }
@@ -352,7 +353,7 @@ mod tests {
         let problem = |text: &str| Script::compile("x", "x.lua", text.as_bytes()).unwrap().problem();
         let why = problem("function alive(item) return true end").unwrap();
         assert!(
-            why.starts_with("x.lua: the function `alive` is never called because it is not returned"),
+            why.starts_with("x.lua: the function `alive` is never called because the script does not"),
             "{why}"
         );
         assert!(problem("local M = {} function M.down() end").is_some());

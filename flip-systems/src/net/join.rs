@@ -217,7 +217,11 @@ async fn try_member(
         match joiner.answer(&response) {
             Ok(JoinStep::Ask) => {}
             Ok(JoinStep::Wait) if Instant::now() < deadline => sleep(POLL_INTERVAL).await,
-            Ok(JoinStep::Wait) => break "timed out while the member was adding this server".to_owned(),
+            Ok(JoinStep::Wait) => {
+                break "timed out waiting for the member to add this server to the \
+                cluster"
+                    .to_owned();
+            }
             Ok(JoinStep::Refused { why, again: true }) => break why,
             Ok(JoinStep::Refused { why, again: false }) => return Err(format!("{member}: {why}")),
             Ok(JoinStep::Joined(catalog)) => return Ok(JoinAttempt::Joined(catalog)),

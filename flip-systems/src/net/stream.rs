@@ -104,7 +104,7 @@ pub async fn serve(
             Ok((stream, from)) => {
                 let servers = filter.borrow().servers_at(from.ip());
                 let Some(permit) = limiter.admit(from.ip(), servers) else {
-                    tracing::debug!(%from, "closed a connection: too many connections from that address");
+                    tracing::debug!(%from, "closed a connection: too many connections from the same address");
                     continue;
                 };
                 let (filter, frames) = (filter.clone(), frames.clone());

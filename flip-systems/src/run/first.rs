@@ -146,7 +146,7 @@ pub(super) fn run_prerequisites(commands: &[StartStopCommands], report: &File, p
     let (signals, mut log) = match opened {
         Ok(opened) => opened,
         Err(error) => {
-            print_error(&format!("cannot run the `first` commands: {error}"));
+            print_error(&format!("cannot run the commands listed in `first`: {error}"));
             return 125;
         }
     };

@@ -348,8 +348,8 @@ impl fmt::Display for OpenError {
             }
             Self::Mismatch { system, alive, down, expected } => write!(
                 f,
-                "system {system}: {down:?} under \"down\" does not match {alive:?} under \"alive\"; \
-                 expected {expected:?}"
+                "system {system}: the \"down\" handler {down:?} does not match the \"alive\" handler \
+                 {alive:?}; expected {expected:?}"
             ),
             Self::Item { system, item, what } => write!(f, "system {system}: item {item:?}: expected {what}"),
             Self::Setting { system, key, what } => write!(f, "system {system}: config.{key}: {what}"),

@@ -159,7 +159,7 @@ fn auto_finds_the_interface_by_its_network() {
         let error = alive(&systems, 0).await.unwrap_err();
         assert_eq!(
             error,
-            "cannot auto-detect the interface for 10.9.0.5: v1 and v0 are on the same subnet; set `interface`"
+            "cannot auto-detect the interface for 10.9.0.5: interfaces v1 and v0 are on the same subnet; set `interface`"
         );
     });
 }

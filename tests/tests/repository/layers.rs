@@ -55,6 +55,7 @@ const FOLDERS: [Folder; 8] = [
         package: "flip-bin",
         path: &["commands"],
         layers: &[
+            "output",
             "export hook release run simulate status",
             "check dc demo inspect pending",
             "evict operate top",

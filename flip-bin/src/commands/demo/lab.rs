@@ -53,7 +53,7 @@ pub fn run(mut cluster: Cluster) -> anyhow::Result<()> {
     let probe = Probe::start(cluster.lab(), ip, PROBE_INTERVAL)?;
     probe.wait_answered(STEP_TIMEOUT)?;
 
-    print_step(&format!("h{HOME} loses power. The others agree that it is down, and take over."))?;
+    print_step(&format!("h{HOME} loses power. The other servers declare it down and take over."))?;
     let power_lost_at = probe.mark();
     // The daemon is suspended first: if it outlived its link even briefly, it would release the
     // addresses.
@@ -63,7 +63,7 @@ pub fn run(mut cluster: Cluster) -> anyhow::Result<()> {
     print_status(&cluster.wait_settled(STEP_TIMEOUT)?[&OBSERVER])?;
     std::thread::sleep(SETTLE_DELAY);
 
-    print_step(&format!("h{HOME} is powered on again and takes its address back."))?;
+    print_step(&format!("h{HOME} is powered on again and reacquires its address."))?;
     let power_back_at = probe.mark();
     // A host that loses its power also loses its addresses.
     cluster.lab().delete_address(Who::Host(HOME), ip)?;

@@ -45,7 +45,7 @@ pub fn run(binary: &Path, profile: &str) -> anyhow::Result<()> {
     ensure!(exit.success(), "a exited with {exit}\n{}", local.log(0));
     print_status(&local.watch(2)?.until(STEP_TIMEOUT, is_gone)?)?;
 
-    print_step("Time until c reported job1 on b:")?;
+    print_step("Time until server c reported that job1 had moved to server b:")?;
     writeln!(io::stdout(), "    killed   {:>7}", format_duration(failover))?;
     writeln!(io::stdout(), "    SIGTERM  {:>7}", format_duration(handover))?;
     Ok(())

@@ -17,9 +17,9 @@ use flip_systems::clock;
 use hyper::Method;
 use serde_json::{Value, json};
 
-use super::{daemon_lost, print, print_line};
 use crate::cli::{ClientArgs, EventsArgs, HoldsArgs, InspectArgs, OutagesArgs, PlanArgs, WhyArgs};
 use crate::client::{ApiClient, ClientError, REQUEST_TIMEOUT, parse_response, percent_encode};
+use crate::commands::output::{daemon_lost, print, print_line};
 use crate::commands::status::{TableCell, items_table, members_table, use_colour, write_table};
 use crate::shared::explain;
 use crate::shared::outcome::Outcome;

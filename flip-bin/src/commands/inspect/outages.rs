@@ -42,7 +42,7 @@ pub fn render(full: &FullOutageReport, colour: bool) -> String {
     let flip = |outage: &Outage| outage.flip.unwrap_or_default();
     let mut rows = vec![header_row(if trial { &["", "NOW", "EXPECTED WITH FLIP"] } else { &["", "TIME"] })];
     let parts: [(&str, Part); 3] = [
-        ("address unreachable", |times| times.nobody_ms),
+        ("nobody reached an address", |times| times.nobody_ms),
         ("address on two servers", |times| times.two_ms),
         ("partly unreachable", |times| times.partly_ms),
     ];
@@ -68,8 +68,8 @@ pub fn render(full: &FullOutageReport, colour: bool) -> String {
         }
         let observations = match (outage.saw.is_empty(), report.missing.is_empty()) {
             (false, _) => outage.saw.join(", "),
-            (true, true) => "all servers were well".to_owned(),
-            (true, false) => "nothing in the available records".to_owned(),
+            (true, true) => "all servers were healthy".to_owned(),
+            (true, false) => "no cause found in the available records".to_owned(),
         };
         row.push(TableCell::plain(observations));
         rows.push(row);
@@ -136,17 +136,17 @@ mod tests {
 2025-11-21 23:50:00 to 2025-11-22 00:06:40 UTC, as recorded by web1, web2
 no record of web3: it does not answer
 
-                        NOW    EXPECTED WITH FLIP
-address unreachable     2.4 s  0.6 s
-address on two servers  0.0 s  0.0 s
-partly unreachable      0.0 s  not known
+                           NOW    EXPECTED WITH FLIP
+nobody reached an address  2.4 s  0.6 s
+address on two servers     0.0 s  0.0 s
+partly unreachable         0.0 s  not known
 
 TIME                 ITEM     NOW           FLIP          SEEN
 2025-11-21 23:59:59  ip/SHOP  nobody 2.4 s  nobody 0.6 s  web1 recorded nothing for 10.0 s
 "
         );
         full.report.outages[0].saw.clear();
-        assert!(!render(&full, false).contains("were well"), "nothing is known of web3");
+        assert!(!render(&full, false).contains("were healthy"), "nothing is known of web3");
         full.report.outages.clear();
         full.report.missing.clear();
         assert!(render(&full, false).ends_with("on exactly one host throughout\n"));

@@ -67,7 +67,7 @@ fn supervise(args: &RunArgs) -> anyhow::Result<ExitCode> {
              --user instead of User="
         )
     })?;
-    let signals = SignalFd::open().context("cannot wait for signals")?;
+    let signals = SignalFd::open().context("cannot set up signal handling")?;
     let kill_timer = KillTimer::new().context("cannot create a timer")?;
 
     let mut runner = CommandSupervisor {
@@ -143,7 +143,11 @@ impl CommandSupervisor<'_> {
             while let Some(signal) = signals.next() {
                 match (signal, &mut self.job) {
                     (ReceivedSignal::Child, Some(job)) => {
-                        let Some(exit) = job.processes.ended().context("cannot wait for the command")? else {
+                        let Some(exit) = job.processes.ended().context(
+                            "cannot get the exit status of the \
+                            command",
+                        )?
+                        else {
                             continue;
                         };
                         let was_stopped = job.stopping_since.is_some();
@@ -172,7 +176,10 @@ impl CommandSupervisor<'_> {
                     RunAction::Exit(code) => return Ok(code),
                     RunAction::Start(deadline) => {
                         self.egress_fence = EgressFence::new().unwrap_or_else(|error| {
-                            self.log(&format!("buffered data may be sent after the lease expires: {error}"));
+                            self.log(&format!(
+                                "cannot set up egress fencing, so buffered data may be sent \
+                                after the lease expires: {error}"
+                            ));
                             None
                         });
                         // Arm the timer first: this process may be suspended at any moment.
@@ -399,7 +406,7 @@ impl CommandSupervisor<'_> {
         let fires_at = deadline.until.map(|until| KillSchedule::new(until, deadline.lease).burn);
         self.kill_timer.set(fires_at).context("cannot set a timer")?;
         let fence = self.egress_fence.as_ref().map_or(Ok(()), |fence| fence.set(deadline.until));
-        fence.context("cannot set the deadline for the command's network traffic")
+        fence.context("cannot set the deadline after which the command's network traffic is blocked")
     }
 
     /// Forwards the progress of the `first` commands to the daemon.

@@ -7,8 +7,8 @@ use std::process::ExitCode;
 
 use flip_core::sim;
 
-use super::{exit_with, print_line};
 use crate::cli::SimulateArgs;
+use crate::commands::output::{exit_with, print_line};
 use crate::config::{self, ConfigLoadError};
 use crate::shared::outcome::{Failure, Outcome};
 

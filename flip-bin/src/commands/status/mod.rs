@@ -15,9 +15,9 @@ pub use table::{
     render, write_sites, write_table,
 };
 
-use super::{daemon_lost, print};
 use crate::cli::StatusArgs;
 use crate::client::{ApiClient, parse_response};
+use crate::commands::output::{daemon_lost, print};
 use crate::shared::outcome::Outcome;
 
 pub fn run(args: &StatusArgs) -> Outcome {

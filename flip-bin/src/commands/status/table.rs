@@ -176,7 +176,7 @@ fn member_row(member: &MemberStatus, age: Duration) -> Vec<TableCell> {
         notes.push(format!("inactive: {}", member.inactive.join(", ")));
     }
     if let Some(immature) = member.immature_ms {
-        notes.push(format!("recently started: takes no items for {}", format_remaining(immature, age)));
+        notes.push(format!("recently started: accepts no items for {}", format_remaining(immature, age)));
     }
     // A problem that affects all systems has the same text for each.
     let problems: BTreeSet<_> = member.troubles.values().cloned().collect();
@@ -240,7 +240,7 @@ pub fn describe_trial(item: &ItemStatus) -> String {
         .as_ref()
         .map_or_else(|| "no server holds it".to_owned(), |host| format!("{host} has it"));
     let would = match (&item.outside, &flip[..]) {
-        (None, []) => "flip would not assign it either".to_owned(),
+        (None, []) => "flip would also leave it unassigned".to_owned(),
         (Some(_), []) => "flip would not assign it".to_owned(),
         (Some(host), [flip]) if host == flip => "flip agrees".to_owned(),
         (_, flip) => format!("flip would assign it to {}", flip.join(" and ")),
@@ -353,13 +353,18 @@ fn item_rows(item: &ItemStatus, me: &str, age: Duration) -> Vec<Vec<TableCell>> 
             times => format!("{times} times: "),
         };
         let again = failure.retry_ms.map_or_else(String::new, |retry| {
-            format!("; retrying in {}, or run flip retry {}", format_remaining(retry, age), item.item)
+            format!(
+                "; retrying in {}; to retry now, run flip retry \
+                {}",
+                format_remaining(retry, age),
+                item.item
+            )
         });
         let note = format!("{times}{}{again}", failure.error);
         rows.push(row(plain(me), styled("failed", RED), None, styled(&note, RED)));
     }
     if let Some(server) = &item.unclean_on {
-        let note = format!("verify that it is released, then run flip confirm-released {}", item.item);
+        let note = format!("verify that the item is released, then run flip confirm-released {}", item.item);
         // This row replaces the server's own, less detailed one.
         rows.retain(|row| row[HOLDER_COLUMN].0 != *server);
         rows.push(row(styled(server, RED), styled("unclean", RED), None, styled(&note, RED)));
@@ -373,7 +378,7 @@ fn holder_notes(item: &ItemStatus, holder: &HolderStatus, me: &str, age: Duratio
     let is_local = holder.server == me;
     let gave_up = holder.state == ItemState::Failing;
     if item.outside.as_ref() == Some(&holder.server) {
-        notes.push("also set up outside of flip, so not announced".to_owned());
+        notes.push("not announced: also set up outside of flip".to_owned());
     } else if !item.wanted.contains(&holder.server) && !gave_up {
         notes.push("not placed here".to_owned());
     }
@@ -416,11 +421,11 @@ fn describe_commands(count: usize, state: ItemState) -> String {
 fn describe_announcement(status: &AnnouncementStatus) -> String {
     match status {
         AnnouncementStatus { no_arp_on: Some(link), .. } => {
-            format!("not announced: {link} has no ARP; peers need a route or a `notify` script")
+            format!("not announced: {link} does not use ARP; peers need a route or a `notify` script")
         }
         AnnouncementStatus { confirmed_by: Some(by), .. } => format!("announced, confirmed by {by}"),
         AnnouncementStatus { other: Some(mac), seen_by: Some(by), .. } => {
-            format!("announced, but {by} gets replies from {mac}")
+            format!("announced, but {by} resolves the address to {mac}")
         }
         _ => "announced".to_owned(),
     }
@@ -662,7 +667,7 @@ because bee does not answer; c has not been seen yet; export is active nowhere: 
 
 MEMBER  STATE    SINCE      ADDRESS         PRIORITY  GENERATION  LOSS  NOTES
 a       up       1 min 1 s  192.0.2.1:2200  1         1700000000  -     this node
-bee     suspect  1 min 1 s  192.0.2.1:2200  -         1700000000  25 %  drained: no items until flip undrain, recently started: takes no items for 7 s, suspect for 250 ms: 1 of 2 down votes (a)
+bee     suspect  1 min 1 s  192.0.2.1:2200  -         1700000000  25 %  drained: no items until flip undrain, recently started: accepts no items for 7 s, suspect for 250 ms: 1 of 2 down votes (a)
 c       unknown  1 min 1 s  192.0.2.1:2200  -         -           -     arbiter
 
 23 open connections are still served by c for up to 9 min 58 s
@@ -672,8 +677,8 @@ ip      192.0.2.7  drop      a       active     2 d 1 h  unhealthy: tcp 127.0.0.
 ip      192.0.2.7  drop      bee     releasing  5 ms     not placed here
 ip      192.0.2.7  drop      c       failing    7 ms     unhealthy
 ip      fd00::8    keep      bee     silent     -        probably lost: the last holder bee does not answer
-ip      fd00::8    keep      a       failed     -        2 times: no such device; retrying in 9 s, or run flip retry fd00::8
-nfs     export     drop      bee     unclean    -        verify that it is released, then run flip confirm-released export
+ip      fd00::8    keep      a       failed     -        2 times: no such device; retrying in 9 s; to retry now, run flip retry fd00::8
+nfs     export     drop      bee     unclean    -        verify that the item is released, then run flip confirm-released export
 
 hint: datagrams from 192.0.2.9 do not open
 
@@ -685,7 +690,10 @@ catalog: config file version 3 (00c0ffee00c0ffee), 1 edit, 2 not yet saved on al
             seen_by: Some("bee".to_owned()),
             ..AnnouncementStatus::default()
         };
-        assert_eq!(describe_announcement(&other), "announced, but bee gets replies from 02:00:00:00:00:07");
+        assert_eq!(
+            describe_announcement(&other),
+            "announced, but bee resolves the address to 02:00:00:00:00:07"
+        );
         assert_eq!(describe_announcement(&AnnouncementStatus::default()), "announced");
         assert_eq!(describe_commands(2, ItemState::Releasing), "waiting for 2 commands to exit");
         let coloured = render(&status, Duration::ZERO, true);
@@ -695,6 +703,6 @@ catalog: config file version 3 (00c0ffee00c0ffee), 1 edit, 2 not yet saved on al
     #[test]
     fn on_a_link_without_arp_nothing_counts_as_announced() {
         let quiet = AnnouncementStatus { no_arp_on: Some("wg0".to_owned()), ..AnnouncementStatus::default() };
-        assert!(describe_announcement(&quiet).starts_with("not announced: wg0 has no ARP"));
+        assert!(describe_announcement(&quiet).starts_with("not announced: wg0 does not use ARP"));
     }
 }

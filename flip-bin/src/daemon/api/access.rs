@@ -222,7 +222,7 @@ fn read_tokens(path: &Path, role: ClientRole) -> anyhow::Result<Vec<ApiToken>> {
         let (name, token) = match words.as_slice() {
             [token] => (default, *token),
             [name, token] => (*name, *token),
-            _ => bail!("{shown}:{number}: expected one token, or a name and its token"),
+            _ => bail!("{shown}:{number}: expected TOKEN or NAME TOKEN"),
         };
         if token.len() < MIN_TOKEN_LEN {
             bail!("{shown}:{number}: a token must have at least {MIN_TOKEN_LEN} characters; use flip keygen");
@@ -346,7 +346,7 @@ mod tests {
             ("", "no token found"),
             ("# nothing\n", "no token found"),
             ("short\n", ":1: a token must have at least 16"),
-            ("a b 0123456789abcdef", ":1: expected one token"),
+            ("a b 0123456789abcdef", ":1: expected TOKEN or NAME TOKEN"),
         ] {
             let error = access(text, "look-look-look-look").unwrap_err().to_string();
             assert!(error.contains(why), "{text:?}: {error}");

@@ -140,7 +140,7 @@ pub async fn outages(
     QueryParams(OutagesQuery { since_ms }): QueryParams<OutagesQuery>,
 ) -> ApiResult {
     let Some(recorder) = &api.recorder else {
-        let why = "outages are not recorded for the federation; query the cluster of a site";
+        let why = "outages are not recorded for the federation; query an individual site instead";
         return Err(CommandError::Refused(why.to_owned()).into());
     };
     query_response(async { Ok(recorder.report(since_ms).await) }).await

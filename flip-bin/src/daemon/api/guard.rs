@@ -243,7 +243,7 @@ fn check_host<'h>(headers: &'h HeaderMap, access: &AccessControl) -> Result<&'h 
     if name.parse::<IpAddr>().is_ok() || name == "localhost" || is_own || access.hosts().contains(&name) {
         return Ok(host);
     }
-    Err(refuse(format!("the request is for {name:?}, which is not a name of this server"))
+    Err(refuse(format!("the requested host {name:?} is not a known name of this server"))
         .hint("use the server's IP address, or add the name to admin.hosts"))
 }
 

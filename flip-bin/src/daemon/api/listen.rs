@@ -103,8 +103,8 @@ impl UnixApiListener {
         let listener = match bind_unix(path, 0o600) {
             Err(error) if is_disk_unwritable(&error) => {
                 tracing::error!(
-                    "cannot create the socket {shown}: {error}; clients cannot connect to it until it \
-                     exists. Continuing without it and retrying every {} s",
+                    "cannot create the socket {shown}: {error}; clients cannot connect to it yet. Continuing \
+                     without the socket and retrying every {} s",
                     BIND_RETRY_INTERVAL.as_secs()
                 );
                 None
@@ -184,7 +184,7 @@ async fn retry_bind_unix(path: &Path) -> std::os::unix::net::UnixListener {
         tokio::time::sleep(BIND_RETRY_INTERVAL).await;
         match bind_unix(path, 0o600) {
             Ok(listener) => return listener,
-            Err(error) => tracing::debug!(%error, "still cannot create the socket"),
+            Err(error) => tracing::debug!(%error, "still cannot create the API socket"),
         }
     }
 }

@@ -94,7 +94,10 @@ impl SiteLeader {
                     if arrived {
                         Ok(())
                     } else {
-                        Err(format!("site {name} was admitted but did not come up"))
+                        Err(format!(
+                            "site {name} was added to the federation but did not come online in \
+                            time"
+                        ))
                     }
                 }
                 AdditionAction::Remove => remove_voter(&node, name).await,
@@ -166,7 +169,7 @@ impl SiteLeader {
                 Err(why) => last_error = format!("site {}: {why}", site.id),
             }
         }
-        Err(format!("no other site can remove {own}: {last_error}"))
+        Err(format!("none of the other sites could remove site {own}: {last_error}"))
     }
 
     async fn send_step(&self, to: SocketAddr, step: SiteTransition) -> Result<(), String> {

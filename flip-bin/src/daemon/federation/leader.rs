@@ -518,13 +518,16 @@ fn hints(status: &Status) -> Vec<String> {
     if status.members.iter().filter(|site| site.votes && !site.retired).count() == 2 {
         hints.push(
             "two sites cannot distinguish a site failure from a network partition, so neither takes over: \
-             add a third site, which may be a single server without global items"
+             add a third site as a tiebreaker (a single server without global items is enough)"
                 .to_owned(),
         );
     }
-    hints.extend(
-        no_majority_hint(status).map(|why| format!("{why}. Until then this site takes no global items")),
-    );
+    hints.extend(no_majority_hint(status).map(|why| {
+        format!(
+            "{why}. Until a majority is reached, this site cannot \
+            acquire global items"
+        )
+    }));
     hints
 }
 

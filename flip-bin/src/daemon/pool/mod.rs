@@ -78,7 +78,7 @@ impl PoolProblems {
             }
             Ok(()) => {
                 if all.remove(system).is_some() {
-                    tracing::info!("the pool of system {system} has recovered");
+                    tracing::info!("the pool of system {system} is available again");
                 }
             }
         }

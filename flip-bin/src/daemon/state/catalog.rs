@@ -75,8 +75,8 @@ impl StateDir {
             Err(error) => {
                 let aside = self.quarantine(FILE_NAME);
                 notes.push(format!(
-                    "the stored catalog {} is {error}, and was moved to {}; continuing with the config file \
-                     and the catalog of the other servers",
+                    "cannot load the stored catalog {}: {error}; moved it to {}; continuing with the config \
+                     file and the catalog from the other servers",
                     path.display(),
                     aside.display()
                 ));

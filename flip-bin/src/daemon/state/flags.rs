@@ -15,8 +15,8 @@ pub(super) fn write(dir: &Path, flags: &StoredFlags) {
     if let Err(error) = replace_file(dir, FILE_NAME, &flags.to_bytes()) {
         tracing::error!(
             file = %dir.join(FILE_NAME).display(), %error,
-            "cannot store the drained and unclean flags: they will be lost if all servers restart at once; \
-             free up disk space"
+            "cannot store the `drained` and `unclean` flags: free up disk space, or they will be lost if all \
+             servers restart at once"
         );
     }
 }
@@ -31,8 +31,8 @@ impl StateDir {
                 let aside = self.quarantine(FILE_NAME);
                 tracing::warn!(
                     file = %self.dir.join(FILE_NAME).display(), set_aside = %aside.display(),
-                    "the stored flags are {error}; recovering the drained and unclean flags from the other \
-                     servers"
+                    "cannot read the stored flags: {error}; recovering the `drained` and `unclean` flags \
+                     from the other servers"
                 );
                 Ok(None)
             }

@@ -22,7 +22,7 @@ impl StateDir {
                 let aside = self.quarantine("keys");
                 tracing::warn!(
                     file = %self.dir.join("keys").display(), set_aside = %aside.display(),
-                    "the stored keys are {error}; continuing with the configured key"
+                    "cannot read the stored keys: {error}; continuing with the configured key"
                 );
                 Ok(None)
             }

@@ -70,7 +70,11 @@ pub fn read(
                     comments.push_unique(format!("{word} {value}: {why}"));
                 }
                 "home" | "-nodad" | "nodad" | "mngtmpaddr" | "autojoin" | "no_track" | "use_vmac" => {
-                    comments.push_unique(format!("{word} of {}: not supported per address", last.text));
+                    comments.push_unique(format!(
+                        "option {word} on {}: not supported for individual \
+                        addresses",
+                        last.text
+                    ));
                 }
                 "-" | "+" => {}
                 _ if parse(word).is_some() => {

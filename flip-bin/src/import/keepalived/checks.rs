@@ -89,7 +89,11 @@ pub fn item_checks(
         let comment = format!(
             "{}: weights are not supported. A server that fails such a check holds the item only {}.",
             named.join(", "),
-            if keep { "if all other servers fail it too" } else { "after the check passes again" }
+            if keep {
+                "if the check also fails on all other servers"
+            } else {
+                "after the check passes again"
+            }
         );
         comments.push_unique(comment);
     }

@@ -94,7 +94,7 @@ fn report_unsupported_block(
         "virtual_server" => {
             let own = block.word(1).and_then(parse).map(|(ip, _)| ip);
             let held = own.is_none_or(|ip| host.virtual_ips.contains(&ip));
-            let remark = if held { "" } else { ", whose address is in no vrrp_instance" };
+            let remark = if held { "" } else { ", whose address is not in any vrrp_instance," };
             report.note(format!(
                 "{location}: `{text}`{remark} is not imported: flip is not a load balancer. Keep running \
                  keepalived for load balancing, without its vrrp_instance blocks"

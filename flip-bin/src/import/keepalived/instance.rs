@@ -75,7 +75,7 @@ pub fn read(block: &ConfigBlock, host: &KeepalivedHost, report: &mut ImportMessa
             "unicast_src_ip" | "mcast_src_ip" => unit.own_ips.extend(parse(value).map(|(ip, _)| ip)),
             "unicast_peer" => unit.peers.extend(scripts::read_peers(line)),
             "nopreempt" if unit.is_master => {
-                let comment = r#"nopreempt: keepalived ignores it in state MASTER; see "failback": "never""#;
+                let comment = r#"nopreempt: ignored by keepalived in state MASTER; to enable it, set "failback": "never""#;
                 unit.comments.push_unique(comment.into());
             }
             "nopreempt" => drop(unit.keys.insert("failback".into(), "never".into())),
@@ -238,7 +238,9 @@ pub fn read_sync_group(
         let Some(at) = units.iter().position(|unit| unit.name == member) else {
             let location = &line.location;
             report.note(format!("{location}: the group {name} lists the unknown instance `{member}`"));
-            group.comments.push_unique(format!("{member} is not an instance in these files"));
+            group
+                .comments
+                .push_unique(format!("{member} is not defined as a vrrp_instance in the imported files"));
             continue;
         };
         let unit = units.remove(at);
@@ -267,8 +269,7 @@ impl VrrpUnit {
         if !self.instances.is_empty() && self.keys.contains_key("mac") != other.keys.contains_key("mac") {
             let with = if self.keys.contains_key("mac") { &self.name } else { &other.name };
             self.comments.push_unique(format!(
-                "use_vmac is set in {with} and now applies to all addresses of \
-                the item."
+                "use_vmac was set in {with}; the virtual MAC now applies to all addresses of this item."
             ));
         }
         self.instances.extend(other.instances);

@@ -30,11 +30,14 @@ pub fn merge(mut hosts: Vec<KeepalivedHost>, report: &mut ImportMessages) -> Imp
     if hosts.len() == 1 && cluster.servers.len() == 1 {
         let file = &hosts[0].file;
         report.note(format!("{file} describes one server only: import the files of all servers together, or add the others to `servers`"));
-        cluster.server_comments.push(format!("{file} does not list the other servers. Import the files of all servers together, or add them here."));
+        cluster.server_comments.push(format!(
+            "{file} does not list the other servers. Import the files of all servers together, \
+            or add the missing servers here."
+        ));
     }
     if hosts.iter().any(|host| host.router_id.as_ref() == Some(&host.id)) {
-        let comment =
-            "These ids come from router_id. Replace each with its server's host name throughout this file.";
+        let comment = "These server ids come from router_id. Replace each id with the server's host name throughout \
+             this file.";
         cluster.server_comments.push(comment.into());
     }
     let host_comments: Vec<_> = hosts.iter().map(|host| (host.id.as_str(), &host.comments)).collect();

@@ -19,7 +19,7 @@ pub fn assign_unique_ids(hosts: &mut [KeepalivedHost], report: &mut ImportMessag
         let duplicate = ids.iter().enumerate().find(|(other, id)| *other != at && **id == ids[at]);
         if let Some((other, id)) = duplicate {
             if other > at {
-                report.note(format!("duplicate router_id {id}; naming the servers after their files"));
+                report.note(format!("duplicate router_id {id}; using the config file names as server names"));
             }
             host.id = SourceFile { path: host.file.clone().into(), text: String::new() }.guess_server_id();
         }
@@ -131,7 +131,8 @@ fn add_peer_only_servers(
                 only as a peer"
             ));
             let comments = vec![
-                "Listed only as a peer. Replace this id with the host name, here and in the items.".into(),
+                "The imported files list this server only as a peer. Replace its id with its host name, here \
+                 and in the items.".into(),
             ];
             let ip = Some(*ip).filter(|ip| known.is_usable_server_ip(*ip));
             servers.push(ImportedServer { comments, id: id.clone(), ip, interface: None });

@@ -48,7 +48,10 @@ pub fn add_item_settings(
     } else if main.is_master {
         keys.insert("prefer".into(), json!(ids[0]));
     } else {
-        comments.push_unique(format!("Only a BACKUP (priority {priority}) was imported: set `prefer`."));
+        comments.push_unique(format!(
+            "Only a BACKUP instance (priority {priority}) was imported: set \
+            `prefer` to the MASTER server."
+        ));
     }
     keys.extend(main.keys.clone());
     let (checks, keep) = checks::item_checks(draft, hosts, comments, report);
@@ -71,7 +74,7 @@ pub fn add_item_settings(
                 let setting =
                     if unit.keys.contains_key(key) { "nopreempt or preempt_delay" } else { "no nopreempt" };
                 comments.push_unique(format!(
-                    "{} has {setting}; using the setting of {}.",
+                    "Server {} has {setting}; using the preemption setting of server {} instead.",
                     id(host),
                     id(first)
                 ));
@@ -81,7 +84,7 @@ pub fn add_item_settings(
             comments.push_unique(format!("{} has a different `{key}`: {theirs}", id(host)));
             let (one, other) = (display_name(first), display_name(host));
             report.note(format!(
-                "{one} and {other} set `{key}` of {} differently; using the value from \
+                "{one} and {other} have different `{key}` values for {}; using the value from \
                 {one}",
                 main.name
             ));
@@ -101,7 +104,10 @@ pub fn ensure_unique_mac(
     if macs.len() >= MAX_VIRTUAL_MACS {
         keys.shift_remove("mac");
         report.note(format!("only the first {MAX_VIRTUAL_MACS} items get a virtual MAC address"));
-        comments.push_unique(format!("No `mac`: all {MAX_VIRTUAL_MACS} virtual MAC addresses are in use."));
+        comments.push_unique(format!(
+            "`mac` is omitted: \
+            all {MAX_VIRTUAL_MACS} virtual MAC addresses are in use."
+        ));
         return;
     }
     if macs.contains(mac) {

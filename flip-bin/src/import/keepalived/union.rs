@@ -49,8 +49,10 @@ pub fn merge_addresses(
         let lacking = draft.iter().filter(|(host, _)| !of.contains(host)).map(|(host, _)| *host);
         for host in lacking {
             let (other, first) = (hosts[host].display_name(hosts), hosts[of[0]].display_name(hosts));
-            report
-                .note(format!("{text} of {name} is in {first} but not in {other}; using it on all servers"));
+            report.note(format!(
+                "{text} of {name} is defined in {first} but not in {other}; importing it for \
+                    all servers"
+            ));
             comments.push_unique(format!("{} is not in {other}.", address.text));
         }
         let on = |host: usize| {
@@ -76,7 +78,7 @@ pub fn merge_addresses(
         // Every interface has the network of such an address, so `auto` cannot choose.
         let unknown = link_local && interface.as_deref() == Some("auto");
         if unknown {
-            report.note(format!("fill in the interface of {}, which is a link-local address", address.text));
+            report.note(format!("specify the interface for the link-local address {}", address.text));
         }
         let interface = if unknown { Some("FILL IN".to_owned()) } else { interface };
         let mut keys = Map::from_iter([("ip".to_owned(), json!(address.text))]);

@@ -32,8 +32,8 @@ pub(super) const WITNESS_HELP: &str = "use the gateway or another host that is a
 const PING_PORT_HELP: &str = "specify the address without a port";
 const CONFLICT_HELP: &str = "use \"defend\" to re-announce the address, or \"release\" to release the item";
 const PROBE_HELP: &str = "use 0 to disable duplicate address detection";
-const FINISH_HELP: &str = "for example, 600000 allows ten minutes for connections to drain after a \
-    planned move";
+const FINISH_HELP: &str =
+    "for example, 600000 (ms) gives connections ten minutes to drain after a planned move";
 
 settings! {
     /// The keys of a `config` that an `ip` system reads. The rows only check and describe them:

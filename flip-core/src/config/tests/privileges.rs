@@ -70,7 +70,7 @@ fn what_runs_programs_of_others_is_named() {
         assert_eq!(plan("", &system, "arbiter").programs, None, "{system}");
     }
     let plugin = plan(r#""plugins": ["look"],"#, MEMORY, "arbiter");
-    assert_eq!(plugin.programs.as_deref(), Some("the plugin look runs"));
+    assert_eq!(plugin.programs.as_deref(), Some("the plugin look is enabled"));
 }
 
 /// `user`, `privileges`, whether external programs run; the kept capabilities, those that are

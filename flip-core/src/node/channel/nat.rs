@@ -124,20 +124,21 @@ impl Ctx {
                 )
             }
             Some(SealMismatch::Address(addr)) => format!(
-                "were sent to {addr} but arrived on {here}: a NAT rule rewrites the address, or {id} is \
-                 configured with a different address for this server"
+                "were sent to {addr} but arrived on {here}: either a NAT rule rewrites the address, or the \
+                 config of {id} has a different address for this server"
             ),
             Some(SealMismatch::SameKey) => format!(
-                "cannot be decrypted although the key matches: {id} is configured with a different \
-                 cluster_id, or with an address other than {here} for this server; compare the configs"
+                "cannot be decrypted although the key matches: either {id} has a different cluster_id, or \
+                 its config does not list this server as {here}; compare the configs"
             ),
             Some(SealMismatch::FileKey) => format!(
-                "cannot be decrypted: {id} uses the key in this server's config file, which was removed from \
-                 the cluster"
+                "cannot be decrypted: {id} uses a key that was removed from the cluster but is still in this \
+                 server's config file"
             ),
             Some(SealMismatch::OtherKey) | None => {
-                "cannot be decrypted: key or cluster_id mismatch; copy the key file of a working server (any \
-                 server in a new cluster) to the servers with a different key, and restart them"
+                "cannot be decrypted: key or cluster_id mismatch; copy the key file of a working server to \
+                 the servers with a different key, and restart them. In a new cluster, copy it from any \
+                 server"
                     .to_owned()
             }
         }

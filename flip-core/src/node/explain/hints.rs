@@ -306,7 +306,7 @@ impl Observer<'_> {
             }
             let drained = cx.ids(&up);
             let mut hint = OperatorHint::new(format!(
-                "{names} {is} active nowhere: {} {} drained, and no other server may hold {}",
+                "{names} {is} not active on any server: {} {} drained, and no other server may hold {}",
                 join_names(&drained),
                 pluralize(drained.len(), "is", "are"),
                 pluralize(items.len(), "it", "them"),
@@ -323,7 +323,7 @@ impl Observer<'_> {
             return None;
         }
         let problem = format!(
-            "{names} {is} active nowhere: the config allows {} only on {}, and {} down",
+            "{names} {is} not active on any server: the config allows {} only on {}, and {} down",
             pluralize(items.len(), "it", "them"),
             join_names(&down),
             pluralize(down.len(), "that server is", "those servers are"),
@@ -404,7 +404,8 @@ impl Observer<'_> {
         let mut hints: Vec<_> = self.items.sticky_items(self.base).filter_map(away).collect();
         if self.cluster.replica.is_none() && self.items.sticky_items(self.base).next().is_some() {
             hints.push(OperatorHint::new(
-                "`failback` has no effect: this program has no catalog in which to store item locations",
+                "`failback` has no effect: this program runs without a catalog, so it cannot record which \
+                 server holds each item",
             ));
         }
         hints

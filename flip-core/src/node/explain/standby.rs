@@ -130,7 +130,7 @@ impl Observer<'_> {
         let why: Vec<_> = others.map(why).collect();
         let next = match &why.iter().map(String::as_str).collect::<Vec<_>>()[..] {
             [] if lost.has_quorum => "The config allows no other server to take over".to_owned(),
-            [] => "With this config, the server is required for a quorum".to_owned(),
+            [] => "With this config, the cluster has no quorum without this server".to_owned(),
             others => format!("Wait for {}", join_first_names(others)),
         };
         let names = lost.lost_items.iter().map(|at| config.systems[at.system].items[at.item].name.as_str());

@@ -188,11 +188,11 @@ impl Gossip {
             (false, true) => format!("{id} is not drained"),
             (true, false) => {
                 format!(
-                    "{id} is drained: its items move away, and it receives none until you run `flip \
-                         undrain {id}`"
+                    "{id} is drained: its items move to other servers, and it receives no items until you \
+                     run `flip undrain {id}`"
                 )
             }
-            (false, false) => format!("{id} can take items again"),
+            (false, false) => format!("{id} is eligible for items again"),
         })
     }
 

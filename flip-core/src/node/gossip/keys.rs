@@ -90,8 +90,8 @@ impl Gossip {
             Err(error) => {
                 let next = match (command, &error) {
                     (Command::KeyAddOwn, RingError::Present(_)) => {
-                        "; to admit a server that has a different key, copy the local key file to that \
-                         server and restart flip there"
+                        "; to add a server that has a different key, copy this server's key file to it and \
+                         restart flip there"
                     }
                     _ => "",
                 };
@@ -148,8 +148,8 @@ impl Gossip {
             let mut answer = format!("{} on all servers that are up", change.description);
             if !absent.is_empty() {
                 answer += &format!(
-                    "; {absent} will be updated after reconnecting, provided that a key is \
-                                    still shared with the cluster"
+                    "; {absent} will be updated after reconnecting, which requires a key that the cluster \
+                     still accepts"
                 );
             }
             cx.complete_command(change.requester, Ok(answer));
@@ -171,7 +171,10 @@ impl Gossip {
             let error = if next.is_some() {
                 format!("nothing was changed: {missing} did not confirm the current keys")
             } else {
-                format!("{description}, but {missing} did not confirm the change; it will spread by gossip")
+                format!(
+                    "{description}, but {missing} did not confirm the change; it will propagate in the \
+                    background"
+                )
             };
             cx.complete_command(requester, Err(error));
         }

@@ -275,7 +275,7 @@ impl Items {
         if base.cx.config.systems.iter().any(|system| system.both) {
             let problem = "the handover between flip and another tool is not finished";
             let act = "run `flip trial end` to hand the addresses over to flip, or `flip trial begin` to \
-                       return them to the other tool";
+                return them to the previous failover tool (such as keepalived)";
             return Some(OperatorHint::new(problem).act(act));
         }
         let describe = |at: ItemRef| {

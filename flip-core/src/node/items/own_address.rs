@@ -56,8 +56,10 @@ impl Items {
         let addr = base.cx.local_addr().ip();
         let id = &base.cx.config.my().id;
         if has_other_network(base) {
-            let problem =
-                format!("this server's own address {addr} is no longer on the host; using the other network");
+            let problem = format!(
+                "this server's own address {addr} is no longer on the host; cluster traffic now uses \
+                    the redundant network"
+            );
             return Some(OperatorHint::new(problem).act("restore the address to regain network redundancy"));
         }
         let problem = format!(

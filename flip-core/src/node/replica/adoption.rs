@@ -294,7 +294,7 @@ fn describe_difference(old: &Config, new: &Config) -> String {
     if parts.is_empty() {
         parts = describe_resolved_changes(old, new);
     }
-    if parts.is_empty() { "settings or order changed".to_owned() } else { parts.join("; ") }
+    if parts.is_empty() { "settings or the order of entries changed".to_owned() } else { parts.join("; ") }
 }
 
 /// Describes the host names that resolve to another address.

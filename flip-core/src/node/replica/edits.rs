@@ -272,7 +272,10 @@ impl ReplicaManager {
         }
         if freezes && !older.is_empty() {
             let older = base.cx.ids(&older).join(", ");
-            caveats += &format!("; warning: an older release on {older} may still move items");
+            caveats += &format!(
+                "; warning: the older flip release on {older} may still move items despite \
+                the freeze"
+            );
         }
         for EditWaiter { requester, description, .. } in waiters {
             let answer = format!("{description} (saved on a majority: {acks} of {voters} voters){caveats}");
@@ -350,8 +353,8 @@ fn check_scripts_present(before: &Config, after: &Config) -> Result<(), String> 
     };
     match after.lua.missing.iter().find(is_lost) {
         Some(name) => Err(format!(
-            "nothing was changed: the script \"{name}\" is missing on this server, but is required by its \
-             items; restore the script, or use --force"
+            "nothing was changed: the script \"{name}\" is missing on this server, but items still use \
+             it; restore the script, or use --force"
         )),
         None => Ok(()),
     }
@@ -602,7 +605,10 @@ impl Replica {
             return Ok(format!("config file applied; it contains only local settings{restart_note}"));
         }
         if file.hash == current.hash && file.text == current.text {
-            return Ok(format!("the config file is identical to the cluster's config file{restart_note}"));
+            return Ok(format!(
+                "the local config file is identical to the cluster's config \
+                file{restart_note}"
+            ));
         }
         self.catalog.set_file_tentatively(file.clone());
         staged.file = Some(file);

@@ -78,11 +78,14 @@ impl ReplicaManager {
         if let Some((server, key)) = replica.pulls.unmergeable.iter().find(|(short, _)| is_configured(short))
         {
             let server = name(server);
-            let problem = format!("{key} is missing here but exists on {server}; cannot merge automatically");
-            hints.push(OperatorHint::new(problem).act(format!(
-                "add the entry again on this server, or remove \
-                                                               it on {server}"
-            )));
+            let problem = format!(
+                "{key} exists on {server} but not on this server; the configs cannot be \
+                merged automatically"
+            );
+            hints.push(
+                OperatorHint::new(problem)
+                    .act(format!("add the missing entry on this server, or remove it on {server}")),
+            );
         }
         if let Some(why) = &replica.config_error {
             let problem =

@@ -157,8 +157,8 @@ impl ReplicaManager {
             if let Some(again) = running.and_then(|server| base.members.may_be_up(&base.cx, server)) {
                 let at = known.addr;
                 let why = format!(
-                    "server {id} is already running at {at}, not at {addr}; stop that server, or choose \
-                     another id"
+                    "server {id} is already running at {at}, so it cannot join from {addr}; stop the running \
+                     server, or choose another id"
                 );
                 return refused(why, again);
             }

@@ -202,5 +202,5 @@ pub(super) fn dns_unsupported(
     }
     let (ids, run) = (join_names(&base.cx.ids(&older)), pluralize(older.len(), "runs", "run"));
     let why = format!("{ids} {run} an older release, which cannot look up {name}");
-    Some(format!("nothing was changed: {why}; upgrade first, or use an IP address"))
+    Some(format!("nothing was changed: {why}; upgrade flip there first, or use an IP address"))
 }

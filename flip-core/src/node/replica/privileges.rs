@@ -100,7 +100,10 @@ fn restart_warning(own: &PrivilegePlan, running: &Config, wanted: &Config) -> St
         return String::new();
     }
     let ids = join_first_names(&ids);
-    format!("; warning: required privileges may have been dropped at startup: restart flip on {ids}")
+    format!(
+        "; warning: this change needs privileges that flip may have dropped at startup: \
+        restart flip on {ids}"
+    )
 }
 
 #[cfg(test)]

@@ -80,8 +80,7 @@ fn a_returning_server_learns_the_keys() {
     let answer = lan.command(0, Command::KeyAdd { key: NEW.clone() }).expect("added");
     assert!(
         answer.ends_with(
-            "e will be updated after reconnecting, provided that a key is still shared with \
-                              the cluster"
+            "e will be updated after reconnecting, which requires a key that the cluster still accepts"
         ),
         "{answer}"
     );
@@ -141,8 +140,8 @@ fn a_server_that_missed_a_key_rotation_is_let_in_by_a_command() {
     lan.cut.clear();
     lan.run(5 * SECOND);
     let hints = lan.nodes[0].1.status(lan.now).hints;
-    let text = "datagrams from 127.0.0.1 (server c) cannot be decrypted: c uses the key in this server's config file, which \
-                was removed from the cluster. To let c in, run `flip key add config`";
+    let text = "datagrams from 127.0.0.1 (server c) cannot be decrypted: c uses a key that was removed from \
+        the cluster but is still in this server's config file. To let c in, run `flip key add config`";
     assert!(hints.iter().any(|hint| hint == text), "{hints:?}");
     let hints = lan.nodes[2].1.status(lan.now).hints;
     assert!(
@@ -153,7 +152,7 @@ fn a_server_that_missed_a_key_rotation_is_let_in_by_a_command() {
     assert!(before.is_some_and(|(before, _)| before.contains("copy the key file of a working server")));
     lan.command(0, Command::KeyAddOwn).expect("added");
     let again = lan.command(0, Command::KeyAddOwn).expect_err("it is there");
-    assert!(again.contains("copy the local key file to that server and restart flip there"), "{again}");
+    assert!(again.contains("copy this server's key file to it and restart flip there"), "{again}");
     lan.run(5 * SECOND);
     assert!(lan.nodes[2].1.has_quorum());
     lan.command(1, Command::KeyRemove { id: old }).expect("c has the new key by now");

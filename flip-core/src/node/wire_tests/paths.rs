@@ -110,7 +110,7 @@ fn a_server_without_its_first_address_releases_only_when_no_network_is_left() {
         lan.run(SECOND / 10);
         assert!(!lets_go(&lan));
     }
-    assert!(lan.hints(0).contains("using the other network"), "{}", lan.hints(0));
+    assert!(lan.hints(0).contains("uses the redundant network"), "{}", lan.hints(0));
     cut(&mut lan, 1);
     lan.run(5 * SECOND);
     assert!(lets_go(&lan));

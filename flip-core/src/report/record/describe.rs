@@ -172,7 +172,7 @@ fn member_record(event: &Event, config: &Config) -> Record {
             let record = if *inactive {
                 plain("inactive", Warning, "member is inactive: no items are assigned to it")
             } else {
-                plain("inactive", Info, "member cleared an inactive reason")
+                plain("inactive", Info, "member cleared one of its reasons for being inactive")
             };
             let reason = Some(Cow::Owned(reason.clone()));
             Record { on: Some(*inactive), reason, ..record.with_server(config, *server) }
@@ -222,7 +222,7 @@ fn item_record(event: &Event, config: &Config) -> Record {
                     plain("item", Error, "failed to release the item in time: it may still be active")
                 }
                 ItemState::Active => plain("item", Info, "item is active here"),
-                ItemState::Standby => plain("item", Info, "item is released here"),
+                ItemState::Standby => plain("item", Info, "item was released on this server"),
                 ItemState::Acquiring => plain("item", Debug, "item is being acquired"),
                 ItemState::Releasing => plain("item", Debug, "item is being released"),
             };
@@ -262,8 +262,13 @@ fn item_record(event: &Event, config: &Config) -> Record {
             ..plain("usable", Info, "item is usable on this server again").with_item(config, *item)
         },
         Event::Returning { item, after } => {
-            let record = plain("returning", Debug, "fault cleared: item is usable after the hold-down")
-                .with_item(config, *item);
+            let record = plain(
+                "returning",
+                Debug,
+                "fault cleared: item will be usable again after the \
+                hold-down period",
+            )
+            .with_item(config, *item);
             Record { after_ms: Some(fractional_millis(*after)), ..record }
         }
         Event::Lease { item, held } => {
@@ -336,8 +341,13 @@ fn catalog_record(event: &Event, config: &Config) -> Record {
 fn network_record(event: &Event, config: &Config) -> Record {
     match event {
         Event::Reannounced { item } => plain("reannounced", Info, "announced again").with_item(config, *item),
-        Event::Kept { item } => plain("kept", Info, "keeping the item: another server held it temporarily")
-            .with_item(config, *item),
+        Event::Kept { item } => plain(
+            "kept",
+            Info,
+            "keeping the item: another server also held it \
+            temporarily",
+        )
+        .with_item(config, *item),
         Event::Confirmed { item, by } => {
             let record = plain("confirmed", Info, "announcement confirmed").with_item(config, *item);
             Record { by: Some(config.servers[*by].id.clone()), ..record }
@@ -349,7 +359,7 @@ fn network_record(event: &Event, config: &Config) -> Record {
         }
         Event::SameMac { item, with } => {
             let (level, text) = match with {
-                Some(_) => (Warning, "another host has the MAC address of this item"),
+                Some(_) => (Warning, "another host is using this item's MAC address"),
                 None => (Info, "MAC address conflict resolved"),
             };
             let record = plain("same_mac", level, text).with_item(config, *item);
@@ -357,7 +367,8 @@ fn network_record(event: &Event, config: &Config) -> Record {
         }
         Event::StillAnswered { item, by, mac, taken } => {
             let text = if *taken {
-                "another host still answers for this address, but the arp_witness timeout expired: taking it over"
+                "another host still answers for this address, but the arp_witness timeout expired: taking \
+                 over the address"
             } else {
                 "another host still answers for this address: waiting before taking it over"
             };
@@ -432,11 +443,11 @@ fn describe_isolation_policy(config: &Config) -> &'static str {
     match (any(IsolationPolicy::Drop), any(IsolationPolicy::Take)) {
         (false, false) => "keeping current items, not taking over any others",
         (true, false) => {
-            "releasing items with \"isolated\": \"drop\", keeping the rest, not taking over any \
-                          others"
+            "releasing items with \"isolated\": \"drop\", keeping the other items, not taking over new ones"
         }
         (false, true) => {
-            "keeping current items, taking over \"isolated\": \"take\" items that no reachable server holds"
+            "keeping current items, and taking over items with \"isolated\": \"take\" that no reachable \
+             server holds"
         }
         (true, true) => "applying the \"isolated\" policy of each item: keep, take or drop",
     }

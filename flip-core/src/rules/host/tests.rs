@@ -107,7 +107,7 @@ fn each_problem_is_reported_with_its_remedy() {
         (&[eth0()], "fd00::9", "eth0", &[]),
         (&[other_name], "10.9.0.9", "enp0s3", &["10.9.0.9 is outside the subnets of eth0 (10.0.0.0/24)"]),
         (&[eth0()], "10.9.0.9", "eth0", &["if the servers are in different networks, see docs/routed.md"]),
-        (&[eth0(), eth1()], "10.1.0.9", "eth0", &["use interface eth1, whose subnet matches"]),
+        (&[eth0(), eth1()], "10.1.0.9", "eth0", &["use interface eth1, which is on the matching"]),
         (&[eth0()], "10.9.0.9/24", "eth0", &[]),
         (&[nic("eth0", &[])], "10.9.0.9", "eth0", &[]),
         (&[eth0()], "10.0.0.0", "eth0", &["10.0.0.0 is the network address of 10.0.0.0/24 on eth0"]),

@@ -62,8 +62,8 @@ fn handlers_are_found_by_name() {
         (
             ("memory_up", "ip_down"),
             Some(
-                "system s0: \"ip_down\" under \"down\" does not match \"memory_up\" under \
-                 \"alive\"; expected \"memory_down\"",
+                "system s0: the \"down\" handler \"ip_down\" does not match the \"alive\" handler \
+                 \"memory_up\"; expected \"memory_down\"",
             ),
         ),
     ];
@@ -263,7 +263,13 @@ fn items_keep_their_instance_while_others_are_added_and_removed() {
             systems.run(call(1, item, HookAction::Alive)).await.unwrap();
         }
         assert_eq!(calls.take(), ["alive a of 0", "alive x of 2", "alive b of 0"]);
-        assert!(systems.run(call(1, 3, HookAction::Alive)).await.unwrap_err().contains("no item 3"));
+        assert!(
+            systems
+                .run(call(1, 3, HookAction::Alive))
+                .await
+                .unwrap_err()
+                .contains("item 3 of system 1 does not exist")
+        );
         let reporter = drift.lock().unwrap().clone().unwrap();
         reporter.put(at(0, 1), false);
         assert_eq!(systems.drift().await, (at(1, 2), false), "b stands there now");

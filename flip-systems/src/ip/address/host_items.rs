@@ -81,7 +81,7 @@ impl IpManager {
                 ),
                 None => tracing::info!(
                     item = managed.name,
-                    "the address is no longer configured on this host outside of flip"
+                    "the address that was configured outside of flip has been removed from this host"
                 ),
             }
             self.drift.report(managed.item_ref, SystemReport::HostHas(text.clone()));

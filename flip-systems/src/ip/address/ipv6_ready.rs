@@ -54,7 +54,12 @@ impl IpManager {
         // Opened before the addresses are added, so that no notification is missed.
         let open = || {
             let opened = LocalRouteMonitor::open(&ipv6);
-            opened.inspect_err(|error| tracing::debug!(%error, "cannot subscribe to local routes")).ok()
+            opened
+                .inspect_err(|error| {
+                    tracing::debug!(%error, "cannot subscribe to local route \
+                notifications")
+                })
+                .ok()
         };
         let route_monitor = if ipv6.is_empty() { None } else { open() };
         let unready = self.install_and_announce(item, lifetime, reason)?;

@@ -267,7 +267,11 @@ impl AddressState {
                 Ok(None) => {
                     let failed = self.remove_addresses(&[part]).remove(&part);
                     let suffix = failed.map(|error| format!("; {error}")).unwrap_or_default();
-                    format!("the kernel did not confirm {net} on {}{suffix}", self.interface_name_of(part))
+                    format!(
+                        "the kernel did not confirm that {net} was added to \
+                        {}{suffix}",
+                        self.interface_name_of(part)
+                    )
                 }
                 Err(error) => self.explain_add(net, index, &error),
             };
@@ -552,7 +556,7 @@ impl AddressState {
         for messages in gone.collect::<Vec<_>>().chunks(MAX_ADDRESS_BATCH) {
             tracing::warn!(
                 addresses = messages.len(),
-                "the kernel also deleted other addresses on this host: restoring them"
+                "removing an address caused the kernel to delete other addresses on this host: restoring them"
             );
             // If this fails, the next reading of the list shows it.
             drop(self.netlink.set_addresses(messages.to_vec()));

@@ -52,7 +52,8 @@ impl WatchedLinks {
             Ok(KernelLink { name, master, .. }) => {
                 let bridge = &links.get(&(*master)?).filter(|master| !master.vrf)?.name;
                 format!(
-                    "{name} is a port of {bridge}, so {address} is unreachable on it: use interface {bridge}"
+                    "{name} is a port of {bridge}, so {address} is unreachable on that port: use interface \
+                     {bridge}"
                 )
             }
             Err(InterfaceError::Missing { interface, .. }) => {

@@ -91,7 +91,7 @@ impl AddressState {
             });
             if let Err(error) = moved {
                 tracing::warn!(
-                    "cannot move {net} to or from lo while it is shared with another tool: {error}"
+                    "cannot move {net} to or from lo while it is shared with another failover tool: {error}"
                 );
             }
         }

@@ -50,7 +50,10 @@ fn disabled_by_host() -> &'static [bool; 2] {
         NONLOCAL_BIND_SYSCTLS.map(|name| {
             let forbidden = is_set_to_zero(&host, name);
             if forbidden {
-                tracing::info!("{name} is not enabled: this host's sysctl configuration sets it to 0");
+                tracing::info!(
+                    "not enabling {name}: this host's sysctl configuration explicitly sets it to \
+                    0"
+                );
             }
             forbidden
         })

@@ -40,8 +40,8 @@ impl AddressState {
                     self.addresses[part].installed.filter(|installed| installed.is_same_as(&actual))
                     && let Err(error) = self.move_to_end(part, installed)
                 {
-                    tracing::warn!(%error, "cannot move {} after the host's own addresses in the \
-                         interface's address list", actual.net);
+                    tracing::warn!(%error, "cannot reorder the interface's addresses so that {} follows the \
+                        host's own addresses", actual.net);
                 }
             }
         }

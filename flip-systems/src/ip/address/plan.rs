@@ -104,7 +104,8 @@ impl fmt::Display for InterfaceError {
             ),
             Self::Ambiguous { address, interfaces } => write!(
                 f,
-                "cannot auto-detect the interface for {address}: {} are on the same subnet; set `interface`",
+                "cannot auto-detect the interface for {address}: interfaces {} are on the same \
+                 subnet; set `interface`",
                 interfaces.join(" and ")
             ),
         }

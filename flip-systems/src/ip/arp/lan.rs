@@ -99,7 +99,10 @@ impl LanWatches {
             |all: &BTreeMap<LinkNetwork, LanProblems>, lan| all.get(lan).is_some_and(|lan| lan.silent);
         for lan @ (_, net) in current.keys() {
             match (silent(&self.problems, lan), silent(current, lan)) {
-                (false, true) => tracing::info!("no host on {net} responds to any server; not failing over"),
+                (false, true) => tracing::info!(
+                    "none of the servers gets a response from any host on {net}; \
+                    not failing over"
+                ),
                 (true, false) => tracing::info!("hosts on {net} are responding again"),
                 _ => {}
             }
@@ -274,15 +277,16 @@ impl AddressState {
             } else if *cut_off {
                 let net = lan.1;
                 format!(
-                    "hosts on {net} respond only to other servers, not to {link}: check its VLAN, or see \
+                    "hosts on {net} respond to other servers, but not to this one on {link}: check the \
+                     interface's VLAN, or see \
                      docs/routed.md"
                 )
             } else if *new {
                 format!("{link} has a carrier, but no neighbour has responded yet")
             } else if dropped.contains(&part.net.addr()) {
                 format!(
-                    "the network drops virtual addresses at {link}: allow them in the port security \
-                     settings of the switch"
+                    "the network on {link} drops traffic for virtual addresses: allow them in the port \
+                     security settings of the switch"
                 )
             } else {
                 return None;

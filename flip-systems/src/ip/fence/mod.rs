@@ -129,7 +129,7 @@ impl Fence {
             _ if self.items.is_empty() => None,
             Some((why, _)) if self.guard.is_some() => Some(format!("a separate process (flip-guard): {why}")),
             Some((why, _)) => Some(format!(
-                "address lifetimes only, which may expire late on an idle host: \
+                "address lifetimes only; expiry may be delayed on an idle host: \
                  {why}"
             )),
             None => Some("nftables".to_owned()),

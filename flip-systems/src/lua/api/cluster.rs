@@ -116,7 +116,7 @@ fn items(lua: &Lua, system: &str, status: &Status) -> mlua::Result<ApiResult<Tab
         let known: BTreeSet<_> = status.items.iter().map(|item| item.system.as_str()).collect();
         let known = Vec::from_iter(known);
         return Ok(Err(format!(
-            "items: system {system:?} does not exist or has no items; available: {}",
+            "items: system {system:?} does not exist or has no items; available systems: {}",
             known.join(", ")
         )));
     }

@@ -176,7 +176,7 @@ fn find_ip_system(config: &Config, query: &IpSystemQuery) -> Result<usize, ApiEr
         [] => Err(ApiError::not_found("no such ip system").hint("GET /v1/systems lists all systems")),
         several => {
             let names: Vec<_> = several.iter().map(|at| config.systems[*at].name.as_str()).collect();
-            let message = format!("there are several ip systems: {}", names.join(", "));
+            let message = format!("more than one ip system is configured: {}", names.join(", "));
             Err(ApiError::ambiguous(message))
         }
     }
@@ -416,7 +416,8 @@ pub async fn failover(target: ItemRequest) -> LinkResult {
 #[utoipa::path(
     post, path = "/ips/{id}/lock", tag = "link",
     params(("id" = String, Path, description = "as listed by GET /ips"), IpSystemQuery),
-    responses((status = 204, description = "a retry was started, provided that the IP is free"), ErrorResponses),
+    responses((status = 204, description = "acquisition is retried if no server holds the \
+        IP"), ErrorResponses),
 )]
 pub async fn lock(target: ItemRequest) -> LinkResult {
     let (config, system, item) = target.find()?;

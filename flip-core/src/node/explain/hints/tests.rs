@@ -51,7 +51,7 @@ fn an_item_that_only_a_dead_server_may_have_is_named() {
     cluster.kill(2);
     cluster.run(SECOND * 5);
     let shown = status(&cluster, 0);
-    let expected = "x is active nowhere: the config allows it only on c, and that server is down. Start it. If c is permanently \
+    let expected = "x is not active on any server: the config allows it only on c, and that server is down. Start it. If c is permanently \
                     gone, run `flip server remove c`";
     assert_eq!(shown.hints, [expected]);
     cluster

@@ -64,7 +64,13 @@ fn a_refused_join_gets_the_reason() {
     let mut cluster = ClusterWorld::new(12);
     cluster.run(SECOND * 2);
     for (id, bind, rest, expected, time_mends) in [
-        ("a", "10.0.0.4", "", "server a is already running at 10.0.0.1:2200, not at 10.0.0.4:2200", false),
+        (
+            "a",
+            "10.0.0.4",
+            "",
+            "server a is already running at 10.0.0.1:2200, so it cannot join from 10.0.0.4:2200",
+            false,
+        ),
         ("d", "10.0.0.2", "", "address 10.0.0.2:2200 is already used by server b", false),
         (
             "d",

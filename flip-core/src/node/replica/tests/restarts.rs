@@ -37,7 +37,7 @@ fn a_restart_during_edits_forgets_nothing() {
         cluster.run(SECOND * 10);
         assert!(cluster.is_one(), "seed {seed}");
         let hints: Vec<_> = (0..3).flat_map(|at| cluster.node(at).status(cluster.now).hints).collect();
-        assert!(!hints.iter().any(|hint| hint.contains("is missing here")), "seed {seed}: {hints:?}");
+        assert!(!hints.iter().any(|hint| hint.contains("but not on this server")), "seed {seed}: {hints:?}");
     }
 }
 
@@ -57,7 +57,7 @@ fn a_server_that_lost_an_entry_reports_which_one() {
     cluster.start(0);
     cluster.run(SECOND * 5);
     let hints = cluster.node(0).status(cluster.now).hints.join("\n");
-    assert!(hints.contains("item job/kept is missing here"), "{hints}");
+    assert!(hints.contains("item job/kept exists on"), "{hints}");
 
     cluster.answer(0, ADD_KEPT).expect("acknowledged");
     cluster.run(SECOND * 5);

@@ -115,7 +115,7 @@ fn an_item_with_an_unusable_link_has_no_steps() {
         (
             "10.0.0.1@auto",
             "other 10.0.0.7/24@2, other 10.0.0.8/24@3",
-            "cannot auto-detect the interface for 10.0.0.1: eth0 and eth1 are on the same subnet; set `interface`",
+            "cannot auto-detect the interface for 10.0.0.1: interfaces eth0 and eth1 are on the same subnet; set `interface`",
         ),
         ("10.0.0.1@auto", "other 10.0.0.7/24@4", "interface off is down: bring it up"),
     ] {

@@ -137,7 +137,8 @@ impl DrainDriver {
             let ttl = draining.until.since(clock::now()) + KERNEL_EXPIRY_MARGIN;
             let added = hidden_address::add_routing(&mut netlink, self.mark, &draining.hidden, ttl);
             if let Err(error) = added.and(hidden_address::delete_local_route(&mut netlink, *address)) {
-                tracing::warn!(%address, %error, "cannot restore a route or rule for draining connections");
+                tracing::warn!(%address, %error, "cannot restore a route or routing rule used for connection \
+                    draining");
             }
         }
     }
@@ -425,7 +426,8 @@ impl IpManager {
                 if let Some(frame) = path_probe::probe_frame(address, to, device.mac)
                     && let Err(error) = sys::send_frame(&self.packet_socket, device.index, &frame)
                 {
-                    tracing::debug!(%address, %error, "cannot probe the path to the former holder");
+                    tracing::debug!(%address, %error, "cannot probe the network path to the previous holder \
+                        of the address");
                 }
             }
             DrainAction::StartForwarding(session) => {
@@ -633,7 +635,7 @@ impl IpManager {
             }
             self.draining.lock().protocol.on_host_probe_sent(*server, clock::now());
             if let Err(error) = sys::send_frame(&self.packet_socket, device.index, &frame) {
-                tracing::debug!(%error, "cannot probe the host of a former holder");
+                tracing::debug!(%error, "cannot probe the server that previously held the address");
             }
         }
         !down.is_empty()

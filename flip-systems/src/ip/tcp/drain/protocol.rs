@@ -490,7 +490,8 @@ impl DrainProtocol {
             session.report_deadline = report_deadline;
             session.next_hop = Some(next_hop);
             if connections == 0 {
-                tracing::info!(%address, "the former holder has finished draining");
+                tracing::info!(%address, "the previous holder of the address has finished draining \
+                    connections");
                 self.bypass_former_holder(address, now);
             }
             return None;
@@ -565,7 +566,8 @@ impl DrainProtocol {
         let silent = self.forwardings.iter().filter(|(_, session)| session.report_deadline <= now);
         let silent: Vec<_> = silent.map(|(address, _)| *address).collect();
         for address in &silent {
-            tracing::info!(%address, "the former holder stopped reporting: its connections are lost");
+            tracing::info!(%address, "the former holder stopped sending drain reports: its connections are \
+                lost");
             self.bypass_former_holder(*address, now);
         }
         // After a restart, the table is in use before the first reports arrive.

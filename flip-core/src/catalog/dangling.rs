@@ -65,12 +65,19 @@ impl CatalogTransaction {
             }
             let Ok(mut value) = serde_json::from_str(&text) else { continue };
             if clean_entry(&key, &mut value, &names) {
-                self.set(catalog, key.clone(), file::canonical_json(&value).into(), stamp);
+                let patch = top_level_patch(&parse_value(&text), &value);
+                self.set_patched(catalog, key.clone(), file::canonical_json(&value), &patch, stamp);
                 changed.push(key);
             }
         }
         changed
     }
+}
+
+/// Returns the keys of an object that were changed or removed, as a merge patch.
+fn top_level_patch(before: &Value, after: &Value) -> Map<String, Value> {
+    let changed = before.as_object().into_iter().flatten().filter(|(key, old)| after[key] != **old);
+    changed.map(|(key, _)| (key.clone(), after[key].clone())).collect()
 }
 
 /// Returns the entries that may name servers or systems.

@@ -150,7 +150,7 @@ impl Catalog {
             from: match self.active(key) {
                 Some(record) if record.value.is_some() => EntryOrigin::Edit {
                     count: record.stamp.count,
-                    by: name(record.stamp.writer),
+                    by: name(self.last_writer(key, record)),
                     until: record.bound,
                 },
                 Some(_) | None => EntryOrigin::File(self.file().version),

@@ -13,7 +13,8 @@
 //! `version`. The highest version is in effect everywhere. Above it are **records**, one for each
 //! key that an edit changed. The last writer wins, by a stamp. A record that changes or hides an
 //! entry of the file is bound to the file's version and expires with it. A record of an entry that
-//! an edit added stays until an edit removes it.
+//! an edit added stays until an edit removes it. Concurrent changes of different settings of one entry
+//! are merged (`patches`).
 
 mod change;
 mod compare;
@@ -28,6 +29,7 @@ mod file;
 #[doc(hidden)]
 pub mod homes;
 mod list;
+mod patches;
 mod startup;
 mod store;
 mod votes;

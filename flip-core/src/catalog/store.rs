@@ -408,7 +408,7 @@ impl Catalog {
     pub fn ended_by(&self, version: u64) -> Vec<CatalogKey> {
         let current = self.file.version;
         let ended = self.records().filter(|(_, record)| current < version && record.bound == Some(current));
-        ended.map(|(key, _)| key.clone()).collect()
+        ended.map(|(key, _)| key).filter(|key| !key.is_patch_log()).cloned().collect()
     }
 
     fn purge_tombstones(&mut self) {

@@ -380,9 +380,10 @@ impl Replica {
             saves_completeness: std::mem::take(&mut self.completeness_unsaved),
             ..WriteBatch::default()
         };
-        for (key, record) in &queued.entries {
-            changes.merge(&mut self.catalog, key, record);
-        }
+        changes.merge_all(&mut self.catalog, &queued.entries, |catalog, changes| match &self.composed {
+            Some(composed) => composed.after(catalog, &self.local, changes.keys()).is_ok(),
+            None => ComposedConfig::new(catalog, &self.local).is_ok(),
+        });
         if let Some((file, sender)) = queued.file
             && file.rank() > self.catalog.file().rank()
         {

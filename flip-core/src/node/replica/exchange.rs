@@ -420,11 +420,15 @@ impl ReplicaManager {
         };
         // Homes are derived from other edits. A push that loses only entries stored as homes (any
         // `HomeKey`) to a concurrent edit still succeeds, unless it contains nothing else.
-        let lost: Vec<_> = entries.entries.iter().filter(is_beaten).collect();
+        let mut lost: Vec<_> = entries.entries.iter().filter(is_beaten).collect();
+        lost.retain(|entry| !catalog.can_merge_patch(entry, &entries.entries));
         let is_home = |(key, _): &&CatalogEntry| matches!(key, CatalogKey::Home(..));
         let beaten = !lost.is_empty() && (lost.len() == entries.entries.len() || !lost.iter().all(is_home));
-        let new: Vec<_> =
-            entries.entries.into_iter().filter(|(key, record)| catalog.wants(key, record)).collect();
+        // A patch log that loses may still have keys to merge.
+        let is_new = |(key, record): &CatalogEntry| {
+            catalog.wants(key, record) || key.is_patch_log() && catalog.get(key) != Some(record)
+        };
+        let new: Vec<_> = entries.entries.into_iter().filter(is_new).collect();
         if beaten || new.is_empty() {
             let count = catalog.count();
             replica.queued.entries.extend(new);

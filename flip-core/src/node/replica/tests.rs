@@ -1,6 +1,7 @@
 //! Tests of the catalog on servers whose network loses messages, whose disks are slow, full or
 //! torn, and whose daemons die. Everything that was acknowledged is there in the end (P9).
 
+mod concurrent;
 mod joins;
 mod names;
 mod places;
@@ -82,6 +83,8 @@ pub(crate) struct ClusterWorld {
     disks: Vec<TestDisk>,
     post: VecDeque<(Time, Post)>,
     loss: f64,
+    /// A server that is cut off from all others.
+    isolated: Option<usize>,
     /// The longest time by which the answer in a stream is later than a datagram.
     stream_delay: Duration,
     /// Results by requester.
@@ -125,6 +128,7 @@ impl ClusterWorld {
             disks: (0..count).map(|_| TestDisk::default()).collect(),
             post: VecDeque::new(),
             loss: 0.0,
+            isolated: None,
             stream_delay: Duration::ZERO,
             answers: BTreeMap::new(),
             asked: 0,
@@ -191,7 +195,10 @@ impl ClusterWorld {
         let me = Some(node.parts.base.cx.local_addr());
         while let Some(output) = self.nodes[at].as_mut().and_then(Node::poll_output) {
             let later = self.now + Duration::from_micros(self.rng.random_range(200..3000));
+            let is_cut =
+                |to: &SocketAddr| self.isolated.is_some_and(|one| one == at || self.at(*to) == Some(one));
             match output {
+                Output::Datagram { to, .. } | Output::Stream { to, .. } if is_cut(&to) => {}
                 Output::Datagram { to, data } => {
                     let lost = self.rng.random_bool(self.loss);
                     if let Some(from) = me.filter(|_| !lost) {

@@ -1,0 +1,174 @@
+//! Concurrent changes of one entry's keys.
+
+use serde_json::{Value, json};
+
+use super::*;
+use crate::catalog::CatalogTransaction;
+
+fn change(item: &str, patch: &Value) -> String {
+    json!([{"change_item": {"system": "job", "item": item, "change": patch}}]).to_string()
+}
+
+fn item(name: &str) -> CatalogKey {
+    CatalogKey::Item("job".into(), name.into())
+}
+
+impl ClusterWorld {
+    fn catalog(&self, at: usize) -> &Catalog {
+        self.node(at).catalog().expect("it has one")
+    }
+
+    /// Returns an entry, after checking that all servers agree and have stopped writing.
+    fn settled(&mut self, key: &CatalogKey) -> Value {
+        (self.loss, self.isolated) = (0.0, None);
+        self.run(SECOND * 10);
+        let digest = self.catalog(0).digest();
+        self.run(SECOND * 3);
+        assert!(self.is_one() && self.catalog(0).digest() == digest);
+        self.catalog(0).value(key).map_or(Value::Null, |text| serde_json::from_str(&text).expect("JSON"))
+    }
+}
+
+#[test]
+fn keys_that_are_set_at_once_all_stay() {
+    let mut cluster = ClusterWorld::new(1);
+    cluster.run(SECOND);
+    for (key, kind, mut edit) in [
+        (item("x"), "change_item", json!({"system": "job", "item": "x"})),
+        (CatalogKey::Server("b".into()), "change_server", json!({"id": "b"})),
+        (CatalogKey::System("job".into()), "change_system", json!({"name": "job"})),
+    ] {
+        for round in 0..10 {
+            let asked = [0, 1, 2].map(|at| {
+                edit["change"] = json!({"config": {format!("k{at}"): round}});
+                cluster.edit(at, &json!([{kind: edit}]).to_string())
+            });
+            cluster.run(SECOND / 3);
+            assert!(asked.iter().all(|asker| cluster.answers[asker].is_ok()), "{:?}", cluster.answers);
+            for at in 0..3 {
+                let text = cluster.catalog(at).value(&key).expect("it is there");
+                let value: Value = serde_json::from_str(&text).expect("JSON");
+                assert_eq!(value["config"], json!({"k0": round, "k1": round, "k2": round}), "{key}");
+            }
+        }
+    }
+}
+
+#[test]
+fn no_acknowledged_key_is_lost_in_partitions_and_restarts() {
+    let mut acknowledged = 0;
+    for seed in 0..20 {
+        let mut cluster = ClusterWorld::new(seed);
+        cluster.run(SECOND);
+        cluster.answer(0, r#"[{"set_item": {"system": "job", "value": "z"}}]"#).expect("acknowledged");
+        let name = if seed % 2 == 0 { "x" } else { "z" };
+        cluster.loss = [0.0, 0.1, 0.3][seed as usize % 3];
+        let mut asked = Vec::new();
+        for step in 0..50 {
+            let at = cluster.rng.random_range(0..3);
+            match cluster.rng.random_range(0..10) {
+                0 => cluster.isolated = Some(at),
+                1 => cluster.isolated = None,
+                2 => {
+                    cluster.kill(at);
+                    cluster.start(at);
+                }
+                _ => asked.push((step, cluster.edit(at, &change(name, &json!({format!("k{step}"): step}))))),
+            }
+            let pause = *[0, 2, 10, 400].choose(&mut cluster.rng).expect("one");
+            cluster.run(Duration::from_millis(pause));
+        }
+        let value = cluster.settled(&item(name));
+        for (step, _) in
+            asked.iter().filter(|(_, asker)| cluster.answers.get(asker).is_some_and(Result::is_ok))
+        {
+            acknowledged += 1;
+            assert_eq!(value[format!("k{step}")], *step, "seed {seed}: {value}");
+        }
+    }
+    assert!(acknowledged > 200, "{acknowledged}");
+}
+
+/// Servers a and c set different keys while c is cut off. Then a makes another edit.
+#[test]
+fn a_merge_undoes_no_later_edit() {
+    let replace = r#"[{"set_item": {"system": "job", "value": {"name": "z", "new": 1}}}]"#;
+    let remove = r#"[{"remove_item": {"system": "job", "item": "z"}}]"#;
+    for (later, expected) in [
+        (change("z", &json!({"c": null})), json!({"name": "z", "a": 1})),
+        (replace.to_owned(), json!({"name": "z", "new": 1})),
+        (remove.to_owned(), Value::Null),
+    ] {
+        let mut cluster = ClusterWorld::new(2);
+        cluster.run(SECOND);
+        cluster.answer(0, r#"[{"set_item": {"system": "job", "value": "z"}}]"#).expect("acknowledged");
+        cluster.isolated = Some(2);
+        cluster.edit(2, &change("z", &json!({"c": 1})));
+        cluster.answer(0, &change("z", &json!({"a": 1}))).expect("acknowledged");
+        cluster.answer(0, &later).expect("acknowledged");
+        assert_eq!(cluster.settled(&item("z")), expected);
+        let has_log = cluster.catalog(0).records().any(|(key, _)| key.is_patch_log());
+        assert_eq!(has_log, later.contains("change_item"));
+    }
+}
+
+/// Returns a catalog with the item z, and the records of two concurrent changes of it.
+fn two_patches() -> (Catalog, [Vec<catalog::CatalogEntry>; 2]) {
+    let mut cluster = ClusterWorld::new(3);
+    cluster.run(SECOND);
+    cluster.answer(0, r#"[{"set_item": {"system": "job", "value": "z"}}]"#).expect("acknowledged");
+    let patches = [(100, json!({"a": 1})), (200, json!({"b": 1}))].map(|(writer, patch)| {
+        let (mut catalog, mut changes) = (cluster.catalog(0).clone(), CatalogTransaction::default());
+        let edits: Vec<Edit> = serde_json::from_str(&change("z", &patch)).expect("edits");
+        changes.apply(&mut catalog, &edits[0], LamportStamp { count: 1 << 60, writer }).expect("valid");
+        changes.entries(&catalog)
+    });
+    (cluster.catalog(0).clone(), patches)
+}
+
+/// The pages of a pull may separate an entry from its log. An older release writes no log.
+#[test]
+fn records_merge_in_any_order_and_yield_to_an_older_release() {
+    let (start, patches) = two_patches();
+    let stamp = LamportStamp { count: 1 << 60, writer: 300 };
+    let older =
+        |value: Option<&str>| CatalogRecord { value: value.map(Into::into), stamp, born: stamp, bound: None };
+    let merged = Some(r#"{"a":1,"b":1,"name":"z"}"#);
+    for (other, expected) in
+        [(None, merged), (Some(older(Some("\"z\""))), Some("\"z\"")), (Some(older(None)), None)]
+    {
+        for seed in 0..200 {
+            let (mut catalog, mut entries) = (start.clone(), patches.concat());
+            entries.extend(other.clone().map(|record| (item("z"), record)));
+            rand::seq::SliceRandom::shuffle(&mut entries[..], &mut StdRng::seed_from_u64(seed));
+            for page in entries.chunks(1 + seed as usize % 3) {
+                CatalogTransaction::default().merge_all(&mut catalog, page, |_, _| true);
+            }
+            assert_eq!(catalog.value(&item("z")).as_deref(), expected, "seed {seed}");
+            let log = catalog.value(&item("z").patch_log().expect("it is an item"));
+            assert!(expected.is_some() || log.is_none(), "seed {seed}");
+        }
+    }
+}
+
+#[test]
+fn keys_that_are_invalid_together_are_not_merged() {
+    let (mut catalog, patches) = two_patches();
+    CatalogTransaction::default().merge_all(&mut catalog, &patches.concat(), |catalog, _| {
+        catalog.value(&item("z")).is_some_and(|text| !text.contains(r#""a":1,"b":1"#))
+    });
+    assert_eq!(catalog.value(&item("z")).as_deref(), Some(r#"{"b":1,"name":"z"}"#));
+}
+
+#[test]
+fn a_later_file_ends_the_changes_of_both_sides() {
+    let mut cluster = ClusterWorld::new(4);
+    cluster.run(SECOND);
+    cluster.isolated = Some(2);
+    cluster.edit(2, &change("x", &json!({"c": 1})));
+    cluster.answer(0, &change("x", &json!({"a": 1}))).expect("acknowledged");
+    cluster.ask(0, Command::File { text: file("a", 2, "\"x\""), scripts: Vec::new() });
+    cluster.run(SECOND);
+    cluster.answer(0, &change("x", &json!({"b": 1}))).expect("acknowledged");
+    assert_eq!(cluster.settled(&item("x")), json!({"name": "x", "b": 1}));
+}

@@ -364,7 +364,7 @@ impl Replica {
         let queued = std::mem::take(&mut self.queued);
         let mut answers = EditResults::new();
         let nothing = queued.entries.is_empty() && queued.file.is_none() && queued.requests.is_empty();
-        if nothing && !self.completeness_unsaved {
+        if nothing && queued.homes.is_empty() && !self.completeness_unsaved {
             self.queued.acks = queued.acks;
             self.record_synced_from(queued.synced_from, running);
             return answers;
@@ -391,6 +391,11 @@ impl Replica {
             (batch.file, batch.file_sender) = (Some(file), Some(sender));
         }
         let own_start = changes.len();
+        // With the lowest writer, a rebalance loses against a concurrent `flip move`.
+        let stamp = LamportStamp { writer: 0, ..self.next_stamp(&changes) };
+        for (key, value) in queued.homes {
+            changes.set(&mut self.catalog, key, value.into(), stamp);
+        }
         // After a forced change, the previous voters may be gone for good.
         let forced = queued.requests.iter().any(|request| request.force);
         let mut staged = StagedFile::default();
@@ -683,7 +688,8 @@ impl Replica {
         {
             return Err(dangling.text.clone());
         }
-        let new_homes = homes::preserve_homes(running, composed.config_mut(), &self.catalog);
+        let mut new_homes = homes::preserve_homes(running, composed.config_mut(), &self.catalog);
+        new_homes.extend(homes::members_notes(running, composed.config(), &self.catalog));
         let stamp = self.next_stamp(changes);
         for (key, home) in new_homes {
             if self.catalog.value(&key).as_deref() != Some(home.as_str()) {

@@ -204,6 +204,7 @@ impl ReplicaManager {
         }
         if has_stored_catalog {
             self.schedule_promotion(base, server);
+            self.schedule_rebalance(base);
         }
         if self.replica.as_ref().is_some_and(|replica| replica.completeness_unsaved) {
             self.write_next(base);

@@ -22,6 +22,7 @@ pub(crate) mod hints;
 pub(crate) mod join;
 pub(crate) mod lookups;
 mod privileges;
+mod rebalance;
 #[cfg(test)]
 pub(crate) mod tests;
 pub(crate) mod voters;
@@ -93,6 +94,8 @@ pub(crate) struct Replica {
     out_of_sync: BTreeSet<ShortId>,
     /// When a digest of the present catalog goes to all servers.
     digest_due: Option<Time>,
+    /// When it is this server's turn to rebalance homes.
+    rebalance_due: Option<Time>,
     /// The last config that was composed from the catalog.
     composed: Option<ComposedConfig>,
     /// True if the stored catalog has not been applied yet.
@@ -145,6 +148,8 @@ pub(crate) struct QueuedChanges {
     synced_from: BTreeMap<ShortId, u64>,
     acks: Vec<(ShortId, u64)>,
     requests: VecDeque<EditRequest>,
+    /// The homes and notes of a rebalance.
+    homes: Vec<(CatalogKey, String)>,
 }
 
 /// A request to change the catalog.
@@ -420,6 +425,7 @@ impl ReplicaManager {
     pub(crate) fn continue_catalog(&mut self, base: &mut LowerLayers) {
         self.drive_proposal(base);
         self.propose_due_promotions(base);
+        self.rebalance_if_due(base);
         if let Some(replica) = &mut self.replica
             && replica.digest_due.take_if(|at| *at <= base.cx.now).is_some()
         {
@@ -438,8 +444,8 @@ impl ReplicaManager {
         });
         let run = replica.apply_due(self.min_apply_interval(base));
         let pull = replica.pulls.due(replica.is_busy());
-        match pushes.chain(pull).chain(run).chain(replica.voter_changes.due()).chain(replica.digest_due).min()
-        {
+        let own = [pull, run, replica.voter_changes.due(), replica.digest_due, replica.rebalance_due];
+        match pushes.chain(own.into_iter().flatten()).min() {
             Some(at) => base.cx.timers.set(NodeTimer::Catalog, at),
             None => base.cx.timers.cancel(NodeTimer::Catalog),
         }
@@ -477,6 +483,7 @@ impl Replica {
             in_sync: BTreeSet::new(),
             out_of_sync: BTreeSet::new(),
             digest_due: None,
+            rebalance_due: None,
             composed,
             apply_pending: false,
             urgency: ApplyUrgency::default(),
@@ -608,6 +615,8 @@ impl Replica {
             ApplyUrgency::AfterPull
         };
         self.urgency = self.urgency.max(urgency);
+        // More servers may be about to join.
+        self.rebalance_due.take_if(|_| beyond_items);
         self.apply_pending |= beyond_items || !batch.entries.is_empty() || batch.composed.is_some();
         if let Some(composed) = batch.composed.take() {
             self.composed = Some(composed);

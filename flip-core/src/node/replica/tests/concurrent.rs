@@ -1,9 +1,10 @@
-//! Concurrent changes of one entry's keys.
+//! Concurrent changes of one entry's keys, and of a system's members.
 
 use serde_json::{Value, json};
 
 use super::*;
 use crate::catalog::CatalogTransaction;
+use crate::placement;
 
 fn change(item: &str, patch: &Value) -> String {
     json!([{"change_item": {"system": "job", "item": item, "change": patch}}]).to_string()
@@ -26,6 +27,10 @@ impl ClusterWorld {
         self.run(SECOND * 3);
         assert!(self.is_one() && self.catalog(0).digest() == digest);
         self.catalog(0).value(key).map_or(Value::Null, |text| serde_json::from_str(&text).expect("JSON"))
+    }
+
+    fn homes(&self) -> Vec<usize> {
+        placement::homes(self.node(0).config(), 0)
     }
 }
 
@@ -171,4 +176,78 @@ fn a_later_file_ends_the_changes_of_both_sides() {
     cluster.run(SECOND);
     cluster.answer(0, &change("x", &json!({"b": 1}))).expect("acknowledged");
     assert_eq!(cluster.settled(&item("x")), json!({"name": "x", "b": 1}));
+}
+
+fn add_server(id: char) -> String {
+    let value = json!({"ip": address(place(id)), "systems": ["job"], "votes": false});
+    json!([{"set_server": {"id": id, "value": value, "new": true}}]).to_string()
+}
+
+/// Returns three servers with 64 shards. The last shard was moved to a, the one before prefers b.
+fn sharded(seed: u64) -> ClusterWorld {
+    let shards: Vec<_> = (0..64).map(|n| format!("\"s{n}\"")).collect();
+    let files = ["a", "b", "c"].map(|id| file(id, 1, &shards.join(",")));
+    let mut cluster = ClusterWorld::from_files(seed, files.to_vec());
+    cluster.run(SECOND);
+    cluster.answer(0, r#"[{"move_item": {"system": "job", "item": "s63", "to": "a"}}]"#).expect("moved");
+    cluster.answer(0, &change("s62", &json!({"prefer": "b"}))).expect("acknowledged");
+    cluster
+}
+
+fn loads(homes: &[usize]) -> Vec<usize> {
+    (0..6).map(|server| homes.iter().filter(|home| **home == server).count()).collect()
+}
+
+#[test]
+fn servers_that_are_added_at_once_get_even_shares() {
+    for seed in 0..18 {
+        let mut cluster = sharded(seed);
+        let before = cluster.homes();
+        cluster.loss = [0.0, 0.2][seed as usize % 2];
+        cluster.isolated = (seed % 3 == 0).then_some(2);
+        for (at, id) in ['d', 'e', 'f'].into_iter().enumerate() {
+            cluster.edit(at, &add_server(id));
+            let pause = *[0, 0, 4, 1200].choose(&mut cluster.rng).expect("one");
+            cluster.run(Duration::from_millis(pause));
+        }
+        cluster.run(SECOND / 2);
+        for at in (0..3).filter(|_| seed % 4 == 1) {
+            cluster.kill(at);
+            cluster.start(at);
+        }
+        cluster.settled(&CatalogKey::Cluster);
+        let homes = cluster.homes();
+        assert!(
+            loads(&homes).iter().all(|load| (10..=11).contains(load)),
+            "seed {seed}: {:?}",
+            loads(&homes)
+        );
+        assert_eq!(homes[62..], [1, 0], "seed {seed}");
+        let moved = before.iter().zip(&homes).filter(|(before, after)| before != after).count();
+        assert!(moved <= 40, "seed {seed}: {moved} moves, 31 are needed");
+    }
+}
+
+#[test]
+fn only_concurrent_changes_are_rebalanced_and_not_during_a_freeze() {
+    let mut cluster = sharded(1);
+    cluster.answer(0, &add_server('d')).expect("acknowledged");
+    for n in 0..12 {
+        let edit = json!([{"move_item": {"system": "job", "item": format!("s{n}"), "to": "c"}}]);
+        cluster.answer(1, &edit.to_string()).expect("moved");
+    }
+    let uneven = cluster.homes();
+    cluster.settled(&CatalogKey::Cluster);
+    assert_eq!(cluster.homes(), uneven);
+
+    cluster.edit(0, &add_server('e'));
+    cluster.answer(1, &add_server('f')).expect("acknowledged");
+    cluster.answer(0, r#"[{"freeze": {"by": "test", "since_ms": 1}}]"#).expect("frozen");
+    let frozen = cluster.homes();
+    cluster.settled(&CatalogKey::Cluster);
+    assert_eq!(cluster.homes(), frozen);
+    cluster.answer(0, r#"[{"unfreeze": {}}]"#).expect("unfrozen");
+    cluster.settled(&CatalogKey::Cluster);
+    let homes = cluster.homes();
+    assert!(homes[..12] == [2; 12] && loads(&homes).iter().all(|load| *load >= 10), "{homes:?}");
 }

@@ -422,7 +422,7 @@ impl Observer<'_> {
         let name = |server| self.base.cx.server_name(server);
         match wait {
             TakeWait::MissingFacts(server) => waits.push(WaitReason::WordMissing { server: name(server) }),
-            TakeWait::Holder(holder) | TakeWait::OtherConfig(holder) => {
+            TakeWait::Holder(holder) | TakeWait::OtherConfig(holder) | TakeWait::FormerLease(holder) => {
                 waits.push(WaitReason::OtherConfig { holder: name(holder) });
             }
             TakeWait::HolderPong(holder) => waits.push(WaitReason::AsksHolder { holder: name(holder) }),

@@ -22,6 +22,8 @@ pub(crate) enum TakeWait {
     OtherConfig(usize),
     /// This server has the item, and has to prove that it is alive.
     HolderPong(usize),
+    /// This server may still have an address of the item, under the lease of a former config.
+    FormerLease(usize),
     /// Another host may answer for the item.
     Probe(HolderProbeStep),
     /// The lease is missing, or too short.
@@ -36,6 +38,11 @@ impl Items {
         // probe. A lease already guarantees that nobody else has the item.
         let retried = self.item_state(at).0 == ItemState::Acquiring;
         if !leased && !retried {
+            let LowerLayers { cx, members, gossip, leases } = base;
+            let is_new = !self.table.at(at).was_held;
+            if let Some(server) = leases.former_holder(cx, members, gossip, at, is_new, now) {
+                return Some(TakeWait::FormerLease(server));
+            }
             if let Some(server) = self.possible_holder(base, at, now) {
                 return Some(TakeWait::MissingFacts(server));
             }
@@ -89,6 +96,12 @@ impl Items {
             TakeWait::HolderPong(holder) => {
                 let since = *self.table.at_mut(at).acquisition.wanted_since.get_or_insert(base.cx.now);
                 base.members.ping_holder(&mut base.cx, at, holder, since);
+            }
+            TakeWait::FormerLease(server) => {
+                if server != base.cx.config.me && base.members.view.is_up(server) {
+                    base.members.probe_config(&mut base.cx, server);
+                }
+                base.cx.timers.set_earlier(NodeTimer::Item(at), base.cx.now + base.cx.item_retry_interval());
             }
             TakeWait::Probe(step) => self.run_holder_probe(base, at, step),
             TakeWait::Lease => base.leases.request_lease(&mut base.cx, at),

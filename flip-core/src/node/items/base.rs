@@ -42,6 +42,7 @@ impl LowerLayers {
             self.leases.piggyback_renewal(&mut self.cx, &self.members, to);
         }
         self.leases.follow_membership(&mut self.cx, &self.members);
+        self.leases.confirm_config(&self.cx, &self.members);
         self.cx.flush();
     }
 }

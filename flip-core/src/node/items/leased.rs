@@ -186,8 +186,8 @@ impl Items {
         for granter in &granters {
             base.leases.resync_new_voter(&base.members, *granter, me, base.cx.now);
         }
-        base.leases.send_claims(&mut base.cx);
-        base.leases.renew_own(&mut base.cx);
+        base.leases.send_claims(&mut base.cx, &base.members);
+        base.leases.renew_own(&mut base.cx, &base.members);
         let others = || granters.iter().copied().filter(|granter| *granter != me);
         for voter in others() {
             if base.leases.renewal_due(&base.members, voter, base.cx.now) {

@@ -13,9 +13,10 @@ use crate::base::id::{ItemId, ItemRef};
 use crate::base::limits;
 use crate::base::time::Time;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
+use crate::node::leases::addresses::{ADDRESS_ENTRY, ItemClaim};
 use crate::node::leases::{FAST_RETRY_INTERVAL, NodeLeases, PendingClaim, RELEASE_TRANSMISSIONS};
 use crate::node::membership::Membership;
-use crate::rules::lease::{ClaimDecision, ClaimEpoch, ClaimResponse};
+use crate::rules::lease::{ClaimDecision, ClaimEpoch, ClaimResponse, max_requested_lease};
 use crate::wire::message::{Claim, Grant, LeaseRelease, Message};
 
 impl NodeLeases {
@@ -66,7 +67,7 @@ impl NodeLeases {
 
     /// Sends the claims that are due to the voters that have not granted them, and all claims to
     /// voters that disagreed with a renewal.
-    pub(crate) fn send_claims(&mut self, cx: &mut Ctx) {
+    pub(crate) fn send_claims(&mut self, cx: &mut Ctx, members: &Membership) {
         let tick = self.tick_interval();
         let mut due = Vec::new();
         for (at, pending) in &mut self.pending_claims {
@@ -79,14 +80,14 @@ impl NodeLeases {
         let claimed: Vec<_> =
             if self.voters_to_resync.is_empty() { Vec::new() } else { self.holder.claimed().collect() };
         for voter in std::mem::take(&mut self.voters_to_resync) {
-            self.claim_from(cx, voter, &claimed);
+            self.claim_from(cx, members, voter, &claimed);
         }
         if due.is_empty() {
             return;
         }
         for voter in cx.lease_granters() {
             let missing: Vec<_> = due.iter().copied().filter(|at| !self.holder.has(voter, *at)).collect();
-            self.claim_from(cx, voter, &missing);
+            self.claim_from(cx, members, voter, &missing);
         }
         // A claim that all voters granted is not sent again, and one that a quorum granted only
         // rarely.
@@ -102,25 +103,24 @@ impl NodeLeases {
     }
 
     /// Claims items from a voter, which may be this node.
-    pub(crate) fn claim_from(&mut self, cx: &mut Ctx, voter: usize, items: &[usize]) {
+    pub(crate) fn claim_from(&mut self, cx: &mut Ctx, members: &Membership, voter: usize, items: &[usize]) {
         if voter == cx.config.me {
-            return self.claim_from_self(cx, items);
+            return self.claim_from_self(cx, members, items);
         }
-        let entry = |at: &usize| self.holder.epoch(*at).map(|epoch| (cx.item_index.id(*at).0, epoch.counter));
-        let items: Vec<_> = items.iter().filter_map(entry).collect();
-        if items.is_empty() {
+        let parts = self.claim_entries(cx, items);
+        if parts.is_empty() {
             return;
         }
         let (session, sent, lease_ms) = (self.holder.session(), cx.now.as_nanos(), self.lease_ms());
-        for part in items.chunks(limits::CLAIMS_PER_DATAGRAM) {
-            let claim = Claim { electorate: cx.voters_hash, session, sent, lease_ms, items: part.to_vec() };
+        for items in parts {
+            let claim = Claim { electorate: cx.voters_hash, session, sent, lease_ms, items };
             cx.send(voter, &Message::Claim(claim));
         }
         self.renewals.entry(voter).or_default().claims_sent_at = Some(cx.now);
     }
 
     /// Claims items from this node itself, as a voter.
-    pub(crate) fn claim_from_self(&mut self, cx: &mut Ctx, items: &[usize]) {
+    pub(crate) fn claim_from_self(&mut self, cx: &mut Ctx, members: &Membership, items: &[usize]) {
         let me = cx.config.me;
         if !items.is_empty() {
             self.store_lease(cx, self.lease);
@@ -128,7 +128,9 @@ impl NodeLeases {
         for at in items {
             let Some(epoch) = self.holder.epoch(*at) else { continue };
             let id = cx.item_index.id(*at);
-            let decision = self.voter.claim((*at, id), me, epoch, self.lease, cx.now);
+            let addresses = self.addresses.ids(cx, *at);
+            let claim = ItemClaim { position: *at, by: me, epoch, lease: self.lease, addresses };
+            let decision = self.decide_claim(cx, members, claim);
             let (answer, retry_after) = match decision {
                 ClaimDecision::Granted => (ClaimResponse::Granted, None),
                 ClaimDecision::Refused(wait) => (ClaimResponse::Refused, Some(wait)),
@@ -179,13 +181,20 @@ impl NodeLeases {
             return;
         }
         let lease = Duration::from_millis(u64::from(claim.lease_ms)).min(limits::MAX_LEASE_TTL);
+        if lease > max_requested_lease(&cx.config) {
+            // The claimant has another config, which the catalog has not brought yet.
+            self.extend_quarantine(cx, lease);
+        }
         self.store_lease(cx, lease);
         let mut grant =
             Grant { session: claim.session, sent: claim.sent, granted: Vec::new(), refused: Vec::new() };
-        for (id, counter) in &claim.items {
+        for entries in claim.items.chunk_by(|_, (_, counter)| *counter == ADDRESS_ENTRY) {
+            let [(id, counter), addresses @ ..] = entries else { continue };
             let Some(at) = cx.item_index.find(ItemId(*id)) else { continue };
             let epoch = ClaimEpoch { session: claim.session, counter: *counter };
-            match self.voter.claim((at, ItemId(*id)), from, epoch, lease, cx.now) {
+            let addresses = addresses.iter().map(|(address, _)| *address).collect();
+            let item = ItemClaim { position: at, by: from, epoch, lease, addresses };
+            match self.decide_claim(cx, members, item) {
                 ClaimDecision::Granted => {
                     cx.counters.leases.granted += 1;
                     grant.granted.push((*id, *counter));

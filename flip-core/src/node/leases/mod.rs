@@ -1,9 +1,11 @@
 //! Leases: permissions from a majority of the voters to hold an item that must never be on two
 //! servers.
 
+mod addresses;
 pub(crate) mod claims;
 pub(crate) mod holding;
 pub(crate) mod lifetimes;
+mod quarantine;
 pub(crate) mod renewals;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,6 +18,7 @@ use crate::config::index_map::{IndexMap, reindex_item_vec, rekey};
 use crate::config::{Config, ReleaseMechanism, System};
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::gossip::Gossip;
+use crate::node::leases::addresses::LeasedAddresses;
 use crate::node::membership::Membership;
 use crate::rules::lease::{
     ClockDriftMonitor, ItemIndex, LeaseHolder, LeaseVoter, LongestPromise, MIN_UNFENCED_LEASE_TTL,
@@ -38,6 +41,9 @@ pub(crate) const SLOW_REFRESH_THRESHOLD: usize = 200;
 pub(crate) struct NodeLeases {
     voter: LeaseVoter,
     longest_promise: LongestPromise,
+    /// True once the other voters have been seen with this node's config; see [`quarantine`].
+    is_config_confirmed: bool,
+    addresses: LeasedAddresses,
     clock_drift: ClockDriftMonitor,
     pub(crate) holder: LeaseHolder,
     /// Claims that not all voters have granted.
@@ -174,6 +180,8 @@ impl NodeLeases {
         Self {
             voter: LeaseVoter::new(items, max_requested_lease(config), now),
             longest_promise: LongestPromise::new(Duration::ZERO, now),
+            is_config_confirmed: false,
+            addresses: LeasedAddresses::new(config),
             clock_drift: ClockDriftMonitor::default(),
             holder: LeaseHolder::new(items, &config.voters, lease_quorum(config), lease, session),
             pending_claims: BTreeMap::new(),
@@ -232,6 +240,8 @@ impl NodeLeases {
         let Self {
             voter,
             longest_promise: _,
+            is_config_confirmed: _,
+            addresses: _,
             clock_drift,
             holder,
             pending_claims,
@@ -324,7 +334,8 @@ impl NodeLeases {
     pub(crate) fn set_longest_lease(&mut self, cx: &Ctx, lease: Duration) {
         let lease = lease.min(limits::MAX_LEASE_TTL);
         self.longest_promise = LongestPromise::new(lease, cx.now);
-        self.voter.forgot(lease, cx.now);
+        // The disk may be older than the config.
+        self.voter.forgot(lease.max(cx.config.lease), cx.now);
     }
 
     /// Records that commands of an earlier generation may still run here. It renewed their leases

@@ -16,7 +16,7 @@ const MIN_RENEWAL_INTERVAL: Duration = Duration::from_millis(200);
 impl NodeLeases {
     /// Renews the grants that this node, as a voter, gave to itself. If they differ from its
     /// claims, it claims all items again.
-    pub(crate) fn renew_own(&mut self, cx: &mut Ctx) {
+    pub(crate) fn renew_own(&mut self, cx: &mut Ctx, members: &Membership) {
         let me = cx.config.me;
         let Some(digest) = self.holder.digest(me) else { return };
         self.store_lease(cx, self.lease);
@@ -25,7 +25,7 @@ impl NodeLeases {
             self.holder.renewed(me, cx.now, cx.now);
         } else {
             let claimed: Vec<_> = self.holder.claimed().collect();
-            self.claim_from_self(cx, &claimed);
+            self.claim_from_self(cx, members, &claimed);
         }
     }
 

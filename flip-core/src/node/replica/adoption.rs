@@ -130,6 +130,8 @@ impl ReplicaManager {
         }
         gossip.reindex(to, &config, &cx.item_index);
         leases.reindex(to, (&old_index, &cx.item_index), (&config, &cx.lease_granters()), cx.now);
+        leases.track_addresses(cx, old, &self.adoption.wanted);
+        leases.extend_quarantine(cx, config.lease);
         let (checks, fresh_checks) = items.reindex(to, (old, &config), cx.now);
         cx.has_health_checks = items.health.has_checks();
         cx.timers.rename(|timer| timer.reindex(to, &checks));

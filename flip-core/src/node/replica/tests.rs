@@ -2,6 +2,7 @@
 //! torn, and whose daemons die. Everything that was acknowledged is there in the end (P9).
 
 mod joins;
+mod leases;
 mod names;
 mod places;
 mod restarts;

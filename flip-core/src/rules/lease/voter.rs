@@ -234,11 +234,17 @@ impl LeaseVoter {
         (now < self.until(promised)).then_some(promised.to)
     }
 
+    /// For how much longer an item is promised.
+    pub(crate) fn promised_for(&self, at: usize, now: Time) -> Duration {
+        self.promises[at].map_or(Duration::ZERO, |promised| self.until(&promised).since(now))
+    }
+
     fn until(&self, promised: &LeasePromise) -> Time {
         promised.until.max(self.sets.get(&promised.to).map_or(Time::ZERO, |set| set.until))
     }
 
-    fn forget(&mut self, at: usize, id: ItemId) {
+    /// Ends the promise of an item, so that no renewal extends it.
+    pub(crate) fn forget(&mut self, at: usize, id: ItemId) {
         if let Some(promised) = self.promises[at].take()
             && let Some(set) = self.sets.get_mut(&promised.to)
         {

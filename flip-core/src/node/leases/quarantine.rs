@@ -1,0 +1,45 @@
+//! The length of the quarantine (rule R4): a voter that has started waits for the longest lease that
+//! it may have promised, counted from its start.
+//!
+//! A lost or restored disk looks like any other, so the stored length and the config are only lower
+//! bounds. A longer lease that the catalog or a claim brings later extends the quarantine, and resumes
+//! it if it has ended. That stops once it has ended and the other voters have been seen with this
+//! node's config: a lease that grows after that was never promised before the start, and a quarantine
+//! would only cost the holders their leases.
+
+use std::time::Duration;
+
+use crate::node::channel::ctx::Ctx;
+use crate::node::leases::NodeLeases;
+use crate::node::membership::Membership;
+use crate::rules::lease::quarantine_duration;
+use crate::rules::view::Liveness;
+
+/// Returns whether a server last advertised the config that this node runs.
+pub(super) fn runs_this_config(members: &Membership, server: usize) -> bool {
+    members.is_config_known(server) && !members.has_other_config(server)
+}
+
+impl NodeLeases {
+    /// Records whether this node sees a quorum, and all voters that may be up run its config.
+    pub(crate) fn confirm_config(&mut self, cx: &Ctx, members: &Membership) {
+        let agrees = |voter: &usize| {
+            *voter == cx.config.me
+                || matches!(members.view.get(*voter).life, Liveness::Down | Liveness::Left)
+                || runs_this_config(members, *voter)
+        };
+        if !self.is_config_confirmed {
+            self.is_config_confirmed = members.has_quorum && cx.config.voters.iter().all(agrees);
+        }
+    }
+
+    /// Extends the quarantine to cover `lease`, if an earlier generation may have promised that.
+    pub(crate) fn extend_quarantine(&mut self, cx: &mut Ctx, lease: Duration) {
+        let remaining = self.voter.silent_for(cx.now);
+        let may_predate_start = !self.is_config_confirmed || !remaining.is_zero();
+        if may_predate_start && cx.started + quarantine_duration(lease) > cx.now + remaining {
+            self.voter.forgot(lease, cx.started);
+            self.store_lease(cx, lease);
+        }
+    }
+}

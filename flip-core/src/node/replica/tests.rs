@@ -3,6 +3,7 @@
 
 mod concurrent;
 mod joins;
+mod leases;
 mod names;
 mod places;
 mod restarts;

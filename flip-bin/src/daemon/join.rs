@@ -140,7 +140,7 @@ fn start_blocker(
         let systems =
             if systems.is_empty() { String::new() } else { format!(" --systems {}", systems.join(",")) };
         let reason = format!(
-            "server {id} was removed from the clusterand holds no items; to add it again, run `flip server \
+            "server {id} was removed from the cluster and holds no items; to add it again, run `flip server \
              add {id} {}{systems}` on another server",
             own.place(),
             id = own.id
@@ -208,14 +208,17 @@ async fn fetch_catalog(bundle: &ConfigBundle, known: Option<&Catalog>, attempt: 
     flip_systems::join::catalog(&[member], &bundle.config, CATALOG_FETCH_TIMEOUT).await.ok()
 }
 
-/// Merges a member's catalog into the stored one. Nothing stored is dropped: this server may be one
-/// of the majority that acknowledged it.
+/// Merges a member's catalog with the stored one. The one with the higher floor is the base, so an
+/// entry whose tombstone it has purged stays removed. Nothing else is dropped: this server may be
+/// one of the majority that acknowledged it.
 fn merge_catalogs(known: Option<Catalog>, current: &Catalog) -> Catalog {
-    let mut all = known.unwrap_or_default();
-    if current.file().rank() > all.file().rank() {
-        all.set_file(current.file().clone());
-    }
-    for (key, record) in current.records() {
+    let known = known.unwrap_or_default();
+    let (base, other) = if current.floor() > known.floor() { (current, &known) } else { (&known, current) };
+    let file = if current.file().rank() > known.file().rank() { current.file() } else { known.file() };
+    let mut all = base.clone();
+    all.set_file(file.clone());
+    all.set_complete(known.is_complete());
+    for (key, record) in other.records() {
         all.merge(key.clone(), record.clone());
     }
     all

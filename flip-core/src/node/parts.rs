@@ -181,7 +181,7 @@ impl NodeParts {
             NodeTimer::Verdict(server) => members.retransmit_verdict(cx, server),
             NodeTimer::Leave => members.retransmit_leave(cx),
             NodeTimer::Facts => gossip.send_facts_to_all(cx, members),
-            NodeTimer::PathReport => cx.send_path_reports(),
+            NodeTimer::PathReport => cx.send_path_reports(|server| members.has_left(server)),
             NodeTimer::TransportProbe => gossip.run_path_timer(cx, members),
             NodeTimer::Flags => gossip.send_flags(cx, members),
             NodeTimer::ScriptFacts => gossip.send_script_facts_to_all(cx, members),

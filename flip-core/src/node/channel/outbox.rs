@@ -191,15 +191,17 @@ impl Ctx {
         self.channel.paths.open_stream(self.addr_of(server), self.now)
     }
 
-    /// Sends a path report to each server with several paths.
-    pub(crate) fn send_path_reports(&mut self) {
+    /// Sends a path report to each server with several paths, unless it `has_left`.
+    pub(crate) fn send_path_reports(&mut self, has_left: impl Fn(usize) -> bool) {
         if self.channel.paths.is_empty() {
             return;
         }
         self.timers.set(NodeTimer::PathReport, self.now + PATH_REPORT_INTERVAL);
         self.channel.paths.close_streams(self.now);
         for addr in self.channel.paths.servers() {
-            self.send_path_report(addr);
+            if !self.server_at(addr).is_some_and(&has_left) {
+                self.send_path_report(addr);
+            }
         }
     }
 

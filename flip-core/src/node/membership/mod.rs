@@ -9,6 +9,7 @@ pub(crate) mod cases;
 pub(crate) mod config_skew;
 pub(crate) mod contact;
 pub(crate) mod damping;
+mod departed;
 pub(crate) mod duplicate;
 pub(crate) mod feature_versions;
 pub(crate) mod holders;

@@ -123,12 +123,12 @@ impl Membership {
         }
         let mut missing: Vec<_> = match self.view.all_up() {
             true => Vec::new(),
-            false => cx.others().filter(|server| !self.view.is_up(*server)).collect(),
+            false => self.draw_servers_to_greet(cx),
         };
         missing.shuffle(&mut cx.rng);
         missing.truncate(MAX_DISCOVERY_PINGS);
         for server in &missing {
-            self.ping(cx, *server, PingPurpose::Probe);
+            self.greet(cx, *server);
         }
         if !missing.is_empty() {
             cx.greet_other_addresses(&missing);

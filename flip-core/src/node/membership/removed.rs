@@ -110,9 +110,15 @@ impl Membership {
     }
 
     /// Asks the silent voters whether they have removed this server, although it sees a quorum.
+    /// Those that have left are asked in turns, as often as a single one would be.
     pub(crate) fn query_silent_voters(&mut self, cx: &mut Ctx) {
         let silent = cx.other_voters().filter(|voter| !self.view.is_up(*voter));
-        let shorts: BTreeSet<_> = silent.map(|voter| cx.short_of(voter)).collect();
+        let (left, mut silent): (Vec<_>, Vec<_>) = silent.partition(|voter| self.has_left(*voter));
+        let last_sent = |voter: &usize| self.removal.queries.get(&cx.short_of(*voter))?.last_sent;
+        if left.iter().filter_map(last_sent).all(|at| cx.now.since(at) >= limits::MEMBERSHIP_RESPONSE_TTL) {
+            silent.extend(left.into_iter().min_by_key(last_sent));
+        }
+        let shorts: BTreeSet<_> = silent.into_iter().map(|voter| cx.short_of(voter)).collect();
         for short in shorts.into_iter().chain(self.removal.proven_by) {
             let last = self.removal.queries.get(&short).and_then(|query| query.last_sent);
             if last.is_none_or(|last| cx.now.since(last) >= limits::MEMBERSHIP_RESPONSE_TTL) {

@@ -1,0 +1,54 @@
+//! Greetings to servers that are not up. Those that left in order are seldom greeted: one that
+//! returns greets the members itself.
+//!
+//! Only a founder that returns without its state dir may know none of them, and has to be greeted
+//! within its quarantine (rule R4). Founders come first in the config. So a few members keep
+//! greeting the first few servers, and the traffic does not grow with the size of the cluster.
+
+use rand::RngExt;
+use rand::seq::IndexedRandom;
+
+use crate::node::channel::ctx::Ctx;
+use crate::node::membership::Membership;
+use crate::rules::loss::PingPurpose;
+use crate::rules::view::Liveness;
+use crate::wire::message::{Hello, Message};
+
+/// Number of servers at the start of the config that count as founders.
+const FOUNDERS: usize = 5;
+/// Number of members that greet founders that have left.
+const FOUNDER_GREETERS: usize = 3;
+/// In one of this many rounds, a node greets one of the other servers that have left.
+const ROUNDS_PER_RARE_GREETING: u32 = 15;
+
+impl Membership {
+    pub(crate) fn has_left(&self, server: usize) -> bool {
+        self.view.get(server).life == Liveness::Left
+    }
+
+    /// Returns the servers to greet in this round. A node without a quorum greets all that are not
+    /// up, because its view may be outdated.
+    pub(super) fn draw_servers_to_greet(&self, cx: &mut Ctx) -> Vec<usize> {
+        let earlier = (0..cx.config.me).filter(|server| self.is_up_and_responsive(*server));
+        let greets_founders = earlier.take(FOUNDER_GREETERS).count() < FOUNDER_GREETERS;
+        let is_due = |server: &usize| {
+            !self.has_left(*server) || self.removal.is_isolated() || greets_founders && *server < FOUNDERS
+        };
+        let (mut due, rare): (Vec<_>, Vec<_>) =
+            cx.others().filter(|server| !self.view.is_up(*server)).partition(is_due);
+        if !rare.is_empty() && cx.rng.random_ratio(1, ROUNDS_PER_RARE_GREETING) {
+            due.extend(rare.choose(&mut cx.rng));
+        }
+        due
+    }
+
+    /// Pings a server that is not up. A founder may answer only with as many bytes as it got, so a
+    /// hello pads its datagram to the length of a request for the catalog.
+    pub(super) fn greet(&mut self, cx: &mut Ctx, server: usize) {
+        self.ping(cx, server, PingPurpose::Probe);
+        if server < FOUNDERS && cx.channel.sessions.is_live(server) {
+            let hello = Hello { challenge: [0; 8], proof: [0; 8], wire: cx.channel.seals.newest() };
+            cx.send(server, &Message::Hello(hello));
+        }
+    }
+}

@@ -309,6 +309,9 @@ impl NodeParts {
             if why == Refusal::Cluster && cx.channel.refused.exceeds_hint_threshold(&cx.config, from) {
                 cx.diagnose_seal_mismatch(from, data);
             }
+            if why == Refusal::Sender {
+                self.replica.on_unknown_sender(&mut self.base, from, data);
+            }
         }
         done.is_ok()
     }
@@ -456,7 +459,10 @@ impl NodeParts {
             Message::Renew(renew) => leases.on_renew(cx, members, server, &renew),
             Message::Renewed(renewed) => leases.on_renewed(cx, server, renewed),
             Message::Release(release) => leases.on_release(cx, server, &release),
-            Message::Catalog(digest) => replica.on_catalog_digest(base, server, digest),
+            Message::Catalog(digest) => {
+                replica.verify_recovery(cx, server, digest);
+                replica.on_catalog_digest(base, server, digest);
+            }
             Message::Entries(entries) => replica.on_entries(base, server, entries),
             Message::Kept(ack) => replica.on_entries_ack(base, server, ack),
             Message::Propose(propose) => replica.on_propose(base, server, propose),
@@ -514,7 +520,7 @@ impl NodeParts {
             {
                 members.note_removal(cx, by);
             }
-            return;
+            return self.replica.on_recovery_response(&mut self.base, data);
         }
         if let Some((server, message)) = members.open_frame(cx, data) {
             members.on_stream_succeeded(cx, server, data.len());

@@ -39,6 +39,11 @@ pub(super) struct HeaderKey {
     pub(super) join_tag: [u8; 4],
 }
 
+/// Returns the sender that the header of a packet names.
+pub(crate) const fn sender_of(head: &[u8; HEADER_LEN]) -> ShortId {
+    ShortId(u16::from_be_bytes([head[2], head[3]]))
+}
+
 impl HeaderFilter {
     pub(super) const fn new(
         config: Arc<Config>,
@@ -61,8 +66,7 @@ impl HeaderFilter {
         if !self.is_sealed_for(head, self.local_addr) {
             return Err(Refusal::Cluster);
         }
-        let sender = ShortId(u16::from_be_bytes([head[2], head[3]]));
-        let server = self.config.server_index(sender).ok_or(Refusal::Sender)?;
+        let server = self.config.server_index(sender_of(head)).ok_or(Refusal::Sender)?;
         let u64_at = |start: usize| u64::from_be_bytes(std::array::from_fn(|at| head[start + at]));
         Ok(PacketHeader { wire, key: head[1], server, session: u64_at(8), counter: u64_at(16) })
     }

@@ -29,6 +29,9 @@ use crate::config::ClusterKey;
 /// The first byte of a frame.
 pub const JOIN_MAGIC: u8 = 0xE1;
 
+/// Length of a frame that asks for the first page of the catalog, in bytes.
+pub(crate) const FIRST_PAGE_REQUEST_LEN: usize = HEADER_LEN + 34 + TAG_LEN;
+
 /// The direction of a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum JoinDirection {

@@ -5,6 +5,8 @@
 //! this process, the attempt and the time, so this node need not remember it. An attempt makes only
 //! one edit, however often its request is repeated.
 
+mod recovery;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -17,7 +19,7 @@ use crate::base::event::Event;
 use crate::base::limits;
 use crate::base::time::Time;
 use crate::catalog::{self, Catalog, CatalogKey, Edit, VOTES};
-use crate::config::DEFAULT_PORT;
+use crate::config::{Config, DEFAULT_PORT, Server};
 use crate::io::{Command, Output};
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
@@ -36,6 +38,9 @@ pub(crate) const NO_REQUESTER: u64 = u64::MAX;
 /// Length of a period. A challenge is valid in the one in which it was made, and in the next.
 const CHALLENGE_PERIOD: Duration = Duration::from_secs(30);
 
+/// Number of attempts, and of queries, that are remembered so that a replay does not repeat them.
+const MAX_REMEMBERED_REQUESTS: usize = 1024;
+
 /// The attempts to join that this node knows.
 #[derive(Default)]
 pub(crate) struct JoinTable {
@@ -46,6 +51,7 @@ pub(crate) struct JoinTable {
     /// Requests that the program has not taken yet, with their ids.
     pub(crate) new_queries: VecDeque<(u64, String)>,
     last_id: u64,
+    recovery: recovery::Recovery,
 }
 
 /// A request to the program that runs this node.
@@ -94,7 +100,8 @@ impl ReplicaManager {
         if let Some(query) = self.joins.queries.get(&attempt) {
             return query.answer.clone().map_or(JoinResponse::Wait, JoinResponse::Answered);
         }
-        if self.joins.queries.len() >= limits::MAX_CONCURRENT_JOINS {
+        let unanswered = self.joins.queries.values().filter(|query| query.answer.is_none()).count();
+        if unanswered >= limits::MAX_CONCURRENT_JOINS || self.joins.queries.len() >= MAX_REMEMBERED_REQUESTS {
             return JoinResponse::Refused { why: "too many requests at once".into(), again: true };
         }
         self.joins.last_id += 1;
@@ -147,6 +154,9 @@ impl ReplicaManager {
         let Some(addr) = entry_address(&value) else {
             return refused("the request has no server address".into(), false);
         };
+        if self.awaits_greetings(base) {
+            return JoinResponse::Wait;
+        }
         let servers = &self.adoption.wanted.servers;
         if let Some(known) = servers.iter().find(|server| server.id == id && !server.retired) {
             // An operator added the server, or it has lost its state dir.
@@ -167,24 +177,40 @@ impl ReplicaManager {
                 return JoinResponse::Entered;
             }
         }
-        if let Some(other) = servers.iter().find(|server| server.addr == addr && !server.retired) {
-            return refused(format!("address {addr} is already used by server {}", other.id), false);
-        }
-        if self.joins.attempts.len() >= limits::MAX_CONCURRENT_JOINS {
+        let unfinished = self.joins.attempts.values().filter(|attempt| attempt.result.is_none()).count();
+        if unfinished >= limits::MAX_CONCURRENT_JOINS || self.joins.attempts.len() >= MAX_REMEMBERED_REQUESTS
+        {
             return refused("too many servers are joining at once".into(), true);
         }
         let moves = servers.iter().any(|server| server.id == id && !server.retired);
         self.joins.last_id += 1;
         let requester = FIRST_JOIN_REQUESTER + self.joins.last_id;
-        let edits = if moves {
+        let mut progress = JoinProgress {
+            since: base.cx.now,
+            id: id.clone(),
+            addr: addr.to_string(),
+            requester,
+            result: None,
+        };
+        let previous = servers.iter().find(|server| server.addr == addr && !server.retired);
+        if let Some(previous) = previous
+            && let Some(again) = keeps_address(base, previous)
+        {
+            // The refusal is remembered, or a replay would replace that server once it has left.
+            let why = format!("address {addr} is already used by server {}", previous.id);
+            progress.result = Some(Err(why.clone()));
+            self.joins.attempts.insert(attempt, progress);
+            return refused(why, again);
+        }
+        let mut edits = if moves {
             // The other settings of the server stay.
             let change = value.into_iter().filter(|(key, _)| key == "ip" || key == "port").collect();
             vec![Edit::ChangeServer { id: id.clone(), change }]
         } else {
-            self.join_edits(base, &id, value)
+            self.join_edits(base, &id, value, previous)
         };
-        let progress =
-            JoinProgress { since: base.cx.now, id, addr: addr.to_string(), requester, result: None };
+        // If that server votes, the voters have to agree (R9).
+        edits.extend(previous.map(|previous| Edit::RemoveServer { id: previous.id.clone() }));
         self.joins.attempts.insert(attempt, progress);
         let command = Command::Edit { edits, local: false, force: false, timeout: limits::PROPOSAL_TTL };
         self.on_edit_command(base, requester, &command, false);
@@ -226,13 +252,23 @@ impl ReplicaManager {
 
     /// Returns the edits that add a joining server. Unless its entry sets `votes`, it gets a vote
     /// if there are fewer than three voters and the config file does not list them. So servers that
-    /// come and go do not cost the others their quorum.
-    fn join_edits(&self, base: &LowerLayers, id: &str, mut value: Map<String, Value>) -> Vec<Edit> {
+    /// come and go do not cost the others their quorum. If it replaces a voter (`previous`), it gets
+    /// that vote, unless spare voters fill the gap anyway.
+    fn join_edits(
+        &self,
+        base: &LowerLayers,
+        id: &str,
+        mut value: Map<String, Value>,
+        previous: Option<&Server>,
+    ) -> Vec<Edit> {
         let mut edits = Vec::new();
         if !value.contains_key(VOTES) {
             let listed = self.replica.as_ref().is_some_and(|replica| replica.catalog.file().lists_voters());
             let voters = self.adoption.wanted.voters.len() + base.cx.pending_voters.len();
-            let votes = !listed && voters < limits::AUTO_VOTER_TARGET;
+            let Config { servers, voters: seats, .. } = &*self.adoption.wanted;
+            let replaces_voter = previous.is_some_and(|old| seats.iter().any(|at| servers[*at].id == old.id));
+            let votes = replaces_voter && (listed || seats.len() > limits::AUTO_VOTER_TARGET)
+                || !listed && voters < limits::AUTO_VOTER_TARGET;
             value.insert(VOTES.into(), votes.into());
             if !listed && !votes {
                 edits.push(Edit::SetNote { name: catalog::spare_vote_note(id), text: Some("true".into()) });
@@ -300,8 +336,21 @@ impl ReplicaManager {
             reached!("removal: a removed server released its items");
             items.reannounce_all(base);
         }
-        JoinResponse::Unknown { quorum: base.members.has_quorum && base.members.leaving.is_none() }
+        let quorum =
+            base.members.has_quorum && base.members.leaving.is_none() && !self.awaits_greetings(base);
+        JoinResponse::Unknown { quorum }
     }
+}
+
+/// Returns none if a joining server may replace this one at its address: a quorum knows that it has
+/// left or is down. Otherwise, returns whether that may change soon.
+fn keeps_address(base: &LowerLayers, server: &Server) -> Option<bool> {
+    let LowerLayers { cx, members, gossip, .. } = base;
+    let Some(at) = cx.config.servers.with_id(&server.id) else { return Some(true) };
+    let is_unclean = || cx.item_refs().any(|item| gossip.unclean_on(cx, cx.item_id(item)) == Some(at));
+    // A host name may soon resolve to another address. An unclean item needs an operator (R10).
+    let may_go = members.is_gone(at) && members.has_quorum && server.host.is_none() && !is_unclean();
+    (!may_go).then(|| members.may_be_up(cx, at).unwrap_or(true))
 }
 
 /// Returns the address in the entry of a server.

@@ -5,6 +5,7 @@ mod joins;
 mod names;
 mod places;
 mod restarts;
+mod returns;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, SocketAddr};
@@ -95,6 +96,10 @@ pub(crate) struct ClusterWorld {
     hosts: Vec<(IpAddr, Option<SocketAddr>)>,
     /// Where each server knows the others to be, beside the config.
     hearsay: BTreeMap<usize, Vec<SocketAddr>>,
+    /// Number of datagrams and streams that were sent to each address.
+    sent_to: BTreeMap<SocketAddr, usize>,
+    /// Servers that are cut off from all others.
+    cut: Vec<usize>,
 }
 
 impl ClusterWorld {
@@ -133,6 +138,8 @@ impl ClusterWorld {
             reply: None,
             hosts: (0..count).map(host).collect(),
             hearsay: BTreeMap::new(),
+            sent_to: BTreeMap::new(),
+            cut: Vec::new(),
         };
         (0..count).for_each(|at| cluster.start(at));
         cluster
@@ -191,6 +198,12 @@ impl ClusterWorld {
         let me = Some(node.parts.base.cx.local_addr());
         while let Some(output) = self.nodes[at].as_mut().and_then(Node::poll_output) {
             let later = self.now + Duration::from_micros(self.rng.random_range(200..3000));
+            if let Output::Datagram { to, .. } | Output::Stream { to, .. } = output {
+                *self.sent_to.entry(to).or_default() += 1;
+                if self.cut.iter().any(|cut| *cut == at || self.hosts[*cut].0 == to.ip()) {
+                    continue;
+                }
+            }
             match output {
                 Output::Datagram { to, data } => {
                     let lost = self.rng.random_bool(self.loss);

@@ -1,0 +1,184 @@
+//! Recovery of a server that lost its state dir, and whose config file does not name all members.
+//! It would refuse their greetings and found a second cluster. So it fetches the catalog of an
+//! unknown sender that has the cluster's key, by the [join protocol](crate::wire::join).
+//!
+//! ```text
+//!  datagram of an unknown sender ──► challenge ──► pages ─┬─► merged: it names both servers
+//!                                        │           │    └─► ignored: the sender was removed
+//!                                        └───────────┴─► no answer: the next greeting starts again
+//! ```
+//!
+//! Members greet about every two seconds, so this ends within the quarantine of rule R4. The
+//! datagram may be a replay from any address. It only causes a request for a challenge, and these
+//! requests are never longer than the datagrams that caused them (P10).
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use rand::RngExt;
+
+use crate::base::id::ShortId;
+use crate::base::limits;
+use crate::base::time::Time;
+use crate::catalog::{Catalog, CatalogDigest, CatalogKey};
+use crate::io::Output;
+use crate::node::channel::ctx::Ctx;
+use crate::node::items::base::LowerLayers;
+use crate::node::replica::{Replica, ReplicaManager};
+use crate::rules::join::{JoinStep, Joiner};
+use crate::wire::filter::sender_of;
+use crate::wire::join::FIRST_PAGE_REQUEST_LEN;
+
+/// Time after its start for which a server that is alone waits for greetings before it admits others.
+const FOUNDING_DELAY: Duration = Duration::from_secs(3);
+/// Time after which an address that has sent no challenge may be asked again.
+const CHALLENGE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time for which the address of a removed server is not asked again.
+const REMOVED_SENDER_TTL: Duration = Duration::from_secs(60);
+/// Number of addresses that are asked at once.
+const MAX_FETCHES: usize = 8;
+
+/// The fetches of a server that may have lost its catalog.
+#[derive(Default)]
+pub(super) struct Recovery {
+    fetches: BTreeMap<SocketAddr, CatalogFetch>,
+    /// Bytes that unknown senders have sent since the last request. A greeting of release a547dcd
+    /// is shorter than a request, so it takes two.
+    credit: usize,
+    /// The highest floor of the catalogs that were merged.
+    floor: Option<u64>,
+}
+
+struct CatalogFetch {
+    sender: ShortId,
+    /// None once the catalog is here.
+    joiner: Option<Joiner>,
+    /// True once the address has answered, which no replay can do.
+    answered: bool,
+    expires: Time,
+}
+
+impl Recovery {
+    /// Asks an address for its catalog, unless that was done recently. Returns true if it did.
+    fn start_fetch(&mut self, cx: &mut Ctx, to: SocketAddr, sender: ShortId) -> bool {
+        self.fetches.retain(|_, fetch| cx.now < fetch.expires);
+        let running = self.fetches.values().filter(|fetch| fetch.joiner.is_some()).count();
+        if running >= MAX_FETCHES || self.fetches.contains_key(&to) {
+            return false;
+        }
+        let joiner = Joiner::of_member(&cx.config, cx.rng.random());
+        cx.outputs.push_back(Output::Stream { to, data: joiner.question(cx.rng.random()) });
+        let expires = cx.now + CHALLENGE_TIMEOUT;
+        self.fetches.insert(to, CatalogFetch { sender, joiner: Some(joiner), answered: false, expires });
+        true
+    }
+}
+
+impl ReplicaManager {
+    /// Returns the replica if it may lack members because a disk was lost.
+    fn recovering_replica(&self, base: &LowerLayers) -> Option<&Replica> {
+        let may_be_lost = |replica: &&Replica| replica.count_at_start == 0 || !replica.catalog.is_complete();
+        let may_recover = !base.cx.is_federation && base.members.leaving.is_none();
+        self.replica.as_ref().filter(may_be_lost).filter(|_| may_recover)
+    }
+
+    /// Returns whether this server is alone, but may be about to find its cluster. If it admitted
+    /// a server now, its list of voters would replace that of the cluster.
+    pub(super) fn awaits_greetings(&self, base: &LowerLayers) -> bool {
+        let (Recovery { fetches, credit, .. }, now) = (&self.joins.recovery, base.cx.now);
+        let delay = FOUNDING_DELAY * if *credit > 0 { 2 } else { 1 };
+        let is_fetching = |fetch: &CatalogFetch| fetch.answered && now < fetch.expires;
+        self.adoption.wanted.servers.len() == 1
+            && self.recovering_replica(base).is_some_and(|replica| !replica.has_synced)
+            && (now.since(base.cx.started) < delay || fetches.values().any(is_fetching))
+    }
+
+    /// Handles a datagram with a valid header MAC whose sender is not in the config.
+    pub(crate) fn on_unknown_sender(&mut self, base: &mut LowerLayers, from: SocketAddr, data: &[u8]) {
+        let (Some(_), Some(head)) = (self.recovering_replica(base), data.first_chunk()) else { return };
+        let recovery = &mut self.joins.recovery;
+        recovery.credit = (recovery.credit + data.len()).min(FIRST_PAGE_REQUEST_LEN);
+        if recovery.credit == FIRST_PAGE_REQUEST_LEN
+            && recovery.start_fetch(&mut base.cx, from, sender_of(head))
+        {
+            recovery.credit = 0;
+        }
+    }
+
+    /// Fetches the catalog of a member that has purged more tombstones than the recovered one. That
+    /// may have come from a removed server, with entries that were removed since.
+    pub(crate) fn verify_recovery(&mut self, cx: &mut Ctx, server: usize, theirs: CatalogDigest) {
+        if self.joins.recovery.floor.is_some_and(|floor| theirs.complete && theirs.floor > floor)
+            && self.replica.as_ref().is_some_and(|replica| !replica.catalog.is_complete())
+        {
+            self.joins.recovery.start_fetch(cx, cx.addr_of(server), cx.short_of(server));
+        }
+    }
+
+    /// Handles a frame of the join protocol if it answers a fetch.
+    pub(crate) fn on_recovery_response(&mut self, base: &mut LowerLayers, frame: &[u8]) {
+        let cx = &mut base.cx;
+        let mut catalog = None;
+        for (to, fetch) in &mut self.joins.recovery.fetches {
+            let Some(joiner) = &mut fetch.joiner else { continue };
+            let Ok(step) = joiner.answer(frame) else { continue };
+            (fetch.answered, fetch.expires) = (true, cx.now + limits::STREAM_TIMEOUT);
+            match step {
+                JoinStep::Ask => {
+                    cx.outputs.push_back(Output::Stream { to: *to, data: joiner.question(cx.rng.random()) });
+                }
+                JoinStep::Joined(theirs) => {
+                    (fetch.joiner, catalog) = (None, Some((*to, fetch.sender, theirs)))
+                }
+                JoinStep::Wait | JoinStep::Refused { .. } => (fetch.joiner, fetch.answered) = (None, false),
+            }
+        }
+        let (Some((from, sender, theirs)), Some(replica)) = (catalog, &self.replica) else { return };
+        if replica.is_busy() && cx.config.server_index(sender).is_none() {
+            // What is being stored may name the sender, or have removed it.
+            self.joins.recovery.fetches.remove(&from);
+        } else if replica.shares_cluster_with(sender, &theirs) {
+            self.merge_recovered(base, sender, &theirs);
+        } else if let Some(fetch) = self.joins.recovery.fetches.get_mut(&from) {
+            (fetch.answered, fetch.expires) = (false, cx.now + REMOVED_SENDER_TTL);
+        }
+    }
+
+    /// Stores what a member's catalog has. The usual comparison with the voters makes it complete.
+    fn merge_recovered(&mut self, base: &mut LowerLayers, sender: ShortId, theirs: &Catalog) {
+        let Some(replica) = &mut self.replica else { return };
+        // Otherwise, this server has only missed a recent join.
+        if !replica.has_synced || !replica.catalog.is_complete() || theirs.floor() > replica.known_count() {
+            replica.set_complete(false);
+            // It was not the only voter, so it may have accepted a proposal before its start.
+            self.sole_voter_hash = None;
+            self.joins.recovery.floor = self.joins.recovery.floor.max(Some(theirs.floor()));
+            if theirs.is_complete() {
+                replica
+                    .purge_removed(theirs.floor(), &theirs.records().map(|(key, _)| key.clone()).collect());
+            }
+        }
+        if theirs.file().rank() > replica.catalog.file().rank() {
+            replica.queued.file = Some((theirs.file().localized(&replica.local), sender));
+        }
+        let new = theirs.records().filter(|(key, record)| replica.catalog.wants(key, record));
+        replica.queued.entries.extend(new.map(|(key, record)| (key.clone(), record.clone())));
+        self.write_next(base);
+    }
+}
+
+impl Replica {
+    /// Returns whether another catalog names this server, and a merge with it would name its sender.
+    fn shares_cluster_with(&self, sender: ShortId, theirs: &Catalog) -> bool {
+        let mut merged = self.catalog.clone();
+        merged.merge_file(theirs.file());
+        for (key, record) in theirs.records() {
+            merged.merge(key.clone(), record.clone());
+        }
+        let me = CatalogKey::Server(self.local.id.clone());
+        theirs.value(&me).is_some()
+            && merged.value(&me).is_some()
+            && ShortId::of_all(merged.server_ids().iter().map(String::as_str)).contains(&sender)
+    }
+}

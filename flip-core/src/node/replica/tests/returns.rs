@@ -1,0 +1,255 @@
+//! Servers that leave, return without their state dir, or are replaced.
+
+use super::*;
+use crate::base::limits;
+use crate::wire::join::FIRST_PAGE_REQUEST_LEN;
+use crate::wire::message::Ping;
+
+impl ClusterWorld {
+    /// Returns a cluster that the `founders` began and the `others` joined. Item `x` needs a lease.
+    fn grown(seed: u64, founders: &str, others: &str) -> Self {
+        let items = r#"{"name": "x", "isolated": "drop"}, "y""#;
+        let file = |id: char| file_of(founders, &id.to_string(), 1, items);
+        let mut cluster = Self::from_files(seed, founders.chars().map(file).collect());
+        cluster.run(SECOND);
+        for id in others.chars() {
+            cluster.add(0, id);
+            // Servers that join at the same time may all get a vote.
+            cluster.run(if id <= 'c' { SECOND * 8 } else { STEP * 50 });
+        }
+        cluster.run(SECOND * 11);
+        cluster
+    }
+
+    fn stop(&mut self, at: usize) {
+        self.feed(at, Input::Leave);
+        self.run(SECOND);
+        self.kill(at);
+    }
+
+    fn start_without_disk(&mut self, at: usize) {
+        self.disks[at] = TestDisk::default();
+        self.hearsay.remove(&at);
+        self.start(at);
+    }
+
+    /// Lets time pass, in which `x` is never on two servers.
+    fn run_with_one_holder(&mut self, time: Duration) {
+        let end = self.now + time;
+        while self.now < end {
+            self.run(STEP * 10);
+            let holds = |at: &usize| self.nodes[*at].is_some() && self.held(*at).contains(&"x".to_owned());
+            let holders: Vec<_> = (0..self.nodes.len()).filter(holds).collect();
+            assert!(holders.len() < 2, "{holders:?} at {:?}", self.now);
+        }
+    }
+
+    fn voters(&self, at: usize) -> String {
+        let config = self.node(at).config();
+        config.voters.iter().map(|voter| &config.servers[*voter].id[..]).collect()
+    }
+
+    /// Lets the server `id` join at the address of host `at`, and starts it there.
+    fn replace(&mut self, via: usize, at: usize, id: &str) -> Result<(), (String, bool)> {
+        let (file, text) = joining(id, &address(at), r#", "systems": ["job"]"#);
+        let attempt = self.rng.random();
+        let catalog = self.join(via, &mut attempt_of(&file, attempt))?;
+        self.files[at] = text;
+        self.disks[at] = TestDisk { bytes: catalog::disk::encode_file(&catalog), ..TestDisk::default() };
+        self.start(at);
+        Ok(())
+    }
+}
+
+#[test]
+fn a_founder_without_its_disk_finds_its_cluster() {
+    for seed in 0..12 {
+        let mut cluster = ClusterWorld::grown(seed, "a", if seed % 3 == 0 { "bcdef" } else { "bc" });
+        cluster.answer(1, r#"[{"set_item": {"system": "job", "value": "z"}}]"#).expect("acknowledged");
+        if seed % 2 == 0 {
+            cluster.stop(0)
+        } else {
+            cluster.kill(0)
+        }
+        cluster.run(SECOND * 12);
+        cluster.loss = 0.1;
+        cluster.start_without_disk(0);
+        if seed % 4 == 1 {
+            // An edit makes a server that is alone take its catalog for complete.
+            cluster.edit(0, r#"[{"set_item": {"system": "job", "value": "own"}}]"#);
+        }
+        cluster.edit(2, r#"[{"remove_item": {"system": "job", "item": "z"}}]"#);
+        cluster.run_with_one_holder(SECOND * 5);
+        assert_eq!(cluster.voters(0), "abc", "seed {seed}");
+        cluster.loss = 0.0;
+        cluster.run_with_one_holder(SECOND * 10);
+        assert!(cluster.is_one() && !cluster.items(0).contains(&"z".to_owned()), "seed {seed}");
+    }
+}
+
+#[test]
+fn a_founder_without_its_disk_gets_a_later_file() {
+    let mut cluster = ClusterWorld::grown(1, "a", "bc");
+    cluster.ask(0, Command::File { text: file_of("abc", "a", 2, "\"w\""), scripts: Vec::new() });
+    cluster.run(SECOND * 5);
+    cluster.kill(0);
+    cluster.start_without_disk(0);
+    cluster.run(SECOND * 10);
+    assert!(cluster.is_one() && cluster.items(0) == ["w"]);
+}
+
+#[test]
+fn a_join_at_a_founder_without_its_disk_changes_no_voters() {
+    for seed in 0..4 {
+        let mut cluster = ClusterWorld::grown(seed, "a", "bc");
+        cluster.kill(0);
+        cluster.run(SECOND * 12);
+        cluster.start_without_disk(0);
+        let (file, _) = joining("d", "10.0.0.4", "");
+        for attempt in 0..5 {
+            if cluster.join(0, &mut attempt_of(&file, [attempt; 16])).is_ok() {
+                break;
+            }
+            cluster.run(SECOND);
+        }
+        cluster.run_with_one_holder(SECOND * 10);
+        assert!(cluster.is_one(), "seed {seed}");
+        assert_eq!((cluster.voters(1), cluster.servers(1).len()), ("abc".into(), 4), "seed {seed}");
+    }
+}
+
+/// The removed server still runs, with a catalog that has a removed item.
+#[test]
+fn the_greetings_of_a_removed_server_bring_nothing_back() {
+    for lost in [false, true] {
+        let mut cluster = ClusterWorld::grown(2, "a", "bcd");
+        cluster.answer(1, r#"[{"set_item": {"system": "job", "value": "z"}}]"#).expect("acknowledged");
+        cluster.cut = vec![3];
+        cluster.run(SECOND * 3);
+        let edits = r#"[{"remove_server": {"id": "d"}}, {"remove_item": {"system": "job", "item": "z"}}]"#;
+        cluster.answer(1, edits).expect("acknowledged");
+        cluster.run(SECOND * 10);
+        cluster.cut.clear();
+        if lost {
+            cluster.kill(0);
+            cluster.cut = vec![1, 2];
+            cluster.start_without_disk(0);
+            cluster.run(SECOND * 4);
+            assert_eq!(cluster.servers(0), ["a", "b", "c", "d"]);
+            cluster.cut.clear();
+        }
+        cluster.run(SECOND * 20);
+        assert!(cluster.is_one(), "{lost}");
+        assert_eq!((cluster.servers(0).len(), cluster.items(0).len()), (3, 2), "{lost}");
+    }
+}
+
+#[test]
+fn replayed_greetings_change_nothing_and_draw_no_more_than_they_have() {
+    let mut cluster = ClusterWorld::grown(3, "a", "bc");
+    // This is how release a547dcd greets.
+    let mut body = Vec::new();
+    Message::Ping(Ping { nonce: 1 << 30, generation: 1 << 40, facts: 1, config: 1 << 30 }).encode(&mut body);
+    let greeting = cluster.nodes[1].as_mut().expect("it runs").parts.seal_for(0, body);
+    cluster.kill(0);
+    cluster.cut = vec![0];
+    cluster.start_without_disk(0);
+    cluster.run(SECOND / 10);
+    let now = cluster.now;
+    let node = cluster.nodes[0].as_mut().expect("it runs");
+    let (before, mut drawn) = (node.parts.fingerprint(), 0);
+    for n in 1..=200 {
+        let from = SocketAddr::from(([10, 9, 9, n], 2200));
+        node.handle(Input::Datagram { from, data: &greeting }, now);
+        while let Some(output) = node.poll_output() {
+            match output {
+                Output::Stream { data, .. } => drawn += data.len(),
+                Output::Event(Event::Refused { .. }) => {}
+                other => panic!("{other:?}"),
+            }
+        }
+        assert!(drawn <= usize::from(n) * greeting.len());
+    }
+    assert_eq!((drawn, node.parts.fingerprint()), (8 * FIRST_PAGE_REQUEST_LEN, before));
+    cluster.run(SECOND);
+    // Two of these greetings are enough to find the cluster.
+    cluster.cut.clear();
+    for at in [1, 2] {
+        cluster.feed(0, Input::Datagram { from: SocketAddr::new(host(at).0, 2200), data: &greeting });
+    }
+    cluster.run(SECOND / 10);
+    assert_eq!(cluster.voters(0), "abc");
+}
+
+#[test]
+fn finished_joins_do_not_count_against_the_limit() {
+    let mut cluster = ClusterWorld::new(4);
+    cluster.run(SECOND * 2);
+    for n in 0..limits::MAX_CONCURRENT_JOINS + 6 {
+        let (file, _) = joining(&format!("n{n}"), &address(10 + n), "");
+        let attempt = cluster.rng.random();
+        cluster.join(0, &mut attempt_of(&file, attempt)).expect("it is admitted");
+    }
+}
+
+#[test]
+fn a_joining_server_replaces_one_that_is_gone_at_its_address() {
+    for (founders, others, at, voters) in [
+        ("a", "bcd", 3, "abc"),
+        ("a", "bc", 2, "abnew"),
+        ("abc", "", 2, "abnew"),
+        ("abcde", "", 2, "abdenew"),
+    ] {
+        for leaves in [true, false] {
+            let mut cluster = ClusterWorld::grown(5, founders, others);
+            let count = cluster.servers(0).len();
+            cluster.replace(1, at, "new").expect_err("the address is in use");
+            if leaves {
+                cluster.stop(at)
+            } else {
+                cluster.kill(at)
+            }
+            cluster.run(SECOND * 2);
+            cluster.replace(1, at, "new").expect("it is admitted");
+            cluster.run_with_one_holder(SECOND * 25);
+            let found = (cluster.voters(0), cluster.servers(at).len());
+            assert_eq!(found, (voters.to_owned(), count), "{founders} {others} {leaves}");
+            assert!(cluster.is_one() && cluster.node(0).view().all_up(), "{founders} {others} {leaves}");
+        }
+    }
+}
+
+#[test]
+fn no_server_is_replaced_without_a_quorum_or_by_a_replay() {
+    let mut cluster = ClusterWorld::grown(6, "a", "bc");
+    let (file, _) = joining("new", &address(2), "");
+    let mut joiner = attempt_of(&file, [9; 16]);
+    cluster.join(0, &mut joiner).expect_err("the address is in use");
+    cluster.stop(2);
+    cluster.join(0, &mut joiner).expect_err("it is the same attempt");
+    cluster.cut = vec![0];
+    cluster.run(SECOND * 3);
+    let (why, again) = cluster.replace(0, 2, "new").expect_err("there is no quorum");
+    assert!(again, "{why}");
+    assert_eq!(cluster.servers(0), ["a", "b", "c"]);
+}
+
+#[test]
+fn servers_that_left_are_seldom_called_and_found_at_once() {
+    // In the second cluster, all of them vote.
+    for (founders, others) in [("a", "bcdefghijklm"), ("abcdefghijklm", "")] {
+        let mut cluster = ClusterWorld::grown(7, founders, others);
+        // The holder of a lease sends its renewals to all voters that granted it.
+        cluster.answer(0, r#"[{"remove_item": {"system": "job", "item": "x"}}]"#).expect("acknowledged");
+        (7..13).for_each(|at| cluster.stop(at));
+        cluster.run(SECOND * 5);
+        cluster.sent_to.clear();
+        cluster.run(SECOND * 60);
+        let sent: usize =
+            (7..13).filter_map(|at| cluster.sent_to.get(&SocketAddr::new(host(at).0, 2200))).sum();
+        assert!(sent < 80, "{founders}: seven servers sent {sent} packets in a minute");
+        cluster.start(12);
+        cluster.run(SECOND / 2);
+        assert!((0..7).all(|at| cluster.node(at).view().is_up(12)), "{founders}");
+    }
+}

@@ -7,6 +7,7 @@ mod leases;
 mod names;
 mod places;
 mod restarts;
+mod returns;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, SocketAddr};
@@ -84,8 +85,6 @@ pub(crate) struct ClusterWorld {
     disks: Vec<TestDisk>,
     post: VecDeque<(Time, Post)>,
     loss: f64,
-    /// A server that is cut off from all others.
-    isolated: Option<usize>,
     /// The longest time by which the answer in a stream is later than a datagram.
     stream_delay: Duration,
     /// Results by requester.
@@ -99,6 +98,10 @@ pub(crate) struct ClusterWorld {
     hosts: Vec<(IpAddr, Option<SocketAddr>)>,
     /// Where each server knows the others to be, beside the config.
     hearsay: BTreeMap<usize, Vec<SocketAddr>>,
+    /// Number of datagrams and streams that were sent to each address.
+    sent_to: BTreeMap<SocketAddr, usize>,
+    /// Servers that are cut off from all others.
+    cut: Vec<usize>,
 }
 
 impl ClusterWorld {
@@ -129,7 +132,6 @@ impl ClusterWorld {
             disks: (0..count).map(|_| TestDisk::default()).collect(),
             post: VecDeque::new(),
             loss: 0.0,
-            isolated: None,
             stream_delay: Duration::ZERO,
             answers: BTreeMap::new(),
             asked: 0,
@@ -138,6 +140,8 @@ impl ClusterWorld {
             reply: None,
             hosts: (0..count).map(host).collect(),
             hearsay: BTreeMap::new(),
+            sent_to: BTreeMap::new(),
+            cut: Vec::new(),
         };
         (0..count).for_each(|at| cluster.start(at));
         cluster
@@ -196,10 +200,13 @@ impl ClusterWorld {
         let me = Some(node.parts.base.cx.local_addr());
         while let Some(output) = self.nodes[at].as_mut().and_then(Node::poll_output) {
             let later = self.now + Duration::from_micros(self.rng.random_range(200..3000));
-            let is_cut =
-                |to: &SocketAddr| self.isolated.is_some_and(|one| one == at || self.at(*to) == Some(one));
+            if let Output::Datagram { to, .. } | Output::Stream { to, .. } = output {
+                *self.sent_to.entry(to).or_default() += 1;
+                if self.cut.iter().any(|cut| *cut == at || self.hosts[*cut].0 == to.ip()) {
+                    continue;
+                }
+            }
             match output {
-                Output::Datagram { to, .. } | Output::Stream { to, .. } if is_cut(&to) => {}
                 Output::Datagram { to, data } => {
                     let lost = self.rng.random_bool(self.loss);
                     if let Some(from) = me.filter(|_| !lost) {

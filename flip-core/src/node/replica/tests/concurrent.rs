@@ -21,7 +21,7 @@ impl ClusterWorld {
 
     /// Returns an entry, after checking that all servers agree and have stopped writing.
     fn settled(&mut self, key: &CatalogKey) -> Value {
-        (self.loss, self.isolated) = (0.0, None);
+        (self.loss, self.cut) = (0.0, Vec::new());
         self.run(SECOND * 10);
         let digest = self.catalog(0).digest();
         self.run(SECOND * 3);
@@ -72,8 +72,8 @@ fn no_acknowledged_key_is_lost_in_partitions_and_restarts() {
         for step in 0..50 {
             let at = cluster.rng.random_range(0..3);
             match cluster.rng.random_range(0..10) {
-                0 => cluster.isolated = Some(at),
-                1 => cluster.isolated = None,
+                0 => cluster.cut = vec![at],
+                1 => cluster.cut.clear(),
                 2 => {
                     cluster.kill(at);
                     cluster.start(at);
@@ -107,7 +107,7 @@ fn a_merge_undoes_no_later_edit() {
         let mut cluster = ClusterWorld::new(2);
         cluster.run(SECOND);
         cluster.answer(0, r#"[{"set_item": {"system": "job", "value": "z"}}]"#).expect("acknowledged");
-        cluster.isolated = Some(2);
+        cluster.cut = vec![2];
         cluster.edit(2, &change("z", &json!({"c": 1})));
         cluster.answer(0, &change("z", &json!({"a": 1}))).expect("acknowledged");
         cluster.answer(0, &later).expect("acknowledged");
@@ -169,7 +169,7 @@ fn keys_that_are_invalid_together_are_not_merged() {
 fn a_later_file_ends_the_changes_of_both_sides() {
     let mut cluster = ClusterWorld::new(4);
     cluster.run(SECOND);
-    cluster.isolated = Some(2);
+    cluster.cut = vec![2];
     cluster.edit(2, &change("x", &json!({"c": 1})));
     cluster.answer(0, &change("x", &json!({"a": 1}))).expect("acknowledged");
     cluster.ask(0, Command::File { text: file("a", 2, "\"x\""), scripts: Vec::new() });
@@ -204,7 +204,7 @@ fn servers_that_are_added_at_once_get_even_shares() {
         let mut cluster = sharded(seed);
         let before = cluster.homes();
         cluster.loss = [0.0, 0.2][seed as usize % 2];
-        cluster.isolated = (seed % 3 == 0).then_some(2);
+        cluster.cut = Vec::from_iter((seed % 3 == 0).then_some(2));
         for (at, id) in ['d', 'e', 'f'].into_iter().enumerate() {
             cluster.edit(at, &add_server(id));
             let pause = *[0, 0, 4, 1200].choose(&mut cluster.rng).expect("one");

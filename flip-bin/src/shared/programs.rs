@@ -10,7 +10,7 @@ use flip_systems::{program, trust};
 pub fn programs(system: &System) -> impl Iterator<Item = (&'static str, &Executable, &'static str)> {
     let hooks = system.hooks.programs.iter().flat_map(|programs| {
         [
-            ("alive", &programs.alive, "items fail on this server"),
+            ("alive", &programs.alive, "its items cannot start on this server"),
             ("down", &programs.down, "items cannot be released"),
         ]
     });

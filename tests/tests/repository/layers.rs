@@ -56,8 +56,9 @@ const FOLDERS: [Folder; 8] = [
         path: &["commands"],
         layers: &[
             "output",
-            "export hook release run simulate status",
-            "check dc demo inspect pending",
+            "export hook release simulate status",
+            "check dc demo inspect",
+            "pending run",
             "evict operate top",
             "edit key",
             "freeze trial",

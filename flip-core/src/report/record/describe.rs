@@ -385,7 +385,7 @@ fn network_record(event: &Event, config: &Config) -> Record {
             let record = plain("conflict", Error, text).with_item(config, *item);
             Record { on: Some(*give_up), mac: Some(with.clone()), ..record }
         }
-        other => unreachable!("{other:?} is not about the network"),
+        other => unreachable!("{other:?} is not a network event"),
     }
 }
 

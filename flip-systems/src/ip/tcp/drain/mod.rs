@@ -557,12 +557,13 @@ impl IpManager {
             driver.forwarder.delete_table();
             driver.protocol.take_forwardings()
         };
-        if !sessions.is_empty() {
-            tracing::info!("another program changed the nftables forwarding table: restoring it");
+        if sessions.is_empty() {
+            return;
         }
         for session in sessions {
             self.start_forwarding(session).await;
         }
+        tracing::info!("another program changed the nftables forwarding table: restored it");
     }
 
     /// Marks the status as changed, and starts the polling task if there is work for it.
@@ -680,25 +681,25 @@ async fn run_poll_loop(manager: Weak<IpManager>) {
 /// Restores the table whenever another program deletes a part of it, until the manager is dropped.
 /// May be aborted at any time.
 async fn watch_forwarder_table(manager: Weak<IpManager>) {
-    let mut has_overflowed = false;
+    let mut needs_restore = false;
     loop {
         let mut subscription = match nftables::subscribe() {
             Ok(subscription) => subscription,
             Err(error) => return tracing::warn!(%error, "cannot watch for nftables changes"),
         };
-        // The lost notifications may have been deletions.
-        if has_overflowed {
+        if needs_restore {
             let Some(manager) = manager.upgrade() else { return };
             manager.restore_forwarding().await;
         }
         while let Ok(notifications) = subscription.receive().await {
             let Some(manager) = manager.upgrade() else { return };
-            let is_damaged = manager.draining.lock().forwarder.is_damaged(notifications);
-            if is_damaged {
-                manager.restore_forwarding().await;
+            if manager.draining.lock().forwarder.is_damaged(notifications) {
+                break;
             }
         }
-        has_overflowed = true;
+        // One flush causes many notifications, and a new subscription drops the rest of them. After an
+        // overflow, those that were lost may have been deletions.
+        needs_restore = true;
     }
 }
 

@@ -9,3 +9,4 @@ pub mod id;
 pub mod limits;
 pub mod quorum;
 pub mod time;
+pub(crate) mod voter_set;

@@ -60,4 +60,4 @@ pub use list::{
 pub use startup::{StartupState, is_removed_from_cluster, load_at_start};
 pub(crate) use store::bucket;
 pub use store::{BUCKETS, Catalog, CatalogDigest, FileMerge};
-pub(crate) use votes::{VoterSnapshot, spare_vote_note};
+pub(crate) use votes::{VoterSnapshot, is_desired_vote, spare_vote_note};

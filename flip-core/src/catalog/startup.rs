@@ -96,6 +96,8 @@ pub fn load_at_start(
     }
     match compose::config(&catalog, local) {
         Ok(config) if config.me < config.servers.len() => {
+            catalog.has_edited_voters =
+                before.as_ref().is_some_and(|old| voter_ids(old) != voter_ids(&config));
             notes.extend(before.and_then(|before| multi_voter_change_warning(&before, &config)));
             Ok(StartupState { catalog, config, notes })
         }
@@ -116,13 +118,14 @@ pub fn load_at_start(
     }
 }
 
+fn voter_ids(config: &Config) -> BTreeSet<String> {
+    config.voters.iter().map(|voter| config.servers[*voter].id.clone()).collect()
+}
+
 /// Returns a warning if a file changes more than one vote at once, because nobody was asked for
 /// consent (rule R9).
 fn multi_voter_change_warning(before: &Config, after: &Config) -> Option<String> {
-    let voters = |config: &Config| -> BTreeSet<String> {
-        config.voters.iter().map(|voter| config.servers[*voter].id.clone()).collect()
-    };
-    let (old, new) = (voters(before), voters(after));
+    let (old, new) = (voter_ids(before), voter_ids(after));
     let changed: Vec<_> = old.symmetric_difference(&new).map(String::as_str).collect();
     let mut items = after.systems.iter().flat_map(|system| &system.items);
     let item = items.find(|item| item.policy.isolated == IsolationPolicy::Drop)?;

@@ -40,6 +40,8 @@ pub struct Catalog {
     complete: bool,
     /// Servers whose file has the same version and other content.
     file_conflicts: BTreeMap<ShortId, ConflictingFile>,
+    /// True if the server's own file has changed the voters at its start. It is not stored.
+    pub(crate) has_edited_voters: bool,
 }
 
 /// Another server's file of the same version.
@@ -100,6 +102,7 @@ impl Catalog {
             max_tombstone_count: 0,
             complete: false,
             file_conflicts: BTreeMap::new(),
+            has_edited_voters: false,
         }
     }
 

@@ -6,10 +6,12 @@
 
 use std::sync::Arc;
 
-use serde_json::{Map, Value};
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value, json};
 
 use super::change::{CatalogTransaction, EditResult};
-use super::entry::{CatalogKey, LamportStamp};
+use super::edit::Edit;
+use super::entry::{CatalogKey, HomeKey, LamportStamp};
 use super::file::{self, FileLayer};
 use super::store::Catalog;
 use crate::base::id::ShortId;
@@ -42,6 +44,22 @@ impl Catalog {
     #[must_use]
     pub(crate) fn is_spare_voter(&self, id: &str) -> bool {
         self.value(&CatalogKey::note(&spare_vote_note(id))).is_some() && !self.file().lists_voters()
+    }
+
+    /// Returns whether an operator has given a server a vote in this founding, or taken it.
+    pub(crate) fn desired_vote(&self, id: &str, founding: u64) -> Option<bool> {
+        let desired: DesiredVote = serde_json::from_str(&self.value(&desired_vote_key(id))?).ok()?;
+        let is_overruled = desired.version < self.file().version && self.file().lists_voters();
+        (desired.founding == founding && !is_overruled).then_some(desired.votes)
+    }
+
+    /// Returns the id of the existing server whose key `votes` an edit sets, and the value.
+    pub(crate) fn vote_in<'e>(&self, edit: &'e Edit) -> Option<(&'e str, bool)> {
+        let (Edit::SetServer { id, value, .. } | Edit::ChangeServer { id, change: value }) = edit else {
+            return None;
+        };
+        self.value(&CatalogKey::Server(id.clone()))?;
+        Some((id, value.get(VOTES)?.as_bool()?))
     }
 
     fn cluster_settings(&self) -> Map<String, Value> {
@@ -89,6 +107,28 @@ impl VoterSnapshot {
 /// Returns the key of the note that a server gets a vote as soon as it runs.
 fn promised_vote_key(id: &str) -> CatalogKey {
     CatalogKey::note(&format!("vote of {id}"))
+}
+
+/// The beginning of the names of the notes that hold a [`DesiredVote`].
+const DESIRED_VOTE_NOTE: &str = "desired vote of ";
+
+/// An operator's word on one server's vote, where the voters agree on their set. Each server has a note
+/// of its own, so that edits of different servers do not overwrite each other.
+#[derive(Deserialize, Serialize)]
+struct DesiredVote {
+    votes: bool,
+    /// It does not outlast its founding, because older releases change the voters without it.
+    founding: u64,
+    /// The version of the config file at the time. A later one that lists the voters prevails.
+    version: u64,
+}
+
+fn desired_vote_key(id: &str) -> CatalogKey {
+    CatalogKey::note(&format!("{DESIRED_VOTE_NOTE}{id}"))
+}
+
+pub(crate) fn is_desired_vote(key: &CatalogKey) -> bool {
+    matches!(key.as_home(), Some(HomeKey::Note(name)) if name.starts_with(DESIRED_VOTE_NOTE))
 }
 
 /// Returns the name of the note that a server may get a vote when one of the others is removed.
@@ -162,7 +202,28 @@ impl CatalogTransaction {
 
     pub(super) fn remove_promised_vote(&mut self, catalog: &mut Catalog, id: &str, stamp: LamportStamp) {
         self.remove_if_present(catalog, promised_vote_key(id), stamp);
+        self.remove_if_present(catalog, desired_vote_key(id), stamp);
         self.remove_if_present(catalog, CatalogKey::note(&spare_vote_note(id)), stamp);
+    }
+
+    pub(crate) fn set_desired_vote(
+        &mut self,
+        catalog: &mut Catalog,
+        id: &str,
+        votes: bool,
+        founding: u64,
+        stamp: LamportStamp,
+    ) {
+        let desired = json!(DesiredVote { votes, founding, version: catalog.file().version });
+        self.set(catalog, desired_vote_key(id), desired.to_string().into(), stamp);
+    }
+
+    /// Sets the list of voters to those that have agreed on their set. Their promised votes are kept by it.
+    pub(crate) fn copy_voters(&mut self, catalog: &mut Catalog, voters: &[String], stamp: LamportStamp) {
+        for id in voters {
+            self.remove_if_present(catalog, promised_vote_key(id), stamp);
+        }
+        self.set_voters(catalog, voters.to_vec(), stamp);
     }
 
     fn set_voters(&mut self, catalog: &mut Catalog, voters: Vec<String>, stamp: LamportStamp) {

@@ -22,6 +22,7 @@ use crate::node::gossip::script_facts::ScriptFactUpdate;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::ReplicaManager;
+use crate::node::voters::VoterAgreement;
 use crate::rules::loss::PingPurpose;
 use crate::rules::swim::SwimOutput;
 use crate::rules::view::AliveOutcome;
@@ -29,19 +30,22 @@ use crate::wire::codec;
 use crate::wire::join::JOIN_MAGIC;
 use crate::wire::message::{self, FullState, MemberId, MemberSnapshot, Message, decode_all};
 use crate::wire::seal::PacketHeader;
+use crate::wire::voters::{MESSAGE_KIND, PART_KIND};
 
 /// The parts of a node. Each one knows only those before it.
 pub(crate) struct NodeParts {
     pub(crate) base: LowerLayers,
     pub(crate) items: Items,
     pub(crate) replica: ReplicaManager,
+    /// None in a node whose driver does not store a voter's state. Such a node follows rule R9.
+    pub(crate) voters: Option<VoterAgreement>,
 }
 
 impl NodeParts {
     /// Handles one input completely, as [`Node::handle`](crate::node::Node::handle) says.
     pub(crate) fn handle(&mut self, input: Input<'_>, now: Time) {
         let late = self.prepare_input(now);
-        let Self { base, items, replica } = self;
+        let Self { base, items, replica, .. } = self;
         match input {
             Input::Datagram { from, data } => {
                 // A refused datagram changes nothing, and must not cost as much as an accepted one.
@@ -70,7 +74,12 @@ impl NodeParts {
             Input::StreamRequest { conn, data } => self.on_stream_request(conn, data),
             Input::StreamReply { data } => self.on_stream_reply(data),
             Input::StreamFailed { to, fault } => base.members.on_stream_failed(&mut base.cx, to, &fault),
-            Input::Leave => items.leave(base),
+            Input::Leave => {
+                items.leave(base);
+                if let Some(voters) = &mut self.voters {
+                    voters.stop_at.get_or_insert(now + limits::HANDOVER_TIMEOUT);
+                }
+            }
             Input::Suspended { by } => items.on_suspended(base, by),
             Input::Refreshed { id, gone } => items.on_refreshed(base, id, &gone),
             Input::WitnessAnswered { nonce } => base.members.witness.on_pong(nonce),
@@ -95,6 +104,7 @@ impl NodeParts {
                         self.adopt_due_config();
                     }
                     self.replica.replicate_batch(&mut self.base, written);
+                    self.wake_voters();
                 }
             }
         }
@@ -107,6 +117,7 @@ impl NodeParts {
         self.prepare_input(now);
         let what = self.replica.set_wanted_config(config);
         self.replica.apply_config(&mut self.base, &mut self.items);
+        self.wake_voters();
         self.base.cx.event(Event::ConfigChanged { what });
         self.base.gossip.send_digest_to_all(&mut self.base.cx, &self.base.members);
         self.settle();
@@ -129,13 +140,16 @@ impl NodeParts {
     /// items, and sends the messages.
     fn settle(&mut self) {
         self.drain_swim();
-        let Self { base, items, replica } = self;
+        self.advance_voters();
+        let Self { base, items, replica, voters } = self;
         items.apply_pending_changes(base);
         loop {
             base.members.update_quorum(&mut base.cx);
             items.apply_pending_changes(base);
+            let is_handing_over = voters.as_ref().is_some_and(|voters| voters.is_handing_over(base));
             if let Some(leaving) = &mut base.members.leaving {
-                leaving.awaits_edit = base.cx.config.my().retired && replica.awaits_majority();
+                leaving.awaits_edit =
+                    base.cx.config.my().retired && (replica.awaits_majority() || is_handing_over);
             }
             items.step_all(base);
             if !replica.can_drop_leftovers(base, items, base.cx.now) {
@@ -165,7 +179,7 @@ impl NodeParts {
 
     /// Hands a timer to the part that set it.
     fn on_timer(&mut self, timer: NodeTimer) {
-        let Self { base, items, replica } = self;
+        let Self { base, items, replica, .. } = self;
         let LowerLayers { cx, members, gossip, .. } = base;
         match timer {
             NodeTimer::Case(server) => members.advance_case(cx, server),
@@ -210,6 +224,7 @@ impl NodeParts {
                     replica.record_stays(base, &stays);
                 }
             }
+            NodeTimer::Voters => self.wake_voters(),
             NodeTimer::DropLeftovers => replica.run_adoption_timer(base, items),
             NodeTimer::Catalog => {
                 replica.retransmit_pushes(base);
@@ -229,7 +244,7 @@ impl NodeParts {
 
     /// Runs a command and answers it. Key changes and edits are answered later, by their parts.
     fn on_command(&mut self, asker: u64, command: &Command) {
-        let Self { base, items, replica } = self;
+        let Self { base, items, replica, .. } = self;
         let LowerLayers { cx, members, gossip, .. } = base;
         let (command, force) = command.split_force();
         let result = match command {
@@ -347,6 +362,9 @@ impl NodeParts {
             // Another process runs there, which may have other keys.
             cx.channel.keys.peer_keys.remove(&server);
             self.replica.clear_in_sync(cx, server);
+            if let Some(voters) = &mut self.voters {
+                voters.forget_status(&cx.config.servers[server].id);
+            }
         }
         if let ProofOutcome::DuplicateDaemon { second, from } = proof {
             let at = from.unwrap_or(cx.addr_of(server));
@@ -381,8 +399,15 @@ impl NodeParts {
         if proved || challenge.is_some() {
             gossip.retry_state_request(cx, members, server);
         }
-        for message in messages {
-            self.on_message(server, message);
+        let mut messages = messages.into_iter();
+        for (kind, content) in message::contents(body) {
+            if matches!(kind, MESSAGE_KIND | PART_KIND) {
+                self.on_voter_message(server, kind, content);
+            } else if message::name(kind).is_some()
+                && let Some(message) = messages.next()
+            {
+                self.on_message(server, message);
+            }
             self.items.apply_pending_changes(&mut self.base);
         }
         Ok(())
@@ -390,7 +415,13 @@ impl NodeParts {
 
     /// Hands a message to the part that it is for.
     fn on_message(&mut self, server: usize, message: Message) {
-        let Self { base, replica, .. } = self;
+        let Self { base, replica, voters, .. } = self;
+        if matches!(message, Message::Claim(_) | Message::Renew(_))
+            && let Some(voters) = voters.as_ref().filter(|voters| !voters.is_legacy())
+        {
+            // It names no set, so its sender is behind (V5).
+            return voters.send_status(base, replica, server, true);
+        }
         let LowerLayers { cx, members, gossip, leases } = base;
         match message {
             Message::Swim(data) => {
@@ -474,7 +505,10 @@ impl NodeParts {
                 None => {}
             },
             Message::MorePieces(request) => cx.on_fragment_request(server, request),
-            Message::Level(version) => members.on_feature_version(cx, server, version),
+            Message::Level(version) => {
+                members.on_feature_version(cx, server, version);
+                self.wake_voters();
+            }
             Message::Ways(report) => cx.channel.paths.on_report(cx.addr_of(server), report),
             // A datagram is too short for these.
             Message::State(_) | Message::Exchange(_) => {}
@@ -485,7 +519,7 @@ impl NodeParts {
 
     /// Handles the frame with which a peer, or a server that wants to join, opened a stream.
     fn on_stream_request(&mut self, conn: u64, data: &[u8]) {
-        let Self { base, items, replica } = self;
+        let Self { base, items, replica, .. } = self;
         if data.first() == Some(&JOIN_MAGIC) {
             return replica.on_join(base, items, conn, data);
         }
@@ -665,6 +699,7 @@ impl NodeParts {
             cx.send(server, &digest);
         }
         members.send_flaps(cx, server);
+        self.send_voter_status(server);
         self.items.member_joined(&mut self.base);
     }
 
@@ -719,5 +754,51 @@ impl NodeParts {
             cx.send(to, &digest);
         }
         gossip.send_digest(cx, members, to);
+        self.send_voter_status(to);
+    }
+}
+
+/// The agreement on the voters.
+impl NodeParts {
+    /// Handles the end of a write of the voter's state.
+    pub(crate) fn on_voter_state_written(&mut self, succeeded: bool, now: Time) {
+        self.prepare_input(now);
+        if let Some(voters) = &mut self.voters {
+            voters.on_written(&mut self.base, succeeded);
+        }
+        self.settle();
+    }
+
+    fn on_voter_message(&mut self, server: usize, kind: u8, content: &[u8]) {
+        if let Some(voters) = &mut self.voters
+            && let Some(message) = voters.decode(&self.base.cx.config.servers[server].id, kind, content)
+        {
+            voters.on_message(&mut self.base, &mut self.replica, server, message);
+        }
+    }
+
+    fn send_voter_status(&mut self, to: usize) {
+        if let Some(voters) = &mut self.voters {
+            voters.send_status(&mut self.base, &self.replica, to, false);
+            voters.is_due = true;
+        }
+    }
+
+    const fn wake_voters(&mut self) {
+        if let Some(voters) = &mut self.voters {
+            voters.is_due = true;
+        }
+    }
+
+    /// Takes the steps of the agreement that are due, and hands each new set to the other parts.
+    fn advance_voters(&mut self) {
+        let Self { base, items, replica, voters } = self;
+        while let Some(voters) = voters.as_mut().filter(|voters| voters.is_due) {
+            if let Some(voting) = voters.changed_voting(&base.cx) {
+                items.apply_pending_changes(base);
+                replica.apply_voters(base, items, voting);
+            }
+            voters.advance(base, replica);
+        }
     }
 }

@@ -12,3 +12,4 @@ pub mod supervise;
 pub mod swim;
 pub mod timer;
 pub mod view;
+pub(crate) mod voters;

@@ -12,6 +12,7 @@ use crate::config::{Config, ReleaseMechanism};
 use crate::io::{HookCall, Lifetime, RefreshCall};
 use crate::node::Node;
 use crate::wire::seal::WIRE_VERSION;
+use crate::wire::stored::StoredVoterState;
 
 /// An address in a kernel, or whatever else a hook brought up.
 #[derive(Clone, Copy, Debug)]
@@ -144,6 +145,7 @@ pub(super) struct SimHost {
     pub(super) stored: Option<u64>,
     /// The longest lease that its voter may have promised, on its disk.
     pub(super) promised: Option<Duration>,
+    pub(super) voter_state: StoredVoterState,
     pub(super) stored_before: Option<u64>,
     /// The key ring on disk.
     pub(super) keys: Option<crate::wire::stored::StoredKeys>,
@@ -222,6 +224,7 @@ impl SimHost {
             check_sound: Some(Time::ZERO),
             stored: None,
             promised: None,
+            voter_state: StoredVoterState::Empty,
             stored_before: None,
             keys: None,
             marks: None,

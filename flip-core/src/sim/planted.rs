@@ -12,15 +12,15 @@ pub const IN_NODE: bool = false;
 
 /// Defines the bugs, each with what is wrong in code that has it.
 macro_rules! bugs {
-    ($($name:ident: $what:literal,)*) => {
-        /// The bugs.
+    ($(#[$attribute:meta])* $list:ident; $($name:ident: $what:literal,)*) => {
+        $(#[$attribute])*
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-        pub enum Bug {
+        pub enum $list {
             $(#[doc = $what] $name,)*
         }
 
-        impl Bug {
-            /// All of them, in the order of the table in `docs/internals/simulator.md`.
+        impl $list {
+            /// All of them, in the order of their table.
             pub const ALL: &[Self] = &[$(Self::$name,)*];
 
             /// Returns what is wrong with code that has this bug.
@@ -35,6 +35,8 @@ macro_rules! bugs {
 }
 
 bugs! {
+    /// The bugs.
+    Bug;
     Canary: "every run fails: a silent simulator is noticed",
     QuorumOffByOne: "a verdict needs one ballot less than the quorum",
     ContactOffByOne: "a quorum counts as seen with one voter less",
@@ -123,7 +125,29 @@ bugs! {
     ForeignDice: "the outputs of a node depend on the seed of a hash map",
 }
 
+#[cfg(feature = "harness")]
+bugs! {
+    /// The bugs in the agreement on the voters, which only clusters whose members change can show.
+    #[non_exhaustive]
+    ChurnBug;
+    PromiseIgnored: "an acceptor accepts a proposal below the one that it has promised (V2)",
+    AcceptedSetIgnored: "a proposer proposes its own set although another one was accepted (V2)",
+    VoteBeforeWrite: "an acceptor answers before its state is on the disk (V2)",
+    NewDiskCounts: "a server without its disk counts as the voter of its name (V3)",
+    NewSetAlone: "a lease needs no majority of the former voters (V4)",
+    OldClaimsGranted: "a voter grants claims that name an older set (V5)",
+    SettledWithoutWait: "a set is settled before the promises of the former voters have ended (V6)",
+    SettledWithoutCatalogs: "a set is settled before its voters have the former voters' catalogs (V6)",
+    DeadlineNotKept: "a holder counts only its grants from the new voters, at once (V7)",
+    MajorityOfDisksOnly: "the answers of all names are no quorum, so a pair cannot replace a disk (V8)",
+    FoundsAlone: "a founder chooses the first set without a majority of the founders (V9)",
+    VoterLeavesAtOnce: "a removed voter stops before the others have a set without it (V13)",
+    SetKeptBesideOlderRelease: "a server keeps its set although a member runs an older release (V17)",
+}
+
 thread_local! {
+    #[cfg(feature = "harness")]
+    static PLANTED_IN_CHURN: Cell<Option<ChurnBug>> = const { Cell::new(None) };
     static PLANTED: Cell<Option<Bug>> = const { Cell::new(None) };
 }
 
@@ -136,6 +160,23 @@ pub fn is_planted(bug: Bug) -> bool {
 /// Plants a bug in this thread, or removes the one that is there.
 pub fn plant(bug: Option<Bug>) {
     PLANTED.set(bug);
+}
+
+#[cfg(feature = "harness")]
+impl ChurnBug {
+    /// Returns whether this bug is planted in this thread.
+    #[must_use]
+    pub fn is_planted(self) -> bool {
+        PLANTED_IN_CHURN.get() == Some(self)
+    }
+
+    /// Runs `run` with this bug planted.
+    pub fn with<T>(self, run: impl FnOnce() -> T) -> T {
+        PLANTED_IN_CHURN.set(Some(self));
+        let result = run();
+        PLANTED_IN_CHURN.set(None);
+        result
+    }
 }
 
 /// True if the bug of this name is planted.

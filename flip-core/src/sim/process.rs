@@ -71,6 +71,7 @@ impl SimWorld {
         }
         node.set_fenced(host.fenced);
         Self::hand_catalog(&mut node, read);
+        super::voter_state::hand_voter_state(&mut node, &host.voter_state);
         host.speaks = WIRE_VERSION;
         if host.next_release {
             node.speak_next_version();
@@ -127,6 +128,7 @@ impl SimWorld {
                 super::reached!("world: the generation file was lost");
                 host.stored = None;
                 host.promised = None;
+                host.voter_state = crate::wire::stored::StoredVoterState::Empty;
                 if disk == DiskAfterCrash::Gone {
                     (host.keys, host.marks) = (None, None);
                 }
@@ -254,6 +256,7 @@ impl SimWorld {
                 continue;
             }
             self.look_up(index);
+            self.store_voter_state(index);
             let host = &mut self.hosts[index];
             if let Some((id, gone)) = host.refreshed.pop_front() {
                 self.feed(index, Input::Refreshed { id, gone });
@@ -368,6 +371,7 @@ impl SimWorld {
                 let result = result.map_err(str::to_owned);
                 self.feed(index, Input::Stored { id, result });
             }
+            QueuedInput::VoterStateWritten { succeeded } => self.on_voter_state_written(index, succeeded),
             QueuedInput::Adopt { count } => self.adopt(index, count),
             QueuedInput::Leave => {
                 self.hosts[index].leaving = true;

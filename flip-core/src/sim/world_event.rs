@@ -164,6 +164,9 @@ pub(super) enum QueuedInput {
         id: u64,
         result: Result<(), &'static str>,
     },
+    VoterStateWritten {
+        succeeded: bool,
+    },
     /// The daemon learns of the config change with this number.
     Adopt {
         count: u64,

@@ -624,17 +624,19 @@ pub const fn name(kind: u8) -> Option<&'static str> {
     })
 }
 
+/// Returns the kind and the content of each message in a valid body, without padding.
+pub(crate) fn contents(mut body: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
+    let all = std::iter::from_fn(move || {
+        let (kind, content) = first_message(body)?;
+        body = body.get(3 + content.len()..)?;
+        Some((kind, content))
+    });
+    all.filter(|(kind, _)| *kind != PADDING)
+}
+
 /// Returns kinds and lengths of the messages in a valid body, without padding.
-pub fn parts(mut body: &[u8]) -> impl Iterator<Item = (u8, usize)> {
-    std::iter::from_fn(move || {
-        loop {
-            let (kind, content) = first_message(body)?;
-            body = body.get(3 + content.len()..)?;
-            if kind != PADDING {
-                return Some((kind, 3 + content.len()));
-            }
-        }
-    })
+pub fn parts(body: &[u8]) -> impl Iterator<Item = (u8, usize)> {
+    contents(body).map(|(kind, content)| (kind, 3 + content.len()))
 }
 
 /// Length of a body that has only a [`Hello`], in bytes.

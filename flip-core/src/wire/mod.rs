@@ -11,5 +11,6 @@ pub mod replay;
 pub mod ring;
 pub mod seal;
 pub(crate) mod stored;
+pub(crate) mod voters;
 
 pub use crate::aliases::wire::*;

@@ -13,6 +13,18 @@ pub const MAX_FILE_LEN: usize = 1024;
 /// Largest size of the flags file, in bytes. There may be a flag for each item.
 pub const MAX_FLAGS_FILE_LEN: usize = 64 << 20;
 
+/// What a server finds on its disk of its state as a voter.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum StoredVoterState {
+    /// Nothing: it is new, has lost its disk, or has none.
+    Empty,
+    /// It ran a release before that changes its voters without such a state.
+    OlderRelease,
+    /// The bytes that were written last.
+    Written(Vec<u8>),
+}
+
 /// Reads a generation from its file, which has one line with a number.
 ///
 /// # Errors

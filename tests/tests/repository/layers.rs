@@ -24,12 +24,12 @@ const FOLDERS: [Folder; 8] = [
     Folder {
         package: "flip-core",
         path: &["base"],
-        layers: &["coverage fitness hash limits time", "id", "codec event quorum"],
+        layers: &["coverage fitness hash limits time", "id", "codec event quorum", "voter_set"],
     },
     Folder {
         package: "flip-core",
         path: &["rules"],
-        layers: &["ballot facts federation host join lan lease loss supervise swim timer view"],
+        layers: &["ballot facts federation host join lan lease loss supervise swim timer view voters"],
     },
     Folder {
         package: "flip-core",
@@ -39,7 +39,17 @@ const FOLDERS: [Folder; 8] = [
     Folder {
         package: "flip-core",
         path: &["node"],
-        layers: &["channel", "membership", "gossip", "leases", "items", "replica", "explain", "parts"],
+        layers: &[
+            "channel",
+            "membership",
+            "gossip",
+            "leases",
+            "items",
+            "replica",
+            "voters",
+            "explain",
+            "parts",
+        ],
     },
     Folder {
         package: "flip-systems",

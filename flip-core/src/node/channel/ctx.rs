@@ -19,6 +19,7 @@ use crate::io::Output;
 use crate::node::channel::Channel;
 use crate::node::channel::history::OperatorHistory;
 use crate::node::channel::paths::PATH_REPORT_INTERVAL;
+use crate::node::channel::voting::ActiveVoters;
 use crate::report::counters::Counters;
 use crate::rules::facts::ItemStateChanges;
 use crate::rules::lease::ItemIndex;
@@ -48,6 +49,7 @@ impl Ctx {
             generation,
             voters_hash: config.voters_hash(),
             pending_voters: Vec::new(),
+            voting: ActiveVoters::default(),
             content_hash: config.content_hash(),
             content_hash_of_a7e94e9: config.content_hash_of_a7e94e9(),
             rng,
@@ -164,11 +166,17 @@ impl Ctx {
 
     /// Returns the servers that grant leases: the voters, and newcomers that will be.
     pub(crate) fn lease_granters(&self) -> Vec<usize> {
+        if !self.voting.is_legacy() {
+            return self.voting.granters.keys().copied().collect();
+        }
         self.config.voters.iter().chain(&self.pending_voters).copied().collect()
     }
 
     /// Returns whether a server grants leases.
     pub(crate) fn grants_leases(&self, server: usize) -> bool {
+        if !self.voting.is_legacy() {
+            return self.voting.granters.contains_key(&server);
+        }
         self.config.voters.binary_search(&server).is_ok() || self.pending_voters.contains(&server)
     }
 
@@ -222,6 +230,8 @@ pub(crate) struct Ctx {
     /// Servers that get a vote as soon as they have stored the catalog, ascending. They grant
     /// leases before that, so that no holder loses one when they begin to count.
     pub(crate) pending_voters: Vec<usize>,
+    /// The voter set, if the servers agree on one. The config then has its voters.
+    pub(crate) voting: ActiveVoters,
     /// The config's `content_hash`, which covers everything that must be equal on all servers.
     pub(crate) content_hash: u64,
     /// The same as release a7e94e9 computes it.
@@ -308,6 +318,8 @@ pub(crate) enum NodeTimer {
     Catalog,
     /// Write to the catalog which items stay on this node (`failback`).
     Stay,
+    /// The next step of the agreement on the voters.
+    Voters,
 }
 
 impl NodeTimer {
@@ -346,7 +358,8 @@ impl NodeTimer {
             | Self::OwnAddress
             | Self::DropLeftovers
             | Self::Catalog
-            | Self::Stay => self,
+            | Self::Stay
+            | Self::Voters => self,
         })
     }
 }

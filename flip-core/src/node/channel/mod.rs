@@ -13,6 +13,7 @@ pub(crate) mod paths;
 pub(crate) mod relay;
 pub(crate) mod sessions;
 pub(crate) mod transports;
+pub(crate) mod voting;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

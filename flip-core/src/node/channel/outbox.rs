@@ -96,6 +96,11 @@ impl Ctx {
     /// Queues a message. It leaves when the current input has been processed, or when the datagram
     /// is full.
     pub(crate) fn send(&mut self, to: usize, message: &Message) {
+        self.send_encoded(to, message.kind(), |body| message.encode(body));
+    }
+
+    /// Queues the message of this kind that `append` adds to a body.
+    pub(super) fn send_encoded(&mut self, to: usize, kind: u8, append: impl FnOnce(&mut Vec<u8>)) {
         if !self.channel.sessions.is_live(to) && !self.channel.outbox.has(to) {
             // If the server does not know this session either, it ignores all messages but the
             // hello.
@@ -106,8 +111,8 @@ impl Ctx {
         }
         let body = self.channel.outbox.body_for(to);
         let before = body.len();
-        message.encode(body);
-        self.counters.sent.add(message.kind(), body.len() - before);
+        append(body);
+        self.counters.sent.add(kind, body.len() - before);
         if body.len() + OVERHEAD > limits::MAX_DATAGRAM_LEN && before > 0 {
             let last = body.split_off(before);
             let full = std::mem::replace(body, last);

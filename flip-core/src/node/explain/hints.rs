@@ -212,6 +212,9 @@ impl Observer<'_> {
     /// Returns a hint with the likely cause and the remedy if this node has no quorum.
     fn no_quorum_hint(&self) -> Option<OperatorHint> {
         let LowerLayers { cx, members, .. } = self.base;
+        if let Some(hint) = self.voters.and_then(|voters| voters.hint(self.base)) {
+            return Some(hint);
+        }
         // A server that does not vote needs a voter.
         let no_voter = !cx.is_voter() && members.unreachable_voters(cx).len() == cx.config.voters.len();
         if members.has_quorum && !no_voter || members.is_removed() {

@@ -10,10 +10,12 @@ pub(crate) mod why;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::ReplicaManager;
+use crate::node::voters::VoterAgreement;
 
 /// A read-only view of a node. No rule depends on it.
 pub(crate) struct Observer<'n> {
     pub(crate) base: &'n LowerLayers,
     pub(crate) items: &'n Items,
     pub(crate) cluster: &'n ReplicaManager,
+    pub(crate) voters: Option<&'n VoterAgreement>,
 }

@@ -91,7 +91,8 @@ impl Observer<'_> {
         if cx.config.voters.len() >= AUTO_VOTER_TARGET {
             return Vec::new();
         }
-        let up = cx.pending_voters.iter().filter(|server| members.view.is_up(**server));
+        let pending = self.cluster.pending_voters(cx);
+        let up = pending.iter().filter(|server| members.view.is_up(**server));
         up.map(|server| (*server, StandbyObstacle::fault("becomes a voter in a few seconds"))).collect()
     }
 

@@ -18,6 +18,7 @@ use crate::node::leases::{FAST_RETRY_INTERVAL, NodeLeases, PendingClaim, RELEASE
 use crate::node::membership::Membership;
 use crate::rules::lease::{ClaimDecision, ClaimEpoch, ClaimResponse, max_requested_lease};
 use crate::wire::message::{Claim, Grant, LeaseRelease, Message};
+use crate::wire::voters::VoterMessage;
 
 impl NodeLeases {
     /// Sends a pending claim at once and a few times more, because the former holder released the
@@ -91,7 +92,7 @@ impl NodeLeases {
         }
         // A claim that all voters granted is not sent again, and one that a quorum granted only
         // rarely.
-        let voters = &cx.config.voters;
+        let voters = if cx.voting.is_legacy() { cx.config.voters.clone() } else { cx.lease_granters() };
         let slow_retry = self.lease / 4;
         let holder = &self.holder;
         self.pending_claims.retain(|at, _| !voters.iter().all(|voter| holder.has(*voter, *at)));
@@ -104,17 +105,21 @@ impl NodeLeases {
 
     /// Claims items from a voter, which may be this node.
     pub(crate) fn claim_from(&mut self, cx: &mut Ctx, members: &Membership, voter: usize, items: &[usize]) {
+        let items: Vec<_> = items.iter().copied().filter(|at| self.may_ask(cx, voter, *at)).collect();
         if voter == cx.config.me {
-            return self.claim_from_self(cx, members, items);
+            return self.claim_from_self(cx, members, &items);
         }
-        let parts = self.claim_entries(cx, items);
+        let parts = self.claim_entries(cx, &items);
         if parts.is_empty() {
             return;
         }
         let (session, sent, lease_ms) = (self.holder.session(), cx.now.as_nanos(), self.lease_ms());
         for items in parts {
             let claim = Claim { electorate: cx.voters_hash, session, sent, lease_ms, items };
-            cx.send(voter, &Message::Claim(claim));
+            match cx.voting.claim_target(voter) {
+                Some((set, disk)) => cx.send_to_voter(voter, &VoterMessage::Claim(set, disk, claim)),
+                None => cx.send(voter, &Message::Claim(claim)),
+            }
         }
         self.renewals.entry(voter).or_default().claims_sent_at = Some(cx.now);
     }
@@ -177,7 +182,14 @@ impl NodeLeases {
         if claim.electorate != cx.voters_hash {
             return members.report_config_skew(cx, from);
         }
-        if !cx.grants_leases(cx.config.me) || claim.items.len() > limits::CLAIMS_PER_DATAGRAM {
+        if cx.grants_leases(cx.config.me) {
+            self.grant(cx, members, from, claim);
+        }
+    }
+
+    /// Answers a claim that this node may grant.
+    pub(crate) fn grant(&mut self, cx: &mut Ctx, members: &Membership, from: usize, claim: &Claim) {
+        if claim.items.len() > limits::CLAIMS_PER_DATAGRAM {
             return;
         }
         let lease = Duration::from_millis(u64::from(claim.lease_ms)).min(limits::MAX_LEASE_TTL);
@@ -212,7 +224,7 @@ impl NodeLeases {
 
     /// Handles a voter's answer to a claim of this node.
     pub(crate) fn on_grant(&mut self, cx: &mut Ctx, voter: usize, grant: &Grant) {
-        if grant.session != self.holder.session() {
+        if grant.session != self.holder.session() || Time::from_nanos(grant.sent) < self.disks_changed_at {
             return;
         }
         self.renewals.entry(voter).or_default().claims_sent_at = None;
@@ -223,6 +235,10 @@ impl NodeLeases {
             self.note_grant(at, ClaimResponse::Granted, cx.now);
             cx.history.record_claim_response(ItemId(id), cx.short_of(voter), None, cx.now);
             cx.counters.leases.got += 1;
+            let awaits_new_voters = cx.voting.former.is_some() && self.holder.deadline(at) <= Some(cx.now);
+            if awaits_new_voters && self.holder.has_former_quorum(at, cx.now) {
+                self.expedite_claim(cx, ItemId(id));
+            }
         }
         for &(id, counter, wait_ms) in &grant.refused {
             let Some(at) = cx.item_index.find(ItemId(id)) else { continue };

@@ -7,6 +7,7 @@ pub(crate) mod holding;
 pub(crate) mod lifetimes;
 mod quarantine;
 pub(crate) mod renewals;
+mod voter_changes;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -80,6 +81,8 @@ pub(crate) struct NodeLeases {
     pub(crate) in_use: bool,
     /// Whether this node saw a quorum after the last input, and the digest of its view.
     membership: (bool, u64),
+    /// When a voter last got another disk. Grants of earlier claims may be from the old one.
+    disks_changed_at: Time,
 }
 
 /// The state of an item's lease, for the operator.
@@ -200,6 +203,7 @@ impl NodeLeases {
             fenced: false,
             in_use: is_used(config),
             membership: (false, 0),
+            disks_changed_at: Time::ZERO,
         }
     }
 
@@ -260,6 +264,7 @@ impl NodeLeases {
             fenced: _,
             in_use,
             membership: _,
+            disks_changed_at: _,
         } = self;
         voter.reindex(to, (items, &new_position), |before| old.id(before));
         clock_drift.reindex(to);

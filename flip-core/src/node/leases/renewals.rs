@@ -9,6 +9,7 @@ use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::leases::{NodeLeases, SLOW_REFRESH_THRESHOLD};
 use crate::node::membership::Membership;
 use crate::wire::message::{Message, RenewRequest, RenewResponse};
+use crate::wire::voters::VoterMessage;
 
 /// Shortest pause between two renewals, unless the lease is too short for it.
 const MIN_RENEWAL_INTERVAL: Duration = Duration::from_millis(200);
@@ -88,7 +89,10 @@ impl NodeLeases {
         renewal.sent = Some(cx.now);
         let (session, sent) = (self.holder.session(), cx.now.as_nanos());
         let renew = RenewRequest { electorate: cx.voters_hash, session, sent, lease_ms, digest };
-        cx.send(voter, &Message::Renew(renew));
+        match cx.voting.claim_target(voter) {
+            Some((set, disk)) => cx.send_to_voter(voter, &VoterMessage::Renew(set, disk, renew)),
+            None => cx.send(voter, &Message::Renew(renew)),
+        }
         cx.timers.set_earlier(NodeTimer::Lease, cx.now + self.tick_interval());
     }
 
@@ -103,9 +107,13 @@ impl NodeLeases {
         if renew.electorate != cx.voters_hash {
             return members.report_config_skew(cx, from);
         }
-        if !cx.grants_leases(cx.config.me) {
-            return;
+        if cx.grants_leases(cx.config.me) {
+            self.grant_renewal(cx, from, renew);
         }
+    }
+
+    /// Answers a renewal that this node may grant.
+    pub(crate) fn grant_renewal(&mut self, cx: &mut Ctx, from: usize, renew: &RenewRequest) {
         let lease = Duration::from_millis(u64::from(renew.lease_ms)).min(limits::MAX_LEASE_TTL);
         self.store_lease(cx, lease);
         self.compare_clocks(cx, from, renew.session, renew.sent);

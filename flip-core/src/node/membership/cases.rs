@@ -22,7 +22,7 @@ use crate::base::{limits, quorum};
 use crate::config::index_map::IndexMap;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::membership::Membership;
-use crate::node::membership::voter_sets::VoterSet;
+use crate::node::membership::verdict_quorums::VerdictQuorum;
 use crate::rules::ballot::evidence;
 use crate::rules::loss::{MAX_CONSECUTIVE_LOSSES, PingPurpose, pings_needed};
 use crate::rules::view::Liveness;
@@ -482,11 +482,11 @@ impl Membership {
     /// of the voters: servers that were away meanwhile still have to learn about it.
     pub(crate) fn is_valid_verdict(&self, cx: &Ctx, verdict: &Verdict) -> bool {
         let voter_set = if verdict.electorate == cx.voters_hash {
-            Some(VoterSet::of(&cx.config))
+            Some(VerdictQuorum::of(&cx.config))
         } else {
             self.former_voter_sets.get(verdict.electorate).cloned()
         };
-        let Some(VoterSet { voters, quorum }) = voter_set else { return false };
+        let Some(VerdictQuorum { voters, quorum }) = voter_set else { return false };
         let ballots = verdict.ballots.iter().map(|ballot| ShortId(ballot.id));
         let cast: BTreeSet<_> = ballots.filter(|voter| voters.contains(voter)).collect();
         quorum::is_verdict(cast.len(), quorum)

@@ -158,7 +158,10 @@ impl Membership {
             true => quorum::has_contact(contacts, cx.config.quorum),
             false => contacts >= cx.config.quorum,
         };
-        let has_quorum = is_discovery_done && is_connected && has_contact;
+        // The former voters may be a quorum elsewhere until the new set is settled (V4).
+        let is_here = |server| server == cx.config.me || self.is_up_and_responsive(server);
+        let has_former_quorum = cx.voting.former_missing(is_here) == 0;
+        let has_quorum = is_discovery_done && is_connected && has_contact && has_former_quorum;
         // With `quorum: 1`, this node always sees a quorum, so its contacts decide.
         self.note_isolation(cx, !has_quorum || contacts == 0 && cx.config.voters.len() > 1);
         if has_quorum == self.has_quorum {

@@ -6,6 +6,7 @@ use std::time::Duration;
 use crate::catalog;
 use crate::node::channel::ctx::Ctx;
 use crate::node::membership::Membership;
+use crate::node::membership::records::ServerRecord;
 #[cfg(doc)]
 use crate::placement;
 use crate::wire::message::{FeatureVersion, Message};
@@ -15,12 +16,20 @@ const STEADY_PLACEMENT_VERSION: u16 = 2;
 /// How long a server may take to send its feature version.
 const FEATURE_VERSION_TIMEOUT: Duration = Duration::from_secs(1);
 
+impl ServerRecord {
+    pub(super) const fn forget_feature_version(&mut self) {
+        (self.feature_version, self.version_asked_since) = (None, None);
+    }
+}
+
 impl Membership {
     /// Sends a server this node's feature version and requests its own, unless it has answered
     /// already. An answer implies that it has received this node's.
-    pub(crate) fn request_feature_version(&self, cx: &mut Ctx, to: usize) {
-        if self.records.get(to).feature_version.is_none() {
-            cx.send(to, &Message::Level(FeatureVersion { level: catalog::FEATURE_VERSION, want: true }));
+    pub(crate) fn request_feature_version(&mut self, cx: &mut Ctx, to: usize) {
+        let record = self.records.get_mut(to);
+        if record.feature_version.is_none() {
+            record.version_asked_since.get_or_insert(cx.now);
+            cx.send(to, &Message::Level(FeatureVersion { level: cx.voting.feature_version(), want: true }));
         }
     }
 
@@ -29,7 +38,10 @@ impl Membership {
             cx.changes.needs_placement = true;
         }
         if received.want {
-            cx.send(server, &Message::Level(FeatureVersion { level: catalog::FEATURE_VERSION, want: false }));
+            cx.send(
+                server,
+                &Message::Level(FeatureVersion { level: cx.voting.feature_version(), want: false }),
+            );
         }
     }
 
@@ -42,6 +54,16 @@ impl Membership {
                 None => cx.now.since(self.view.get(server).since) < FEATURE_VERSION_TIMEOUT,
             }
         })
+    }
+
+    /// Returns whether a server answers, and has a feature version below this one. The oldest releases
+    /// state none: they answer a ping, but not the request that travels with it.
+    pub(crate) fn answers_below_version(&self, server: usize, version: u16) -> bool {
+        let record = self.records.get(server);
+        let asked_until = record.version_asked_since.map(|since| since + FEATURE_VERSION_TIMEOUT);
+        let states_none = || asked_until.is_some() && record.last_proven_alive > asked_until;
+        self.is_up_and_responsive(server)
+            && record.feature_version.map_or_else(states_none, |level| level < version)
     }
 
     /// Returns whether a server is up and runs an older release than this node.

@@ -126,7 +126,7 @@ impl Membership {
     pub(crate) fn note_up(&mut self, cx: &mut Ctx, server: usize) {
         self.drop_case(cx, server);
         self.forget_config(server);
-        self.records.get_mut(server).feature_version = None;
+        self.records.get_mut(server).forget_feature_version();
         self.reset_transports(cx, server);
         self.on_contact_restored(cx, server);
         let generation = self.view.get(server).generation;
@@ -162,7 +162,7 @@ impl Membership {
         self.ballots.clear();
         // The others forget the feature version of the former generation, so it is exchanged again.
         for record in self.records.values_mut() {
-            record.feature_version = None;
+            record.forget_feature_version();
         }
     }
 

@@ -21,8 +21,8 @@ pub(crate) mod records;
 pub(crate) mod removed;
 pub(crate) mod stall;
 pub(crate) mod transports;
+pub(crate) mod verdict_quorums;
 pub(crate) mod verdicts;
-pub(crate) mod voter_sets;
 pub(crate) mod witness;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -44,7 +44,7 @@ use crate::node::membership::probe_schedule::ProbeSchedule;
 use crate::node::membership::records::ServerRecords;
 use crate::node::membership::removed::RemovalDetector;
 use crate::node::membership::stall::StallBackoff;
-use crate::node::membership::voter_sets::FormerVoterSets;
+use crate::node::membership::verdict_quorums::FormerVoterSets;
 use crate::node::membership::witness::WitnessPings;
 use crate::rules::ballot::BallotBox;
 use crate::rules::loss::PingTracker;

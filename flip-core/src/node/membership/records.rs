@@ -22,6 +22,8 @@ pub(crate) struct ServerRecord {
     pub(super) holder_pinged_at: Option<Time>,
     /// Its feature version, once it has sent it.
     pub(super) feature_version: Option<u16>,
+    /// Since when every ping to it has asked for that.
+    pub(super) version_asked_since: Option<Time>,
     /// The recent verdicts on it, by generation.
     pub(super) flaps: BTreeMap<u64, Time>,
     /// The newest verdict on it, while voters have not acknowledged that.
@@ -60,6 +62,7 @@ impl ServerRecord {
             last_proven_alive: None,
             holder_pinged_at: None,
             feature_version: None,
+            version_asked_since: None,
             flaps: BTreeMap::new(),
             verdict_broadcast: None,
             config: PeerConfigState { digest: None, hashes: None, suspected_skew: None, is_reported: false },

@@ -45,10 +45,11 @@ use crate::config::{Config, RetentionNeeds, System, item_positions, merge};
 use crate::io::Output;
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::channel::paths::PATH_REPORT_INTERVAL;
+use crate::node::channel::voting::ActiveVoters;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
-use crate::node::membership::voter_sets::VoterSet;
-use crate::node::replica::ReplicaManager;
+use crate::node::membership::verdict_quorums::VerdictQuorum;
+use crate::node::replica::{ReplicaManager, agreement};
 use crate::rules::lease::ItemIndex;
 use crate::rules::loss::PingPurpose;
 
@@ -109,13 +110,20 @@ impl ReplicaManager {
                 && cx.changes.servers_down.is_empty(),
             "pending changes must be applied before positions change"
         );
-        let old_voters_hash = std::mem::replace(&mut cx.voters_hash, self.adoption.wanted.voters_hash());
+        let old_voters_hash =
+            std::mem::replace(&mut cx.voters_hash, cx.voting.voters_hash(&self.adoption.wanted));
         cx.content_hash = self.adoption.wanted.content_hash();
         cx.content_hash_of_a7e94e9 = self.adoption.wanted.content_hash_of_a7e94e9();
-        cx.pending_voters =
-            self.replica.as_ref().map_or_else(Vec::new, |replica| replica.pending_voters(&config));
+        cx.pending_voters.clear();
+        if let Some(replica) = &mut self.replica {
+            let voters = || config.voters.iter().map(|voter| config.servers[*voter].short).collect();
+            replica.agreement.founding = cx.voting.set().map(|set| (set.founding.id, voters()));
+            if cx.voting.is_legacy() {
+                cx.pending_voters = replica.pending_voters(&config);
+            }
+        }
         let old_index = std::mem::replace(&mut cx.item_index, ItemIndex::new(&config));
-        if VoterSet::of(old) != VoterSet::of(&config) {
+        if cx.voting.is_legacy() && VerdictQuorum::of(old) != VerdictQuorum::of(&config) {
             reached!("config: the voter set changed");
             leases.voter_set_changed(&config, cx.now);
         }
@@ -125,11 +133,12 @@ impl ReplicaManager {
         cx.timers.set_earlier(NodeTimer::PathReport, cx.now + PATH_REPORT_INTERVAL);
         members.reindex(cx, to);
         if cx.voters_hash != old_voters_hash {
-            members.former_voter_sets.add(old_voters_hash, VoterSet::of(old));
+            members.former_voter_sets.add(old_voters_hash, VerdictQuorum::of(old));
             members.discard_ballots(cx);
         }
         gossip.reindex(to, &config, &cx.item_index);
         leases.reindex(to, (&old_index, &cx.item_index), (&config, &cx.lease_granters()), cx.now);
+        leases.follow_voters(cx);
         leases.track_addresses(cx, old, &self.adoption.wanted);
         leases.extend_quarantine(cx, config.lease);
         let (checks, fresh_checks) = items.reindex(to, (old, &config), cx.now);
@@ -241,6 +250,24 @@ impl ReplicaManager {
         let timeout = base.cx.startup_grace() + base.cx.config.timing.ping_timeout;
         base.members.view.is_up(server) && now.since(heard) < timeout
             || base.leases.has_promised_to(server, now)
+            || base.cx.voting.set().is_some_and(|set| set.involves(&base.cx.config.servers[server].id))
+    }
+
+    /// Continues with other voters.
+    pub(crate) fn apply_voters(&mut self, base: &mut LowerLayers, items: &mut Items, voting: ActiveVoters) {
+        // Renewals that wait name the present set.
+        base.flush();
+        let (hash, before) = (base.cx.voters_hash, Arc::clone(&base.cx.config));
+        let previous = std::mem::replace(&mut base.cx.voting, voting).source;
+        base.leases.keep_deadlines(&base.cx, &previous);
+        self.apply_config(base, items);
+        base.leases.on_voters_changed(&mut base.cx, &previous);
+        if VerdictQuorum::of(&before) != VerdictQuorum::of(&base.cx.config) {
+            base.cx.event(Event::ConfigChanged { what: agreement::describe_voters(&base.cx.config) });
+        }
+        if base.cx.voters_hash != hash {
+            base.gossip.send_digest_to_all(&mut base.cx, &base.members);
+        }
     }
 
     /// Merges the wanted config with the leftovers that are still needed, and continues with the
@@ -249,7 +276,8 @@ impl ReplicaManager {
         // The addressees of waiting messages are positions in the present config.
         base.flush();
         let wanted = Arc::clone(&self.adoption.wanted);
-        let merged = merge(&base.cx.config, &wanted, &LeftoverUsage { base, items, manager: self });
+        let mut merged = merge(&base.cx.config, &wanted, &LeftoverUsage { base, items, manager: self });
+        base.cx.voting.apply_to(&mut merged.config);
         let old = Arc::clone(&base.cx.config);
         let to = IndexMap::new(&old, &merged.config);
         base.cx.config = Arc::new(merged.config);

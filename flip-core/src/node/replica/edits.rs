@@ -8,6 +8,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use crate::base::id::ShortId;
+use crate::base::voter_set::VoterSet;
 use crate::base::{limits, quorum};
 use crate::catalog::{
     self, CatalogEntry, CatalogKey, CatalogTransaction, ComposedConfig, Edit, EntryWarning, FileLayer,
@@ -19,9 +20,10 @@ use crate::node::items::base::LowerLayers;
 use crate::node::items::failback::StayUpdate;
 use crate::node::replica::{
     EditRequest, EditWaiter, EntryPush, MAX_PUSH_ATTEMPTS, PUSH_BACKOFF, Replica, ReplicaManager,
-    RequestedChange, WriteBatch, lookups, voters,
+    RequestedChange, WriteBatch, agreement, join, lookups, voters,
 };
 use crate::wire::message::{EntriesAck, EntriesPush, Message};
+use crate::wire::voters::VoterMessage;
 
 /// Results by requester.
 type EditResults = Vec<(u64, Result<String, String>)>;
@@ -133,7 +135,11 @@ impl ReplicaManager {
         let runs = replica.config_error.is_none();
         for (server, push) in acks {
             if let Some(server) = base.cx.config.server_index(server) {
-                base.cx.send(server, &Message::Kept(EntriesAck { push, count, beaten: false, runs }));
+                let ack = EntriesAck { push, count, beaten: false, runs };
+                match base.cx.voting.set().map(VoterSet::id) {
+                    Some(set) => base.cx.send_to_voter(server, &VoterMessage::Ack(set, ack)),
+                    None => base.cx.send(server, &Message::Kept(ack)),
+                }
             }
         }
     }
@@ -232,7 +238,8 @@ impl ReplicaManager {
             let acks = former.iter().filter(|voter| push.acked_by.contains(voter)).count();
             quorum::majority(former.len()).saturating_sub(acks)
         });
-        (acks, needed.max(acks + missing))
+        let has_acked = |server| push.acked_by.contains(&base.cx.short_of(server));
+        (acks, needed.max(acks + missing.max(base.cx.voting.former_missing(has_acked))))
     }
 
     /// Answers the requesters of a push if enough voters have stored it.
@@ -259,6 +266,8 @@ impl ReplicaManager {
         let is_freeze =
             |(key, record): &CatalogEntry| key.as_home() == Some(HomeKey::Freeze) && record.value.is_some();
         let freezes = push.entries.iter().any(is_freeze);
+        let changes_voters =
+            base.cx.voting.set().is_some() && push.entries.iter().any(agreement::concerns_voters);
         if is_done {
             replica.pushes.remove(&id);
         }
@@ -277,9 +286,13 @@ impl ReplicaManager {
                 the freeze"
             );
         }
-        for EditWaiter { requester, description, .. } in waiters {
-            let answer = format!("{description} (saved on a majority: {acks} of {voters} voters){caveats}");
-            self.answer_edit(base, requester, Ok(answer));
+        for mut waiter in waiters {
+            waiter.description += &format!(" (saved on a majority: {acks} of {voters} voters){caveats}");
+            if changes_voters && waiter.requester < join::FIRST_JOIN_REQUESTER {
+                self.await_voters(waiter);
+            } else {
+                self.answer_edit(base, waiter.requester, Ok(waiter.description));
+            }
         }
     }
 
@@ -408,8 +421,11 @@ impl Replica {
         let (accepted, composed) =
             self.apply_requests(queued.requests, &mut changes, &mut staged, running, &mut answers);
         if let Some(composed) = composed {
-            batch.former_voters =
-                if forced { None } else { voters::former_voters(running, composed.config()) };
+            batch.former_voters = if forced || self.agreement.founding.is_some() {
+                None
+            } else {
+                voters::former_voters(running, composed.config())
+            };
             batch.composed = Some(composed);
         }
         if staged.file.is_some() {
@@ -418,6 +434,9 @@ impl Replica {
         batch.local = staged.local;
         batch.entries = changes.entries(&self.catalog);
         batch.own_entries = changes.entries_since(&self.catalog, own_start);
+        let is_own_file = batch.file.is_some() && batch.file_sender.is_none();
+        batch.forces_voters =
+            forced && (is_own_file || batch.own_entries.iter().any(agreement::concerns_voters));
         changes.rollback_to(&mut self.catalog, 0);
         self.catalog.set_file_tentatively(file_before);
         self.catalog.set_counters(count, max_tombstone_count);
@@ -467,7 +486,8 @@ impl Replica {
                 }
             }
             // Changes of the voters are tried one by one.
-            if let Ok(tentative) = self.compose_tentative(changes, first, staged, running)
+            if !self.agreement.is_unfounded
+                && let Ok(tentative) = self.compose_tentative(changes, first, staged, running)
                 && voters::changed_voters(running, tentative.config()).is_empty()
                 && self.restart_warning(running, tentative.config()).is_empty()
                 && self.warnings(changes, first, &tentative).is_empty()
@@ -493,7 +513,10 @@ impl Replica {
                     RequestedChange::File(..) if !request.force => {
                         check_scripts_present(present, tentative.config())?
                     }
-                    RequestedChange::Edits(_) | RequestedChange::File(..) | RequestedChange::Stays(_) => {}
+                    RequestedChange::Edits(_)
+                    | RequestedChange::File(..)
+                    | RequestedChange::Stays(_)
+                    | RequestedChange::Voters(_) => {}
                 }
                 let needs_consent = self.needs_voter_consent(running, tentative.config(), &request)?;
                 let description = description + &self.restart_warning(present, tentative.config());
@@ -508,8 +531,12 @@ impl Replica {
                 Ok((_, _, true)) => self.voter_changes.start_proposal(request),
                 Ok((description, tentative, false)) => {
                     let warnings = self.warnings(changes, start, &tentative);
-                    let description =
-                        description + &voters::describe_new_voters(running, tentative.config()) + &warnings;
+                    // Voters that agree on their set may choose others than the list has.
+                    let new_voters = match self.agreement.founding {
+                        None => voters::describe_new_voters(running, tentative.config()),
+                        Some(_) => String::new(),
+                    };
+                    let description = description + &new_voters + &warnings;
                     composed = Some(tentative);
                     accepted.push(request.waiter(description));
                 }
@@ -530,7 +557,11 @@ impl Replica {
             RequestedChange::Edits(edits) => {
                 for edit in edits {
                     let stamp = self.next_stamp(changes);
+                    let desired = self.agreement.founding.as_ref().zip(self.catalog.vote_in(edit));
                     changes.apply(&mut self.catalog, edit, stamp)?;
+                    if let Some(((founding, _), (id, votes))) = desired {
+                        changes.set_desired_vote(&mut self.catalog, id, votes, *founding, stamp);
+                    }
                 }
                 Ok(match &edits[..] {
                     [edit @ Edit::SetServer { id, .. }] if self.catalog.promises_vote(id) => {
@@ -553,6 +584,11 @@ impl Replica {
                     let stamp = self.next_stamp(changes);
                     changes.stay(&mut self.catalog, (system, item), server.as_deref(), stamp);
                 }
+                Ok(String::new())
+            }
+            RequestedChange::Voters(voters) => {
+                let stamp = self.next_stamp(changes);
+                changes.copy_voters(&mut self.catalog, voters, stamp);
                 Ok(String::new())
             }
             RequestedChange::File(text, scripts) => {

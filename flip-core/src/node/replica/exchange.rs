@@ -64,6 +64,8 @@ struct PullRequest {
     after: PageCursor,
     /// Present if the pull fetches all records.
     full: Option<FullSyncProgress>,
+    /// When the first page was asked for.
+    began: Time,
     sent_at: Time,
     tries: u32,
 }
@@ -85,6 +87,13 @@ impl PullSchedule {
                 let first = self.scheduled.values().min().map(|at| *at + disk_busy_delay(busy))?;
                 Some(self.last_started.map_or(first, |last| first.max(last + MIN_PULL_INTERVAL)))
             }
+        }
+    }
+
+    /// Schedules a pull from a server, unless one is scheduled or under way.
+    pub(super) fn schedule(&mut self, server: ShortId, now: Time) {
+        if self.in_flight.as_ref().is_none_or(|request| request.server != server) {
+            self.scheduled.entry(server).or_insert(now + PULL_DELAY);
         }
     }
 
@@ -279,11 +288,12 @@ impl ReplicaManager {
         let Some(Replica { pulls, .. }) = &mut self.replica else { return };
         debug_assert!(pulls.in_flight.is_none(), "only one pull may be in flight");
         pulls.request_count += 1;
+        let began = pulls.last_started.unwrap_or_default();
         // The session is random, so no response to an earlier run matches.
         let id = base.cx.channel.seals.session().wrapping_add(pulls.request_count);
         let short = base.cx.config.servers[server].short;
         pulls.in_flight =
-            Some(PullRequest { server: short, id, after, full, sent_at: base.cx.now, tries: 0 });
+            Some(PullRequest { server: short, id, after, full, began, sent_at: base.cx.now, tries: 0 });
         self.send_pull(base, server);
     }
 
@@ -395,6 +405,9 @@ impl ReplicaManager {
         replica.queued.entries.extend(new);
         if exchange.after.is_none() && replica.queued.entries.len() == known {
             replica.pulls.fruitless.insert(short, (catalog.digest().records, exchange.brief.records));
+        }
+        if exchange.after.is_none() && replica.agreement.founding.is_some() {
+            replica.agreement.pulled_at.insert(short, request.began);
         }
         if exchange.after.is_none() && exchange.brief.complete {
             replica.queued.synced_from.insert(short, exchange.brief.floor);

@@ -30,7 +30,7 @@ use crate::wire::join::{
 use crate::wire::message::CatalogExchange;
 
 /// The first requester number for servers that join. Lower numbers belong to the driver.
-const FIRST_JOIN_REQUESTER: u64 = 1 << 63;
+pub(super) const FIRST_JOIN_REQUESTER: u64 = 1 << 63;
 
 /// The requester of an edit that this node makes for itself. Nobody waits for its answer.
 pub(crate) const NO_REQUESTER: u64 = u64::MAX;
@@ -264,13 +264,16 @@ impl ReplicaManager {
         let mut edits = Vec::new();
         if !value.contains_key(VOTES) {
             let listed = self.replica.as_ref().is_some_and(|replica| replica.catalog.file().lists_voters());
-            let voters = self.adoption.wanted.voters.len() + base.cx.pending_voters.len();
-            let Config { servers, voters: seats, .. } = &*self.adoption.wanted;
-            let replaces_voter = previous.is_some_and(|old| seats.iter().any(|at| servers[*at].id == old.id));
-            let votes = replaces_voter && (listed || seats.len() > limits::AUTO_VOTER_TARGET)
-                || !listed && voters < limits::AUTO_VOTER_TARGET;
+            let Config { servers, voters, .. } = &*base.cx.config;
+            let replaces_voter =
+                previous.is_some_and(|old| voters.iter().any(|at| servers[*at].id == old.id));
+            let inherits_vote = replaces_voter && (listed || voters.len() > limits::AUTO_VOTER_TARGET);
+            let has_room = voters.len() + self.pending_voters(&base.cx).len() < limits::AUTO_VOTER_TARGET;
+            let votes = inherits_vote || !listed && has_room;
             value.insert(VOTES.into(), votes.into());
-            if !listed && !votes {
+            // Other members may admit servers at the same time. Voters that agree on their set take only
+            // as many spare ones as they need.
+            if !listed && !inherits_vote && (!votes || !base.cx.voting.is_legacy()) {
                 edits.push(Edit::SetNote { name: catalog::spare_vote_note(id), text: Some("true".into()) });
             }
         }

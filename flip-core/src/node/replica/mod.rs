@@ -16,6 +16,7 @@
 //! many items and some of them change shortly after others.
 
 pub(crate) mod adoption;
+mod agreement;
 pub(crate) mod edits;
 pub(crate) mod exchange;
 pub(crate) mod hints;
@@ -121,6 +122,7 @@ pub(crate) struct Replica {
     /// How often another server had a file of the same version with different content.
     pub(crate) conflict_count: u64,
     voter_changes: voters::VoterChanges,
+    agreement: agreement::AgreementState,
     /// The privileges that this program kept when it started; none if it gave up nothing.
     retained_privileges: Option<PrivilegePlan>,
 }
@@ -180,6 +182,8 @@ enum RequestedChange {
     /// By system and item, the id of the server where it stays; none if it goes home.
     Stays(Vec<(String, String, Option<String>)>),
     File(String, Vec<ResolvedScript>),
+    /// The copy of the agreed voters for older releases.
+    Voters(Vec<String>),
 }
 
 /// The requester of an accepted change, who waits for the answer.
@@ -208,6 +212,8 @@ struct WriteBatch {
     waiters: Vec<EditWaiter>,
     /// True if this batch stores a change of [`Catalog::is_complete`].
     saves_completeness: bool,
+    /// True if an edit with `--force` may change the voters.
+    forces_voters: bool,
     /// The config that follows, if the batch contains requests to this node.
     composed: Option<ComposedConfig>,
     /// The previous voters, if the batch changes them.
@@ -274,13 +280,16 @@ impl ReplicaManager {
     /// Returns whether an edit that is stored here still waits for other servers.
     pub(crate) fn awaits_majority(&self) -> bool {
         let Some(replica) = &self.replica else { return false };
-        replica.push_pending || replica.pushes.values().any(|push| !push.waiters.is_empty())
+        replica.push_pending
+            || self.awaits_voters()
+            || replica.pushes.values().any(|push| !push.waiters.is_empty())
     }
 
     /// Begins to write the changes that wait, unless a write is under way.
     pub(crate) fn write_next(&mut self, base: &mut LowerLayers) {
         let Some(mut replica) = self.replica.take() else { return };
         if replica.storing.is_none() {
+            replica.agreement.is_unfounded = base.cx.voting.is_unfounded();
             let answers = replica.start_batch(&self.adoption.wanted);
             for (requester, result) in answers {
                 self.answer_edit(base, requester, result);
@@ -311,6 +320,7 @@ impl ReplicaManager {
         if let Err(why) = result {
             // A part of the batch may be on disk.
             replica.file_may_be_damaged = true;
+            replica.agreement.pulled_at.clear();
             let line = format!("cannot write to the state dir: {why}; nothing was changed");
             let is_new_error = replica.write_error.as_deref() != Some(&line);
             replica.write_error = Some(line.clone());
@@ -329,6 +339,7 @@ impl ReplicaManager {
         }
         replica.write_error = None;
         replica.push_pending = true;
+        replica.agreement.is_forced |= batch.forces_voters;
         replica.file_may_be_damaged = false;
         if !batch.entries.is_empty() || batch.file.is_some() {
             replica.in_sync.clear();
@@ -495,6 +506,7 @@ impl Replica {
             synced_from: BTreeMap::new(),
             conflict_count: 0,
             voter_changes: voters::VoterChanges::new(next),
+            agreement: agreement::AgreementState::default(),
             retained_privileges: None,
         }
     }
@@ -533,7 +545,10 @@ impl Replica {
         }
         self.synced_from.extend(sources);
         let me = config.servers.with_id(&self.local.id).map(|at| config.servers[at].short);
-        let voters: Vec<_> = config.voters.iter().map(|voter| config.servers[*voter].short).collect();
+        let voters = match &self.agreement.founding {
+            Some((_, voters)) => voters.clone(),
+            None => config.voters.iter().map(|voter| config.servers[*voter].short).collect(),
+        };
         let synced = voters.iter().filter(|voter| self.synced_from.contains_key(voter)).count();
         let enough = if voters.len() > 1 && me.is_some_and(|me| voters.contains(&me)) {
             synced > voters.len() - quorum::majority(voters.len())

@@ -46,9 +46,10 @@ use crate::base::time::Time;
 use crate::base::{limits, quorum};
 use crate::catalog::{Edit, VOTES};
 use crate::config::{Config, System};
+use crate::node::channel::ctx::Ctx;
 use crate::node::items::base::LowerLayers;
-use crate::node::membership::voter_sets::VoterSet;
-use crate::node::replica::{EditRequest, Replica, ReplicaManager, RequestedChange};
+use crate::node::membership::verdict_quorums::VerdictQuorum;
+use crate::node::replica::{EditRequest, Replica, ReplicaManager, RequestedChange, agreement};
 use crate::rules::lease::{max_requested_lease, quarantine_duration};
 use crate::wire::message::{Message, ProposalRequest, ProposalResponse};
 
@@ -160,13 +161,12 @@ pub(crate) fn describe_new_voters(before: &Config, after: &Config) -> String {
     if changed_voters(before, after).is_empty() {
         return String::new();
     }
-    let ids: Vec<_> = voter_ids(after).into_iter().collect();
-    format!("; the voters are now {}, with a quorum of {}", ids.join(", "), after.quorum)
+    format!("; {}", agreement::describe_voters(after))
 }
 
 /// Returns the previous voters if they change.
 pub(crate) fn former_voters(before: &Config, after: &Config) -> Option<BTreeSet<ShortId>> {
-    (!changed_voters(before, after).is_empty()).then(|| VoterSet::of(before).voters)
+    (!changed_voters(before, after).is_empty()).then(|| VerdictQuorum::of(before).voters)
 }
 
 impl Replica {
@@ -195,10 +195,17 @@ impl Replica {
         request: &EditRequest,
     ) -> Result<bool, String> {
         let changed = changed_voters(before, after);
-        if changed.is_empty() || request.force {
+        // An operator's word on a vote is recorded for one founding, so it waits for the first.
+        let sets_vote = |edit| self.catalog.vote_in(edit).is_some();
+        let awaits_founding = self.agreement.is_unfounded
+            && matches!(&request.change, RequestedChange::Edits(edits) if edits.iter().any(sets_vote));
+        if changed.is_empty() && !awaits_founding
+            || request.force
+            || matches!(request.change, RequestedChange::Voters(_))
+        {
             return Ok(false);
         }
-        if changed.len() > 1 {
+        if changed.len() > 1 && self.agreement.founding.is_none() {
             let (count, ids) = (changed.len(), changed.join(", "));
             return Err(format!(
                 "cannot change {count} voters at once ({ids}); change one at a time, or use --force"
@@ -212,6 +219,14 @@ impl Replica {
 }
 
 impl ReplicaManager {
+    /// Returns the servers that are to get a vote, ascending.
+    pub(crate) fn pending_voters(&self, cx: &Ctx) -> Vec<usize> {
+        match &self.replica {
+            Some(replica) if !cx.voting.is_legacy() => replica.pending_voters(&cx.config),
+            _ => cx.pending_voters.clone(),
+        }
+    }
+
     /// Returns whether this server may have forgotten a change of the voters that it accepted.
     fn may_have_forgotten_proposal(&self, base: &LowerLayers) -> bool {
         let may_forget =
@@ -306,13 +321,18 @@ impl ReplicaManager {
         {
             return self.answer_edit(base, proposal.request.requester, Err(why));
         }
+        // Voters that agree on their set need no consent for its goal.
+        if base.cx.voting.set().is_some() {
+            return self.commit_proposal(base);
+        }
         let Some(proposal) = &mut replica.voter_changes.proposal else { return };
         if proposal.retransmit_at > base.cx.now {
             return;
         }
         let since = *proposal.first_sent.get_or_insert(base.cx.now);
         // The other half of the time is for the disks.
-        if base.cx.now >= proposal.request.deadline || base.cx.now.since(since) >= limits::PROPOSAL_TTL / 2 {
+        let is_stale = base.cx.voting.is_legacy() && base.cx.now.since(since) >= limits::PROPOSAL_TTL / 2;
+        if is_stale || base.cx.now >= proposal.request.deadline {
             let why = describe_refusals(&proposal.refused);
             let requester = proposal.request.requester;
             let (agreed, all) = (proposal.accepted.len(), base.cx.config.voters.len());
@@ -325,6 +345,10 @@ impl ReplicaManager {
             return self.answer_edit(base, requester, result);
         }
         proposal.retransmit_at = base.cx.now + PROPOSAL_RETRY_INTERVAL;
+        if !base.cx.voting.may_consent() {
+            proposal.refused.insert(JUST_STARTED);
+            return;
+        }
         let id = proposal.id;
         // A voter that has just started may have forgotten what it accepted, which does not matter
         // if it is the only voter.
@@ -356,7 +380,7 @@ impl ReplicaManager {
         // A write under way may contain such a change, and a node that cannot run its catalog would
         // not vote by this one.
         let behind = replica.storing.is_some() || replica.config_error.is_some();
-        let refused = if voters_hash != propose.electorate || behind {
+        let refused = if voters_hash != propose.electorate || behind || !base.cx.voting.may_consent() {
             OTHER_VOTER_SET
         } else if may_have_forgotten {
             JUST_STARTED
@@ -392,11 +416,16 @@ impl ReplicaManager {
     /// Carries out this node's proposal once a majority has accepted it.
     pub(crate) fn commit_if_accepted(&mut self, base: &mut LowerLayers) {
         let needed = quorum::majority(base.cx.config.voters.len());
-        let voters = VoterSet::of(&base.cx.config).voters;
+        let voters = VerdictQuorum::of(&base.cx.config).voters;
+        let proposal = self.replica.as_ref().and_then(|replica| replica.voter_changes.proposal.as_ref());
+        if proposal.is_some_and(|proposal| proposal.accepted.intersection(&voters).count() >= needed) {
+            self.commit_proposal(base);
+        }
+    }
+
+    fn commit_proposal(&mut self, base: &mut LowerLayers) {
         let Some(replica) = &mut self.replica else { return };
-        let has_majority =
-            |proposal: &mut VoterProposal| proposal.accepted.intersection(&voters).count() >= needed;
-        let Some(proposal) = replica.voter_changes.proposal.take_if(has_majority) else { return };
+        let Some(proposal) = replica.voter_changes.proposal.take() else { return };
         // It comes before all requests that wait.
         replica.queued.requests.push_front(EditRequest { voters_agreed: true, ..proposal.request });
         self.write_next(base);

@@ -27,6 +27,10 @@ pub struct LeaseHolder {
     claims: Vec<Option<u32>>,
     /// The voters that count, ascending.
     voters: Vec<usize>,
+    /// The former voters and their quorum, while a lease needs both (rule V4).
+    former: Option<(Vec<usize>, usize)>,
+    /// By item, its deadline at the last change of the voters (rule V7).
+    kept_deadlines: Vec<Option<Time>>,
     /// The grants of each voter, and of servers that are about to become voters.
     grants: BTreeMap<usize, VoterGrants>,
     count: usize,
@@ -78,6 +82,8 @@ impl LeaseHolder {
             quorum,
             claims: vec![None; items],
             voters: voters.to_vec(),
+            former: None,
+            kept_deadlines: vec![None; items],
             grants: voters.iter().map(|voter| (*voter, none.clone())).collect(),
             count: 0,
         }
@@ -103,12 +109,15 @@ impl LeaseHolder {
             quorum: own_quorum,
             claims,
             voters: own_voters,
+            former: _,
+            kept_deadlines,
             grants,
             count,
         } = self;
         *own_quorum = quorum;
         *own_voters = voters.to_vec();
         reindex_item_vec(claims, items, at);
+        reindex_item_vec(kept_deadlines, items, at);
         *count = claims.iter().flatten().count();
         to.by_server(grants);
         grants.retain(|voter, _| granters.contains(voter));
@@ -180,6 +189,7 @@ impl LeaseHolder {
     pub fn give_up(&mut self, at: usize, id: ItemId) -> Option<ClaimEpoch> {
         let epoch = self.epoch(at)?;
         self.claims[at] = None;
+        self.kept_deadlines[at] = None;
         self.count -= 1;
         for granted in self.grants.values_mut() {
             granted.drop_item(at, id, self.session);
@@ -209,6 +219,8 @@ impl LeaseHolder {
         match answer {
             // A refusal may be overtaken by the grant of a later claim.
             ClaimResponse::Refused if grants.sent(at).is_some_and(|newer| newer > sent) => {}
+            // So may the claim that was refused, by an earlier one that was granted.
+            ClaimResponse::Refused if grants.items[at].is_some_and(|grant| grant.received > sent) => {}
             ClaimResponse::Refused => grants.drop_item(at, id, session),
             // A grant that arrives after its end is worthless.
             ClaimResponse::Granted if now.since(sent) >= self.lease => {}
@@ -268,24 +280,56 @@ impl LeaseHolder {
     #[must_use]
     pub fn deadline(&self, at: usize) -> Option<Time> {
         self.claims[at]?;
+        let mut deadline = self.quorum_until(at, &self.voters, self.quorum);
+        if let Some((voters, quorum)) = &self.former {
+            deadline = deadline.min(self.quorum_until(at, voters, *quorum));
+        }
+        deadline.max(self.kept_deadlines[at])
+    }
+
+    /// Returns whether a quorum of the former voters has granted an item, or there are none.
+    pub(crate) fn has_former_quorum(&self, at: usize, now: Time) -> bool {
+        self.former.as_ref().is_none_or(|(voters, quorum)| self.quorum_until(at, voters, *quorum) > Some(now))
+    }
+
+    pub(crate) fn set_voters(&mut self, voters: &[usize], quorum: usize) {
+        (self.voters, self.quorum) = (voters.to_vec(), quorum);
+    }
+
+    pub(crate) fn set_former_voters(&mut self, former: Option<(&[usize], usize)>) {
+        self.former = former.map(|(voters, quorum)| (voters.to_vec(), quorum));
+    }
+
+    /// Makes the present deadlines hold, whatever voters count from now on.
+    pub(crate) fn keep_deadlines(&mut self) {
+        self.kept_deadlines = (0..self.claims.len()).map(|at| self.deadline(at)).collect();
+    }
+
+    /// Forgets everything that a voter has granted.
+    pub(crate) fn forget_grants(&mut self, voter: usize) {
+        self.grants.remove(&voter);
+    }
+
+    /// Returns until when `quorum` of these voters have promised an item.
+    fn quorum_until(&self, at: usize, voters: &[usize], quorum: usize) -> Option<Time> {
         // Runs for every item several times a second, so it allocates only for a long list of `voters`.
         let mut on_stack = [Time::ZERO; limits::MAX_ALL_VOTING_SERVERS];
         let mut on_heap;
-        let times = if self.voters.len() <= on_stack.len() {
+        let times = if voters.len() <= on_stack.len() {
             &mut on_stack[..]
         } else {
-            on_heap = vec![Time::ZERO; self.voters.len()];
+            on_heap = vec![Time::ZERO; voters.len()];
             &mut on_heap[..]
         };
         let mut count = 0;
-        for until in self.voters.iter().filter_map(|voter| self.grants.get(voter)?.until(at)) {
+        for until in voters.iter().filter_map(|voter| self.grants.get(voter)?.until(at)) {
             times[count] = until;
             count += 1;
         }
-        let enough = count.checked_sub(self.quorum)?;
+        let enough = count.checked_sub(quorum)?;
         let times = &mut times[..count];
         times.sort_unstable();
-        debug_assert!(2 * self.quorum > self.voters.len(), "any two lease quorums must share a voter");
+        debug_assert!(2 * quorum > voters.len(), "any two lease quorums must share a voter");
         Some(times[enough])
     }
 }

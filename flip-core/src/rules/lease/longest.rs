@@ -5,7 +5,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use super::quarantine_duration;
+use super::{promise_duration, quarantine_duration};
 use crate::base::time::Time;
 
 /// The longest lease for which promises of this voter may still be valid, and its copy on disk.
@@ -32,6 +32,11 @@ impl LongestPromise {
     #[must_use]
     pub const fn lease(&self) -> Duration {
         self.stored
+    }
+
+    /// Returns when the last promise ends.
+    pub(crate) fn end(&self) -> Time {
+        self.lengths.iter().map(|(length, last)| *last + promise_duration(*length)).max().unwrap_or_default()
     }
 
     /// Records that something is about to be promised for `lease`. Returns the length that must be

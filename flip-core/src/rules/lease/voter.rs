@@ -18,6 +18,8 @@ pub struct LeaseVoter {
     /// Until then, nothing is promised, because promises from before the restart may still be valid
     /// (R4).
     quarantined_until: Time,
+    /// True if the quarantine does not apply, because no lease counts on an earlier run (rule V3).
+    skips_quarantine: bool,
     /// False if the length of promises cannot be stored. Then nothing is promised, because the next
     /// run would not know how long its quarantine must be (R4).
     persistent: bool,
@@ -64,6 +66,7 @@ impl LeaseVoter {
     pub fn new(items: usize, lease: Duration, now: Time) -> Self {
         Self {
             quarantined_until: now + quarantine_duration(lease),
+            skips_quarantine: false,
             persistent: true,
             no_new_grants_until: Time::ZERO,
             promises: vec![None; items],
@@ -97,8 +100,15 @@ impl LeaseVoter {
                 self.forget(before, id(before));
             }
         }
-        let Self { quarantined_until: _, persistent: _, no_new_grants_until: _, promises, released, sets } =
-            self;
+        let Self {
+            quarantined_until: _,
+            skips_quarantine: _,
+            persistent: _,
+            no_new_grants_until: _,
+            promises,
+            released,
+            sets,
+        } = self;
         reindex_item_vec(promises, items, at);
         for promised in promises {
             *promised = promised.and_then(|LeasePromise { to: server, epoch, until }| {
@@ -133,7 +143,20 @@ impl LeaseVoter {
     /// For how much longer nothing is promised.
     #[must_use]
     pub fn silent_for(&self, now: Time) -> Duration {
-        self.quarantined_until.since(now)
+        if self.skips_quarantine { Duration::ZERO } else { self.quarantined_until.since(now) }
+    }
+
+    pub(crate) const fn quarantine_end(&self) -> Time {
+        self.quarantined_until
+    }
+
+    pub(crate) const fn skip_quarantine(&mut self, skips: bool) {
+        self.skips_quarantine = skips;
+    }
+
+    /// Returns whether a claim on a free item would be granted.
+    pub(crate) fn can_grant(&self, now: Time) -> bool {
+        self.persistent && self.silent_for(now).is_zero() && now >= self.no_new_grants_until
     }
 
     /// Node `to` claims item `at` under `epoch` for leases of `lease`. An item is promised to one
@@ -149,7 +172,7 @@ impl LeaseVoter {
         if !self.persistent {
             return ClaimDecision::Refused(lease);
         }
-        if now < self.quarantined_until {
+        if !self.silent_for(now).is_zero() {
             return ClaimDecision::Refused(self.silent_for(now));
         }
         let mut until = now + promise_duration(lease);
@@ -197,7 +220,7 @@ impl LeaseVoter {
         ids: impl Fn(usize) -> ItemId,
         now: Time,
     ) -> bool {
-        if now < self.quarantined_until {
+        if !self.silent_for(now).is_zero() {
             return false;
         }
         let Some(set) = self.sets.get_mut(&to) else { return digest == 0 };

@@ -8,12 +8,12 @@ use crate::config::Config;
 
 /// The servers that vote, and how many of them are a quorum.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct VoterSet {
+pub(crate) struct VerdictQuorum {
     pub(crate) voters: BTreeSet<ShortId>,
     pub(crate) quorum: usize,
 }
 
-impl VoterSet {
+impl VerdictQuorum {
     pub(crate) fn of(config: &Config) -> Self {
         let voters = config.voters.iter().map(|voter| config.servers[*voter].short).collect();
         Self { voters, quorum: config.quorum }
@@ -22,16 +22,16 @@ impl VoterSet {
 
 /// The voter sets of this process's earlier configs, oldest first, each with its `voters_hash`.
 #[derive(Debug, Default)]
-pub(crate) struct FormerVoterSets(VecDeque<(u32, VoterSet)>);
+pub(crate) struct FormerVoterSets(VecDeque<(u32, VerdictQuorum)>);
 
 impl FormerVoterSets {
     /// Returns the former voter set with this `voters_hash`.
-    pub(crate) fn get(&self, hash: u32) -> Option<&VoterSet> {
+    pub(crate) fn get(&self, hash: u32) -> Option<&VerdictQuorum> {
         self.0.iter().find(|(known, _)| *known == hash).map(|(_, voter_set)| voter_set)
     }
 
     /// Adds the voter set of the config that has just been replaced.
-    pub(crate) fn add(&mut self, hash: u32, voter_set: VoterSet) {
+    pub(crate) fn add(&mut self, hash: u32, voter_set: VerdictQuorum) {
         self.0.retain(|(known, _)| *known != hash);
         if self.0.len() >= limits::VOTER_SET_HISTORY_LEN {
             self.0.pop_front();

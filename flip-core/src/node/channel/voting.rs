@@ -1,0 +1,168 @@
+//! The voter set as all parts of a node see it: by positions in the running config.
+
+use std::collections::BTreeMap;
+
+use crate::base::id::ShortId;
+use crate::base::quorum::majority;
+use crate::base::voter_set::{DiskId, SetId, Voter, VoterSet, names};
+use crate::catalog::FEATURE_VERSION;
+use crate::config::{Config, Server};
+use crate::node::channel::ctx::Ctx;
+use crate::wire::voters::{AGREEMENT_VERSION, VoterMessage, VoterSource};
+
+/// The voters that a node counts.
+#[derive(Debug)]
+pub(crate) struct ActiveVoters {
+    /// This server's disk; none in a node that takes no part in the agreement.
+    pub(crate) disk: Option<DiskId>,
+    pub(crate) source: VoterSource<VoterSet>,
+    /// The servers that are asked for leases, each with the disk that has to answer.
+    pub(crate) granters: BTreeMap<usize, DiskId>,
+    pub(crate) current: Seats,
+    /// Those of the former set, until the current one is settled.
+    pub(crate) former: Option<Seats>,
+    /// True if this server has accepted a first set, which may have been chosen.
+    pub(crate) is_founding: bool,
+}
+
+/// The voters of one set.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Seats {
+    /// The servers with the voters' names, ascending. They count for verdicts and edits.
+    pub(crate) servers: Vec<usize>,
+    /// Those that also have the voters' disks. Only they count for leases.
+    pub(crate) granters: Vec<usize>,
+    pub(crate) majority: usize,
+}
+
+impl Default for ActiveVoters {
+    fn default() -> Self {
+        Self::new(None, VoterSource::Legacy { abandoned: None })
+    }
+}
+
+impl ActiveVoters {
+    /// Returns voters without positions. [`Self::apply_to`] finds them.
+    pub(crate) fn new(disk: Option<DiskId>, source: VoterSource<VoterSet>) -> Self {
+        let current = Seats { majority: 1, ..Seats::default() };
+        Self { disk, source, granters: BTreeMap::new(), current, former: None, is_founding: false }
+    }
+
+    /// Returns whether the config alone says who votes (rule R9).
+    pub(crate) const fn is_legacy(&self) -> bool {
+        matches!(self.source, VoterSource::Legacy { .. })
+    }
+
+    pub(crate) const fn is_unfounded(&self) -> bool {
+        matches!(self.source, VoterSource::Unfounded)
+    }
+
+    /// Returns whether this server may consent to a change of the voters under rule R9.
+    pub(crate) const fn may_consent(&self) -> bool {
+        self.is_legacy() && !self.is_founding
+    }
+
+    /// Returns the feature version that this node states.
+    pub(crate) const fn feature_version(&self) -> u16 {
+        if self.disk.is_some() { AGREEMENT_VERSION } else { FEATURE_VERSION }
+    }
+
+    /// Returns the set that claims name, and the disk that has to answer for a server.
+    pub(crate) fn claim_target(&self, server: usize) -> Option<(SetId, DiskId)> {
+        Some((self.set()?.id(), *self.granters.get(&server)?))
+    }
+
+    pub(crate) const fn set(&self) -> Option<&VoterSet> {
+        self.source.set()
+    }
+
+    /// Replaces the voters of a config by those of the set. A voter that the config does not name
+    /// becomes a retired server, so that this node can talk to it.
+    pub(crate) fn apply_to(&mut self, config: &mut Config) {
+        let VoterSource::Member(set) = &self.source else { return };
+        for voter in set.all_voters() {
+            add_retired(config, voter);
+        }
+        // A server that has changed its disk answers only for the new one.
+        self.granters.clear();
+        for voter in set.all_voters() {
+            if let (Some(server), Some(disk)) = (config.servers.with_id(&voter.name), voter.disk) {
+                self.granters.entry(server).or_insert(disk);
+            }
+        }
+        // This node would answer its own claims without looking at the disk.
+        self.granters.retain(|server, disk| *server != config.me || Some(*disk) == self.disk);
+        self.current = Seats::new(&set.voters, config, &self.granters);
+        self.former = set.former.as_ref().map(|former| Seats::new(former, config, &self.granters));
+        if config.voters != self.current.servers {
+            // A `quorum` in the config is meant for the voters of the config.
+            config.quorum = self.current.majority;
+            config.voters.clone_from(&self.current.servers);
+        }
+    }
+
+    /// Returns the hash that ballots name: that of the `wanted` config, if it has the same voters.
+    pub(crate) fn voters_hash(&self, wanted: &Config) -> u32 {
+        let Some(set) = self.set().filter(|_| wanted.voters != self.current.servers) else {
+            return wanted.voters_hash();
+        };
+        let hash = blake3::hash(Vec::from_iter(names(&set.voters)).join("\n").as_bytes());
+        wanted.voters_hash() ^ u32::from_be_bytes(std::array::from_fn(|at| hash.as_bytes()[at]))
+    }
+
+    /// Returns how many more of the former voters must agree, if those do that `agrees` selects.
+    pub(crate) fn former_missing(&self, agrees: impl Fn(usize) -> bool) -> usize {
+        // If only disks have changed, the config's quorum says how many names are enough.
+        let Some(former) = self.former.as_ref().filter(|it| it.servers != self.current.servers) else {
+            return 0;
+        };
+        former.majority.saturating_sub(former.servers.iter().filter(|server| agrees(**server)).count())
+    }
+}
+
+impl Seats {
+    fn new(voters: &[Voter], config: &Config, disks: &BTreeMap<usize, DiskId>) -> Self {
+        let seats =
+            voters.iter().filter_map(|voter| Some((config.servers.with_id(&voter.name)?, voter.disk)));
+        let mut seats: Vec<_> = seats.collect();
+        seats.sort_unstable();
+        let granters =
+            seats.iter().filter(|(server, disk)| disk.is_some() && disks.get(server) == disk.as_ref());
+        Self {
+            servers: seats.iter().map(|(server, _)| *server).collect(),
+            granters: granters.map(|(server, _)| *server).collect(),
+            majority: majority(voters.len()),
+        }
+    }
+}
+
+/// Appends a voter to the servers of a config, unless its name or its short id is there.
+fn add_retired(config: &mut Config, voter: &Voter) {
+    let short = ShortId::of(&voter.name);
+    if config.servers.with_id(&voter.name).is_some() || config.servers.with_short(short).is_some() {
+        return;
+    }
+    config.servers.push(Server {
+        id: voter.name.clone(),
+        short,
+        addr: voter.addr,
+        more: Vec::new(),
+        host: None,
+        systems: Vec::new(),
+        priority: 0,
+        retired: true,
+    });
+}
+
+impl Ctx {
+    /// Queues a message of the agreement, like [`Ctx::send`].
+    pub(crate) fn send_to_voter(&mut self, to: usize, message: &VoterMessage) {
+        for (kind, content) in message.encode() {
+            self.send_encoded(to, kind, |body| {
+                body.push(kind);
+                body.extend(u16::try_from(content.len()).unwrap_or_default().to_be_bytes());
+                body.extend(&content);
+            });
+        }
+    }
+}

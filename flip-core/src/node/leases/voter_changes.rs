@@ -1,0 +1,78 @@
+//! Carries leases across a change of the voter set (rules V4, V5 and V7).
+
+use crate::base::time::Time;
+use crate::base::voter_set::VoterSet;
+use crate::node::channel::ctx::{Ctx, NodeTimer};
+use crate::node::leases::{NodeLeases, PendingClaim};
+use crate::wire::voters::VoterSource;
+
+impl NodeLeases {
+    /// Gives the holder the voters whose grants count, unless those of the config do.
+    pub(crate) fn follow_voters(&mut self, cx: &Ctx) {
+        let voting = &cx.voting;
+        let former = voting.former.as_ref().map(|former| (&former.granters[..], former.majority));
+        self.holder.set_former_voters(former);
+        if !voting.is_legacy() {
+            let custom_quorum = if voting.set().is_some() { cx.config.quorum } else { 0 };
+            self.holder.set_voters(&voting.current.granters, voting.current.majority.max(custom_quorum));
+        }
+    }
+
+    /// Keeps the present deadlines before the voters change from `previous` (V7). No rival gets a lease
+    /// before they end: it needs a majority of these voters, or a set that has waited for them.
+    pub(crate) fn keep_deadlines(&mut self, cx: &Ctx, previous: &VoterSource<VoterSet>) {
+        let Some(set) = cx.voting.set() else { return };
+        if previous.set().is_none_or(|previous| previous.founding == set.founding) {
+            self.holder.keep_deadlines();
+        }
+    }
+
+    /// Goes on with the voters of `cx`, after those of `previous`.
+    pub(crate) fn on_voters_changed(&mut self, cx: &mut Ctx, previous: &VoterSource<VoterSet>) {
+        if let Some(previous) = previous.set() {
+            if cx.voting.set().is_some_and(|set| set.founding != previous.founding) {
+                // Nobody has waited for the leases of the other founding (V10).
+                self.voter_set_changed(&cx.config, cx.now);
+            }
+            for (server, disk) in &cx.voting.granters {
+                let name = &cx.config.servers[*server].id;
+                let before = previous.all_voters().find(|voter| voter.name == *name);
+                if before.is_none_or(|voter| voter.disk != Some(*disk)) {
+                    // Its grants, also those on their way, are from another disk.
+                    self.holder.forget_grants(*server);
+                    self.disks_changed_at = cx.now;
+                }
+            }
+        }
+        for position in self.holder.claimed() {
+            self.pending_claims.insert(position, PendingClaim::new(cx.now));
+        }
+        cx.timers.set_earlier(NodeTimer::Lease, cx.now);
+    }
+
+    /// Returns whether a voter may be asked for an item. One that is new is asked only with the grants
+    /// of the former majority, so that a rival of the holder cannot occupy it (V4).
+    pub(super) fn may_ask(&self, cx: &Ctx, voter: usize, position: usize) -> bool {
+        let Some(former) = &cx.voting.former else { return true };
+        former.granters.contains(&voter) || self.holder.has_former_quorum(position, cx.now)
+    }
+
+    /// Returns when this voter's last promise so far ends.
+    pub(crate) fn promises_end(&self) -> Time {
+        self.longest_promise.end()
+    }
+
+    /// Returns when the promises of this server's earlier runs have ended (R4).
+    pub(crate) const fn quarantine_end(&self) -> Time {
+        self.voter.quarantine_end()
+    }
+
+    /// Sets whether this voter grants during its quarantine, because its disk is new (V3).
+    pub(crate) const fn skip_quarantine(&mut self, skips: bool) {
+        self.voter.skip_quarantine(skips);
+    }
+
+    pub(crate) fn can_grant(&self, now: Time) -> bool {
+        self.voter.can_grant(now)
+    }
+}

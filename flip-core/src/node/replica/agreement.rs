@@ -1,0 +1,145 @@
+//! The catalog's side of the agreement on the voters ([`crate::node::voters`]): the goal that follows
+//! from it, the edits that wait for a change of the voters, and the catalogs that a new set needs.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::base::id::ShortId;
+use crate::base::time::Time;
+use crate::base::voter_set::VoterSet;
+use crate::catalog::{self, CatalogEntry, CatalogKey};
+use crate::config::Config;
+use crate::node::items::base::LowerLayers;
+use crate::node::replica::{EditRequest, EditWaiter, ReplicaManager, RequestedChange};
+use crate::rules::voters::goal::VoterGoal;
+
+/// The part of a replica that only the agreement needs.
+#[derive(Default)]
+pub(super) struct AgreementState {
+    /// The id of the present founding, and its voters; none under rule R9.
+    pub(super) founding: Option<(u64, Vec<ShortId>)>,
+    /// True while this server waits for its first set.
+    pub(super) is_unfounded: bool,
+    /// Edits that a majority has stored, and whose change of the voters is under way.
+    pub(super) waiters: Vec<EditWaiter>,
+    /// True if an edit with `--force` has changed the goal.
+    pub(super) is_forced: bool,
+    /// By server, when the last pull began that has brought all its differences.
+    pub(super) pulled_at: BTreeMap<ShortId, Time>,
+}
+
+/// Returns whether an entry may take a vote from a server, or give it one.
+pub(super) fn concerns_voters((key, record): &CatalogEntry) -> bool {
+    match key {
+        CatalogKey::Server(_) => record.value.is_none(),
+        key => *key == CatalogKey::Cluster || catalog::is_desired_vote(key),
+    }
+}
+
+pub(super) fn describe_voters(config: &Config) -> String {
+    let ids: BTreeSet<_> = config.voters.iter().map(|voter| config.servers[*voter].id.as_str()).collect();
+    format!("the voters are now {}, with a quorum of {}", Vec::from_iter(ids).join(", "), config.quorum)
+}
+
+impl ReplicaManager {
+    /// Returns the voters that the catalog asks for in this founding; none if it makes no config.
+    pub(crate) fn voter_goal(&self, founding: u64) -> Option<VoterGoal> {
+        let catalog = &self.replica.as_ref().filter(|replica| replica.config_error.is_none())?.catalog;
+        let (wanted, file_lists_voters) = (&self.adoption.wanted, catalog.file().lists_voters());
+        let mut goal = VoterGoal::default();
+        for (position, server) in wanted.servers.iter().enumerate() {
+            let (id, is_listed) = (&server.id, wanted.voters.contains(&position));
+            // The list is one entry, which concurrent edits overwrite. So a server that has joined gets
+            // no vote just by being in it.
+            let is_voter_of_file = || {
+                is_listed
+                    && (file_lists_voters || catalog.file().value(&CatalogKey::Server(id.clone())).is_some())
+            };
+            let desired = catalog.desired_vote(id, founding);
+            let is_spare = catalog.is_spare_voter(id);
+            if desired.unwrap_or_else(|| is_voter_of_file() || catalog.promises_vote(id) && !is_spare) {
+                goal.voters.insert(id.clone());
+            } else if desired.is_none() && (is_listed || is_spare) {
+                goal.spares.insert(id.clone());
+            }
+        }
+        Some(goal)
+    }
+
+    /// Returns the voters of a set that may stay, and those of the config's list that wait for a vote.
+    pub(crate) fn intended_voters(&self, set: &VoterSet, goal: &VoterGoal) -> BTreeSet<String> {
+        let staying = set.voters.iter().map(|voter| &voter.name).filter(|name| goal.allows(name));
+        let waiting = self.listed_voters().filter(|name| goal.voters.contains(*name));
+        staying.chain(waiting).cloned().collect()
+    }
+
+    fn listed_voters(&self) -> impl Iterator<Item = &String> {
+        let wanted = &self.adoption.wanted;
+        wanted.voters.iter().map(|voter| &wanted.servers[*voter].id)
+    }
+
+    /// Writes these voters into the config's list, which older releases go by, unless it has them.
+    pub(crate) fn copy_voters(&mut self, base: &mut LowerLayers, voters: BTreeSet<String>) {
+        let is_current = self.listed_voters().cloned().collect::<BTreeSet<_>>() == voters;
+        let Some(replica) = &mut self.replica else { return };
+        let is_idle = replica.storing.is_none() && !replica.apply_pending;
+        if !is_current && is_idle && replica.catalog.is_complete() {
+            let change = RequestedChange::Voters(voters.into_iter().collect());
+            replica.queued.requests.push_back(EditRequest::internal(change, base.cx.now));
+            self.write_next(base);
+        }
+    }
+
+    /// Returns whether this server's own file named other voters at its start than before.
+    pub(crate) fn has_edited_voters(&self) -> bool {
+        self.replica.as_ref().is_some_and(|replica| replica.catalog.has_edited_voters)
+    }
+
+    pub(crate) fn has_forced_change(&self) -> bool {
+        self.replica.as_ref().is_some_and(|replica| replica.agreement.is_forced)
+    }
+
+    /// Returns whether an edit with `--force` has changed the goal since the last call.
+    pub(crate) fn take_forced_change(&mut self) -> bool {
+        self.replica.as_mut().is_some_and(|replica| std::mem::take(&mut replica.agreement.is_forced))
+    }
+
+    /// Returns whether this disk has everything that a server's catalog had at the time `since`. If
+    /// not, schedules a pull.
+    pub(crate) fn fetch_catalog(&mut self, base: &mut LowerLayers, name: &str, since: Time) -> bool {
+        let (Some(replica), Some(server)) = (&mut self.replica, base.cx.config.servers.with_id(name)) else {
+            return false;
+        };
+        let short = base.cx.short_of(server);
+        if replica.agreement.pulled_at.get(&short).is_some_and(|began| *began >= since) {
+            return !replica.is_busy();
+        }
+        replica.pulls.schedule(short, base.cx.now);
+        self.schedule_catalog_timer(base);
+        false
+    }
+
+    /// Keeps the answer to an edit until its change of the voters is done.
+    pub(super) fn await_voters(&mut self, waiter: EditWaiter) {
+        if let Some(replica) = &mut self.replica {
+            replica.agreement.waiters.push(waiter);
+        }
+    }
+
+    pub(crate) fn awaits_voters(&self) -> bool {
+        self.replica.as_ref().is_some_and(|replica| !replica.agreement.waiters.is_empty())
+    }
+
+    /// Answers all edits that wait for the voters if `is_done`, else those whose deadline has passed.
+    pub(crate) fn answer_voter_edits(&mut self, base: &mut LowerLayers, is_done: bool) {
+        let Some(replica) = &mut self.replica else { return };
+        let is_due = |waiter: &mut EditWaiter| is_done || waiter.deadline <= base.cx.now;
+        let due: Vec<_> = replica.agreement.waiters.extract_if(.., is_due).collect();
+        for EditWaiter { requester, description, .. } in due {
+            let voters = match is_done {
+                true => describe_voters(&base.cx.config),
+                false => "the voter change is still in progress: keep all voters running".to_owned(),
+            };
+            self.answer_edit(base, requester, Ok(format!("{description}; {voters}")));
+        }
+    }
+}

@@ -1,0 +1,126 @@
+//! Decides which set this node proposes: the first one (rules V9, V17), a step towards the goal
+//! (V12), or a founding on the operator's word (V10).
+
+use super::VoterAgreement;
+use crate::base::limits;
+use crate::base::quorum::majority;
+use crate::base::voter_set::{ClusterFounding, Voter, VoterSet};
+use crate::node::channel::ctx::Ctx;
+use crate::node::items::base::LowerLayers;
+use crate::node::replica::ReplicaManager;
+use crate::rules::voters::goal::with_new_disks;
+use crate::wire::voters::{VoterSource, VoterStatus};
+
+impl VoterAgreement {
+    /// Returns the set that this node would propose now.
+    pub(super) fn next_set(&self, base: &mut LowerLayers, replica: &ReplicaManager) -> Option<VoterSet> {
+        let set = match &self.state.source {
+            VoterSource::Unfounded => return Some(self.first_set(&mut base.cx, None)),
+            VoterSource::Legacy { abandoned } => {
+                let mut others = base.cx.others().map(|server| &base.cx.config.servers[server]);
+                let is_upgraded = |id| self.peers.get(id).is_some_and(|peer| peer.status.is_some());
+                let are_all_upgraded = others.all(|server| server.retired || is_upgraded(&server.id));
+                return are_all_upgraded.then(|| self.first_set(&mut base.cx, *abandoned));
+            }
+            VoterSource::Member(set) => set,
+        };
+        let ready = |name: &str| self.ready_voter(base, replica, name);
+        let step =
+            || self.goal.as_ref()?.step(&set.voters, ready).filter(|_| self.has_support(base, replica));
+        let voters = with_new_disks(&set.voters, ready).or_else(step)?;
+        Some(set.successor(voters))
+    }
+
+    /// Returns the first set of a new founding, with the voters of the config.
+    fn first_set(&self, cx: &mut Ctx, replaced: Option<ClusterFounding>) -> VoterSet {
+        self.founding_of(cx, &cx.config.voters.clone(), replaced)
+    }
+
+    fn founding_of(&self, cx: &mut Ctx, servers: &[usize], replaced: Option<ClusterFounding>) -> VoterSet {
+        // A generation is at least the wall clock at the start, in milliseconds.
+        let now = cx.generation / 1000 + cx.now.since(cx.started).as_secs();
+        let founding = ClusterFounding::new(cx.random_number(), now, replaced);
+        let voters = servers.iter().map(|server| self.as_voter(cx, *server)).collect();
+        let number = self.set().map_or(now, |set| now.max(set.number + 1));
+        VoterSet { founding, number, voters, former: None }
+    }
+
+    /// Returns the status of this server, or of another one that is up and answers.
+    fn status_of(&self, base: &LowerLayers, replica: &ReplicaManager, name: &str) -> Option<VoterStatus> {
+        if name == base.cx.config.my().id {
+            Some(self.status(base, replica))
+        } else {
+            self.live_status(base, name)
+        }
+    }
+
+    /// Returns a server as a voter, if it is up, has the catalog and can grant leases.
+    fn ready_voter(&self, base: &LowerLayers, replica: &ReplicaManager, name: &str) -> Option<Voter> {
+        let (server, status) = (base.cx.config.servers.with_id(name)?, self.status_of(base, replica, name)?);
+        let has_founding = status.source.set()?.id.founding == self.set()?.founding.id;
+        (status.can_vote && has_founding).then(|| self.as_voter(&base.cx, server))
+    }
+
+    /// Founds anew with the voters of the config, if the operator has asked for that and the present
+    /// voters cannot agree (V10).
+    pub(super) fn found_by_force(&mut self, base: &mut LowerLayers, replica: &mut ReplicaManager) {
+        let now = base.cx.now;
+        // Right after its start, this node has not heard the voters that are up.
+        if !base.members.is_discovery_done(&base.cx, now) {
+            return;
+        }
+        if replica.take_forced_change() {
+            // The voters may have fallen silent only a moment ago.
+            self.forced_until = now + limits::PROPOSAL_TTL;
+        }
+        let is_allowed = std::mem::take(&mut self.has_edited_file) || now < self.forced_until;
+        let Some(set) = self.set().filter(|_| is_allowed) else { return };
+        if std::iter::once(&set.voters).chain(&set.former).all(|voters| self.may_have_quorum(base, voters)) {
+            return;
+        }
+        let Some(goal) = &self.goal else { return };
+        let intended = replica.intended_voters(set, goal);
+        let is_other = set.all_voters().any(|voter| !intended.contains(&voter.name))
+            || intended.iter().any(|name| !set.involves(name));
+        let servers: Vec<_> =
+            intended.iter().filter_map(|name| base.cx.config.servers.with_id(name)).collect();
+        if is_other && !servers.is_empty() {
+            let set = self.founding_of(&mut base.cx, &servers, Some(set.founding));
+            self.forced_until = now;
+            self.change_source(base, VoterSource::Member(set));
+            self.broadcast_set(base);
+        }
+    }
+
+    /// Answers the edits that wait for a change of the voters, and copies the voters into the catalog
+    /// for older releases (V17), once the goal is reached as far as servers are up.
+    pub(super) fn finish_edits(&self, base: &mut LowerLayers, replica: &mut ReplicaManager) {
+        let (Some(set), Some(goal)) = (self.set(), &self.goal) else {
+            return replica.answer_voter_edits(base, self.set().is_none());
+        };
+        let config = &base.cx.config;
+        let is_up =
+            |name: &str| config.servers.with_id(name).is_some_and(|server| base.members.view.is_up(server));
+        let mut unwanted = set.all_voters().filter(|voter| !goal.allows(&voter.name));
+        let is_reached = set.is_settled() && unwanted.clone().next().is_none();
+        // Nobody has to keep a server running that is down already.
+        let is_done = !unwanted.any(|voter| is_up(&voter.name)) && !goal.candidates(&set.voters).any(is_up);
+        let first = set.voters.iter().find(|voter| is_up(&voter.name));
+        let is_first = first.is_some_and(|voter| voter.name == config.my().id);
+        if is_reached && is_done && is_first && self.has_support(base, replica) {
+            replica.copy_voters(base, replica.intended_voters(set, goal));
+        }
+        replica.answer_voter_edits(base, is_done);
+    }
+
+    /// Returns whether a majority of the voters has this node's set and goal. A goal that only this
+    /// server has would be undone by the next proposer.
+    fn has_support(&self, base: &LowerLayers, replica: &ReplicaManager) -> bool {
+        let (Some(set), Some(goal)) = (self.set(), &self.goal) else { return false };
+        let own = (goal.hash(), Some(set.id()));
+        let statuses = set.voters.iter().filter_map(|voter| self.status_of(base, replica, &voter.name));
+        let supporters =
+            statuses.filter(|status| (status.goal, status.source.set().map(|set| set.id)) == own);
+        supporters.count() >= majority(set.voters.len())
+    }
+}

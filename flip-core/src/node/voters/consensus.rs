@@ -1,0 +1,224 @@
+//! Runs Paxos ([`crate::rules::voters::paxos`]) among the voters, or among the founders: who proposes
+//! when, and who may answer.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use rand::RngExt;
+
+use super::{POLL_INTERVAL, VoterAgreement};
+use crate::base::quorum::majority;
+use crate::base::time::Time;
+use crate::base::voter_set::{DiskId, is_quorum};
+use crate::node::channel::ctx::Ctx;
+use crate::node::items::base::LowerLayers;
+use crate::node::replica::ReplicaManager;
+use crate::rules::voters::paxos::Proposer;
+use crate::wire::voters::{Acceptor, Instance, Proposal, ProposalNumber, VoterMessage, VoterSource};
+
+/// How much later each voter proposes than the one before it, so that they seldom compete.
+const PROPOSER_DELAY: Duration = Duration::from_millis(500);
+
+/// This node's attempts to have the next set chosen, and the proposers that wait for its vote.
+pub(super) struct ProposalAttempt {
+    proposer: Option<(Instance, Proposer)>,
+    /// The highest number that this node has seen, with its own session.
+    highest: ProposalNumber,
+    /// Since when there is something to propose, or when the last attempt failed.
+    waiting_since: Option<Time>,
+    /// When the request of the present phase is sent again.
+    send_at: Time,
+    /// The names of the proposers whose answer waits for the disk.
+    unanswered: BTreeSet<String>,
+}
+
+impl ProposalAttempt {
+    pub(super) fn new(session: u64) -> Self {
+        let highest = ProposalNumber { round: 0, session };
+        Self {
+            proposer: None,
+            highest,
+            waiting_since: None,
+            send_at: Time::ZERO,
+            unanswered: BTreeSet::new(),
+        }
+    }
+
+    /// Forgets an instance that is over.
+    pub(super) fn reset(&mut self) {
+        *self = Self { highest: self.highest, ..Self::new(0) };
+    }
+}
+
+impl VoterAgreement {
+    /// Returns the instance of Paxos in which this node takes part now.
+    fn instance(&self, cx: &Ctx) -> Option<Instance> {
+        let instance = match &self.state.source {
+            VoterSource::Member(set) if set.is_settled() => Instance::After(set.id()),
+            VoterSource::Member(_) => return None,
+            VoterSource::Unfounded if cx.now < self.listens_until => return None,
+            VoterSource::Unfounded | VoterSource::Legacy { .. } => Instance::Founding(cx.voters_hash),
+        };
+        self.acceptors(cx).contains(&cx.config.me).then_some(instance)
+    }
+
+    /// Returns the voters of the present set; without one, the founders.
+    fn acceptors(&self, cx: &Ctx) -> Vec<usize> {
+        let Some(set) = self.set() else { return cx.config.voters.clone() };
+        set.voters.iter().filter_map(|voter| cx.config.servers.with_id(&voter.name)).collect()
+    }
+
+    /// Handles a request as an acceptor. The answer waits until the new state is on the disk.
+    pub(super) fn on_request(
+        &mut self,
+        base: &mut LowerLayers,
+        replica: &ReplicaManager,
+        from: usize,
+        instance: Instance,
+        vote: impl FnOnce(&mut Acceptor),
+    ) {
+        if self.set().is_some_and(|set| instance == Instance::After(set.id())) {
+            // Only a settled set has a successor.
+            self.mark_settled();
+        }
+        if self.instance(&base.cx) != Some(instance) {
+            if from != base.cx.config.me {
+                self.send_status(base, replica, from, false);
+            }
+            return;
+        }
+        if from != base.cx.config.me {
+            // Another proposer is at work.
+            self.attempt.waiting_since = self.attempt.waiting_since.max(Some(base.cx.now + POLL_INTERVAL));
+        }
+        self.update(|state| vote(&mut state.acceptor));
+        base.cx.voting.is_founding = self.state.acceptor.accepted.is_some();
+        self.attempt.unanswered.insert(base.cx.config.servers[from].id.clone());
+        self.send_votes(base);
+    }
+
+    /// Answers the proposers that wait, if the state is on the disk.
+    pub(super) fn send_votes(&mut self, base: &mut LowerLayers) {
+        let Some(instance) = self.instance(&base.cx) else { return };
+        if !self.writer.has_stored(&self.state) {
+            return;
+        }
+        for name in std::mem::take(&mut self.attempt.unanswered) {
+            let (disk, vote) = (self.state.disk, self.state.acceptor.clone());
+            match base.cx.config.servers.with_id(&name) {
+                Some(server) if server == base.cx.config.me => {
+                    self.on_vote(base, server, instance, disk, vote)
+                }
+                Some(server) => base.cx.send_to_voter(server, &VoterMessage::Vote(instance, disk, vote)),
+                None => {}
+            }
+        }
+    }
+
+    /// Handles an acceptor's vote as a proposer.
+    pub(super) fn on_vote(
+        &mut self,
+        base: &mut LowerLayers,
+        from: usize,
+        instance: Instance,
+        disk: DiskId,
+        vote: Acceptor,
+    ) {
+        let attempt = &mut self.attempt;
+        let Some((_, proposer)) = attempt.proposer.as_mut().filter(|(own, _)| *own == instance) else {
+            return;
+        };
+        self.is_due = true;
+        attempt.highest.round = attempt.highest.round.max(vote.promised.round);
+        if !proposer.on_vote(&base.cx.config.servers[from].id, disk, vote) {
+            attempt.proposer = None;
+            attempt.waiting_since = Some(base.cx.now + PROPOSER_DELAY.mul_f64(base.cx.rng.random()));
+        }
+    }
+
+    /// Starts or continues an attempt to have the next set chosen. Returns false if there is nothing
+    /// to propose, or no quorum to ask.
+    pub(super) fn propose(&mut self, base: &mut LowerLayers, replica: &ReplicaManager) -> bool {
+        let instance = self.instance(&base.cx);
+        self.attempt.proposer.take_if(|(own, _)| Some(*own) != instance);
+        let Some(instance) = instance else { return false };
+        let acceptors = self.acceptors(&base.cx);
+        // A founding after an upgrade waits for the word of every member.
+        let needed = if self.is_legacy() { base.cx.others().collect() } else { acceptors.clone() };
+        let awaits_statuses = self.poll_statuses(base, replica, &needed);
+        let own = self.next_set(base, replica);
+        // A set that this server has accepted may have been chosen, so it is seen through.
+        let has_work = own.is_some() || self.state.acceptor.accepted.is_some();
+        if !has_work || !self.is_quorum(&base.cx, |name| self.live_disk(base, name)) {
+            (self.attempt.proposer, self.attempt.waiting_since) = (None, None);
+            return awaits_statuses;
+        }
+        if self.attempt.proposer.is_none() {
+            let is_before =
+                |server: &&usize| **server < base.cx.config.me && base.members.view.is_up(**server);
+            let turn = u32::try_from(acceptors.iter().filter(is_before).count()).unwrap_or(u32::MAX);
+            if base.cx.now < *self.attempt.waiting_since.get_or_insert(base.cx.now) + PROPOSER_DELAY * turn {
+                return true;
+            }
+            self.attempt.highest.round =
+                self.attempt.highest.round.max(self.state.acceptor.promised.round).saturating_add(1);
+            self.attempt.proposer = Some((instance, Proposer::new(self.attempt.highest)));
+            self.attempt.send_at = base.cx.now;
+        }
+        let Some((_, mut proposer)) = self.attempt.proposer.take() else { return true };
+        if self.is_quorum(&base.cx, |name| proposer.agreement_of(name)) {
+            if let Some(chosen) = proposer.proposed {
+                self.change_source(base, VoterSource::Member(chosen));
+                self.broadcast_set(base);
+                return true;
+            }
+            if !proposer.propose(own) {
+                // No quorum has accepted this server's set, and its promises keep it from being chosen.
+                proposer.propose(self.state.acceptor.accepted.clone().map(|proposal| proposal.set));
+            }
+            self.attempt.send_at = base.cx.now;
+        }
+        self.send_requests(base, replica, instance, proposer);
+        true
+    }
+
+    /// Sends the request of the present phase to the acceptors that have not agreed, if it is due.
+    fn send_requests(
+        &mut self,
+        base: &mut LowerLayers,
+        replica: &ReplicaManager,
+        instance: Instance,
+        proposer: Proposer,
+    ) {
+        let (me, number) = (base.cx.config.me, proposer.number);
+        let proposal = proposer.proposed.clone().map(|set| Proposal { number, set });
+        let mut missing = self.acceptors(&base.cx);
+        missing.retain(|server| proposer.agreement_of(&base.cx.config.servers[*server].id).is_none());
+        self.attempt.proposer = Some((instance, proposer));
+        if base.cx.now < self.attempt.send_at {
+            return;
+        }
+        self.attempt.send_at = base.cx.now + POLL_INTERVAL;
+        for server in missing {
+            match (proposal.clone(), server == me) {
+                (None, true) => self.on_request(base, replica, me, instance, |own| own.on_prepare(number)),
+                (Some(proposal), true) => {
+                    self.on_request(base, replica, me, instance, |own| own.on_accept(proposal))
+                }
+                (None, false) => base.cx.send_to_voter(server, &VoterMessage::Prepare(instance, number)),
+                (Some(proposal), false) => {
+                    base.cx.send_to_voter(server, &VoterMessage::Accept(instance, proposal))
+                }
+            }
+        }
+    }
+
+    /// Returns whether these answers decide the present instance. Founders count by name (V9).
+    fn is_quorum(&self, cx: &Ctx, answer: impl Fn(&str) -> Option<DiskId>) -> bool {
+        if let Some(set) = self.set() {
+            return is_quorum(&set.voters, answer);
+        }
+        let answers = cx.config.voters.iter().filter_map(|founder| answer(&cx.config.servers[*founder].id));
+        answers.count() >= majority(cx.config.voters.len())
+    }
+}

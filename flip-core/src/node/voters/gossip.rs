@@ -1,0 +1,280 @@
+//! Spreads the voter set. Servers send each other their status: with each digest, and while a change
+//! is under way. A server that finds another one behind sends it the set.
+
+use std::time::Duration;
+
+use rand::seq::IndexedRandom;
+
+use super::{POLL_INTERVAL, VoterAgreement};
+use crate::base::limits::AUTO_VOTER_TARGET;
+use crate::base::time::millis;
+use crate::base::voter_set::{DiskId, VoterSet, is_majority};
+use crate::node::items::base::LowerLayers;
+use crate::node::replica::ReplicaManager;
+use crate::rules::voters::goal::VoterGoal;
+use crate::wire::voters::{
+    AGREEMENT_VERSION, MESSAGE_KIND, Reassembly, VoterMessage, VoterSource, VoterStatus,
+};
+
+/// How often voters repeat their status while there is no settled set.
+const STATUS_INTERVAL: Duration = Duration::from_millis(300);
+
+/// The longest pause before a server is asked for its status again.
+const MAX_POLL_DELAY: Duration = Duration::from_secs(2);
+/// How many servers are asked at once.
+const MAX_POLLED_SERVERS: usize = 64;
+
+/// What this node knows of another server.
+#[derive(Debug, Default)]
+pub(super) struct PeerRecord {
+    /// The last status in its present session.
+    pub(super) status: Option<VoterStatus>,
+    /// Its last disk, and the highest revision that it has shown of it.
+    pub(super) seen: Option<(DiskId, u64)>,
+    reassembly: Reassembly,
+}
+
+impl VoterAgreement {
+    /// Returns the message in the content of one of the agreement's kinds, once it is complete.
+    pub(crate) fn decode(&mut self, name: &str, kind: u8, content: &[u8]) -> Option<VoterMessage> {
+        if kind == MESSAGE_KIND {
+            return VoterMessage::decode(content);
+        }
+        self.peers.entry(name.to_owned()).or_default().reassembly.add(content)
+    }
+
+    /// Forgets the status of a server that has a new session: it may have another disk or release.
+    pub(crate) fn forget_status(&mut self, name: &str) {
+        if let Some(peer) = self.peers.get_mut(name) {
+            peer.status = None;
+        }
+    }
+
+    /// Returns whether a member answers, and takes no part in the agreement.
+    pub(super) fn runs_older_release(&self, base: &LowerLayers, server: usize) -> bool {
+        let spec = &base.cx.config.servers[server];
+        !spec.retired
+            && base.members.answers_below_version(server, AGREEMENT_VERSION)
+            && self.peers.get(&spec.id).is_none_or(|peer| peer.status.is_none())
+    }
+
+    /// Returns this node's status, without what it has seen of the receiver.
+    pub(super) fn status(&self, base: &LowerLayers, replica: &ReplicaManager) -> VoterStatus {
+        let (now, catalog) = (base.cx.now, replica.catalog_digest());
+        let stored = self.writer.stored.as_ref().filter(|stored| stored.disk == self.state.disk);
+        let is_stored = stored.is_some_and(|stored| stored.source.summary() == self.state.source.summary());
+        // Without the catalog, it lacks edits that it has acknowledged, and the length of leases.
+        let has_catalog = catalog.is_some_and(|catalog| catalog.complete);
+        let promises = self.promises_end.max(base.leases.quarantine_end()).since(now);
+        let promises_ms =
+            u32::try_from(millis(promises) + u64::from(!promises.is_zero())).unwrap_or(u32::MAX);
+        VoterStatus {
+            disk: self.state.disk,
+            revision: stored.map_or(0, |stored| stored.revision),
+            seen: None,
+            source: self.state.source.summary(),
+            promises_ms: (is_stored && has_catalog).then_some(promises_ms),
+            is_caught_up: self.set().is_some_and(|set| self.settlement.is_caught_up(set)),
+            can_vote: has_catalog && stored.is_some() && base.leases.can_grant(now),
+            catalog: catalog.map_or(0, |catalog| catalog.records),
+            goal: self.goal.as_ref().filter(|_| has_catalog).map_or(0, VoterGoal::hash),
+        }
+    }
+
+    pub(crate) fn send_status(
+        &self,
+        base: &mut LowerLayers,
+        replica: &ReplicaManager,
+        to: usize,
+        want: bool,
+    ) {
+        let seen = self.peers.get(&base.cx.config.servers[to].id).and_then(|peer| peer.seen);
+        let status = VoterStatus { seen, ..self.status(base, replica) };
+        base.cx.send_to_voter(to, &VoterMessage::Status { status, want });
+    }
+
+    /// Sends this node's status to the voters if it has changed, and repeats it while there is no
+    /// settled set.
+    pub(super) fn announce(&mut self, base: &mut LowerLayers, replica: &ReplicaManager) {
+        let config = &base.cx.config;
+        let former = base.cx.voting.former.iter().flat_map(|former| &former.servers);
+        let mut voters: Vec<usize> = config.voters.iter().chain(former).copied().collect();
+        if !voters.contains(&config.me) {
+            // A holder must learn that the set is settled before the former voters leave.
+            let is_joint = base.cx.voting.former.is_some() && base.leases.holder.count() > 0;
+            voters.retain(|voter| is_joint && base.members.view.is_up(*voter));
+            let Some(voter) = voters.choose(&mut base.cx.rng) else { return };
+            voters = vec![*voter];
+        }
+        // What changes with each edit, or as time passes, waits for the next repetition.
+        let status = self.status(base, replica);
+        let status =
+            VoterStatus { revision: 0, catalog: 0, promises_ms: status.promises_ms.and(Some(0)), ..status };
+        let repeats = match &self.state.source {
+            VoterSource::Unfounded => true,
+            VoterSource::Legacy { .. } => false,
+            VoterSource::Member(set) => !set.is_settled(),
+        };
+        let is_fresh = |at| !repeats || base.cx.now.since(at) < STATUS_INTERVAL;
+        if self.announced.is_some_and(|(last, at)| last == status && is_fresh(at)) {
+            return;
+        }
+        self.announced = Some((status, base.cx.now));
+        voters.sort_unstable();
+        voters.dedup();
+        voters.retain(|voter| *voter != config.me && base.members.view.is_up(*voter));
+        for voter in voters {
+            self.send_status(base, replica, voter, false);
+        }
+    }
+
+    /// Asks servers for their status: those of `needed` that are up and have sent none, and those that
+    /// should get a vote, until they are ready. Returns whether there are any.
+    pub(super) fn poll_statuses(
+        &mut self,
+        base: &mut LowerLayers,
+        replica: &ReplicaManager,
+        needed: &[usize],
+    ) -> bool {
+        let config = &base.cx.config;
+        let is_up = |server: &usize| *server != config.me && base.members.view.is_up(*server);
+        let is_missing = |server: &usize| {
+            let has_status =
+                self.peers.get(&config.servers[*server].id).is_some_and(|peer| peer.status.is_some());
+            !has_status && !base.members.answers_below_version(*server, AGREEMENT_VERSION)
+        };
+        let candidates = self
+            .set()
+            .zip(self.goal.as_ref())
+            .into_iter()
+            .flat_map(|(set, goal)| goal.candidates(&set.voters));
+        let candidates = candidates.filter_map(|name| config.servers.with_id(name)).filter(is_up);
+        let missing = needed.iter().copied().filter(is_up).filter(is_missing);
+        let servers: Vec<_> =
+            missing.chain(candidates.take(AUTO_VOTER_TARGET)).take(MAX_POLLED_SERVERS).collect();
+        if servers.is_empty() {
+            self.poll_delay = POLL_INTERVAL;
+        } else if base.cx.now >= self.poll_at {
+            self.poll_at = base.cx.now + self.poll_delay;
+            self.poll_delay = self.poll_delay.mul_f64(1.2).min(MAX_POLL_DELAY);
+            for server in &servers {
+                self.send_status(base, replica, *server, true);
+            }
+        }
+        !servers.is_empty()
+    }
+
+    pub(super) fn on_status(
+        &mut self,
+        base: &mut LowerLayers,
+        replica: &ReplicaManager,
+        from: usize,
+        status: VoterStatus,
+        want: bool,
+    ) {
+        self.is_due = true;
+        let peer = self.peers.entry(base.cx.config.servers[from].id.clone()).or_default();
+        let known = peer.seen.filter(|(disk, _)| *disk == status.disk).map_or(0, |(_, revision)| revision);
+        peer.seen = Some((status.disk, status.revision.max(known)));
+        peer.status = Some(status);
+        if status
+            .seen
+            .is_some_and(|(disk, revision)| disk == self.state.disk && revision > self.state.revision)
+        {
+            // This disk is a snapshot.
+            self.replace_disk(base);
+        }
+        let is_behind = self.compare_source(base, from, &status);
+        self.count_status(base, replica, from, &status);
+        if want || is_behind || status.revision < known {
+            // Only a status that is behind calls for another one, so this exchange ends.
+            self.send_status(base, replica, from, false);
+        }
+    }
+
+    /// Sends the set to a server that is behind, or follows it. Returns true if this node has to
+    /// show its own status.
+    fn compare_source(&mut self, base: &mut LowerLayers, from: usize, status: &VoterStatus) -> bool {
+        match (&self.state.source, status.source) {
+            (VoterSource::Unfounded, VoterSource::Legacy { abandoned }) => {
+                self.return_to_legacy(base, abandoned)
+            }
+            (VoterSource::Member(own), VoterSource::Legacy { abandoned: Some(abandoned) })
+                if abandoned == own.founding || abandoned.replaces(&own.founding) =>
+            {
+                self.return_to_legacy(base, Some(abandoned));
+            }
+            (VoterSource::Member(own), VoterSource::Member(theirs))
+                if own.founding.id == theirs.id.founding =>
+            {
+                if theirs.id.number > own.number {
+                    return true;
+                }
+                if theirs.id.number < own.number || own.is_settled() && !theirs.is_settled {
+                    self.send_set(base, from);
+                } else if theirs.is_settled {
+                    self.mark_settled();
+                }
+            }
+            (VoterSource::Member(_), _) => self.send_set(base, from),
+            (VoterSource::Unfounded | VoterSource::Legacy { .. }, theirs) => return theirs.set().is_some(),
+        }
+        false
+    }
+
+    /// Returns whether this node sees a majority of its voters.
+    fn sees_majority(&self, base: &LowerLayers) -> bool {
+        self.set().is_some_and(|set| is_majority(&set.voters, |name| self.live_disk(base, name)))
+    }
+
+    pub(crate) fn send_set(&self, base: &mut LowerLayers, to: usize) {
+        if let Some(set) = self.set() {
+            let message = VoterMessage::Set { set: set.clone(), has_quorum: self.sees_majority(base) };
+            base.cx.send_to_voter(to, &message);
+        }
+    }
+
+    /// Sends a set that this node has chosen or settled to all servers that are up.
+    pub(super) fn broadcast_set(&self, base: &mut LowerLayers) {
+        for server in base.members.up_others(&base.cx) {
+            self.send_set(base, server);
+        }
+    }
+
+    /// Adopts another server's set if it is newer, or if its founding prevails.
+    pub(super) fn on_set(
+        &mut self,
+        base: &mut LowerLayers,
+        replica: &ReplicaManager,
+        from: usize,
+        set: VoterSet,
+        has_quorum: bool,
+    ) {
+        match &self.state.source {
+            VoterSource::Member(own) if own.id() == set.id() => {
+                debug_assert_eq!(own.voters, set.voters, "V2: one set for each number");
+                if set.is_settled() {
+                    self.mark_settled();
+                }
+            }
+            VoterSource::Member(own) if own.founding == set.founding => {
+                if own.number < set.number {
+                    self.change_source(base, VoterSource::Member(set));
+                }
+            }
+            VoterSource::Member(own)
+                if own.founding.beats(self.sees_majority(base), &set.founding, has_quorum) =>
+            {
+                self.send_set(base, from);
+            }
+            VoterSource::Legacy { abandoned: Some(abandoned) }
+                if *abandoned == set.founding || abandoned.replaces(&set.founding) =>
+            {
+                self.send_status(base, replica, from, false);
+            }
+            VoterSource::Member(_) | VoterSource::Legacy { .. } | VoterSource::Unfounded => {
+                self.change_source(base, VoterSource::Member(set));
+            }
+        }
+    }
+}

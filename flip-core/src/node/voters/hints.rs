@@ -1,0 +1,52 @@
+//! Tells the operator what to do if the voters cannot agree on a change, or grant no leases.
+
+use serde_json::Map;
+
+use super::VoterAgreement;
+use crate::base::voter_set::Voter;
+use crate::catalog::Edit;
+use crate::config::VOTES;
+use crate::io::Command;
+use crate::node::items::base::LowerLayers;
+use crate::report::hint::{OperatorHint, StepPrecondition, join_names};
+
+impl VoterAgreement {
+    /// Returns a hint if the voters that answer are no quorum, although their names suggest one: some
+    /// have lost their disks, or a change still needs former voters.
+    pub(crate) fn hint(&self, base: &LowerLayers) -> Option<OperatorHint> {
+        let (cx, set) = (&base.cx, self.set()?);
+        let lacks_quorum = |voters: &&Vec<Voter>| !self.may_have_quorum(base, voters);
+        let voters = std::iter::once(&set.voters).chain(&set.former).find(lacks_quorum)?;
+        if !base.members.is_discovery_done(cx, cx.now) || base.members.is_removed() {
+            return None;
+        }
+        let (mut absent, mut removable, mut blank) = (Vec::new(), Vec::new(), Vec::new());
+        for voter in voters {
+            let server = cx.config.servers.with_id(&voter.name)?;
+            if server != cx.config.me && !base.members.is_up_and_responsive(server) {
+                absent.push(voter.name.clone());
+                removable.extend((!cx.config.servers[server].retired).then(|| voter.name.clone()));
+            } else if self.live_disk(base, &voter.name).is_some_and(|disk| Some(disk) != voter.disk) {
+                blank.push(voter.name.as_str());
+            }
+        }
+        // The usual hint about a lost quorum has the right remedy if it can name all that are absent.
+        let is_usual = !base.members.has_quorum && set.is_settled() && removable == absent;
+        if absent.is_empty() || is_usual {
+            return None;
+        }
+        let cause = match blank[..] {
+            [] => "a voter change has not finished".to_owned(),
+            _ => format!("{} started with an empty state dir and cannot vote yet", join_names(&blank)),
+        };
+        let problem = format!("no leases are granted and the voters cannot change: {cause}; ");
+        let hint = OperatorHint::unreachable_servers(&problem, &absent);
+        if !removable.is_empty() {
+            return Some(hint.with_removal_step(&removable, true));
+        }
+        // They were removed already, so any forced change of a vote makes the others go on alone.
+        let change = Map::from_iter([(VOTES.to_owned(), true.into())]);
+        let vote = Edit::ChangeServer { id: cx.config.my().id.clone(), change };
+        Some(hint.run(StepPrecondition::Gone(absent), Command::from_edits(vec![vote], true)))
+    }
+}

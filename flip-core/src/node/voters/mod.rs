@@ -1,0 +1,385 @@
+//! This node's part in the agreement on the voter set ([`crate::rules::voters`]).
+//!
+//! ```text
+//!               a majority of the founders chooses the first set, or a member shows one
+//!  Unfounded ───────────────────────────────────────────────────────────────▶ Member ◀─┐
+//!      │                                                                      │  ▲  └──┘
+//!      │ hears a member of an older release                the same           │  │  the voters
+//!      └────────────────────────────────────▶ Legacy ◀────────────────────────┘  │  choose the
+//!                                                └───────────────────────────────┘  next set
+//!                                       all members are upgraded, and found a set
+//! ```
+//!
+//! A node uses a set as soon as it learns of it. It votes in Paxos, and reports a set as stored, only
+//! from what is on its disk.
+
+mod changes;
+mod consensus;
+mod gossip;
+mod hints;
+mod storage;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use self::consensus::ProposalAttempt;
+use self::gossip::PeerRecord;
+use self::storage::StateWriter;
+use crate::base::time::Time;
+use crate::base::voter_set::{ClusterFounding, DiskId, SetId, Voter, VoterSet, is_majority, is_quorum};
+use crate::catalog::CatalogDigest;
+use crate::config::Config;
+use crate::node::channel::ctx::{Ctx, NodeTimer};
+use crate::node::channel::voting::ActiveVoters;
+use crate::node::items::base::LowerLayers;
+use crate::node::membership::leaving::LeaveState;
+use crate::node::replica::ReplicaManager;
+use crate::rules::lease::{promise_duration, quarantine_duration};
+use crate::rules::voters::goal::VoterGoal;
+use crate::rules::voters::settlement::Settlement;
+use crate::wire::stored::StoredVoterState;
+use crate::wire::voters::{Acceptor, VoterMessage, VoterSource, VoterState, VoterStatus};
+
+/// How often the agreement is looked at while something is under way.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a removed voter stays beyond two leases, so that the others can choose a set without it.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The state of the agreement in one node.
+pub(crate) struct VoterAgreement {
+    state: VoterState,
+    writer: StateWriter,
+    peers: BTreeMap<String, PeerRecord>,
+    /// The voters that the catalog asks for; none without a set or a valid catalog.
+    goal: Option<VoterGoal>,
+    /// The catalog and the digest of the config that the goal was computed from.
+    goal_inputs: Option<(CatalogDigest, u32)>,
+    attempt: ProposalAttempt,
+    settlement: Settlement,
+    /// When this node's last promise under an earlier set ends.
+    promises_end: Time,
+    /// Until when this node listens for an existing cluster before it founds one (V9).
+    listens_until: Time,
+    /// Until when the operator's word allows a founding without a quorum (V10).
+    forced_until: Time,
+    /// True if its own file has changed the voters, and it has not looked for a quorum yet (V10).
+    has_edited_file: bool,
+    /// True if the disk id was drawn in this run, and no set has named it yet.
+    has_unused_disk: bool,
+    /// The status that the other voters got last, and when.
+    announced: Option<(VoterStatus, Time)>,
+    /// When servers are asked for their status again, and the pause after that.
+    poll_at: Time,
+    poll_delay: Duration,
+    /// When this server stops although the others may need its vote, because it was asked to.
+    pub(crate) stop_at: Option<Time>,
+    /// True if an earlier set of this run named this server.
+    was_voter: bool,
+    /// True if something has happened since [`Self::advance`].
+    pub(crate) is_due: bool,
+}
+
+impl VoterAgreement {
+    /// Starts from the state on the disk. A damaged state counts as a lost disk.
+    pub(crate) fn new(base: &mut LowerLayers, replica: &ReplicaManager, stored: &StoredVoterState) -> Self {
+        let (stored, source) = match stored {
+            StoredVoterState::Empty => (None, VoterSource::Unfounded),
+            StoredVoterState::OlderRelease => (None, VoterSource::Legacy { abandoned: None }),
+            StoredVoterState::Written(bytes) => (VoterState::decode(bytes), VoterSource::Unfounded),
+        };
+        let disk = DiskId(base.cx.random_number());
+        let has_unused_disk = stored.is_none() && source == VoterSource::Unfounded;
+        let blank = VoterState { disk, revision: 1, source, acceptor: Acceptor::default() };
+        let state = stored.clone().unwrap_or(blank);
+        let listens_until = base.leases.quarantine_end();
+        // The first input applies the set. Until then, this node counts no voters.
+        base.cx.voting = ActiveVoters::new(Some(state.disk), VoterSource::Unfounded);
+        base.cx.pending_voters.clear();
+        base.leases.follow_voters(&base.cx);
+        Self {
+            state,
+            writer: StateWriter::new(stored),
+            peers: BTreeMap::new(),
+            goal: None,
+            goal_inputs: None,
+            attempt: ProposalAttempt::new(base.cx.random_number()),
+            settlement: Settlement::default(),
+            promises_end: Time::ZERO,
+            listens_until,
+            forced_until: Time::ZERO,
+            has_edited_file: replica.has_edited_voters(),
+            has_unused_disk,
+            announced: None,
+            poll_at: Time::ZERO,
+            poll_delay: POLL_INTERVAL,
+            stop_at: None,
+            was_voter: false,
+            is_due: true,
+        }
+    }
+
+    pub(crate) const fn set(&self) -> Option<&VoterSet> {
+        self.state.source.set()
+    }
+
+    /// Returns whether this node answers the claims of rule R9, which name no set.
+    pub(crate) const fn is_legacy(&self) -> bool {
+        matches!(self.state.source, VoterSource::Legacy { .. })
+    }
+
+    /// Returns the voters for the other parts of the node, if they have changed.
+    pub(crate) fn changed_voting(&self, cx: &Ctx) -> Option<ActiveVoters> {
+        let is_current = cx.voting.source == self.state.source && cx.voting.disk == Some(self.state.disk);
+        (!is_current).then(|| ActiveVoters::new(Some(self.state.disk), self.state.source.clone()))
+    }
+
+    /// Handles a message of another server, or of this node to itself.
+    pub(crate) fn on_message(
+        &mut self,
+        base: &mut LowerLayers,
+        replica: &mut ReplicaManager,
+        from: usize,
+        message: VoterMessage,
+    ) {
+        match message {
+            VoterMessage::Status { status, want } => self.on_status(base, replica, from, status, want),
+            VoterMessage::Set { set, has_quorum } => self.on_set(base, replica, from, set, has_quorum),
+            VoterMessage::Prepare(instance, number) => {
+                self.on_request(base, replica, from, instance, |acceptor| acceptor.on_prepare(number));
+            }
+            VoterMessage::Accept(instance, proposal) => {
+                self.on_request(base, replica, from, instance, |acceptor| acceptor.on_accept(proposal));
+            }
+            VoterMessage::Vote(instance, disk, vote) => self.on_vote(base, from, instance, disk, vote),
+            VoterMessage::Claim(set, disk, claim) => {
+                if self.may_grant(base, replica, from, set, disk) {
+                    base.leases.grant(&mut base.cx, &base.members, from, &claim);
+                }
+            }
+            VoterMessage::Renew(set, disk, renewal) => {
+                if self.may_grant(base, replica, from, set, disk) {
+                    base.leases.grant_renewal(&mut base.cx, from, &renewal);
+                }
+            }
+            VoterMessage::Ack(set, ack) => {
+                // With an older set, this node would count the wrong majority.
+                let own = base.cx.voting.set().map(VoterSet::id);
+                if own.is_some_and(|own| own.founding == set.founding && own.number >= set.number) {
+                    replica.on_entries_ack(base, from, ack);
+                    self.is_due |= replica.awaits_voters();
+                } else {
+                    self.send_status(base, replica, from, false);
+                }
+            }
+        }
+    }
+
+    /// Returns whether this node answers a claim or renewal that names this set and disk (V5). If
+    /// the sets differ, the server with the older one gets the newer.
+    fn may_grant(
+        &mut self,
+        base: &mut LowerLayers,
+        replica: &ReplicaManager,
+        from: usize,
+        set: SetId,
+        disk: DiskId,
+    ) -> bool {
+        let own = self.set().map(VoterSet::id).filter(|own| own.founding == set.founding);
+        if own.is_some_and(|own| own.number > set.number) {
+            self.send_set(base, from);
+            return false;
+        }
+        if own != Some(set) {
+            self.send_status(base, replica, from, false);
+        }
+        own.is_some() && disk == self.state.disk
+    }
+
+    /// Does everything that is due.
+    pub(crate) fn advance(&mut self, base: &mut LowerLayers, replica: &mut ReplicaManager) {
+        self.is_due = false;
+        self.follow_older_members(base, &replica.adoption.wanted);
+        base.cx.voting.is_founding = self.state.acceptor.accepted.is_some();
+        let inputs = replica.catalog_digest().map(|catalog| (catalog, base.cx.config_digest()));
+        if std::mem::replace(&mut self.goal_inputs, inputs) != inputs || self.goal.is_none() {
+            let goal = self.set().and_then(|set| replica.voter_goal(set.founding.id));
+            if std::mem::replace(&mut self.goal, goal) != self.goal {
+                (self.poll_at, self.poll_delay) = (base.cx.now, POLL_INTERVAL);
+            }
+        }
+        self.settle(base, replica);
+        self.found_by_force(base, replica);
+        let is_proposing = self.propose(base, replica);
+        self.finish_edits(base, replica);
+        self.announce(base, replica);
+        self.writer.write(&self.state, base.cx.now);
+        let is_busy = is_proposing
+            || self.set().is_some_and(|set| !set.is_settled())
+            || self.has_edited_file
+            || replica.has_forced_change()
+            || base.cx.now < self.listens_until.max(self.forced_until)
+            || !self.writer.has_stored(&self.state)
+            || replica.awaits_voters()
+            || base.cx.config.my().retired;
+        if is_busy {
+            base.cx.timers.set_earlier(NodeTimer::Voters, base.cx.now + POLL_INTERVAL);
+        }
+    }
+
+    /// Returns whether this server was removed, but has to stay, because the others may need its
+    /// vote to choose or settle a set without it (V13).
+    pub(crate) fn is_handing_over(&self, base: &LowerLayers) -> bool {
+        let (Some(set), Some(LeaveState { since, .. })) = (self.set(), &base.members.leaving) else {
+            return false;
+        };
+        let cx = &base.cx;
+        let has_settled = |name: &str| {
+            let status = self.peers.get(name)?.status?;
+            (status.source == self.state.source.summary() && status.promises_ms.is_some())
+                .then_some(status.disk)
+        };
+        let is_released =
+            set.is_settled() && !set.involves(&cx.config.my().id) && is_majority(&set.voters, has_settled);
+        let was_voter = self.was_voter || set.involves(&cx.config.my().id);
+        let deadline = *since + 2 * quarantine_duration(cx.config.lease) + HANDOVER_TIMEOUT;
+        was_voter && !is_released && cx.now < self.stop_at.unwrap_or(deadline)
+    }
+
+    /// Changes the stored state.
+    fn update(&mut self, change: impl FnOnce(&mut VoterState)) {
+        let before = self.state.clone();
+        change(&mut self.state);
+        if self.state != before {
+            self.state.revision += 1;
+            self.is_due = true;
+        }
+    }
+
+    /// Goes on with another set, or without one.
+    fn change_source(&mut self, base: &mut LowerLayers, source: VoterSource<VoterSet>) {
+        let me = &base.cx.config.my().id;
+        self.was_voter |= self.set().is_some_and(|set| set.involves(me));
+        // A set that does not name this disk yet was chosen without it, and outlasts the promises of
+        // the disk that this server had before (V3).
+        let is_unnamed = |set: &VoterSet| set.all_voters().all(|voter| voter.disk != Some(self.state.disk));
+        let is_same_founding = self.set().zip(source.set()).is_some_and(|(a, b)| a.founding == b.founding);
+        if !is_same_founding {
+            let is_unused = std::mem::take(&mut self.has_unused_disk);
+            base.leases.skip_quarantine(is_unused && source.set().is_some_and(is_unnamed));
+        }
+        let is_unrelated = |(own, new): (&VoterSet, &VoterSet)| !new.founding.replaces(&own.founding);
+        if !is_same_founding && self.set().zip(source.set()).is_some_and(is_unrelated) {
+            // It forgets what it has accepted, and may come back to its founding.
+            self.replace_disk(base);
+        }
+        self.promises_end = base.leases.promises_end();
+        self.settlement = Settlement::default();
+        self.attempt.reset();
+        (self.goal, self.goal_inputs, self.poll_delay) = (None, None, POLL_INTERVAL);
+        self.update(|state| (state.source, state.acceptor) = (source, Acceptor::default()));
+    }
+
+    /// Goes on like a server that has lost its disk.
+    fn replace_disk(&mut self, base: &mut LowerLayers) {
+        let disk = DiskId(base.cx.random_number());
+        self.update(|state| (state.disk, state.acceptor) = (disk, Acceptor::default()));
+    }
+
+    /// Records that the present set is settled.
+    fn mark_settled(&mut self) {
+        self.update(|state| {
+            if let VoterSource::Member(set) = &mut state.source {
+                set.former = None;
+            }
+        });
+    }
+
+    /// Settles the present set if its time has come (V6).
+    fn settle(&mut self, base: &mut LowerLayers, replica: &mut ReplicaManager) {
+        if self.set().is_none_or(|set| set.is_settled() || !set.involves(&base.cx.config.my().id)) {
+            return;
+        }
+        self.count_status(base, replica, base.cx.config.me, &self.status(base, replica));
+        self.settlement.mark_fetched(|name, since| replica.fetch_catalog(base, name, since));
+        self.count_status(base, replica, base.cx.config.me, &self.status(base, replica));
+        if self.set().is_some_and(|set| self.settlement.is_settled(set, base.cx.now)) {
+            self.mark_settled();
+            self.broadcast_set(base);
+        }
+    }
+
+    /// Counts a server's status towards the settlement of the present set.
+    fn count_status(
+        &mut self,
+        base: &LowerLayers,
+        replica: &ReplicaManager,
+        server: usize,
+        status: &VoterStatus,
+    ) {
+        if status.source.set().map(|set| set.id) != self.set().map(VoterSet::id) {
+            return;
+        }
+        let Some(promises_ms) = status.promises_ms else { return };
+        let (name, now) = (&base.cx.config.servers[server].id, base.cx.now);
+        let promises_end = now + promise_duration(Duration::from_millis(promises_ms.into()));
+        self.settlement.on_stored(name, status.disk, promises_end, now);
+        if replica.catalog_digest().is_some_and(|own| own.records == status.catalog) {
+            self.settlement.mark_fetched(|reporter, _| reporter == name);
+        }
+        if status.is_caught_up {
+            self.settlement.on_caught_up(name, status.disk);
+        }
+    }
+
+    /// Returns to rule R9 if a member runs an older release (V17).
+    fn follow_older_members(&mut self, base: &mut LowerLayers, wanted: &Config) {
+        if !base.cx.others().any(|server| self.runs_older_release(base, server)) {
+            return;
+        }
+        if self.is_legacy() {
+            // A founding that has begun would keep this server from consenting under R9.
+            self.update(|state| state.acceptor = Acceptor::default());
+        } else if self.set().is_none_or(|set| set.is_settled() && base.cx.config.voters == wanted.voters) {
+            // Another list was never agreed on. The set goes on until it has reached that one.
+            self.return_to_legacy(base, self.set().map(|set| set.founding));
+        }
+    }
+
+    fn return_to_legacy(&mut self, base: &mut LowerLayers, abandoned: Option<ClusterFounding>) {
+        self.change_source(base, VoterSource::Legacy { abandoned });
+    }
+
+    /// Returns the disk of a server that is up and answers.
+    fn live_disk(&self, base: &LowerLayers, name: &str) -> Option<DiskId> {
+        if name == base.cx.config.my().id {
+            return Some(self.state.disk);
+        }
+        Some(self.live_status(base, name)?.disk)
+    }
+
+    /// Returns whether these voters may be able to agree. One that answers, and whose status is still
+    /// missing, is presumed to have its disk.
+    fn may_have_quorum(&self, base: &LowerLayers, voters: &[Voter]) -> bool {
+        let presumed = |name: &str| {
+            let is_up = base.members.is_up_and_responsive(base.cx.config.servers.with_id(name)?);
+            let seat = voters.iter().find(|voter| is_up && voter.name == name)?;
+            Some(seat.disk.unwrap_or(self.state.disk))
+        };
+        is_quorum(voters, |name| self.live_disk(base, name).or_else(|| presumed(name)))
+    }
+
+    /// Returns the last status of another server that is up and answers.
+    fn live_status(&self, base: &LowerLayers, name: &str) -> Option<VoterStatus> {
+        let server = base.cx.config.servers.with_id(name)?;
+        self.peers.get(name)?.status.filter(|_| base.members.is_up_and_responsive(server))
+    }
+
+    /// Returns a server of the config as a voter, with the disk that it has shown last.
+    fn as_voter(&self, cx: &Ctx, server: usize) -> Voter {
+        let name = cx.config.servers[server].id.clone();
+        let seen = self.peers.get(&name).and_then(|peer| peer.seen).map(|(disk, _)| disk);
+        let seated = || self.set()?.all_voters().find(|voter| voter.name == name)?.disk;
+        let disk = if server == cx.config.me { Some(self.state.disk) } else { seen.or_else(seated) };
+        Voter { name, addr: cx.config.servers[server].addr, disk }
+    }
+}

@@ -1,0 +1,57 @@
+//! Writes the state of the agreement to the disk, one version at a time.
+
+use std::time::Duration;
+
+use super::VoterAgreement;
+use crate::base::time::Time;
+use crate::node::items::base::LowerLayers;
+use crate::wire::voters::VoterState;
+
+/// Pause after a write has failed.
+const WRITE_RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// The versions of the state that are on the disk and on their way to it.
+pub(super) struct StateWriter {
+    pub(super) stored: Option<VoterState>,
+    writing: Option<VoterState>,
+    /// The bytes of `writing`, until the driver has taken them.
+    queued: Option<Vec<u8>>,
+    retry_at: Time,
+}
+
+impl StateWriter {
+    pub(super) const fn new(stored: Option<VoterState>) -> Self {
+        Self { stored, writing: None, queued: None, retry_at: Time::ZERO }
+    }
+
+    pub(super) fn has_stored(&self, state: &VoterState) -> bool {
+        self.stored.as_ref().is_some_and(|stored| stored.revision == state.revision)
+    }
+
+    /// Begins to write a state, unless it is stored or another write is under way.
+    pub(super) fn write(&mut self, state: &VoterState, now: Time) {
+        if self.writing.is_none() && !self.has_stored(state) && now >= self.retry_at {
+            self.queued = Some(state.encode());
+            self.writing = Some(state.clone());
+        }
+    }
+}
+
+impl VoterAgreement {
+    /// Returns the bytes that must replace the stored state in one step.
+    pub(crate) const fn take_write(&mut self) -> Option<Vec<u8>> {
+        self.writer.queued.take()
+    }
+
+    /// Handles the end of a write.
+    pub(crate) fn on_written(&mut self, base: &mut LowerLayers, succeeded: bool) {
+        let written = self.writer.writing.take();
+        self.is_due = true;
+        if succeeded && written.is_some() {
+            self.writer.stored = written;
+            self.send_votes(base);
+        } else {
+            self.writer.retry_at = base.cx.now + WRITE_RETRY_DELAY;
+        }
+    }
+}

@@ -1,0 +1,108 @@
+//! The voters that the catalog asks for, and the next step towards them (rule V12). The safety of
+//! leases does not depend on anything here: a step takes effect only if the voters agree on it.
+
+use std::collections::BTreeSet;
+
+use crate::base::hash::finalize_u64;
+use crate::base::limits::AUTO_VOTER_TARGET;
+use crate::base::voter_set::{Voter, is_majority};
+
+/// The servers that are to vote.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct VoterGoal {
+    /// These get a vote.
+    pub(crate) voters: BTreeSet<String>,
+    /// These keep their votes, and get one while there are fewer than three voters.
+    pub(crate) spares: BTreeSet<String>,
+}
+
+impl VoterGoal {
+    /// Returns whether a server may keep its vote.
+    pub(crate) fn allows(&self, name: &str) -> bool {
+        self.voters.contains(name) || self.spares.contains(name)
+    }
+
+    pub(crate) fn hash(&self) -> u64 {
+        let mut hasher = blake3::Hasher::new_derive_key("flip voter goal v1");
+        hasher.update(&(self.voters.len() as u64).to_be_bytes());
+        for name in self.voters.iter().chain(&self.spares) {
+            hasher.update(name.as_bytes()).update(&[0]);
+        }
+        finalize_u64(&hasher)
+    }
+
+    /// Returns the servers that should get a vote next, the best first.
+    pub(crate) fn candidates(&self, current: &[Voter]) -> impl Iterator<Item = &str> {
+        let has_room = current.iter().filter(|voter| self.allows(&voter.name)).count() < AUTO_VOTER_TARGET;
+        let spares = self.spares.iter().take_while(move |_| has_room);
+        let all = self.voters.iter().chain(spares).map(String::as_str);
+        all.filter(|name| current.iter().all(|voter| voter.name != *name))
+    }
+
+    /// Returns the voters after the next step, which adds, removes or swaps one. `ready` returns a
+    /// server as a voter if it is up, has the catalog and can grant leases. No step leaves a set
+    /// without a majority of such servers.
+    pub(crate) fn step(
+        &self,
+        current: &[Voter],
+        ready: impl Fn(&str) -> Option<Voter>,
+    ) -> Option<Vec<Voter>> {
+        let mut next = current.to_vec();
+        let unwanted = current.iter().filter(|voter| !self.allows(&voter.name));
+        // A voter that is down goes first, because the others are needed meanwhile.
+        if let Some(leaver) = unwanted.min_by_key(|voter| ready(&voter.name).is_some()) {
+            next.retain(|voter| voter != leaver);
+        }
+        next.extend(self.candidates(current).find_map(&ready));
+        (next != current && is_majority(&next, |name| ready(name)?.disk)).then_some(next)
+    }
+}
+
+/// Returns the voters with their present disks, if any of them has a new one (V13).
+pub(crate) fn with_new_disks(current: &[Voter], ready: impl Fn(&str) -> Option<Voter>) -> Option<Vec<Voter>> {
+    let updated = |voter: &Voter| ready(&voter.name).filter(|new| new.disk != voter.disk);
+    let next: Vec<_> = current.iter().map(|voter| updated(voter).unwrap_or_else(|| voter.clone())).collect();
+    (next != current).then_some(next)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::voter_set::tests::{answers, voters};
+
+    fn ready(letters: &str) -> impl Fn(&str) -> Option<Voter> {
+        move |name| Some(Voter { disk: Some(answers(letters)(name)?), ..voters(name).remove(0) })
+    }
+
+    #[test]
+    fn a_step_changes_one_voter_and_keeps_a_majority_up() {
+        // The voters, the goal, its spares, who is ready, the voters after the step.
+        let table = [
+            ("abc", "abc", "", "abc", None),
+            ("abc", "abcde", "", "abcde", Some("abcd")),
+            ("abc", "abcde", "", "abce", Some("abce")),
+            ("abc", "abcd", "", "abc", None),
+            ("abc", "ab", "", "abc", Some("ab")),
+            ("abc", "ab", "", "ac", None),
+            ("abc", "ab", "d", "acd", Some("abd")),
+            ("abcde", "abc", "", "abcd", Some("abcd")),
+            ("a", "a", "bcd", "abcd", Some("ab")),
+            ("abc", "a", "bcd", "abcd", None),
+            ("abc", "a", "bcd", "abd", None),
+            ("a", "b", "", "ab", Some("b")),
+            ("a", "b", "", "a", None),
+        ];
+        for (current, wanted, spares, up, next) in table {
+            let names = |letters: &str| letters.chars().map(String::from).collect();
+            let goal = VoterGoal { voters: names(wanted), spares: names(spares) };
+            let step = goal.step(&voters(current), ready(up));
+            assert_eq!(step, next.map(voters), "{current} to {wanted}+{spares} with {up}");
+        }
+    }
+
+    #[test]
+    fn all_new_disks_are_seated_at_once() {
+        assert_eq!(with_new_disks(&voters("abc"), ready("ab")), None);
+        assert_eq!(with_new_disks(&voters("aBC"), ready("abc")), Some(voters("abc")));
+    }
+}

@@ -1,0 +1,31 @@
+//! The rules by which the voter set changes. There is no leader and no log: single-decree Paxos
+//! chooses each set, and leases cross a change by a joint quorum. `docs/internals/guarantees.md` has
+//! the assumptions.
+//!
+//! ```text
+//!  catalog ─► goal ─► next voters ─► paxos ─► set n+1, joint with n ─► settlement ─► set n+1
+//! ```
+//!
+//! | rule | | in |
+//! | --- | --- | --- |
+//! | V1 value | Only a higher number of the same founding replaces a set; no edit or reload does. | `base::voter_set` |
+//! | V2 agreement | The voters of set n choose set n+1, and answer from their disks. | [`paxos`] |
+//! | V3 disk id | A server without its state is not the voter of its name until a set names its new disk. | `base::voter_set` |
+//! | V4 joint quorum | Until n+1 is settled, leases, moves and edits need a majority of n as well. | `rules::lease` |
+//! | V5 old claims | A voter refuses claims that name an older set, and sends its own. | `node::voters` |
+//! | V6 settling | n+1 is settled when a quorum of n has stored it, and their promises are over. | [`settlement`] |
+//! | V7 no pause | A holder keeps its deadline and its grants when it learns of a set. | `node::leases` |
+//! | V8 all names | For V2 and V6, the answers of all names are a quorum too, whatever their disks. | `base::voter_set` |
+//! | V9 founding | After listening for a cluster, a majority of the config's voters chooses the first set. | `node::voters` |
+//! | V10 force | Without a quorum, `--force` or an edited file founds anew, and prevails. | `node::voters` |
+//! | V12 goal | Edits only say who is to vote. A step adds, removes or swaps one voter. | [`goal`] |
+//! | V13 hand-over | A removed voter stays until a set without it is settled. | `node::voters` |
+//! | V17 upgrade | Beside an older release, all follow rule R9. The catalog has a copy of the voters for that. | `node::voters` |
+//!
+//! Two claimants that count a common set share a voter, which has promised the item to one of them.
+//! Otherwise a settled set lies between theirs: a majority has stopped granting the older claims (V5),
+//! and what it had granted is over (V6).
+
+pub(crate) mod goal;
+pub(crate) mod paxos;
+pub(crate) mod settlement;

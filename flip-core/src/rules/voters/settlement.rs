@@ -1,0 +1,96 @@
+//! Decides when a new voter set may do without the former one (rule V6).
+//!
+//! A former voter that has stored the new set grants no more claims under the old one, and reports
+//! when its last such promise ends. Once that time has passed for a quorum, no lease of the old set
+//! is left. Edits that the old set has acknowledged must not be lost either, so a majority of the
+//! new voters fetches the catalogs of such a quorum.
+
+use std::collections::BTreeMap;
+
+use crate::base::time::Time;
+use crate::base::voter_set::{DiskId, VoterSet, is_quorum};
+
+/// One server's knowledge of how far the change to one set has come.
+#[derive(Debug, Default)]
+pub(crate) struct Settlement {
+    reports: BTreeMap<String, StoreReport>,
+    /// The servers that have fetched the catalogs of a quorum of the former voters.
+    caught_up: BTreeMap<String, DiskId>,
+}
+
+/// A server's report that it has stored the new set.
+#[derive(Debug)]
+struct StoreReport {
+    disk: DiskId,
+    received: Time,
+    promises_end: Time,
+    /// True if this server has had everything in the reporter's catalog since.
+    is_fetched: bool,
+}
+
+impl Settlement {
+    /// Records that a server has stored the set. Its first report counts, because a restart makes
+    /// later ones more cautious than necessary.
+    pub(crate) fn on_stored(&mut self, name: &str, disk: DiskId, promises_end: Time, now: Time) {
+        let report = StoreReport { disk, received: now, promises_end, is_fetched: false };
+        if self.reports.get(name).is_none_or(|known| known.disk != disk && !known.is_fetched) {
+            self.reports.insert(name.to_owned(), report);
+        }
+    }
+
+    pub(crate) fn on_caught_up(&mut self, name: &str, disk: DiskId) {
+        self.caught_up.entry(name.to_owned()).or_insert(disk);
+    }
+
+    /// Marks the catalogs that this server has fetched. `is_fetched` gets the name of a reporter,
+    /// and the time of its report.
+    pub(crate) fn mark_fetched(&mut self, mut is_fetched: impl FnMut(&str, Time) -> bool) {
+        for (name, report) in &mut self.reports {
+            report.is_fetched = report.is_fetched || is_fetched(name, report.received);
+        }
+    }
+
+    /// Returns whether this server has fetched the catalogs of a quorum of the former voters.
+    pub(crate) fn is_caught_up(&self, set: &VoterSet) -> bool {
+        self.has_quorum_of_reports(set, |report| report.is_fetched)
+    }
+
+    pub(crate) fn is_settled(&self, set: &VoterSet, now: Time) -> bool {
+        self.has_quorum_of_reports(set, |report| report.promises_end <= now)
+            && is_quorum(&set.voters, |name| self.caught_up.get(name).copied())
+    }
+
+    fn has_quorum_of_reports(&self, set: &VoterSet, counts: impl Fn(&StoreReport) -> bool) -> bool {
+        let answer = |name: &str| Some(self.reports.get(name).filter(|report| counts(report))?.disk);
+        set.former.as_ref().is_none_or(|former| is_quorum(former, answer))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::voter_set::tests::{disk, set, voters};
+
+    #[test]
+    fn a_set_settles_after_the_promises_of_a_quorum_and_with_their_catalogs() {
+        let (set, at) = (set("abc").successor(voters("abd")), Time::from_millis);
+        let mut settlement = Settlement::default();
+        settlement.on_caught_up("a", disk('a'));
+        settlement.on_caught_up("d", disk('d'));
+        settlement.on_stored("a", disk('a'), at(1000), at(0));
+        settlement.on_stored("d", disk('d'), at(0), at(0));
+        assert!(!settlement.is_settled(&set, at(9000)), "one former voter is no quorum");
+        settlement.on_stored("c", disk('c'), at(4000), at(0));
+        assert!(!settlement.is_settled(&set, at(3999)), "c may still be bound");
+        assert!(settlement.is_settled(&set, at(4000)));
+
+        settlement.caught_up.remove("d");
+        settlement.on_caught_up("c", disk('c'));
+        assert!(!settlement.is_settled(&set, at(4000)), "only one of the new voters has the catalogs");
+
+        settlement.mark_fetched(|name, _| name != "c");
+        assert!(!settlement.is_caught_up(&set));
+        settlement.mark_fetched(|name, _| name == "c");
+        assert!(settlement.is_caught_up(&set));
+    }
+}

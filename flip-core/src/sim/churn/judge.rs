@@ -1,0 +1,323 @@
+//! Checks the promises: after each event, and when the cluster is at rest.
+//!
+//! - **P3:** No two machines hold one item.
+//! - **V2:** Each number of a founding stands for one set. **V9:** There is one founding, unless an
+//!   operator has used `--force` or changed the release.
+//! - **V7:** While servers are replaced without faults, no lease is lost and no gap is long.
+//! - **P6, V12:** At rest, all members have one settled set of present disks, which is what the
+//!   operators asked for, and each item has a holder.
+//! - **P9:** At rest, no acknowledged edit is missing.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::machine::{ChurnMachine, Release, name_of};
+use super::world::ChurnWorld;
+use crate::base::event::{Event, Reason};
+use crate::base::id::ItemRef;
+use crate::base::quorum::majority;
+use crate::base::time::Time;
+use crate::base::voter_set::{SetId, Voter, VoterSet, names};
+use crate::config::Config;
+use crate::io::HookCall;
+use crate::sim::Violation;
+
+/// The longest time for which an item may be without a holder while servers are replaced.
+const MAX_REPLACEMENT_GAP: Duration = Duration::from_millis(500);
+
+/// What an operator has asked for.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Request {
+    Remove(String),
+    Vote(String, bool),
+    AddItem(String),
+    Reload,
+    /// The command that a hint has named.
+    Hinted,
+}
+
+pub(super) struct RequestRecord {
+    request: Request,
+    pub(super) is_answered: bool,
+    /// None if it was not answered, or was in effect without being acknowledged.
+    pub(super) succeeded: Option<bool>,
+}
+
+#[derive(Default)]
+pub(super) struct ChurnJudge {
+    pub(super) requests: Vec<RequestRecord>,
+    /// By machine, the config that its outputs refer to, if it has changed in this run.
+    pub(super) configs: BTreeMap<usize, Arc<Config>>,
+    sets: BTreeMap<SetId, Vec<Voter>>,
+    /// By machine, the set that it was last seen with, and whether that was settled.
+    last_sets: BTreeMap<usize, (SetId, bool)>,
+    /// By item, since when it has had no holder.
+    released_at: BTreeMap<String, Time>,
+    pub(super) watch_gaps: bool,
+    pub(super) is_forced: bool,
+    pub(super) has_mixed_releases: bool,
+    /// True if the operator's word was wrong, so that two machines may hold an item for a while.
+    pub(super) may_overlap: bool,
+}
+
+impl ChurnJudge {
+    pub(super) fn add_request(&mut self, request: Request) -> usize {
+        self.requests.push(RequestRecord { request, is_answered: false, succeeded: None });
+        self.requests.len() - 1
+    }
+
+    /// Returns whether one of the first machines may have been removed.
+    pub(super) fn has_removal_below(&self, machines: usize) -> bool {
+        (0..machines).any(|at| self.may_be_removed(&name_of(at)))
+    }
+
+    fn may_be_removed(&self, name: &str) -> bool {
+        self.requests.iter().any(|record| matches!(&record.request, Request::Remove(id) if id == name))
+    }
+}
+
+/// Returns the records of a machine's catalog as text.
+fn records(machine: &ChurnMachine) -> BTreeSet<String> {
+    let records = machine.node.iter().filter_map(|node| node.catalog()).flat_map(|catalog| catalog.records());
+    records.map(|(key, record)| format!("{key}: {record:?}")).collect()
+}
+
+fn describe(voters: &[Voter]) -> String {
+    let disk = |voter: &Voter| voter.disk.map_or("-".to_owned(), |disk| format!("{:02x}", disk.0 % 256));
+    voters.iter().map(|voter| format!("{}:{}", voter.name, disk(voter))).collect::<Vec<_>>().join(" ")
+}
+
+impl ChurnWorld {
+    pub(super) fn broken(&mut self, promise: &'static str, what: String) {
+        self.note(None, || format!("BROKEN {promise}: {what}"));
+        self.outcome.violations.push(Violation { promise, at: self.now, what });
+    }
+
+    pub(super) fn note_event(&mut self, at: usize, event: &Event) {
+        if matches!(event, Event::Started { .. }) {
+            let config = self.machines[at].node.as_ref().map(|node| Arc::clone(&node.parts.base.cx.config));
+            self.judge.configs.extend(config.map(|config| (at, config)));
+        }
+        let is_notable = matches!(
+            event,
+            Event::ConfigChanged { .. }
+                | Event::QuorumSeen
+                | Event::Isolated
+                | Event::Outside
+                | Event::CatalogInvalid { .. }
+        );
+        if is_notable {
+            self.note(Some(at), || format!("{event:?}"));
+        }
+    }
+
+    pub(super) fn item_name(&self, at: usize, item: ItemRef) -> String {
+        self.judge.configs[&at].systems[item.system].items[item.item].name.clone()
+    }
+
+    pub(super) fn on_answer(&mut self, at: usize, asker: u64, succeeded: Option<bool>, text: &str) {
+        self.note(Some(at), || format!("answers request {asker}: {text}"));
+        let record = &mut self.judge.requests[usize::try_from(asker).expect("few requests")];
+        let was_answered = std::mem::replace(&mut record.is_answered, true);
+        record.succeeded = succeeded;
+        if was_answered {
+            self.broken("P9", format!("request {asker} is answered twice"));
+        }
+    }
+
+    pub(super) fn on_taken(&mut self, at: usize, item: &str) {
+        let other = self.machines.iter().find(|other| other.held.contains(item) && other.name != name_of(at));
+        if let Some(other) = other.filter(|_| !self.judge.may_overlap) {
+            self.broken("P3", format!("{} takes {item}, which {} holds", name_of(at), other.name));
+        }
+        self.machines[at].held.insert(item.to_owned());
+        if let Some(released_at) = self.judge.released_at.remove(item) {
+            let gap = self.now.since(released_at);
+            self.outcome.longest_gap = self.outcome.longest_gap.max(gap);
+            if gap > MAX_REPLACEMENT_GAP {
+                self.broken("V7", format!("{item} had no holder for {} ms", gap.as_millis()));
+            }
+        }
+    }
+
+    pub(super) fn on_released(&mut self, item: String) {
+        if self.judge.watch_gaps {
+            self.judge.released_at.insert(item, self.now);
+        }
+    }
+
+    pub(super) fn check_reason(&mut self, at: usize, call: &HookCall) {
+        if self.judge.watch_gaps && call.reason == Reason::LeaseLost {
+            self.broken("V7", format!("{} loses a lease without a fault", name_of(at)));
+        }
+    }
+
+    /// Checks the set of a machine, if it has another one than before.
+    pub(super) fn check_voter_set(&mut self, at: usize) {
+        let Some(set) = self.machines[at].voter_set() else { return };
+        if self.judge.last_sets.insert(at, (set.id(), set.is_settled())) == Some((set.id(), set.is_settled()))
+        {
+            return;
+        }
+        let set = set.clone();
+        let state = if set.is_settled() { "settled" } else { "joint" };
+        let (founding, voters) = (set.founding.id % 256, describe(&set.voters));
+        self.note(Some(at), || format!("set {founding:02x}/{} {state}: {voters}", set.number));
+        let is_second_founding = self.judge.sets.keys().any(|id| id.founding != set.founding.id);
+        let known = self.judge.sets.entry(set.id()).or_insert_with(|| set.voters.clone()).clone();
+        self.outcome.sets = self.judge.sets.len();
+        if known != set.voters {
+            self.broken("V2", format!("set {} is both {} and {voters}", set.number, describe(&known)));
+        } else if is_second_founding && !self.judge.is_forced && !self.judge.has_mixed_releases {
+            self.broken("V9", format!("{} has a second founding", name_of(at)));
+        }
+    }
+
+    /// Returns whether a machine can lose its disk without breaking assumption A7: that no majority of
+    /// the founders, or of a set that some server still knows, is without its disks.
+    pub(super) fn may_lose_disk(&self, at: usize) -> bool {
+        let present = || self.machines.iter().filter(|machine| !machine.is_gone);
+        let keeps_disk = |voter: &Voter| {
+            let is_it =
+                |machine: &ChurnMachine| machine.name == voter.name && machine.disk_id() == voter.disk;
+            let is_stored = |machine: &ChurnMachine| machine.disk.voter_state().is_some();
+            voter.name != name_of(at)
+                && self.machines.iter().any(|machine| is_it(machine) && is_stored(machine))
+        };
+        let holds = |voters: &Vec<Voter>| {
+            voters.iter().filter(|voter| !keeps_disk(voter)).count() < majority(voters.len())
+        };
+        let mut sets: Vec<VoterSet> = present().filter_map(|machine| machine.voter_set().cloned()).collect();
+        for state in present().filter_map(|machine| machine.disk.voter_state()) {
+            sets.extend(state.source.set().cloned());
+            sets.extend(state.acceptor.accepted.map(|proposal| proposal.set));
+        }
+        let has_set = |machine: &&ChurnMachine| {
+            machine.disk.voter_state().is_some_and(|state| state.source.set().is_some())
+        };
+        let founders = self.machines[..self.founders].iter().filter(|machine| machine.name != name_of(at));
+        let founders_with_set = founders.filter(|machine| !machine.is_gone).filter(has_set).count();
+        let is_founder_safe =
+            at >= self.founders || self.founders - founders_with_set < majority(self.founders);
+        // A removed server without a disk would join again.
+        let stays = !self.judge.may_be_removed(&name_of(at));
+        if self.machines[at].release == Release::Legacy {
+            return stays;
+        }
+        stays && is_founder_safe && sets.iter().all(|set| holds(&set.voters) && set.former.iter().all(holds))
+    }
+
+    /// Returns the running machines that all running machines name, apart from removed ones.
+    pub(super) fn members(&self) -> Vec<usize> {
+        let is_inside = |machine: &&ChurnMachine| {
+            machine.node.as_ref().is_some_and(|node| !node.parts.is_removed() && !node.config().my().retired)
+        };
+        let inside: Vec<_> = self.machines.iter().filter(is_inside).collect();
+        let is_member = |at: &usize| {
+            let name = name_of(*at);
+            inside.iter().any(|machine| machine.name == name)
+                && (!self.judge.may_be_removed(&name)
+                    || inside.iter().all(|other| other.members().contains(&name)))
+        };
+        self.running().into_iter().filter(is_member).collect()
+    }
+
+    /// Returns why the cluster is not at rest; none if it is.
+    pub(super) fn unrest(&self) -> Option<String> {
+        if let Some(joining) = self.machines.iter().find(|machine| machine.joiner.is_some()) {
+            return Some(format!("{} cannot join", joining.name));
+        }
+        let members: Vec<_> = self.members().into_iter().map(|at| &self.machines[at]).collect();
+        let Some((first, Some(node))) = members.first().map(|first| (first, first.node.as_ref())) else {
+            return Some("no member runs".into());
+        };
+        let named: BTreeSet<_> = members.iter().map(|member| member.name.clone()).collect();
+        let state = |machine: &ChurnMachine| {
+            let node = machine.node.as_ref()?;
+            let set = machine.voter_set().map(|set| (set.number, set.founding.id, set.is_settled()));
+            Some((node.catalog()?.digest(), node.parts.config_digest(), set))
+        };
+        for member in &members {
+            if member.members() != named {
+                return Some(format!("{} names {:?}, but {named:?} run", member.name, member.members()));
+            }
+            if state(member) != state(first) {
+                let (own, other) = (records(member), records(first));
+                let differences: Vec<_> =
+                    own.symmetric_difference(&other).map(|it| (own.contains(it), it)).collect();
+                let states = (state(member), state(first));
+                return Some(format!(
+                    "{} differs from {}: {differences:?} in {states:?}",
+                    member.name, first.name
+                ));
+            }
+        }
+        for item in &node.config().systems[0].items {
+            let holders: Vec<_> =
+                self.machines.iter().filter(|machine| machine.held.contains(&item.name)).collect();
+            if !matches!(holders[..], [holder] if named.contains(&holder.name)) {
+                return Some(format!(
+                    "{} has {} holders, or one that is no member",
+                    item.name,
+                    holders.len()
+                ));
+            }
+        }
+        if members.iter().any(|member| member.release == Release::Legacy) {
+            return first
+                .voter_set()
+                .map(|_| format!("{} keeps its set beside an older release", first.name));
+        }
+        let Some(set) = first.voter_set().filter(|set| set.is_settled()) else {
+            return Some("there is no settled set".into());
+        };
+        let is_present =
+            |voter: &Voter| members.iter().any(|it| it.name == voter.name && it.disk_id() == voter.disk);
+        let wanted = &node.parts.replica.adoption.wanted;
+        let listed = wanted.voters.iter().map(|voter| wanted.servers[*voter].id.as_str()).collect();
+        if !set.voters.iter().all(is_present) {
+            return Some(format!(
+                "the set {} has a voter that is gone, or a lost disk",
+                describe(&set.voters)
+            ));
+        }
+        (names(&set.voters) != listed)
+            .then(|| format!("the catalog lists {listed:?}, but the set is {}", describe(&set.voters)))
+    }
+
+    /// Checks at rest that every acknowledged edit holds, unless another one may have replaced it.
+    pub(super) fn check_edits(&mut self) {
+        let Some(node) = self.members().first().and_then(|at| self.machines[*at].node.as_ref()) else {
+            return;
+        };
+        let config = node.config();
+        let has_reloaded = self.judge.requests.iter().any(|record| record.request == Request::Reload);
+        let is_lost = |record: &&RequestRecord| match &record.request {
+            _ if record.succeeded != Some(true) => false,
+            Request::AddItem(name) => config.systems[0].items.iter().all(|item| item.name != *name),
+            Request::Remove(id) => {
+                // A later file names the founders again, and a server that is still joining asks again.
+                let may_return =
+                    has_reloaded || (self.founders..self.machines.len()).any(|at| name_of(at) == *id);
+                !may_return
+                    && config.servers.with_id(id).is_some_and(|server| !config.servers[server].retired)
+            }
+            Request::Vote(id, votes) => {
+                let is_rival = |other: &RequestRecord| other.request == Request::Vote(id.clone(), !votes);
+                let is_contested = self.judge.requests.iter().any(is_rival) || self.judge.may_be_removed(id);
+                !is_contested
+                    && config
+                        .servers
+                        .with_id(id)
+                        .is_some_and(|server| config.voters.contains(&server) != *votes)
+            }
+            Request::Reload | Request::Hinted => false,
+        };
+        // A new founding ends what operators have said about votes, and `--force` may lose edits.
+        let is_judged = !self.judge.is_forced && !self.judge.has_mixed_releases;
+        if let Some(lost) = self.judge.requests.iter().find(is_lost).filter(|_| is_judged) {
+            self.broken("P9", format!("{:?} was acknowledged, and does not hold", lost.request));
+        }
+    }
+}

@@ -1,0 +1,95 @@
+//! Clusters whose members come and go: servers join, are removed and replaced, votes change, disks
+//! are lost and releases are mixed, during partitions and crashes.
+//!
+//! ```text
+//!  draw ─► ChurnCase ─► operator: one step after the other ─► world: machines and network ─► judge
+//! ```
+//!
+//! The positions of servers change all the time here, so this is a world of its own, beside
+//! [`SimWorld`](super::SimWorld). It has no kernel: a server holds an item from the beginning of its
+//! `alive` hook to the end of its `down` hook, or until it loses power.
+
+mod draw;
+mod judge;
+mod machine;
+mod operator;
+mod siege;
+#[cfg(test)]
+mod tests;
+mod world;
+
+use self::draw::ChurnStep;
+use self::machine::Release;
+use self::world::ChurnWorld;
+use super::Violation;
+
+/// A cluster, and what happens to it.
+#[derive(Clone, Debug)]
+pub struct ChurnCase {
+    seed: u64,
+    /// The servers in the first config file.
+    founders: usize,
+    /// The release that new machines run.
+    release: Release,
+    lease_ms: u64,
+    /// Each step with the pause after it, in milliseconds.
+    steps: Vec<(ChurnStep, u64)>,
+}
+
+/// What became of a [`ChurnCase`].
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct ChurnOutcome {
+    /// Broken promises. Empty if all is well.
+    pub violations: Vec<Violation>,
+    /// What happened, if it was asked for.
+    pub timeline: Vec<String>,
+    /// The number of voter sets that were chosen.
+    pub sets: usize,
+    /// The number of disks that were lost.
+    pub lost_disks: usize,
+    /// The longest time for which an item had no holder during a rolling replacement.
+    pub longest_gap: std::time::Duration,
+}
+
+impl ChurnCase {
+    /// Runs the case, and records its timeline if `with_timeline`.
+    #[must_use]
+    pub fn run(&self, with_timeline: bool) -> ChurnOutcome {
+        #[cfg(feature = "harness")]
+        super::cipher::choose(true);
+        let mut world = ChurnWorld::new(self, with_timeline);
+        world.begin();
+        for (step, pause_ms) in &self.steps {
+            if world.outcome.violations.is_empty() {
+                world.take_step(step);
+                world.run_for(*pause_ms);
+            }
+        }
+        if world.outcome.violations.is_empty() {
+            world.end();
+        }
+        world.outcome
+    }
+
+    /// Returns the case with members that change their voters under rule R9.
+    #[must_use]
+    pub fn under_legacy_rule(mut self) -> Self {
+        self.release = Release::Legacy;
+        self.steps.retain(|(step, _)| !matches!(step, ChurnStep::Install { .. }));
+        self
+    }
+
+    /// Returns the case without the steps that `still_fails` does not need.
+    #[must_use]
+    pub fn shrink(mut self, still_fails: impl Fn(&Self) -> bool) -> Self {
+        for at in (0..self.steps.len()).rev() {
+            let mut shorter = self.clone();
+            shorter.steps.remove(at);
+            if still_fails(&shorter) {
+                self = shorter;
+            }
+        }
+        self
+    }
+}

@@ -1,0 +1,263 @@
+//! Carries out the steps of a case.
+
+use std::time::Duration;
+
+use rand::RngExt;
+use serde_json::{Map, Value};
+
+use super::draw::ChurnStep;
+use super::judge::Request;
+use super::machine::{ChurnDisk, ChurnMachine, Release, founder_file, joiner_file, name_of};
+use super::world::{ChurnEvent, ChurnWorld, WRITE_TIME};
+use crate::catalog::Edit;
+use crate::io::{Command, Input};
+use crate::report::hint::{HintStep, StepPrecondition};
+
+/// No machine joins while so many run.
+const MAX_MEMBERS: usize = 8;
+/// How long a cluster may take to come to rest, in milliseconds beyond twelve leases.
+const REST_TIMEOUT_MS: u64 = 60_000;
+
+/// Returns the element that a number of a step chooses.
+fn choose<T: Clone>(choices: &[T], number: usize) -> Option<T> {
+    choices.get(number.checked_rem(choices.len())?).cloned()
+}
+
+pub(super) fn set_vote(id: &str, votes: bool) -> Edit {
+    Edit::ChangeServer { id: id.to_owned(), change: Map::from_iter([("votes".to_owned(), votes.into())]) }
+}
+
+impl ChurnWorld {
+    /// Starts the founders, each at its own time.
+    pub(super) fn begin(&mut self) {
+        let spread = if self.rng.random() { 20 } else { 8000 };
+        for at in 0..self.machines.len() {
+            let after = Duration::from_millis(self.rng.random_range(0..spread));
+            self.schedule(at, after, ChurnEvent::Start);
+        }
+        self.run_for(spread);
+    }
+
+    pub(super) fn take_step(&mut self, step: &ChurnStep) {
+        self.note(None, || format!("== {step:?}"));
+        let running = self.running();
+        let machine = |number: &usize| choose(&running, *number);
+        match step {
+            ChurnStep::Join { via } => {
+                if let Some(via) = machine(via).filter(|_| running.len() < MAX_MEMBERS) {
+                    self.join(via);
+                }
+            }
+            ChurnStep::Remove { at, server } => {
+                // One server is never removed, so that concurrent removals leave a cluster.
+                let Some((at, id)) = machine(at).and_then(|at| self.member_of(at, *server)) else { return };
+                if id != name_of(self.founders - 1) {
+                    self.edit(at, Edit::RemoveServer { id: id.clone() }, false, Request::Remove(id));
+                }
+            }
+            ChurnStep::SetVote { at, server, votes } => {
+                let Some((at, id)) = machine(at).and_then(|at| self.member_of(at, *server)) else { return };
+                self.edit(at, set_vote(&id, *votes), false, Request::Vote(id, *votes));
+            }
+            ChurnStep::Reload { at } => {
+                let founders: Vec<_> = running.iter().copied().filter(|at| *at < self.founders).collect();
+                // The file would bring back founders that were removed.
+                let is_current = !self.judge.has_removal_below(self.founders);
+                if let Some(at) = choose(&founders, *at).filter(|_| is_current) {
+                    self.file_version += 1;
+                    let text = founder_file(at, self.founders, self.lease_ms, self.file_version);
+                    self.machines[at].file.clone_from(&text);
+                    self.command(at, Command::File { text, scripts: Vec::new() }, Request::Reload);
+                }
+            }
+            ChurnStep::AddItem { at } => {
+                let Some(at) = machine(at) else { return };
+                let name = format!("item{}", self.judge.requests.len());
+                let edit =
+                    Edit::SetItem { system: "job".into(), value: Value::from(name.as_str()), new: true };
+                self.edit(at, edit, false, Request::AddItem(name));
+            }
+            ChurnStep::Crash { at, ms } => machine(at).into_iter().for_each(|at| self.crash(at, *ms)),
+            ChurnStep::LoseDisk { at, ms } => machine(at).into_iter().for_each(|at| self.lose_disk(at, *ms)),
+            ChurnStep::Siege(seed) => self.besiege(*seed),
+            ChurnStep::Restart { at } => machine(at).into_iter().for_each(|at| self.feed(at, Input::Leave)),
+            ChurnStep::Ambush { writes, crash } => self.ambush = Some((*writes, *crash)),
+            ChurnStep::Partition { mask, one_way } => {
+                self.partition(|at| mask >> (at % 32) & 1 == 1, *one_way)
+            }
+            ChurnStep::Heal => self.heal(),
+            ChurnStep::Loss { percent } => self.loss_percent = *percent,
+            ChurnStep::Disk { at, ms } => {
+                let Some(at) = machine(at) else { return };
+                self.machines[at].write_time = ms.map(Duration::from_millis);
+            }
+            ChurnStep::Rest => self.end(),
+            ChurnStep::Replace => self.replace_oldest(),
+            ChurnStep::Install { at, release } => self.install(*at, *release),
+            ChurnStep::Force { survivor, comes_back } => self.force(*survivor, *comes_back),
+        }
+    }
+
+    /// Returns a machine with one of the servers in its config.
+    fn member_of(&self, at: usize, number: usize) -> Option<(usize, String)> {
+        Some((at, choose(&Vec::from_iter(self.machines[at].members()), number)?))
+    }
+
+    fn join(&mut self, via: usize) -> usize {
+        let at = self.add_machine(joiner_file(self.machines.len()));
+        self.start(at, via);
+        at
+    }
+
+    /// Types a command on a machine. Returns its number among the requests.
+    fn command(&mut self, at: usize, command: Command, request: Request) -> usize {
+        self.note(Some(at), || format!("$ {command}"));
+        let asker = self.judge.add_request(request);
+        self.feed(at, Input::Command { asker: asker as u64, command });
+        asker
+    }
+
+    pub(super) fn edit(&mut self, at: usize, edit: Edit, force: bool, request: Request) -> usize {
+        let command =
+            Command::Edit { edits: vec![edit], local: false, force, timeout: Duration::from_secs(5) };
+        self.command(at, command, request)
+    }
+
+    /// Waits for the answer to a request. Returns whether it was a success.
+    fn await_answer(&mut self, request: usize) -> bool {
+        self.run_until(60_000, |world| world.judge.requests[request].is_answered);
+        self.judge.requests[request].succeeded == Some(true)
+    }
+
+    /// Restarts a machine without its disk, if the assumptions allow that.
+    pub(super) fn lose_disk(&mut self, at: usize, ms: u64) {
+        if self.may_lose_disk(at) {
+            self.crash(at, ms);
+            self.note(Some(at), || "loses its disk".into());
+            self.machines[at].disk = ChurnDisk::EMPTY;
+            self.outcome.lost_disks += 1;
+        }
+    }
+
+    pub(super) fn crash(&mut self, at: usize, ms: u64) {
+        self.power_off(at);
+        self.schedule(at, Duration::from_millis(ms), ChurnEvent::Start);
+    }
+
+    /// Cuts the machines that `is_inside` selects off from all others, also from later ones.
+    pub(super) fn partition(&mut self, is_inside: impl Fn(usize) -> bool, one_way: bool) {
+        let (inside, outside): (Vec<_>, Vec<_>) = (0..self.machines.len() + 8).partition(|at| is_inside(*at));
+        let names: Vec<_> =
+            inside.iter().filter(|at| **at < self.machines.len()).map(|at| name_of(*at)).collect();
+        self.note(None, || format!("cut off: {names:?}"));
+        self.cuts = inside.iter().flat_map(|from| outside.iter().map(|to| (*from, *to))).collect();
+        if !one_way {
+            self.cuts.extend(self.cuts.clone().into_iter().map(|(from, to)| (to, from)));
+        }
+    }
+
+    pub(super) fn heal(&mut self) {
+        (self.loss_percent, self.ambush, self.deaf_to_long) = (0, None, None);
+        self.cuts.clear();
+        self.machines.iter_mut().for_each(|machine| machine.write_time = Some(WRITE_TIME));
+    }
+
+    /// Repairs everything, and checks that the cluster comes to rest.
+    pub(super) fn end(&mut self) {
+        self.heal();
+        for at in 0..self.machines.len() {
+            self.schedule(at, Duration::ZERO, ChurnEvent::Start);
+        }
+        let timeout = REST_TIMEOUT_MS + 12 * self.lease_ms;
+        for second in 1..=timeout / 1000 {
+            self.run_for(1000);
+            if second % 30 == 0 {
+                self.remove_gone_servers();
+            }
+            // It must last, because answers and edits may still be under way.
+            if self.unrest().is_none() && !self.run_until(3000, |world| world.unrest().is_some()) {
+                return self.check_edits();
+            }
+        }
+        if let Some(what) = self.unrest().filter(|_| self.outcome.violations.is_empty()) {
+            self.broken("P6", what);
+        }
+    }
+
+    /// Takes the step that a hint names for servers that are gone, as an operator does. That is needed
+    /// if a removed server has stopped before the others had its removal, or its vote.
+    fn remove_gone_servers(&mut self) {
+        let is_gone =
+            |id: &String| self.machines.iter().any(|machine| machine.name == *id && machine.is_gone);
+        for at in self.members() {
+            let ChurnMachine { node: Some(node), clock, .. } = &self.machines[at] else { continue };
+            for step in node.operator_hints(clock.local(self.now)).into_iter().flat_map(|hint| hint.steps) {
+                if let HintStep::Type { premise: StepPrecondition::Gone(ids), command, .. } = step
+                    && ids.iter().all(is_gone)
+                {
+                    self.judge.is_forced |= command.split_force().1;
+                    self.command(at, command, Request::Hinted);
+                    return;
+                }
+            }
+        }
+    }
+
+    fn replace_oldest(&mut self) {
+        let Some(&oldest) = self.running().first() else { return };
+        self.judge.watch_gaps = true;
+        let new = self.join(oldest);
+        self.run_until(10_000, |world| {
+            world.machines[new].node.as_ref().is_some_and(|node| node.has_quorum())
+        });
+        let id = name_of(oldest);
+        let request =
+            self.edit(new, Edit::RemoveServer { id: id.clone() }, false, Request::Remove(id.clone()));
+        if !self.await_answer(request) && self.outcome.violations.is_empty() {
+            self.broken("V12", format!("the removal of {id} has failed without a fault"));
+        }
+        self.run_until(60_000, |world| world.machines[oldest].node.is_none());
+    }
+
+    fn install(&mut self, number: usize, release: Release) {
+        self.release = release;
+        self.judge.has_mixed_releases = true;
+        let others: Vec<_> =
+            self.running().into_iter().filter(|at| self.machines[*at].release != release).collect();
+        let Some(at) = choose(&others, number) else { return };
+        self.machines[at].release = release;
+        let run = self.machines[at].run;
+        self.feed(at, Input::Leave);
+        self.run_until(30_000, |world| world.machines[at].run != run && world.machines[at].node.is_some());
+    }
+
+    fn force(&mut self, survivor: usize, comes_back: bool) {
+        self.end();
+        let Some(survivor) = choose(&self.members(), survivor) else { return };
+        let Some(node) = &self.machines[survivor].node else { return };
+        let voters = node.config().voters.iter().map(|voter| node.config().servers[*voter].id.clone());
+        let voters: Vec<_> = voters.collect();
+        let is_lost = |at: &usize| *at != survivor && voters.contains(&name_of(*at));
+        let lost: Vec<_> = self.running().into_iter().filter(is_lost).collect();
+        for at in &lost {
+            self.power_off(*at);
+            self.machines[*at].is_gone = true;
+        }
+        self.run_for(3000);
+        self.judge.is_forced = true;
+        let id = name_of(survivor);
+        let request = self.edit(survivor, set_vote(&id, true), true, Request::Vote(id, true));
+        self.await_answer(request);
+        for id in lost.iter().map(|at| name_of(*at)) {
+            let request =
+                self.edit(survivor, Edit::RemoveServer { id: id.clone() }, true, Request::Remove(id));
+            self.await_answer(request);
+        }
+        self.end();
+        if comes_back {
+            // They may be a majority of the old set, whose leases the operator has answered for.
+            self.judge.may_overlap = true;
+            lost.iter().for_each(|at| self.machines[*at].is_gone = false);
+        }
+    }
+}

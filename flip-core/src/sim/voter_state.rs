@@ -1,0 +1,46 @@
+//! Lets the daemons of cases with a catalog agree on their voters, and keeps their state on the
+//! simulated disks. Without [`use_agreement`], they follow rule R9, as beside an older release.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use super::world::SimWorld;
+use super::world_event::QueuedInput;
+use crate::node::Node;
+use crate::wire::stored::StoredVoterState;
+
+static USES_AGREEMENT: AtomicBool = AtomicBool::new(false);
+
+/// Makes all daemons that start from now on agree on their voters, if they have a catalog.
+#[cfg(feature = "harness")]
+pub fn use_agreement() {
+    USES_AGREEMENT.store(true, Ordering::Relaxed);
+}
+
+/// Gives a node the state from its disk.
+pub(super) fn hand_voter_state(node: &mut Node, stored: &StoredVoterState) {
+    if USES_AGREEMENT.load(Ordering::Relaxed) && node.catalog().is_some() {
+        node.set_voter_state(stored);
+    }
+}
+
+impl SimWorld {
+    /// Writes a daemon's state if it has changed. The daemon learns of the result after the inputs that
+    /// wait for it.
+    pub(super) fn store_voter_state(&mut self, index: usize) {
+        let host = &mut self.hosts[index];
+        let Some(bytes) = host.node.as_mut().and_then(|node| node.poll_voter_state()) else { return };
+        if !host.disk_full {
+            host.voter_state = StoredVoterState::Written(bytes);
+        }
+        host.inbox.push_back(QueuedInput::VoterStateWritten { succeeded: !host.disk_full });
+    }
+
+    pub(super) fn on_voter_state_written(&mut self, index: usize, succeeded: bool) {
+        self.judge_attack(index);
+        self.checker.budget = None;
+        let host = &mut self.hosts[index];
+        if let Some(node) = &mut host.node {
+            node.voter_state_written(succeeded, host.clock.local(self.now));
+        }
+    }
+}

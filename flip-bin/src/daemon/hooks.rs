@@ -165,6 +165,10 @@ impl Program for DaemonHooks {
         self.writer.store_catalog(bytes, whole, done);
     }
 
+    fn store_voter_state(&mut self, bytes: Vec<u8>, done: StoreCallback) {
+        self.writer.store_voter_state(bytes, done);
+    }
+
     fn asked(&mut self, request: ProgramRequest) {
         self.recorder.handle_request(request);
     }

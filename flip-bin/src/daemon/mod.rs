@@ -234,6 +234,7 @@ impl Daemon {
         };
 
         // The state from the previous run.
+        let voter_state = state.load_voter_state()?;
         let generation = state.next_generation()?;
         let longest_lease = state.longest_lease()?;
         let pending_writes =
@@ -250,6 +251,7 @@ impl Daemon {
             .generation(generation)
             .keys(keys)
             .longest_lease(longest_lease)
+            .voter_state(voter_state)
             .commands_left(state.commands_may_be_running())
             .kept(privileges.plan())
             .marks(state.load_flags()?)

@@ -20,6 +20,7 @@ mod commands;
 mod flags;
 mod keys;
 mod lease;
+mod voters;
 
 use std::fs::{DirBuilder, File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -102,7 +103,7 @@ impl StateDir {
     /// Replaces the stored generation durably.
     pub fn store_generation(&self, generation: u64) -> anyhow::Result<()> {
         let [file, copy] = GENERATION_FILES;
-        let line = format!("{generation}\n");
+        let line = format!("{generation}{}", voters::GENERATION_MARK);
         self.write(file, line.as_bytes()).and_then(|()| self.write(copy, line.as_bytes())).with_context(
             || {
                 format!(

@@ -28,13 +28,13 @@ fn everywhere(local: &Local, count: usize, wanted: impl Fn(&Status) -> bool) {
 }
 
 /// Returns the address at which a member listens.
-fn member(local: &Local, n: usize) -> String {
+pub(super) fn member(local: &Local, n: usize) -> String {
     let config: Value = serde_json::from_slice(&std::fs::read(local.config()).unwrap()).unwrap();
     format!("127.0.0.1:{}", config["servers"][name(n)]["port"])
 }
 
 /// Writes the file of a server that joins.
-fn file(local: &Local, id: &str, extra: Value) -> PathBuf {
+pub(super) fn file(local: &Local, id: &str, extra: Value) -> PathBuf {
     let mut file = json!({
         "id": id, "key": KEY, "bind": "127.0.0.1", "port": free_port(), "systems": ["items"],
     });
@@ -58,7 +58,7 @@ fn refused(local: &Local, file: &Path, words: &[&str]) -> String {
     said
 }
 
-fn ask(local: &Local, n: usize, words: &[&str]) -> String {
+pub(super) fn ask(local: &Local, n: usize, words: &[&str]) -> String {
     let out = local.command_about(n, words).output().unwrap();
     let said = String::from_utf8([out.stdout, out.stderr].concat()).unwrap();
     assert!(out.status.success(), "{words:?}: {said}");

@@ -11,3 +11,4 @@ mod pool;
 mod reload;
 mod rest;
 mod start;
+mod voters;

@@ -66,6 +66,7 @@ enum Wakeup {
     HookDone(HookCompletion),
     CheckDone(u64, Result<(), CheckFault>),
     StoreDone(u64, Result<(), String>),
+    VoterStateStored(Result<(), String>),
     LookupDone(String, Result<Vec<IpAddr>, String>),
     /// An item appeared or vanished without a hook. The reference is the system's own; it is mapped
     /// to the config when it is handled, because the config may change in between.
@@ -138,7 +139,9 @@ pub(super) struct EventLoop {
     cached_status: Option<(Time, Arc<Status>)>,
     /// The results of refreshes that the node has not been given yet.
     refresh_results: VecDeque<(u64, Vec<usize>)>,
-    /// The results of writing the catalog.
+    /// True if the last write of the voter's state has failed.
+    is_voter_state_unsaved: bool,
+    /// The results of writing the catalog and the voter's state.
     store_results: (mpsc::UnboundedSender<Wakeup>, mpsc::UnboundedReceiver<Wakeup>),
     /// The results of looking up host names.
     lookup_results: (mpsc::UnboundedSender<Wakeup>, mpsc::UnboundedReceiver<Wakeup>),
@@ -191,6 +194,7 @@ impl EventLoop {
             last_command_id: 0,
             cached_status: None,
             refresh_results: VecDeque::new(),
+            is_voter_state_unsaved: false,
             store_results: mpsc::unbounded_channel(),
             lookup_results: mpsc::unbounded_channel(),
             unresolved_names: BTreeSet::new(),
@@ -375,6 +379,7 @@ impl EventLoop {
             }
             Wakeup::CheckDone(id, result) => self.feed(Input::Checked { id, result }),
             Wakeup::StoreDone(id, result) => self.feed(Input::Stored { id, result }),
+            Wakeup::VoterStateStored(result) => self.on_voter_state_stored(result),
             Wakeup::LookupDone(name, result) => {
                 match &result {
                     Err(why) if self.unresolved_names.insert(name.clone()) => {
@@ -597,16 +602,35 @@ impl EventLoop {
         }
     }
 
-    /// Passes one input to the node, and carries out all resulting outputs.
-    fn feed(&mut self, input: Input<'_>) {
-        if let Some(by) = self.suspend_detector.noticed() {
-            self.handle_input(Input::Suspended { by });
+    fn on_voter_state_stored(&mut self, result: Result<(), String>) {
+        let had_failed = std::mem::replace(&mut self.is_voter_state_unsaved, result.is_err());
+        if !had_failed && let Err(error) = &result {
+            tracing::error!(
+                "cannot write {error}; this server cannot take part in voter changes until it can"
+            );
         }
-        self.handle_input(input);
+        self.report_suspend();
+        self.node.voter_state_written(result.is_ok(), clock::now());
+        self.finish_input();
     }
 
-    fn handle_input(&mut self, input: Input<'_>) {
+    /// Passes one input to the node, and carries out all resulting outputs.
+    fn feed(&mut self, input: Input<'_>) {
+        self.report_suspend();
         self.node.handle(input, clock::now());
+        self.finish_input();
+    }
+
+    /// Tells the node if the machine has slept. This must come before any other input.
+    fn report_suspend(&mut self) {
+        if let Some(by) = self.suspend_detector.noticed() {
+            self.node.handle(Input::Suspended { by }, clock::now());
+            self.finish_input();
+        }
+    }
+
+    /// Carries out the outputs of an input, and answers the refreshes among them.
+    fn finish_input(&mut self) {
         self.drain_outputs();
         while let Some((id, gone)) = self.refresh_results.pop_front() {
             self.node.handle(Input::Refreshed { id, gone }, clock::now());
@@ -617,6 +641,12 @@ impl EventLoop {
     fn drain_outputs(&mut self) {
         while let Some(output) = self.node.poll_output() {
             self.handle_output(output);
+        }
+        if let Some(bytes) = self.node.poll_voter_state() {
+            let results = self.store_results.0.clone();
+            // The loop may have stopped meanwhile.
+            let done = Box::new(move |result| drop(results.send(Wakeup::VoterStateStored(result))));
+            self.program.store_voter_state(bytes, done);
         }
         while let Some((id, text)) = self.node.poll_question() {
             self.program.asked(ProgramRequest { id, text });

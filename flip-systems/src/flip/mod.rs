@@ -44,7 +44,7 @@ use flip_core::config::{
 use flip_core::event::Event;
 use flip_core::record::Record;
 use flip_core::status::Status;
-use flip_core::stored::{StoredFlags, StoredKeys};
+use flip_core::stored::{StoredFlags, StoredKeys, StoredVoterState};
 use flip_core::{Node, Start, Time};
 use tokio::net::TcpListener;
 
@@ -146,6 +146,13 @@ pub trait Program: Send {
         done(Ok(()));
     }
 
+    /// Replaces this server's state as a voter in one step: the next start must get it
+    /// ([`Builder::voter_state`]). Call `done` as in [`Program::store_catalog`].
+    fn store_voter_state(&mut self, bytes: Vec<u8>, done: StoreCallback) {
+        let _ = bytes;
+        done(Ok(()));
+    }
+
     /// Receives a request from a holder of the cluster's key
     /// ([`ask_program`](crate::net::join::ask_program)). Answer it with [`Handle::answer`], within
     /// a minute. The default leaves it without an answer.
@@ -220,6 +227,7 @@ impl Flip {
             generation: None,
             keys: None,
             longest_lease: None,
+            voter_state: None,
             commands_left: false,
             retained_privileges: None,
             flags: None,
@@ -325,6 +333,7 @@ pub struct Builder {
     generation: Option<u64>,
     keys: Option<StoredKeys>,
     longest_lease: Option<Duration>,
+    voter_state: Option<StoredVoterState>,
     commands_left: bool,
     retained_privileges: Option<PrivilegePlan>,
     flags: Option<StoredFlags>,
@@ -395,6 +404,15 @@ impl Builder {
     #[must_use]
     pub const fn longest_lease(mut self, lease: Option<Duration>) -> Self {
         self.longest_lease = lease;
+        self
+    }
+
+    /// Lets the members change their voters by agreement, which is safe in any partition. That begins
+    /// when all of them were built like this, and with a catalog. `stored` is what
+    /// [`Program::store_voter_state`] got last; a program that stores nothing passes `Empty`.
+    #[must_use]
+    pub fn voter_state(mut self, stored: StoredVoterState) -> Self {
+        self.voter_state = Some(stored);
         self
     }
 
@@ -562,6 +580,9 @@ impl Builder {
         }
         if let Some((catalog, local)) = builder.catalog {
             node.set_catalog(catalog, local);
+        }
+        if let Some(stored) = &builder.voter_state {
+            node.set_voter_state(stored);
         }
         if let Some(kept) = builder.retained_privileges {
             node.set_retained_privileges(kept);

@@ -1,5 +1,5 @@
 //! The catalog on disk: one file, which is replaced as a whole or appended to. A background thread
-//! writes it, and also the flags.
+//! writes it, and also the flags and the voter's state.
 //!
 //! A write is reported as done once it is on the disk: the file is synced, and so is the folder if
 //! the file was replaced. A damaged file, or one of a later release, is renamed; the other servers
@@ -15,7 +15,7 @@ use flip_core::catalog::{Catalog, disk};
 use flip_core::stored::{CorruptFile, StoredFlags};
 use flip_systems::flip::StoreCallback;
 
-use super::StateDir;
+use super::{StateDir, voters};
 use crate::daemon::disk::{replace_file, spawn_writer};
 use crate::shared::lock;
 
@@ -26,6 +26,8 @@ const FILE_NAME: &str = "catalog";
 enum WriteJob {
     /// A write of the catalog, and the callback for its result.
     Catalog { bytes: Vec<u8>, whole: bool, done: StoreCallback },
+    /// The same for the voter's state.
+    Voters { bytes: Vec<u8>, done: StoreCallback },
     /// A write of the newest flags.
     Flags,
 }
@@ -45,6 +47,12 @@ impl StateWriter {
         {
             done(Err("the catalog writer thread has exited".into()));
         }
+    }
+
+    /// Replaces the voter's state, and passes the result to `done`.
+    pub fn store_voter_state(&self, bytes: Vec<u8>, done: StoreCallback) {
+        // The thread exits only when this writer is dropped.
+        let _ = self.jobs.send(WriteJob::Voters { bytes, done });
     }
 
     /// Queues a write of the flags.
@@ -109,6 +117,10 @@ impl StateDir {
                     file = None;
                 }
                 done(result.map_err(|error| format!("{}: {error}", dir.join(FILE_NAME).display())));
+            }
+            Some(WriteJob::Voters { bytes, done }) => {
+                let written = replace_file(&dir, voters::FILE_NAME, &bytes).map(drop);
+                done(written.map_err(|error| format!("{}: {error}", dir.join(voters::FILE_NAME).display())));
             }
             Some(WriteJob::Flags) => {
                 let flags = lock(&newest_flags).take();

@@ -1,0 +1,68 @@
+//! The file `voters`: this server's state in the agreement on the voter set.
+//!
+//! An older release neither reads nor updates it, and may change the voters without it. So the file
+//! counts only while the generation files have a mark, which an older release drops at its start.
+
+use std::io;
+
+use anyhow::Context;
+use flip_core::stored::StoredVoterState;
+
+use super::{GENERATION_FILES, StateDir};
+
+pub(super) const FILE_NAME: &str = "voters";
+/// The mark: an empty line after the number, which every release ignores.
+pub(super) const GENERATION_MARK: &str = "\n\n";
+/// The largest file that is read. A longer one counts as damaged.
+const MAX_FILE_LEN: usize = 1 << 20;
+
+impl StateDir {
+    /// Reads the state of the previous run. Call it before this run's generation is stored.
+    pub fn load_voter_state(&self) -> anyhow::Result<StoredVoterState> {
+        let mut generations = Vec::new();
+        for name in GENERATION_FILES {
+            generations.extend(self.read(name, 64)?);
+        }
+        if generations.iter().any(|file| file.ends_with(GENERATION_MARK.as_bytes())) {
+            return Ok(self
+                .read(FILE_NAME, MAX_FILE_LEN)?
+                .map_or(StoredVoterState::Empty, StoredVoterState::Written));
+        }
+        // It must be gone before the mark is back. Storing the generation syncs the folder.
+        let path = self.dir.join(FILE_NAME);
+        match std::fs::remove_file(&path) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound && path.exists() => {
+                Err(error).with_context(|| format!("cannot remove the outdated file {}", path.display()))
+            }
+            _ if generations.is_empty() => Ok(StoredVoterState::Empty),
+            _ => Ok(StoredVoterState::OlderRelease),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_state_is_void_after_an_older_release_has_run() {
+        let dir = tempfile::tempdir().unwrap();
+        let state = StateDir::open(dir.path()).unwrap();
+        let start = |generation| {
+            let stored = state.load_voter_state().unwrap();
+            state.store_generation(generation).unwrap();
+            stored
+        };
+        assert_eq!(start(1), StoredVoterState::Empty);
+        state.write(FILE_NAME, b"state").unwrap();
+        assert_eq!(start(2), StoredVoterState::Written(b"state".to_vec()));
+
+        for name in GENERATION_FILES {
+            let marked = state.read(name, 64).unwrap().unwrap();
+            assert_eq!(flip_core::stored::generation(&marked), Ok(2), "as older releases read it");
+            state.write(name, b"3\n").unwrap();
+        }
+        assert_eq!(start(4), StoredVoterState::OlderRelease);
+        assert_eq!(start(5), StoredVoterState::Empty, "the outdated state must not come back");
+    }
+}

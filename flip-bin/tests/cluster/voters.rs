@@ -1,0 +1,82 @@
+//! Changes of the voter set by agreement, with `drop` items on real daemons on loopback.
+
+use std::time::Duration;
+
+use flip_core::status::Status;
+use flip_tests::local::{Local, name};
+use serde_json::{Map, json};
+
+use super::join::{ask, file, member};
+use crate::support::flip;
+
+const TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Starts three founders with two `drop` items.
+fn founders() -> Local {
+    let system =
+        json!({ "alive": "memory_up", "down": "memory_down", "isolated": "drop", "data": ["x", "y"] });
+    let settings = [("profile", json!("balanced")), ("cluster", json!({ "system": { "items": system } }))];
+    let settings = Map::from_iter(settings.map(|(key, value)| (key.to_owned(), value)));
+    let mut local = Local::prepare(flip(), 3, 0, &[], settings).unwrap();
+    (0..3).for_each(|n| local.start(n).unwrap());
+    local.until_all(3, TIMEOUT, Status::healthy);
+    local
+}
+
+fn voters(status: &Status) -> String {
+    status.members.iter().filter(|member| member.votes).map(|member| member.id.as_str()).collect()
+}
+
+fn until(local: &Local, n: usize, wanted: impl Fn(&Status) -> bool) -> Status {
+    local.watch(n).unwrap().until(TIMEOUT, wanted).unwrap_or_else(|error| panic!("{error}\n{}", local.log(n)))
+}
+
+#[test]
+fn all_voters_are_replaced_and_no_lease_is_lost() {
+    let mut local = founders();
+    let mut contact = member(&local, 2);
+    for (old, expected) in [(0, "bcd"), (1, "cde"), (2, "def")] {
+        let new = old + 3;
+        let config = file(&local, &name(new), json!({}));
+        local.start_with(new, &config, &["--join", &contact]).unwrap();
+        until(&local, new, Status::healthy);
+        let said = ask(&local, new, &["server", "remove", &name(old), "--timeout", "60"]);
+        assert!(said.contains("the voters are now"), "{said}");
+        assert!(local.wait(old).unwrap().success(), "{}", local.log(old));
+        let status = until(&local, new, |status| status.healthy() && status.members.len() == 3);
+        assert_eq!(voters(&status), expected);
+        contact = status.members[2].address.clone();
+    }
+    for n in 0..6 {
+        assert!(!local.log(n).contains("lease_lost"), "{}", local.log(n));
+    }
+}
+
+#[test]
+fn a_voter_without_its_disk_grants_nothing_until_the_others_accept_it() {
+    let mut local = founders();
+    let lose_disk = |local: &mut Local, n| {
+        local.kill(n).unwrap();
+        std::fs::remove_dir_all(local.state_dir().join(name(n))).unwrap();
+        local.start(n).unwrap();
+    };
+    // With c dead, a and b would be a majority by their names, but b has forgotten its promises.
+    local.kill(2).unwrap();
+    lose_disk(&mut local, 1);
+    let is_unheld = |status: &Status| status.items.iter().all(|item| item.holders.is_empty());
+    let status =
+        until(&local, 0, |status| is_unheld(status) && status.hints.concat().contains("empty state dir"));
+    assert!(status.hints.concat().contains("flip server remove c --force"), "{:?}", status.hints);
+
+    // When c is back, the new disk gets its seat without an operator.
+    local.start(2).unwrap();
+    local.until_all(3, TIMEOUT, Status::healthy);
+
+    // If c stays away, the command of the hint helps.
+    local.kill(2).unwrap();
+    lose_disk(&mut local, 1);
+    until(&local, 0, |status| status.hints.concat().contains("empty state dir"));
+    // The edit is in effect even if b acknowledges it too late.
+    local.command_about(0, &["server", "remove", "c", "--force"]).output().unwrap();
+    local.until_all(2, TIMEOUT, |status| status.healthy() && voters(status) == "ab");
+}

@@ -90,7 +90,8 @@ impl ActiveVoters {
                 self.granters.entry(server).or_insert(disk);
             }
         }
-        // This node would answer its own claims without looking at the disk.
+        // Another server compares the disk that a claim names with its own (V3). This server's claims
+        // to itself name none, so it must not ask itself.
         self.granters.retain(|server, disk| *server != config.me || Some(*disk) == self.disk);
         self.current = Seats::new(&set.voters, config, &self.granters);
         self.former = set.former.as_ref().map(|former| Seats::new(former, config, &self.granters));
@@ -163,6 +164,25 @@ impl Ctx {
                 body.extend(u16::try_from(content.len()).unwrap_or_default().to_be_bytes());
                 body.extend(&content);
             });
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::voter_set::tests::{disk, set};
+    use crate::testing;
+
+    /// Its former disk may have promised the item to a holder that still counts on that.
+    #[test]
+    fn a_server_with_a_new_disk_grants_itself_no_lease() {
+        for (own, granters) in [(disk('b'), vec![0, 1, 2]), (disk('B'), vec![0, 2])] {
+            let mut voting = ActiveVoters::new(Some(own), VoterSource::Member(set("abc")));
+            voting.apply_to(&mut testing::config("abc", "b"));
+            assert_eq!(Vec::from_iter(voting.granters.keys().copied()), granters);
+            assert_eq!(voting.current.granters, granters);
+            assert_eq!((voting.current.servers, voting.current.majority), (vec![0, 1, 2], 2));
         }
     }
 }

@@ -4,7 +4,8 @@
 //!
 //! ```text
 //!  configured address ──► observed address    when a challenge sent there is answered from there,
-//!                                             and no daemon with that id is up at the known address
+//!                                             no daemon with that id is up at the known address,
+//!                                             and the session that answered has become the live one
 //! ```
 
 use std::collections::BTreeMap;
@@ -100,15 +101,24 @@ impl Ctx {
         unresolved.all(|server| server == self.config.me || !self.addr_of(server).ip().is_unspecified())
     }
 
-    /// Records that a server was found at an address.
-    pub(crate) fn record_address(&mut self, server: usize, at: SocketAddr) {
+    /// Switches to the address at which the live session of a server was found. Any earlier, the
+    /// previous session could stay live: it would be heard, and answered at an address that is not its own.
+    pub(super) fn follow_live_session(&mut self, server: usize) {
+        if let Some(relocation) = self.channel.sessions.finish_relocation(server) {
+            self.record_address(server, relocation.addr, relocation.was_live);
+        }
+    }
+
+    /// Records that a server was found at an address. `was_live` is true if it had a live session at its
+    /// previous one.
+    pub(super) fn record_address(&mut self, server: usize, at: SocketAddr, was_live: bool) {
         self.channel.refused.seen_at_other_address.remove(&server);
         if at == self.config.servers[server].addr {
             self.channel.addresses.observed.remove(&server);
         } else {
             // A host name stays in the config: its address has to be changed in DNS.
             let is_named = self.config.servers[server].host.is_some();
-            let moved = self.channel.sessions.is_live(server) && !is_named;
+            let moved = was_live && !is_named;
             let observed = ObservedAddress { addr: at, moved, reported: false };
             self.channel.addresses.observed.insert(server, observed);
         }

@@ -145,6 +145,8 @@ impl Ctx {
         at: SocketAddr,
         header: &PacketHeader,
     ) {
+        // The first one may have become live with this very datagram.
+        self.follow_live_session(server);
         let second = PacketHeader { session, ..*header };
         let Some((first, known)) = self.channel.sessions.other_live_session(&second, self.now) else {
             return;
@@ -271,7 +273,7 @@ impl Ctx {
         let server = header.server;
         let bind = |number: [u8; 8]| bind_to_address(number, at);
         let answer = hello.map(|hello| Hello { proof: bind(hello.proof), ..hello });
-        if !self.channel.sessions.verify_other_address(header, answer, self.now) {
+        if !self.channel.sessions.verify_other_address(header, at, answer, self.now) {
             let random = self.rng.random();
             if let Some(challenge) = self.channel.sessions.challenge_address(server, random, self.now) {
                 let proof = if vacant && let Some(hello) = hello { hello.challenge } else { [0; 8] };
@@ -283,7 +285,7 @@ impl Ctx {
         let is_duplicate = self.channel.sessions.is_duplicate_session(header, self.now);
         if vacant && !is_duplicate && at != self.addr_of(server) {
             reached!("address: a server changed its address");
-            self.record_address(server, at);
+            self.channel.sessions.begin_relocation(header, at);
             self.challenge_at(at, header, hello);
             return false;
         }

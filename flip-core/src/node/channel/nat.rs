@@ -66,9 +66,10 @@ impl NatDetector {
 impl Ctx {
     /// Records the address from which a live session sends.
     pub(crate) fn record_source(&mut self, server: usize, from: SocketAddr) {
+        self.follow_live_session(server);
         if self.addr_of(server).ip().is_unspecified() {
             // Its host name does not resolve, so this is the only known address.
-            self.record_address(server, from);
+            self.record_address(server, from, false);
         } else if from != self.addr_of(server) {
             self.channel.nat.rewritten_sources.insert(server, (from, self.now));
         } else if !self.channel.nat.rewritten_sources.is_empty() {

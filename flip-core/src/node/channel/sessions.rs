@@ -41,6 +41,8 @@ struct PeerSessions {
     /// The session of a second daemon with this id, which is refused while the first one is alive,
     /// and since when it is known.
     duplicate: Option<(u64, Time)>,
+    /// The address from which such a session last answered a challenge.
+    duplicate_addr: Option<SocketAddr>,
     /// The challenge that a new session has to return.
     challenge: SessionChallenge,
     /// When a session that had not proven itself was last answered.
@@ -52,6 +54,8 @@ struct PeerSessions {
     /// True if the next sender at another address is challenged at the address in the config
     /// instead.
     challenge_configured_address: bool,
+    /// A session that was found at another address, and has yet to become the live one.
+    relocation: Option<Box<Relocation>>,
     /// When two daemons with this id were last informed about each other.
     duplicate_notified_at: Option<Time>,
     /// The last body that was sent while no session of the server was live.
@@ -65,6 +69,15 @@ struct PeerSessions {
     key: Option<u8>,
     /// The newest wire version that the server supports.
     wire: Option<u8>,
+}
+
+/// The address at which a session has answered a challenge, while no daemon was up at the known one.
+#[derive(Debug)]
+pub(super) struct Relocation {
+    session: u64,
+    pub(super) addr: SocketAddr,
+    /// True if the server had a live session at the known address.
+    pub(super) was_live: bool,
 }
 
 /// A random number of this process, and since when it waits for its echo.
@@ -266,7 +279,8 @@ impl Sessions {
             first.last_heard = now;
             let second = peer.live.replace(*first);
             peer.duplicate = second.as_ref().map(|second| (second.id, now));
-            return match second {
+            // A second daemon that has long been silent has ended, or is reported when it returns.
+            return match second.filter(|second| now.since(second.last_heard) <= limits::DUPLICATE_ID_WINDOW) {
                 Some(second) => ProofOutcome::DuplicateDaemon { second: second.id, from: second.from },
                 None => ProofOutcome::NewSession,
             };
@@ -300,6 +314,7 @@ impl Sessions {
     pub(crate) fn verify_other_address(
         &mut self,
         header: &PacketHeader,
+        at: SocketAddr,
         hello: Option<Hello>,
         now: Time,
     ) -> bool {
@@ -308,10 +323,32 @@ impl Sessions {
         if proves {
             // If there are several, all count as known since the first one came.
             let known = peer.duplicate.map(|(_, since)| since);
-            let recent = known.filter(|since| now.since(*since) <= limits::DUPLICATE_ID_WINDOW);
+            // Not so one that was restarted: the first daemon may have been stopped meanwhile.
+            let is_restart = peer.duplicate_addr.replace(at) == Some(at)
+                && peer.duplicate.is_some_and(|(session, _)| session != header.session);
+            let recent =
+                known.filter(|since| !is_restart && now.since(*since) <= limits::DUPLICATE_ID_WINDOW);
             peer.duplicate = Some((header.session, recent.unwrap_or(now)));
         }
         proves
+    }
+
+    /// Remembers the address of a session until it becomes the live one.
+    pub(super) fn begin_relocation(&mut self, header: &PacketHeader, addr: SocketAddr) {
+        let peer = self.peer_mut(header.server);
+        let relocation = Relocation { session: header.session, addr, was_live: peer.live.is_some() };
+        let replaced = peer.relocation.replace(Box::new(relocation));
+        if replaced.is_some_and(|replaced| replaced.session != header.session) {
+            // That session must not become live without its address.
+            peer.challenge = SessionChallenge::default();
+        }
+    }
+
+    /// Returns the new address of a server once, when the session that was found there is live.
+    pub(super) fn finish_relocation(&mut self, server: usize) -> Option<Box<Relocation>> {
+        let peer = self.peers.get_mut(server)?.as_mut()?;
+        let live = peer.live.as_ref()?.id;
+        peer.relocation.take_if(|relocation| relocation.session == live)
     }
 
     /// Returns true every other time: a sender at another address is then challenged at the address
@@ -459,6 +496,28 @@ mod tests {
             SessionStatus::Unproven,
             "the first is silent"
         );
+    }
+
+    #[test]
+    fn a_second_daemon_that_has_long_been_silent_is_not_reported() {
+        let mut sessions = Sessions::default();
+        live(&mut sessions, 7, AT);
+        live(&mut sessions, 8, AT);
+        let later = AT + limits::DUPLICATE_ID_WINDOW + Duration::from_nanos(1);
+        assert!(matches!(live(&mut sessions, 7, later), ProofOutcome::NewSession));
+        assert_eq!(sessions.mark_received(&header(8, 2), later), SessionStatus::Duplicate, "if it returns");
+    }
+
+    #[test]
+    fn an_address_changes_only_with_the_live_session() {
+        let mut sessions = Sessions::default();
+        let elsewhere = SocketAddr::from(([10, 0, 0, 2], 2301));
+        live(&mut sessions, 7, AT);
+        sessions.begin_relocation(&header(8, 1), elsewhere);
+        assert!(sessions.finish_relocation(1).is_none(), "the first daemon may still be heard");
+        live(&mut sessions, 8, AT);
+        assert!(sessions.finish_relocation(1).is_some_and(|found| found.addr == elsewhere && found.was_live));
+        assert!(sessions.finish_relocation(1).is_none(), "once");
     }
 
     /// A flood spends its own budget, not that of the live session at the right address.

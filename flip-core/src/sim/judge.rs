@@ -276,6 +276,9 @@ impl SimWorld {
                 };
                 let mut wanted = wanted;
                 wanted.sort_unstable();
+                if self.lacks_granters(item, core) {
+                    wanted.clear();
+                }
                 let holders: Vec<_> =
                     self.truth.holders(item).iter().copied().filter(|host| core.contains(host)).collect();
                 if holders != wanted && !(holders.is_empty() && self.is_left_to_a_silent_host(item, core)) {

@@ -368,7 +368,7 @@ impl SimWorld {
         if self.is_old(server, generation) || self.hosts[server].heard.is_empty() {
             return;
         }
-        let since = now - self.checker.patience();
+        let since = self.undisputed_since(server, now - self.checker.patience());
         let sound = |index: usize| {
             let host = &self.hosts[index];
             host.healthy_since.is_some_and(|at| at < since)
@@ -381,7 +381,10 @@ impl SimWorld {
         let quorum = self.quorum_of(host, &[]);
         let voters = voters.into_iter().filter(|voter| *voter != server);
         let (able, all) = voters.fold((0, 0), |(able, all), voter| {
-            let reaches = sound(voter) && self.network.was_good(voter, server, since);
+            // A second daemon in the place of a voter casts its ballot (X8).
+            let reaches = sound(voter)
+                && self.network.was_good(voter, server, since)
+                && !self.was_replaced(voter, since);
             (able + usize::from(reaches), all + 1)
         });
         if all - able < quorum {
@@ -407,7 +410,10 @@ impl SimWorld {
             HookAction::Announce => return,
             HookAction::Alive => {
                 self.checker.moves += 1;
-                if self.hosts[index].belongings.get(&item).is_some_and(Option::is_some) {
+                // flip's copy may be there beside that of the host. A daemon that starts keeps it.
+                let is_adopted =
+                    call.reason == Reason::Adopted && self.hosts[index].addresses[item].is_some();
+                if !is_adopted && self.hosts[index].belongings.get(&item).is_some_and(Option::is_some) {
                     self.broken("P5", format!("n{index} takes item {item}, which its host has by itself"));
                 }
                 self.checker.started.insert((index, item), self.now);

@@ -11,10 +11,12 @@ use super::config_change::sees;
 use super::world::SimWorld;
 use super::world_event::WorldEvent;
 use crate::base::event::Event;
+use crate::base::limits::DUPLICATE_ID_WINDOW;
 use crate::base::time::Time;
 use crate::config::Config;
 use crate::io::{HookAction, Input, Output};
 use crate::node::{Node, Start};
+use crate::rules::lease::{max_requested_lease, quarantine_duration};
 
 /// How long it may take until it is refused, if it reaches a server that knows the first one: its
 /// peer discovery in the slowest profile, and a moment.
@@ -23,6 +25,9 @@ const REFUSAL_TIMEOUT: Duration = Duration::from_secs(5);
 const OBSERVATION_PERIOD: Duration = Duration::from_secs(6);
 /// How long the first one must have run before all others have to know it.
 const DISCOVERY_DELAY: Duration = Duration::from_secs(3);
+
+/// How long until a daemon that was refused is started again.
+const RESTART_DELAY: Duration = Duration::from_millis(500);
 
 /// A second daemon.
 pub(super) struct SimDuplicateDaemon {
@@ -38,8 +43,18 @@ pub(super) struct SimDuplicateDaemon {
     node: Option<Box<Node>>,
     /// True once somebody has reported that there are two, and where.
     reported: bool,
+    /// True once a server that had lost contact with the first one has taken it for that one. It does
+    /// not yield then, whatever other servers tell it.
+    accepted: bool,
     /// When each host last received from it.
     heard: Vec<Option<Time>>,
+}
+
+impl SimDuplicateDaemon {
+    /// Returns whether a host has received from it since then.
+    fn was_heard(&self, since: Time) -> bool {
+        self.heard.iter().any(|at| *at >= Some(since))
+    }
 }
 
 /// The number of an attacker's own address. No daemon runs there.
@@ -87,6 +102,7 @@ impl SimWorld {
             known_by,
             node: Some(node),
             reported: false,
+            accepted: false,
             heard,
         });
         self.queue.push(self.now + REFUSAL_TIMEOUT, WorldEvent::JudgeSecond(number));
@@ -127,9 +143,21 @@ impl SimWorld {
 
     /// Notes that a host has received from a second daemon. An attacker does not count as one.
     pub(super) fn heard_second(&mut self, host: usize, from: usize) {
-        let now = self.now;
-        if let Some(second) = self.seconds.get_mut(from - self.hosts.len()) {
-            second.heard[host] = Some(now);
+        let Some(second) = self.seconds.get_mut(from - self.hosts.len()) else { return };
+        second.heard[host] = Some(self.now);
+        let (server, before) = (second.server, second.since - self.checker.patience());
+        let is_sound = |host: usize| {
+            self.hosts[host].healthy_since.is_some_and(|at| at <= before)
+                && self.checker.runs_since(host).is_some_and(|at| at <= before)
+                && !self.hosts[host].leaving
+        };
+        let knows_first = is_sound(host) && is_sound(server) && self.network.was_good(host, server, before);
+        let node = self.hosts[host].node.as_ref();
+        let is_taken = node.is_some_and(|node| node.parts.base.cx.server_at(second.addr).is_some());
+        if is_taken && !knows_first && !std::mem::replace(&mut second.accepted, true) {
+            // Voters promise an item to a server, so it can take over and release the first one's leases.
+            let lease = max_requested_lease(&self.hosts[server].config);
+            self.excuse(server, OBSERVATION_PERIOD + quarantine_duration(lease), "X8");
         }
     }
 
@@ -211,7 +239,10 @@ impl SimWorld {
     /// since. Any other server, behind a cut or with another key, cannot tell it from the first one
     /// at a new address.
     fn is_told(&self, number: usize) -> bool {
-        let SimDuplicateDaemon { host, server, since, ref known_by, .. } = self.seconds[number];
+        let SimDuplicateDaemon { host, server, since, ref known_by, accepted, .. } = self.seconds[number];
+        if accepted {
+            return false;
+        }
         // Right after a heal, the news has not spread yet.
         let lately = self.now - self.checker.patience();
         let hears = |other: usize| {
@@ -230,22 +261,64 @@ impl SimWorld {
 
     /// Returns whether a second daemon runs with the id of a server, or did a moment ago.
     pub(super) fn has_second(&self, server: usize) -> bool {
-        let memory = OBSERVATION_PERIOD + crate::base::limits::DUPLICATE_ID_WINDOW;
+        let memory = OBSERVATION_PERIOD + DUPLICATE_ID_WINDOW;
         let mut seconds = self.seconds.iter();
         seconds.any(|second| second.server == server && self.now.since(second.since) < memory)
     }
 
+    /// Returns the second daemons with the id of a server, oldest first.
+    fn seconds_of(&self, server: usize) -> impl DoubleEndedIterator<Item = &SimDuplicateDaemon> {
+        self.seconds.iter().filter(move |second| second.server == server)
+    }
+
+    /// Returns whether a second daemon that was taken for a server has been heard since then (X8).
+    pub(super) fn was_replaced(&self, server: usize, since: Time) -> bool {
+        self.seconds_of(server).any(|second| second.accepted && second.was_heard(since))
+    }
+
+    /// Returns from when a server must have been well and in reach, to be accepted from `since` on.
+    ///
+    /// A second daemon that starts while the first one is away takes its place (A4 is broken). The first
+    /// one is then refused, until the second one has been silent for [`DUPLICATE_ID_WINDOW`].
+    pub(super) fn undisputed_since(&self, server: usize, mut since: Time) -> Time {
+        for second in self.seconds_of(server).rev() {
+            if second.was_heard(since - DUPLICATE_ID_WINDOW) {
+                since = since.min(second.since - self.checker.patience());
+            }
+        }
+        since
+    }
+
+    /// A4: the daemon of a host is refused only for one that is older. That is so if it was restarted
+    /// while a second one ran.
+    pub(super) fn refuse_first(&mut self, index: usize, other: SocketAddr) {
+        self.note(Some(index), || format!("is refused: {other} has its id"));
+        let started = self.checker.runs_since(index).unwrap_or(self.now);
+        let ran_then = |second: &SimDuplicateDaemon| second.since <= started && second.was_heard(started);
+        if !self.seconds_of(index).any(|second| second.addr == other && ran_then(second)) {
+            self.broken("A4", format!("n{index}, which was there first, is refused"));
+        }
+        self.ended(index);
+        if self.hosts[index].kept_down.is_none() {
+            self.keep_down(index, RESTART_DELAY);
+        }
+    }
+
     /// A4: an attacker without the key cannot make a server believe that there are two.
     pub(super) fn check_duplicate(&mut self, host: usize, server: usize) {
-        if !self.has_second(server) {
+        // A host that was stopped reads the last datagrams of a second daemon late.
+        let window_began = self.hosts[host].clock.ago(self.now, DUPLICATE_ID_WINDOW);
+        let was_heard =
+            self.seconds_of(server).any(|second| second.was_heard(window_began - self.checker.slowest));
+        if !self.has_second(server) && !was_heard {
             self.broken("A4", format!("n{host} sees a second n{server}, and there is none"));
         }
     }
 
     /// A4: if it has reached a server that knew the first one, it is refused by now.
     pub(super) fn judge_second(&mut self, number: usize) {
-        let SimDuplicateDaemon { host, server, since, ref node, .. } = self.seconds[number];
-        if node.is_none() || self.hosts[host].ills > 0 {
+        let SimDuplicateDaemon { host, server, since, ref node, accepted, .. } = self.seconds[number];
+        if node.is_none() || accepted || self.hosts[host].ills > 0 {
             return;
         }
         let sound = |host: usize, since: Time| {

@@ -244,7 +244,7 @@ impl SimWorld {
         self.pump(host);
     }
 
-    fn keep_down(&mut self, host: usize, span: Duration) {
+    pub(super) fn keep_down(&mut self, host: usize, span: Duration) {
         let token = self.token();
         self.hosts[host].kept_down = Some(token);
         self.queue.push(self.now + span, WorldEvent::Start { host, token });

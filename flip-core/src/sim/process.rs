@@ -594,11 +594,7 @@ impl SimWorld {
                 self.note(Some(index), || format!("answers asker {asker} late: {how_far}"));
                 self.answered_late(index, asker);
             }
-            Output::Refused { other } => {
-                self.note(Some(index), || format!("is refused: {other} has its id"));
-                self.broken("A4", format!("n{index}, which was there first, is refused"));
-                self.ended(index);
-            }
+            Output::Refused { other } => self.refuse_first(index, other),
         }
     }
 

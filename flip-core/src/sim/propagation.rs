@@ -53,7 +53,7 @@ impl SimWorld {
     pub(super) fn judge_verdict_propagation(&mut self, word: &InFlightVerdict) {
         let InFlightVerdict { by, to, about, generation, since } = *word;
         let well = |host: usize| {
-            let there = &self.hosts[host];
+            let (there, since) = (&self.hosts[host], self.undisputed_since(host, since));
             there.healthy_since.is_some_and(|at| at < since)
                 && self
                     .checker
@@ -61,7 +61,7 @@ impl SimWorld {
                     .is_some_and(|at| since.since(at) > limits::MAX_GREETING_BACKOFF)
                 && !there.leaving
         };
-        let met = since - self.checker.patience();
+        let met = self.undisputed_since(by, self.undisputed_since(to, since - self.checker.patience()));
         if !well(by) || !well(to) || !self.network.was_good(by, to, met) || !self.network.is_lossless(by, to)
         {
             return;
@@ -115,6 +115,7 @@ impl SimWorld {
         let before = self.now - bound;
         let well = |index: &usize| {
             let host = &self.hosts[*index];
+            let before = self.undisputed_since(*index, before);
             host.healthy_since.is_some_and(|at| at <= before)
                 && self.checker.runs_since(*index).is_some_and(|at| at <= before)
                 && !host.leaving
@@ -122,6 +123,7 @@ impl SimWorld {
                 && self.names(*index, item)
         };
         let reach = |a: usize, b: usize| {
+            let before = self.undisputed_since(a, before);
             a == b || self.network.was_good(a, b, before) && self.network.is_lossless(a, b)
         };
         let (there, gone): (Vec<_>, Vec<_>) = (0..self.hosts.len()).partition(well);
@@ -130,10 +132,13 @@ impl SimWorld {
             voters.iter().filter(|voter| there.contains(voter)).count() >= quorum
         });
         let is_gone = |gone: &usize| {
-            self.checker.gone_since(*gone).is_some_and(|at| at <= before)
-                || there.iter().all(|index| self.network.was_cut(*index, *gone, before))
+            let is_away = self.checker.gone_since(*gone).is_some_and(|at| at <= before)
+                || there.iter().all(|index| self.network.was_cut(*index, *gone, before));
+            // A second daemon in its place gets its items, and no kernel of this world shows them.
+            is_away && !self.was_replaced(*gone, before)
         };
         let fine = quorum
+            && !self.lacks_granters(item, &there)
             && self.checker.all_probe()
             && self.checker.hook_patience.is_zero()
             && self.edited.is_none()

@@ -217,15 +217,34 @@ impl Catalog {
     /// Returns a summary of the catalog.
     #[must_use]
     pub fn digest(&self) -> CatalogDigest {
-        let records = *self.cached_records_hash.get_or_init(|| {
-            let mut hasher = blake3::Hasher::new_derive_key("flip catalog brief v1");
-            for sum in &self.sums {
-                hasher.update(&sum.to_be_bytes());
-            }
-            finalize_u64(&hasher)
-        });
+        let records = *self.cached_records_hash.get_or_init(|| hash_sums(&self.sums));
         let FileLayer { version, hash, .. } = self.file;
         CatalogDigest { version, file: hash, records, floor: self.floor, complete: self.complete }
+    }
+
+    /// Returns the hash that the records would have if the floor rose to this counter.
+    pub(crate) fn records_hash_at(&self, floor: u64) -> u64 {
+        let mut sums = self.sums.clone();
+        for ((bucket, key), record) in &self.records {
+            if record.stamp.count <= floor && self.is_tombstone(record) {
+                let sum = &mut sums[usize::from(*bucket)];
+                *sum = sum.wrapping_sub(record.hash(key.hash()));
+            }
+        }
+        hash_sums(&sums)
+    }
+
+    /// Returns the tombstone for an entry that another catalog still has, if it is too old to pass
+    /// that catalog's floor. It gets the lowest stamp above the floor, so every later edit beats it.
+    pub(crate) fn restamped_tombstone(
+        &self,
+        (key, theirs): &CatalogEntry,
+        floor: u64,
+    ) -> Option<CatalogEntry> {
+        let own = self.get(key).filter(|own| own.stamp.count <= floor && self.is_tombstone(own))?;
+        let stamp = LamportStamp { count: floor.saturating_add(1), writer: 0 };
+        let is_missed = !self.is_tombstone(theirs) && own.beats(theirs, key.hash());
+        is_missed.then(|| (key.clone(), CatalogRecord { stamp, ..own.clone() })).filter(Self::is_sound)
     }
 
     /// Returns whether a record is plausible: small enough, and with a counter that leaves room for
@@ -432,6 +451,14 @@ impl Catalog {
         self.purge_tombstones();
         true
     }
+}
+
+fn hash_sums(sums: &[u64]) -> u64 {
+    let mut hasher = blake3::Hasher::new_derive_key("flip catalog brief v1");
+    for sum in sums {
+        hasher.update(&sum.to_be_bytes());
+    }
+    finalize_u64(&hasher)
 }
 
 /// Returns the bucket for the hash of a key.

@@ -1,5 +1,9 @@
 //! Anti-entropy between replicas. Servers send each other digests of their catalogs. If two differ,
 //! each server pulls the records of the differing buckets, by stream and in pages.
+//!
+//! A floor vouches only for the servers that its origin compared with, which are not those that it had
+//! removed or did not know yet. No counter shows that, because new stamps raise it. So a server adopts
+//! a higher floor only if the records then are the same, or after a full sync.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -71,10 +75,10 @@ struct PullRequest {
 }
 
 /// The keys received so far in a full sync.
-struct FullSyncProgress {
-    keys: BTreeSet<CatalogKey>,
+pub(super) struct FullSyncProgress {
+    pub(super) keys: BTreeSet<CatalogKey>,
     /// The lowest floor of these pages; zero if one came from an incomplete catalog.
-    floor: u64,
+    pub(super) floor: u64,
 }
 
 impl PullSchedule {
@@ -95,6 +99,11 @@ impl PullSchedule {
         if self.in_flight.as_ref().is_none_or(|request| request.server != server) {
             self.scheduled.entry(server).or_insert(now + PULL_DELAY);
         }
+    }
+
+    /// Gives up the pull that is under way. The next digest starts another one.
+    pub(super) fn abort(&mut self) {
+        self.in_flight = None;
     }
 
     /// Returns whether a pull has received some pages and waits for more.
@@ -163,17 +172,11 @@ impl ReplicaManager {
         } else {
             replica.matching_incomplete.remove(&short);
         }
-        if theirs.floor > own.floor && replica.catalog.is_complete() {
-            if is_same || replica.catalog.has_history_up_to(theirs.floor) {
-                // The sender has seen that all servers know everything up to its floor.
-                replica.catalog.raise_floor(theirs.floor);
-            } else {
-                // This catalog was created after a majority had lost its disks.
-                replica.set_complete(false);
-            }
+        let was_fruitless = replica.pulls.fruitless.get(&short) == Some(&(own.records, theirs.records));
+        if theirs.floor > own.floor {
+            replica.on_higher_floor(theirs, is_same, was_fruitless);
         }
         let mut has_stored_catalog = false;
-        let was_fruitless = replica.pulls.fruitless.get(&short) == Some(&(own.records, theirs.records));
         let wants_full_sync = replica.pulls.needs_full_sync && theirs.complete;
         let should_pull = newer
             || wants_full_sync
@@ -228,9 +231,12 @@ impl ReplicaManager {
         }
     }
 
-    /// Purges tombstones when all configured servers have the same catalog.
+    /// Purges tombstones when all configured servers have the same catalog. A removed server counts
+    /// while it is up or votes: it has yet to learn of its removal, or may have acknowledged edits.
     pub(crate) fn purge_tombstones(&mut self, base: &mut LowerLayers) {
-        let servers = &self.adoption.wanted.servers;
+        let active = base.members.up_others(&base.cx).into_iter().chain(base.cx.other_voters());
+        let active = active.map(|server| &base.cx.config.servers[server]);
+        let servers: Vec<_> = self.adoption.wanted.servers.iter().chain(active).collect();
         let me = base.cx.config.my().short;
         let Some(replica) = &mut self.replica else { return };
         if let Some(floor) = replica.catalog.to_forget()
@@ -401,6 +407,8 @@ impl ReplicaManager {
             replica.pulls.unmergeable.insert(short, key.clone());
         }
         let known = replica.queued.entries.len();
+        let missed = exchange.entries.iter().filter_map(|entry| catalog.restamped_tombstone(entry, floor));
+        replica.queued.entries.extend(missed);
         let new = exchange.entries.into_iter().filter(|(key, record)| catalog.wants(key, record));
         replica.queued.entries.extend(new);
         if exchange.after.is_none() && replica.queued.entries.len() == known {
@@ -410,7 +418,12 @@ impl ReplicaManager {
             replica.agreement.pulled_at.insert(short, request.began);
         }
         if exchange.after.is_none() && exchange.brief.complete {
-            replica.queued.synced_from.insert(short, exchange.brief.floor);
+            let full = request.full.take().filter(|full| full.floor == floor);
+            // An incomplete catalog has not caught up before it has the floor, too.
+            if full.is_some() || catalog.is_complete() || floor <= catalog.floor() {
+                let synced = replica.queued.synced_from.entry(short).or_default();
+                *synced = full.or(synced.take());
+            }
         }
         match exchange.after {
             Some(after) => self.pull(base, server, Some(after), request.full),
@@ -429,6 +442,17 @@ impl ReplicaManager {
             return;
         }
         let (catalog, push) = (&replica.catalog, entries.push);
+        // The others may have raised the floor without a removed server, and would drop its older
+        // entries. So these are not acknowledged, unless they are its removal.
+        let sender = &base.cx.config.servers[server];
+        let is_removal = |(key, _): &CatalogEntry| matches!(key, CatalogKey::Server(id) if *id == sender.id);
+        let may_be_dropped = |(_, record): &CatalogEntry| Some(record.stamp.count) <= catalog.to_forget();
+        if sender.retired
+            && entries.entries.iter().any(may_be_dropped)
+            && !entries.entries.iter().any(is_removal)
+        {
+            return;
+        }
         let is_beaten = |(key, record): &&CatalogEntry| {
             !catalog.wants(key, record) && catalog.get(key).is_none_or(|known| known.value != record.value)
         };
@@ -464,6 +488,24 @@ impl ReplicaManager {
 }
 
 impl Replica {
+    /// Adopts the higher floor of another catalog, or asks for the full sync that must come first.
+    fn on_higher_floor(&mut self, theirs: CatalogDigest, is_same: bool, was_fruitless: bool) {
+        if !is_same && !self.catalog.has_history_up_to(theirs.floor) {
+            // This catalog was created after a majority had lost its disks.
+            self.set_complete(false);
+        }
+        if self.is_busy() {
+            // The records are about to change.
+            return;
+        }
+        let is_complete = self.catalog.is_complete();
+        if is_complete && (is_same || self.catalog.records_hash_at(theirs.floor) == theirs.records) {
+            self.catalog.raise_floor(theirs.floor);
+        } else if theirs.complete && (was_fruitless || !is_complete) {
+            self.pulls.needs_full_sync = true;
+        }
+    }
+
     /// Returns whether a page of another catalog shows an edit that removed this server, and that
     /// this catalog has missed.
     pub(crate) fn was_removed(&self, id: &str, page: &CatalogExchange) -> bool {

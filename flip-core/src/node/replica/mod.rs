@@ -46,7 +46,7 @@ use crate::io::Output;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::adoption::ConfigAdoption;
-use crate::node::replica::exchange::PullSchedule;
+use crate::node::replica::exchange::{FullSyncProgress, PullSchedule};
 use crate::node::replica::join::{JoinTable, NO_REQUESTER};
 use crate::node::replica::lookups::HostLookups;
 
@@ -116,9 +116,8 @@ pub(crate) struct Replica {
     /// Servers whose last digest showed the same records, and whose catalogs are not known to be
     /// complete either.
     matching_incomplete: BTreeSet<ShortId>,
-    /// While this catalog is incomplete: the servers whose complete catalog it has caught up with,
-    /// and their floors.
-    synced_from: BTreeMap<ShortId, u64>,
+    /// While this catalog is incomplete: the servers whose complete catalog it has caught up with.
+    synced_from: SyncSources,
     /// How often another server had a file of the same version with different content.
     pub(crate) conflict_count: u64,
     voter_changes: voters::VoterChanges,
@@ -140,14 +139,17 @@ pub(crate) enum ApplyUrgency {
     Immediate,
 }
 
+/// Servers whose complete catalog was pulled, each with its keys and floor if that was a full sync.
+type SyncSources = BTreeMap<ShortId, Option<FullSyncProgress>>;
+
 /// Changes that wait for the disk.
 #[derive(Default)]
 pub(crate) struct QueuedChanges {
     entries: Vec<CatalogEntry>,
     file: Option<(FileLayer, ShortId)>,
     /// Servers with a complete catalog from which this one has everything once these changes are
-    /// stored, with their floors.
-    synced_from: BTreeMap<ShortId, u64>,
+    /// stored.
+    synced_from: SyncSources,
     acks: Vec<(ShortId, u64)>,
     requests: VecDeque<EditRequest>,
     /// The homes and notes of a rebalance.
@@ -207,7 +209,7 @@ struct WriteBatch {
     /// The server that sent the file; none if it is this server's own.
     file_sender: Option<ShortId>,
     local: Option<LocalSettings>,
-    synced_from: BTreeMap<ShortId, u64>,
+    synced_from: SyncSources,
     acks: Vec<(ShortId, u64)>,
     waiters: Vec<EditWaiter>,
     /// True if this batch stores a change of [`Catalog::is_complete`].
@@ -322,6 +324,9 @@ impl ReplicaManager {
             replica.file_may_be_damaged = true;
             replica.agreement.pulled_at.clear();
             let line = format!("cannot write to the state dir: {why}; nothing was changed");
+            // The later pages of a pull do not make up for the lost ones.
+            replica.pulls.abort();
+            replica.queued.synced_from.clear();
             let is_new_error = replica.write_error.as_deref() != Some(&line);
             replica.write_error = Some(line.clone());
             if is_new_error {
@@ -532,16 +537,18 @@ impl Replica {
     ///
     /// Everything that this server acknowledged before it lost its catalog is on the disks of a
     /// majority. So this catalog is complete once it has the records of so many voters that every
-    /// majority with this server contains one of them. Tombstones that those servers have purged
-    /// are purged here too: otherwise an old message, or a server that was away for long, could
-    /// bring the entries back.
-    fn record_synced_from(&mut self, sources: BTreeMap<ShortId, u64>, config: &Config) {
+    /// majority with this server contains one of them, or of all voters if too few are complete.
+    /// After a full sync, it adopts the floor: otherwise an old message, or a server that was away
+    /// for long, could bring removed entries back.
+    fn record_synced_from(&mut self, mut sources: SyncSources, config: &Config) {
         self.has_synced |= !sources.is_empty();
+        for full in sources.values_mut().filter_map(Option::take) {
+            // Removed entries may have come from another server while the pages waited for the disk.
+            self.purge_removed(full.floor, &full.keys);
+            self.catalog.raise_floor(full.floor);
+        }
         if self.catalog.is_complete() {
             return;
-        }
-        if let Some(floor) = sources.values().max() {
-            self.catalog.raise_floor(*floor);
         }
         self.synced_from.extend(sources);
         let me = config.servers.with_id(&self.local.id).map(|at| config.servers[at].short);
@@ -556,7 +563,12 @@ impl Replica {
             // This server was in no majority, or was one by itself.
             !self.synced_from.is_empty()
         };
-        if enough {
+        let is_heard = |voter: &ShortId| {
+            Some(*voter) == me
+                || self.synced_from.contains_key(voter)
+                || self.matching_incomplete.contains(voter)
+        };
+        if enough || !self.synced_from.is_empty() && voters.iter().all(is_heard) {
             self.synced_from.clear();
             self.set_complete(true);
         }

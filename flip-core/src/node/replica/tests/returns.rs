@@ -253,3 +253,68 @@ fn servers_that_left_are_seldom_called_and_found_at_once() {
         assert!((0..7).all(|at| cluster.node(at).view().is_up(12)), "{founders}");
     }
 }
+
+/// A server that joins through a removed one starts with such a catalog: it lacks edits from before
+/// the floor, and has others that the cluster never saw.
+#[test]
+fn a_stale_catalog_converges_whatever_its_counter() {
+    let item = |name: &str| CatalogKey::Item("job".into(), name.into());
+    let record = |count, value: Option<&str>| {
+        let stamp = LamportStamp { count, writer: 1 };
+        CatalogRecord { value: value.map(Into::into), stamp, born: stamp, bound: None }
+    };
+    for complete in [true, false] {
+        let mut cluster = ClusterWorld::grown(8, "abc", "");
+        let mut edit = |verb: &str, field: &str, name: &str| {
+            let edit = format!(r#"[{{"{verb}_item": {{"system": "job", "{field}": "{name}"}}}}]"#);
+            cluster.answer(0, &edit).expect("acknowledged");
+            cluster.node(2).catalog().expect("it has one").clone()
+        };
+        edit("set", "value", "removed-there");
+        let mut stale = edit("set", "value", "removed-here");
+        edit("set", "value", "added-there");
+        edit("remove", "item", "x");
+        edit("remove", "item", "removed-there");
+        cluster.run(SECOND * 10);
+        let floor = cluster.node(0).catalog().expect("it has one").floor();
+        assert!(floor > stale.count());
+        stale.merge(item("removed-here"), record(stale.count() + 1, None));
+        stale.merge(item("added-here"), record(floor + 5, Some("\"added-here\"")));
+        stale.set_complete(complete);
+        cluster.kill(2);
+        cluster.disks[2].bytes = catalog::disk::encode_file(&stale);
+        cluster.start(2);
+        cluster.run(SECOND * 15);
+        for at in 0..3 {
+            assert_eq!(cluster.items(at), ["y", "added-there", "added-here"], "n{at}, {complete}");
+        }
+        assert!(cluster.is_one(), "{complete}");
+    }
+}
+
+/// The removed server cannot store its removal at first.
+#[test]
+fn a_tombstone_waits_for_the_removed_server_while_it_is_up() {
+    let mut cluster = ClusterWorld::grown(9, "abc", "d");
+    cluster.disks[3].full = true;
+    cluster.answer(0, r#"[{"remove_server": {"id": "d"}}]"#).expect("acknowledged");
+    let key = CatalogKey::Server("d".into());
+    assert!(cluster.node(0).catalog().is_some_and(|catalog| catalog.get(&key).is_some()), "d is still up");
+    cluster.disks[3].full = false;
+    cluster.run(SECOND * 10);
+    assert!(cluster.events.contains(&(3, Event::Outcast)));
+    cluster.kill(3);
+    cluster.run(SECOND * 10);
+    assert_eq!(cluster.node(0).catalog().map(Catalog::tombstones), Some(0));
+}
+
+/// Too few complete voters are left, and the two are no majority of the servers.
+#[test]
+fn a_majority_of_voters_without_disks_becomes_complete() {
+    let mut cluster = ClusterWorld::grown(10, "abc", "d");
+    (1..3).for_each(|at| cluster.kill(at));
+    (1..3).for_each(|at| cluster.start_without_disk(at));
+    cluster.run(SECOND * 15);
+    assert!(cluster.is_one());
+    cluster.answer(1, r#"[{"set_item": {"system": "job", "value": "z"}}]"#).expect("acknowledged");
+}

@@ -313,7 +313,9 @@ fn a_tombstone_waits_for_the_removed_server_while_it_is_up() {
 fn a_majority_of_voters_without_disks_becomes_complete() {
     let mut cluster = ClusterWorld::grown(10, "abc", "d");
     (1..3).for_each(|at| cluster.kill(at));
-    (1..3).for_each(|at| cluster.start_without_disk(at));
+    cluster.start_without_disk(1);
+    cluster.run(SECOND * 5);
+    cluster.start_without_disk(2);
     cluster.run(SECOND * 15);
     assert!(cluster.is_one());
     cluster.answer(1, r#"[{"set_item": {"system": "job", "value": "z"}}]"#).expect("acknowledged");

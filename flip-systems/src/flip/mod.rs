@@ -407,9 +407,9 @@ impl Builder {
         self
     }
 
-    /// Lets the members change their voters by agreement, which is safe in any partition. That begins
-    /// when all of them were built like this, and with a catalog. `stored` is what
-    /// [`Program::store_voter_state`] got last; a program that stores nothing passes `Empty`.
+    /// Sets what [`Program::store_voter_state`] got last. Without this, a node with a catalog is a voter
+    /// without a disk. But if it has a stored [generation](Builder::generation), all members change their
+    /// voters as older releases do, which is not safe during a partition.
     #[must_use]
     pub fn voter_state(mut self, stored: StoredVoterState) -> Self {
         self.voter_state = Some(stored);
@@ -581,8 +581,10 @@ impl Builder {
         if let Some((catalog, local)) = builder.catalog {
             node.set_catalog(catalog, local);
         }
-        if let Some(stored) = &builder.voter_state {
-            node.set_voter_state(stored);
+        // A program that stores the rest of its state expects to be the same voter after a restart.
+        let is_diskless = builder.generation.is_none() && !program.is_global();
+        if let Some(stored) = builder.voter_state.or(is_diskless.then_some(StoredVoterState::Empty)) {
+            node.set_voter_state(&stored);
         }
         if let Some(kept) = builder.retained_privileges {
             node.set_retained_privileges(kept);

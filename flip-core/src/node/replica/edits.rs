@@ -20,7 +20,7 @@ use crate::node::items::base::LowerLayers;
 use crate::node::items::failback::StayUpdate;
 use crate::node::replica::{
     EditRequest, EditWaiter, EntryPush, MAX_PUSH_ATTEMPTS, PUSH_BACKOFF, Replica, ReplicaManager,
-    RequestedChange, WriteBatch, agreement, join, lookups, voters,
+    RequestedChange, WriteBatch, agreement, join, lookups, voter_edits,
 };
 use crate::wire::message::{EntriesAck, EntriesPush, Message};
 use crate::wire::voters::VoterMessage;
@@ -424,7 +424,7 @@ impl Replica {
             batch.former_voters = if forced || self.agreement.founding.is_some() {
                 None
             } else {
-                voters::former_voters(running, composed.config())
+                voter_edits::former_voters(running, composed.config())
             };
             batch.composed = Some(composed);
         }
@@ -488,7 +488,7 @@ impl Replica {
             // Changes of the voters are tried one by one.
             if !self.agreement.is_unfounded
                 && let Ok(tentative) = self.compose_tentative(changes, first, staged, running)
-                && voters::changed_voters(running, tentative.config()).is_empty()
+                && voter_edits::changed_voters(running, tentative.config()).is_empty()
                 && self.restart_warning(running, tentative.config()).is_empty()
                 && self.warnings(changes, first, &tentative).is_empty()
             {
@@ -533,7 +533,7 @@ impl Replica {
                     let warnings = self.warnings(changes, start, &tentative);
                     // Voters that agree on their set may choose others than the list has.
                     let new_voters = match self.agreement.founding {
-                        None => voters::describe_new_voters(running, tentative.config()),
+                        None => voter_edits::describe_new_voters(running, tentative.config()),
                         Some(_) => String::new(),
                     };
                     let description = description + &new_voters + &warnings;

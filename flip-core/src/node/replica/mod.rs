@@ -21,12 +21,13 @@ pub(crate) mod edits;
 pub(crate) mod exchange;
 pub(crate) mod hints;
 pub(crate) mod join;
+mod legacy_voters;
 pub(crate) mod lookups;
 mod privileges;
 mod rebalance;
 #[cfg(test)]
 pub(crate) mod tests;
-pub(crate) mod voters;
+mod voter_edits;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -120,7 +121,7 @@ pub(crate) struct Replica {
     synced_from: SyncSources,
     /// How often another server had a file of the same version with different content.
     pub(crate) conflict_count: u64,
-    voter_changes: voters::VoterChanges,
+    voter_changes: legacy_voters::VoterChanges,
     agreement: agreement::AgreementState,
     /// The privileges that this program kept when it started; none if it gave up nothing.
     retained_privileges: Option<PrivilegePlan>,
@@ -510,7 +511,7 @@ impl Replica {
             matching_incomplete: BTreeSet::new(),
             synced_from: BTreeMap::new(),
             conflict_count: 0,
-            voter_changes: voters::VoterChanges::new(next),
+            voter_changes: legacy_voters::VoterChanges::new(next),
             agreement: agreement::AgreementState::default(),
             retained_privileges: None,
         }

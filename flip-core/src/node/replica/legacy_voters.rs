@@ -1,5 +1,6 @@
-//! Changes of the voters: one server at a time, and only with the consent of the previous voters
-//! (rule R9).
+//! Changes of the voters beside older releases (rule R9): one server at a time, and only with the
+//! consent of the previous voters. This module can go when support for a547dcd ends; all other
+//! clusters use [`crate::node::voters`].
 //!
 //! # Why this is safe
 //!
@@ -34,7 +35,7 @@
 //! longer than that time, while another change is made. When it is back, it brings a second change.
 //! The resulting list differs by one voter from the present one, but by two from that of a server
 //! that missed the other change. `--force`, a restart with an edited file, and a file of a higher
-//! version from another server skip all this. They are for clusters in which no item is `drop`.
+//! version from another server skip all this. Hence assumption A6.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -45,11 +46,10 @@ use crate::base::id::ShortId;
 use crate::base::time::Time;
 use crate::base::{limits, quorum};
 use crate::catalog::{Edit, VOTES};
-use crate::config::{Config, System};
-use crate::node::channel::ctx::Ctx;
+use crate::config::System;
 use crate::node::items::base::LowerLayers;
 use crate::node::membership::verdict_quorums::VerdictQuorum;
-use crate::node::replica::{EditRequest, Replica, ReplicaManager, RequestedChange, agreement};
+use crate::node::replica::{EditRequest, Replica, ReplicaManager, RequestedChange};
 use crate::rules::lease::{max_requested_lease, quarantine_duration};
 use crate::wire::message::{Message, ProposalRequest, ProposalResponse};
 
@@ -118,6 +118,10 @@ impl VoterChanges {
         });
     }
 
+    pub(super) const fn is_proposing(&self) -> bool {
+        self.proposal.is_some()
+    }
+
     pub(crate) fn due(&self) -> Option<Time> {
         let planned = self.scheduled_promotions.values().copied();
         self.proposal.as_ref().map(|proposal| proposal.retransmit_at).into_iter().chain(planned).min()
@@ -140,93 +144,7 @@ impl VoterChanges {
     }
 }
 
-fn voter_ids(config: &Config) -> BTreeSet<&str> {
-    config.voters.iter().map(|voter| config.servers[*voter].id.as_str()).collect()
-}
-
-/// Returns the ids of the servers that vote in only one of two configs. If the voters stay and only
-/// their quorum changes, that counts as the change of one vote.
-pub(crate) fn changed_voters(before: &Config, after: &Config) -> Vec<String> {
-    let (old, new) = (voter_ids(before), voter_ids(after));
-    let has_custom_quorum = |config: &Config| config.quorum != quorum::majority(config.voters.len());
-    if old == new && before.quorum != after.quorum && (has_custom_quorum(before) || has_custom_quorum(after))
-    {
-        return old.into_iter().take(1).map(str::to_owned).collect();
-    }
-    old.symmetric_difference(&new).map(|id| (*id).to_owned()).collect()
-}
-
-/// Returns a note on the new voters for the operator; empty if they do not change.
-pub(crate) fn describe_new_voters(before: &Config, after: &Config) -> String {
-    if changed_voters(before, after).is_empty() {
-        return String::new();
-    }
-    format!("; {}", agreement::describe_voters(after))
-}
-
-/// Returns the previous voters if they change.
-pub(crate) fn former_voters(before: &Config, after: &Config) -> Option<BTreeSet<ShortId>> {
-    (!changed_voters(before, after).is_empty()).then(|| VerdictQuorum::of(before).voters)
-}
-
-impl Replica {
-    /// Returns the servers that are to get a vote, ascending: those that were promised one, and
-    /// others that have joined if too few are left that vote.
-    pub(crate) fn pending_voters(&self, config: &Config) -> Vec<usize> {
-        let too_few = config.voters.len() < limits::AUTO_VOTER_TARGET;
-        let is_new = |server: &usize| {
-            let spec = &config.servers[*server];
-            !spec.retired
-                && !config.voters.contains(server)
-                && (self.catalog.promises_vote(&spec.id) || too_few && self.catalog.is_spare_voter(&spec.id))
-        };
-        (0..config.servers.len()).filter(is_new).collect()
-    }
-
-    /// Returns whether the voters have to agree before a request is carried out. `after` is the
-    /// resulting config.
-    ///
-    /// # Errors
-    /// If the request changes more than one vote, or another such change is under way.
-    pub(crate) fn needs_voter_consent(
-        &self,
-        before: &Config,
-        after: &Config,
-        request: &EditRequest,
-    ) -> Result<bool, String> {
-        let changed = changed_voters(before, after);
-        // An operator's word on a vote is recorded for one founding, so it waits for the first.
-        let sets_vote = |edit| self.catalog.vote_in(edit).is_some();
-        let awaits_founding = self.agreement.is_unfounded
-            && matches!(&request.change, RequestedChange::Edits(edits) if edits.iter().any(sets_vote));
-        if changed.is_empty() && !awaits_founding
-            || request.force
-            || matches!(request.change, RequestedChange::Voters(_))
-        {
-            return Ok(false);
-        }
-        if changed.len() > 1 && self.agreement.founding.is_none() {
-            let (count, ids) = (changed.len(), changed.join(", "));
-            return Err(format!(
-                "cannot change {count} voters at once ({ids}); change one at a time, or use --force"
-            ));
-        }
-        if self.voter_changes.proposal.is_some() || self.storing.is_some() {
-            return Err("a voter change is already in progress on this server; wait for it to finish".into());
-        }
-        Ok(!request.voters_agreed)
-    }
-}
-
 impl ReplicaManager {
-    /// Returns the servers that are to get a vote, ascending.
-    pub(crate) fn pending_voters(&self, cx: &Ctx) -> Vec<usize> {
-        match &self.replica {
-            Some(replica) if !cx.voting.is_legacy() => replica.pending_voters(&cx.config),
-            _ => cx.pending_voters.clone(),
-        }
-    }
-
     /// Returns whether this server may have forgotten a change of the voters that it accepted.
     fn may_have_forgotten_proposal(&self, base: &LowerLayers) -> bool {
         let may_forget =

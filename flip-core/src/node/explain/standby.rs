@@ -1,7 +1,7 @@
 //! Items without a standby: no server could take them if their holder died or stopped. Reporting
 //! them with the reasons lets an operator fix the problem before it causes an outage.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::base::fitness::Fitness;
 use crate::base::id::ItemRef;
@@ -81,7 +81,35 @@ impl Observer<'_> {
             }
             groups.entry((by, why)).or_default().push(at);
         }
-        Some(groups.iter().map(|((by, why), items)| self.exposure(*by, why, items)).collect())
+        let exposures = groups.iter().map(|((by, why), items)| self.exposure(*by, why, items));
+        let named: BTreeSet<_> = groups.values().flatten().copied().collect();
+        Some(exposures.chain(self.voter_change_exposure(&named)).collect())
+    }
+
+    /// Returns the leased items beyond those `named`, while the voters change. Both the former and the
+    /// new voters are needed then, so the next step of a rolling update or a downgrade has to wait.
+    fn voter_change_exposure(&self, named: &BTreeSet<ItemRef>) -> Option<ExposureStatus> {
+        let config = &self.base.cx.config;
+        if !self.voters?.is_changing(self.base, &self.cluster.adoption.wanted) {
+            return None;
+        }
+        let mut names = Vec::new();
+        for (system, spec) in config.systems.iter().enumerate() {
+            for (item, spec) in spec.items.iter().enumerate() {
+                let at = ItemRef { system, item };
+                if self.base.needs_lease(at) && !named.contains(&at) {
+                    names.push(spec.name.as_str());
+                }
+            }
+        }
+        (!names.is_empty()).then(|| ExposureStatus {
+            by: ExposureCause::Trouble,
+            text: format!(
+                "the voters are changing: stopping one now may interrupt {}",
+                join_first_names(&names)
+            ),
+            items: names.into_iter().map(str::to_owned).collect(),
+        })
     }
 
     /// Returns the running servers that await promotion to voter, while the voter set is too small

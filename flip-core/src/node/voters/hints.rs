@@ -5,12 +5,22 @@ use serde_json::Map;
 use super::VoterAgreement;
 use crate::base::voter_set::Voter;
 use crate::catalog::Edit;
-use crate::config::VOTES;
+use crate::config::{Config, VOTES};
 use crate::io::Command;
 use crate::node::items::base::LowerLayers;
 use crate::report::hint::{OperatorHint, StepPrecondition, join_names};
 
 impl VoterAgreement {
+    /// Returns whether the set is unsettled, lacks the disk of a voter that is up, or differs from the
+    /// `wanted` config's list, which older releases would go by (V17).
+    pub(crate) fn is_changing(&self, base: &LowerLayers, wanted: &Config) -> bool {
+        let has_new_disk =
+            |voter: &Voter| self.live_disk(base, &voter.name).is_some_and(|disk| Some(disk) != voter.disk);
+        self.set().is_some_and(|set| {
+            !set.is_settled() || set.voters.iter().any(has_new_disk) || base.cx.config.voters != wanted.voters
+        })
+    }
+
     /// Returns a hint if the voters that answer are no quorum, although their names suggest one: some
     /// have lost their disks, or a change still needs former voters.
     pub(crate) fn hint(&self, base: &LowerLayers) -> Option<OperatorHint> {

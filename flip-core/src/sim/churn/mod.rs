@@ -15,6 +15,8 @@ mod machine;
 mod operator;
 mod siege;
 #[cfg(test)]
+mod snapshots;
+#[cfg(test)]
 mod tests;
 mod world;
 

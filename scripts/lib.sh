@@ -66,6 +66,7 @@ purpose() {
         ip) echo "iproute2, to look at addresses from outside" ;;
         ping) echo "iputils, to ask addresses" ;;
         keepalived) echo "keepalived, to compare flip with it" ;;
+        spin) echo "the model checker spin, to check the models of the voters" ;;
         pg_ctlcluster) echo "PostgreSQL, to try health checks on it" ;;
         pgbouncer) echo "pgbouncer, to try health checks on it" ;;
         chromedriver) echo "Chromium and its driver, to look at the page" ;;

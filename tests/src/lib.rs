@@ -5,6 +5,7 @@ pub mod arp_bench;
 pub mod busy;
 pub mod catalog_bench;
 pub mod failover;
+pub mod faults;
 pub mod flood;
 pub mod hooks_bench;
 pub mod keepalived;

@@ -2,6 +2,7 @@
 
 mod catalog;
 mod edit;
+mod faults;
 mod federation;
 mod flood;
 mod join;

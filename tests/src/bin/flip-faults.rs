@@ -25,6 +25,9 @@ struct Cli {
     /// Replaces all five members one by one, without faults, and prints the longest gap.
     #[arg(long, conflicts_with_all = ["seed", "seconds", "only"])]
     rolling: bool,
+    /// Prints the history of a run that passes, too.
+    #[arg(long)]
+    history: bool,
 }
 
 extern "C" fn on_signal(_: libc::c_int) {
@@ -49,6 +52,9 @@ fn main() -> ExitCode {
     };
     match outcome {
         Ok(outcome) => {
+            if cli.history && outcome.passed() {
+                println!("{}", outcome.history());
+            }
             println!("{outcome}");
             ExitCode::from(u8::from(!outcome.passed()))
         }

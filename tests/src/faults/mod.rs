@@ -65,6 +65,12 @@ impl Outcome {
     pub fn passed(&self) -> bool {
         self.violations.is_empty()
     }
+
+    /// Returns the latest events, one in each line.
+    #[must_use]
+    pub fn history(&self) -> &str {
+        &self.history
+    }
 }
 
 impl fmt::Display for Outcome {

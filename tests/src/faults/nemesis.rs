@@ -33,31 +33,22 @@ enum Fault {
     Reload,
 }
 
-/// Each fault as often as its weight says.
-const FAULTS: [Fault; 19] = {
-    use Fault::*;
-    [
-        Kill,
-        Kill,
-        Restart,
-        Suspend,
-        Suspend,
-        LostDisk,
-        Partition,
-        Partition,
-        Partition,
-        OneWay,
-        Loss,
-        Reconnect,
-        Reconnect,
-        Join,
-        Removal,
-        Replacement,
-        Vote,
-        Vote,
-        Reload,
-    ]
-};
+/// How often each fault is drawn. Lost disks and changes of members are often not allowed.
+const WEIGHTS: [(Fault, u32); 13] = [
+    (Fault::Kill, 3),
+    (Fault::Restart, 2),
+    (Fault::Suspend, 3),
+    (Fault::LostDisk, 3),
+    (Fault::Partition, 3),
+    (Fault::OneWay, 1),
+    (Fault::Loss, 1),
+    (Fault::Reconnect, 3),
+    (Fault::Join, 2),
+    (Fault::Removal, 2),
+    (Fault::Replacement, 1),
+    (Fault::Vote, 3),
+    (Fault::Reload, 1),
+];
 
 /// Returns the pause after a step: none, so that faults come at once, or up to more than a lease.
 pub(super) fn pause(rng: &mut StdRng) -> Duration {
@@ -141,7 +132,7 @@ impl Nemesis {
         rng: &mut StdRng,
     ) -> anyhow::Result<()> {
         for _ in 0..MAX_DRAWS {
-            let fault = FAULTS[rng.random_range(0..FAULTS.len())];
+            let &(fault, _) = WEIGHTS.choose_weighted(rng, |(_, weight)| *weight)?;
             let victim = draw_victim(fleet, rng)?;
             if self.cause(fault, victim, fleet, operator, rng)? {
                 *self.counts.entry(fault).or_default() += 1;

@@ -4,6 +4,7 @@
 
 mod ends_alike;
 mod surface;
+mod voters;
 
 /// Programs that were written against releases. They must compile as they are.
 #[allow(warnings, reason = "they are never called, and never edited")]

@@ -47,6 +47,7 @@ pub fn main() -> ExitCode {
         Some(CliCommand::Evict(args)) => evict::run(&args),
         Some(CliCommand::Item { command }) => edit::item(command),
         Some(CliCommand::Server { command }) => edit::server(command),
+        Some(CliCommand::Leave(args)) => edit::leave(&args),
         Some(CliCommand::System { command }) => edit::system(command),
         Some(CliCommand::Move(args)) => edit::move_item(&args),
         Some(CliCommand::Drain(args)) => operate::drain(args),

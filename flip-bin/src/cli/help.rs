@@ -8,7 +8,10 @@ use crate::cli::Cli;
 const COMMAND_GROUPS: [(&str, &[&str]); 5] = [
     ("Look", &["status", "top", "items", "members", "why", "plan", "holds", "events", "outages", "metrics"]),
     ("Use", &["run"]),
-    ("Change", &["item", "server", "system", "move", "drain", "undrain", "freeze", "unfreeze", "dc"]),
+    (
+        "Change",
+        &["item", "server", "leave", "system", "move", "drain", "undrain", "freeze", "unfreeze", "dc"],
+    ),
     ("Maintain", &["reload", "export", "retry", "announce", "confirm-released", "release", "key"]),
     ("Set up", &["keygen", "import", "trial", "check", "simulate", "demo", "hook", "completions", "man"]),
 ];

@@ -199,6 +199,10 @@ pub enum CliCommand {
         #[command(subcommand)]
         command: ServerCommand,
     },
+    /// Removes this server from the cluster, and stops its daemon.
+    ///
+    /// The server first hands over its items and its vote. Exit code: as for flip item.
+    Leave(EditArgs),
     /// Adds, changes and removes systems of the running cluster.
     ///
     /// Exit code: as for flip item.

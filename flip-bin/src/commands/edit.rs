@@ -55,6 +55,12 @@ pub fn server(command: ServerCommand) -> Outcome {
     submit_edits(&ApiClient::from_args(&args.daemon)?, &args, &edits)
 }
 
+pub fn leave(args: &EditArgs) -> Outcome {
+    let client = ApiClient::from_args(&args.daemon)?;
+    let status: Status = client.get("/v1/status")?;
+    submit_edit(&client, args, &Edit::RemoveServer { id: status.node })
+}
+
 pub fn system(command: SystemCommand) -> Outcome {
     let (edit, args) = system_edit(command);
     submit_edit(&ApiClient::from_args(&args.daemon)?, &args, &edit)

@@ -393,6 +393,9 @@ async fn run_node(
                 Ok(NodeExit::Left | NodeExit::Aborted) => {
                     recorder.record_shutdown();
                     api.wait_for_in_flight_changes().await;
+                    if node.was_forgotten() {
+                        return Err(anyhow!("this server was removed by `forget_after`; restart it").into());
+                    }
                     Ok(ExitCode::SUCCESS)
                 }
                 Err(error @ Error::Refused { .. }) => Err(Failure { code: EXIT_DUPLICATE_DAEMON, error: error.into() }),

@@ -1,6 +1,7 @@
 //! Servers, their catalog and their sites.
 
 mod catalog;
+mod departures;
 mod edit;
 mod faults;
 mod federation;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use flip_core::status::Status;
 use flip_tests::local::{Local, name};
-use serde_json::{Map, json};
+use serde_json::{Map, Value, json};
 
 use super::join::{ask, file, member};
 use crate::support::flip;
@@ -13,21 +13,27 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Starts three founders with two `drop` items.
 fn founders() -> Local {
+    founders_with(&[])
+}
+
+/// The same with more keys in their config.
+pub(super) fn founders_with(more: &[(&str, Value)]) -> Local {
     let system =
         json!({ "alive": "memory_up", "down": "memory_down", "isolated": "drop", "data": ["x", "y"] });
     let settings = [("profile", json!("balanced")), ("cluster", json!({ "system": { "items": system } }))];
-    let settings = Map::from_iter(settings.map(|(key, value)| (key.to_owned(), value)));
+    let settings =
+        Map::from_iter(settings.iter().chain(more).map(|(key, value)| ((*key).to_owned(), value.clone())));
     let mut local = Local::prepare(flip(), 3, 0, &[], settings).unwrap();
     (0..3).for_each(|n| local.start(n).unwrap());
     local.until_all(3, TIMEOUT, Status::healthy);
     local
 }
 
-fn voters(status: &Status) -> String {
+pub(super) fn voters(status: &Status) -> String {
     status.members.iter().filter(|member| member.votes).map(|member| member.id.as_str()).collect()
 }
 
-fn until(local: &Local, n: usize, wanted: impl Fn(&Status) -> bool) -> Status {
+pub(super) fn until(local: &Local, n: usize, wanted: impl Fn(&Status) -> bool) -> Status {
     local.watch(n).unwrap().until(TIMEOUT, wanted).unwrap_or_else(|error| panic!("{error}\n{}", local.log(n)))
 }
 

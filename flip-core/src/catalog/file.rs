@@ -56,6 +56,8 @@ pub struct LocalSettings {
     pub id: String,
     /// The cluster's key. It is derived once.
     pub key: ClusterKey,
+    /// True if the file is that of a server that joins.
+    pub(crate) joins: bool,
     /// The [`LOCAL_KEYS`] of the file, except for secrets and the id.
     pub(super) top_level_keys: Map<String, Value>,
     /// The `interface` in this server's `config`, from its own file.
@@ -117,6 +119,7 @@ impl LocalSettings {
         Self {
             id: id.to_owned(),
             key,
+            joins: false,
             top_level_keys: Map::new(),
             interface: None,
             scripts: Vec::new(),
@@ -230,6 +233,7 @@ fn split(text: &str, id: &str, key: ClusterKey, scripts: Vec<ResolvedScript>) ->
     }
     // This key is valid only in the file of a server that joins.
     if root.contains_key(config::BIND) {
+        local.joins = true;
         local.interface = root.remove("interface");
         return (FileLayer::default(), local);
     }

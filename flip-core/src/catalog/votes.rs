@@ -219,7 +219,14 @@ impl CatalogTransaction {
     }
 
     /// Sets the list of voters to those that have agreed on their set. Their promised votes are kept by it.
+    /// Those that have handed their votes over become spares.
     pub(crate) fn copy_voters(&mut self, catalog: &mut Catalog, voters: &[String], stamp: LamportStamp) {
+        for id in catalog.listed_voters().unwrap_or_else(|| catalog.server_ids()) {
+            let is_member = catalog.value(&CatalogKey::Server(id.clone())).is_some();
+            if is_member && !voters.contains(&id) && catalog.value(&desired_vote_key(&id)).is_none() {
+                self.set(catalog, CatalogKey::note(&spare_vote_note(&id)), "true".into(), stamp);
+            }
+        }
         for id in voters {
             self.remove_if_present(catalog, promised_vote_key(id), stamp);
         }

@@ -95,6 +95,8 @@ pub const LEASE: RangeInclusive<u64> = 300..=60_000;
 /// The shortest lease for systems whose hooks release items, because a `down` hook gets a quarter
 /// of it.
 pub const MIN_HOOK_LEASE_MS: u64 = 3_000;
+/// `forget_after`, in milliseconds: at most 30 days.
+pub(super) const FORGET_AFTER: RangeInclusive<u64> = 1_000..=2_592_000_000;
 /// `failback`, in milliseconds: at most a day.
 pub const FAILBACK: RangeInclusive<u64> = 1..=86_400_000;
 /// `arp_witness`, in seconds: at most a day.

@@ -10,7 +10,9 @@ use jsonc_parser::ast::Value;
 use super::admin::{self, AdminConfig};
 use super::constraints::{self, ParsedConstraints};
 use super::federation::{self, FederationConfig};
-use super::forms::{Custom, FILE_PATH, OneOf, Optional, PORT, ReadLater, Text, WholeNumber, WithLocation};
+use super::forms::{
+    Custom, FILE_PATH, Millis, OneOf, Optional, PORT, ReadLater, Text, WholeNumber, WithLocation,
+};
 use super::hooks::{self, CleanupKeys, ParsedHooks};
 use super::ip::item::{IpItemKeys, ParsedAddress};
 use super::pool::{self, EtcdPool};
@@ -97,6 +99,10 @@ settings! {
         /// release such items, it is {DEFAULT_LEASE_TTL}, and the least is {MIN_HOOK_LEASE_MS}.
         lease: Option<LocatedValue<Duration>> = "lease", WithLocation(policy::LeaseForm), "2000",
             default_json (Profile::Balanced.timing(3).lease().as_millis() as u64);
+        /// A server that has stopped or is down for this long is
+        /// [removed](operating.md#servers-that-come-and-go), and a voter that stops hands its vote over.
+        forget_after: Option<Duration> = "forget_after", Optional(Millis(bounds::FORGET_AFTER)), "30000",
+            default_text "never";
     }
 }
 

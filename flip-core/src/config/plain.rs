@@ -30,6 +30,7 @@ impl Config {
             log_level: LogLevel::Info,
             lease: DEFAULT_LEASE_TTL,
             lease_is_given: true,
+            forget_after: None,
             witness: None,
             lua: LuaConfig::default(),
             privileges: PrivilegeSettings::default(),

@@ -77,7 +77,10 @@ impl NodeParts {
             Input::Leave => {
                 items.leave(base);
                 if let Some(voters) = &mut self.voters {
-                    voters.stop_at.get_or_insert(now + limits::HANDOVER_TIMEOUT);
+                    voters.is_due = true;
+                    if base.cx.config.forget_after.is_none() {
+                        voters.stop_at.get_or_insert(now + limits::HANDOVER_TIMEOUT);
+                    }
                 }
             }
             Input::Suspended { by } => items.on_suspended(base, by),
@@ -147,9 +150,10 @@ impl NodeParts {
             base.members.update_quorum(&mut base.cx);
             items.apply_pending_changes(base);
             let is_handing_over = voters.as_ref().is_some_and(|voters| voters.is_handing_over(base));
+            let delays_stop = voters.as_ref().is_some_and(|voters| voters.delays_stop(base, replica));
             if let Some(leaving) = &mut base.members.leaving {
-                leaving.awaits_edit =
-                    base.cx.config.my().retired && (replica.awaits_majority() || is_handing_over);
+                leaving.awaits_edit = delays_stop
+                    || base.cx.config.my().retired && (replica.awaits_majority() || is_handing_over);
             }
             items.step_all(base);
             if !replica.can_drop_leftovers(base, items, base.cx.now) {
@@ -552,6 +556,7 @@ impl NodeParts {
             if let Some((by, page)) = members.on_removal_response(cx, data)
                 && self.replica.replica.as_ref().is_some_and(|own| own.was_removed(&cx.config.my().id, &page))
             {
+                members.removal.rejoin_entry = self.replica.rejoin_entry(cx);
                 members.note_removal(cx, by);
             }
             return self.replica.on_recovery_response(&mut self.base, data);

@@ -254,6 +254,7 @@ impl EventLoop {
                 return Err(Error::Refused { id: self.config.my().id.clone(), other });
             }
             if self.has_left {
+                self.inbox.set_forgotten(self.node.is_forgotten() && self.leaving_since.is_none());
                 self.finish_leaving().await;
                 return Ok(NodeExit::Left);
             }
@@ -357,7 +358,7 @@ impl EventLoop {
     fn shutdown_deadline(&self) -> Option<Time> {
         let since = self.leaving_since?;
         let hooks = self.config.timing.hook_timeout + self.commands.max_grace_period();
-        Some(since + HANDOVER_TIMEOUT + hooks + SHUTDOWN_MARGIN)
+        Some(since + (HANDOVER_TIMEOUT + hooks).max(self.node.vote_handover_timeout()) + SHUTDOWN_MARGIN)
     }
 
     fn handle_wakeup(&mut self, wakeup: Wakeup) {

@@ -68,6 +68,7 @@ pub(super) struct LoopInbox {
     pub(super) history: HistoryWriter,
     pub(super) lifecycle: LifecycleReceiver,
     is_running: Arc<AtomicBool>,
+    was_forgotten: Arc<AtomicBool>,
     config: Arc<RwLock<Arc<Config>>>,
 }
 
@@ -102,6 +103,10 @@ impl LoopInbox {
         *self.config.write().unwrap_or_else(PoisonError::into_inner) = Arc::clone(config);
     }
 
+    pub(super) fn set_forgotten(&self, was_forgotten: bool) {
+        self.was_forgotten.store(was_forgotten, Ordering::Release);
+    }
+
     /// Marks the loop as running: from here on it answers.
     pub(super) fn set_running(&self) {
         self.is_running.store(true, Ordering::Release);
@@ -134,6 +139,7 @@ pub(super) fn channel(config: Arc<Config>) -> (Handle, LoopInbox) {
         history,
         lifecycle: LifecycleReceiver(lifecycle),
         is_running: Arc::default(),
+        was_forgotten: Arc::default(),
         config: Arc::new(RwLock::new(config)),
     };
     let handle = Handle {
@@ -143,6 +149,7 @@ pub(super) fn channel(config: Arc<Config>) -> (Handle, LoopInbox) {
         events: inbox.events.downgrade(),
         history: history_handle,
         is_running: Arc::clone(&inbox.is_running),
+        was_forgotten: Arc::clone(&inbox.was_forgotten),
     };
     (handle, inbox)
 }
@@ -159,6 +166,7 @@ pub struct Handle {
     events: broadcast::WeakSender<NodeEvent>,
     history: HistoryHandle,
     pub(super) is_running: Arc<AtomicBool>,
+    was_forgotten: Arc<AtomicBool>,
 }
 
 /// The reason why a command was not carried out.
@@ -391,6 +399,23 @@ impl Handle {
     /// [`Flip::run`](super::Flip::run).
     pub fn leave(&self) {
         self.request_lifecycle(LifecycleRequest::Leave);
+    }
+
+    /// Removes this server from the cluster. It then hands over its items and its vote, and stops as
+    /// after [`Handle::leave`].
+    ///
+    /// # Errors
+    /// As [`Handle::command`]; for instance without a quorum.
+    pub async fn leave_for_good(&self) -> Result<String, CommandError> {
+        let edit = Edit::RemoveServer { id: self.config().my().id.clone() };
+        self.command(Command::from_edits(vec![edit], false)).await
+    }
+
+    /// Returns whether the node has left because `forget_after` removed it just as it returned. Then
+    /// it should join again.
+    #[must_use]
+    pub fn was_forgotten(&self) -> bool {
+        self.was_forgotten.load(Ordering::Acquire)
     }
 
     /// Stops the node at once, as if the machine had lost power: no leave message, and no `down`

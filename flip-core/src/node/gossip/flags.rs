@@ -91,6 +91,14 @@ impl Gossip {
         cx.config.servers.iter().position(|server| self.flags.is_set(server.short.0, Some(item.0)))
     }
 
+    /// Returns whether any item may still be on a server, though it should not.
+    pub(crate) fn has_unclean_item(&self, cx: &Ctx, server: usize) -> bool {
+        self.flags
+            .unclean
+            .iter()
+            .any(|item| self.flags.is_set(cx.config.servers[server].short.0, Some(*item)))
+    }
+
     /// Restores the last content of `Output::StoreMarks` from an earlier generation, except for
     /// flags of servers and items that the config does not name.
     pub(crate) fn load_flags(&mut self, cx: &Ctx, stored: &StoredFlags) {

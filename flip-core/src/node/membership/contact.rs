@@ -168,6 +168,7 @@ impl Membership {
             return;
         }
         self.has_quorum = has_quorum;
+        self.quorum_since = has_quorum.then_some(cx.now);
         cx.changes.reachability_changed = true;
         if has_quorum {
             // Members that did not hear this node may have taken its items over, and neighbours may

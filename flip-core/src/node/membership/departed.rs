@@ -5,6 +5,8 @@
 //! within its quarantine (rule R4). Founders come first in the config. So a few members keep
 //! greeting the first few servers, and the traffic does not grow with the size of the cluster.
 
+use std::time::Duration;
+
 use rand::RngExt;
 use rand::seq::IndexedRandom;
 
@@ -20,8 +22,20 @@ const FOUNDERS: usize = 5;
 const FOUNDER_GREETERS: usize = 3;
 /// In one of this many rounds, a node greets one of the other servers that have left.
 const ROUNDS_PER_RARE_GREETING: u32 = 15;
+/// How long a node waits for news of absent servers after it was stalled or without a quorum.
+const CATCH_UP_DELAY: Duration = Duration::from_secs(10);
 
 impl Membership {
+    /// Returns whether a server has been down or stopped for `forget_after`, as far as this node has
+    /// seen since its start. None is while the cluster is frozen.
+    pub(crate) fn is_overdue(&self, cx: &Ctx, server: usize) -> bool {
+        let Some(after) = cx.config.forget_after.filter(|_| cx.config.frozen.is_none()) else { return false };
+        let in_touch_since = self.quorum_since.and(self.quorum_since.max(self.last_stall));
+        self.is_gone(server)
+            && cx.now.since(self.view.get(server).since) >= after
+            && in_touch_since.is_some_and(|since| cx.now.since(since) >= after.min(CATCH_UP_DELAY))
+    }
+
     pub(crate) fn has_left(&self, server: usize) -> bool {
         self.view.get(server).life == Liveness::Left
     }

@@ -23,8 +23,8 @@ pub(crate) struct LeaveState {
     /// Members that have not acknowledged the leave message; none until the items are released.
     pub(crate) unacknowledged: Option<BTreeSet<usize>>,
     pub(crate) attempts: u32,
-    /// True while the edit that removes this server waits for its majority. After the leave
-    /// message, the others would not acknowledge it any more.
+    /// True while the edit that removes this server waits for its majority, or the others need
+    /// its vote. After the leave message, they would not ask or answer it any more.
     pub(crate) awaits_edit: bool,
     /// The address of another daemon with this id. If there is one, this node sends no leave
     /// message.

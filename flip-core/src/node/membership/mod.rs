@@ -73,6 +73,7 @@ impl Membership {
             has_quorum: false,
             ever_had_quorum: false,
             first_quorum_at: None,
+            quorum_since: None,
             leaving: None,
             removal: RemovalDetector::new(seed),
             duplicate_reports: BTreeMap::new(),
@@ -100,6 +101,7 @@ impl Membership {
             has_quorum: _,
             ever_had_quorum: _,
             first_quorum_at: _,
+            quorum_since: _,
             leaving,
             removal: _,
             duplicate_reports,
@@ -206,6 +208,8 @@ pub(crate) struct Membership {
     pub(crate) ever_had_quorum: bool,
     /// When this node first saw a quorum.
     pub(crate) first_quorum_at: Option<Time>,
+    /// Since when it has seen one without a break.
+    quorum_since: Option<Time>,
     pub(crate) leaving: Option<LeaveState>,
     pub(crate) removal: RemovalDetector,
     /// By the member that sent the report.

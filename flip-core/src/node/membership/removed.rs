@@ -15,7 +15,7 @@
 //! by the catalog edit that removed it, because the voter's own config may be wrong.
 //!
 //! A removed server keeps running: it may have been started before the others have the config that
-//! names it.
+//! names it. With `forget_after`, one that has joined asks the server with the proof to let it in again.
 //!
 //! The others may also know this server but still send to its old address. Then it asks them to
 //! change its address in the config.
@@ -24,6 +24,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use rand::rngs::StdRng;
+use rand::seq::IteratorRandom;
 use rand::{RngExt, SeedableRng};
 use serde_json::json;
 
@@ -57,6 +58,8 @@ pub(crate) struct RemovalDetector {
     pub(crate) address_changed: bool,
     /// A server that has shown the edit that removed this one.
     proven_by: Option<ShortId>,
+    /// The entry with which this server asks that one to let it in again.
+    pub(crate) rejoin_entry: Option<String>,
 }
 
 /// The state of the queries to one server.
@@ -88,6 +91,7 @@ impl RemovalDetector {
             release_unreported: BTreeSet::new(),
             address_changed: false,
             proven_by: None,
+            rejoin_entry: None,
         }
     }
 
@@ -144,6 +148,10 @@ impl Membership {
     pub(crate) fn query_removal(&mut self, cx: &mut Ctx) {
         let mut receivers: BTreeSet<_> = cx.other_voters().map(|voter| cx.short_of(voter)).collect();
         receivers.extend(&self.removal.release_unreported);
+        if cx.config.forget_after.is_some() {
+            // All the voters that this node knows may have been replaced.
+            receivers.extend(cx.others().choose(&mut self.removal.rng).map(|server| cx.short_of(server)));
+        }
         for short in receivers {
             self.send_removal_query(cx, short);
         }
@@ -153,6 +161,8 @@ impl Membership {
     pub(crate) fn send_removal_query(&mut self, cx: &mut Ctx, short: ShortId) {
         let Some(server) = cx.config.server_index(short) else {
             self.removal.release_unreported.remove(&short);
+            // Only a member learns that the other one was removed.
+            cx.changes.reachability_changed |= self.removal.proven_by.take_if(|by| *by == short).is_some();
             return;
         };
         let let_go = self.removal.release_unreported.contains(&short);
@@ -161,7 +171,10 @@ impl Membership {
         let query = self.removal.queries.entry(short).or_insert_with(fresh);
         query.release_reported = let_go;
         let id = cx.config.my().id.clone();
-        let request = if query.wants_proof && !let_go {
+        let may_rejoin = self.removal.proven_by == Some(short) && self.leaving.is_none() && !let_go;
+        let request = if let Some(entry) = self.removal.rejoin_entry.clone().filter(|_| may_rejoin) {
+            JoinRequest::Enter { id, entry }
+        } else if query.wants_proof && !let_go {
             JoinRequest::Page(Some((catalog::bucket(CatalogKey::Server(id).hash()), None)))
         } else if query.is_known && !let_go && self.removal.address_changed {
             JoinRequest::Enter { id, entry: address_change_entry(cx.local_addr()) }
@@ -246,6 +259,10 @@ impl Membership {
     pub(crate) fn note_removal(&mut self, cx: &mut Ctx, by: ShortId) {
         let was_removed = self.is_removed();
         self.removal.proven_by = Some(by);
+        if self.removal.rejoin_entry.is_some() {
+            // That server may remember the last attempt, and would not repeat its edit.
+            self.removal.queries.remove(&by);
+        }
         self.report_removal(cx, was_removed);
     }
 

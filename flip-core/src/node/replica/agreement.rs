@@ -50,10 +50,10 @@ impl ReplicaManager {
             let (id, is_listed) = (&server.id, wanted.voters.contains(&position));
             // The list is one entry, which concurrent edits overwrite. So a server that has joined gets
             // no vote just by being in it.
-            let is_voter_of_file = || {
-                is_listed
-                    && (file_lists_voters || catalog.file().value(&CatalogKey::Server(id.clone())).is_some())
-            };
+            // With `forget_after`, neither does a founder that has handed its vote over.
+            let is_founder = || catalog.file().value(&CatalogKey::Server(id.clone())).is_some();
+            let is_voter_of_file =
+                || is_listed && (file_lists_voters || wanted.forget_after.is_none() && is_founder());
             let desired = catalog.desired_vote(id, founding);
             let is_spare = catalog.is_spare_voter(id);
             if desired.unwrap_or_else(|| is_voter_of_file() || catalog.promises_vote(id) && !is_spare) {

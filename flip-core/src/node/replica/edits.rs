@@ -20,7 +20,7 @@ use crate::node::items::base::LowerLayers;
 use crate::node::items::failback::StayUpdate;
 use crate::node::replica::{
     EditRequest, EditWaiter, EntryPush, MAX_PUSH_ATTEMPTS, PUSH_BACKOFF, Replica, ReplicaManager,
-    RequestedChange, WriteBatch, agreement, join, lookups, voter_edits,
+    RequestedChange, WriteBatch, agreement, forgetting, join, lookups, voter_edits,
 };
 use crate::wire::message::{EntriesAck, EntriesPush, Message};
 use crate::wire::voters::VoterMessage;
@@ -99,7 +99,8 @@ impl ReplicaManager {
             }
             _ => return Ok(()),
         };
-        if !force && let Some(why) = lookups::dns_unsupported(base, &self.adoption.wanted, &change) {
+        let unsupported = lookups::dns_unsupported(base, &self.adoption.wanted, &change);
+        if !force && let Some(why) = unsupported.or_else(|| forgetting::key_unsupported(base, &change)) {
             return Err(why);
         }
         let deadline = base.cx.now + timeout;
@@ -516,7 +517,8 @@ impl Replica {
                     RequestedChange::Edits(_)
                     | RequestedChange::File(..)
                     | RequestedChange::Stays(_)
-                    | RequestedChange::Voters(_) => {}
+                    | RequestedChange::Voters(_)
+                    | RequestedChange::Forget(..) => {}
                 }
                 let needs_consent = self.needs_voter_consent(running, tentative.config(), &request)?;
                 let description = description + &self.restart_warning(present, tentative.config());
@@ -590,6 +592,17 @@ impl Replica {
                 let stamp = self.next_stamp(changes);
                 changes.copy_voters(&mut self.catalog, voters, stamp);
                 Ok(String::new())
+            }
+            RequestedChange::Forget(ids, after) => {
+                for id in ids {
+                    let stamp =
+                        LamportStamp { writer: forgetting::AUTOMATIC_WRITER, ..self.next_stamp(changes) };
+                    changes.apply(&mut self.catalog, &Edit::RemoveServer { id: id.clone() }, stamp)?;
+                }
+                Ok(format!(
+                    "removed {}: stopped or down for more than {after:?} (forget_after)",
+                    ids.join(", ")
+                ))
             }
             RequestedChange::File(text, scripts) => {
                 let snapshot = VoterSnapshot::of(&self.catalog);

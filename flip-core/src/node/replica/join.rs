@@ -23,7 +23,7 @@ use crate::config::{Config, DEFAULT_PORT, Server};
 use crate::io::{Command, Output};
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
-use crate::node::replica::ReplicaManager;
+use crate::node::replica::{ReplicaManager, forgetting};
 use crate::wire::join::{
     JoinDirection, JoinRequest, JoinRequestFrame, JoinResponse, JoinResponseFrame, open, seal,
 };
@@ -288,7 +288,9 @@ impl ReplicaManager {
         requester: u64,
         result: Result<String, String>,
     ) {
-        if requester >= FIRST_JOIN_REQUESTER {
+        if requester == forgetting::FORGET_REQUESTER {
+            forgetting::log_removal(&mut base.cx, result);
+        } else if requester >= FIRST_JOIN_REQUESTER {
             self.on_join_done(base, requester, result);
         } else {
             base.cx.complete_command(requester, result);
@@ -350,7 +352,7 @@ impl ReplicaManager {
 fn keeps_address(base: &LowerLayers, server: &Server) -> Option<bool> {
     let LowerLayers { cx, members, gossip, .. } = base;
     let Some(at) = cx.config.servers.with_id(&server.id) else { return Some(true) };
-    let is_unclean = || cx.item_refs().any(|item| gossip.unclean_on(cx, cx.item_id(item)) == Some(at));
+    let is_unclean = || gossip.has_unclean_item(cx, at);
     // A host name may soon resolve to another address. An unclean item needs an operator (R10).
     let may_go = members.is_gone(at) && members.has_quorum && server.host.is_none() && !is_unclean();
     (!may_go).then(|| members.may_be_up(cx, at).unwrap_or(true))

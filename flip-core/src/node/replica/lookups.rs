@@ -193,7 +193,7 @@ pub(super) fn dns_unsupported(
             let servers = file.get("servers")?.as_object()?;
             servers.values().find_map(|server| is_new(server.get("ip")))
         }),
-        RequestedChange::Stays(_) | RequestedChange::Voters(_) => None,
+        RequestedChange::Stays(_) | RequestedChange::Voters(_) | RequestedChange::Forget(..) => None,
     }?;
     let up = base.members.up_others(&base.cx).into_iter();
     let older: Vec<_> = up.filter(|server| base.members.runs_older_release(*server)).collect();

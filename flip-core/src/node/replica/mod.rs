@@ -19,6 +19,7 @@ pub(crate) mod adoption;
 mod agreement;
 pub(crate) mod edits;
 pub(crate) mod exchange;
+mod forgetting;
 pub(crate) mod hints;
 pub(crate) mod join;
 mod legacy_voters;
@@ -187,6 +188,8 @@ enum RequestedChange {
     File(String, Vec<ResolvedScript>),
     /// The copy of the agreed voters for older releases.
     Voters(Vec<String>),
+    /// The removal of servers that have been away for this long.
+    Forget(Vec<String>, Duration),
 }
 
 /// The requester of an accepted change, who waits for the answer.

@@ -2,6 +2,7 @@
 //! (V12), or a founding on the operator's word (V10).
 
 use super::VoterAgreement;
+use super::departures::presence;
 use crate::base::limits;
 use crate::base::quorum::majority;
 use crate::base::voter_set::{ClusterFounding, Voter, VoterSet};
@@ -9,6 +10,7 @@ use crate::node::channel::ctx::Ctx;
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::ReplicaManager;
 use crate::rules::voters::goal::with_new_disks;
+use crate::rules::voters::handover::Presence;
 use crate::wire::voters::{VoterSource, VoterStatus};
 
 impl VoterAgreement {
@@ -25,8 +27,15 @@ impl VoterAgreement {
             VoterSource::Member(set) => set,
         };
         let ready = |name: &str| self.ready_voter(base, replica, name);
-        let step =
-            || self.goal.as_ref()?.step(&set.voters, ready).filter(|_| self.has_support(base, replica));
+        let presence = |name: &str| presence(base, name);
+        let eligible =
+            |name: &str| ready(name).filter(|_| set.involves(name) || presence(name) == Presence::Staying);
+        let step = || {
+            let goal = self.goal.as_ref()?;
+            let next =
+                goal.hand_over(&set.voters, presence, ready).or_else(|| goal.step(&set.voters, eligible));
+            next.filter(|_| self.has_support(base, replica))
+        };
         let voters = with_new_disks(&set.voters, ready).or_else(step)?;
         Some(set.successor(voters))
     }
@@ -55,7 +64,12 @@ impl VoterAgreement {
     }
 
     /// Returns a server as a voter, if it is up, has the catalog and can grant leases.
-    fn ready_voter(&self, base: &LowerLayers, replica: &ReplicaManager, name: &str) -> Option<Voter> {
+    pub(super) fn ready_voter(
+        &self,
+        base: &LowerLayers,
+        replica: &ReplicaManager,
+        name: &str,
+    ) -> Option<Voter> {
         let (server, status) = (base.cx.config.servers.with_id(name)?, self.status_of(base, replica, name)?);
         let has_founding = status.source.set()?.id.founding == self.set()?.founding.id;
         (status.can_vote && has_founding).then(|| self.as_voter(&base.cx, server))
@@ -115,7 +129,7 @@ impl VoterAgreement {
 
     /// Returns whether a majority of the voters has this node's set and goal. A goal that only this
     /// server has would be undone by the next proposer.
-    fn has_support(&self, base: &LowerLayers, replica: &ReplicaManager) -> bool {
+    pub(super) fn has_support(&self, base: &LowerLayers, replica: &ReplicaManager) -> bool {
         let (Some(set), Some(goal)) = (self.set(), &self.goal) else { return false };
         let own = (goal.hash(), Some(set.id()));
         let statuses = set.voters.iter().filter_map(|voter| self.status_of(base, replica, &voter.name));

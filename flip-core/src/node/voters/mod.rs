@@ -15,6 +15,7 @@
 
 mod changes;
 mod consensus;
+pub(crate) mod departures;
 mod gossip;
 mod hints;
 mod storage;
@@ -73,6 +74,8 @@ pub(crate) struct VoterAgreement {
     poll_delay: Duration,
     /// When this server stops although the others may need its vote, because it was asked to.
     pub(crate) stop_at: Option<Time>,
+    /// When [`Self::check_departures`] is due.
+    departures_due: Time,
     /// True if an earlier set of this run named this server.
     was_voter: bool,
     /// True if something has happened since [`Self::advance`].
@@ -113,6 +116,7 @@ impl VoterAgreement {
             poll_at: Time::ZERO,
             poll_delay: POLL_INTERVAL,
             stop_at: None,
+            departures_due: Time::ZERO,
             was_voter: false,
             is_due: true,
         }
@@ -211,6 +215,7 @@ impl VoterAgreement {
         self.found_by_force(base, replica);
         let is_proposing = self.propose(base, replica);
         self.finish_edits(base, replica);
+        self.check_departures(base, replica);
         self.announce(base, replica);
         self.writer.write(&self.state, base.cx.now);
         let is_busy = is_proposing

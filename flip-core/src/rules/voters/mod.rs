@@ -19,7 +19,8 @@
 //! | V9 founding | After listening for a cluster, a majority of the config's voters chooses the first set. | `node::voters` |
 //! | V10 force | Without a quorum, `--force` or an edited file founds anew, and prevails. | `node::voters` |
 //! | V12 goal | Edits only say who is to vote. A step adds, removes or swaps one voter. | [`goal`] |
-//! | V13 hand-over | A removed voter stays until a set without it is settled. | `node::voters` |
+//! | V13 hand-over | A removed voter stays until a set without it is settled. With `forget_after`, spares replace voters that stop or stay down. | [`handover`] |
+//! | V14 forgetting | With `forget_after`, the first voter removes members that stay away and have no seat. | `node::replica::forgetting` |
 //! | V17 upgrade | Beside an older release, all follow rule R9. The catalog has a copy of the voters for that. | `node::voters` |
 //!
 //! Two claimants that count a common set share a voter, which has promised the item to one of them.
@@ -27,5 +28,6 @@
 //! and what it had granted is over (V6).
 
 pub(crate) mod goal;
+pub(crate) mod handover;
 pub(crate) mod paxos;
 pub(crate) mod settlement;

@@ -5,6 +5,7 @@ use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 
 use super::ChurnCase;
+use super::departures::Departure;
 use super::machine::Release;
 
 /// The kinds of cases.
@@ -22,6 +23,10 @@ enum Scenario {
     Siege,
     /// Several voters propose at once, and fail in the middle of it.
     Duel,
+    /// With `forget_after` and no operator, members stop, die and return, among other faults.
+    Departures,
+    /// With `forget_after` and no faults, all servers are restarted or replaced. No lease may be lost.
+    RollingUpdate,
 }
 
 /// One thing that happens. A number chooses among the machines for which the step makes sense then,
@@ -73,6 +78,7 @@ pub(super) enum ChurnStep {
         one_way: bool,
     },
     Heal,
+    Depart(Departure),
     /// See [`super::siege`].
     Siege(u64),
     Loss {
@@ -110,6 +116,8 @@ impl ChurnCase {
             2 => Scenario::Disaster,
             4 | 5 => Scenario::Siege,
             6 => Scenario::Duel,
+            8 if seed % 40 == 8 => Scenario::RollingUpdate,
+            8 => Scenario::Departures,
             _ => Scenario::Mixed,
         };
         let is_directed = matches!(scenario, Scenario::Siege | Scenario::Duel);
@@ -144,6 +152,12 @@ impl ChurnCase {
                 install(&mut rng, &mut steps, Release::Legacy);
                 install(&mut rng, &mut steps, Release::Agreeing);
             }
+            Scenario::Departures => (0..4).for_each(|_| depart(&mut rng, &mut steps)),
+            Scenario::RollingUpdate => {
+                steps.push((ChurnStep::Rest, 0));
+                let update = pick(&mut rng, &[Departure::Restart, Departure::Replace]);
+                steps.push((ChurnStep::Depart(update), 0));
+            }
             Scenario::Siege => {
                 for _ in 0..4 {
                     steps.extend([(ChurnStep::Rest, 0), (ChurnStep::Siege(rng.random()), 0)]);
@@ -157,8 +171,31 @@ impl ChurnCase {
             }
         }
         let release = if scenario == Scenario::Upgrade { Release::Legacy } else { Release::Agreeing };
-        Self { seed, founders, release, lease_ms, steps }
+        let forgets = matches!(scenario, Scenario::Departures | Scenario::RollingUpdate);
+        let forget_after_ms = forgets.then(|| pick(&mut rng, &[5000, 15_000, 30_000]));
+        Self { seed, founders, release, lease_ms, forget_after_ms, steps }
     }
+}
+
+/// Appends members that go away, and the rest that must follow without an operator.
+fn depart(rng: &mut StdRng, steps: &mut Vec<(ChurnStep, u64)>) {
+    for _ in 0..rng.random_range(0..3) {
+        steps.push((ChurnStep::Join { via: any(rng) }, pause(rng)));
+    }
+    steps.push((ChurnStep::Rest, 0));
+    let (at, mask, spread_ms) = (any(rng), rng.random(), pause(rng));
+    // Some return just as they are being forgotten.
+    let away_percent = rng.random_range(80..200);
+    let departure = match rng.random_range(0..8) {
+        0 | 1 => Departure::ScaleIn { mask, spread_ms },
+        2 => Departure::StopAll { spread_ms: spread_ms % 2000 },
+        3 => Departure::Die { at },
+        4 => Departure::Absence { at, away_percent, is_cut_off: false },
+        5 => Departure::Absence { at, away_percent, is_cut_off: true },
+        6 => Departure::Unclean { at },
+        _ => return mix(rng, steps, 12),
+    };
+    steps.push((ChurnStep::Depart(departure), 0));
 }
 
 /// Appends up to `most` changes and faults. Some kinds are left out, so that they do not hide others.

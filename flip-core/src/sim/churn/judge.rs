@@ -6,12 +6,14 @@
 //! - **V7:** While servers are replaced without faults, no lease is lost and no gap is long.
 //! - **P6, V12:** At rest, all members have one settled set of present disks, which is what the
 //!   operators asked for, and each item has a holder.
+//! - **V13, V14:** See [`super::departures`].
 //! - **P9:** At rest, no acknowledged edit is missing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::departures::Absences;
 use super::machine::{ChurnMachine, Release, name_of};
 use super::world::ChurnWorld;
 use crate::base::event::{Event, Reason};
@@ -54,6 +56,7 @@ pub(super) struct ChurnJudge {
     last_sets: BTreeMap<usize, (SetId, bool)>,
     /// By item, since when it has had no holder.
     released_at: BTreeMap<String, Time>,
+    pub(super) absences: Absences,
     pub(super) watch_gaps: bool,
     pub(super) is_forced: bool,
     pub(super) has_mixed_releases: bool,
@@ -72,7 +75,16 @@ impl ChurnJudge {
         (0..machines).any(|at| self.may_be_removed(&name_of(at)))
     }
 
+    /// Returns whether an operator may have removed a server, or `forget_after` has.
     fn may_be_removed(&self, name: &str) -> bool {
+        self.absences.forgotten.contains(name) || self.has_removal_request(name)
+    }
+
+    pub(super) fn has_lost_vote(&self, name: &str) -> bool {
+        self.requests.iter().any(|record| matches!(&record.request, Request::Vote(id, false) if id == name))
+    }
+
+    pub(super) fn has_removal_request(&self, name: &str) -> bool {
         self.requests.iter().any(|record| matches!(&record.request, Request::Remove(id) if id == name))
     }
 }
@@ -99,6 +111,7 @@ impl ChurnWorld {
             let config = self.machines[at].node.as_ref().map(|node| Arc::clone(&node.parts.base.cx.config));
             self.judge.configs.extend(config.map(|config| (at, config)));
         }
+        self.check_forgetting(at, event);
         let is_notable = matches!(
             event,
             Event::ConfigChanged { .. }
@@ -227,6 +240,9 @@ impl ChurnWorld {
     pub(super) fn unrest(&self) -> Option<String> {
         if let Some(joining) = self.machines.iter().find(|machine| machine.joiner.is_some()) {
             return Some(format!("{} cannot join", joining.name));
+        }
+        if let Some(what) = self.missing_member() {
+            return Some(what);
         }
         let members: Vec<_> = self.members().into_iter().map(|at| &self.machines[at]).collect();
         let Some((first, Some(node))) = members.first().map(|first| (first, first.node.as_ref())) else {

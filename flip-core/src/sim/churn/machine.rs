@@ -78,12 +78,12 @@ pub(super) fn address_of(machine: usize) -> SocketAddr {
 }
 
 /// Returns the config file of one of the first `founders` machines.
-pub(super) fn founder_file(machine: usize, founders: usize, lease_ms: u64, version: u64) -> String {
+pub(super) fn founder_file(machine: usize, founders: usize, timings: &str, version: u64) -> String {
     let server =
         |at| format!(r#""{}": {{"ip": "{}", "systems": ["job"]}}"#, name_of(at), address_of(at).ip());
     let servers: Vec<_> = (0..founders).map(server).collect();
     format!(
-        r#"{{"id": "{}", "version": {version}, "lease": {lease_ms}, "servers": {{{}}}, "cluster": {{"system": {{
+        r#"{{"id": "{}", "version": {version}, {timings}, "servers": {{{}}}, "cluster": {{"system": {{
             "job": {{"alive": "memory_up", "down": "memory_down", "isolated": "drop", "data": {ITEMS:?}}}}}}}}}"#,
         name_of(machine),
         servers.join(", ")

@@ -9,6 +9,7 @@
 //! [`SimWorld`](super::SimWorld). It has no kernel: a server holds an item from the beginning of its
 //! `alive` hook to the end of its `down` hook, or until it loses power.
 
+mod departures;
 mod draw;
 mod judge;
 mod machine;
@@ -34,6 +35,7 @@ pub struct ChurnCase {
     /// The release that new machines run.
     release: Release,
     lease_ms: u64,
+    forget_after_ms: Option<u64>,
     /// Each step with the pause after it, in milliseconds.
     steps: Vec<(ChurnStep, u64)>,
 }

@@ -19,7 +19,7 @@ const MAX_MEMBERS: usize = 8;
 const REST_TIMEOUT_MS: u64 = 60_000;
 
 /// Returns the element that a number of a step chooses.
-fn choose<T: Clone>(choices: &[T], number: usize) -> Option<T> {
+pub(super) fn choose<T: Clone>(choices: &[T], number: usize) -> Option<T> {
     choices.get(number.checked_rem(choices.len())?).cloned()
 }
 
@@ -65,7 +65,7 @@ impl ChurnWorld {
                 let is_current = !self.judge.has_removal_below(self.founders);
                 if let Some(at) = choose(&founders, *at).filter(|_| is_current) {
                     self.file_version += 1;
-                    let text = founder_file(at, self.founders, self.lease_ms, self.file_version);
+                    let text = founder_file(at, self.founders, &self.timings(), self.file_version);
                     self.machines[at].file.clone_from(&text);
                     self.command(at, Command::File { text, scripts: Vec::new() }, Request::Reload);
                 }
@@ -86,6 +86,7 @@ impl ChurnWorld {
                 self.partition(|at| mask >> (at % 32) & 1 == 1, *one_way)
             }
             ChurnStep::Heal => self.heal(),
+            ChurnStep::Depart(departure) => self.depart(*departure),
             ChurnStep::Loss { percent } => self.loss_percent = *percent,
             ChurnStep::Disk { at, ms } => {
                 let Some(at) = machine(at) else { return };
@@ -103,14 +104,14 @@ impl ChurnWorld {
         Some((at, choose(&Vec::from_iter(self.machines[at].members()), number)?))
     }
 
-    fn join(&mut self, via: usize) -> usize {
+    pub(super) fn join(&mut self, via: usize) -> usize {
         let at = self.add_machine(joiner_file(self.machines.len()));
         self.start(at, via);
         at
     }
 
     /// Types a command on a machine. Returns its number among the requests.
-    fn command(&mut self, at: usize, command: Command, request: Request) -> usize {
+    pub(super) fn command(&mut self, at: usize, command: Command, request: Request) -> usize {
         self.note(Some(at), || format!("$ {command}"));
         let asker = self.judge.add_request(request);
         self.feed(at, Input::Command { asker: asker as u64, command });
@@ -168,10 +169,14 @@ impl ChurnWorld {
         for at in 0..self.machines.len() {
             self.schedule(at, Duration::ZERO, ChurnEvent::Start);
         }
-        let timeout = REST_TIMEOUT_MS + 12 * self.lease_ms;
+        let timeout = REST_TIMEOUT_MS + 12 * self.lease_ms + self.forget_after_ms.unwrap_or_default();
         for second in 1..=timeout / 1000 {
             self.run_for(1000);
-            if second % 30 == 0 {
+            self.add_forgotten_founders();
+            if second % 30 == 0
+                && (self.forget_after_ms.is_none()
+                    || self.machines.iter().any(|it| self.judge.has_removal_request(&it.name)))
+            {
                 self.remove_gone_servers();
             }
             // It must last, because answers and edits may still be under way.

@@ -11,7 +11,7 @@ fn failure(case: &ChurnCase) -> Option<String> {
 #[test]
 fn members_come_and_go_and_all_promises_hold() {
     // One case of each scenario.
-    for seed in [0, 1, 2, 3, 4, 6] {
+    for seed in [0, 1, 2, 3, 4, 6, 8, 18] {
         if let Some(failure) = failure(&ChurnCase::draw(seed)) {
             panic!("{failure}");
         }

@@ -68,6 +68,7 @@ pub(super) struct ChurnWorld {
     requester: Option<(usize, u64)>,
     pub(super) founders: usize,
     pub(super) lease_ms: u64,
+    pub(super) forget_after_ms: Option<u64>,
     pub(super) file_version: u64,
     /// The release that new machines run.
     pub(super) release: Release,
@@ -90,6 +91,7 @@ impl ChurnWorld {
             requester: None,
             founders: case.founders,
             lease_ms: case.lease_ms,
+            forget_after_ms: case.forget_after_ms,
             file_version: 1,
             release: case.release,
             judge: ChurnJudge::default(),
@@ -97,7 +99,7 @@ impl ChurnWorld {
             with_timeline,
         };
         for at in 0..case.founders {
-            world.add_machine(founder_file(at, case.founders, case.lease_ms, 1));
+            world.add_machine(founder_file(at, case.founders, &world.timings(), 1));
         }
         world
     }
@@ -193,6 +195,7 @@ impl ChurnWorld {
             self.schedule_in_run(at, after, RunEvent::VoterStateWritten(bytes));
         }
         self.check_voter_set(at);
+        self.track_absences();
     }
 
     fn write_time(&mut self, at: usize) -> Duration {
@@ -255,6 +258,7 @@ impl ChurnWorld {
             }
             Output::Late { asker, how_far } => self.on_answer(at, asker, None, &how_far),
             Output::Left | Output::Refused { .. } => {
+                self.on_left(at);
                 self.power_off(at);
                 self.schedule(at, Duration::from_millis(100), ChurnEvent::Start);
             }

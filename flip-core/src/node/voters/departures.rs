@@ -1,0 +1,112 @@
+//! What `forget_after` does: a voter that stops hands over its vote (rule V13), and members that stay
+//! away are removed (V14).
+//!
+//! ```text
+//!  voter ── stops, or is down for forget_after ──▶ a spare has its seat ── settled ──▶ non-voter
+//!  non-voter ── has left, or is down, for forget_after ──▶ removed ── returns ──▶ joins again
+//! ```
+//!
+//! No message or catalog entry announces a hand-over: each proposer goes by its view, which a restart
+//! clears. So members that all stop at once come back to a set that names only them.
+
+use std::time::Duration;
+
+use super::{HANDOVER_TIMEOUT, POLL_INTERVAL, VoterAgreement};
+use crate::base::limits::AUTO_VOTER_TARGET;
+use crate::base::voter_set::{Voter, VoterSet, is_majority};
+use crate::config::Config;
+use crate::node::channel::ctx::NodeTimer;
+use crate::node::items::base::LowerLayers;
+use crate::node::replica::ReplicaManager;
+use crate::rules::lease::quarantine_duration;
+use crate::rules::voters::handover::Presence;
+
+/// How often a node looks for members that have stayed away.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a voter stays at least, to learn who stops at the same moment.
+const STOP_DELAY: Duration = Duration::from_millis(500);
+
+/// Returns how long a server that leaves may stay for its vote: one change under way, and its own.
+pub(crate) fn handover_timeout(config: &Config) -> Duration {
+    2 * quarantine_duration(config.lease) + HANDOVER_TIMEOUT
+}
+
+/// Returns whether a member can be counted on. Without `forget_after`, all can.
+pub(super) fn presence(base: &LowerLayers, name: &str) -> Presence {
+    let LowerLayers { cx, members, gossip, .. } = base;
+    let Some(server) = cx.config.forget_after.and(cx.config.servers.with_id(name)) else {
+        return Presence::Staying;
+    };
+    match (members.has_left(server), members.is_overdue(cx, server)) {
+        (true, true) => Presence::Left,
+        (true, false) => Presence::Leaving,
+        (false, true) => Presence::Dead,
+        (false, false) if members.is_gone(server) => Presence::Down,
+        (false, false) if gossip.is_departing(cx, members, server) => Presence::Leaving,
+        (false, false) => Presence::Staying,
+    }
+}
+
+impl VoterAgreement {
+    /// Asks for the statuses that a hand-over needs, and removes members that have stayed away.
+    pub(super) fn check_departures(&mut self, base: &mut LowerLayers, replica: &mut ReplicaManager) {
+        let Some(forget_after) = base.cx.config.forget_after else { return };
+        let is_leaving = base.members.leaving.is_some();
+        let next = base.cx.now + if is_leaving { POLL_INTERVAL } else { CHECK_INTERVAL };
+        let is_due = self.departures_due <= base.cx.now;
+        self.departures_due = if is_due { next } else { next.min(self.departures_due) };
+        base.cx.timers.set_earlier(NodeTimer::Voters, self.departures_due);
+        let (Some(set), Some(goal), true) = (self.set(), &self.goal, is_due) else { return };
+        let (me, stays) = (&base.cx.config.my().id, |name: &&str| presence(base, name) == Presence::Staying);
+        let seated = set.voters.iter().map(|voter| voter.name.as_str());
+        let mut asked: Vec<_> = seated.clone().filter(|_| is_leaving && self.was_voter).collect();
+        if set.involves(me) && !seated.clone().all(|name| stays(&name)) {
+            let is_unready = |name: &&str| self.ready_voter(base, replica, name).is_none();
+            asked.extend(goal.unseated(&set.voters).filter(stays).filter(is_unready).take(AUTO_VOTER_TARGET));
+        }
+        let is_first = seated.clone().find(stays) == Some(me);
+        let asked: Vec<_> = asked.iter().filter_map(|name| base.cx.config.servers.with_id(name)).collect();
+        for server in base.members.up_others(&base.cx).into_iter().filter(|server| asked.contains(server)) {
+            self.send_status(base, replica, server, true);
+        }
+        if is_first && set.is_settled() && self.has_support(base, replica) {
+            replica.forget_members(base, set, forget_after);
+        }
+    }
+
+    /// Returns whether a server that was told to stop has to stay, because that helps the others.
+    pub(crate) fn delays_stop(&self, base: &LowerLayers, replica: &ReplicaManager) -> bool {
+        let (cx, Some(set), Some(leaving)) = (&base.cx, self.set(), &base.members.leaving) else {
+            return false;
+        };
+        let can_agree =
+            std::iter::once(&set.voters).chain(&set.former).all(|it| self.may_have_quorum(base, it));
+        let waited = cx.now.since(leaving.since);
+        if cx.config.forget_after.is_none() || !can_agree || waited >= handover_timeout(&cx.config) {
+            return false;
+        }
+        if set.involves(&cx.config.my().id) {
+            return waited < STOP_DELAY || !set.is_settled() || self.awaits_others(base, replica, set);
+        }
+        // A voter that stops too may be about to choose this server.
+        let is_stopping = |voter: &usize| {
+            base.members.view.is_up(*voter) && base.gossip.is_departing(cx, &base.members, *voter)
+        };
+        self.is_handing_over(base) || cx.config.voters.iter().any(is_stopping)
+    }
+
+    /// Returns whether a hand-over is possible once all servers that are up can grant leases, or
+    /// whether the voters that stay are a majority only then, as in a rolling restart.
+    fn awaits_others(&self, base: &LowerLayers, replica: &ReplicaManager, set: &VoterSet) -> bool {
+        let presence = |name: &str| presence(base, name);
+        let soon_ready = |name: &str| {
+            let server = base.cx.config.servers.with_id(name).filter(|at| base.members.view.is_up(*at))?;
+            let voter = self.as_voter(&base.cx, server);
+            let stays = presence(name) == Presence::Staying;
+            stays.then(|| Voter { disk: voter.disk.or(Some(self.state.disk)), ..voter })
+        };
+        let ready = |name: &str| soon_ready(name).and(self.ready_voter(base, replica, name))?.disk;
+        self.goal.as_ref().is_some_and(|goal| goal.hand_over(&set.voters, presence, soon_ready).is_some())
+            || is_majority(&set.voters, |name| soon_ready(name)?.disk) && !is_majority(&set.voters, ready)
+    }
+}

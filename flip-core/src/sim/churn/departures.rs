@@ -1,0 +1,234 @@
+//! Members that go away in a cluster with `forget_after`, and what is checked beside the usual.
+//!
+//! - **V13:** A daemon that is told to stop ends within its bound. Those that stay, or all that are
+//!   started again, have a quorum without an operator. Three vote, if three members may.
+//! - **V14:** A member is forgotten only if it was off or unreachable for `forget_after`, and never with
+//!   an unclean item. At rest, the config names exactly the machines that run.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use serde_json::json;
+
+use super::judge::Request;
+use super::machine::{ChurnMachine, name_of};
+use super::operator::choose;
+use super::world::{ChurnEvent, ChurnWorld};
+use crate::base::event::Event;
+use crate::base::time::Time;
+use crate::catalog::Edit;
+use crate::io::{Command, Input};
+use crate::node::Node;
+
+/// How long the others may take to see that a member is back.
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// A way in which members go away.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Departure {
+    /// The members with a bit in the mask, but not all, stop for good within so many milliseconds.
+    ScaleIn { mask: u32, spread_ms: u64 },
+    /// All stop, and start again with their disks.
+    StopAll { spread_ms: u64 },
+    /// A machine loses power for good, and a new one joins.
+    Die { at: usize },
+    /// A machine is off or cut off for this share of `forget_after`.
+    Absence { at: usize, away_percent: u64, is_cut_off: bool },
+    /// A machine with an unclean item is off until an operator has confirmed the release.
+    Unclean { at: usize },
+    /// Each member restarts as soon as the one before has a quorum again.
+    Restart,
+    /// For each member, a new one joins and the old one stops for good.
+    Replace,
+}
+
+/// The ground truth for rule V14.
+#[derive(Default)]
+pub(super) struct Absences {
+    /// By machine, the beginning and the end of the last time in which it may have been unreachable.
+    last: BTreeMap<usize, (Time, Time)>,
+    pub(super) forgotten: BTreeSet<String>,
+}
+
+impl ChurnWorld {
+    /// Returns the keys of the first config file that have times.
+    pub(super) fn timings(&self) -> String {
+        let forget_after = self.forget_after_ms.map(|ms| format!(r#", "forget_after": {ms}"#));
+        format!(r#""lease": {}{}"#, self.lease_ms, forget_after.unwrap_or_default())
+    }
+
+    pub(super) fn depart(&mut self, departure: Departure) {
+        // The step before it has been left out if the cluster is not at rest.
+        let (Some(forget_after_ms), None) = (self.forget_after_ms, self.unrest()) else { return };
+        let members = self.members();
+        // Fewer than three voters do not survive a failure.
+        let victim = |at| choose(&members, at).filter(|_| members.len() >= 3);
+        match departure {
+            Departure::ScaleIn { mask, spread_ms } => {
+                let leavers = members.iter().copied().filter(|at| mask >> (at % 32) & 1 == 1);
+                self.stop(&Vec::from_iter(leavers.take(members.len() - 1)), spread_ms);
+            }
+            Departure::StopAll { spread_ms } => {
+                self.stop(&members, spread_ms);
+                members.iter().for_each(|at| self.machines[*at].is_gone = false);
+            }
+            Departure::Die { at } => {
+                let Some(at) = victim(at) else { return };
+                self.power_off(at);
+                self.machines[at].is_gone = true;
+                self.join(self.running()[0]);
+            }
+            Departure::Absence { at, away_percent, is_cut_off } => {
+                let Some(at) = victim(at) else { return };
+                if is_cut_off {
+                    self.partition(|machine| machine == at, false);
+                } else {
+                    self.power_off(at);
+                }
+                self.run_for(forget_after_ms * away_percent / 100);
+            }
+            Departure::Unclean { at } => victim(at).into_iter().for_each(|at| self.die_unclean(at)),
+            Departure::Restart | Departure::Replace => self.update(&members, departure),
+        }
+        self.end();
+    }
+
+    /// Tells daemons to stop, one after the other, and waits until they have.
+    fn stop(&mut self, machines: &[usize], spread_ms: u64) {
+        let mut bound = Duration::ZERO;
+        for at in machines {
+            bound = self.machines[*at].node.as_ref().map_or(bound, Node::vote_handover_timeout);
+            self.note(Some(*at), || "is told to stop".into());
+            self.machines[*at].is_gone = true;
+            self.feed(*at, Input::Leave);
+            if spread_ms > 0 {
+                self.run_for(spread_ms / machines.len() as u64);
+            }
+        }
+        let have_ended = |world: &Self| machines.iter().all(|at| world.machines[*at].node.is_none());
+        // Without faults, no daemon may need all of its time.
+        let bound_ms = u64::try_from(bound.as_millis()).expect("a short time") - 1000;
+        if !self.run_until(bound_ms, have_ended) && self.outcome.violations.is_empty() {
+            self.broken("V13", "a daemon does not stop in time".into());
+        }
+    }
+
+    fn update(&mut self, members: &[usize], departure: Departure) {
+        let is_restart = matches!(departure, Departure::Restart);
+        // The only server cannot hand anything over.
+        self.judge.watch_gaps = members.len() > 1 || !is_restart;
+        let has_quorum =
+            |world: &Self, at: usize| world.machines[at].node.as_ref().is_some_and(Node::has_quorum);
+        for old in members.iter().copied() {
+            if is_restart {
+                self.stop(&[old], 0);
+                self.machines[old].is_gone = false;
+                self.schedule(old, Duration::ZERO, ChurnEvent::Start);
+                self.run_until(10_000, |world| has_quorum(world, old));
+            } else {
+                let new = self.join(old);
+                self.run_until(10_000, |world| has_quorum(world, new));
+                self.stop(&[old], 0);
+            }
+        }
+    }
+
+    fn die_unclean(&mut self, at: usize) {
+        let Some(node) = &mut self.machines[at].node else { return };
+        let (base, item) = (&mut node.parts.base, crate::base::id::ItemRef { system: 0, item: 0 });
+        let (me, id) = (base.cx.config.me, base.cx.item_id(item));
+        let item = base.cx.config.systems[0].items[0].name.clone();
+        base.gossip.set_flag(&mut base.cx, &base.members, me, Some(id), true);
+        self.feed(at, Input::Timeout);
+        self.power_off(at);
+        self.run_for(self.forget_after_ms.unwrap_or_default() + 4 * self.lease_ms + 5000);
+        let other = self.running()[0];
+        if !self.machines[other].members().contains(&name_of(at)) {
+            self.broken("V14", format!("{} is forgotten with an unclean item", name_of(at)));
+        }
+        self.command(other, Command::ConfirmReleased { item }, Request::Hinted);
+    }
+
+    /// Prepares the next start of a daemon that has ended, as the daemon does.
+    pub(super) fn on_left(&mut self, at: usize) {
+        if self.machines[at].node.as_ref().is_some_and(Node::is_forgotten) && at >= self.founders {
+            self.machines[at].disk.catalog.clear();
+        }
+    }
+
+    /// Adds founders that were forgotten and say so, as an operator does.
+    pub(super) fn add_forgotten_founders(&mut self) {
+        for at in 0..self.founders {
+            let ChurnMachine { name, addr, node, .. } = &self.machines[at];
+            let is_waiting = node.as_ref().is_some_and(|node| node.parts.is_removed())
+                && self.judge.absences.forgotten.contains(name)
+                && !self.judge.has_removal_request(name);
+            let lacks_it = |other: &usize| is_waiting && !self.machines[*other].members().contains(name);
+            if let Some(other) = self.members().into_iter().find(lacks_it) {
+                let entry = json!({ "ip": addr.ip(), "systems": ["job"] });
+                let value = entry.as_object().cloned().unwrap_or_default();
+                self.edit(
+                    other,
+                    Edit::SetServer { id: name.clone(), value, new: true },
+                    false,
+                    Request::Hinted,
+                );
+            }
+        }
+    }
+
+    /// Returns what is wrong if a machine that runs is no member, or too few members vote.
+    pub(super) fn missing_member(&self) -> Option<String> {
+        self.forget_after_ms?;
+        let members = self.members();
+        let is_outside = |at: &usize| !members.contains(at) && !self.judge.has_removal_request(&name_of(*at));
+        if let Some(at) = self.running().into_iter().find(is_outside) {
+            return Some(format!("{} runs, but is no member", name_of(at)));
+        }
+        let voters = self.machines[*members.first()?].voter_set()?.voters.len();
+        let may_vote = members.iter().filter(|at| !self.judge.has_lost_vote(&name_of(**at))).count();
+        (voters < may_vote.min(3)).then(|| format!("only {voters} of {may_vote} members vote"))
+    }
+
+    /// Records which machines may be unreachable now.
+    pub(super) fn track_absences(&mut self) {
+        if self.forget_after_ms.is_none() {
+            return;
+        }
+        let has_faults = !self.cuts.is_empty() || self.loss_percent > 0;
+        for (at, machine) in self.machines.iter().enumerate() {
+            if has_faults || machine.node.as_ref().is_none_or(|node| node.parts.is_removed()) {
+                let (from, until) = self.judge.absences.last.entry(at).or_insert((self.now, self.now));
+                if self.now.since(*until) > DISCOVERY_TIMEOUT {
+                    *from = self.now;
+                }
+                *until = self.now;
+            }
+        }
+    }
+
+    /// Checks the members that an event reports as forgotten.
+    pub(super) fn check_forgetting(&mut self, at: usize, event: &Event) {
+        let Event::Asked { what, result, .. } = event else { return };
+        self.note(Some(at), || format!("{what}: {result:?}"));
+        let (Ok(done), "forget", Some(forget_after_ms)) = (result, what.as_str(), self.forget_after_ms)
+        else {
+            return;
+        };
+        for machine in 0..self.machines.len() {
+            let name = name_of(machine);
+            if !done.split([' ', ',', ':']).any(|word| word == name) {
+                continue;
+            }
+            // Clocks differ by a percent.
+            let least = Duration::from_millis(forget_after_ms * 98 / 100);
+            let was_away = |(from, until): &(Time, Time)| {
+                self.now.since(*from) >= least && self.now.since(*until) <= DISCOVERY_TIMEOUT
+            };
+            if !self.judge.absences.last.get(&machine).is_some_and(was_away) {
+                self.broken("V14", format!("{name} is forgotten early"));
+            }
+            self.judge.absences.forgotten.insert(name);
+        }
+    }
+}

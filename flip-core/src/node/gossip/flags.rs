@@ -93,10 +93,8 @@ impl Gossip {
 
     /// Returns whether any item may still be on a server, though it should not.
     pub(crate) fn has_unclean_item(&self, cx: &Ctx, server: usize) -> bool {
-        self.flags
-            .unclean
-            .iter()
-            .any(|item| self.flags.is_set(cx.config.servers[server].short.0, Some(*item)))
+        let short = cx.config.servers[server].short.0;
+        self.flags.unclean.iter().any(|item| self.flags.is_set(short, Some(*item)))
     }
 
     /// Restores the last content of `Output::StoreMarks` from an earlier generation, except for

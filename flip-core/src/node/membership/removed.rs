@@ -60,6 +60,8 @@ pub(crate) struct RemovalDetector {
     proven_by: Option<ShortId>,
     /// The entry with which this server asks that one to let it in again.
     pub(crate) rejoin_entry: Option<String>,
+    /// When it may turn to another one.
+    rejoin_until: Time,
 }
 
 /// The state of the queries to one server.
@@ -92,6 +94,7 @@ impl RemovalDetector {
             address_changed: false,
             proven_by: None,
             rejoin_entry: None,
+            rejoin_until: Time::ZERO,
         }
     }
 
@@ -151,6 +154,7 @@ impl Membership {
         if cx.config.forget_after.is_some() {
             // All the voters that this node knows may have been replaced.
             receivers.extend(cx.others().choose(&mut self.removal.rng).map(|server| cx.short_of(server)));
+            receivers.extend(self.removal.proven_by);
         }
         for short in receivers {
             self.send_removal_query(cx, short);
@@ -227,8 +231,10 @@ impl Membership {
                     }
                 }
 
+                // The server that was asked to let this one in may be gone.
+                let is_stuck = self.removal.rejoin_entry.is_some() && self.removal.rejoin_until < cx.now;
                 if quorum
-                    && self.removal.proven_by.is_none()
+                    && (self.removal.proven_by.is_none() || is_stuck)
                     && let Some(query) = self.removal.queries.get_mut(&short)
                 {
                     query.wants_proof = true;
@@ -262,6 +268,7 @@ impl Membership {
         if self.removal.rejoin_entry.is_some() {
             // That server may remember the last attempt, and would not repeat its edit.
             self.removal.queries.remove(&by);
+            self.removal.rejoin_until = cx.now + 2 * limits::MEMBERSHIP_RESPONSE_TTL;
         }
         self.report_removal(cx, was_removed);
     }

@@ -105,7 +105,13 @@ impl VoterAgreement {
             let stays = presence(name) == Presence::Staying;
             stays.then(|| Voter { disk: voter.disk.or(Some(self.state.disk)), ..voter })
         };
-        let ready = |name: &str| soon_ready(name).and(self.ready_voter(base, replica, name))?.disk;
+        // After a voter's quarantine, holders take a quarter of a lease to claim from it again.
+        let warm_up = quarantine_duration(base.cx.config.lease) + base.cx.config.lease / 2;
+        let ready = |name: &str| {
+            let up_since = base.members.view.get(base.cx.config.servers.with_id(name)?).since;
+            let is_warm = base.cx.now.since(up_since) >= warm_up;
+            soon_ready(name).filter(|_| is_warm).and(self.ready_voter(base, replica, name))?.disk
+        };
         self.goal.as_ref().is_some_and(|goal| goal.hand_over(&set.voters, presence, soon_ready).is_some())
             || is_majority(&set.voters, |name| soon_ready(name)?.disk) && !is_majority(&set.voters, ready)
     }

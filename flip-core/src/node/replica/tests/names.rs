@@ -91,3 +91,14 @@ fn a_name_waits_until_all_servers_can_read_it() {
     cluster.run(SECOND);
     assert!(cluster.answers[&requester].is_ok(), "the operator may know better");
 }
+
+#[test]
+fn forget_after_waits_until_all_servers_can_read_it() {
+    let mut cluster = ClusterWorld::new(33);
+    cluster.run(SECOND * 2);
+    let text = cluster.files[0].replacen('{', r#"{"forget_after": 30000, "#, 1);
+    let requester = cluster.ask(0, Command::File { text, scripts: Vec::new() });
+    cluster.run(SECOND);
+    let why = cluster.answers[&requester].clone().expect_err("the others do not agree on their voters");
+    assert!(why.contains("`forget_after` requires a newer release on b and c"), "{why}");
+}

@@ -29,19 +29,17 @@ impl NodeLeases {
 
     /// Goes on with the voters of `cx`, after those of `previous`.
     pub(crate) fn on_voters_changed(&mut self, cx: &mut Ctx, previous: &VoterSource<VoterSet>) {
-        if let Some(previous) = previous.set() {
-            if cx.voting.set().is_some_and(|set| set.founding != previous.founding) {
-                // Nobody has waited for the leases of the other founding (V10).
-                self.voter_set_changed(&cx.config, cx.now);
-            }
-            for (server, disk) in &cx.voting.granters {
-                let name = &cx.config.servers[*server].id;
-                let before = previous.all_voters().find(|voter| voter.name == *name);
-                if before.is_none_or(|voter| voter.disk != Some(*disk)) {
-                    // Its grants, also those on their way, are from another disk.
-                    self.holder.forget_grants(*server);
-                    self.disks_changed_at = cx.now;
-                }
+        if previous.set().zip(cx.voting.set()).is_some_and(|(old, new)| old.founding != new.founding) {
+            // Nobody has waited for the leases of the other founding (V10).
+            self.voter_set_changed(&cx.config, cx.now);
+        }
+        for (server, disk) in &cx.voting.granters {
+            let name = &cx.config.servers[*server].id;
+            let before = previous.set().and_then(|set| set.all_voters().find(|voter| voter.name == *name));
+            if before.is_none_or(|voter| voter.disk != Some(*disk)) {
+                // Its grants, also those on their way, are from another disk, or under R9 from any.
+                self.holder.forget_grants(*server);
+                self.disks_changed_at = cx.now;
             }
         }
         for position in self.holder.claimed() {

@@ -117,8 +117,9 @@ impl VoterAgreement {
             |name: &str| config.servers.with_id(name).is_some_and(|server| base.members.view.is_up(server));
         let mut unwanted = set.all_voters().filter(|voter| !goal.allows(&voter.name));
         let is_reached = set.is_settled() && unwanted.clone().next().is_none();
-        // Nobody has to keep a server running that is down already.
-        let is_done = !unwanted.any(|voter| is_up(&voter.name)) && !goal.candidates(&set.voters).any(is_up);
+        // Nobody has to keep a former voter running that is down already.
+        let is_needed = unwanted.any(|voter| is_up(&voter.name) || set.voters.contains(voter));
+        let is_done = !is_needed && !goal.candidates(&set.voters).any(is_up);
         let first = set.voters.iter().find(|voter| is_up(&voter.name));
         let is_first = first.is_some_and(|voter| voter.name == config.my().id);
         if is_reached && is_done && is_first && self.has_support(base, replica) {

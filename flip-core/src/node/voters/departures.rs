@@ -50,8 +50,10 @@ pub(super) fn presence(base: &LowerLayers, name: &str) -> Presence {
 impl VoterAgreement {
     /// Asks for the statuses that a hand-over needs, and removes members that have stayed away.
     pub(super) fn check_departures(&mut self, base: &mut LowerLayers, replica: &mut ReplicaManager) {
-        let Some(forget_after) = base.cx.config.forget_after else { return };
-        let is_leaving = base.members.leaving.is_some();
+        let (forget_after, is_leaving) = (base.cx.config.forget_after, base.members.leaving.is_some());
+        if forget_after.is_none() && !self.is_handing_over(base) {
+            return;
+        }
         let next = base.cx.now + if is_leaving { POLL_INTERVAL } else { CHECK_INTERVAL };
         let is_due = self.departures_due <= base.cx.now;
         self.departures_due = if is_due { next } else { next.min(self.departures_due) };
@@ -69,7 +71,9 @@ impl VoterAgreement {
         for server in base.members.up_others(&base.cx).into_iter().filter(|server| asked.contains(server)) {
             self.send_status(base, replica, server, true);
         }
-        if is_first && set.is_settled() && self.has_support(base, replica) {
+        if let Some(forget_after) = forget_after.filter(|_| is_first && set.is_settled())
+            && self.has_support(base, replica)
+        {
             replica.forget_members(base, set, forget_after);
         }
     }

@@ -798,7 +798,7 @@ impl NodeParts {
     /// Takes the steps of the agreement that are due, and hands each new set to the other parts.
     fn advance_voters(&mut self) {
         let Self { base, items, replica, voters } = self;
-        while let Some(voters) = voters.as_mut().filter(|voters| voters.is_due) {
+        while let Some(voters) = voters.as_mut().filter(|it| it.is_due || it.due_ceiling(base).is_some()) {
             if let Some(voting) = voters.changed_voting(&base.cx) {
                 items.apply_pending_changes(base);
                 replica.apply_voters(base, items, voting);

@@ -30,12 +30,27 @@ pub(crate) enum VoterMessage {
     Accept(Instance, Proposal),
     /// Paxos, phases 1b and 2b, and refusals: the state that the acceptor has on this disk.
     Vote(Instance, DiskId, Acceptor),
-    /// A claim under this set, for the voter with this disk.
-    Claim(SetId, DiskId, Claim),
+    /// A claim under this set, for the voter with this disk, and the token that it proposes.
+    Claim(SetId, DiskId, Option<u64>, Claim),
     /// A renewal under this set, for the voter with this disk.
     Renew(SetId, DiskId, RenewRequest),
     /// Acknowledges catalog entries. It counts only for a receiver that knows this set.
     Ack(SetId, EntriesAck),
+    /// Follows the grant of a claim that proposes a token.
+    TokenVote(TokenVote),
+}
+
+/// A voter's answer to a proposed fencing token (rule V11).
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub(crate) struct TokenVote {
+    pub(crate) session: u64,
+    pub(crate) token: u64,
+    /// When the grants of the claim end, in nanoseconds of the claimant's clock.
+    pub(crate) until: u64,
+    /// The highest token that the voter knows of.
+    pub(crate) highest: u64,
+    /// The granted items, and whether it accepts the token for each.
+    pub(crate) items: Vec<(u64, bool)>,
 }
 
 /// Everything that other servers need to know about the sender.
@@ -54,6 +69,8 @@ pub(crate) struct VoterStatus {
     pub(crate) is_caught_up: bool,
     /// True if it has the catalog and can grant leases.
     pub(crate) can_vote: bool,
+    /// The highest fencing token that it knows of.
+    pub(crate) highest_token: u64,
     /// The hash of its catalog's records.
     pub(crate) catalog: u64,
     /// The hash of the voters that its catalog asks for; zero while that is incomplete.
@@ -114,6 +131,8 @@ pub(crate) struct VoterState {
     pub(crate) disk: DiskId,
     /// Grows with each change. If another server has seen a higher one, this disk is a snapshot.
     pub(crate) revision: u64,
+    /// This server has voted for no higher fencing token.
+    pub(crate) token_ceiling: u64,
     pub(crate) source: VoterSource<VoterSet>,
     /// For the choice of the next set, or of the first one.
     pub(crate) acceptor: Acceptor,
@@ -170,9 +189,7 @@ impl VoterMessage {
         let set = match &message {
             Self::Set { set, .. } | Self::Accept(_, Proposal { set, .. }) => Some(set),
             Self::Vote(_, _, acceptor) => acceptor.accepted.as_ref().map(|proposal| &proposal.set),
-            Self::Status { .. } | Self::Prepare(..) | Self::Claim(..) | Self::Renew(..) | Self::Ack(..) => {
-                None
-            }
+            _ => None,
         };
         set.is_none_or(VoterSet::is_valid).then_some(message)
     }
@@ -263,7 +280,13 @@ mod tests {
     #[test]
     fn a_damaged_state_does_not_open() {
         let source = VoterSource::Member(set("abc").successor(voters("ab")));
-        let state = VoterState { disk: disk('a'), revision: 3, source, acceptor: Acceptor::default() };
+        let state = VoterState {
+            disk: disk('a'),
+            revision: 3,
+            token_ceiling: 9,
+            source,
+            acceptor: Acceptor::default(),
+        };
         let file = state.encode();
         assert_eq!(VoterState::decode(&file), Some(state));
         for at in 0..file.len() {

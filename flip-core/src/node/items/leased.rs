@@ -228,6 +228,7 @@ impl Items {
         let claimed: Vec<_> = base.leases.holder.claimed().collect();
         for position in claimed {
             let at = base.cx.item_index.item(position);
+            base.leases.follow_token(&mut base.cx, position);
             let leased = base.leases.is_leased(&base.cx, at, base.cx.now);
             if leased {
                 // From its first lease on, the item goes when the lease ends.

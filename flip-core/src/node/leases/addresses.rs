@@ -103,9 +103,10 @@ impl LeasedAddresses {
 }
 
 impl NodeLeases {
-    /// Returns the entries of the claims on these items, split into datagrams.
-    pub(super) fn claim_entries(&self, cx: &Ctx, items: &[usize]) -> Vec<Vec<(u64, u32)>> {
-        let mut parts: Vec<Vec<_>> = Vec::new();
+    /// Returns the entries of the claims on these items, split into datagrams. Each has one
+    /// proposed token.
+    pub(super) fn claim_entries(&self, cx: &Ctx, items: &[usize]) -> Vec<(Option<u64>, Vec<(u64, u32)>)> {
+        let mut parts: Vec<(_, Vec<_>)> = Vec::new();
         for position in items {
             let Some(epoch) = self.holder.epoch(*position) else { continue };
             let mut entries = vec![(cx.item_index.id(*position).0, epoch.counter)];
@@ -114,11 +115,12 @@ impl NodeLeases {
             if addresses.len() < limits::CLAIMS_PER_DATAGRAM {
                 entries.extend(addresses.into_iter().map(|id| (id, ADDRESS_ENTRY)));
             }
-            match parts.last_mut() {
-                Some(part) if part.len() + entries.len() <= limits::CLAIMS_PER_DATAGRAM => {
+            let token = self.tokens[*position].proposed;
+            match parts.last_mut().filter(|(last, _)| *last == token) {
+                Some((_, part)) if part.len() + entries.len() <= limits::CLAIMS_PER_DATAGRAM => {
                     part.extend(entries);
                 }
-                _ => parts.push(entries),
+                _ => parts.push((token, entries)),
             }
         }
         parts

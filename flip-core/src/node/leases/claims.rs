@@ -78,6 +78,7 @@ impl NodeLeases {
                 due.push(*at);
             }
         }
+        self.draw_token(cx, &due);
         let claimed: Vec<_> =
             if self.voters_to_resync.is_empty() { Vec::new() } else { self.holder.claimed().collect() };
         for voter in std::mem::take(&mut self.voters_to_resync) {
@@ -87,7 +88,8 @@ impl NodeLeases {
             return;
         }
         for voter in cx.lease_granters() {
-            let missing: Vec<_> = due.iter().copied().filter(|at| !self.holder.has(voter, *at)).collect();
+            let lacks = |at: &usize| !self.holder.has(voter, *at) || self.tokens[*at].awaits(voter, cx.now);
+            let missing: Vec<_> = due.iter().copied().filter(lacks).collect();
             self.claim_from(cx, members, voter, &missing);
         }
         // A claim that all voters granted is not sent again, and one that a quorum granted only
@@ -95,8 +97,9 @@ impl NodeLeases {
         let voters = if cx.voting.is_legacy() { cx.config.voters.clone() } else { cx.lease_granters() };
         let slow_retry = self.lease / 4;
         let holder = &self.holder;
-        self.pending_claims.retain(|at, _| !voters.iter().all(|voter| holder.has(*voter, *at)));
-        for (at, pending) in &mut self.pending_claims {
+        let has_token = |at: usize| cx.voting.set().is_none() || self.tokens[at].confirmed.is_some();
+        self.pending_claims.retain(|at, _| !has_token(*at) || !voters.iter().all(|to| holder.has(*to, *at)));
+        for (at, pending) in self.pending_claims.iter_mut().filter(|(at, _)| has_token(**at)) {
             if holder.deadline(*at).is_some_and(|deadline| deadline > cx.now) && pending.retry_at > cx.now {
                 pending.retry_at = pending.retry_at.max(cx.now + slow_retry);
             }
@@ -105,19 +108,22 @@ impl NodeLeases {
 
     /// Claims items from a voter, which may be this node.
     pub(crate) fn claim_from(&mut self, cx: &mut Ctx, members: &Membership, voter: usize, items: &[usize]) {
-        let items: Vec<_> = items.iter().copied().filter(|at| self.may_ask(cx, voter, *at)).collect();
+        let mut items: Vec<_> = items.iter().copied().filter(|at| self.may_ask(cx, voter, *at)).collect();
+        items.sort_by_key(|at| self.tokens[*at].proposed);
         if voter == cx.config.me {
-            return self.claim_from_self(cx, members, &items);
+            self.claim_from_self(cx, members, &items);
+            items.retain(|at| self.tokens[*at].proposed.is_some());
         }
         let parts = self.claim_entries(cx, &items);
         if parts.is_empty() {
             return;
         }
         let (session, sent, lease_ms) = (self.holder.session(), cx.now.as_nanos(), self.lease_ms());
-        for items in parts {
+        for (token, items) in parts {
             let claim = Claim { electorate: cx.voters_hash, session, sent, lease_ms, items };
             match cx.voting.claim_target(voter) {
-                Some((set, disk)) => cx.send_to_voter(voter, &VoterMessage::Claim(set, disk, claim)),
+                _ if voter == cx.config.me => self.vote_on_token(cx, voter, &claim, token),
+                Some((set, disk)) => cx.send_to_voter(voter, &VoterMessage::Claim(set, disk, token, claim)),
                 None => cx.send(voter, &Message::Claim(claim)),
             }
         }
@@ -157,7 +163,8 @@ impl NodeLeases {
         }
     }
 
-    /// Returns the claims that some voters granted a while ago, but no quorum.
+    /// Returns the claims that some voters granted a while ago, but no quorum, and those whose
+    /// token has lapsed.
     pub(crate) fn split_votes(&self, now: Time) -> Vec<usize> {
         let timeout = self.lease / 4;
         let is_split = |at: usize, pending: &PendingClaim| {
@@ -166,7 +173,8 @@ impl NodeLeases {
                 && self.holder.epoch(at).is_some()
                 && self.holder.deadline(at).is_none_or(|deadline| deadline <= now)
         };
-        self.pending_claims.iter().filter_map(|(at, pending)| is_split(*at, pending).then_some(*at)).collect()
+        let split = self.pending_claims.iter().filter_map(|(at, claim)| is_split(*at, claim).then_some(*at));
+        split.chain(self.holder.claimed().filter(|at| self.tokens[*at].has_lapsed(now))).collect()
     }
 
     /// Gives up a claim, and claims the item again after a random pause.
@@ -233,6 +241,7 @@ impl NodeLeases {
             let Some(at) = cx.item_index.find(ItemId(id)) else { continue };
             self.holder.answered(voter, (at, ItemId(id)), counter, sent, ClaimResponse::Granted, cx.now);
             self.note_grant(at, ClaimResponse::Granted, cx.now);
+            self.follow_token(cx, at);
             cx.history.record_claim_response(ItemId(id), cx.short_of(voter), None, cx.now);
             cx.counters.leases.got += 1;
             let awaits_new_voters = cx.voting.former.is_some() && self.holder.deadline(at) <= Some(cx.now);

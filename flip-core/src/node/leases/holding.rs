@@ -18,7 +18,10 @@ use crate::rules::lease::{Deadline, LeaseStatus};
 impl NodeLeases {
     /// Returns until when this node may hold an item under its lease; none without a lease.
     pub(crate) fn lease_deadline(&self, cx: &Ctx, at: ItemRef) -> Option<Time> {
-        self.holder.deadline(cx.item_index.at(at))
+        let position = cx.item_index.at(at);
+        // Under a voter set, a lease begins with its token and ends with its first gap (V11).
+        let is_held = self.tokens[position].held_until.map_or(cx.voting.set().is_none(), |end| cx.now < end);
+        self.holder.deadline(position).filter(|_| is_held)
     }
 
     /// Returns how long before its deadline an item is given up. To remove an address takes one
@@ -109,6 +112,7 @@ impl NodeLeases {
         self.pending_claims.remove(&position);
         self.first_lease_deadlines.remove(&position);
         self.note_held(cx, position, false);
+        std::mem::take(&mut self.tokens[position]);
         let Some(epoch) = self.holder.give_up(position, id) else { return };
         self.voter.release((position, id), cx.config.me, epoch);
         self.queue_release(cx, id, epoch.counter);

@@ -7,24 +7,27 @@ pub(crate) mod holding;
 pub(crate) mod lifetimes;
 mod quarantine;
 pub(crate) mod renewals;
+mod tokens;
 mod voter_changes;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::base::id::{ItemId, ItemRef};
+use crate::base::id::{ItemId, ItemRef, ShortId};
 use crate::base::time::Time;
 use crate::base::{limits, quorum};
-use crate::config::index_map::{IndexMap, reindex_item_vec, rekey};
+use crate::config::index_map::{IndexMap, reindex_item_vec, rekey, vec_from_positions};
 use crate::config::{Config, ReleaseMechanism, System};
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::gossip::Gossip;
 use crate::node::leases::addresses::LeasedAddresses;
 use crate::node::membership::Membership;
+use crate::rules::lease::token::{ClaimToken, TokenCounter};
 use crate::rules::lease::{
     ClockDriftMonitor, ItemIndex, LeaseHolder, LeaseVoter, LongestPromise, MIN_UNFENCED_LEASE_TTL,
     UNFENCED_LEASE_TTL, max_requested_lease,
 };
+use crate::wire::voters::TokenVote;
 
 /// Number of times that a release is sent. If all are lost, the item stays reserved until its lease
 /// has ended.
@@ -83,6 +86,11 @@ pub(crate) struct NodeLeases {
     membership: (bool, u64),
     /// When a voter last got another disk. Grants of earlier claims may be from the old one.
     disks_changed_at: Time,
+    /// The fencing token of each item's claim (rule V11).
+    pub(crate) tokens: Vec<ClaimToken>,
+    pub(crate) token_counter: TokenCounter,
+    /// Votes that wait for a higher ceiling, each with its claimant.
+    deferred_votes: Vec<(ShortId, TokenVote)>,
 }
 
 /// The state of an item's lease, for the operator.
@@ -204,6 +212,9 @@ impl NodeLeases {
             in_use: is_used(config),
             membership: (false, 0),
             disks_changed_at: Time::ZERO,
+            tokens: vec![ClaimToken::default(); items],
+            token_counter: TokenCounter::default(),
+            deferred_votes: Vec::new(),
         }
     }
 
@@ -219,11 +230,12 @@ impl NodeLeases {
 
     /// Returns the state of an item's lease.
     pub(crate) fn snapshot(&self, position: usize, now: Time) -> LeaseSnapshot {
+        let token = &self.tokens[position];
         LeaseSnapshot {
             claimed: self.holder.epoch(position).is_some(),
-            deadline: self.holder.deadline(position),
+            deadline: self.holder.deadline(position).filter(|_| token.proposed.is_none()),
             needed: self.holder.needed(),
-            granted: self.holder.granted_by(position).collect(),
+            granted: self.holder.granted_by(position).filter(|voter| !token.awaits(*voter, now)).collect(),
             promised_to: self.voter.promised_to(position, now),
             quarantine_remaining: self.voter.silent_for(now),
         }
@@ -265,7 +277,14 @@ impl NodeLeases {
             in_use,
             membership: _,
             disks_changed_at: _,
+            tokens,
+            token_counter,
+            deferred_votes: _,
         } = self;
+        let kept = tokens.drain(..).enumerate().filter_map(|(at, token)| Some((new_position(at)?, token)));
+        *tokens = vec_from_positions(items, kept, ClaimToken::default);
+        tokens.iter_mut().for_each(|token| to.by_server(&mut token.votes));
+        token_counter.forget_items();
         voter.reindex(to, (items, &new_position), |before| old.id(before));
         clock_drift.reindex(to);
         let claims = holder.count();

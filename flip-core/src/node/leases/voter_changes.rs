@@ -25,6 +25,11 @@ impl NodeLeases {
         if previous.set().is_none_or(|previous| previous.founding == set.founding) {
             self.holder.keep_deadlines();
         }
+        // A lease from under rule R9 goes on, and gets its token meanwhile.
+        for at in self.holder.claimed().filter(|_| previous.set().is_none()) {
+            let deadline = self.holder.deadline(at).filter(|deadline| *deadline > cx.now);
+            self.tokens[at].held_until = self.tokens[at].held_until.or(deadline);
+        }
     }
 
     /// Goes on with the voters of `cx`, after those of `previous`.
@@ -43,6 +48,8 @@ impl NodeLeases {
             }
         }
         for position in self.holder.claimed() {
+            // A token begins with the number of the set whose voters accept it (V11).
+            self.tokens[position].withdraw();
             self.pending_claims.insert(position, PendingClaim::new(cx.now));
         }
         cx.timers.set_earlier(NodeTimer::Lease, cx.now);

@@ -9,6 +9,7 @@ use crate::base::voter_set::{ClusterFounding, Voter, VoterSet};
 use crate::node::channel::ctx::Ctx;
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::ReplicaManager;
+use crate::rules::lease::token::MAX_FOUNDING_NUMBER;
 use crate::rules::voters::goal::with_new_disks;
 use crate::rules::voters::handover::Presence;
 use crate::wire::voters::{VoterSource, VoterStatus};
@@ -36,8 +37,11 @@ impl VoterAgreement {
                 goal.hand_over(&set.voters, presence, ready).or_else(|| goal.step(&set.voters, eligible));
             next.filter(|_| self.has_support(base, replica))
         };
-        let voters = with_new_disks(&set.voters, ready).or_else(step)?;
-        Some(set.successor(voters))
+        // The same voters go on under a higher number if they have no tokens left (V10, V11).
+        let counter = &base.leases.token_counter;
+        let same = || counter.is_full(set.number).then(|| set.voters.clone());
+        let next = set.successor(with_new_disks(&set.voters, ready).or_else(step).or_else(same)?);
+        Some(VoterSet { number: next.number.max(counter.next_set_number()), ..next })
     }
 
     /// Returns the first set of a new founding, with the voters of the config.
@@ -47,7 +51,7 @@ impl VoterAgreement {
 
     fn founding_of(&self, cx: &mut Ctx, servers: &[usize], replaced: Option<ClusterFounding>) -> VoterSet {
         // A generation is at least the wall clock at the start, in milliseconds.
-        let now = cx.generation / 1000 + cx.now.since(cx.started).as_secs();
+        let now = (cx.generation / 1000 + cx.now.since(cx.started).as_secs()).min(MAX_FOUNDING_NUMBER);
         let founding = ClusterFounding::new(cx.random_number(), now, replaced);
         let voters = servers.iter().map(|server| self.as_voter(cx, *server)).collect();
         let number = self.set().map_or(now, |set| now.max(set.number + 1));

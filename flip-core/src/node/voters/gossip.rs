@@ -76,6 +76,7 @@ impl VoterAgreement {
             promises_ms: (is_stored && has_catalog).then_some(promises_ms),
             is_caught_up: self.set().is_some_and(|set| self.settlement.is_caught_up(set)),
             can_vote: has_catalog && stored.is_some() && base.leases.can_grant(now),
+            highest_token: base.leases.token_counter.highest,
             catalog: catalog.map_or(0, |catalog| catalog.records),
             goal: self.goal.as_ref().filter(|_| has_catalog).map_or(0, VoterGoal::hash),
         }
@@ -107,7 +108,7 @@ impl VoterAgreement {
             voters = vec![*voter];
         }
         // What changes with each edit, or as time passes, waits for the next repetition.
-        let status = self.status(base, replica);
+        let status = VoterStatus { highest_token: 0, ..self.status(base, replica) };
         let status =
             VoterStatus { revision: 0, catalog: 0, promises_ms: status.promises_ms.and(Some(0)), ..status };
         let repeats = match &self.state.source {
@@ -177,6 +178,7 @@ impl VoterAgreement {
         let known = peer.seen.filter(|(disk, _)| *disk == status.disk).map_or(0, |(_, revision)| revision);
         peer.seen = Some((status.disk, status.revision.max(known)));
         peer.status = Some(status);
+        base.leases.token_counter.observe(status.highest_token);
         if status
             .seen
             .is_some_and(|(disk, revision)| disk == self.state.disk && revision > self.state.revision)

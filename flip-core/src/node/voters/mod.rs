@@ -92,8 +92,9 @@ impl VoterAgreement {
         };
         let disk = DiskId(base.cx.random_number());
         let has_unused_disk = stored.is_none() && source == VoterSource::Unfounded;
-        let blank = VoterState { disk, revision: 1, source, acceptor: Acceptor::default() };
+        let blank = VoterState { disk, revision: 1, token_ceiling: 0, source, acceptor: Acceptor::default() };
         let state = stored.clone().unwrap_or(blank);
+        base.leases.token_counter.restore(state.token_ceiling);
         let listens_until = base.leases.quarantine_end();
         // The first input applies the set. Until then, this node counts no voters.
         base.cx.voting = ActiveVoters::new(Some(state.disk), VoterSource::Unfounded);
@@ -155,11 +156,13 @@ impl VoterAgreement {
                 self.on_request(base, replica, from, instance, |acceptor| acceptor.on_accept(proposal));
             }
             VoterMessage::Vote(instance, disk, vote) => self.on_vote(base, from, instance, disk, vote),
-            VoterMessage::Claim(set, disk, claim) => {
+            VoterMessage::Claim(set, disk, token, claim) => {
                 if self.may_grant(base, replica, from, set, disk) {
                     base.leases.grant(&mut base.cx, &base.members, from, &claim);
+                    base.leases.vote_on_token(&mut base.cx, from, &claim, token);
                 }
             }
+            VoterMessage::TokenVote(vote) => base.leases.on_token_vote(&mut base.cx, from, &vote),
             VoterMessage::Renew(set, disk, renewal) => {
                 if self.may_grant(base, replica, from, set, disk) {
                     base.leases.grant_renewal(&mut base.cx, from, &renewal);
@@ -217,6 +220,9 @@ impl VoterAgreement {
         self.finish_edits(base, replica);
         self.check_departures(base, replica);
         self.announce(base, replica);
+        if let Some(ceiling) = self.due_ceiling(base) {
+            self.update(|state| state.token_ceiling = ceiling);
+        }
         self.writer.write(&self.state, base.cx.now);
         let is_busy = is_proposing
             || self.set().is_some_and(|set| !set.is_settled())
@@ -268,6 +274,9 @@ impl VoterAgreement {
         // the disk that this server had before (V3).
         let is_unnamed = |set: &VoterSet| set.all_voters().all(|voter| voter.disk != Some(self.state.disk));
         let is_same_founding = self.set().zip(source.set()).is_some_and(|(a, b)| a.founding == b.founding);
+        // Any token of an abandoned set may be in use, so the next founding must get above it (V10).
+        let above = self.set().filter(|_| !is_same_founding).map_or(0, |set| set.number + 1);
+        base.leases.token_counter.enter_set(above.max(source.set().map_or(0, |set| set.number)));
         if !is_same_founding {
             let is_unused = std::mem::take(&mut self.has_unused_disk);
             base.leases.skip_quarantine(is_unused && source.set().is_some_and(is_unnamed));

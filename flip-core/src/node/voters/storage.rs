@@ -43,12 +43,22 @@ impl VoterAgreement {
         self.writer.queued.take()
     }
 
+    /// Returns the ceiling of tokens that this voter should store now (V11). After a start it waits
+    /// until it is needed, because an early write could hide that this disk is a snapshot.
+    pub(crate) fn due_ceiling(&self, base: &LowerLayers) -> Option<u64> {
+        let (counter, ceiling) = (&base.leases.token_counter, self.state.token_ceiling);
+        let raised = counter.raised_ceiling(ceiling)?;
+        let is_due = counter.highest > ceiling || base.cx.now >= self.listens_until;
+        (is_due && self.set()?.involves(&base.cx.config.my().id)).then_some(raised)
+    }
+
     /// Handles the end of a write.
     pub(crate) fn on_written(&mut self, base: &mut LowerLayers, succeeded: bool) {
         let written = self.writer.writing.take();
         self.is_due = true;
-        if succeeded && written.is_some() {
-            self.writer.stored = written;
+        if let Some(written) = written.filter(|_| succeeded) {
+            base.leases.set_stored_ceiling(&mut base.cx, written.token_ceiling);
+            self.writer.stored = Some(written);
             self.send_votes(base);
         } else {
             self.writer.retry_at = base.cx.now + WRITE_RETRY_DELAY;

@@ -300,6 +300,13 @@ impl LeaseHolder {
         self.former = former.map(|(voters, quorum)| (voters.to_vec(), quorum));
     }
 
+    /// Returns whether the voters that `agrees` selects are enough for a lease.
+    pub(crate) fn is_quorum(&self, agrees: impl Fn(usize) -> bool) -> bool {
+        let count = |voters: &[usize]| voters.iter().filter(|voter| agrees(**voter)).count();
+        count(&self.voters) >= self.quorum
+            && self.former.as_ref().is_none_or(|(voters, quorum)| count(voters) >= *quorum)
+    }
+
     /// Makes the present deadlines hold, whatever voters count from now on.
     pub(crate) fn keep_deadlines(&mut self) {
         self.kept_deadlines = (0..self.claims.len()).map(|at| self.deadline(at)).collect();

@@ -18,6 +18,7 @@ mod clock_drift;
 mod holder;
 mod kill_timer;
 mod longest;
+pub(crate) mod token;
 mod voter;
 
 use std::time::Duration;

@@ -18,6 +18,7 @@
 //! | V8 all names | For V2 and V6, the answers of all names are a quorum too, whatever their disks. | `base::voter_set` |
 //! | V9 founding | After listening for a cluster, a majority of the config's voters chooses the first set. | `node::voters` |
 //! | V10 force | Without a quorum, `--force` or an edited file founds anew, and prevails. | `node::voters` |
+//! | V11 tokens | A holder begins with a token that a quorum has accepted as the highest. | `rules::lease::token` |
 //! | V12 goal | Edits only say who is to vote. A step adds, removes or swaps one voter. | [`goal`] |
 //! | V13 hand-over | A removed voter stays until a set without it is settled. With `forget_after`, spares replace voters that stop or stay down. | [`handover`] |
 //! | V14 forgetting | With `forget_after`, the first voter removes members that stay away and have no seat. | `node::replica::forgetting` |

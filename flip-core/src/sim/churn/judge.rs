@@ -1,6 +1,7 @@
 //! Checks the promises: after each event, and when the cluster is at rest.
 //!
 //! - **P3:** No two machines hold one item.
+//! - **P14:** The fencing token of an item grows from holder to holder: see [`super::tokens`].
 //! - **V2:** Each number of a founding stands for one set. **V9:** There is one founding, unless an
 //!   operator has used `--force` or changed the release.
 //! - **V7:** While servers are replaced without faults, no lease is lost and no gap is long.
@@ -57,6 +58,8 @@ pub(super) struct ChurnJudge {
     /// By item, since when it has had no holder.
     released_at: BTreeMap<String, Time>,
     pub(super) absences: Absences,
+    /// By item, the highest fencing token that a holder has had.
+    pub(super) tokens: BTreeMap<String, u64>,
     pub(super) watch_gaps: bool,
     pub(super) is_forced: bool,
     pub(super) has_mixed_releases: bool,

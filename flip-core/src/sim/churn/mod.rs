@@ -19,6 +19,7 @@ mod siege;
 mod snapshots;
 #[cfg(test)]
 mod tests;
+mod tokens;
 mod world;
 
 use self::draw::ChurnStep;

@@ -181,6 +181,7 @@ impl ChurnWorld {
             }
             // It must last, because answers and edits may still be under way.
             if self.unrest().is_none() && !self.run_until(3000, |world| world.unrest().is_some()) {
+                self.check_tokens_at_rest();
                 return self.check_edits();
             }
         }

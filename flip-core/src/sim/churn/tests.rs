@@ -1,4 +1,10 @@
+use std::time::Duration;
+
 use super::ChurnCase;
+use super::judge::Request;
+use super::machine::{ChurnDisk, ITEMS, Release, founder_file, name_of};
+use super::world::ChurnWorld;
+use crate::io::Command;
 
 /// Returns the broken promises of a case, with the end of its timeline.
 fn failure(case: &ChurnCase) -> Option<String> {
@@ -32,4 +38,108 @@ fn under_the_legacy_rule_a_replacement_costs_leases() {
     assert!(fails(&case));
     let steps = case.steps.len();
     assert!(case.shrink(fails).steps.len() < steps);
+}
+
+/// Returns three founders at rest.
+fn at_rest() -> ChurnWorld {
+    let case = ChurnCase { seed: 1, founders: 3, release: Release::Agreeing, lease_ms: 4000, steps: vec![] };
+    let mut world = ChurnWorld::new(&case, true);
+    world.begin();
+    world.end();
+    world
+}
+
+fn assert_unbroken(world: &ChurnWorld) {
+    let timeline = &world.outcome.timeline;
+    let end = &timeline[timeline.len().saturating_sub(60)..];
+    assert!(world.outcome.violations.is_empty(), "{}", end.join("\n"));
+}
+
+fn set_number(world: &ChurnWorld) -> u64 {
+    world.machines[1].voter_set().expect("a set").number
+}
+
+/// Drains the holder of the first item for a moment. Returns the next token, and the gap before it.
+fn move_first_item(world: &mut ChurnWorld) -> (u64, Duration) {
+    let holder = |world: &ChurnWorld| world.machines.iter().position(|it| it.held.contains(ITEMS[0]));
+    let from = holder(world).expect("a holder");
+    (world.judge.watch_gaps, world.outcome.longest_gap) = (true, Duration::ZERO);
+    world.command(from, Command::Drain { server: name_of(from) }, Request::Hinted);
+    assert!(world.run_until(2000, |world| holder(world).is_some_and(|to| to != from)));
+    let moved = (world.judge.tokens[ITEMS[0]], world.outcome.longest_gap);
+    world.judge.watch_gaps = false;
+    world.command(from, Command::Undrain { server: name_of(from) }, Request::Hinted);
+    world.run_for(30_000);
+    assert_unbroken(world);
+    moved
+}
+
+#[test]
+fn items_move_at_once_while_no_disk_can_be_written() {
+    let mut world = at_rest();
+    world.machines.iter_mut().for_each(|machine| machine.write_time = None);
+    let first = world.judge.tokens[ITEMS[0]];
+    let (second, gap) = move_first_item(&mut world);
+    assert!(first < second && second < move_first_item(&mut world).0);
+    // A release and two round trips, of at most 2 ms each way.
+    assert!(gap <= Duration::from_millis(10), "{gap:?}");
+}
+
+#[test]
+fn tokens_grow_when_all_voters_restart_at_once() {
+    let mut world = at_rest();
+    for _ in 0..3 {
+        let before = world.judge.tokens[ITEMS[0]];
+        (0..3).for_each(|at| world.crash(at, 0));
+        world.end();
+        assert_unbroken(&world);
+        assert!(world.judge.tokens[ITEMS[0]] > before);
+    }
+    assert_eq!(world.outcome.sets, 1);
+}
+
+#[test]
+fn no_token_is_confirmed_above_the_stored_ceilings() {
+    let mut world = at_rest();
+    for at in 0..3 {
+        world.machines[at].write_time = None;
+        world.crash(at, 0);
+    }
+    assert!(!world.run_until(30_000, |world| world.machines.iter().any(|it| !it.held.is_empty())));
+    world.end();
+    assert_unbroken(&world);
+}
+
+#[test]
+fn a_full_counter_causes_one_change_that_costs_no_lease() {
+    let mut world = at_rest();
+    let (number, tokens) = (set_number(&world), world.judge.tokens.clone());
+    let node = world.machines[2].node.as_mut().expect("it runs");
+    node.parts.base.leases.token_counter.observe(((number + 1) << 30) - 100_000);
+    world.judge.watch_gaps = true;
+    world.run_for(30_000);
+    world.end();
+    assert_unbroken(&world);
+    assert_eq!((set_number(&world), &world.judge.tokens), (number + 1, &tokens));
+    assert_eq!(move_first_item(&mut world).0 >> 30, number + 1);
+}
+
+/// A founder loses its disk behind a cut, and founds again by a file that lists only itself.
+#[test]
+fn the_founding_that_prevails_raises_its_number_above_the_other() {
+    let mut world = at_rest();
+    let number = set_number(&world);
+    (world.judge.is_forced, world.judge.may_overlap) = (true, true);
+    world.partition(|at| at == 0, false);
+    world.crash(0, 0);
+    world.machines[0].disk = ChurnDisk::EMPTY;
+    world.machines[0].file = founder_file(0, 1, 4000, 0);
+    assert!(world.run_until(60_000, |world| world.machines[0].held.len() == ITEMS.len()));
+    let other = world.machines[0].voter_set().expect("a set").number;
+    assert!(other > number + 5);
+    world.end();
+    assert_unbroken(&world);
+    assert!(set_number(&world) > other);
+    world.judge.may_overlap = false;
+    assert!(move_first_item(&mut world).0 >> 30 > other);
 }

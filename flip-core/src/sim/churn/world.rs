@@ -237,9 +237,11 @@ impl ChurnWorld {
                 let item = self.item_name(at, call.item);
                 self.note(Some(at), || format!("{:?} {item}: {:?}", call.action, call.reason));
                 if call.action == HookAction::Alive {
+                    self.check_token(at, call.item);
                     self.on_taken(at, &item);
                 }
                 self.check_reason(at, &call);
+                self.record_token(at, call.item);
                 let released = (call.action == HookAction::Down).then_some(item);
                 self.schedule_in_run(
                     at,

@@ -1,0 +1,89 @@
+//! Gives each lease its fencing token ([`crate::rules::lease::token`]). Under a voter set, grants are a
+//! lease only once the token is confirmed, and only until their first gap. Rule R9 has no tokens.
+
+use std::time::Duration;
+
+use crate::base::id::ItemId;
+use crate::base::time::Time;
+use crate::node::channel::ctx::Ctx;
+use crate::node::leases::NodeLeases;
+use crate::rules::lease::{ClaimEpoch, promise_duration};
+use crate::wire::message::Claim;
+use crate::wire::voters::{TokenVote, VoterMessage};
+
+/// How many votes may wait for the disk. Further ones are dropped, and their claims are repeated.
+const MAX_DEFERRED_VOTES: usize = 256;
+
+impl NodeLeases {
+    /// Confirms the token of a claim, or extends it with the lease.
+    pub(crate) fn follow_token(&mut self, cx: &mut Ctx, position: usize) {
+        cx.changes.step_all_items |= self.tokens[position].follow(&self.holder, position, cx.now);
+    }
+
+    /// Proposes a token for those of these claims that need one. They share it, and so their messages.
+    pub(super) fn draw_token(&mut self, cx: &Ctx, positions: &[usize]) {
+        let mut drawn = None;
+        for position in positions {
+            let token = &mut self.tokens[*position];
+            if token.confirmed.or(token.proposed).is_none() {
+                drawn = drawn.or_else(|| self.token_counter.draw(cx.voting.set()?.number));
+                token.proposed = drawn;
+            }
+        }
+    }
+
+    /// Votes on the token of a claim that was just decided, for the items that were granted.
+    pub(crate) fn vote_on_token(&mut self, cx: &mut Ctx, from: usize, claim: &Claim, token: Option<u64>) {
+        let Some(token) = token else { return };
+        let (session, lease) = (claim.session, Duration::from_millis(claim.lease_ms.into()));
+        let items = claim.items.iter().filter_map(|&(id, counter)| {
+            let at = cx.item_index.find(ItemId(id))?;
+            let lasts = self.voter.promised_for(at, cx.now) >= promise_duration(lease);
+            (lasts && self.voter.promised_to(at, cx.now) == Some(from))
+                .then(|| (id, self.token_counter.accept(ItemId(id), ClaimEpoch { session, counter }, token)))
+        });
+        let (items, until) = (items.collect(), (Time::from_nanos(claim.sent) + lease).as_nanos());
+        let vote = TokenVote { session, token, until, highest: self.token_counter.highest, items };
+        self.send_token_vote(cx, from, vote);
+    }
+
+    /// Sends a vote, or defers it until the ceiling on the disk covers its token.
+    fn send_token_vote(&mut self, cx: &mut Ctx, to: usize, vote: TokenVote) {
+        if vote.token > self.token_counter.stored_ceiling {
+            self.deferred_votes.push((cx.short_of(to), vote));
+            self.deferred_votes.truncate(MAX_DEFERRED_VOTES);
+        } else if to == cx.config.me {
+            self.on_token_vote(cx, to, &vote);
+        } else {
+            cx.send_to_voter(to, &VoterMessage::TokenVote(vote));
+        }
+    }
+
+    /// Records the ceiling that is on the disk, and sends the votes that have waited for it.
+    pub(crate) fn set_stored_ceiling(&mut self, cx: &mut Ctx, ceiling: u64) {
+        self.token_counter.stored_ceiling = ceiling;
+        for (claimant, vote) in std::mem::take(&mut self.deferred_votes) {
+            let Some(claimant) = cx.config.servers.with_short(claimant) else { continue };
+            self.send_token_vote(cx, claimant, vote);
+        }
+    }
+
+    /// Handles a voter's answer to a token of this node.
+    pub(crate) fn on_token_vote(&mut self, cx: &mut Ctx, voter: usize, vote: &TokenVote) {
+        self.token_counter.observe(vote.highest);
+        for &(id, is_accepted) in &vote.items {
+            let Some(position) = cx.item_index.find(ItemId(id)) else { continue };
+            let token = &mut self.tokens[position];
+            if vote.session != self.holder.session() || token.proposed != Some(vote.token) {
+                continue;
+            }
+            if is_accepted {
+                token.votes.insert(voter, Time::from_nanos(vote.until));
+                self.follow_token(cx, position);
+            } else {
+                token.withdraw();
+                self.expedite_claim(cx, ItemId(id));
+            }
+        }
+    }
+}

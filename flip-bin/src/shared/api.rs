@@ -76,6 +76,8 @@ pub struct RunQuery {
     pub runs: bool,
     /// The last lease expiry that the client received.
     pub until_ns: Option<u64>,
+    /// The fencing token with which the command runs.
+    pub token: Option<u64>,
     /// True if it runs the prerequisites of an address (`first`).
     #[serde(default)]
     pub first: bool,
@@ -91,17 +93,19 @@ pub struct RunDeadline {
     pub until_ns: Option<u64>,
     /// The lease duration.
     pub lease_ms: u64,
+    /// The fencing token of the lease, if it has one.
+    pub token: Option<u64>,
 }
 
 impl From<Deadline> for RunDeadline {
     fn from(Deadline { until, lease }: Deadline) -> Self {
         let lease_ms = u64::try_from(lease.as_millis()).unwrap_or(u64::MAX);
-        Self { until_ns: until.map(Time::as_nanos), lease_ms }
+        Self { until_ns: until.map(Time::as_nanos), lease_ms, token: None }
     }
 }
 
 impl From<RunDeadline> for Deadline {
-    fn from(RunDeadline { until_ns, lease_ms }: RunDeadline) -> Self {
+    fn from(RunDeadline { until_ns, lease_ms, .. }: RunDeadline) -> Self {
         Self { until: until_ns.map(Time::from_nanos), lease: Duration::from_millis(lease_ms) }
     }
 }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use flip_core::event::ItemState;
 use flip_core::status::Status;
 use flip_tests::local::{Local, name};
 use serde_json::{Map, Value, json};
@@ -55,6 +56,48 @@ fn all_voters_are_replaced_and_no_lease_is_lost() {
     }
     for n in 0..6 {
         assert!(!local.log(n).contains("lease_lost"), "{}", local.log(n));
+    }
+}
+
+#[test]
+fn programs_and_scripts_get_a_token_that_grows_through_a_kill() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = |name: &str| dir.path().join(name);
+    let program = json!(["/bin/sh", "-c", format!("echo $FLIP_TOKEN >>{}/$FLIP_ITEM", dir.path().display())]);
+    let script = format!(
+        "return {{ down = function() end, alive = function(item) \
+         flip.exec('/bin/sh', {{ '-c', 'echo ' .. flip.token .. ' >>{}/' .. item }}) end }}",
+        dir.path().display()
+    );
+    std::fs::write(path("note.lua"), script).unwrap();
+    let systems = json!({
+        "items": { "alive": program, "down": "/bin/true", "isolated": "drop", "data": ["x"] },
+        "lua": { "alive": "note", "down": "note", "isolated": "drop", "data": ["y"] },
+    });
+    let settings = [
+        ("profile", json!("balanced")),
+        ("scripts_dir", json!(dir.path())),
+        ("cluster", json!({ "system": systems })),
+    ];
+    let settings = Map::from_iter(settings.map(|(key, value)| (key.to_owned(), value)));
+    let mut local = Local::prepare(flip(), 3, 0, &[], settings).unwrap();
+    let mut config: Value = serde_json::from_slice(&std::fs::read(local.config()).unwrap()).unwrap();
+    (0..3).for_each(|n| config["servers"][name(n)]["systems"] = json!(["items", "lua"]));
+    std::fs::write(local.config(), config.to_string()).unwrap();
+    (0..3).for_each(|n| local.start(n).unwrap());
+    for (at, item) in ["x", "y"].into_iter().enumerate() {
+        let last_token = || -> u64 {
+            std::fs::read_to_string(path(item)).unwrap().lines().last().unwrap().parse().unwrap()
+        };
+        local.until_all(3, TIMEOUT, Status::healthy);
+        let holder = until(&local, 0, Status::healthy).items[at].holders[0].server.clone();
+        let (old, before) = ((0..3).find(|n| name(*n) == holder).unwrap(), last_token());
+        local.kill(old).unwrap();
+        until(&local, (old + 1) % 3, |status| {
+            status.items[at].holders.iter().any(|new| new.server != holder && new.state == ItemState::Active)
+        });
+        assert!(last_token() > before, "{item}");
+        local.start(old).unwrap();
     }
 }
 

@@ -43,7 +43,7 @@ impl Servers {
             "name": "db",
             "first": [
                 {
-                    "start": format!("{NOTE}; note mounts"),
+                    "start": format!("{NOTE}; note mounts; [ $FLIP_TOKEN -gt 0 ]"),
                     "stop": format!("{NOTE}; note unmounts; [ ! -e $DIR/busy-$SERVER ]"),
                 },
                 {

@@ -39,6 +39,7 @@ case "$1" in
     beat) beat "$2" ;;
     *)
         life="$SERVER-$(date +%s%N)"
+        echo "$FLIP_TOKEN" >>"$LINES.tokens"
         setsid sh "$0" beat "$life" &
         (beat "$life" &)
         hop "$life"
@@ -182,6 +183,12 @@ impl Workers {
         lives.into_iter().map(|(_, life)| life).collect()
     }
 
+    /// Returns the fencing token of each life.
+    fn tokens(&self) -> Vec<u64> {
+        let text = fs::read_to_string(self.path("lines.tokens")).unwrap();
+        text.lines().map(|token| token.parse().unwrap()).collect()
+    }
+
     /// Waits until all is well and the job runs. Returns its server.
     fn settle(&self) -> usize {
         self.cluster.wait_healthy(TIMEOUT).unwrap();
@@ -282,6 +289,38 @@ fn a_job_ends_before_another_server_begins_whatever_stops_the_daemon() {
     strikes(&[Fault::StopDaemon, Fault::KillDaemon]);
 }
 
+#[test]
+fn the_token_of_a_job_grows_through_a_kill() {
+    if !needs::root() {
+        return;
+    }
+    let mut workers = Workers::start(3);
+    workers.strike(Fault::KillDaemon);
+    workers.strike(Fault::Drain);
+    let tokens = workers.tokens();
+    assert!(tokens.len() >= 3 && tokens.is_sorted_by(|a, b| a < b), "{tokens:?}");
+}
+
+/// Its `flip run` is frozen until the next daemon has given its own token to another command.
+#[test]
+fn a_job_does_not_go_on_with_the_token_of_an_earlier_lease() {
+    if !needs::root() {
+        return;
+    }
+    let mut workers = Workers::start(8);
+    let here = workers.settle();
+    let guard = workers.guard(here);
+    kill_process(guard, Signal::STOP).unwrap();
+    workers.cluster.restart(here).unwrap();
+    workers.cluster.wait_for(here, TIMEOUT, |_| true).unwrap();
+    let other = workers.flip(here, &["run", "job", "--", "printenv", "FLIP_TOKEN"]);
+    let token: u64 = String::from_utf8(other.stdout).unwrap().trim().parse().unwrap();
+    kill_process(guard, Signal::CONT).unwrap();
+    assert_eq!(workers.next_life(1)[1].server, here);
+    assert!(matches!(workers.tokens()[..], [old, new] if old < new && new == token), "{}", workers.logs());
+    assert!(workers.logs().contains("the item has a new fencing token"), "{}", workers.logs());
+}
+
 /// The next daemon knows nothing of this job, because its `flip run` is frozen. It takes the item,
 /// and is asked at once to move it.
 #[test]
@@ -373,6 +412,8 @@ fn a_job_outlives_a_crash_of_the_daemon() {
     let goes_on = || workers.lives().last().is_some_and(|life| life.last > over);
     until("a life beyond the lease", TIMEOUT, || workers.logs(), goes_on);
     assert_eq!(workers.lives().len(), 1, "{}", workers.logs());
+    let other = workers.flip(here, &["run", "job", "--", "printenv", "FLIP_TOKEN"]);
+    assert_eq!(String::from_utf8_lossy(&other.stdout), format!("{}\n", workers.tokens()[0]));
 }
 
 /// The address has a check that only its program passes.
@@ -476,6 +517,9 @@ fn a_command_is_as_it_would_be_without_flip() {
         let line = [&[FLIP, "run", "--socket", socket], options, &[item, "--"], command].concat();
         output(&cluster, &line)
     };
+    let inherits =
+        ["env", "FLIP_TOKEN=1", FLIP, "run", "--socket", socket, "free", "--", "printenv", "FLIP_TOKEN"];
+    assert_eq!(output(&cluster, &inherits), (Some(1), String::new()), "no lease, no token");
     for item in ["job", "free", "run/job"] {
         assert_eq!(
             run(item, &[], &["sh", "-c", "echo here; exit 7"]),

@@ -10,7 +10,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use flip_core::config::Config;
+use flip_core::config::{Config, ReleaseMechanism};
 use flip_core::event::{Event, ItemState, Reason};
 use flip_core::id::{ItemId, ItemRef};
 use flip_core::limits::HANDOVER_TIMEOUT;
@@ -38,6 +38,7 @@ use crate::net::udp::{RECV_BUFFER_SIZE, UdpEvent, UdpPort};
 use crate::net::witness::Witness;
 use crate::run::commands::CommandRegistry;
 use crate::system::bus::{BusMessage, TakeoverCheckResult};
+use crate::system::token::with_token;
 use crate::system::{RespondingHost, SystemReport};
 
 /// How many datagrams are taken in one turn, so that a flood does not delay the alarm.
@@ -319,7 +320,8 @@ impl EventLoop {
         if self.notifier.needs_catch_up() && self.node.summary(clock::now()).ready {
             self.notifier.catch_up(&self.config, |item| self.node.item_state(item));
         }
-        let has_leased_commands = self.commands.update(|item| self.node.lease_status(item));
+        let has_leased_commands =
+            self.commands.update(|item| (self.node.lease_status(item), self.node.fencing_token(item)));
         if has_leased_commands && !self.leased_commands_reported {
             self.leased_commands_reported = true;
             self.program.commands_run();
@@ -742,7 +744,10 @@ impl EventLoop {
         let commands_stopped = (call.action == HookAction::Down).then(|| self.commands.stop_commands(item));
         let start_first = self.commands.before_hook(item, &call);
         let stop_first = self.commands.stop_after_hook(item, &call);
-        let run = self.systems.run_after(call, start_first);
+        // The built-in hooks use no token, so a command may still keep its own.
+        let token = self.node.fencing_token(item).filter(|_| system.release == ReleaseMechanism::Hook);
+        let token = token.map(|token| self.commands.issue_token(item, token, None));
+        let run = with_token(token, self.systems.run_after(call, start_first));
         let run = async move {
             match stop_first {
                 Some(stop) => stop.after(run).await,

@@ -309,6 +309,31 @@ fn a_task_that_ends_or_panics_is_started_again_and_down_waits_for_its_end() {
 }
 
 #[test]
+fn a_task_has_a_fencing_token_only_under_a_lease_of_agreeing_voters() {
+    for (isolated, agrees, has_token) in [("drop", true, true), ("drop", false, false), ("keep", true, false)]
+    {
+        on_runtime(async {
+            let (tokens, mut token) = tokio::sync::mpsc::unbounded_channel();
+            let mut registry = Registry::default();
+            registry.register_tasks("job", move |_| {
+                tokens.send(crate::system::fencing_token()).unwrap();
+                std::future::pending()
+            });
+            let text = serde_json::json!({
+                "servers": {"a": {"ip": "127.0.0.1", "port": free_port(), "systems": ["job"]}},
+                "cluster": {"system": {"job": {"data": ["x"], "isolated": isolated}}},
+            });
+            let builder = Flip::node("a", &text.to_string(), registry).unwrap().editable().unwrap();
+            let builder = if agrees { builder.voter_state(StoredVoterState::Empty) } else { builder };
+            let node = builder.spawn().await.unwrap();
+            assert_eq!(token.recv().await.unwrap().is_some(), has_token, "{isolated}, {agrees}");
+            node.leave();
+            node.ended().await;
+        });
+    }
+}
+
+#[test]
 fn a_file_may_name_what_the_program_registered_and_scripts() {
     on_runtime(async {
         let dir = tempfile::tempdir().unwrap();

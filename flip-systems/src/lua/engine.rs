@@ -19,6 +19,7 @@ use super::meter::{Meter, MeteredCall, StopReason};
 use super::sandbox::{self, Sandbox};
 use super::script::{Script, Scripts};
 use crate::ip::ScriptAddresses;
+use crate::system::token::{fencing_token, with_token};
 
 /// The function of a script to call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -254,7 +255,7 @@ impl Engine {
         // Dropping the set aborts its task.
         let mut task = JoinSet::new();
         if let Some(runtime) = &self.runtime {
-            task.spawn_on(work, runtime.handle());
+            task.spawn_on(with_token(fencing_token(), work), runtime.handle());
         }
         Box::pin(async move {
             let why = match task.join_next().await {
@@ -394,10 +395,12 @@ fn config_table(sandbox: &Sandbox, call: &ScriptCall) -> mlua::Result<Table> {
 
 /// Returns the values of `flip` that are not functions.
 fn globals_table(shared: &EngineContext, sandbox: &Sandbox, call: &ScriptCall) -> mlua::Result<Table> {
-    let table = sandbox.lua.create_table_with_capacity(0, 5)?;
+    let table = sandbox.lua.create_table_with_capacity(0, 6)?;
     table.raw_set("node", shared.node.as_str())?;
     table.raw_set("system", call.system.as_str())?;
     table.raw_set("reason", call.reason.as_str())?;
+    // A Lua number would round it.
+    table.raw_set("token", fencing_token().map(|token| token.to_string()))?;
     table.raw_set("action", call.hook.name())?;
     table.raw_set("timeout", call.timeout.as_secs_f64() * 1000.0)?;
     Ok(table)

@@ -22,6 +22,8 @@ const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
 /// The exit code of `env` and of shells for a program that is not there.
 const EXIT_NOT_FOUND: i32 = 127;
 
+/// The variable with the fencing token. No program inherits it.
+pub(crate) const TOKEN_VARIABLE: &str = "FLIP_TOKEN";
 /// The variables that distinguish runs of the same program.
 const RUN_KEY_VARIABLES: [&str; 3] = ["FLIP_ACTION", "FLIP_SYSTEM", "FLIP_ITEM"];
 
@@ -86,6 +88,7 @@ pub(crate) async fn run(
         return Err(still_running_fault(command, group).await);
     }
     let mut process = Command::new(command);
+    process.env_remove(TOKEN_VARIABLE);
     process.args(args).envs(environment.iter().cloned()).current_dir("/").stdout(Stdio::null());
     let options =
         RunOptions { input: input.as_bytes(), drain_timeout: OUTPUT_DRAIN_TIMEOUT, run_key: Some(key) };

@@ -22,6 +22,7 @@
 //! | breaks, or stays silent | until the last lease that it received expires |
 
 mod first;
+mod tokens;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -80,6 +81,8 @@ struct CommandTable {
     disconnected_until: BTreeMap<(ItemId, CommandKind), Time>,
     /// The state of the prerequisites, for each item that has `first`.
     first: BTreeMap<ItemId, PrerequisiteState>,
+    /// By item of the config: the node's first fencing token, and the one that was issued for it.
+    tokens: BTreeMap<ItemId, (u64, u64)>,
 }
 
 /// One connected `flip run`.
@@ -98,8 +101,10 @@ struct RegisteredCommand {
     lease: Duration,
     /// The last progress report of a runner; `None` for an ordinary command.
     first_progress: Option<PrerequisiteProgress>,
-    /// Sends the status to the command's [`CommandHandle`].
-    status_sender: watch::Sender<LeaseStatus>,
+    /// The node's fencing token for the item.
+    token: Option<u64>,
+    /// Sends the status and that token to the command's [`CommandHandle`].
+    status_sender: watch::Sender<(LeaseStatus, Option<u64>)>,
 }
 
 impl RegisteredCommand {
@@ -129,10 +134,11 @@ impl RegisteredCommand {
         if let LeaseStatus::Here(deadline) | LeaseStatus::Leaving(deadline) = status {
             (self.may_run, self.lease_end, self.lease) = (true, deadline.until, deadline.lease);
         }
+        let token = self.token.filter(|_| matches!(status, LeaseStatus::Here(_) | LeaseStatus::Leaving(_)));
         self.status_sender.send_if_modified(|sent| {
-            let is_significant = is_significant_change(*sent, status);
+            let is_significant = is_significant_change(sent.0, status) || sent.1 != token;
             if is_significant {
-                *sent = status;
+                *sent = (status, token);
             }
             is_significant
         });
@@ -162,7 +168,7 @@ impl CommandRegistry {
 
     /// Adds a command. The returned handle reports whether it may run.
     pub(crate) fn register(&self, item: ItemId, registration: CommandRegistration) -> CommandHandle {
-        let (status_sender, status) = watch::channel(LeaseStatus::Away);
+        let (status_sender, status) = watch::channel((LeaseStatus::Away, None));
         let mut table = self.lock();
         table.last_id += 1;
         let id = table.last_id;
@@ -175,21 +181,24 @@ impl CommandRegistry {
             lease_end: registration.until.map(|until| until.min(clock::now() + MAX_LEASE_TTL)),
             lease: Duration::ZERO,
             first_progress: registration.first,
+            token: None,
             status_sender,
         });
-        CommandHandle { commands: self.clone(), item, id, status }
+        CommandHandle { commands: self.clone(), item, id, status, token: None }
     }
 
-    /// Sends all commands their current lease status. Returns whether any may run under a lease.
-    pub(crate) fn update(&self, status_of: impl Fn(ItemId) -> LeaseStatus) -> bool {
+    /// Sends all commands their current lease status and token. Returns whether any may run under a
+    /// lease.
+    pub(crate) fn update(&self, status_of: impl Fn(ItemId) -> (LeaseStatus, Option<u64>)) -> bool {
         let CommandTable { items, first, .. } = &mut *self.lock();
         let now = clock::now();
         let mut leased = false;
         for (item, commands) in items {
-            let status = status_of(*item);
+            let (status, token) = status_of(*item);
             let first_started = first.get(item).is_some_and(PrerequisiteState::is_started);
             leased |= first_started || matches!(status, LeaseStatus::Here(Deadline { until: Some(_), .. }));
             for command in commands {
+                command.token = token;
                 command.update_status(status, first_started, now);
             }
         }
@@ -276,13 +285,17 @@ pub struct CommandHandle {
     commands: CommandRegistry,
     item: ItemId,
     id: u64,
-    status: watch::Receiver<LeaseStatus>,
+    status: watch::Receiver<(LeaseStatus, Option<u64>)>,
+    /// The node's token that came with the last status.
+    token: Option<u64>,
 }
 
 impl CommandHandle {
     /// Returns what the command may do now.
     pub fn now(&mut self) -> LeaseStatus {
-        *self.status.borrow_and_update()
+        let (status, token) = *self.status.borrow_and_update();
+        self.token = token;
+        status
     }
 
     /// Waits until the command's status changes; `None` if the node has ended. Cancel safe.
@@ -332,12 +345,12 @@ mod tests {
         let (mut one, mut other) = (commands.register(ITEM, START), commands.register(ITEM, START));
         assert!(is_done(&mut Box::pin(commands.stop_commands(ITEM))).await, "both wait, and none runs");
         let until = clock::now() + LEASE;
-        assert!(commands.update(|_| LeaseStatus::Here(deadline(until))));
+        assert!(commands.update(|_| (LeaseStatus::Here(deadline(until)), None)));
         assert_eq!((one.next().await, other.now()), (Some(LeaseStatus::Here(deadline(until))), one.now()));
         assert_eq!(commands.running_counts(), BTreeMap::from([(ITEM, 2)]));
         let mut leave = Box::pin(commands.stop_commands(ITEM));
         let later = until + LEASE / 2;
-        commands.update(|_| LeaseStatus::Leaving(deadline(later)));
+        commands.update(|_| (LeaseStatus::Leaving(deadline(later)), None));
         assert_eq!(one.next().await, Some(LeaseStatus::Leaving(deadline(later))), "it may stop gracefully");
         assert!(!is_done(&mut leave).await);
         one.gone();
@@ -352,7 +365,7 @@ mod tests {
         let commands = CommandRegistry::default();
         let handle = commands.register(ITEM, START);
         let until = clock::now() + Duration::from_millis(60);
-        commands.update(|_| LeaseStatus::Here(deadline(until)));
+        commands.update(|_| (LeaseStatus::Here(deadline(until)), None));
         drop(handle);
         commands.stop_commands(ITEM).await;
         assert!(clock::now() >= until);
@@ -379,9 +392,9 @@ mod tests {
         let commands = CommandRegistry::default();
         let mut handle = commands.register(ITEM, CommandRegistration { grace: Duration::ZERO, ..START });
         let until = clock::now() + Duration::from_millis(60);
-        commands.update(|_| LeaseStatus::Here(deadline(until)));
+        commands.update(|_| (LeaseStatus::Here(deadline(until)), None));
         let leave = commands.stop_commands(ITEM);
-        commands.update(|_| LeaseStatus::Leaving(deadline(until + LEASE)));
+        commands.update(|_| (LeaseStatus::Leaving(deadline(until + LEASE)), None));
         assert_eq!(
             handle.now(),
             LeaseStatus::Leaving(deadline(until)),

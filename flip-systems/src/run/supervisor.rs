@@ -18,6 +18,7 @@
 //! Everything here needs a single-threaded process: the parent-death signal is tied to the thread
 //! that forked.
 
+use std::cell::Cell;
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, Read as _, Write as _};
@@ -36,6 +37,7 @@ use flip_core::config::StartStopCommands;
 use super::first;
 use crate::linux::privileges::{self, Identity};
 use crate::linux::sys::set_round_robin;
+use crate::process::external::TOKEN_VARIABLE;
 
 /// The signal that asks a program to stop.
 pub const SIGTERM: i32 = libc::SIGTERM;
@@ -57,6 +59,13 @@ const EXIT_NOT_FOUND: i32 = 127;
 /// Variables with the PID for which systemd's watchdog and sockets are meant. systemd sets them to
 /// `flip run`, so they are rewritten to the PID of the command.
 const PID_VARIABLES: [&str; 2] = ["WATCHDOG_PID", "LISTEN_PID"];
+
+thread_local!(static TOKEN: Cell<Option<u64>> = const { Cell::new(None) });
+
+/// Sets `FLIP_TOKEN` for the commands that start from now on. With `None`, it is unset for them.
+pub fn set_fencing_token(token: Option<u64>) {
+    TOKEN.set(token);
+}
 
 /// The mechanism that ensures that all processes of a command can be killed together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -504,7 +513,8 @@ impl ShellProcess {
 fn exec_command(spec: &CommandSpec) -> ! {
     let [program, args @ ..] = spec.command.as_slice() else { exit(EXIT_NOT_FOUND) };
     let mut command = Command::new(program);
-    command.args(args);
+    command.args(args).env_remove(TOKEN_VARIABLE);
+    command.envs(TOKEN.get().map(|token| (TOKEN_VARIABLE, token.to_string())));
     for name in PID_VARIABLES {
         if std::env::var_os(name).is_some() {
             command.env(name, std::process::id().to_string());

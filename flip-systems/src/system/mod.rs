@@ -9,6 +9,7 @@ pub mod memory;
 pub mod post;
 pub(crate) mod program_hooks;
 pub mod tasks;
+pub(crate) mod token;
 pub(crate) mod trial;
 
 use std::collections::BTreeMap;
@@ -25,6 +26,7 @@ use flip_core::id::ItemRef;
 use tokio::sync::Notify;
 
 pub use self::bus::{Bus, BusMessage, TakeoverCheckResult};
+pub use self::token::fencing_token;
 pub use crate::aliases::system::*;
 
 use crate::linux::sync::lock;

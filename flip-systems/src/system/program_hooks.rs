@@ -12,7 +12,7 @@ use flip_core::event::Reason;
 use serde_json::{Map, Value, json};
 
 use crate::process::external;
-use crate::system::{Context, HookFuture, ObserveFuture, System};
+use crate::system::{Context, HookFuture, ObserveFuture, System, fencing_token};
 
 /// A system whose hooks are programs.
 pub(crate) struct ProgramSystem {
@@ -44,6 +44,7 @@ impl ProgramSystem {
             ("FLIP_REASON", reason.to_owned()),
             ("FLIP_TIMEOUT", context.timeout.as_millis().to_string()),
         ]);
+        environment.extend(fencing_token().map(|token| (external::TOKEN_VARIABLE, token.to_string())));
         let mut args = program.args.clone();
         args.extend([item.name.clone(), config]);
         let path = program.path.clone();

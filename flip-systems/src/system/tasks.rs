@@ -21,12 +21,13 @@ use tokio::task::{AbortHandle, JoinHandle};
 
 pub use crate::aliases::system_tasks::*;
 use crate::linux::sync::lock;
+use crate::system::token::{fencing_token, with_token};
 use crate::system::{Context, Drift, HookFuture, ObserveFuture, System, SystemAssignment};
 
 /// The pause before a task that ended by itself is started again.
 pub const RESTART_DELAY: Duration = Duration::from_secs(1);
 
-/// The item for which a task runs.
+/// The item for which a task runs. [`fencing_token`] returns the token of its lease.
 #[derive(Clone, Debug)]
 pub struct Task {
     /// Name of the item, as in the config's `data`.
@@ -114,7 +115,10 @@ impl System for TaskSystem {
                 Some(_) => return Ok(()),
                 None => drift.forget(at),
             }
-            let handle = tokio::spawn(supervise_task(factory, task, drift, at, all_tasks));
+            let handle = tokio::spawn(with_token(
+                fencing_token(),
+                supervise_task(factory, task, drift, at, all_tasks),
+            ));
             let abort = handle.abort_handle();
             let join_handle = Arc::new(tokio::sync::Mutex::new(Some(handle)));
             running.insert(item, RunningTask { abort, is_stopping: false, join_handle });

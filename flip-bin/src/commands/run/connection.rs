@@ -29,8 +29,8 @@ pub struct RunConnection {
 /// A message from the daemon.
 #[derive(Debug, PartialEq, Eq)]
 pub enum RunEvent {
-    /// Whether the command may run.
-    LeaseStatus(LeaseStatus),
+    /// Whether the command may run, and the fencing token of the lease.
+    LeaseStatus(LeaseStatus, Option<u64>),
     /// The commands to run before the address is added.
     First(Vec<StartStopCommands>),
     /// The daemon refuses the request.
@@ -46,10 +46,11 @@ impl RunConnection {
     /// Connects to the daemon and subscribes to the lease of an item.
     pub fn open(socket: &Path, item: &str, query: &RunQuery) -> io::Result<Self> {
         let mut socket = connect(socket)?;
-        let RunQuery { grace_ms, runs, until_ns, first, ready } = query;
+        let RunQuery { grace_ms, runs, until_ns, token, first, ready } = query;
         let mut extra_query = until_ns.map(|until| format!("&until_ns={until}")).unwrap_or_default();
+        extra_query.extend(token.map(|token| format!("&token={token}")));
         if *first {
-            // Older daemons refuse these two.
+            // Older daemons refuse these two, and a token.
             extra_query += &format!("&first=true&ready={ready}");
         }
         // HTTP/1.0, so that the response is not chunked.
@@ -153,8 +154,9 @@ fn connect(path: &Path) -> io::Result<UnixStream> {
 #[expect(clippy::option_option, reason = "the outer None is a malformed event")]
 fn parse_event(event: &str) -> Option<Option<RunEvent>> {
     let field = |name: &str| event.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": "));
-    let deadline = || serde_json::from_str::<RunDeadline>(field("data")?).ok().map(Deadline::from);
-    Some(Some(RunEvent::LeaseStatus(match field("event") {
+    let lease = field("data").and_then(|data| serde_json::from_str::<RunDeadline>(data).ok());
+    let deadline = || lease.map(Deadline::from);
+    let status = match field("event") {
         None => return Some(None),
         Some("first") => return Some(Some(RunEvent::First(serde_json::from_str(field("data")?).ok()?))),
         Some("unknown") => LeaseStatus::Unknown,
@@ -167,7 +169,8 @@ fn parse_event(event: &str) -> Option<Option<RunEvent>> {
             return Some(None);
         }
         Some(_) => return None,
-    })))
+    };
+    Some(Some(RunEvent::LeaseStatus(status, lease.and_then(|lease| lease.token))))
 }
 
 #[cfg(test)]
@@ -198,7 +201,10 @@ mod tests {
         }
         assert_eq!(
             events,
-            [RunEvent::LeaseStatus(LeaseStatus::Away), RunEvent::LeaseStatus(LeaseStatus::Here(deadline))]
+            [
+                RunEvent::LeaseStatus(LeaseStatus::Away, None),
+                RunEvent::LeaseStatus(LeaseStatus::Here(deadline), None)
+            ]
         );
         drop(daemon);
         assert_eq!(line.receive().unwrap_err().kind(), ErrorKind::UnexpectedEof);

@@ -98,6 +98,8 @@ struct RunningJob {
     processes: ProcessTree,
     /// How long it may run.
     deadline: Deadline,
+    /// The fencing token in its environment.
+    token: Option<u64>,
     /// When it was told to stop.
     stopping_since: Option<Time>,
     killed: bool,
@@ -170,8 +172,8 @@ impl CommandSupervisor<'_> {
                     _ => {}
                 }
             }
-            for lease in self.receive_statuses(now)? {
-                match self.handle_status(lease, now) {
+            for (lease, token) in self.receive_statuses(now)? {
+                match self.handle_status(lease, token, now) {
                     RunAction::Continue => {}
                     RunAction::Exit(code) => return Ok(code),
                     RunAction::Start(deadline) => {
@@ -184,6 +186,7 @@ impl CommandSupervisor<'_> {
                         });
                         // Arm the timer first: this process may be suspended at any moment.
                         self.arm_kill_timer(deadline)?;
+                        supervisor::set_fencing_token(token);
                         let processes = match &mut self.first {
                             Some(first) => first.start(containment)?,
                             None => {
@@ -198,6 +201,7 @@ impl CommandSupervisor<'_> {
                         self.job = Some(RunningJob {
                             processes,
                             deadline,
+                            token,
                             stopping_since: None,
                             killed: false,
                             away_since: None,
@@ -220,7 +224,7 @@ impl CommandSupervisor<'_> {
     }
 
     /// Returns the statuses received from the daemon, and connects to it if necessary.
-    fn receive_statuses(&mut self, now: Time) -> anyhow::Result<Vec<LeaseStatus>> {
+    fn receive_statuses(&mut self, now: Time) -> anyhow::Result<Vec<(LeaseStatus, Option<u64>)>> {
         if self.connection.is_none()
             && self.last_connect_attempt.is_none_or(|last| now.since(last) >= RECONNECT_INTERVAL)
         {
@@ -245,7 +249,7 @@ impl CommandSupervisor<'_> {
         let mut statuses = Vec::new();
         for event in events {
             match event {
-                RunEvent::LeaseStatus(lease) => statuses.push(lease),
+                RunEvent::LeaseStatus(lease, token) => statuses.push((lease, token)),
                 RunEvent::First(commands) => {
                     if let Some(first) = &mut self.first {
                         first.set_commands(commands);
@@ -285,6 +289,7 @@ impl CommandSupervisor<'_> {
             grace_ms: u64::from(self.args.grace) * 1000,
             runs: deadline.is_some(),
             until_ns: deadline.and_then(|deadline| deadline.until).map(Time::as_nanos),
+            token: self.job.as_ref().and_then(|job| job.token),
             first: self.first.is_some(),
             ready: self.first.as_ref().is_some_and(|first| first.ready),
         };
@@ -341,7 +346,7 @@ impl CommandSupervisor<'_> {
     }
 
     /// Decides what to do after a lease status.
-    fn handle_status(&mut self, lease: LeaseStatus, now: Time) -> RunAction {
+    fn handle_status(&mut self, lease: LeaseStatus, token: Option<u64>, now: Time) -> RunAction {
         let Some(job) = &mut self.job else {
             return match lease {
                 LeaseStatus::Here(deadline) if may_start(deadline, now) => RunAction::Start(deadline),
@@ -368,6 +373,12 @@ impl CommandSupervisor<'_> {
             };
         };
         match lease {
+            // The command must not outlive the lease that its token belongs to.
+            LeaseStatus::Here(deadline) | LeaseStatus::Leaving(deadline)
+                if deadline.until.is_some() && job.token.is_some_and(|own| token != Some(own)) =>
+            {
+                self.terminate(now, "the item has a new fencing token");
+            }
             LeaseStatus::Here(deadline) | LeaseStatus::Leaving(deadline) => {
                 (job.deadline, job.away_since) = (deadline, None);
                 // A failure is safe: the old timer only fires earlier.

@@ -3,7 +3,7 @@
 //! ```text
 //!  POST /v1/run/ITEM?grace_ms=10000          ─▶
 //!                                            ◀─  event: away
-//!                                            ◀─  event: here      {"until_ns": T, "lease_ms": 4000}
+//!                                            ◀─  event: here      {"until_ns": T, "lease_ms": 4000, "token": N}
 //!                                            ◀─  event: leaving   same data; stop gracefully
 //!                                            ◀─  event: unknown   there is no such item any more
 //!  its body: `gone`, when nothing runs       ─▶
@@ -30,6 +30,7 @@ use axum::http::StatusCode;
 use axum::{Extension, extract::Request};
 use flip_core::Time;
 use flip_core::lease::LeaseStatus;
+use flip_systems::clock;
 use flip_systems::run::{CommandHandle, CommandRegistration, PrerequisiteProgress};
 use http_body_util::BodyExt as _;
 
@@ -74,12 +75,12 @@ pub async fn run(
         StatusCode::CONFLICT => ApiError::not_found(error.message),
         _ => error,
     })?;
-    tokio::spawn(stream_lease_status(command, writer, request.into_body()));
+    tokio::spawn(stream_lease_status(command, query, writer, request.into_body()));
     Ok(response)
 }
 
 /// Streams the lease status to a client until its command has exited or it disconnects.
-async fn stream_lease_status(mut command: CommandHandle, writer: SseWriter, body: Body) {
+async fn stream_lease_status(mut command: CommandHandle, query: RunQuery, writer: SseWriter, body: Body) {
     let mut reports = RunReportReader { body, buffer: Vec::new() };
     let mut first = command.first();
     let mut status = command.now();
@@ -98,6 +99,9 @@ async fn stream_lease_status(mut command: CommandHandle, writer: SseWriter, body
             LeaseStatus::Here(deadline) => ("here", Some(RunDeadline::from(deadline))),
             LeaseStatus::Leaving(deadline) => ("leaving", Some(RunDeadline::from(deadline))),
         };
+        let running = query.token.filter(|_| query.until_ns > Some(clock::now().as_nanos()));
+        let deadline =
+            deadline.map(|deadline| RunDeadline { token: command.fencing_token(running), ..deadline });
         let Ok(data) = serde_json::to_string(&deadline) else { return };
         let mut is_sent = false;
         status = loop {

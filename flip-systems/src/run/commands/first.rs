@@ -162,6 +162,8 @@ impl CommandRegistry {
     /// Switches to the items of another config.
     pub(crate) fn configure(&self, config: &Config) {
         let mut table = self.lock();
+        let ids = config.systems.iter().flat_map(|system| &system.items).map(|item| item.id);
+        table.tokens = ids.filter_map(|id| Some((id, *table.tokens.get(&id)?))).collect();
         let mut before = std::mem::take(&mut table.first);
         for (system, spec) in config.systems.iter().enumerate() {
             let is_for_others = spec.trial || !config.takes_part(config.me, system);

@@ -141,7 +141,9 @@ bugs! {
     DeadlineNotKept: "a holder counts only its grants from the new voters, at once (V7)",
     MajorityOfDisksOnly: "the answers of all names are no quorum, so a pair cannot replace a disk (V8)",
     FoundsAlone: "a founder chooses the first set without a majority of the founders (V9)",
+    TokenWithoutVotes: "a lease begins before a quorum has accepted its token as the highest (V11)",
     TokenWithoutSetNumber: "a token is a counter alone (V11)",
+    CeilingNotRestored: "a restarted voter forgets the tokens that it has accepted (V11)",
     VoterLeavesAtOnce: "a removed voter stops before the others have a set without it (V13)",
     SetKeptBesideOlderRelease: "a server keeps its set although a member runs an older release (V17)",
 }

@@ -33,6 +33,9 @@ use crate::rules::view::Liveness;
 /// The counter that marks an entry of a claim as an address of the item before it.
 pub(super) const ADDRESS_ENTRY: u32 = 0;
 
+/// The items of one claim, each followed by its addresses.
+type ClaimEntries = Vec<(u64, u32)>;
+
 /// The addresses that leases cover.
 #[derive(Default)]
 pub(super) struct LeasedAddresses {
@@ -105,7 +108,7 @@ impl LeasedAddresses {
 impl NodeLeases {
     /// Returns the entries of the claims on these items, split into datagrams. Each has one
     /// proposed token.
-    pub(super) fn claim_entries(&self, cx: &Ctx, items: &[usize]) -> Vec<(Option<u64>, Vec<(u64, u32)>)> {
+    pub(super) fn claim_entries(&self, cx: &Ctx, items: &[usize]) -> Vec<(Option<u64>, ClaimEntries)> {
         let mut parts: Vec<(_, Vec<_>)> = Vec::new();
         for position in items {
             let Some(epoch) = self.holder.epoch(*position) else { continue };

@@ -68,9 +68,10 @@ fn print_summary(args: &CheckArgs, bundle: &ConfigBundle, resolved_lines: &[Stri
     let me = config.my();
     if bundle.joining.is_some() {
         let (id, addr) = (&me.id, me.addr);
+        let or = bundle.local.bootstrap().map_or("", |_| ", or bootstrap one with its seeds,");
         return writeln!(
             out,
-            "{file}: {verdict} for server {id}, which will join an existing cluster and listen on {addr}"
+            "{file}: {verdict} for server {id}, which will join an existing cluster{or} and listen on {addr}"
         );
     }
     let script_count = files.names().iter().filter(|name| scripts.get(name).is_some()).count();

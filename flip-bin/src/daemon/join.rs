@@ -5,6 +5,8 @@
 //! ```text
 //!  named, and at an address of this host ────────────────────────────────────────────────► start
 //!  a file with `bind`, no catalog ──► sends a join request ───────────────────────────┐      ▲
+//!  the same with `bootstrap_expect` ──► joins, or founds it with the other seeds ─────┤      │
+//!  the sole voter of its file, with `join`, no catalog ──► fetches the catalog ───────┤      │
 //!  removed, or none of its addresses is here ──► fetches the current catalog ──► named ┴──────┘
 //! ```
 
@@ -15,10 +17,12 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
 use flip_core::catalog::{self, Catalog};
-use flip_core::config::{BIND, ConfigProblem, SeedAddress, Severity};
+use flip_core::config::{BIND, ConfigProblem, JoinConfig, SeedAddress, Severity};
 use flip_core::host::nat_hint;
+use flip_core::limits::MAX_JOIN_REQUEST_LEN;
 use flip_systems::files::ConfigBundle;
 use flip_systems::host;
+use flip_systems::join::{catalog_by_name, join_by_name, join_or_bootstrap};
 use flip_systems::lookup::resolve_with_port;
 use flip_systems::udp::is_local_address;
 use tokio::time::{sleep, timeout};
@@ -35,6 +39,8 @@ use crate::shared::journal::{self, SyslogPriority};
 const CATALOG_FETCH_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long startup waits for the members' host names to resolve.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The file with this server's vote on the founders. It counts only while there is no catalog.
+const BOOTSTRAP_FILE: &str = "bootstrap";
 const CATALOG_FETCH_INTERVAL: Duration = Duration::from_secs(1);
 const ADDRESS_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -64,14 +70,21 @@ pub fn ensure_membership(
         journal::log(SyslogPriority::Warning, note);
     }
     if bundle.joining.is_some() {
-        // A server that was removed joins again.
+        // A server that was removed joins again. It knows of a cluster, so it founds none.
+        let state_of_seed = known.is_none().then_some(&state);
         known = known.filter(|known| !catalog::is_removed_from_cluster(&bundle.file, &bundle.local, known));
         if known.is_none() {
-            let Some(catalog) = join_cluster(bundle, args, &seeds, &paths.socket)? else { return Ok(None) };
+            let Some(catalog) = join_cluster(bundle, args, &seeds, &paths.socket, state_of_seed)? else {
+                return Ok(None);
+            };
             state.store_catalog(&catalog)?;
             print_voter_status(&catalog, bundle);
             known = Some(catalog);
         }
+    } else if known.is_none() && !seeds.is_empty() && bundle.config.voters == [bundle.config.me] {
+        known = join_cluster(bundle, args, &seeds, &paths.socket, None)?;
+        let Some(catalog) = &known else { return Ok(None) };
+        state.store_catalog(catalog)?;
     }
     let last_address = address_cache::last_address(&paths.server_dir);
     if start_blocker(bundle, known.as_ref(), last_address).is_some() {
@@ -95,14 +108,16 @@ pub fn ensure_membership(
     Ok(Some(MemberAddressSources { addresses, peers: seeds }))
 }
 
-/// Sends join requests until a member accepts. Returns `None` if a signal stopped the wait.
+/// Sends join requests until a member accepts. With a `state` for its vote, a server whose file has
+/// `bootstrap_expect` may found the cluster instead. Returns `None` if a signal stopped the wait.
 fn join_cluster(
     bundle: &ConfigBundle,
     args: &DaemonArgs,
     seeds: &[SeedAddress],
     socket: &Path,
+    state: Option<&StateDir>,
 ) -> anyhow::Result<Option<Catalog>> {
-    let id = &bundle.config.my().id;
+    let (config, id) = (&bundle.config, &bundle.config.my().id);
     if seeds.is_empty() {
         bail!(
             "server {id} has not joined a cluster yet: start it with --join HOST[:PORT] (the address of any \
@@ -117,7 +132,17 @@ fn join_cluster(
     let join_timeout = args.join_timeout.map_or(Duration::from_secs(u32::MAX.into()), Duration::from_secs);
     let joined = startup_wait::serve_while_waiting(&bundle.config, socket, async |reporter| {
         let report_retry = |why: &str| reporter.report(&format!("joining: {why}; trying again"));
-        flip_systems::join::join_by_name(seeds, &bundle.config, &entry, join_timeout, report_retry).await
+        if bundle.joining.is_none() {
+            return catalog_by_name(seeds, config, join_timeout, report_retry).await;
+        }
+        let Some((state, settings)) = state.zip(bundle.local.bootstrap()) else {
+            return join_by_name(seeds, config, &entry, join_timeout, report_retry).await;
+        };
+        let stored = state.read(BOOTSTRAP_FILE, MAX_JOIN_REQUEST_LEN).map_err(|why| format!("{why:#}"))?;
+        let (stored, store) = (stored.unwrap_or_default(), |vote: &[u8]| state.write(BOOTSTRAP_FILE, vote));
+        let file = JoinConfig { config: config.clone(), entry, members: seeds.into(), warnings: Vec::new() };
+        let joining = join_or_bootstrap(&file, settings, &stored, store, report_retry);
+        timeout(join_timeout, joining).await.map_err(|_| "timed out waiting for the seeds".to_owned())?
     })?;
     joined.transpose().map_err(|why| anyhow!("cannot join: {why}"))
 }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use serde_json::{Map, Value};
 
+use super::bootstrap::BootstrapSettings;
 use super::entry::CatalogKey;
 use crate::base::hash::finalize_u64;
 use crate::base::limits;
@@ -70,6 +71,7 @@ pub struct LocalSettings {
     pub(super) seed_addresses: Vec<SocketAddr>,
     /// The resolved addresses of the host names in the cluster's config.
     pub(super) resolved_hosts: ResolvedHosts,
+    bootstrap: Option<BootstrapSettings>,
 }
 
 /// A script name and the file that was found for it.
@@ -126,7 +128,14 @@ impl LocalSettings {
             address_change: None,
             seed_addresses: Vec::new(),
             resolved_hosts: ResolvedHosts::default(),
+            bootstrap: None,
         }
+    }
+
+    /// Returns the settings for a new cluster, if the file has `bootstrap_expect`.
+    #[must_use]
+    pub const fn bootstrap(&self) -> Option<&BootstrapSettings> {
+        self.bootstrap.as_ref()
     }
 
     /// Adds the scripts that this server found.
@@ -235,6 +244,7 @@ fn split(text: &str, id: &str, key: ClusterKey, scripts: Vec<ResolvedScript>) ->
     if root.contains_key(config::BIND) {
         local.joins = true;
         local.interface = root.remove("interface");
+        local.bootstrap = BootstrapSettings::of(root);
         return (FileLayer::default(), local);
     }
     let own = root.get("servers").and_then(|servers| servers.get(id));

@@ -16,6 +16,7 @@
 //! an edit added stays until an edit removes it. Concurrent changes of different settings of one entry
 //! are merged (`patches`).
 
+mod bootstrap;
 mod change;
 mod compare;
 mod compose;
@@ -43,6 +44,7 @@ pub const FEATURE_VERSION: u16 = 3;
 
 pub use crate::aliases::catalog::*;
 pub use crate::config::{LOCAL_KEYS, VOTES};
+pub use bootstrap::BootstrapSettings;
 pub use change::{CatalogTransaction, HOME};
 pub use compare::{EntryChanges, FileChange};
 pub(crate) use compare::{PER_HOST_INTERFACE_HINT, describe_changes_by_server};

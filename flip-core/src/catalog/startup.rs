@@ -78,6 +78,7 @@ pub fn load_at_start(
     let mut notes = Vec::new();
     let mut catalog = stored.unwrap_or_default();
     catalog.set_file_tentatively(catalog.file().localized(local));
+    notes.extend(local.bootstrap().and_then(|own| own.mismatch(catalog.file())));
     let mut before = None;
     if !file.is_empty() {
         let stored_file = catalog.file();

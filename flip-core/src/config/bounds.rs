@@ -43,6 +43,8 @@ pub const INTERFACE: usize = 15;
 pub const PASSPHRASE: usize = 4096;
 /// `port`.
 pub const PORT: RangeInclusive<u64> = 1..=65_535;
+/// `bootstrap_expect`: all founders vote.
+pub(super) const BOOTSTRAP_EXPECT: RangeInclusive<u64> = 1..=31;
 /// `priority`.
 pub const PRIORITY: RangeInclusive<u64> = 0..=u32::MAX as u64;
 /// `gossip_interval`, in milliseconds.

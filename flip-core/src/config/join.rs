@@ -1,24 +1,25 @@
 //! The config file of a server that joins a running cluster. It has the server's id, the address at
 //! which the others reach it, and its local settings. The cluster provides everything
-//! else.
+//! else. With `bootstrap_expect`, the file also describes the cluster that its seeds found if there is none.
 
 use std::net::IpAddr;
 use std::str::FromStr;
 
 use serde_json::{Map, Value, json};
 
-use super::forms::{Custom, Optional, Text, TrueOrFalse};
-use super::parsed::{self, MemberKeys, ParsedConfig, ParsedServer, ServerAddress};
+use super::forms::{Custom, Optional, Text, TrueOrFalse, WholeNumber};
+use super::parsed::{self, MemberKeys, ParsedCluster, ParsedConfig, ParsedServer, ServerAddress};
 use super::problem::{ConfigProblem, Problems};
 use super::raw::{self, JsonNode};
 use super::read::{ConfigOverrides, read_source};
 use super::resolve::{self, ClusterKeyOrigin};
 use super::rows::{Settings, settings};
 use super::source::{ConfigSource, LocatedValue};
-use super::{ClusterKey, Config, DEFAULT_PORT, VOTES, bounds, key, secrets};
+use super::{ClusterKey, Config, DEFAULT_PORT, VOTES, bounds, first, handlers, key, secrets};
 
 /// The address at which the others reach the server. A file with this key is a file for joining.
 pub const BIND: &str = "bind";
+pub(crate) const BOOTSTRAP_EXPECT: &str = "bootstrap_expect";
 
 settings! {
     /// The keys of a file for joining, beside those for one server alone.
@@ -26,11 +27,6 @@ settings! {
         /// The address at which the other servers reach this one.
         address: ServerAddress = "bind", Custom("an IP address", parsed::read_addresses), r#""10.0.0.4""#,
             required "the address that other servers use to reach this server";
-        /// Members of the cluster; at least one must respond. A host name may resolve to several, and
-        /// each is tried. `--join` overrides it.
-        seeds: Vec<SeedAddress> = "join",
-            Custom("`\"HOST\"` or `\"HOST:PORT\"`, or an array of such addresses", read_seeds),
-            r#"["flip.example.net", "10.0.0.2:2201"]"#, default_text "`--join`";
         member: MemberKeys => flatten(MemberKeys::defaults());
         /// This server's interface for addresses that specify none.
         interface: Option<String> = "interface",
@@ -42,10 +38,24 @@ settings! {
     }
 }
 
+settings! {
+    /// The keys of a file for joining whose seeds may found the cluster, beside the timings.
+    pub(super) struct BootstrapKeys {
+        /// How many seeds found the cluster and vote. `join` must have at least as many addresses.
+        expect: usize = "bootstrap_expect", WholeNumber("a number of seeds", bounds::BOOTSTRAP_EXPECT), "3",
+            default_text "none: the server only joins";
+        /// The [systems](#cluster) of the new cluster.
+        cluster: ParsedCluster = "cluster", Custom("an object", parsed::read_cluster),
+            r#"{"system": {"ip": {"config": {"interface": "eth0"}, "data": ["10.0.0.100"]}}}"#,
+            default_text "no systems", default ParsedCluster::defaults();
+    }
+}
+
 /// A valid file for joining.
 #[derive(Clone, Debug)]
 pub struct JoinConfig {
-    /// A cluster of this server alone, without systems. Its settings for this server are final.
+    /// A cluster of this server alone; without systems, unless the file has `bootstrap_expect`. Its
+    /// settings for this server are final.
     pub config: Config,
     /// The server's entry for the cluster's `servers`.
     pub entry: Map<String, Value>,
@@ -122,7 +132,8 @@ fn load(
     })?;
     // Warnings about the list of servers do not apply, because the other servers are not in this
     // file.
-    joining.warnings = warnings.into_iter().filter(|problem| problem.path != "servers").collect();
+    let names_others = |it: &ConfigProblem| it.is_dangling_reference && it.path.starts_with("cluster");
+    joining.warnings = warnings.into_iter().filter(|it| it.path != "servers" && !names_others(it)).collect();
     Ok(joining)
 }
 
@@ -133,7 +144,9 @@ fn read(
     problems: &mut Problems,
 ) -> Option<JoinConfig> {
     problems.text.redact(secrets::spans(root.value));
-    let fields = root.fields("an object with the keys `id` and `bind`", &["joining", "local"], problems)?;
+    let is_bootstrap = root.child(BOOTSTRAP_EXPECT).is_some();
+    let sections = &["joining", "local", "bootstrap", "timings"][..if is_bootstrap { 4 } else { 2 }];
+    let fields = root.fields("an object with the keys `id` and `bind`", sections, problems)?;
     let named = fields.get("id").and_then(|node| node.text("the id of this server", problems));
     let host = overrides.host_name.map(resolve::first_label);
     let id = match (overrides.id, named, host) {
@@ -147,16 +160,14 @@ fn read(
         }
     };
     parsed::check_name(&id, "the id of a server", problems);
-    let (JoinKeys { address, seeds, member, interface, votes }, _) = JoinKeys::parse(&fields, problems);
-    let mut server = ParsedServer { id: id.clone(), address, member, config: Vec::new() };
+    let (JoinKeys { address, member, interface, votes }, _) = JoinKeys::parse(&fields, problems);
+    let server = ParsedServer { id: id.clone(), address, member, config: Vec::new() };
     let mut entry = Map::new();
     let first = server.address.ip.as_ref()?.value;
     let all: Vec<_> = server.address.ips().map(|ip| ip.value).collect();
     entry.insert("ip".into(), if all.len() == 1 { json!(first) } else { json!(all) });
     entry.insert("port".into(), json!(server.member.port));
-    // The cluster checks whether these systems exist.
-    let systems: Vec<_> =
-        std::mem::take(&mut server.member.systems).into_iter().map(|name| name.value).collect();
+    let systems: Vec<_> = server.member.systems.iter().map(|name| name.value.clone()).collect();
     if !systems.is_empty() {
         entry.insert("systems".into(), json!(systems));
     }
@@ -171,14 +182,30 @@ fn read(
     }
     let mut parsed = ParsedConfig { servers: vec![server], ..ParsedConfig::defaults() };
     parsed.read_timings_and_local_keys(root, &fields, problems);
+    if is_bootstrap {
+        // They are checked as on this server, before there is a cluster.
+        parsed.cluster = BootstrapKeys::parse(&fields, problems).0.cluster;
+        handlers::apply_default_isolation(&mut parsed, overrides.scripts);
+        first::apply_default_isolation(&mut parsed);
+        if let Some(node) = fields.get("interface") {
+            let (key, value) = (node.spanned("interface".into()), node.spanned(node.json(problems)?));
+            parsed.servers[0].config.push(parsed::ParsedSetting { key, value });
+        }
+        if let Some(node) = fields.get(VOTES).filter(|_| votes == Some(false)) {
+            problems.error(&node.at, "a founder always votes", "remove `votes`, or `bootstrap_expect`");
+        }
+    } else {
+        // The cluster checks whether these systems exist.
+        parsed.servers[0].member.systems.clear();
+    }
     // The server is `id`, even if the file names another one.
     parsed.local.id = None;
     let overrides = ConfigOverrides { id: Some(&id.value), ..*overrides };
     let config = resolve::resolve(root, &parsed, &overrides, key_origin, problems)?;
-    Some(JoinConfig { config, entry, members: seeds, warnings: Vec::new() })
+    Some(JoinConfig { config, entry, members: parsed.local.seeds, warnings: Vec::new() })
 }
 
-fn read_seeds(node: &JsonNode, problems: &mut Problems) -> Option<Vec<SeedAddress>> {
+pub(super) fn read_seeds(node: &JsonNode, problems: &mut Problems) -> Option<Vec<SeedAddress>> {
     let elements = match node.value {
         jsonc_parser::ast::Value::StringLit(_) => vec![node.clone()],
         _ => node.elements("a list of members, such as [\"10.0.0.1\"]", problems)?,
@@ -240,6 +267,12 @@ mod tests {
             (r#"{"id": "c", "bind": "10.0.0.3:2200"}"#, "10.0.0.3:2200"),
             (r#"{"id": "c", "bind": "10.0.0.3", "port": 0}"#, "expected a port"),
             (r#"{"id": "c", "bind": "10.0.0.3", "cluster": {}}"#, "cluster"),
+            (r#"{"id": "c", "bind": "10.0.0.3", "profile": "fast"}"#, "profile"),
+            (r#"{"id": "c", "bind": "10.0.0.3", "bootstrap_expect": 0}"#, "expected a number of seeds"),
+            (r#"{"id": "c", "bind": "10.0.0.3", "bootstrap_expect": 3, "votes": false}"#, "always votes"),
+            (r#"{"id": "c", "bind": "10.0.0.3", "bootstrap_expect": 3, "quorum": 1}"#, "quorum"),
+            (r#"{"id": "c", "bind": "10.0.0.3", "bootstrap_expect": 3, "profile": "quick"}"#, "quick"),
+            (r#"{"id": "c", "bind": "10.0.0.3", "bootstrap_expect": 3, "cluster": {"system": 1}}"#, "system"),
             (r#"{"id": "c", "bind": "10.0.0.3", "version": 2}"#, "version"),
             (r#"{"id": "c", "bind": "10.0.0.3", "log_level": "loud"}"#, "loud"),
             (r#"{"id": "c", "bind": "10.0.0.3", "interface": 1}"#, "expected the name of an interface"),
@@ -263,6 +296,25 @@ mod tests {
             let file = format!(r#"{{"id": "c", "bind": "10.0.0.3", "join": {wrong}}}"#);
             assert!(text(&file).is_err(), "{wrong}");
         }
+    }
+
+    #[test]
+    fn the_systems_of_a_new_cluster_are_checked_as_on_this_server() {
+        let file = r#"{
+            "id": "c", "key": "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef",
+            "bind": "10.0.0.3", "join": "seeds.example.net", "bootstrap_expect": 3, "profile": "fast",
+            "systems": ["ip"], "interface": "eth1",
+            "cluster": {"system": {"ip": {"isolated": "drop", "data": [{"ip": "10.0.0.100", "prefer": "a"}]}}},
+        }"#;
+        let loaded = text(file).expect("valid");
+        assert_eq!(loaded.config.systems[0].config["interface"], "eth1");
+        assert!(loaded.warnings.is_empty(), "a is unknown so far: {:?}", loaded.warnings);
+        let typo = text(&file.replace(r#"["ip"]"#, r#"["pi"]"#)).expect("valid");
+        assert!(
+            typo.warnings.iter().any(|warning| warning.message.contains("\"pi\"")),
+            "{:?}",
+            typo.warnings
+        );
     }
 
     #[test]

@@ -15,6 +15,7 @@ use super::forms::{
 };
 use super::hooks::{self, CleanupKeys, ParsedHooks};
 use super::ip::item::{IpItemKeys, ParsedAddress};
+use super::join::{self, SeedAddress};
 use super::pool::{self, EtcdPool};
 use super::problem::Problems;
 use super::programs::{self, ParsedHandler};
@@ -125,6 +126,12 @@ settings! {
         /// Separates clusters that share a key. It must be the same on all servers.
         cluster_id: String = "cluster_id", Custom(name_syntax(), read_cluster_id), r#""office""#,
             default_json "flip", default "flip".into();
+        /// Members of the cluster, or the [seeds](operating.md#start-from-one-file) of a new one. A host
+        /// name may resolve to several. Beside `servers`, it keeps a sole voter without state from
+        /// founding a cluster.
+        seeds: Vec<SeedAddress> = "join",
+            Custom("`\"HOST\"` or `\"HOST:PORT\"`, or an array of such addresses", join::read_seeds),
+            r#"["flip.example.net", "10.0.0.2:2201"]"#, default_text "`--join`, which overrides it";
         /// The lowest level that is logged; `fatal` logs only the error that stops the daemon.
         /// `--log-level` overrides it.
         log_level: LogLevel = "log_level", OneOf(&LOG_LEVELS), r#""debug""#, default LogLevel::Info;
@@ -459,7 +466,7 @@ fn read_system_names(node: &JsonNode, problems: &mut Problems) -> Option<Vec<Loc
     Some(names.iter().filter_map(|name| name.text("the name of a system", problems)).collect())
 }
 
-fn read_cluster(node: &JsonNode, problems: &mut Problems) -> Option<ParsedCluster> {
+pub(super) fn read_cluster(node: &JsonNode, problems: &mut Problems) -> Option<ParsedCluster> {
     let fields = node.fields("an object with the key `system`", &["cluster"], problems)?;
     hooks::check_spellings(&fields, problems);
     Some(ParsedCluster::parse(&fields, problems).0)

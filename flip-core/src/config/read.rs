@@ -9,7 +9,7 @@ use super::raw::{self, JsonNode};
 use super::resolve::{self, ClusterKeyOrigin};
 use super::scripts::NamedScript;
 use super::source::{ConfigSource, SourceLocation, Span};
-use super::{ClusterKey, Config, bounds, first, handlers, key, parsed, syntax};
+use super::{ClusterKey, Config, SeedAddress, bounds, first, handlers, key, parsed, syntax};
 
 /// Everything that the config depends on beside its own text. The caller reads the files and asks
 /// the host.
@@ -33,6 +33,8 @@ pub struct LoadedConfig {
     pub config: Config,
     /// Warnings, in the order of the file.
     pub warnings: Vec<ConfigProblem>,
+    /// The members that the key `join` names.
+    pub members: Vec<SeedAddress>,
 }
 
 /// Returns the value of `key_file`, so that the caller can read that file before [`load`]. `None`
@@ -140,13 +142,13 @@ pub(super) fn load_with(
         ClusterKeyOrigin::Derive(_) => bounds::FILE_BYTES,
         ClusterKeyOrigin::Known(_) => bounds::CATALOG_BYTES,
     };
-    let (config, warnings) = read_source(source, max_bytes, "servers", |root, problems| {
+    let ((config, members), warnings) = read_source(source, max_bytes, "servers", |root, problems| {
         let mut parsed = parsed::read(root, problems)?;
         handlers::apply_default_isolation(&mut parsed, overrides.scripts);
         first::apply_default_isolation(&mut parsed);
-        resolve::resolve(root, &parsed, overrides, key_origin, problems)
+        Some((resolve::resolve(root, &parsed, overrides, key_origin, problems)?, parsed.local.seeds))
     })?;
-    Ok(LoadedConfig { config, warnings })
+    Ok(LoadedConfig { config, warnings, members })
 }
 
 /// Reads a text, turns its root value into a result with `read`, and adds the warnings.

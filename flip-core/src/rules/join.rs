@@ -11,8 +11,11 @@
 //! It does no I/O. The caller sends [`Joiner::question`] to a member and passes the response to
 //! [`Joiner::answer`].
 
+mod bootstrap;
+
 use serde_json::{Map, Value};
 
+pub use self::bootstrap::{Bootstrap, BootstrapStep};
 use crate::catalog::{Catalog, FileLayer};
 use crate::config::{ClusterKey, Config};
 use crate::wire::join::{

@@ -1,6 +1,7 @@
 //! The wire format: messages, their encoding, and the authenticated encryption ("seal") around
 //! them.
 
+pub(crate) mod bootstrap;
 pub mod filter;
 pub mod fragments;
 #[cfg(test)]

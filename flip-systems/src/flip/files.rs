@@ -53,7 +53,7 @@ pub struct ConfigBundle {
     /// This server's entry, if the file is that of a server that joins a cluster. `config` then
     /// describes a cluster of this server alone.
     pub joining: Option<Map<String, Value>>,
-    /// The members that such a file names; they are asked to admit this server.
+    /// The members that the file names in `join`.
     pub members: Vec<SeedAddress>,
     /// True if [`inspect`] read it on a host that is none of its servers. It is then read as on the
     /// first server.
@@ -371,8 +371,8 @@ impl ConfigFiles {
                 config::load_join_config(&source, &overrides)?;
             (config, warnings, Some(entry), members)
         } else {
-            let config::LoadedConfig { config, warnings } = config::load(&source, &overrides)?;
-            (config, warnings, None, Vec::new())
+            let config::LoadedConfig { config, warnings, members } = config::load(&source, &overrides)?;
+            (config, warnings, None, members)
         };
         let (file, local) = catalog::open(source.text, &config, &named_scripts);
         let known = named_scripts.iter().map(ResolvedScript::of).collect();

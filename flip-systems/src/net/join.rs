@@ -1,6 +1,8 @@
 //! The client side of joining: asks the members of a cluster to admit this server, and fetches the
 //! catalog. It also sends requests to the program that runs a node ([`ask_program`]).
 
+mod bootstrap;
+
 use std::collections::VecDeque;
 use std::io;
 use std::net::SocketAddr;
@@ -12,6 +14,7 @@ use flip_core::join::{InvalidResponse, JoinStep, Joiner, ProgramQuery, ProgramQu
 use serde_json::{Map, Value};
 use tokio::time::{sleep, timeout_at};
 
+pub use self::bootstrap::join_or_bootstrap;
 use crate::linux::entropy::entropy;
 use crate::net::lookup::resolve_with_port;
 use crate::net::stream;
@@ -22,8 +25,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Added after a round in which no member has answered: they may all wait for each other.
-const NO_CLUSTER_HINT: &str = ". If the cluster does not exist yet, bootstrap it on one server whose config \
- has `servers` and `cluster`";
+const NO_CLUSTER_HINT: &str = ". If the cluster does not exist yet, bootstrap it with `bootstrap_expect`, or \
+ on one server whose config has `servers` and no `join`";
 
 /// Joins a cluster through one of `members`, which are tried in turn, and returns the catalog to
 /// start with. `config` and `entry` come from the server's own file
@@ -65,6 +68,20 @@ pub async fn join_by_name(
 /// One line for the operator: why there is no catalog.
 pub async fn catalog(members: &[SocketAddr], config: &Config, timeout: Duration) -> Result<Catalog, String> {
     try_members(SeedMembers::Addresses(members), Joiner::of_member(config, random()?), timeout, |_| {}).await
+}
+
+/// Like [`catalog`], for members with host names, as in [`join_by_name`].
+///
+/// # Errors
+/// As [`catalog`].
+pub async fn catalog_by_name(
+    members: &[SeedAddress],
+    config: &Config,
+    timeout: Duration,
+    on_failure: impl FnMut(&str),
+) -> Result<Catalog, String> {
+    try_members(SeedMembers::HostNames(members), Joiner::of_member(config, random()?), timeout, on_failure)
+        .await
 }
 
 /// Sends a request to the program that runs the node at an address, and returns its response. The

@@ -10,7 +10,7 @@ const ORIGINAL: &str = include_str!("../../../../examples/original/cluster.json"
 #[test]
 fn it_means_what_it_meant() {
     let source = ConfigSource { file: "cluster.json", text: ORIGINAL };
-    let LoadedConfig { config, warnings } = load(&source, &ConfigOverrides::default()).expect("valid");
+    let LoadedConfig { config, warnings, .. } = load(&source, &ConfigOverrides::default()).expect("valid");
     assert_eq!(config.my().id, "flip");
     assert_eq!(config.quorum, 2);
     assert_eq!(config.voters, [0, 1, 2]);

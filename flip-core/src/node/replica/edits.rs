@@ -655,8 +655,11 @@ impl Replica {
             [] => String::new(),
             keys => format!("; restart the daemon to apply: {}", keys.join(", ")),
         };
+        let mismatch = own.bootstrap().and_then(|own| own.mismatch(current));
         staged.local = Some(own);
-        if file.is_empty() {
+        if let Some(mismatch) = mismatch {
+            return Ok(format!("{mismatch}{restart_note}"));
+        } else if file.is_empty() {
             return Ok(format!("config file applied; it contains only local settings{restart_note}"));
         }
         if file.hash == current.hash && file.text == current.text {

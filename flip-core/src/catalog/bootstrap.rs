@@ -1,0 +1,47 @@
+//! The cluster-wide settings in a file with `bootstrap_expect`. With the founders as `servers`, they make
+//! the first file layer of a new cluster. Later changes of them have no effect, and are reported.
+
+use serde_json::{Map, Value, json};
+
+use super::file::{FileLayer, canonical_json, parse_value};
+use crate::config::{BOOTSTRAP_EXPECT, SeedAddress, reference};
+
+const MISMATCH: &str = "ignoring `cluster` and the timings in the config file: they differ from the \
+    cluster's, and apply only when it is bootstrapped; to change them, edit and load a `flip export`";
+
+/// What a file with `bootstrap_expect` says about the cluster that its seeds found.
+#[derive(Clone, Debug)]
+pub struct BootstrapSettings {
+    pub(crate) expect: usize,
+    settings: Map<String, Value>,
+}
+
+impl BootstrapSettings {
+    /// Takes the settings from a valid file for joining; none if it has no `bootstrap_expect`.
+    pub(super) fn of(mut root: Map<String, Value>) -> Option<Self> {
+        let expect = usize::try_from(root.remove(BOOTSTRAP_EXPECT)?.as_u64()?).ok()?;
+        root.retain(|key, _| reference::keys_at(&["bootstrap", "timings"]).contains(&key.as_str()));
+        Some(Self { expect, settings: root })
+    }
+
+    /// Returns a hash of these settings and the seeds.
+    pub(crate) fn digest(&self, seeds: &[SeedAddress]) -> [u8; 32] {
+        let seeds: Vec<_> = seeds.iter().map(|seed| (&seed.host, seed.port)).collect();
+        let all = json!([self.expect, seeds, canonical_json(&json!(self.settings))]);
+        blake3::hash(all.to_string().as_bytes()).into()
+    }
+
+    /// Returns the first file layer, given each server's id and entry; none if it is too long.
+    pub(crate) fn first_file<'a>(&self, all: impl Iterator<Item = (&'a str, &'a str)>) -> Option<FileLayer> {
+        let mut root = json!(self.settings);
+        root["servers"] = all.map(|(id, entry)| (id, parse_value(entry))).collect();
+        FileLayer::new(0, &root)
+    }
+
+    /// Returns a warning if the cluster's file layer has other settings than these.
+    pub(crate) fn mismatch(&self, file: &FileLayer) -> Option<String> {
+        let Value::Object(mut running) = parse_value(&file.text) else { return None };
+        running.remove("servers");
+        (running != self.settings).then(|| MISMATCH.to_owned())
+    }
+}

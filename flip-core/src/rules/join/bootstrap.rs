@@ -1,0 +1,175 @@
+//! Founding by seeds (rule V9): servers with the same file, of which none is in a cluster, choose the
+//! founders by single-decree Paxos. Each founder then starts with a catalog that names them all, as if
+//! they had a file with `servers`. Everybody else joins, and so does a founder that learns of it late.
+//!
+//! ```text
+//!  lookup ─► query ─► prepare ─► accept ─► chosen, and this server is a founder ─► start
+//!    ▲         ├─► a seed may be a member ─► join ─► start
+//!    └─────────┴─ no quorum, a rival, files that differ, or no founder ─► wait
+//! ```
+//!
+//! A quorum is a majority of the seeds if `join` lists addresses. A name may show only a part of them, so
+//! then it is all addresses of one lookup. Either way two quorums share a seed (assumption A7).
+//!
+//! Each waiting seed is proposer and acceptor, and asks itself like the others. It stores its vote before
+//! it answers. It does not vote while it sees something that may be a member, nor once it has a catalog.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+
+use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IndexedRandom};
+
+use crate::base::{codec, quorum::majority};
+use crate::catalog::{BootstrapSettings, Catalog};
+use crate::config::{Config, JoinConfig, VOTES};
+use crate::wire::bootstrap::{Founder, SeedMessage, SeedVote};
+use crate::wire::join::JoinDirection::{Answer, Question};
+use crate::wire::join::{JoinRequestFrame, JoinResponse, JoinResponseFrame, open, seal};
+use crate::wire::voters::ProposalNumber;
+
+/// A server without a catalog whose file has `bootstrap_expect`. It does no I/O.
+pub struct Bootstrap<'a> {
+    file: &'a JoinConfig,
+    settings: &'a BootstrapSettings,
+    rng: StdRng,
+    /// What this server responds, and the nonce of its own request.
+    own: SeedMessage,
+    /// True if the last responses had none of something that may be a member.
+    may_vote: bool,
+    /// The addresses of this round's lookup.
+    seeds: BTreeSet<SocketAddr>,
+    /// The vote that its request asks for, and the highest round that it has used or seen.
+    proposal: SeedVote,
+    round: u64,
+}
+
+/// What a [`Bootstrap`] does next.
+#[non_exhaustive]
+pub enum BootstrapStep {
+    /// Send each frame to its address, and pass the responses to [`Bootstrap::on_responses`].
+    Ask(Vec<(SocketAddr, Vec<u8>)>),
+    /// Ask this seed to admit this server. If it does not, begin another round after a delay.
+    Join(SocketAddr),
+    /// Begin another round after a random delay. It has the reason in one line for the operator.
+    Wait(String),
+    /// This server is a founder. It stores this catalog and starts.
+    Found(Box<Catalog>),
+}
+
+impl<'a> Bootstrap<'a> {
+    /// `stored` is the last vote that [`Self::serve`] has returned, or empty. `seed` must be random.
+    #[must_use]
+    pub fn new(file: &'a JoinConfig, settings: &'a BootstrapSettings, stored: &[u8], seed: [u8; 32]) -> Self {
+        let entry: serde_json::Value = file.entry.clone().into_iter().filter(|it| it.0 != VOTES).collect();
+        let sender = Founder { id: file.config.my().id.clone(), entry: entry.to_string() };
+        let (mut rng, vote) = (StdRng::from_seed(seed), codec::decode(stored).unwrap_or_default());
+        let digest = settings.digest(&file.members);
+        let own = SeedMessage { nonce: 0, session: rng.random(), digest, sender, vote };
+        let (seeds, proposal) = Default::default();
+        Self { file, settings, rng, own, may_vote: false, seeds, proposal, round: 0 }
+    }
+
+    /// Returns the response to a frame, and this server's vote if that has changed; else nothing. The vote
+    /// must be on the disk before this or any later response leaves.
+    pub fn serve(&mut self, frame: &[u8]) -> Option<(Vec<u8>, Vec<u8>)> {
+        let (config @ Config { key, cluster_id, .. }, mut stored) = (&self.file.config, Vec::new());
+        if let Some((_, JoinRequestFrame { attempt, .. })) = open([key], cluster_id, Question, frame) {
+            let said = JoinResponse::Refused { why: "it has not joined a cluster yet".into(), again: true };
+            let response = JoinResponseFrame { attempt, said };
+            return Some((seal(key, cluster_id, Answer, &response, self.rng.random()), stored));
+        }
+        let SeedMessage { nonce, session, vote, .. } = SeedMessage::open(config, Question, frame)?;
+        if self.may_vote && session == self.own.session && vote.promised >= self.own.vote.promised {
+            self.own.vote = SeedVote { accepted: vote.accepted.or(self.own.vote.accepted.take()), ..vote };
+            codec::encode(&self.own.vote, &mut stored);
+        }
+        Some((SeedMessage { nonce, ..self.own.clone() }.seal(config, Answer, self.rng.random()), stored))
+    }
+
+    /// Begins a round with the present addresses of the seeds. Those of another address family do not
+    /// count, because they cannot be in one cluster with this server.
+    pub fn begin_round(&mut self, lookup: &[SocketAddr]) -> BootstrapStep {
+        let is_ipv4 = self.file.config.my().addr.is_ipv4();
+        self.seeds = lookup.iter().copied().filter(|seed| seed.is_ipv4() == is_ipv4).collect();
+        self.ask(SeedVote::default(), self.seeds.iter().map(|seed| (*seed, 0)).collect())
+    }
+
+    /// Takes a frame for each seed that has accepted the connection: an empty one if it has sent none.
+    pub fn on_responses(&mut self, frames: &[(SocketAddr, Vec<u8>)]) -> BootstrapStep {
+        let (mut waiting, mut members) = (BTreeMap::new(), Vec::new());
+        for (from, frame) in frames {
+            match SeedMessage::open(&self.file.config, Answer, frame) {
+                Some(it) if it.nonce == self.own.nonce => drop(waiting.insert(*from, it)),
+                _ => members.push(*from),
+            }
+        }
+        self.may_vote = members.is_empty();
+        let SeedVote { promised, accepted } = self.proposal.clone();
+        let votes = waiting.values().map(|response| &response.vote);
+        let agrees = |it: &&SeedVote| **it == self.proposal || accepted.is_none() && it.promised == promised;
+        let next = if let Some(member) = members.choose(&mut self.rng) {
+            return BootstrapStep::Join(*member);
+        } else if promised.round == 0 {
+            if let Some(why) = self.check_seeds(&waiting) {
+                return BootstrapStep::Wait(why);
+            }
+            self.round = votes.map(|vote| vote.promised.round).fold(self.round, u64::max).saturating_add(1);
+            SeedVote { promised: ProposalNumber { round: self.round, session: self.own.session }, accepted }
+        } else if votes.clone().filter(agrees).count() < self.quorum() {
+            return BootstrapStep::Wait("choosing the founders".into());
+        } else if let Some((_, founders)) = accepted {
+            return self.on_chosen(&founders);
+        } else {
+            let highest = votes.filter(agrees).filter_map(|vote| vote.accepted.clone()).max_by_key(|it| it.0);
+            let first = waiting.values().take(self.settings.expect).map(|seed| seed.sender.clone());
+            SeedVote { promised, accepted: Some((promised, highest.map_or(first.collect(), |it| it.1))) }
+        };
+        self.ask(next, waiting.iter().map(|(seed, response)| (*seed, response.session)).collect())
+    }
+
+    fn quorum(&self) -> usize {
+        let is_listed = self.file.members.iter().all(|seed| seed.host.parse::<IpAddr>().is_ok());
+        if is_listed { majority(self.seeds.len()) } else { self.seeds.len() }
+    }
+
+    /// Returns why this server does not propose, given the seeds that have answered its query.
+    fn check_seeds(&self, waiting: &BTreeMap<SocketAddr, SeedMessage>) -> Option<String> {
+        let (mut ids, seeds, expect) = (BTreeMap::new(), self.seeds.len(), self.settings.expect);
+        for (addr, SeedMessage { digest, sender: Founder { id, .. }, .. }) in waiting {
+            if *digest != self.own.digest {
+                return Some(format!("the config of seed {id} at {addr} differs from this one"));
+            } else if let Some(first) = ids.insert(id, addr) {
+                return Some(format!("the seeds at {first} and {addr} have the same id {id}"));
+            }
+        }
+        let absent = self.seeds.iter().filter(|seed| !waiting.contains_key(seed));
+        if seeds < expect {
+            Some(format!("found {seeds} of {expect} expected seeds in `join`"))
+        } else if waiting.len() < self.quorum() {
+            Some(format!("waiting for seeds: no answer from {:?}", Vec::from_iter(absent)))
+        } else {
+            let is_seed = waiting.values().any(|seed| seed.session == self.own.session);
+            (!is_seed).then(|| "waiting for the seeds to found the cluster".to_owned())
+        }
+    }
+
+    fn on_chosen(&self, founders: &[Founder]) -> BootstrapStep {
+        let all = founders.iter().map(|founder| (&*founder.id, &*founder.entry));
+        let file = self.settings.first_file(all.clone()).filter(|_| founders.contains(&self.own.sender));
+        let why = format!("waiting for one of the founders {:?}", Vec::from_iter(all.map(|(id, _)| id)));
+        file.map_or(BootstrapStep::Wait(why), |file| BootstrapStep::Found(Catalog::new(file).into()))
+    }
+
+    /// Asks these seeds, each with its session, for a vote.
+    fn ask(&mut self, vote: SeedVote, to: Vec<(SocketAddr, u64)>) -> BootstrapStep {
+        (self.proposal, self.own.nonce) = (vote, self.rng.random());
+        let frames = to.into_iter().map(|(seed, session)| {
+            let request = SeedMessage { session, vote: self.proposal.clone(), ..self.own.clone() };
+            (seed, request.seal(&self.file.config, Question, self.rng.random()))
+        });
+        BootstrapStep::Ask(frames.collect())
+    }
+}
+
+#[cfg(test)]
+mod tests;

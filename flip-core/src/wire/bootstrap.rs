@@ -1,0 +1,53 @@
+//! The messages by which seeds choose the founders of a cluster (`rules::join::bootstrap`). They travel
+//! in the frames of [`super::join`], behind a prefix that is no join request and no response. So a running
+//! node closes the connection, whatever its release.
+
+use bincode::{Decode, Encode};
+
+use super::join::{self, JoinDirection};
+use super::voters::ProposalNumber;
+use crate::config::Config;
+
+/// It ends where a join request has its kind.
+const PREFIX: [u8; 33] = [0xB1; 33];
+
+/// A seed, as it goes into the first catalog.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub(crate) struct Founder {
+    pub(crate) id: String,
+    /// Its entry for `servers`, as JSON.
+    pub(crate) entry: String,
+}
+
+/// A seed's state as an acceptor, which is also its file in the state dir.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub(crate) struct SeedVote {
+    pub(crate) promised: ProposalNumber,
+    pub(crate) accepted: Option<(ProposalNumber, Vec<Founder>)>,
+}
+
+/// A request or a response.
+#[derive(Clone, Debug, Encode, Decode)]
+pub(crate) struct SeedMessage {
+    /// A random number of the request, which the response repeats.
+    pub(crate) nonce: u64,
+    /// The random number of the acceptor's process. A request with another one may be a replay.
+    pub(crate) session: u64,
+    /// A hash of what must be equal in the configs of all seeds.
+    pub(crate) digest: [u8; 32],
+    pub(crate) sender: Founder,
+    /// The acceptor's vote. A request has the one that it asks for: none in a query, a promise in phase 1
+    /// of Paxos, and both parts in phase 2.
+    pub(crate) vote: SeedVote,
+}
+
+impl SeedMessage {
+    pub(crate) fn seal(&self, config: &Config, direction: JoinDirection, random: [u8; 24]) -> Vec<u8> {
+        join::seal(&config.key, &config.cluster_id, direction, &(PREFIX, self), random)
+    }
+
+    pub(crate) fn open(config: &Config, direction: JoinDirection, frame: &[u8]) -> Option<Self> {
+        let (_, content) = join::open([&config.key], &config.cluster_id, direction, frame)?;
+        if let (PREFIX, message) = content { Some(message) } else { None }
+    }
+}

@@ -408,6 +408,8 @@ mod tests {
         holder.answered(2, X, 1, at(1300), ClaimResponse::Refused, at(2000));
         assert_eq!(holder.deadline(0), Some(at(1400) + L), "an older refusal is ignored");
         holder.answered(2, X, 1, at(1400), ClaimResponse::Refused, at(2000));
+        assert_eq!(holder.deadline(0), Some(at(1400) + L), "so is one that the grant may have followed");
+        holder.answered(2, X, 1, at(1900), ClaimResponse::Refused, at(2000));
         assert_eq!(holder.deadline(0), Some(at(1200) + L));
     }
 

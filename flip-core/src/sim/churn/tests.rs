@@ -42,7 +42,14 @@ fn under_the_legacy_rule_a_replacement_costs_leases() {
 
 /// Returns three founders at rest.
 fn at_rest() -> ChurnWorld {
-    let case = ChurnCase { seed: 1, founders: 3, release: Release::Agreeing, lease_ms: 4000, steps: vec![] };
+    let case = ChurnCase {
+        seed: 1,
+        founders: 3,
+        release: Release::Agreeing,
+        lease_ms: 4000,
+        forget_after_ms: None,
+        steps: vec![],
+    };
     let mut world = ChurnWorld::new(&case, true);
     world.begin();
     world.end();
@@ -133,7 +140,7 @@ fn the_founding_that_prevails_raises_its_number_above_the_other() {
     world.partition(|at| at == 0, false);
     world.crash(0, 0);
     world.machines[0].disk = ChurnDisk::EMPTY;
-    world.machines[0].file = founder_file(0, 1, 4000, 0);
+    world.machines[0].file = founder_file(0, 1, &world.timings(), 0);
     assert!(world.run_until(60_000, |world| world.machines[0].held.len() == ITEMS.len()));
     let other = world.machines[0].voter_set().expect("a set").number;
     assert!(other > number + 5);

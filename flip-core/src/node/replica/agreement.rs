@@ -62,6 +62,13 @@ impl ReplicaManager {
                 goal.spares.insert(id.clone());
             }
         }
+        if goal == VoterGoal::default() {
+            // Concurrent edits have taken all votes. The present voters go on, or else any server.
+            let present = self.replica.iter().flat_map(|it| &it.agreement.founding).flat_map(|it| &it.1);
+            let present: Vec<_> = present.filter_map(|short| wanted.servers.with_short(*short)).collect();
+            let servers = (0..wanted.servers.len()).filter(|at| present.is_empty() || present.contains(at));
+            goal.spares = servers.map(|at| wanted.servers[at].id.clone()).collect();
+        }
         Some(goal)
     }
 

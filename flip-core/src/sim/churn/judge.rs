@@ -312,6 +312,11 @@ impl ChurnWorld {
         };
         let config = node.config();
         let has_reloaded = self.judge.requests.iter().any(|record| record.request == Request::Reload);
+        // Somebody has to vote, whatever concurrent edits ask for.
+        let has_lost_all_votes = config.voters.iter().all(|voter| {
+            let request = Request::Vote(config.servers[*voter].id.clone(), false);
+            self.judge.requests.iter().any(|record| record.request == request)
+        });
         let is_lost = |record: &&RequestRecord| match &record.request {
             _ if record.succeeded != Some(true) => false,
             Request::AddItem(name) => config.systems[0].items.iter().all(|item| item.name != *name),
@@ -324,7 +329,9 @@ impl ChurnWorld {
             }
             Request::Vote(id, votes) => {
                 let is_rival = |other: &RequestRecord| other.request == Request::Vote(id.clone(), !votes);
-                let is_contested = self.judge.requests.iter().any(is_rival) || self.judge.may_be_removed(id);
+                let is_contested = self.judge.requests.iter().any(is_rival)
+                    || self.judge.may_be_removed(id)
+                    || !votes && has_lost_all_votes;
                 !is_contested
                     && config
                         .servers

@@ -127,8 +127,16 @@ fn a_killed_daemon_soon_leaves_no_virtual_hardware_address() {
     (0..3).for_each(|n| cluster.restart(n).unwrap());
     cluster.wait_healthy(TIMEOUT).unwrap();
     wait_held(cluster.lab(), vip(0), TIMEOUT, |hosts| *hosts == BTreeSet::from([0])).unwrap();
+    // The hook gives the address 60 s, like any other, and only the first refresh shortens that.
+    let lifetime = || {
+        let mut ip = cluster.lab().command(Who::Host(0), "ip").unwrap();
+        let shown = ip.args(["address", "show", "to", &vip(0).to_string()]).output().unwrap().stdout;
+        let shown = String::from_utf8_lossy(&shown).into_owned();
+        shown.split_once("valid_lft ").and_then(|(_, rest)| rest.split_once("sec")?.0.parse::<u32>().ok())
+    };
+    let is_short = || lifetime().is_some_and(|seconds| seconds < 10);
+    until("a short lifetime", TIMEOUT / 6, || format!("{:?}", lifetime()), is_short);
     cluster.kill(0).unwrap();
-    // Without a daemon, other addresses stay for 60 s.
     wait_held(cluster.lab(), vip(0), TIMEOUT / 6, |hosts| hosts.len() == 1 && !hosts.contains(&0)).unwrap();
 }
 

@@ -311,7 +311,7 @@ fn what_others_delete_is_put_back_and_a_release_leaves_nothing() {
     assert!(release(&cluster, 0, &["--unless-restarted"]).status.success());
     older.iter_mut().for_each(|client| assert_eq!(client.ask(), Ok(0)));
     let out = release(&cluster, 0, &[]);
-    assert!(String::from_utf8_lossy(&out.stdout).contains("older connections"), "{out:?}");
+    assert!(String::from_utf8_lossy(&out.stdout).contains("removed the draining address"), "{out:?}");
     assert_eq!(left(&cluster, 0), "");
 }
 

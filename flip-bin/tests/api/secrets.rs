@@ -20,7 +20,7 @@ const MARK: &str = "s3cr3t";
 /// programs and of the daemon's own files, and objects and lists of other keys.
 const PUBLIC: &[(&str, &str)] = &[
     ("cluster-wide", "servers cluster version voters quorum"),
-    ("local", "id key_file cluster_id witness admin federation user scripts_dir plugins"),
+    ("local", "id join key_file cluster_id witness admin federation user scripts_dir plugins"),
     ("witness", "ping"),
     ("admin", "listen token_file read_token_file tls hosts"),
     ("admin.tls", "cert key client_ca"),
@@ -43,7 +43,8 @@ const PUBLIC: &[(&str, &str)] = &[
     ("checks.postgres", "host source"),
     ("checks.pgbouncer", "host source"),
     ("checks.ping", "ip"),
-    ("joining", "bind join systems system interface"),
+    ("joining", "bind systems system interface"),
+    ("bootstrap", "cluster"),
 ];
 
 /// Returns the secret for a key, which is `PLACE-KEY`.

@@ -52,7 +52,9 @@ fn every_config_key_is_still_there_with_its_values_and_default() {
     let mut changed = Vec::new();
     for part in list.split("## ").skip(1) {
         let (place, rows) = part.split_once('\n').unwrap();
-        let keys = places.iter().find(|each| each.name == place).map_or(&[][..], |place| &place.keys);
+        // The file of a server that joins has the keys for one server, too.
+        let is_there = |name: &str| name == place || (place, name) == ("joining", "local");
+        let keys: Vec<_> = places.iter().filter(|it| is_there(it.name)).flat_map(|it| &it.keys).collect();
         for row in rows.lines() {
             let holds = match row.split('|').map(str::trim).collect::<Vec<_>>()[..] {
                 // Another spelling of a key.

@@ -324,7 +324,8 @@ fn a_task_has_a_fencing_token_only_under_a_lease_of_agreeing_voters() {
                 "cluster": {"system": {"job": {"data": ["x"], "isolated": isolated}}},
             });
             let builder = Flip::node("a", &text.to_string(), registry).unwrap().editable().unwrap();
-            let builder = if agrees { builder.voter_state(StoredVoterState::Empty) } else { builder };
+            // A program that stores its state, but not that of a voter, follows rule R9.
+            let builder = if agrees { builder } else { builder.generation(1) };
             let node = builder.spawn().await.unwrap();
             assert_eq!(token.recv().await.unwrap().is_some(), has_token, "{isolated}, {agrees}");
             node.leave();

@@ -104,18 +104,23 @@ pub fn replay_churn(seed: u64, legacy: bool) -> (String, bool) {
     (format!("{case:?}\n{}", outcome.timeline.join("\n")), broken.is_none())
 }
 
-/// Looks for each planted bug with up to `seeds` seeds. Returns a table, and whether all were caught.
+/// How often the hunt runs each directed case.
+const DIRECTED_SEEDS: u64 = 3;
+
+/// Looks for each planted bug with the directed cases and up to `seeds` seeds. Returns a table, and whether all were caught.
 #[must_use]
 pub fn hunt_churn(seeds: u64) -> (String, bool) {
     let mut table = String::from("| bug | what is wrong | caught by | after |\n| --- | --- | --- | ---: |\n");
     let mut all_caught = true;
     for bug in ChurnBug::ALL {
-        let fails_by_bug = |seed| {
-            let case = ChurnCase::draw(seed);
+        let fails_by_bug = |(case, after): (ChurnCase, String)| {
             let (promise, _) = bug.with(|| attempt(&case, false)).1?;
-            attempt(&case, false).1.is_none().then(|| format!("{promise} | {seed} seeds"))
+            attempt(&case, false).1.is_none().then(|| format!("{promise} | {after}"))
         };
-        let caught = (1..=seeds).find_map(fails_by_bug);
+        let directed = (1..=DIRECTED_SEEDS).flat_map(ChurnCase::directed);
+        let directed = directed.map(|case| (case, "a directed case".to_owned()));
+        let drawn = (1..=seeds).map(|seed| (ChurnCase::draw(seed), format!("{seed} seeds")));
+        let caught = directed.chain(drawn).find_map(fails_by_bug);
         all_caught &= caught.is_some();
         let caught = caught.unwrap_or_else(|| "**nothing** | escaped".to_owned());
         let _ = writeln!(table, "| {bug:?} | {} | {caught} |", bug.what());

@@ -6,6 +6,7 @@ use rand::{RngExt, SeedableRng};
 
 use super::ChurnCase;
 use super::departures::Departure;
+use super::directed::DirectedFault;
 use super::machine::Release;
 
 /// The kinds of cases.
@@ -81,6 +82,7 @@ pub(super) enum ChurnStep {
     Depart(Departure),
     /// See [`super::siege`].
     Siege(u64),
+    Directed(DirectedFault),
     Loss {
         percent: u32,
     },

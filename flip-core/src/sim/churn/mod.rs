@@ -10,6 +10,7 @@
 //! `alive` hook to the end of its `down` hook, or until it loses power.
 
 mod departures;
+mod directed;
 mod draw;
 mod judge;
 mod machine;

@@ -79,6 +79,7 @@ impl ChurnWorld {
             }
             ChurnStep::Crash { at, ms } => machine(at).into_iter().for_each(|at| self.crash(at, *ms)),
             ChurnStep::LoseDisk { at, ms } => machine(at).into_iter().for_each(|at| self.lose_disk(at, *ms)),
+            ChurnStep::Directed(fault) => self.inject(*fault),
             ChurnStep::Siege(seed) => self.besiege(*seed),
             ChurnStep::Restart { at } => machine(at).into_iter().for_each(|at| self.feed(at, Input::Leave)),
             ChurnStep::Ambush { writes, crash } => self.ambush = Some((*writes, *crash)),
@@ -159,7 +160,9 @@ impl ChurnWorld {
 
     pub(super) fn heal(&mut self) {
         (self.loss_percent, self.ambush, self.deaf_to_long) = (0, None, None);
+        (self.sends_only_short, self.isolates_chooser) = (None, false);
         self.cuts.clear();
+        self.full_catalogs.clear();
         self.machines.iter_mut().for_each(|machine| machine.write_time = Some(WRITE_TIME));
     }
 

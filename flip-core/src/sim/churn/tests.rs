@@ -25,6 +25,15 @@ fn members_come_and_go_and_all_promises_hold() {
 }
 
 #[test]
+fn all_promises_hold_in_the_directed_cases() {
+    for case in ChurnCase::directed(1) {
+        if let Some(failure) = failure(&case) {
+            panic!("{failure}");
+        }
+    }
+}
+
+#[test]
 fn the_same_case_gives_the_same_timeline() {
     let case = ChurnCase::draw(3);
     assert_eq!(case.run(true).timeline, case.run(true).timeline);

@@ -62,6 +62,12 @@ pub(super) struct ChurnWorld {
     pub(super) loss_percent: u32,
     /// A machine that gets no datagram with a voter set, and no stream.
     pub(super) deaf_to_long: Option<usize>,
+    /// A machine whose datagrams with a voter set are lost.
+    pub(super) sends_only_short: Option<usize>,
+    /// True if the next machine that chooses a set is cut off before it can tell anybody.
+    pub(super) isolates_chooser: bool,
+    /// Machines on whose disks a voter's state fits, but no change of the catalog.
+    pub(super) full_catalogs: Vec<usize>,
     /// The writes of a voter's state until the writer fails, and whether it crashes.
     pub(super) ambush: Option<(u32, bool)>,
     /// The machine and the run whose stream is being answered.
@@ -87,6 +93,9 @@ impl ChurnWorld {
             cuts: BTreeSet::new(),
             loss_percent: 0,
             deaf_to_long: None,
+            sends_only_short: None,
+            isolates_chooser: false,
+            full_catalogs: Vec::new(),
             ambush: None,
             requester: None,
             founders: case.founders,
@@ -185,6 +194,10 @@ impl ChurnWorld {
     }
 
     fn carry_out(&mut self, at: usize) {
+        if self.isolates_chooser && self.machines[at].voter_set().is_some_and(|set| !set.is_settled()) {
+            self.isolates_chooser = false;
+            self.partition(|machine| machine == at, false);
+        }
         while let Some(output) = self.machines[at].node.as_mut().and_then(crate::node::Node::poll_output) {
             self.on_output(at, output);
         }
@@ -216,7 +229,8 @@ impl ChurnWorld {
         let after = self.latency();
         match output {
             Output::Datagram { to, data } => {
-                let is_lost = self.rng.random_ratio(self.loss_percent, 100);
+                let is_lost = self.rng.random_ratio(self.loss_percent, 100)
+                    || self.sends_only_short == Some(at) && data.len() > SHORT_DATAGRAM_LEN;
                 if let Some(to) = self.machine_at(to).filter(|to| !is_lost && !self.cuts.contains(&(at, *to)))
                 {
                     self.schedule(to, after, ChurnEvent::Datagram { from: at, data });
@@ -317,6 +331,7 @@ impl ChurnWorld {
                 self.feed(at, Input::HookDone { hook: id, result: Ok(()) });
             }
             RunEvent::CatalogWritten { id, bytes, whole } => {
+                let is_writable = is_writable && !self.full_catalogs.contains(&at);
                 if is_writable {
                     machine.disk.catalog.truncate(if whole { 0 } else { usize::MAX });
                     machine.disk.catalog.extend(bytes);

@@ -43,6 +43,13 @@ pub struct Bootstrap<'a> {
     round: u64,
 }
 
+/// The responses of the seeds that wait, by address.
+type Responses = BTreeMap<SocketAddr, SeedMessage>;
+
+fn sessions(responses: &Responses) -> Vec<(SocketAddr, u64)> {
+    responses.iter().map(|(seed, response)| (*seed, response.session)).collect()
+}
+
 /// What a [`Bootstrap`] does next.
 #[non_exhaustive]
 pub enum BootstrapStep {
@@ -99,32 +106,48 @@ impl<'a> Bootstrap<'a> {
         let (mut waiting, mut members) = (BTreeMap::new(), Vec::new());
         for (from, frame) in frames {
             match SeedMessage::open(&self.file.config, Answer, frame) {
-                Some(it) if it.nonce == self.own.nonce => drop(waiting.insert(*from, it)),
+                Some(response) if response.nonce == self.own.nonce => drop(waiting.insert(*from, response)),
                 _ => members.push(*from),
             }
         }
         self.may_vote = members.is_empty();
+        match members.choose(&mut self.rng) {
+            Some(member) => BootstrapStep::Join(*member),
+            None if self.proposal.promised.round == 0 => self.on_queried(&waiting),
+            None => self.on_votes(&waiting),
+        }
+    }
+
+    /// Begins phase 1 of Paxos, with a round above all that the seeds have promised.
+    fn on_queried(&mut self, waiting: &Responses) -> BootstrapStep {
+        if let Some(why) = self.check_seeds(waiting) {
+            return BootstrapStep::Wait(why);
+        }
+        let rounds = waiting.values().map(|response| response.vote.promised.round);
+        self.round = rounds.fold(self.round, u64::max).saturating_add(1);
+        let promised = ProposalNumber { round: self.round, session: self.own.session };
+        self.ask(SeedVote { promised, accepted: None }, sessions(waiting))
+    }
+
+    /// Ends a phase of Paxos. After the first, it proposes the highest accepted founders, or else the
+    /// first seeds.
+    fn on_votes(&mut self, waiting: &Responses) -> BootstrapStep {
         let SeedVote { promised, accepted } = self.proposal.clone();
         let votes = waiting.values().map(|response| &response.vote);
-        let agrees = |it: &&SeedVote| **it == self.proposal || accepted.is_none() && it.promised == promised;
-        let next = if let Some(member) = members.choose(&mut self.rng) {
-            return BootstrapStep::Join(*member);
-        } else if promised.round == 0 {
-            if let Some(why) = self.check_seeds(&waiting) {
-                return BootstrapStep::Wait(why);
-            }
-            self.round = votes.map(|vote| vote.promised.round).fold(self.round, u64::max).saturating_add(1);
-            SeedVote { promised: ProposalNumber { round: self.round, session: self.own.session }, accepted }
-        } else if votes.clone().filter(agrees).count() < self.quorum() {
+        let agreeing = votes
+            .filter(|vote| vote.promised == promised && (accepted.is_none() || vote.accepted == accepted));
+        if agreeing.clone().count() < self.quorum() {
             return BootstrapStep::Wait("choosing the founders".into());
-        } else if let Some((_, founders)) = accepted {
-            return self.on_chosen(&founders);
-        } else {
-            let highest = votes.filter(agrees).filter_map(|vote| vote.accepted.clone()).max_by_key(|it| it.0);
-            let first = waiting.values().take(self.settings.expect).map(|seed| seed.sender.clone());
-            SeedVote { promised, accepted: Some((promised, highest.map_or(first.collect(), |it| it.1))) }
-        };
-        self.ask(next, waiting.iter().map(|(seed, response)| (*seed, response.session)).collect())
+        }
+        if let Some((_, founders)) = &accepted {
+            return self.on_chosen(founders);
+        }
+        let founders =
+            match agreeing.filter_map(|vote| vote.accepted.as_ref()).max_by_key(|(number, _)| *number) {
+                Some((_, founders)) => founders.clone(),
+                None => waiting.values().take(self.settings.expect).map(|seed| seed.sender.clone()).collect(),
+            };
+        self.ask(SeedVote { promised, accepted: Some((promised, founders)) }, sessions(waiting))
     }
 
     fn quorum(&self) -> usize {
@@ -133,7 +156,7 @@ impl<'a> Bootstrap<'a> {
     }
 
     /// Returns why this server does not propose, given the seeds that have answered its query.
-    fn check_seeds(&self, waiting: &BTreeMap<SocketAddr, SeedMessage>) -> Option<String> {
+    fn check_seeds(&self, waiting: &Responses) -> Option<String> {
         let (mut ids, seeds, expect) = (BTreeMap::new(), self.seeds.len(), self.settings.expect);
         for (addr, SeedMessage { digest, sender: Founder { id, .. }, .. }) in waiting {
             if *digest != self.own.digest {

@@ -22,6 +22,8 @@
 //! | V12 goal | Edits only say who is to vote. A step adds, removes or swaps one voter. | [`goal`] |
 //! | V13 hand-over | A removed voter stays until a set without it is settled. With `forget_after`, spares replace voters that stop or stay down. | [`handover`] |
 //! | V14 forgetting | With `forget_after`, the first voter removes members that stay away and have no seat. | `node::replica::forgetting` |
+//! | V15 keys | Concurrent edits of different keys of an entry all count. | `catalog::patches` |
+//! | V16 answers | An answer counts only for the request whose number it repeats. | `node::replica::exchange` |
 //! | V17 upgrade | Beside an older release, all follow rule R9. The catalog has a copy of the voters for that. | `node::voters` |
 //!
 //! Two claimants that count a common set share a voter, which has promised the item to one of them.

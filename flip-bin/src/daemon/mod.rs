@@ -29,6 +29,7 @@ mod shutdown_progress;
 mod startup_wait;
 mod state;
 mod status_throttle;
+mod stop_signals;
 mod write_retry;
 
 use std::net::SocketAddr;
@@ -66,6 +67,7 @@ use outages::{OutageRecorder, WatchedItemNames};
 use privileges::RetainedPrivileges;
 use reload::ConfigReloader;
 use state::StateDir;
+use stop_signals::StopSignals;
 
 /// A supervisor may signal the process and its group. Signals within this time count as one.
 const SIGNAL_DEBOUNCE_WINDOW: Duration = Duration::from_millis(500);
@@ -330,8 +332,7 @@ fn raise_priority() {
 
 /// The signals that a running daemon handles.
 struct Signals {
-    terminate: Signal,
-    interrupt: Signal,
+    stop: StopSignals,
     hangup: Signal,
     announce: Signal,
 }
@@ -339,8 +340,7 @@ struct Signals {
 impl Signals {
     fn install() -> std::io::Result<Self> {
         Ok(Self {
-            terminate: signal(SignalKind::terminate())?,
-            interrupt: signal(SignalKind::interrupt())?,
+            stop: StopSignals::install()?,
             hangup: signal(SignalKind::hangup())?,
             announce: signal(SignalKind::user_defined1())?,
         })
@@ -355,7 +355,7 @@ async fn run_node(
     recorder: OutageRecorder,
     api: ApiState,
 ) -> Outcome {
-    let Signals { mut terminate, mut interrupt, mut hangup, mut announce } = signals;
+    let Signals { mut stop, mut hangup, mut announce } = signals;
     let node = flip.handle();
     let mut first_signal_at: Option<Time> = None;
     flip_systems::return_memory();
@@ -363,7 +363,7 @@ async fn run_node(
     loop {
         tokio::select! {
             biased;
-            Some(()) = recv_either(&mut terminate, &mut interrupt) => match first_signal_at {
+            Some(()) = stop.recv() => match first_signal_at {
                 None => {
                     tracing::info!("shutting down: releasing all items and leaving the cluster");
                     first_signal_at = Some(clock::now());
@@ -402,12 +402,5 @@ async fn run_node(
                 Err(error) => Err(error.into()),
             },
         }
-    }
-}
-
-async fn recv_either(one: &mut Signal, other: &mut Signal) -> Option<()> {
-    tokio::select! {
-        received = one.recv() => received,
-        received = other.recv() => received,
     }
 }

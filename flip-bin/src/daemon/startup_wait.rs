@@ -16,10 +16,10 @@ use flip_core::config::Config;
 use flip_core::hint::OperatorHint;
 use flip_core::{Node, Start};
 use flip_systems::clock;
-use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
 use super::api::{ApiError, UnixApiListener, json};
+use super::stop_signals::StopSignals;
 use crate::shared::journal::{self, SyslogPriority};
 use crate::shared::service::ServiceNotifier;
 
@@ -55,14 +55,12 @@ pub fn serve_while_waiting<T>(
         let mut socket = UnixApiListener::bind(socket)?;
         let state = StartupApiState { config: Arc::new(config.clone()), wait_reason: wait_reason.clone() };
         let router = Router::new().route("/v1/status", get(status)).fallback(refuse).with_state(state);
-        let mut terminate = signal(SignalKind::terminate())?;
-        let mut interrupt = signal(SignalKind::interrupt())?;
+        let mut stop = StopSignals::install()?;
         let reporter = WaitReporter(reporter);
         let mut wait = pin!(wait(&reporter));
         tokio::select! {
             biased;
-            _ = terminate.recv() => Ok(None),
-            _ = interrupt.recv() => Ok(None),
+            Some(()) = stop.recv() => Ok(None),
             done = &mut wait => Ok(Some(done)),
             () = socket.serve(router) => Ok(None),
             () = notify_service_manager(wait_reason) => Ok(None),

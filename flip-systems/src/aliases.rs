@@ -65,8 +65,6 @@ pub(crate) mod root {
     #[doc(hidden)]
     pub use crate::linux::interfaces::{InterfaceInfo, interfaces, with_network_of};
     #[doc(hidden)]
-    pub use crate::linux::{entropy::entropy, sys::return_memory};
-    #[doc(hidden)]
     pub use crate::net::udp::{BindError, UdpCounters, UdpEvent, UdpPort};
     #[doc(hidden)]
     pub use crate::net::witness::Witness;
@@ -81,6 +79,8 @@ pub(crate) mod root {
         BusMessage as Said, NodeEvent as Happened, SystemReport as Word, TakeoverCheckResult as Confirmed,
         UdpEvent as Received,
     };
+    #[doc(hidden)]
+    pub use {crate::linux::sys::return_memory, flip_runtime::os::entropy};
 
     moved_modules! {
         children = process::children {}

@@ -25,7 +25,7 @@ from typing import Any, NamedTuple
 
 Json = dict[str, Any]
 
-CRATES = ("flip_core", "flip_systems")
+CRATES = ("flip_core", "flip_runtime", "flip_systems")
 FORMAT_VERSIONS = (57,)
 JSON_FLAGS = ("-Zunstable-options", "--output-format=json", "--document-hidden-items", "--cap-lints=allow")
 # What this function returns may get new fields and variants, at any depth.

@@ -21,12 +21,12 @@ use flip_systems::etcd::Etcd;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::state::StateDir;
 use crate::cli::DaemonArgs;
 use crate::import::YaimServer;
 use crate::paths;
 use crate::shared::keys::{self, HexKey};
 use crate::shared::runtime;
+use flip_runtime::state::StateDir;
 
 /// Files in the state dir: the generated config, the discovered cluster, and etcd's password.
 const CONFIG_FILE: &str = "yaim.json";

@@ -28,11 +28,11 @@ use super::pool::{PoolHint, PoolProblems};
 use super::privileges::RetainedPrivileges;
 use super::reload::ConfigKeyId;
 use super::shutdown_progress::ShutdownProgress;
-use super::state::{StateDir, StateWriter};
 use super::status_throttle::StatusThrottle;
-use super::write_retry::PendingStateWrites;
 use crate::shared::lock;
 use crate::shared::service::ServiceNotifier;
+use flip_runtime::state::PendingStateWrites;
+use flip_runtime::state::{StateDir, StateWriter};
 
 /// Time for the process to exit after the plugins have stopped.
 const EXIT_MARGIN: Duration = Duration::from_secs(5);

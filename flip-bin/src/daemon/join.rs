@@ -20,6 +20,8 @@ use flip_core::catalog::{self, Catalog};
 use flip_core::config::{BIND, ConfigProblem, JoinConfig, SeedAddress, Severity};
 use flip_core::host::nat_hint;
 use flip_core::limits::MAX_JOIN_REQUEST_LEN;
+use flip_runtime::environment::Host;
+use flip_runtime::net::stream;
 use flip_systems::files::ConfigBundle;
 use flip_systems::host;
 use flip_systems::join::{catalog_by_name, join_by_name, join_or_bootstrap};
@@ -30,10 +32,10 @@ use tokio::time::{sleep, timeout};
 use super::address_cache;
 use super::privileges;
 use super::startup_wait::{self, WaitReporter};
-use super::state::StateDir;
 use crate::cli::DaemonArgs;
 use crate::paths::DaemonPaths;
 use crate::shared::journal::{self, SyslogPriority};
+use flip_runtime::state::StateDir;
 
 /// How long to wait for the catalog of one member.
 const CATALOG_FETCH_TIMEOUT: Duration = Duration::from_secs(3);
@@ -141,7 +143,12 @@ fn join_cluster(
         let stored = state.read(BOOTSTRAP_FILE, MAX_JOIN_REQUEST_LEN).map_err(|why| format!("{why:#}"))?;
         let (stored, store) = (stored.unwrap_or_default(), |vote: &[u8]| state.write(BOOTSTRAP_FILE, vote));
         let file = JoinConfig { config: config.clone(), entry, members: seeds.into(), warnings: Vec::new() };
-        let joining = join_or_bootstrap(&file, settings, &stored, store, report_retry);
+        let addr = config.my().addr;
+        let listener =
+            stream::listen_freebind(addr).map_err(|why| format!("cannot listen on {addr}: {why}"))?;
+        let serve = |filter, frames| Box::pin(stream::serve(listener, filter, frames)) as _;
+        let joining =
+            join_or_bootstrap(&Host { source: None }, serve, &file, settings, &stored, store, report_retry);
         timeout(join_timeout, joining).await.map_err(|_| "timed out waiting for the seeds".to_owned())?
     })?;
     joined.transpose().map_err(|why| anyhow!("cannot join: {why}"))

@@ -9,7 +9,6 @@
 
 mod address_cache;
 pub mod api;
-mod disk;
 mod etcd_discovery;
 pub mod federation;
 mod freeze_expiry;
@@ -27,10 +26,8 @@ mod problems;
 mod reload;
 mod shutdown_progress;
 mod startup_wait;
-mod state;
 mod status_throttle;
 mod stop_signals;
-mod write_retry;
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -44,6 +41,7 @@ use flip_core::Time;
 use flip_core::catalog::{self, StartupState};
 use flip_core::config::LogLevel;
 use flip_core::wire::ring::key_id;
+use flip_runtime::state::{PendingStateWrites, StateDir};
 use flip_systems::files::ConfigBundle;
 use flip_systems::flip::{Error, Flip, NodeExit};
 use flip_systems::lua::Plugins;
@@ -66,7 +64,6 @@ use hooks::{DaemonHooks, OutdatedConfig, TurnState};
 use outages::{OutageRecorder, WatchedItemNames};
 use privileges::RetainedPrivileges;
 use reload::ConfigReloader;
-use state::StateDir;
 use stop_signals::StopSignals;
 
 /// A supervisor may signal the process and its group. Signals within this time count as one.
@@ -239,8 +236,7 @@ impl Daemon {
         let voter_state = state.load_voter_state()?;
         let generation = state.next_generation()?;
         let longest_lease = state.longest_lease()?;
-        let pending_writes =
-            write_retry::PendingStateWrites::start(&state, generation, longest_lease, &config);
+        let pending_writes = PendingStateWrites::start(&state, generation, longest_lease, &config);
         let keys = state.load_keys()?;
         if keys.as_ref().is_some_and(|keys| !keys.has(&config.key)) {
             let id = to_hex(&[key_id(&config.key)]);

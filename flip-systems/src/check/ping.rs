@@ -3,8 +3,8 @@
 use std::io;
 use std::net::IpAddr;
 
-use crate::linux::errno::describe_os_error;
 use crate::net::witness::Witness;
+use flip_runtime::os::describe_os_error;
 
 /// The nonce of the only request on this socket. Replies to other sockets are told apart by their
 /// cookie.

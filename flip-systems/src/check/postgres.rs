@@ -24,9 +24,9 @@ use tokio_postgres::{CancelToken, Client, Config, NoTls, SimpleQueryMessage, Sim
 use tokio_rustls::TlsConnector;
 
 use super::tcp;
-use crate::linux::errno::describe_os_error;
 use crate::linux::privileges::why_unreadable;
 use crate::net::tls::{self, TrustAnchors};
+use flip_runtime::os::describe_os_error;
 
 /// How long cancelling a query may take.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(1);

@@ -8,7 +8,7 @@ use flip_core::config::checks::CheckEndpoint;
 use rustix::io::Errno;
 use tokio::net::{TcpSocket, TcpStream};
 
-use crate::linux::errno::describe_os_error;
+use flip_runtime::os::describe_os_error;
 
 /// Connects to an endpoint. A name is resolved, and all its addresses are tried.
 pub(super) async fn connect(to: &CheckEndpoint) -> Result<TcpStream, CheckFault> {

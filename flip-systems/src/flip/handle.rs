@@ -1,7 +1,6 @@
 //! Handles to a running node. They send requests to its event loop, which answers between two
 //! inputs.
 
-use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 
@@ -13,6 +12,7 @@ use flip_core::plan::{Plan, WhatIf};
 use flip_core::record::Record;
 use flip_core::status::Status;
 use flip_core::why::{ItemExplanation, ItemMoveSummary};
+use flip_runtime::driver::CommandError;
 use serde_json::Value;
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
 
@@ -168,29 +168,6 @@ pub struct Handle {
     pub(super) is_running: Arc<AtomicBool>,
     was_forgotten: Arc<AtomicBool>,
 }
-
-/// The reason why a command was not carried out.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum CommandError {
-    /// The node has ended: it left, was aborted, or could not continue.
-    Ended,
-    /// The node rejected it. One line for the operator gives the reason and the remedy.
-    Refused(String),
-    /// It is in effect and on this server's disk, but did not reach the disks of a majority in
-    /// time. The text says how many servers have it; replication continues.
-    Late(String),
-}
-
-impl fmt::Display for CommandError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Ended => f.write_str("the daemon is shutting down"),
-            Self::Refused(why) | Self::Late(why) => f.write_str(why),
-        }
-    }
-}
-
-impl std::error::Error for CommandError {}
 
 impl Handle {
     /// Returns the config that the node runs now. Each event comes with the config to which its

@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex};
 use flip_core::record::Record;
 use tokio::sync::watch;
 
-use crate::linux::sync::lock;
+use flip_runtime::os::lock;
 
 /// The maximum number of records that are kept.
 pub const MAX_HISTORY_RECORDS: usize = 4096;

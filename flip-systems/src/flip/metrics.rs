@@ -28,7 +28,7 @@ use prometheus_client::registry::{Metric, Registry, Unit};
 
 use failover::FailoverMetrics;
 
-use crate::linux::sync::lock;
+use flip_runtime::os::lock;
 
 /// The content type of the text, for the header of a reply.
 pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";

@@ -14,14 +14,12 @@
 //! at any point: the core repeats exchanges, and hooks are safe to repeat. When the loop ends, for
 //! whatever reason, its tasks end with it.
 
-mod alarm;
 mod error;
 mod event_loop;
 pub mod files;
 mod handle;
 mod history;
 mod metrics;
-mod networks;
 pub(crate) mod notify;
 pub(crate) mod registry;
 #[cfg(feature = "lua")]
@@ -46,10 +44,13 @@ use flip_core::record::Record;
 use flip_core::status::Status;
 use flip_core::stored::{StoredFlags, StoredKeys, StoredVoterState};
 use flip_core::{Node, Start, Time};
+use flip_runtime::driver::Driver;
+use flip_runtime::environment::{Host, HostSockets};
 use tokio::net::TcpListener;
 
 pub use error::Error;
-pub use handle::{CommandError, EVENT_QUEUE_CAPACITY, Handle, NodeEvent};
+pub use flip_runtime::driver::CommandError;
+pub use handle::{EVENT_QUEUE_CAPACITY, Handle, NodeEvent};
 pub use history::{HistoryEntry, HistoryReader, MAX_HISTORY_BYTES, MAX_HISTORY_RECORDS};
 pub use metrics::CONTENT_TYPE;
 
@@ -64,11 +65,11 @@ use crate::lua::{Engine, LuaChecks};
 #[cfg(feature = "http")]
 #[doc(hidden)]
 pub use crate::net::http::exchange as http_exchange;
-use crate::net::lookup::resolve_host;
-use crate::net::stream::listen_freebind;
-use crate::net::udp::{UdpPort, first_local_address, is_local_address};
+use crate::net::udp::{UdpPort, bind_local, first_local_address, is_local_address};
 use crate::net::witness::Witness;
 use event_loop::{EventLoop, EventLoopSetup};
+use flip_runtime::net::lookup::resolve_host;
+use flip_runtime::net::stream::listen_freebind;
 use handle::LoopInbox;
 
 /// The services that the embedding program provides to a node. All of them are optional: `()` does
@@ -210,6 +211,7 @@ pub enum NodeExit {
 /// ends the node as [`Handle::abort`] does.
 pub struct Flip {
     event_loop: EventLoop,
+    driver: Driver,
     handle: Handle,
 }
 
@@ -319,7 +321,7 @@ impl Flip {
     /// When the kernel does not let it continue, another node has its id, or it could not release
     /// all items after it was asked to leave.
     pub async fn run(self) -> Result<NodeExit, Error> {
-        self.event_loop.run().await
+        self.event_loop.run(self.driver).await
     }
 }
 
@@ -511,7 +513,7 @@ impl Builder {
             // A server with several networks may start while the first one is down. It then binds
             // to that address with `IP_FREEBIND`.
             let needs_freebind = first_local_address(self.config.my()) != addr.ip();
-            let port = if needs_freebind { UdpPort::bind_freebind(addr) } else { UdpPort::bind(addr) };
+            let port = if needs_freebind { UdpPort::bind_freebind(addr) } else { bind_local(addr) };
             let port = port.map_err(Error::Bind)?;
             let listener = if needs_freebind { listen_freebind(addr) } else { TcpListener::bind(addr).await };
             let listener = listener.map_err(|source| Error::Listen { addr, source })?;
@@ -563,7 +565,7 @@ impl Builder {
         let witness = witness.transpose()?;
         let checks = Checks::new(Arc::clone(&config), checks).map_err(Error::Checks)?;
         let mut seed = [0; 32];
-        crate::linux::entropy::entropy(&mut seed)
+        flip_runtime::os::entropy(&mut seed)
             .map_err(|source| Error::Kernel { doing: "get random bytes", source })?;
         let generation = builder.generation.unwrap_or_else(clock::generation);
         let start = Start { generation, seed, keys: builder.keys };
@@ -589,18 +591,10 @@ impl Builder {
         if let Some(kept) = builder.retained_privileges {
             node.set_retained_privileges(kept);
         }
-        let setup = EventLoopSetup {
-            node,
-            config,
-            port,
-            listener,
-            registry,
-            systems,
-            witness,
-            checks,
-            program,
-            inbox,
-        };
-        Ok(Flip { event_loop: EventLoop::new(setup)?, handle })
+        let sockets = HostSockets::new(port, listener);
+        let sockets = sockets.map_err(|source| Error::Kernel { doing: "create a timer", source })?;
+        let driver = Driver::new(node, Arc::new(Host::default()), Box::new(sockets));
+        let setup = EventLoopSetup { config, registry, systems, witness, checks, program, inbox };
+        Ok(Flip { event_loop: EventLoop::new(setup), driver, handle })
     }
 }

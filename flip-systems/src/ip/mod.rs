@@ -76,8 +76,8 @@ use self::tcp::reset::ConnectionResetter;
 pub use crate::aliases::ip::*;
 use crate::linux::clock;
 use crate::linux::netlink::Netlink;
-use crate::linux::sync::lock;
 use crate::system::{Drift, Leftover, OpenError};
+use flip_runtime::os::lock;
 
 /// The state and the sockets that the ip systems of this server share.
 pub(crate) struct IpManager {

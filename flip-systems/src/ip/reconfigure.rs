@@ -19,8 +19,8 @@ use super::state::AddressState;
 use super::system::peers;
 use super::tcp::reset::{ConnectionPolicy, ConnectionResetter, connection_policy};
 use super::{BackgroundTask, IpManager};
-use crate::linux::sync::lock;
 use crate::system::{OpenError, SystemAssignment};
+use flip_runtime::os::lock;
 
 /// The systems that share one manager.
 #[derive(Default)]
@@ -83,7 +83,7 @@ impl IpManager {
             return;
         }
         let mut generation = [0; 4];
-        if let Err(error) = crate::linux::entropy::entropy(&mut generation) {
+        if let Err(error) = flip_runtime::os::entropy(&mut generation) {
             tracing::warn!(%error, "cannot get random bytes: the list of connected clients will not be \
                  shared with other servers");
             return;

@@ -23,8 +23,8 @@ use super::fence::{Fence, LinkAddress};
 use super::item::{AssignedItems, ItemAddress, ManagedItem};
 use crate::linux::interfaces::KernelLink;
 use crate::linux::netlink::Netlink;
-use crate::linux::sync::lock;
 use crate::system::Leftover;
+use flip_runtime::os::lock;
 
 /// The state behind the lock of [`super::IpManager`]. `item` is an index into `items`, and `part` an
 /// index into `addresses`.

@@ -18,12 +18,12 @@ use super::address::ipv6_ready::LOCAL_ROUTE_TIMEOUT;
 use super::arp::announcer::{AnnouncerHandle, AnnouncerState};
 use super::item::AssignedItems;
 use super::{IpManager, address};
-use crate::linux::sync::lock;
 use crate::system::bus::topic;
 use crate::system::{
     Bus, Context, Drift, Handler, HookFuture, ObserveFuture, OpenError, OpenedSystems, System,
     SystemAssignment,
 };
+use flip_runtime::os::lock;
 
 /// How long killing connections may delay the removal of an address.
 const CONNECTION_KILL_TIMEOUT: Duration = Duration::from_secs(1);

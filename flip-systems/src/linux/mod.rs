@@ -5,8 +5,6 @@ pub(crate) mod bpf;
 pub mod clock;
 #[cfg(feature = "ip")]
 pub(crate) mod conntrack;
-pub(crate) mod entropy;
-pub(crate) mod errno;
 #[cfg(feature = "ip")]
 pub(crate) mod firewall;
 #[cfg(feature = "ip")]
@@ -28,6 +26,5 @@ pub(crate) mod own_address;
 pub mod privileges;
 #[cfg(feature = "ip")]
 pub(crate) mod sockdiag;
-pub(crate) mod sync;
 #[expect(unsafe_code, reason = "the system calls that no safe crate wraps; each call has its proof")]
 pub(crate) mod sys;

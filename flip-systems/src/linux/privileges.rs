@@ -18,7 +18,7 @@ use rustix::thread::{
     set_keep_capabilities, set_no_new_privs, set_thread_groups, set_thread_res_gid, set_thread_res_uid,
 };
 
-use crate::linux::errno::describe_os_error;
+use flip_runtime::os::describe_os_error;
 
 /// A user of this host.
 #[derive(Clone, Debug, PartialEq, Eq)]

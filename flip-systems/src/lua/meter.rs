@@ -14,7 +14,7 @@ use mlua::{Lua, VmState};
 use rustix::time::{ClockId, clock_gettime};
 
 use super::limits;
-use crate::linux::sync::lock;
+use flip_runtime::os::lock;
 
 const RUNNING: u8 = 0;
 const OUT_OF_TIME: u8 = 1;

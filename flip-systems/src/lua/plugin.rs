@@ -18,7 +18,7 @@ use super::limits;
 use super::meter::{Meter, MeteredCall};
 use super::sandbox::Sandbox;
 use super::script::{Script, Scripts};
-use crate::linux::sync::lock;
+use flip_runtime::os::lock;
 
 pub use crate::aliases::lua_plugin::*;
 

@@ -5,13 +5,13 @@ pub(crate) mod checksum;
 pub mod etcd;
 #[cfg(feature = "http")]
 pub(crate) mod http;
-pub mod join;
-pub mod lookup;
-pub mod stream;
 #[cfg(feature = "tls")]
 pub mod tls;
 pub mod udp;
 pub mod witness;
+
+pub use flip_runtime::join;
+pub use flip_runtime::net::{lookup, stream};
 
 /// The longest external text that an error quotes, in characters.
 const MAX_ERROR_CHARS: usize = 300;

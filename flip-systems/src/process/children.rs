@@ -23,9 +23,9 @@ use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Notify;
 
-use crate::linux::sync::lock;
 use crate::linux::sys;
 use crate::process::trust;
+use flip_runtime::os::lock;
 
 /// Held for reading while a process is started, so that [`reap`] does not look at it before its PID
 /// is registered.

@@ -10,9 +10,9 @@ use flip_core::CheckFault;
 use rustix::process::Pid;
 use tokio::process::Command;
 
-use crate::linux::sync::lock;
 use crate::process::runner::{self, RunError, RunOptions};
 use crate::process::{spawn_error, stuck_processes};
+use flip_runtime::os::lock;
 
 /// How many bytes at the end of the output are searched for a reason.
 const STDERR_TAIL_BYTES: usize = 4096;

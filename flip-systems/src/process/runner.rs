@@ -6,11 +6,11 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::Command;
 
-use crate::linux::errno::describe_os_error;
 use crate::process::background_output::drain_in_background;
 use crate::process::children;
 use crate::process::group::ProcessGroup;
 use crate::process::spawn_error::describe_spawn_error;
+use flip_runtime::os::describe_os_error;
 
 pub(crate) struct RunOptions<'a> {
     /// The program's standard input.

@@ -3,7 +3,7 @@
 use std::io::{self, Read};
 use std::path::Path;
 
-use crate::linux::errno::describe_os_error;
+use flip_runtime::os::describe_os_error;
 
 /// How much of a file the kernel reads to find out how to run it (BINPRM_BUF_SIZE).
 const BINPRM_BUF_SIZE: u64 = 256;

@@ -9,7 +9,7 @@ use std::sync::Mutex;
 use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process_group};
 
-use crate::linux::sync::lock;
+use flip_runtime::os::lock;
 
 /// The process groups of such programs, by the key of their run.
 static STUCK_GROUPS: Mutex<BTreeMap<String, Pid>> = Mutex::new(BTreeMap::new());

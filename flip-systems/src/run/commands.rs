@@ -38,7 +38,7 @@ use tokio::time::timeout;
 pub use self::first::PrerequisiteProgress;
 use self::first::PrerequisiteState;
 use crate::linux::clock;
-use crate::linux::sync::lock;
+use flip_runtime::os::lock;
 
 /// The longest time that a command may delay a planned move.
 pub const MAX_GRACE_PERIOD: Duration = Duration::from_secs(3600);

@@ -24,8 +24,8 @@ use std::sync::{Arc, Mutex};
 pub use commands::{CommandHandle, CommandRegistration, PrerequisiteProgress};
 
 pub use crate::aliases::run::*;
-use crate::linux::sync::lock;
 use crate::system::{Context, HookFuture, ObserveFuture, System};
+use flip_runtime::os::lock;
 
 /// A system whose items only determine where commands run. The loop stops the commands of every
 /// item before its `down` hook, so nothing is left to do here.

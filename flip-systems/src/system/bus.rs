@@ -20,7 +20,7 @@ use tokio::sync::Notify;
 
 pub use crate::aliases::system_bus::*;
 
-use crate::linux::sync::lock;
+use flip_runtime::os::lock;
 
 /// How many messages may wait for the loop. It takes them as fast as it can, so this only has to
 /// hold a burst.

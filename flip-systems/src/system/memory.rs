@@ -10,11 +10,11 @@ use flip_core::HookAction;
 use flip_core::id::ItemRef;
 
 pub use crate::aliases::system_memory::*;
-use crate::linux::sync::lock;
 use crate::system::{
     Bus, Context, Drift, Handler, HookFuture, ObserveFuture, OpenError, OpenedSystems, System,
     SystemAssignment,
 };
+use flip_runtime::os::lock;
 
 /// How many calls are remembered; older ones are forgotten.
 pub const MAX_RECORDED_CALLS: usize = 4096;

@@ -29,7 +29,7 @@ pub use self::bus::{Bus, BusMessage, TakeoverCheckResult};
 pub use self::token::fencing_token;
 pub use crate::aliases::system::*;
 
-use crate::linux::sync::lock;
+use flip_runtime::os::lock;
 
 /// A running hook. It does nothing before it is polled; `Err` carries one line for the operator.
 pub type HookFuture = Pin<Box<dyn Future<Output = Result<(), String>> + Send>>;

@@ -20,9 +20,9 @@ use serde_json::{Map, Value};
 use tokio::task::{AbortHandle, JoinHandle};
 
 pub use crate::aliases::system_tasks::*;
-use crate::linux::sync::lock;
 use crate::system::token::{fencing_token, with_token};
 use crate::system::{Context, Drift, HookFuture, ObserveFuture, System, SystemAssignment};
+use flip_runtime::os::lock;
 
 /// The pause before a task that ended by itself is started again.
 pub const RESTART_DELAY: Duration = Duration::from_secs(1);

@@ -15,7 +15,7 @@ struct Folder {
     layers: &'static [&'static str],
 }
 
-const FOLDERS: [Folder; 8] = [
+const FOLDERS: [Folder; 9] = [
     Folder {
         package: "flip-core",
         path: &[],
@@ -50,6 +50,11 @@ const FOLDERS: [Folder; 8] = [
             "explain",
             "parts",
         ],
+    },
+    Folder {
+        package: "flip-runtime",
+        path: &[],
+        layers: &["os", "net", "clock", "environment state", "driver join"],
     },
     Folder {
         package: "flip-systems",

@@ -26,8 +26,8 @@ use tokio_rustls::TlsAcceptor;
 use super::access::AccessControl;
 use super::guard::ApiPeer;
 use super::write_timeout::{WRITE_TIMEOUT, WriteTimeoutStream};
-use crate::daemon::state::is_disk_unwritable;
 use crate::paths::{self, DaemonPaths};
+use flip_runtime::state::is_disk_unwritable;
 
 /// The connection limit of each listener, so that a flood on one does not block the others.
 pub const MAX_CONNECTIONS: usize = 128;

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 use std::time::{Duration, UNIX_EPOCH};
 
-use crate::daemon::disk::{replace_file, spawn_writer};
+use flip_runtime::state::disk::{replace_file, spawn_writer};
 
 pub(super) const FILE_NAME: &str = "outages";
 

@@ -36,9 +36,9 @@ use crate::ip::{AddressState, BackgroundTask, IpManager};
 use crate::linux::host::read_sysctl;
 use crate::linux::interfaces::{KernelLink, address_of};
 use crate::linux::netlink::NeighbourEntry;
-use crate::linux::sync::lock;
 use crate::linux::{clock, sys};
 use crate::system::bus::{Bus, topic};
+use flip_runtime::os::lock;
 
 /// A turn that is later than this shows that the process was stopped. Announcements that became due
 /// meanwhile are skipped.

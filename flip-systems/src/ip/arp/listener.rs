@@ -67,7 +67,7 @@ impl FrameListener {
         socket.attach_filter(filter)?;
         let protocol = u16::try_from(protocol).map_err(|_| io::ErrorKind::InvalidInput)?;
         sys::bind_packet(&socket, protocol)?;
-        Ok(Self { socket: sys::register_readable(socket)? })
+        Ok(Self { socket: flip_runtime::net::register_readable(socket)? })
     }
 
     /// Opens a listener for replies: unicast ARP packets, or unicast neighbour advertisements. Call

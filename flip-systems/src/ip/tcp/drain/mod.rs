@@ -51,9 +51,9 @@ use crate::ip::{AddressState, BackgroundTask, IpManager, RemovalResult};
 use crate::linux::mac::Mac;
 use crate::linux::netlink::Netlink;
 use crate::linux::sockdiag::TcpConnection;
-use crate::linux::sync::lock;
 use crate::linux::{clock, nftables, sys};
 use crate::system::bus::topic;
+use flip_runtime::os::lock;
 
 /// The interval between two counts of the connections.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -44,10 +44,10 @@ use crate::linux::interfaces::address_of;
 use crate::linux::netlink::Netlink;
 use crate::linux::nftables::Nftables;
 use crate::linux::sockdiag::{self, SockDiag, SocketEnd, TcpConnection};
-use crate::linux::sync::lock;
 use crate::linux::{clock, conntrack};
 use crate::system::bus::{Bus, topic};
 use crate::system::capability_missing;
+use flip_runtime::os::lock;
 
 /// When a tickle ACK is sent, and with which sequence number: one of the two numbers is outside any
 /// window. The first packet may be sent before the neighbours know the new holder.

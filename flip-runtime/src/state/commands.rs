@@ -1,9 +1,8 @@
 //! Records whether commands of `flip run` have run since the machine booted. If the daemon crashes,
 //! they may outlive it for the rest of a lease.
 
-use anyhow::Context;
-
-use super::StateDir;
+use super::{Context, StateDir};
+use std::io;
 
 /// Holds the id of the boot in which commands ran.
 const FILE_NAME: &str = "commands";
@@ -12,7 +11,7 @@ const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
 impl StateDir {
     /// Notes that commands run. Nothing is written durably: if the machine crashes, so do the
     /// commands.
-    pub fn record_commands_running(&self) -> anyhow::Result<()> {
+    pub fn record_commands_running(&self) -> io::Result<()> {
         let path = self.dir.join(FILE_NAME);
         let boot = std::fs::read(BOOT_ID_PATH).with_context(|| format!("cannot read {BOOT_ID_PATH}"))?;
         std::fs::write(&path, boot)

@@ -1,20 +1,20 @@
 //! The key ring on disk: a file that only its owner may read.
 
-use anyhow::Context;
 use flip_core::stored::{MAX_FILE_LEN, StoredKeys};
+use std::io;
 
-use super::StateDir;
+use super::{Context, StateDir};
 
 impl StateDir {
     /// Replaces the stored keys durably.
-    pub fn store_keys(&self, keys: &StoredKeys) -> anyhow::Result<()> {
+    pub fn store_keys(&self, keys: &StoredKeys) -> io::Result<()> {
         let written = self.write("keys", &keys.to_bytes());
         written.with_context(|| format!("cannot store the keys in {}", self.dir.join("keys").display()))
     }
 
     /// Reads the keys of the previous run. A damaged file is renamed: the key of the config is
     /// left, and the others know the rest.
-    pub fn load_keys(&self) -> anyhow::Result<Option<StoredKeys>> {
+    pub fn load_keys(&self) -> io::Result<Option<StoredKeys>> {
         let Some(bytes) = self.read("keys", MAX_FILE_LEN + 1)? else { return Ok(None) };
         match StoredKeys::from_bytes(&bytes) {
             Ok(keys) => Ok(Some(keys)),

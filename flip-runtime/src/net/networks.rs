@@ -18,34 +18,28 @@ const RECEIVE_QUEUE_CAPACITY: usize = 256;
 /// How long a task waits before it checks whether its socket is still needed.
 const SOCKET_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// A [`UdpEvent`] that owns its data.
-#[derive(Debug)]
-pub(super) enum SocketEvent {
-    Datagram { from: SocketAddr, data: Vec<u8> },
-    Unreachable { addr: SocketAddr },
-}
+/// A [`UdpEvent`], and the bytes of its datagram.
+type QueuedEvent = (UdpEvent, Vec<u8>);
 
 /// The sockets of the additional networks.
-pub(super) struct ExtraNetworks {
+pub(crate) struct ExtraNetworks {
     ports: HashMap<SocketAddr, Arc<UdpPort>>,
     /// The socket for each address of another server.
     by_address: HashMap<SocketAddr, Arc<UdpPort>>,
-    events: (mpsc::Sender<SocketEvent>, mpsc::Receiver<SocketEvent>),
+    events: (mpsc::Sender<QueuedEvent>, mpsc::Receiver<QueuedEvent>),
 }
 
 impl ExtraNetworks {
-    pub(super) fn new(config: &Config) -> Self {
-        let mut networks = Self {
+    pub(crate) fn new() -> Self {
+        Self {
             ports: HashMap::new(),
             by_address: HashMap::new(),
             events: mpsc::channel(RECEIVE_QUEUE_CAPACITY),
-        };
-        networks.configure(config);
-        networks
+        }
     }
 
     /// Opens what a config needs, and closes the rest. Call it within a tokio runtime.
-    pub(super) fn configure(&mut self, config: &Config) {
+    pub(crate) fn configure(&mut self, config: &Config) {
         let own = &config.my().more;
         self.ports.retain(|address, _| own.contains(address));
         self.by_address.clear();
@@ -77,10 +71,8 @@ impl ExtraNetworks {
             while let Some(port) = weak.upgrade() {
                 let received = tokio::time::timeout(SOCKET_CHECK_INTERVAL, port.recv(&mut buffer)).await;
                 let event = match received {
-                    Ok(Ok(UdpEvent::Datagram { from, len })) => {
-                        SocketEvent::Datagram { from, data: buffer[..len].to_vec() }
-                    }
-                    Ok(Ok(UdpEvent::Unreachable { addr })) => SocketEvent::Unreachable { addr },
+                    Ok(Ok(event @ UdpEvent::Datagram { len, .. })) => (event, buffer[..len].to_vec()),
+                    Ok(Ok(event)) => (event, Vec::new()),
                     Ok(Err(_)) => return,
                     Err(_) => continue,
                 };
@@ -93,12 +85,12 @@ impl ExtraNetworks {
     }
 
     /// Returns the socket for an address of another server, if it is in one of these networks.
-    pub(super) fn port_for(&self, address: SocketAddr) -> Option<&UdpPort> {
+    pub(crate) fn port_for(&self, address: SocketAddr) -> Option<&UdpPort> {
         self.by_address.get(&address).map(AsRef::as_ref)
     }
 
     /// Waits for the next datagram. Cancel safe.
-    pub(super) async fn recv(&mut self) -> Option<SocketEvent> {
+    pub(crate) async fn recv(&mut self) -> Option<QueuedEvent> {
         self.events.1.recv().await
     }
 }

@@ -17,23 +17,40 @@
 
 mod catalog;
 mod commands;
+pub mod disk;
 mod flags;
 mod keys;
 mod lease;
 mod voters;
+mod write_retry;
 
 use std::fs::{DirBuilder, File, OpenOptions};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, bail};
+use crate::clock;
 pub use catalog::StateWriter;
 use flip_core::Start;
-use flip_systems::clock;
 use rustix::fs::{FlockOperation, flock};
 
-use super::disk::replace_file;
+pub use write_retry::PendingStateWrites;
+
+use self::disk::replace_file;
+
+/// Called with the result of a write; `Err` carries one line for the operator.
+pub type StoreCallback = Box<dyn FnOnce(Result<(), String>) + Send>;
+
+/// Says in an error what was attempted.
+trait Context<T> {
+    fn with_context(self, attempt: impl FnOnce() -> String) -> io::Result<T>;
+}
+
+impl<T> Context<T> for io::Result<T> {
+    fn with_context(self, attempt: impl FnOnce() -> String) -> Self {
+        self.map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", attempt())))
+    }
+}
 
 /// The file with the generation, and its copy.
 const GENERATION_FILES: [&str; 2] = ["generation", "generation.copy"];
@@ -46,9 +63,15 @@ pub struct StateDir {
 }
 
 impl StateDir {
-    /// Creates the folder if it is missing, readable by its owner only, and locks it.
-    pub fn open(dir: &Path) -> anyhow::Result<Self> {
-        let help = "; choose another directory with --state-dir";
+    /// Like [`StateDir::open_as`], for the daemon.
+    pub fn open(dir: &Path) -> io::Result<Self> {
+        Self::open_as(dir, "--state-dir")
+    }
+
+    /// Creates the folder if it is missing, readable by its owner only, and locks it. `setting` is the
+    /// option that names it, for errors.
+    pub fn open_as(dir: &Path, setting: &str) -> io::Result<Self> {
+        let help = format!("; choose another directory with {setting}");
         let cannot = |verb: &str| format!("cannot {verb} the state dir {}{help}", dir.display());
         DirBuilder::new().recursive(true).mode(0o700).create(dir).with_context(|| cannot("create"))?;
         let path = dir.join("lock");
@@ -63,7 +86,7 @@ impl StateDir {
             |lock: &File, path: &Path| match flock(lock, FlockOperation::NonBlockingLockExclusive) {
                 Ok(()) => Ok(false),
                 Err(rustix::io::Errno::WOULDBLOCK) => Ok(true),
-                Err(error) => Err(error).with_context(|| format!("cannot lock {}", path.display())),
+                Err(error) => Err(error.into()).with_context(|| format!("cannot lock {}", path.display())),
             };
         // Not every file system can lock folders, and an earlier release locks only the file.
         let by_folder = is_locked_by_other(&folder, dir);
@@ -76,10 +99,8 @@ impl StateDir {
             // The process id is only a hint for the operator.
             let _ = file.as_mut().map(|file| file.take(32).read_to_string(&mut pid));
             let pid = pid.trim();
-            bail!(
-                "another flip daemon (process {pid}) is using the state dir {}; stop it{help}",
-                dir.display()
-            );
+            let why = format!("another flip daemon (process {pid}) is using the state dir {}", dir.display());
+            return Err(io::Error::new(io::ErrorKind::ResourceBusy, format!("{why}; stop it{help}")));
         }
         if let Some(file) = &mut file {
             // The process id is only a hint for the operator, so a full disk does not matter.
@@ -90,18 +111,18 @@ impl StateDir {
 
     /// Returns a generation that is larger than all before. The caller has to store it before using
     /// it. It depends on the clock too, so that a lost disk does not bring back an old generation.
-    pub fn next_generation(&self) -> anyhow::Result<u64> {
+    pub fn next_generation(&self) -> io::Result<u64> {
         self.next_generation_at(clock::wall_millis())
     }
 
     /// Like [`StateDir::next_generation`], at the time `wall` in milliseconds.
-    fn next_generation_at(&self, wall: u64) -> anyhow::Result<u64> {
+    fn next_generation_at(&self, wall: u64) -> io::Result<u64> {
         let [file, copy] = GENERATION_FILES.map(|name| self.read_generation(name));
         Ok(Start::next_generation(file?.max(copy?), wall))
     }
 
     /// Replaces the stored generation durably.
-    pub fn store_generation(&self, generation: u64) -> anyhow::Result<()> {
+    pub fn store_generation(&self, generation: u64) -> io::Result<()> {
         let [file, copy] = GENERATION_FILES;
         let line = format!("{generation}{}", voters::GENERATION_MARK);
         self.write(file, line.as_bytes()).and_then(|()| self.write(copy, line.as_bytes())).with_context(
@@ -115,7 +136,7 @@ impl StateDir {
     }
 
     /// Reads up to `limit` bytes of a file in this directory; `None` if it does not exist.
-    pub fn read(&self, name: &str, limit: usize) -> anyhow::Result<Option<Vec<u8>>> {
+    pub fn read(&self, name: &str, limit: usize) -> io::Result<Option<Vec<u8>>> {
         let path = self.dir.join(name);
         let mut bytes = Vec::new();
         match File::open(&path) {
@@ -133,7 +154,7 @@ impl StateDir {
     }
 
     /// Reads a stored generation. A damaged file is renamed.
-    fn read_generation(&self, name: &str) -> anyhow::Result<Option<u64>> {
+    fn read_generation(&self, name: &str) -> io::Result<Option<u64>> {
         let path = self.dir.join(name);
         let Some(bytes) = self.read(name, 64)? else { return Ok(None) };
         let number = std::str::from_utf8(&bytes).ok().and_then(|text| text.trim_end().parse::<u64>().ok());

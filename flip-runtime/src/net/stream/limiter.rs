@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-use crate::linux::sync::lock;
+use crate::os::lock;
 
 /// How many frames are read and answered at a time, from any source.
 pub(super) const SHARED_SLOTS: usize = 8;

@@ -10,14 +10,13 @@ use std::io::{self, Write};
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
-use anyhow::Context;
+use super::StoreCallback;
 use flip_core::catalog::{Catalog, disk};
 use flip_core::stored::{CorruptFile, StoredFlags};
-use flip_systems::flip::StoreCallback;
 
-use super::{StateDir, voters};
-use crate::daemon::disk::{replace_file, spawn_writer};
-use crate::shared::lock;
+use super::disk::{replace_file, spawn_writer};
+use super::{Context, StateDir, voters};
+use crate::os::lock;
 
 /// The largest catalog that is read. A longer file counts as damaged.
 const MAX_CATALOG_BYTES: usize = 512 << 20;
@@ -68,7 +67,7 @@ impl StateWriter {
 impl StateDir {
     /// Reads the catalog of the previous run. There is no log yet, so messages for the operator go
     /// into `notes`.
-    pub fn load_catalog(&self, notes: &mut Vec<String>) -> anyhow::Result<Option<Catalog>> {
+    pub fn load_catalog(&self, notes: &mut Vec<String>) -> io::Result<Option<Catalog>> {
         let path = self.dir.join(FILE_NAME);
         let Some(bytes) = self.read(FILE_NAME, MAX_CATALOG_BYTES + 1)? else { return Ok(None) };
         let read = if bytes.len() > MAX_CATALOG_BYTES { Err(CorruptFile) } else { disk::read(&bytes) };
@@ -94,13 +93,13 @@ impl StateDir {
     }
 
     /// Stores a catalog that came from a member, in place of the old one.
-    pub fn store_catalog(&self, catalog: &Catalog) -> anyhow::Result<()> {
+    pub fn store_catalog(&self, catalog: &Catalog) -> io::Result<()> {
         let stored = self.write(FILE_NAME, &disk::encode_file(catalog));
         stored.with_context(|| format!("cannot write {}", self.dir.join(FILE_NAME).display()))
     }
 
     /// Starts the thread that writes the catalog. It exits when the writer is dropped.
-    pub fn spawn_writer(&self) -> anyhow::Result<StateWriter> {
+    pub fn spawn_writer(&self) -> io::Result<StateWriter> {
         let dir = self.dir.clone();
         let pending_flags = Arc::<Mutex<Option<StoredFlags>>>::default();
         let newest_flags = Arc::clone(&pending_flags);
@@ -130,7 +129,7 @@ impl StateDir {
             }
             None => {}
         });
-        let jobs = jobs.context("cannot start the catalog writer thread")?;
+        let jobs = jobs.with_context(|| "cannot start the catalog writer thread".into())?;
         Ok(StateWriter { jobs, pending_flags })
     }
 }

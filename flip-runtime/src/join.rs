@@ -6,22 +6,22 @@ mod bootstrap;
 use std::collections::VecDeque;
 use std::io;
 use std::net::SocketAddr;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use flip_core::catalog::Catalog;
 use flip_core::config::{ClusterKey, Config, SeedAddress};
 use flip_core::join::{InvalidResponse, JoinStep, Joiner, ProgramQuery, ProgramQueryStep};
 use serde_json::{Map, Value};
-use tokio::time::{sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 pub use self::bootstrap::join_or_bootstrap;
-use crate::linux::entropy::entropy;
-use crate::net::lookup::resolve_with_port;
+use crate::environment::{Environment, Host};
 use crate::net::stream;
 use crate::net::stream::StuckExchange;
 
 /// The interval at which a request is repeated while the member is still working on it.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const HOST: &Host = &Host { source: None };
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Added after a round in which no member has answered: they may all wait for each other.
@@ -42,8 +42,14 @@ pub async fn join(
     timeout: Duration,
     on_failure: impl FnMut(&str),
 ) -> Result<Catalog, String> {
-    try_members(SeedMembers::Addresses(members), Joiner::new(config, entry, random()?), timeout, on_failure)
-        .await
+    try_members(
+        HOST,
+        SeedMembers::Addresses(members),
+        Joiner::new(config, entry, random(HOST)?),
+        timeout,
+        on_failure,
+    )
+    .await
 }
 
 /// Like [`join`], for members with host names. They are resolved again for each round, because
@@ -58,8 +64,14 @@ pub async fn join_by_name(
     timeout: Duration,
     on_failure: impl FnMut(&str),
 ) -> Result<Catalog, String> {
-    try_members(SeedMembers::HostNames(members), Joiner::new(config, entry, random()?), timeout, on_failure)
-        .await
+    try_members(
+        HOST,
+        SeedMembers::HostNames(members),
+        Joiner::new(config, entry, random(HOST)?),
+        timeout,
+        on_failure,
+    )
+    .await
 }
 
 /// Fetches the current catalog of a cluster from one of `members`, for a server that belongs to it.
@@ -67,7 +79,14 @@ pub async fn join_by_name(
 /// # Errors
 /// One line for the operator: why there is no catalog.
 pub async fn catalog(members: &[SocketAddr], config: &Config, timeout: Duration) -> Result<Catalog, String> {
-    try_members(SeedMembers::Addresses(members), Joiner::of_member(config, random()?), timeout, |_| {}).await
+    try_members(
+        HOST,
+        SeedMembers::Addresses(members),
+        Joiner::of_member(config, random(HOST)?),
+        timeout,
+        |_| {},
+    )
+    .await
 }
 
 /// Like [`catalog`], for members with host names, as in [`join_by_name`].
@@ -80,8 +99,14 @@ pub async fn catalog_by_name(
     timeout: Duration,
     on_failure: impl FnMut(&str),
 ) -> Result<Catalog, String> {
-    try_members(SeedMembers::HostNames(members), Joiner::of_member(config, random()?), timeout, on_failure)
-        .await
+    try_members(
+        HOST,
+        SeedMembers::HostNames(members),
+        Joiner::of_member(config, random(HOST)?),
+        timeout,
+        on_failure,
+    )
+    .await
 }
 
 /// Sends a request to the program that runs the node at an address, and returns its response. The
@@ -96,13 +121,13 @@ pub async fn ask_program(
     timeout: Duration,
 ) -> Result<String, String> {
     let deadline = Instant::now() + timeout;
-    let mut query = ProgramQuery::new(key, cluster_id, text, random()?);
+    let mut query = ProgramQuery::new(key, cluster_id, text, random(HOST)?);
     // Once the node has proved that it has the key, a closed connection means that it restarts.
     let mut has_key = false;
     loop {
         // A host that is down sends no reset, so the exchange is limited to the caller's deadline.
-        let request = query.question(random()?);
-        let exchange = timeout_at(deadline.into(), stream::exchange(None, to, &request));
+        let request = query.question(random(HOST)?);
+        let exchange = timeout_at(deadline, stream::exchange(None, to, &request));
         let why = match exchange.await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
             Ok(response) => match query.answer(&response) {
                 Ok(ProgramQueryStep::Answer(text)) => return Ok(text),
@@ -137,15 +162,16 @@ enum SeedMembers<'a> {
 
 impl SeedMembers<'_> {
     /// Returns the current addresses of all members, or why there is none.
-    async fn resolve(&self) -> Result<Vec<SocketAddr>, String> {
+    async fn resolve(&self, env: &dyn Environment) -> Result<Vec<SocketAddr>, String> {
         let members = match self {
             Self::Addresses(members) => return Ok(members.to_vec()),
             Self::HostNames(members) => members,
         };
         let (mut all, mut errors) = (Vec::new(), Vec::new());
         for SeedAddress { host, port } in *members {
-            match resolve_with_port(host, *port).await {
-                Ok(found) => all.extend(found),
+            let found = if let Ok(ip) = host.parse() { Ok(vec![ip]) } else { env.resolve(host).await };
+            match found {
+                Ok(found) => all.extend(found.into_iter().map(|ip| SocketAddr::new(ip, *port))),
                 Err(why) => errors.push(format!("cannot resolve {host}: {why}")),
             }
         }
@@ -154,6 +180,7 @@ impl SeedMembers<'_> {
 }
 
 async fn try_members(
+    env: &dyn Environment,
     seeds: SeedMembers<'_>,
     mut joiner: Joiner,
     timeout: Duration,
@@ -169,7 +196,7 @@ async fn try_members(
         let mut resolve_error = String::new();
         if members.is_empty() {
             last_round_was_silent = !std::mem::take(&mut answered_in_round);
-            match timeout_at(deadline.into(), seeds.resolve()).await {
+            match timeout_at(deadline, seeds.resolve(env)).await {
                 Ok(Ok(found)) if found.is_empty() => {
                     return Err("no member address was specified".to_owned());
                 }
@@ -179,7 +206,7 @@ async fn try_members(
             }
         }
         let why = match members.pop_front() {
-            Some(member) => match try_member(member, &mut joiner, deadline).await? {
+            Some(member) => match try_member(env, member, &mut joiner, deadline).await? {
                 JoinAttempt::Joined(catalog) => return Ok(*catalog),
                 JoinAttempt::Unreachable(error) => {
                     let hint = if last_round_was_silent { NO_CLUSTER_HINT } else { "" };
@@ -201,7 +228,7 @@ async fn try_members(
             last_reason = why;
         }
         sleep(RETRY_DELAY).await;
-        joiner.again(random()?);
+        joiner.again(random(env)?);
     }
 }
 
@@ -216,12 +243,13 @@ enum JoinAttempt {
 
 /// Makes one attempt with one member. After an error, no other attempt can succeed.
 async fn try_member(
+    env: &dyn Environment,
     member: SocketAddr,
     joiner: &mut Joiner,
     deadline: Instant,
 ) -> Result<JoinAttempt, String> {
     let why = loop {
-        let response = match stream::exchange(None, member, &joiner.question(random()?)).await {
+        let response = match env.exchange(member, joiner.question(random(env)?)).await {
             Ok(response) => response,
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
                 break "the member closed the connection: it has a different `key` or `cluster_id`, or runs \
@@ -248,8 +276,8 @@ async fn try_member(
     Ok(JoinAttempt::Failed(why))
 }
 
-fn random<const N: usize>() -> Result<[u8; N], String> {
+fn random<const N: usize>(env: &dyn Environment) -> Result<[u8; N], String> {
     let mut bytes = [0; N];
-    entropy(&mut bytes).map_err(|error| format!("cannot get random bytes: {error}"))?;
+    env.random(&mut bytes).map_err(|error| format!("cannot get random bytes: {error}"))?;
     Ok(bytes)
 }

@@ -1,22 +1,22 @@
 //! Stores the longest lease duration that this server may have granted, in milliseconds.
 
+use std::io;
 use std::time::Duration;
 
-use anyhow::Context;
 use flip_core::limits;
 
-use super::StateDir;
+use super::{Context, StateDir};
 
 impl StateDir {
     /// Replaces the stored duration durably.
-    pub fn store_lease(&self, lease: Duration) -> anyhow::Result<()> {
+    pub fn store_lease(&self, lease: Duration) -> io::Result<()> {
         let written = self.write("lease", format!("{}\n", lease.as_millis()).as_bytes());
         written.with_context(|| format!("cannot store the lease duration in {}", self.dir.display()))
     }
 
     /// Returns the duration that the previous run stored; `None` if it granted no leases. A damaged
     /// file counts as the longest possible lease.
-    pub fn longest_lease(&self) -> anyhow::Result<Option<Duration>> {
+    pub fn longest_lease(&self) -> io::Result<Option<Duration>> {
         let Some(bytes) = self.read("lease", 64)? else { return Ok(None) };
         let number = std::str::from_utf8(&bytes).ok().and_then(|text| text.trim_end().parse().ok());
         let stored = number.map(Duration::from_millis).filter(|lease| *lease <= limits::MAX_LEASE_TTL);

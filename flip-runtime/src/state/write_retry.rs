@@ -3,14 +3,15 @@
 //! A full disk costs this server none of its items, and does not keep its daemon from starting.
 
 use std::collections::BTreeSet;
+use std::io;
 use std::time::Duration;
 
+use crate::clock;
 use flip_core::Time;
 use flip_core::config::{Config, IsolationPolicy};
 use flip_core::stored::StoredKeys;
-use flip_systems::clock;
 
-use super::state::StateDir;
+use super::StateDir;
 
 /// The pause before failed writes are repeated.
 const WRITE_RETRY_INTERVAL: Duration = Duration::from_secs(30);
@@ -43,25 +44,28 @@ impl PendingStateWrites {
         writes
     }
 
+    /// Stores the generation, now or at a retry.
     pub fn store_generation(&mut self, state: &StateDir, generation: u64) {
         let stored = state.store_generation(generation);
         self.generation = self.record_failure(stored).map(|error| (generation, error));
     }
 
+    /// Stores the longest lease duration, now or at a retry.
     pub fn store_lease(&mut self, state: &StateDir, lease: Duration) {
         let stored = state.store_lease(lease);
         self.lease = self.record_failure(stored).map(|error| (lease, error));
         self.lease_not_persisted &= self.lease.is_some();
     }
 
+    /// Stores the keys, now or at a retry.
     pub fn store_keys(&mut self, state: &StateDir, keys: &StoredKeys) {
         let stored = state.store_keys(keys);
         self.keys = self.record_failure(stored).map(|error| (keys.clone(), error));
     }
 
     /// Notes a failed write, and returns its error.
-    fn record_failure(&mut self, stored: anyhow::Result<()>) -> Option<String> {
-        let error = format!("{:#}", stored.err()?);
+    fn record_failure(&mut self, stored: io::Result<()>) -> Option<String> {
+        let error = format!("{}", stored.err()?);
         if self.logged_errors.insert(error.clone()) {
             tracing::error!("{error}; continuing, and retrying every {} s", WRITE_RETRY_INTERVAL.as_secs());
         }

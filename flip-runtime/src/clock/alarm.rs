@@ -8,10 +8,9 @@ use flip_core::Time;
 use rustix::time::{
     Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create, timerfd_settime,
 };
-use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-pub(super) struct Alarm {
+pub(crate) struct Alarm {
     fd: AsyncFd<OwnedFd>,
     deadline: Option<Time>,
 }
@@ -19,15 +18,11 @@ pub(super) struct Alarm {
 impl Alarm {
     pub fn new() -> io::Result<Self> {
         let fd = timerfd_create(TimerfdClockId::Boottime, TimerfdFlags::NONBLOCK | TimerfdFlags::CLOEXEC)?;
-        #[expect(unsafe_code, reason = "tokio marks registering a descriptor as unsafe")]
-        // SAFETY: an OwnedFd is open and the same file until it is dropped, and the AsyncFd owns
-        // it.
-        let fd = unsafe { AsyncFd::register_with_interest(fd, Interest::READABLE) }?;
-        Ok(Self { fd, deadline: None })
+        Ok(Self { fd: crate::net::register_readable(fd)?, deadline: None })
     }
 
     /// Sets the alarm to `at`; it goes off at once if that has passed, and never for `None`.
-    pub fn set(&mut self, at: Option<Time>) -> io::Result<()> {
+    fn set(&mut self, at: Option<Time>) -> io::Result<()> {
         if at == self.deadline {
             return Ok(());
         }
@@ -41,8 +36,9 @@ impl Alarm {
         Ok(())
     }
 
-    /// Waits until the alarm goes off. It may also return for an earlier setting. Cancel safe.
-    pub async fn wait(&mut self) -> io::Result<()> {
+    /// Waits until `deadline`. It may also return for an earlier one. Cancel safe.
+    pub async fn wait(&mut self, deadline: Option<Time>) -> io::Result<()> {
+        self.set(deadline)?;
         // The timer need not be read: each expiry is an edge for epoll, and setting it clears it.
         self.fd.readable().await?.clear_ready();
         self.deadline = None;

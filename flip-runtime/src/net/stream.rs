@@ -24,7 +24,7 @@ use flip_core::io::StreamFault;
 use flip_core::limits::{self, MAX_FRAME_LEN};
 use flip_core::wire::filter::HeaderFilter;
 use flip_core::wire::seal::HEADER_LEN;
-use socket2::{Domain, Socket, Type};
+use socket2::Type;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -82,9 +82,11 @@ pub enum StreamEvent {
 }
 
 /// Listens with `IP_FREEBIND`, at an address that this host may only get later.
-pub(crate) fn listen_freebind(addr: SocketAddr) -> io::Result<TcpListener> {
-    let socket = Socket::new(Domain::for_address(addr), Type::STREAM.nonblocking().cloexec(), None)?;
-    if addr.is_ipv6() { socket.set_freebind_v6(true) } else { socket.set_freebind_v4(true) }?;
+///
+/// # Errors
+/// When the port is in use.
+pub fn listen_freebind(addr: SocketAddr) -> io::Result<TcpListener> {
+    let socket = super::open_socket(addr, Type::STREAM, true)?;
     socket.set_reuse_address(true)?;
     socket.bind(&addr.into())?;
     socket.listen(libc::SOMAXCONN)?;
@@ -95,6 +97,15 @@ pub(crate) fn listen_freebind(addr: SocketAddr) -> io::Result<TcpListener> {
 /// filter of the node, which may be replaced.
 pub async fn serve(
     listener: TcpListener,
+    filter: watch::Receiver<Arc<HeaderFilter>>,
+    frames: mpsc::Sender<StreamEvent>,
+) {
+    serve_shared(Arc::new(listener), filter, frames).await;
+}
+
+/// Like [`serve`], with a listener that may be used again afterwards.
+pub(crate) async fn serve_shared(
+    listener: Arc<TcpListener>,
     filter: watch::Receiver<Arc<HeaderFilter>>,
     frames: mpsc::Sender<StreamEvent>,
 ) {

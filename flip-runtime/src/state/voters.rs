@@ -5,10 +5,9 @@
 
 use std::io;
 
-use anyhow::Context;
 use flip_core::stored::StoredVoterState;
 
-use super::{GENERATION_FILES, StateDir};
+use super::{Context, GENERATION_FILES, StateDir};
 
 pub(super) const FILE_NAME: &str = "voters";
 /// The mark: an empty line after the number, which every release ignores.
@@ -18,7 +17,7 @@ const MAX_FILE_LEN: usize = 1 << 20;
 
 impl StateDir {
     /// Reads the state of the previous run. Call it before this run's generation is stored.
-    pub fn load_voter_state(&self) -> anyhow::Result<StoredVoterState> {
+    pub fn load_voter_state(&self) -> io::Result<StoredVoterState> {
         let mut generations = Vec::new();
         for name in GENERATION_FILES {
             generations.extend(self.read(name, 64)?);

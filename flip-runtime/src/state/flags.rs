@@ -1,12 +1,13 @@
 //! Stores which servers are drained and which items are unclean, in case all daemons restart at
 //! once.
 
+use std::io;
 use std::path::Path;
 
 use flip_core::stored::{MAX_FLAGS_FILE_LEN, StoredFlags};
 
 use super::StateDir;
-use crate::daemon::disk::replace_file;
+use super::disk::replace_file;
 
 const FILE_NAME: &str = "marks";
 
@@ -23,7 +24,7 @@ pub(super) fn write(dir: &Path, flags: &StoredFlags) {
 
 impl StateDir {
     /// Reads the flags of the previous run. A damaged file is renamed: the others know its content.
-    pub fn load_flags(&self) -> anyhow::Result<Option<StoredFlags>> {
+    pub fn load_flags(&self) -> io::Result<Option<StoredFlags>> {
         let Some(bytes) = self.read(FILE_NAME, MAX_FLAGS_FILE_LEN)? else { return Ok(None) };
         match StoredFlags::from_bytes(&bytes) {
             Ok(flags) => Ok(Some(flags)),

@@ -12,31 +12,35 @@ use flip_core::wire::{ring::KeyRing, seal::PacketSealer};
 use tokio::sync::{mpsc, watch};
 
 use super::{Instant, JoinAttempt, RETRY_DELAY, SeedMembers, random, sleep, try_member};
-use crate::linux::sync::lock;
+use crate::environment::{BoxFuture, Environment, FilterWatch};
 use crate::net::stream::{self, StreamEvent, StuckExchange};
+use crate::os::lock;
 
 /// Like [`join_by_name`](super::join_by_name), but if no seed is in a cluster, the seeds found one. It
 /// goes on until it is dropped. Call it only for a server that has no stored catalog, not even one from
 /// which it was removed. `settings` come from [`flip_core::catalog::LocalSettings::bootstrap`].
+///
+/// `serve` accepts connections at this server's TCP port, as [`stream::serve`] does.
 ///
 /// `store` keeps this server's vote durably, and `stored` is what it got last, or empty. A program without
 /// a disk keeps nothing, so each of its restarts counts as a lost disk. `on_wait` gets the reason after
 /// each round without success.
 ///
 /// # Errors
-/// One line for the operator: the server cannot listen or store its vote, or was refused for good.
+/// One line for the operator: the server cannot store its vote, or was refused for good.
 pub async fn join_or_bootstrap(
+    env: &dyn Environment,
+    serve: impl FnOnce(FilterWatch, mpsc::Sender<StreamEvent>) -> BoxFuture<'static, ()>,
     file: &JoinConfig,
     settings: &BootstrapSettings,
     stored: &[u8],
     mut store: impl FnMut(&[u8]) -> io::Result<()>,
     on_wait: impl FnMut(&str),
 ) -> Result<Catalog, String> {
-    let (config, addr) = (Arc::new(file.config.clone()), file.config.my().addr);
-    let listener = stream::listen_freebind(addr).map_err(|why| format!("cannot listen on {addr}: {why}"))?;
+    let config = Arc::new(file.config.clone());
     let filter = Arc::clone(PacketSealer::new(config, KeyRing::new(file.config.key.clone()), 0).filter());
     let (sender, mut requests) = mpsc::channel(1);
-    let bootstrap = Mutex::new(Bootstrap::new(file, settings, stored, random()?));
+    let bootstrap = Mutex::new(Bootstrap::new(file, settings, stored, random(env)?));
     let acceptor = async {
         while let Some(StreamEvent::Request { data, reply }) = requests.recv().await {
             let Some((response, vote)) = lock(&bootstrap).serve(&data) else { continue };
@@ -49,31 +53,34 @@ pub async fn join_or_bootstrap(
         io::Result::Ok(())
     };
     tokio::select! {
-        result = propose(&bootstrap, file, on_wait) => result,
+        biased;
+        result = propose(env, &bootstrap, file, on_wait) => result,
         Err(error) = acceptor => Err(format!("cannot store the vote on the founders: {error}")),
-        () = stream::serve(listener, watch::channel(filter).1, sender) => unreachable!("it never ends"),
+        () = serve(watch::channel(filter).1, sender) => unreachable!("it never ends"),
     }
 }
 
 /// Runs rounds until this server has a catalog.
 async fn propose(
+    env: &dyn Environment,
     bootstrap: &Mutex<Bootstrap<'_>>,
     file: &JoinConfig,
     mut on_wait: impl FnMut(&str),
 ) -> Result<Catalog, String> {
     loop {
-        let lookup = SeedMembers::HostNames(&file.members).resolve().await;
+        let lookup = SeedMembers::HostNames(&file.members).resolve(env).await;
         let mut step = lookup.map_or_else(BootstrapStep::Wait, |seeds| lock(bootstrap).begin_round(&seeds));
         while let BootstrapStep::Ask(frames) = step {
-            let all = tokio::task::JoinSet::from_iter(frames.into_iter().map(exchange)).join_all().await;
+            let exchanges = frames.into_iter().map(|(to, frame)| response(to, env.exchange(to, frame)));
+            let all = tokio::task::JoinSet::from_iter(exchanges).join_all().await;
             step = lock(bootstrap).on_responses(&Vec::from_iter(all.into_iter().flatten()));
         }
-        let mut joiner = Joiner::new(&file.config, &file.entry, random()?);
+        let mut joiner = Joiner::new(&file.config, &file.entry, random(env)?);
         let deadline = Instant::now() + 3 * stream::EXCHANGE_TIMEOUT;
         match step {
             BootstrapStep::Found(catalog) => return Ok(*catalog),
             BootstrapStep::Wait(why) => on_wait(&why),
-            BootstrapStep::Join(at) => match try_member(at, &mut joiner, deadline).await? {
+            BootstrapStep::Join(at) => match try_member(env, at, &mut joiner, deadline).await? {
                 JoinAttempt::Joined(catalog) => return Ok(*catalog),
                 JoinAttempt::Unreachable(error) => on_wait(&format!("{at} does not answer: {error}")),
                 JoinAttempt::Failed(why) => on_wait(&format!("{at}: {why}")),
@@ -81,13 +88,16 @@ async fn propose(
             _ => unreachable!("all requests were sent"),
         }
         // Rivals must not come back at the same time.
-        sleep(RETRY_DELAY / 2 + RETRY_DELAY * u32::from(random::<1>()?[0]) / 256).await;
+        sleep(RETRY_DELAY / 2 + RETRY_DELAY * u32::from(random::<1>(env)?[0]) / 256).await;
     }
 }
 
 /// Returns a seed's response, which is empty if it has only accepted the connection; none if it is down.
-async fn exchange((to, frame): (SocketAddr, Vec<u8>)) -> Option<(SocketAddr, Vec<u8>)> {
-    let response = stream::exchange(None, to, &frame).await;
+async fn response(
+    to: SocketAddr,
+    exchange: BoxFuture<'_, io::Result<Vec<u8>>>,
+) -> Option<(SocketAddr, Vec<u8>)> {
+    let response = exchange.await;
     let is_down = |error: &io::Error| error.kind() != ErrorKind::UnexpectedEof && !StuckExchange::is(error);
     (!response.as_ref().is_err_and(is_down)).then(|| (to, response.unwrap_or_default()))
 }

@@ -3,10 +3,9 @@
 use std::io;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 
-use rustix::thread::{CapabilitySet, CapabilitySets, set_capabilities};
 use tokio::sync::oneshot;
 
-use crate::linux::errno::describe_os_error;
+use crate::os::describe_os_error;
 
 /// Returns all addresses of a host name.
 ///
@@ -21,9 +20,12 @@ pub async fn resolve_host(name: &str) -> Result<Vec<IpAddr>, String> {
     let thread = std::thread::Builder::new().name("lookup".to_owned()).spawn(move || {
         // Capabilities are per thread, so this one would keep them if the daemon drops its own
         // meanwhile.
-        let none = CapabilitySet::empty();
-        let sets = CapabilitySets { effective: none, permitted: none, inheritable: none };
-        let _ = set_capabilities(None, sets);
+        #[cfg(target_os = "linux")]
+        {
+            let none = rustix::thread::CapabilitySet::empty();
+            let sets = rustix::thread::CapabilitySets { effective: none, permitted: none, inheritable: none };
+            let _ = rustix::thread::set_capabilities(None, sets);
+        }
         let found = (name.as_str(), 0).to_socket_addrs();
         // The caller may be gone.
         let _ = sender.send(found.map(|all| all.map(|addr| addr.ip()).collect()));

@@ -1,0 +1,15 @@
+//! The alarm of systems without timerfd: a timer of the runtime.
+
+pub(crate) struct Alarm;
+
+impl Alarm {
+    pub fn new() -> std::io::Result<Self> {
+        Ok(Self)
+    }
+
+    /// Waits until `deadline`. Cancel safe.
+    pub async fn wait(&mut self, deadline: Option<flip_core::Time>) -> std::io::Result<()> {
+        tokio::time::sleep(deadline.map_or(std::time::Duration::MAX, |at| at.since(super::now()))).await;
+        Ok(())
+    }
+}

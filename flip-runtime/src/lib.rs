@@ -1,0 +1,17 @@
+//! What every node of flip needs around the rules of `flip-core`: the event loop, sockets, a clock and
+//! a state dir. The daemon and the crate `flip-cluster` share it.
+//!
+//! **This crate has no stable API.** To embed flip in your program, use `flip-cluster`.
+//!
+//! It builds on any Unix. On Linux it also uses `CLOCK_BOOTTIME`, timerfd and the error queue of UDP
+//! sockets.
+#![deny(unsafe_code)]
+#![warn(missing_docs)]
+
+pub mod clock;
+pub mod driver;
+pub mod environment;
+pub mod join;
+pub mod net;
+pub mod os;
+pub mod state;

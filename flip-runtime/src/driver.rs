@@ -109,7 +109,8 @@ pub struct Driver {
     pub node: Node,
     /// Its ports.
     pub sockets: Box<dyn Sockets>,
-    env: Arc<dyn Environment>,
+    /// Its clock.
+    pub env: Arc<dyn Environment>,
     /// The node's filter, shared with the tasks that serve streams.
     filter: watch::Sender<Arc<HeaderFilter>>,
     frames: (mpsc::Sender<StreamEvent>, mpsc::Receiver<StreamEvent>),

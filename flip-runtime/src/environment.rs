@@ -58,6 +58,16 @@ pub trait Sockets: Send + Sync {
     }
 }
 
+/// The bound ports of a node, in their environment.
+pub struct Endpoint {
+    /// The environment.
+    pub env: Arc<dyn Environment>,
+    /// The ports.
+    pub sockets: Box<dyn Sockets>,
+    /// The address that the other nodes use.
+    pub addr: SocketAddr,
+}
+
 /// The operating system.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Host {

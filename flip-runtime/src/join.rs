@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use flip_core::catalog::Catalog;
-use flip_core::config::{ClusterKey, Config, SeedAddress};
+use flip_core::config::{ClusterKey, Config, JoinConfig, SeedAddress};
 use flip_core::join::{InvalidResponse, JoinStep, Joiner, ProgramQuery, ProgramQueryStep};
 use serde_json::{Map, Value};
 use tokio::time::{Instant, sleep, timeout_at};
@@ -72,6 +72,28 @@ pub async fn join_by_name(
         on_failure,
     )
     .await
+}
+
+/// Like [`join_by_name`], in any environment and without a time limit.
+///
+/// # Errors
+/// One line for the operator: why the server was refused for good.
+pub async fn join_in(
+    env: &dyn Environment,
+    file: &JoinConfig,
+    on_failure: impl FnMut(&str),
+) -> Result<Catalog, String> {
+    let joiner = Joiner::new(&file.config, &file.entry, random(env)?);
+    let seeds = SeedMembers::HostNames(&file.members);
+    try_members(env, seeds, joiner, Duration::from_secs(u32::MAX.into()), on_failure).await
+}
+
+/// Returns the present addresses of these members.
+///
+/// # Errors
+/// One line for the operator, if there is none.
+pub async fn resolve(env: &dyn Environment, members: &[SeedAddress]) -> Result<Vec<SocketAddr>, String> {
+    SeedMembers::HostNames(members).resolve(env).await
 }
 
 /// Fetches the current catalog of a cluster from one of `members`, for a server that belongs to it.
@@ -276,7 +298,8 @@ async fn try_member(
     Ok(JoinAttempt::Failed(why))
 }
 
-fn random<const N: usize>(env: &dyn Environment) -> Result<[u8; N], String> {
+/// Returns random bytes, or one line for the operator.
+pub fn random<const N: usize>(env: &dyn Environment) -> Result<[u8; N], String> {
     let mut bytes = [0; N];
     env.random(&mut bytes).map_err(|error| format!("cannot get random bytes: {error}"))?;
     Ok(bytes)

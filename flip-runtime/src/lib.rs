@@ -12,6 +12,7 @@ pub mod clock;
 pub mod driver;
 pub mod environment;
 pub mod join;
+pub mod log;
 pub mod net;
 pub mod os;
 pub mod state;

@@ -21,7 +21,6 @@ use super::api::StatusSnapshot;
 use super::federation::FederationHandle;
 use super::freeze_expiry;
 use super::host::HostMonitor;
-use super::log::EventLogger;
 use super::outages::OutageRecorder;
 use super::plugin_events::plugin_event;
 use super::pool::{PoolHint, PoolProblems};
@@ -31,6 +30,7 @@ use super::shutdown_progress::ShutdownProgress;
 use super::status_throttle::StatusThrottle;
 use crate::shared::lock;
 use crate::shared::service::ServiceNotifier;
+use flip_runtime::log::EventLogger;
 use flip_runtime::state::PendingStateWrites;
 use flip_runtime::state::{StateDir, StateWriter};
 

@@ -35,14 +35,12 @@ use super::startup_wait::{self, WaitReporter};
 use crate::cli::DaemonArgs;
 use crate::paths::DaemonPaths;
 use crate::shared::journal::{self, SyslogPriority};
-use flip_runtime::state::StateDir;
+use flip_runtime::state::{BOOTSTRAP_FILE, StateDir};
 
 /// How long to wait for the catalog of one member.
 const CATALOG_FETCH_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long startup waits for the members' host names to resolve.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The file with this server's vote on the founders. It counts only while there is no catalog.
-const BOOTSTRAP_FILE: &str = "bootstrap";
 const CATALOG_FETCH_INTERVAL: Duration = Duration::from_secs(1);
 const ADDRESS_POLL_INTERVAL: Duration = Duration::from_millis(200);
 

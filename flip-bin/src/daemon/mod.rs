@@ -16,7 +16,6 @@ mod hooks;
 mod host;
 mod join;
 mod log;
-mod log_limit;
 mod outages;
 mod own_name;
 mod plugin_events;

@@ -12,13 +12,7 @@ pub mod programs;
 pub mod remaining;
 pub mod service;
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
-/// Locks a mutex, and ignores poisoning: no update under these locks can panic halfway, so the value
-/// is still consistent.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
+pub(crate) use flip_runtime::os::lock;
 
 /// Returns an async runtime that runs on the calling thread.
 pub(crate) fn runtime() -> std::io::Result<tokio::runtime::Runtime> {

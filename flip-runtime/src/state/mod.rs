@@ -52,6 +52,8 @@ impl<T> Context<T> for io::Result<T> {
     }
 }
 
+/// The file with this server's vote on the founders. It counts only while there is no catalog.
+pub const BOOTSTRAP_FILE: &str = "bootstrap";
 /// The file with the generation, and its copy.
 const GENERATION_FILES: [&str; 2] = ["generation", "generation.copy"];
 

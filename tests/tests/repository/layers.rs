@@ -15,7 +15,12 @@ struct Folder {
     layers: &'static [&'static str],
 }
 
-const FOLDERS: [Folder; 9] = [
+const FOLDERS: [Folder; 10] = [
+    Folder {
+        package: "flip-cluster",
+        path: &[],
+        layers: &["error lease member", "message test", "agent", "system", "cluster", "builder"],
+    },
     Folder {
         package: "flip-core",
         path: &[],
@@ -54,7 +59,7 @@ const FOLDERS: [Folder; 9] = [
     Folder {
         package: "flip-runtime",
         path: &[],
-        layers: &["os", "net", "clock", "environment state", "driver join"],
+        layers: &["log os", "net", "clock", "environment state", "driver join"],
     },
     Folder {
         package: "flip-systems",

@@ -107,6 +107,7 @@ fn assert_no_line(files: &[PathBuf], fault: impl Fn(&str) -> Option<String>) {
 }
 
 fn sources() -> Vec<PathBuf> {
-    let folders = ["flip-core/src", "flip-runtime/src", "flip-systems/src", "flip-bin/src"];
+    let folders =
+        ["flip-cluster/src", "flip-core/src", "flip-runtime/src", "flip-systems/src", "flip-bin/src"];
     folders.iter().flat_map(|folder| files_in(&Path::new(ROOT).join(folder), "rs")).collect()
 }

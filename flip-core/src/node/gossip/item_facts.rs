@@ -135,6 +135,7 @@ impl Gossip {
         let (old_unfit, host_had) = (old.unfit.clone(), old.host_has.clone());
         let Some(changes) = self.facts.update(server, facts, cx.now) else { return };
         self.note_facts_received(server, cx.now);
+        self.revision += 1;
         // A successor may have confirmed an item that this node was keeping until then.
         cx.changes.step_all_items = true;
         let published = self.facts.of(server);

@@ -33,7 +33,7 @@ pub(crate) struct ScriptFactStore {
 pub(crate) struct ServerScriptFacts {
     generation: u64,
     seq: u32,
-    facts: BTreeMap<String, String>,
+    pub(crate) facts: BTreeMap<String, String>,
     inactive: BTreeSet<String>,
 }
 
@@ -223,6 +223,7 @@ impl Gossip {
         let before: BTreeSet<_> = self.inactive_reasons(members, server).into_iter().collect();
         debug_assert!(published.is_within_limits(), "stored script facts must fit into a datagram");
         self.scripts.servers.insert(server, published);
+        self.revision += 1;
         let after: BTreeSet<_> = self.inactive_reasons(members, server).into_iter().collect();
         for reason in before.symmetric_difference(&after) {
             let inactive = after.contains(reason);

@@ -1,0 +1,158 @@
+//! Turns the settings of a builder into ports and a config.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use flip_core::catalog::{self, LocalSettings};
+use flip_core::config::{self, ConfigOverrides, ConfigSource, JoinConfig, SeedAddress};
+use flip_core::{Command, Input, Node, Output, Start, Time};
+use flip_runtime::environment::{Endpoint, Host, HostSockets};
+use flip_runtime::net::udp::UdpPort;
+use serde_json::json;
+use tokio::net::TcpListener;
+
+use crate::error::{Error, ErrorKind};
+use crate::test::Network;
+
+/// A port in use is tried again: its previous user may just be stopping, and a TCP port that the kernel
+/// chose may be taken for UDP.
+const BIND_ATTEMPTS: u32 = 20;
+const BIND_RETRY_DELAY: Duration = Duration::from_millis(10);
+const DEFAULT_FOUNDERS: usize = 3;
+
+#[derive(Clone, Default)]
+pub(crate) struct Settings {
+    pub(crate) name: String,
+    pub(crate) secret: Vec<u8>,
+    pub(crate) bind: String,
+    pub(crate) advertise: Option<String>,
+    pub(crate) seeds: Vec<String>,
+    pub(crate) expect: Option<usize>,
+    pub(crate) id: Option<String>,
+    pub(crate) tags: BTreeMap<String, String>,
+    /// The name of the profile, and the lease in milliseconds.
+    pub(crate) timing: (&'static str, u64),
+    pub(crate) forget_after: Duration,
+    pub(crate) state_dir: Option<PathBuf>,
+    pub(crate) network: Option<Network>,
+}
+
+impl Settings {
+    fn parse_seeds(&self) -> Result<Vec<SeedAddress>, Error> {
+        let parse =
+            |seed: &String| seed.parse().map_err(|why| Error::invalid(format!("seed {seed:?}: {why}")));
+        self.seeds.iter().map(parse).collect()
+    }
+
+    pub(super) async fn bind(&self) -> Result<Endpoint, Error> {
+        let bind = parse_address("bind", &self.bind, config::DEFAULT_PORT)?;
+        if let Some(network) = &self.network {
+            return network.bind(bind);
+        }
+        let (port, listener) = bind_ports(bind).await.map_err(|error| {
+            Error::new(
+                ErrorKind::Io,
+                format!("cannot listen on {bind}: {error}; give `bind` another address"),
+            )
+        })?;
+        let bound = port.local_addr().map_err(Error::io)?;
+        let env = Arc::new(Host { source: Some(bind.ip()) });
+        let addr = match &self.advertise {
+            Some(text) => parse_address("advertise", text, bound.port())?,
+            None if bind.ip().is_unspecified() => {
+                let seeds =
+                    flip_runtime::join::resolve(&*env, &self.parse_seeds()?).await.unwrap_or_default();
+                SocketAddr::new(source_address(bind.ip(), seeds)?, bound.port())
+            }
+            None => bound,
+        };
+        Ok(Endpoint { env, sockets: Box::new(HostSockets::new(port, listener).map_err(Error::io)?), addr })
+    }
+
+    /// Returns the config with which a member at this address joins, or founds the cluster.
+    pub(super) fn join_config(&self, addr: SocketAddr) -> Result<(JoinConfig, LocalSettings), Error> {
+        if self.secret.trim_ascii().is_empty() {
+            return Err(Error::invalid("the secret is empty; make one with `openssl rand -hex 32`"));
+        }
+        let seeds = if self.seeds.is_empty() { vec![addr.to_string()] } else { self.seeds.clone() };
+        let has_names = self.parse_seeds()?.iter().any(|seed| seed.host.parse::<IpAddr>().is_err());
+        let founders = if has_names { DEFAULT_FOUNDERS } else { seeds.len().min(DEFAULT_FOUNDERS) };
+        let id =
+            self.id.clone().unwrap_or_else(|| format!("{}-{}", addr.ip(), addr.port()).replace(':', "."));
+        let (profile, lease) = self.timing;
+        let text = json!({
+            "id": id, "cluster_id": self.name, "key_file": "secret", "bind": addr.ip(), "port": addr.port(),
+            "join": seeds, "bootstrap_expect": self.expect.unwrap_or(founders), "profile": profile,
+            "lease": lease, "forget_after": self.forget_after.as_millis() as u64,
+        });
+        // Argon2 would take most of a test's time.
+        let test_key = self.network.as_ref().map(|_| blake3::hash(&self.secret).to_hex());
+        let key_file = Some(test_key.as_ref().map_or(&*self.secret, |key| key.as_bytes()));
+        let source = ConfigSource { file: &self.name, text: &text.to_string() };
+        let overrides = ConfigOverrides { key_file, ..ConfigOverrides::default() };
+        let file = config::load_join_config(&source, &overrides).map_err(Error::of_config)?;
+        for warning in file.warnings.iter().filter(|warning| warning.path == "key_file") {
+            tracing::warn!("secret: {}; make one with `openssl rand -hex 32`", warning.message);
+        }
+        self.check_tags(&file)?;
+        let (_, local) = catalog::open(source.text, &file.config, &[]);
+        Ok((file, local))
+    }
+
+    /// Tries the tags on a node that is not connected, so that the member fails before it joins.
+    fn check_tags(&self, file: &JoinConfig) -> Result<(), Error> {
+        let start = Start { generation: 1, seed: [0; 32], keys: None };
+        let mut node = Node::new(Arc::new(file.config.clone()), start, Time::ZERO);
+        for (key, value) in &self.tags {
+            let command = Command::SetFact { key: key.clone(), value: Some(value.clone()) };
+            node.handle(Input::Command { asker: 0, command }, Time::ZERO);
+            while let Some(output) = node.poll_output() {
+                if let Output::Done { result: Err(why), .. } = output {
+                    return Err(Error::invalid(format!("tag {key:?}: {why}")));
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+fn parse_address(setting: &str, text: &str, default_port: u16) -> Result<SocketAddr, Error> {
+    let parsed = text.parse().or_else(|_| text.parse().map(|ip| SocketAddr::new(ip, default_port)));
+    parsed.map_err(|_| {
+        Error::invalid(format!("{setting}: {text:?} is not an IP address such as 10.0.0.4:2200"))
+    })
+}
+
+async fn bind_ports(addr: SocketAddr) -> io::Result<(UdpPort, TcpListener)> {
+    let mut attempts = 1;
+    loop {
+        let bound = TcpListener::bind(addr).await.and_then(|listener| {
+            Ok((UdpPort::bind(listener.local_addr()?).map_err(|error| error.source)?, listener))
+        });
+        match bound {
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse && attempts < BIND_ATTEMPTS => {
+                attempts += 1
+            }
+            bound => return bound,
+        }
+        tokio::time::sleep(BIND_RETRY_DELAY).await;
+    }
+}
+
+/// Returns the source address of the route to a seed, or else of the default route. It sends nothing.
+fn source_address(unspecified: IpAddr, seeds: Vec<SocketAddr>) -> Result<IpAddr, Error> {
+    // Documentation addresses (RFC 5737, RFC 3849) have no route of their own.
+    let far: [IpAddr; 2] =
+        [Ipv4Addr::new(192, 0, 2, 1).into(), Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1).into()];
+    let found = seeds.into_iter().chain(far.map(|ip| SocketAddr::new(ip, 9))).find_map(|to| {
+        let socket =
+            UdpSocket::bind((unspecified, 0)).ok().filter(|_| to.is_ipv4() == unspecified.is_ipv4())?;
+        socket.connect(to).and_then(|()| socket.local_addr()).ok()
+    });
+    let why = "cannot find this host's address, because it has no route to a seed; set `advertise` or `bind`";
+    found.map(|addr| addr.ip()).ok_or_else(|| Error::invalid(why))
+}

@@ -1,0 +1,87 @@
+//! Publishes the members and the owners of items, for readers that never wait for the node.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use flip_core::Node;
+use flip_core::view::Liveness;
+
+use super::Agent;
+use crate::member::{MEMBER_FACT, Member, MemberState, Membership};
+
+/// The owners of one system's items.
+#[derive(Default)]
+pub(crate) struct Owners {
+    pub(crate) by_name: HashMap<String, Member>,
+    /// The same, for items whose name is a number below their count.
+    pub(crate) by_number: Vec<Option<Member>>,
+}
+
+impl Agent {
+    pub(super) fn publish(&mut self, node: &Node) {
+        let (config, known) = (node.config(), self.membership.load_full());
+        let by_position: Vec<_> = (0..config.servers.len()).map(|at| member_at(node, at, &known)).collect();
+        self.has_seen_quorum |= node.has_quorum();
+        self.set_membership(Membership {
+            members: by_position
+                .iter()
+                .flatten()
+                .map(|member| (member.0.id.clone(), member.clone()))
+                .collect(),
+            me: by_position[config.me].clone().or_else(|| known.me.clone()),
+            is_isolated: !node.has_quorum() && self.has_seen_quorum,
+        });
+        // If the news of a release is late, two members seem to hold an item. The newer one does.
+        let mut holders = BTreeMap::new();
+        for (server, member) in by_position.iter().enumerate() {
+            for (item, since) in node.active_items(server).filter(|_| member.is_some()) {
+                let newest = holders.entry((item.system, item.item)).or_insert((since, server));
+                *newest = (since, server).max(*newest);
+            }
+        }
+        for (position, system) in config.systems.iter().enumerate() {
+            let Some(declared) = self.systems.get(&system.name) else { continue };
+            let mut owners = Owners { by_name: HashMap::new(), by_number: vec![None; system.items.len()] };
+            for ((_, item), (_, server)) in holders.range((position, 0)..(position + 1, 0)) {
+                let (name, owner) = (&system.items[*item].name, &by_position[*server]);
+                if let Some(slot) =
+                    name.parse().ok().and_then(|number: usize| owners.by_number.get_mut(number))
+                {
+                    slot.clone_from(owner);
+                }
+                owners.by_name.extend(owner.clone().map(|owner| (name.clone(), owner)));
+            }
+            declared.owners.store(Arc::new(owners));
+        }
+    }
+
+    pub(super) fn set_membership(&mut self, membership: Membership) {
+        self.membership.store(Arc::new(membership));
+        // A full channel has a wakeup already.
+        self.member_watchers.retain(|watcher| watcher.try_send(()).is_ok() || !watcher.is_closed());
+    }
+}
+
+/// Returns the server at this position if it is a member that is up, and notes the death of its known
+/// generation.
+fn member_at(node: &Node, position: usize, known: &Membership) -> Option<Member> {
+    let (server, record) = (&node.config().servers[position], node.view().get(position));
+    let known = known.members.get(&*server.id);
+    let is_restarted = |known: &Member| known.0.generation != record.generation;
+    if let Some(known) = known.filter(|known| record.life == Liveness::Down || is_restarted(known)) {
+        known.0.has_died.store(true, Ordering::Relaxed);
+    }
+    let facts = node.script_facts(position).filter(|facts| facts.contains_key(MEMBER_FACT))?;
+    match known.filter(|known| !is_restarted(known)) {
+        _ if record.life != Liveness::Up => None,
+        Some(known) if known.0.facts == *facts && known.addr() == server.addr => Some(known.clone()),
+        known => Some(Member(Arc::new(MemberState {
+            id: server.id.as_str().into(),
+            addr: server.addr,
+            generation: record.generation,
+            facts: facts.clone(),
+            has_died: known.map(|known| Arc::clone(&known.0.has_died)).unwrap_or_default(),
+        }))),
+    }
+}

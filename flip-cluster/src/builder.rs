@@ -1,0 +1,163 @@
+//! The settings of a member.
+
+use std::collections::BTreeMap;
+use std::fmt::{self, Display};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::agent::{AgentHandle, Settings};
+use crate::cluster::Cluster;
+use crate::error::Error;
+use crate::member::MEMBER_FACT;
+use crate::test::Network;
+
+/// How long a member may be silent before it counts as dead. Its items move when their leases have run
+/// out.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum Profile {
+    /// Tolerates 0.2 s of silence. A lease lasts 1 s.
+    Fast,
+    /// Tolerates 0.5 s of silence. A lease lasts 2 s.
+    #[default]
+    Balanced,
+    /// Tolerates 1 s of silence. A lease lasts 4 s.
+    Lan,
+    /// Tolerates 6 s of silence. A lease lasts 12 s.
+    Wan,
+}
+
+impl Profile {
+    /// Returns its name in a config, and the lease in milliseconds.
+    const fn timing(self) -> (&'static str, u64) {
+        match self {
+            Self::Fast => ("fast", 1_000),
+            Self::Balanced => ("balanced", 2_000),
+            Self::Lan => ("lan", 4_000),
+            Self::Wan => ("wan", 12_000),
+        }
+    }
+}
+
+/// The settings of a member. All processes can have the same; none is the first.
+#[derive(Clone)]
+#[must_use = "a builder does nothing until `join` is awaited"]
+pub struct Builder(Settings);
+
+impl Cluster {
+    /// Begins the settings for the cluster of this name. Its secret encrypts and authenticates all
+    /// traffic: use 64 random hexadecimal digits, as from `openssl rand -hex 32`. Any other text counts
+    /// as a passphrase.
+    pub fn builder(name: impl Into<String>, secret: impl AsRef<[u8]>) -> Builder {
+        Builder(Settings {
+            name: name.into(),
+            secret: secret.as_ref().to_vec(),
+            bind: "0.0.0.0:2200".into(),
+            tags: BTreeMap::from([(MEMBER_FACT.into(), String::new())]),
+            timing: Profile::default().timing(),
+            forget_after: Duration::from_secs(30),
+            ..Settings::default()
+        })
+    }
+}
+
+impl Builder {
+    /// Sets the IP address and port to listen on, by UDP and TCP. The default is `0.0.0.0:2200`. With
+    /// port 0, the kernel chooses one.
+    pub fn bind(mut self, addr: impl Display) -> Self {
+        self.0.bind = addr.to_string();
+        self
+    }
+
+    /// Sets the address at which the others reach this member: an IP address, with or without a port.
+    /// The default is the bound address; for `0.0.0.0` or `[::]`, the source address of the route to the seeds.
+    pub fn advertise(mut self, addr: impl Display) -> Self {
+        self.0.advertise = Some(addr.to_string());
+        self
+    }
+
+    /// Sets where to find the cluster: addresses or DNS names, with port 2200 unless they have one. All
+    /// addresses of a name count. Give every process the same list.
+    ///
+    /// If no seed is in a cluster, the seeds found one by a vote. Without seeds, the process founds one
+    /// alone. **Use three seeds or a [state dir](Self::state_dir) in production:** a sole seed that
+    /// restarts without one, while it is cut off, founds a second cluster.
+    pub fn seeds(mut self, seeds: impl IntoIterator<Item: Display>) -> Self {
+        self.0.seeds = seeds.into_iter().map(|seed| seed.to_string().trim().to_owned()).collect();
+        self.0.seeds.retain(|seed| !seed.is_empty());
+        self
+    }
+
+    /// Sets how many seeds found the cluster. The default is 3, because a DNS name may show only some
+    /// processes at first; or fewer, if fewer seeds are listed and all are IP addresses.
+    pub const fn expect(mut self, seeds: usize) -> Self {
+        self.0.expect = Some(seeds);
+        self
+    }
+
+    /// Sets the member's unique name: up to 64 letters, digits, `.`, `_` and `-`. The default is made from
+    /// its address, as in `10.0.0.4-2200`.
+    pub fn id(mut self, id: impl Into<String>) -> Self {
+        self.0.id = Some(id.into());
+        self
+    }
+
+    /// Adds a tag that the other members can read, such as the port of your own service. A member may have
+    /// 31 tags, with about 850 bytes in all. A key has up to 48 letters, digits, spaces, `.`, `_`, `-` and `/`.
+    pub fn tag(mut self, key: impl Into<String>, value: impl Display) -> Self {
+        self.0.tags.insert(key.into(), value.to_string());
+        self
+    }
+
+    /// Sets the timing of a new cluster. A process that joins takes the cluster's.
+    pub const fn profile(mut self, profile: Profile) -> Self {
+        self.0.timing = profile.timing();
+        self
+    }
+
+    /// Sets when a new cluster forgets a dead member, and gives its vote to another; the default is 30 s.
+    /// A forgotten member that is still running joins again by itself.
+    pub const fn forget_after(mut self, delay: Duration) -> Self {
+        self.0.forget_after = delay;
+        self
+    }
+
+    /// Stores the member's state in a folder below `dir`, named after its [id](Self::id). Then the
+    /// cluster and its items survive a restart of all members at once. By default nothing is stored.
+    pub fn state_dir(mut self, dir: impl Into<PathBuf>) -> Self {
+        self.0.state_dir = Some(dir.into());
+        self
+    }
+
+    /// Runs the member on a virtual network instead of sockets, for tests.
+    pub fn network(mut self, network: &Network) -> Self {
+        self.0.network = Some(network.clone());
+        self
+    }
+
+    /// Starts the member on a thread of its own, and returns when it is in the cluster.
+    ///
+    /// While the seeds do not answer, or have another name or secret, it keeps trying, and logs the
+    /// reason as a `tracing` warning. To give up, drop the future, as [`tokio::time::timeout`] does.
+    ///
+    /// # Errors
+    /// If a setting is not valid, the port or the state dir is in use, or the cluster refuses the id.
+    ///
+    /// # Panics
+    /// Outside of a tokio runtime.
+    pub async fn join(self) -> Result<Cluster, Error> {
+        Ok(Cluster(Arc::new(AgentHandle::spawn(self.0).await?)))
+    }
+}
+
+impl fmt::Debug for Builder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Settings { name, bind, seeds, .. } = &self.0;
+        f.debug_struct("Builder")
+            .field("name", name)
+            .field("bind", bind)
+            .field("seeds", seeds)
+            .finish_non_exhaustive()
+    }
+}

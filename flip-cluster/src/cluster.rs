@@ -1,0 +1,137 @@
+//! This process as a member.
+
+use std::fmt::{self, Display};
+use std::sync::Arc;
+
+use flip_core::Command;
+use tokio::sync::mpsc;
+
+use crate::agent::{AgentHandle, Request};
+use crate::error::{Error, ErrorKind};
+use crate::lease::Lease;
+use crate::member::{Changes, Member};
+use crate::message::{Message, Messages};
+use crate::system::{Item, Shard, System, SystemKind};
+
+/// This process as a member of a cluster. Cheap to clone.
+///
+/// Call [`leave`](Self::leave) before the process ends. Dropping the last clone, and the last
+/// [`System`], is like a crash: the others take over when its leases have run out.
+#[derive(Clone)]
+pub struct Cluster(pub(crate) Arc<AgentHandle>);
+
+impl Cluster {
+    /// Returns this process.
+    #[must_use]
+    pub fn me(&self) -> Member {
+        self.0.membership.load().me.clone().expect("`join` returns after the first snapshot")
+    }
+
+    /// Returns the members that are up, this process included, ordered by id. It never waits.
+    #[must_use]
+    pub fn members(&self) -> Vec<Member> {
+        self.0.membership.load().members.values().cloned().collect()
+    }
+
+    /// Returns the changes of the members, beginning with those that are up.
+    pub fn changes(&self) -> Changes {
+        let (sender, wakeups) = mpsc::channel(1);
+        self.0.send(Request::WatchMembers(sender));
+        Changes { current: Arc::clone(&self.0.membership), wakeups, known: Arc::default(), queued: [].into() }
+    }
+
+    /// Adds a [tag](crate::Builder::tag) to this member, or changes it.
+    ///
+    /// # Errors
+    /// If the key is not valid, or the tags would be too long.
+    pub async fn set_tag(&self, key: impl Into<String>, value: impl Display) -> Result<(), Error> {
+        let result =
+            self.0.command(Command::SetFact { key: key.into(), value: Some(value.to_string()) }).await;
+        result.map_err(|error| Error::of_command(error, ErrorKind::InvalidInput))?;
+        // The answer comes after the next snapshot.
+        self.0.config().await.map(drop)
+    }
+
+    /// Runs `handler` on one of the members that call this with the same name: the leader. It stays there
+    /// until that member leaves or dies.
+    ///
+    /// # Errors
+    /// As [`Cluster::spread`].
+    pub async fn singleton<F: Future<Output = ()> + Send + 'static>(
+        &self,
+        name: &str,
+        handler: impl Fn(Lease<String>) -> F + Send + Sync + 'static,
+    ) -> Result<System<String>, Error> {
+        System::declare(&self.0, name, SystemKind::Singleton, [name.to_owned()], handler).await
+    }
+
+    /// Like [`Cluster::spread`], for `count` shards. [`System::owner_of`] finds the owner of a key.
+    ///
+    /// # Errors
+    /// As [`Cluster::spread`], and if `count` is zero or the cluster has this system with another count.
+    pub async fn shards<F: Future<Output = ()> + Send + 'static>(
+        &self,
+        name: &str,
+        count: u32,
+        handler: impl Fn(Lease<Shard>) -> F + Send + Sync + 'static,
+    ) -> Result<System<Shard>, Error> {
+        if count == 0 {
+            return Err(Error::invalid(format!("{name} needs at least one shard")));
+        }
+        System::declare(&self.0, name, SystemKind::Shards, (0..count).map(Shard), handler).await
+    }
+
+    /// Spreads up to 10,000 items evenly over the members that call this with the same name, and runs
+    /// `handler` for each item that this member owns. When members come or go, few items move.
+    ///
+    /// Listed items that the cluster lacks are added, and none is removed. For items that come and go,
+    /// list none, and use [`System::add`] and [`System::remove`].
+    ///
+    /// Each handler is a task on the runtime that called [`join`](crate::Builder::join). If it ends or
+    /// panics before its lease is [revoked](Lease::revoked), it starts again a second later. If the
+    /// lease runs out, its future is dropped.
+    ///
+    /// # Errors
+    /// If the name or an item is not valid, or this process has used the name already. A name has up to
+    /// 64 letters, digits, `.`, `_` and `-`.
+    pub async fn spread<T: Item, F: Future<Output = ()> + Send + 'static>(
+        &self,
+        name: &str,
+        items: impl IntoIterator<Item = T>,
+        handler: impl Fn(Lease<T>) -> F + Send + Sync + 'static,
+    ) -> Result<System<T>, Error> {
+        System::declare(&self.0, name, SystemKind::Spread, items, handler).await
+    }
+
+    /// Sends a message to all other members, as one datagram each. It may be lost or overtaken, and never
+    /// arrives twice. A member accepts 200 a second from each sender.
+    ///
+    /// # Errors
+    /// If topic and content have more than 999 bytes together, or this process is no longer a member.
+    pub fn broadcast(&self, topic: &str, bytes: impl AsRef<[u8]>) -> Result<(), Error> {
+        let is_sent = self.0.send(Request::Broadcast(Message::encode(topic, bytes.as_ref())?));
+        if is_sent { Ok(()) } else { Err(Error::stopped()) }
+    }
+
+    /// Returns the messages that other members [broadcast](Self::broadcast) from now on.
+    pub fn messages(&self) -> Messages {
+        let (sender, receiver) = mpsc::channel(Messages::CAPACITY);
+        self.0.send(Request::WatchMessages(sender));
+        Messages(receiver)
+    }
+
+    /// Revokes all leases, waits for the handlers, hands over this member's vote, and leaves. The port is
+    /// free afterwards. If the future is dropped, the process still leaves.
+    ///
+    /// # Errors
+    /// If the handover took too long, or this member had stopped before because of an error.
+    pub async fn leave(&self) -> Result<(), Error> {
+        self.0.leave().await
+    }
+}
+
+impl fmt::Debug for Cluster {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Cluster").field("me", &self.me()).finish_non_exhaustive()
+    }
+}

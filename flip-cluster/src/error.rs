@@ -1,0 +1,85 @@
+//! The error of all operations.
+
+use std::{fmt, io};
+
+use flip_core::config::{ConfigProblem, Severity};
+use flip_runtime::driver::CommandError;
+
+/// Why an operation has failed. Its text says what to do; `Debug` prints that text too, for a `main` that
+/// returns it.
+#[derive(Clone)]
+pub struct Error {
+    kind: ErrorKind,
+    message: String,
+}
+
+/// The category of an [`Error`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum ErrorKind {
+    /// A setting, name, tag, item or message is not valid.
+    InvalidInput,
+    /// The port or the state dir cannot be used.
+    Io,
+    /// It contradicts the cluster: another member has the id, or a system has another number of shards.
+    Conflict,
+    /// Too few members have answered in time. A change may still take effect.
+    TimedOut,
+    /// This process is no longer a member.
+    Stopped,
+}
+
+impl Error {
+    pub(crate) fn new(kind: ErrorKind, message: impl fmt::Display) -> Self {
+        Self { kind, message: message.to_string() }
+    }
+
+    pub(crate) fn invalid(message: impl fmt::Display) -> Self {
+        Self::new(ErrorKind::InvalidInput, message)
+    }
+
+    pub(crate) fn io(error: io::Error) -> Self {
+        Self::new(ErrorKind::Io, error)
+    }
+
+    pub(crate) fn stopped() -> Self {
+        Self::new(ErrorKind::Stopped, "this process is no longer a member of the cluster; join it again")
+    }
+
+    /// Reports the first error in a config that was made from the program's settings.
+    pub(crate) fn of_config(problems: Vec<ConfigProblem>) -> Self {
+        let first = problems.into_iter().find(|problem| problem.severity == Severity::Error);
+        Self::invalid(
+            first.map(|problem| format!("{}: {}", problem.path, problem.message)).unwrap_or_default(),
+        )
+    }
+
+    /// `refused` is the kind for a command that the node has refused.
+    pub(crate) fn of_command(error: CommandError, refused: ErrorKind) -> Self {
+        match error {
+            CommandError::Ended => Self::stopped(),
+            CommandError::Refused(why) => Self::new(refused, why),
+            CommandError::Late(progress) => Self::new(ErrorKind::TimedOut, progress),
+        }
+    }
+
+    /// Returns the category.
+    #[must_use]
+    pub const fn kind(&self) -> ErrorKind {
+        self.kind
+    }
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.message)
+    }
+}
+
+impl fmt::Debug for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.message)
+    }
+}
+
+impl std::error::Error for Error {}

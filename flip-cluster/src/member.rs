@@ -1,0 +1,183 @@
+//! Members, and the stream of their changes.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::fmt;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, ready};
+
+use arc_swap::ArcSwap;
+use futures_core::Stream;
+use tokio::sync::mpsc;
+
+/// The fact that every member publishes with its tags. Until it has arrived, the tags are unknown. A
+/// daemon that only watches the cluster never has it.
+pub(crate) const MEMBER_FACT: &str = "flip/member";
+
+/// A process in the cluster, as it was at one moment. Cheap to clone.
+///
+/// Two values are equal if they are the same run of the same process, whatever their tags.
+#[derive(Clone)]
+pub struct Member(pub(crate) Arc<MemberState>);
+
+pub(crate) struct MemberState {
+    pub(crate) id: Arc<str>,
+    pub(crate) addr: SocketAddr,
+    pub(crate) generation: u64,
+    pub(crate) facts: BTreeMap<String, String>,
+    /// Shared by all values of this generation, so that a slow reader still learns how it ended.
+    pub(crate) has_died: Arc<AtomicBool>,
+}
+
+impl Member {
+    /// Returns its [id](crate::Builder::id).
+    #[must_use]
+    pub fn id(&self) -> &str {
+        &self.0.id
+    }
+
+    /// Returns the address at which flip reaches it. For your own ports, use a [tag](Self::tag).
+    #[must_use]
+    pub fn addr(&self) -> SocketAddr {
+        self.0.addr
+    }
+
+    /// Returns the value of one of its tags.
+    #[must_use]
+    pub fn tag(&self, key: &str) -> Option<&str> {
+        self.0.facts.get(key).map(String::as_str)
+    }
+
+    /// Returns its tags, ordered by key.
+    pub fn tags(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.0.facts.iter().filter(|(key, _)| *key != MEMBER_FACT).map(|(key, value)| (&**key, &**value))
+    }
+}
+
+impl PartialEq for Member {
+    fn eq(&self, other: &Self) -> bool {
+        self.0.generation == other.0.generation && self.0.id == other.0.id
+    }
+}
+
+impl Eq for Member {}
+
+impl fmt::Display for Member {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.id())
+    }
+}
+
+impl fmt::Debug for Member {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let tags = BTreeMap::from_iter(self.tags());
+        f.debug_struct("Member")
+            .field("id", &self.id())
+            .field("addr", &self.addr())
+            .field("tags", &tags)
+            .finish()
+    }
+}
+
+/// A change of the members.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Change {
+    /// A member is new, or is back after it had left or died.
+    Joined(Member),
+    /// Its tags have changed.
+    Updated(Member),
+    /// It has called [`Cluster::leave`](crate::Cluster::leave).
+    Left(Member),
+    /// A majority of the voters has found it silent, or it has restarted without leaving.
+    Died(Member),
+    /// This process does not reach a majority of the voters. Its leases run out, and its list of members
+    /// may be stale.
+    Isolated,
+    /// It reaches a majority again.
+    Reconnected,
+}
+
+impl fmt::Display for Change {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Joined(member) => write!(f, "{member} joined"),
+            Self::Updated(member) => write!(f, "{member} changed its tags"),
+            Self::Left(member) => write!(f, "{member} left"),
+            Self::Died(member) => write!(f, "{member} died"),
+            Self::Isolated => f.write_str("this member is isolated"),
+            Self::Reconnected => f.write_str("this member is connected again"),
+        }
+    }
+}
+
+/// A snapshot of the members that are up.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Membership {
+    pub(crate) members: BTreeMap<Arc<str>, Member>,
+    pub(crate) me: Option<Member>,
+    pub(crate) is_isolated: bool,
+}
+
+impl Membership {
+    /// Returns the changes that turn `known` into this.
+    pub(crate) fn changes_since(&self, known: &Self) -> VecDeque<Change> {
+        let mut changes = VecDeque::new();
+        for (_, gone) in known.members.iter().filter(|(id, member)| self.members.get(*id) != Some(member)) {
+            let has_died = gone.0.has_died.load(Ordering::Relaxed);
+            changes.push_back(if has_died { Change::Died(gone.clone()) } else { Change::Left(gone.clone()) });
+        }
+        for (id, member) in &self.members {
+            match known.members.get(id).filter(|old| *old == member) {
+                None => changes.push_back(Change::Joined(member.clone())),
+                Some(old) if old.0.facts != member.0.facts => {
+                    changes.push_back(Change::Updated(member.clone()))
+                }
+                Some(_) => {}
+            }
+        }
+        if self.is_isolated != known.is_isolated {
+            changes.push_back(if self.is_isolated { Change::Isolated } else { Change::Reconnected });
+        }
+        changes
+    }
+}
+
+/// The stream of [`Cluster::changes`](crate::Cluster::changes).
+///
+/// It yields the difference between what its reader has seen and what is. So it begins with a
+/// [`Change::Joined`] for every member, this process included, and it cannot lag: a slow reader only misses
+/// a member that came and went in between.
+#[derive(Debug)]
+#[must_use = "streams do nothing unless they are polled"]
+pub struct Changes {
+    pub(crate) current: Arc<ArcSwap<Membership>>,
+    pub(crate) wakeups: mpsc::Receiver<()>,
+    pub(crate) known: Arc<Membership>,
+    pub(crate) queued: VecDeque<Change>,
+}
+
+impl Changes {
+    /// Waits for the next change; `None` once this process is no longer a member. Cancel safe.
+    pub async fn next(&mut self) -> Option<Change> {
+        std::future::poll_fn(|cx| Pin::new(&mut *self).poll_next(cx)).await
+    }
+}
+
+impl Stream for Changes {
+    type Item = Change;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Change>> {
+        while self.queued.is_empty() {
+            let current = self.current.load_full();
+            self.queued = current.changes_since(&self.known);
+            self.known = current;
+            if self.queued.is_empty() && ready!(self.wakeups.poll_recv(cx)).is_none() {
+                break;
+            }
+        }
+        Poll::Ready(self.queued.pop_front())
+    }
+}

@@ -1,0 +1,224 @@
+//! Systems: named sets of items, of which each has one owner.
+
+use std::collections::BTreeSet;
+use std::fmt::{self, Display};
+use std::marker::PhantomData;
+use std::str::FromStr;
+use std::sync::Arc;
+
+use arc_swap::ArcSwap;
+use flip_core::catalog::Edit;
+use flip_core::config::{self, Config, ConfigOverrides, ConfigSource, RUN_HANDLERS};
+use flip_runtime::driver::CommandError;
+use serde_json::{Map, json};
+
+use crate::agent::{AgentHandle, DeclaredSystem, Owners, Request};
+use crate::error::{Error, ErrorKind};
+use crate::lease::{Handler, Lease};
+use crate::member::Member;
+
+/// The most items of one declaration.
+pub(crate) const MAX_ITEMS: usize = 10_000;
+
+/// A value that can be an item: members exchange it as text of up to 255 bytes. Everything with `Display`
+/// and `FromStr` has this trait.
+pub trait Item: Display + FromStr + Send + Sync + 'static {}
+
+impl<T: Display + FromStr + Send + Sync + 'static> Item for T {}
+
+/// The number of a shard, from 0.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Shard(pub u32);
+
+impl Display for Shard {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+impl FromStr for Shard {
+    type Err = std::num::ParseIntError;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        text.parse().map(Self)
+    }
+}
+
+/// How a system was declared.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum SystemKind {
+    Singleton,
+    Shards,
+    Spread,
+}
+
+/// A named set of items, of which each has one owner. Cheap to clone. Like a
+/// [`Cluster`](crate::Cluster), it keeps this process a member.
+pub struct System<T> {
+    agent: Arc<AgentHandle>,
+    name: Arc<str>,
+    kind: SystemKind,
+    /// The number of items in the declaration.
+    count: usize,
+    owners: Arc<ArcSwap<Owners>>,
+    item: PhantomData<fn() -> T>,
+}
+
+impl<T: Item> System<T> {
+    /// Creates what the cluster lacks of a system, and makes this member a candidate for its items.
+    pub(crate) async fn declare<F: Future<Output = ()> + Send + 'static>(
+        agent: &Arc<AgentHandle>,
+        name: &str,
+        kind: SystemKind,
+        items: impl IntoIterator<Item = T>,
+        handler: impl Fn(Lease<T>) -> F + Send + Sync + 'static,
+    ) -> Result<Self, Error> {
+        let items = item_names(name, items)?;
+        let (count, owners) = (items.len(), Arc::<ArcSwap<Owners>>::default());
+        let handler: Handler =
+            Arc::new(move |item, grant| Some(Box::pin(handler(Lease { item: item.parse().ok()?, grant }))));
+        let mut declared = agent.declared.lock().await;
+        if declared.contains(name) {
+            return Err(Error::invalid(format!("this process has declared the system {name} already")));
+        }
+        let system = DeclaredSystem { handler, owners: Arc::clone(&owners) };
+        let plan = |config: &Config| missing_edits(config, name, kind, &items);
+        // A declaration that contradicts the cluster must not get items.
+        plan(&*agent.config().await?)?;
+        agent.send(Request::Declare(name.to_owned(), system));
+        match agent.edit(plan).await? {
+            // A late edit is in effect here, and reaches the others when they are back.
+            Ok(()) | Err(CommandError::Late(_)) => drop(declared.insert(name.to_owned())),
+            Err(error) => return Err(Error::of_command(error, ErrorKind::TimedOut)),
+        }
+        Ok(Self { agent: Arc::clone(agent), name: name.into(), kind, count, owners, item: PhantomData })
+    }
+
+    /// Returns the member whose handler has the item; `None` while it moves. It never waits.
+    ///
+    /// The answer may be a moment old, so the receiver of a request has to check its own [`Lease`].
+    pub fn owner(&self, item: &T) -> Option<Member> {
+        self.owners.load().by_name.get(&item.to_string()).cloned()
+    }
+
+    /// Adds an item for the whole cluster, unless it is there. It returns when a majority of the voters
+    /// has the change.
+    ///
+    /// # Errors
+    /// If the system does not come from [`spread`](crate::Cluster::spread), the item is not valid, or
+    /// no majority answers.
+    pub async fn add(&self, item: T) -> Result<(), Error> {
+        let items = item_names(&self.name, [item])?;
+        self.change(|config| missing_edits(config, &self.name, self.kind, &items)).await
+    }
+
+    /// Removes an item, if it is there. Its lease is revoked.
+    ///
+    /// # Errors
+    /// As [`System::add`].
+    pub async fn remove(&self, item: &T) -> Result<(), Error> {
+        let item = item.to_string();
+        self.change(|config| {
+            let edit = Edit::RemoveItem { system: self.name.to_string(), item: item.clone() };
+            Ok(Vec::from_iter(items_of(config, &self.name).contains(&*item).then_some(edit)))
+        })
+        .await
+    }
+
+    async fn change(&self, plan: impl Fn(&Config) -> Result<Vec<Edit>, Error>) -> Result<(), Error> {
+        if self.kind != SystemKind::Spread {
+            return Err(Error::invalid(format!("the items of {} are fixed; use `spread`", self.name)));
+        }
+        self.agent.edit(plan).await?.map_err(|error| Error::of_command(error, ErrorKind::TimedOut))
+    }
+}
+
+impl System<Shard> {
+    /// Returns the shard of a key. The hash is the same in all versions of flip, and on all machines.
+    pub fn shard_of(&self, key: impl AsRef<[u8]>) -> Shard {
+        // FNV-1a. Its high bits mix badly, so the finalizer of SplitMix64 follows.
+        let step = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3);
+        let mut hash = key.as_ref().iter().fold(0xcbf2_9ce4_8422_2325, step);
+        hash = (hash ^ (hash >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        hash = (hash ^ (hash >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        Shard((((hash >> 32) * self.count as u64) >> 32) as u32)
+    }
+
+    /// Returns the [owner](Self::owner) of a key's shard.
+    pub fn owner_of(&self, key: impl AsRef<[u8]>) -> Option<Member> {
+        self.owners.load().by_number.get(self.shard_of(key).0 as usize)?.clone()
+    }
+}
+
+impl<T> Clone for System<T> {
+    fn clone(&self) -> Self {
+        Self { agent: self.agent.clone(), name: self.name.clone(), owners: self.owners.clone(), ..*self }
+    }
+}
+
+impl<T> fmt::Debug for System<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("System").field("name", &self.name).finish_non_exhaustive()
+    }
+}
+
+/// Returns the texts of items, if they and the system's name are valid.
+fn item_names<T: Item>(system: &str, items: impl IntoIterator<Item = T>) -> Result<Vec<String>, Error> {
+    let names: Vec<_> = items.into_iter().take(MAX_ITEMS + 1).map(|item| item.to_string()).collect();
+    if names.len() > MAX_ITEMS {
+        return Err(Error::invalid(format!("{system} has more than {MAX_ITEMS} items")));
+    }
+    if let Some(name) = names.iter().find(|name| name.parse::<T>().is_err()) {
+        return Err(Error::invalid(format!(
+            "the item {name:?} does not parse; `FromStr` must undo `Display`"
+        )));
+    }
+    let settings = json!({"alive": RUN_HANDLERS.0, "down": RUN_HANDLERS.1, "data": names});
+    let text = json!({"servers": {"a": {"ip": "192.0.2.1"}}, "cluster": {"system": {system: settings}}});
+    let overrides = ConfigOverrides { id: Some("a"), ..ConfigOverrides::default() };
+    config::load(&ConfigSource { file: system, text: &text.to_string() }, &overrides)
+        .map_err(Error::of_config)?;
+    Ok(names)
+}
+
+fn items_of<'a>(config: &'a Config, system: &str) -> BTreeSet<&'a str> {
+    let items = config.systems.iter().filter(|it| it.name == system).flat_map(|system| &system.items);
+    items.filter(|item| !item.retired).map(|item| &*item.name).collect()
+}
+
+/// Returns the edits after which the cluster has a system with these items, and this member serves it.
+fn missing_edits(
+    config: &Config,
+    name: &str,
+    kind: SystemKind,
+    items: &[String],
+) -> Result<Vec<Edit>, Error> {
+    let (mut edits, present) = (Vec::new(), items_of(config, name));
+    let missing: Vec<_> = items.iter().filter(|item| !present.contains(item.as_str())).collect();
+    let is_same = missing.is_empty() && present.len() == items.len();
+    if kind != SystemKind::Spread && !present.is_empty() && !is_same {
+        let (theirs, ours) = (present.len(), items.len());
+        let why =
+            format!("the cluster has {name} with {theirs} other items, not these {ours}; use a new name");
+        return Err(Error::new(ErrorKind::Conflict, why));
+    }
+    if !config.systems.iter().any(|system| system.name == name) {
+        let failback = if kind == SystemKind::Singleton { "never" } else { "auto" };
+        let settings = [("alive", RUN_HANDLERS.0), ("down", RUN_HANDLERS.1), ("failback", failback)];
+        let value = settings.into_iter().map(|(key, value)| (key.into(), value.into())).collect();
+        edits.push(Edit::SetSystem { name: name.into(), value, new: true });
+    }
+    edits.extend(missing.iter().map(|item| Edit::SetItem {
+        system: name.into(),
+        value: json!(item),
+        new: true,
+    }));
+    let me = config.my();
+    let mut served: Vec<_> = me.systems.iter().map(|system| &*config.systems[*system].name).collect();
+    if !served.contains(&name) {
+        served.push(name);
+        let change = Map::from_iter([("systems".into(), json!(served))]);
+        edits.push(Edit::ChangeServer { id: me.id.clone(), change });
+    }
+    Ok(edits)
+}

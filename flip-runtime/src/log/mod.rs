@@ -1,0 +1,209 @@
+//! Writes the events of a node to `tracing`, with a limit on those that may flood the log.
+
+mod limit;
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use flip_core::Time;
+use flip_core::event::Refusal;
+use flip_core::record::{EventLevel, Record};
+use tracing::{debug, error, info, warn};
+
+use self::limit::LogRateLimiter;
+
+/// Logs a record at a level. This is a macro because `tracing` needs the level and the field names
+/// at compile time. Unset fields are omitted.
+macro_rules! write_line {
+    ($level:ident, $record:ident, $text:ident, $left_out:ident) => {
+        $level!(
+            server = $record.server.as_deref(),
+            system = $record.system.as_deref(),
+            item = $record.item.as_deref(),
+            check = $record.check.as_deref(),
+            from = $record.from.map(|state| state.name()),
+            to = $record.to.map(|state| state.name()),
+            reason = $record.reason.as_deref(),
+            cause = $record.cause.as_deref(),
+            generation = $record.generation,
+            old_generation = $record.old_generation,
+            voters = comma_separated(&$record.voters),
+            ballots = $record.ballots,
+            quorum = $record.quorum,
+            after_ms = $record.after_ms,
+            late_ms = $record.late_ms,
+            retry_ms = $record.retry_ms,
+            address = $record.address.as_deref(),
+            expected = $record.expected.as_deref(),
+            action = $record.action.as_deref(),
+            error = $record.error.as_deref(),
+            failures = $record.failures,
+            fall = $record.fall,
+            by = $record.by.as_deref(),
+            mac = $record.mac.as_deref(),
+            times = $record.times,
+            on = $record.on,
+            version = $record.version,
+            ended = comma_separated(&$record.ended),
+            keys = comma_separated(&$record.keys),
+            left_out = $left_out,
+            kind = $record.kind.as_ref(),
+            "{}",
+            $text
+        )
+    };
+}
+
+/// After this many removals of an address in a row, another program is the likely cause.
+const REPEATED_REMOVAL_THRESHOLD: u64 = 5;
+/// Names programs that remove foreign addresses, and the setting that prevents it
+/// (systemd.network(5)).
+const REPEATED_REMOVAL_HINT: &str = "another program keeps removing the address, and flip restores it each \
+    time. The usual cause is the network manager: for systemd-networkd set KeepConfiguration=yes in the \
+    interface's .network file. A single removal is normal when NetworkManager activates a connection";
+
+/// How long repeats of a line are suppressed.
+const REPEAT_SUPPRESSION_WINDOW: Duration = Duration::from_secs(60);
+
+/// Logs records. Those that can occur many times a second are rate limited, with a count of the
+/// suppressed ones: a flood of datagrams must not fill the disk.
+#[derive(Debug, Default)]
+pub struct EventLogger {
+    /// When each kind was last logged, and how many were suppressed since.
+    repeats: BTreeMap<RateLimitKey, (Time, u64)>,
+    /// Limits for items that are announced again, and for those that others confirm. Both happen to
+    /// all items at once, for instance when a member comes up.
+    announced_limit: LogRateLimiter,
+    confirmed_limit: LogRateLimiter,
+}
+
+/// The kinds of records that are logged at most once per [`REPEAT_SUPPRESSION_WINDOW`].
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum RateLimitKey {
+    Stalled,
+    /// Datagrams that were refused for this reason.
+    Refused(Cow<'static, str>),
+    /// Another program removes this item of this system again and again.
+    RepeatedRemoval(Option<String>, Option<String>),
+}
+
+impl EventLogger {
+    /// Returns when [`EventLogger::report_suppressed`] has something to write.
+    pub fn next_deadline(&self) -> Option<Time> {
+        self.announced_limit.next_deadline().into_iter().chain(self.confirmed_limit.next_deadline()).min()
+    }
+
+    /// Logs how many lines about announcements were suppressed.
+    pub fn report_suppressed(&mut self, now: Time) {
+        if let Some(items) = self.announced_limit.take_suppressed(now) {
+            info!(items, "announced again: suppressed log messages for further items");
+        }
+        if let Some(items) = self.confirmed_limit.take_suppressed(now) {
+            info!(items, "announcement confirmed: suppressed log messages for further items");
+        }
+    }
+
+    /// Writes a record, unless there are too many of its kind.
+    pub fn record(&mut self, record: &Record, now: Time) {
+        self.report_suppressed(now);
+        let is_repeated_removal =
+            record.on == Some(false) && record.times.is_some_and(|times| times >= REPEATED_REMOVAL_THRESHOLD);
+        match record.kind.as_ref() {
+            "reannounced" if !self.announced_limit.try_acquire(now) => {
+                write_record(record, EventLevel::Debug, &record.text, None)
+            }
+            "confirmed" if !self.confirmed_limit.try_acquire(now) => {
+                write_record(record, EventLevel::Debug, &record.text, None)
+            }
+            "stalled" => {
+                if let Some(left_out) = self.check_rate_limit(RateLimitKey::Stalled, now) {
+                    write_record(record, record.level, &record.text, Some(left_out));
+                }
+            }
+            "refused" => {
+                write_record(record, record.level, &record.text, None);
+                let why = record.reason.clone().unwrap_or_default();
+                if let Some(hint) = refusal_hint(&why)
+                    && let Some(left_out) = self.check_rate_limit(RateLimitKey::Refused(why), now)
+                {
+                    let text = format!("{}: {hint}", record.text);
+                    write_record(record, EventLevel::Warning, &text, Some(left_out));
+                }
+            }
+            "drift" if is_repeated_removal => {
+                let key = RateLimitKey::RepeatedRemoval(record.system.clone(), record.item.clone());
+                if let Some(left_out) = self.check_rate_limit(key, now) {
+                    write_record(record, record.level, REPEATED_REMOVAL_HINT, Some(left_out));
+                }
+            }
+            _ => write_record(record, record.level, &record.text, None),
+        }
+    }
+
+    /// Returns how many records were suppressed before this one; `None` if this one is suppressed
+    /// too.
+    fn check_rate_limit(&mut self, key: RateLimitKey, now: Time) -> Option<u64> {
+        match self.repeats.get_mut(&key) {
+            Some((logged_at, suppressed)) if now.since(*logged_at) < REPEAT_SUPPRESSION_WINDOW => {
+                *suppressed += 1;
+                None
+            }
+            Some((logged_at, suppressed)) => {
+                *logged_at = now;
+                Some(std::mem::take(suppressed))
+            }
+            None => {
+                self.repeats.insert(key, (now, 0));
+                Some(0)
+            }
+        }
+    }
+}
+
+/// Returns advice if the reason for dropping a datagram points to a misconfiguration.
+fn refusal_hint(why: &str) -> Option<&'static str> {
+    if why == Refusal::Cluster.name() {
+        Some("key or cluster_id mismatch; compare \"key\", \"key_file\" and \"cluster_id\" of both configs")
+    } else if why == Refusal::Sender.name() {
+        Some("the sender is not in this config; compare \"servers\" in the local config with the sender's")
+    } else if why == Refusal::Version.name() {
+        Some("wire format version mismatch; upgrade the older server")
+    } else {
+        None
+    }
+}
+
+/// Writes one line with all fields of the record.
+fn write_record(record: &Record, level: EventLevel, text: &str, left_out: Option<u64>) {
+    match level {
+        EventLevel::Debug => write_line!(debug, record, text, left_out),
+        EventLevel::Info => write_line!(info, record, text, left_out),
+        EventLevel::Warning => write_line!(warn, record, text, left_out),
+        EventLevel::Error => write_line!(error, record, text, left_out),
+    }
+}
+
+fn comma_separated(list: &[String]) -> Option<String> {
+    (!list.is_empty()).then(|| list.join(","))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn repeated_records_are_rate_limited() {
+        let mut log = EventLogger::default();
+        let at = |seconds| Time::ZERO + Duration::from_secs(seconds);
+        let table = [(0, Some(0)), (1, None), (59, None), (60, Some(2)), (119, None), (500, Some(1))];
+        for (seconds, left_out) in table {
+            assert_eq!(
+                log.check_rate_limit(RateLimitKey::Refused("cluster".into()), at(seconds)),
+                left_out,
+                "{seconds}"
+            );
+        }
+        assert_eq!(log.check_rate_limit(RateLimitKey::Stalled, at(500)), Some(0), "each for itself");
+    }
+}

@@ -130,7 +130,8 @@ impl Builder {
         self
     }
 
-    /// Runs the member on a virtual network instead of sockets, for tests.
+    /// Runs the member on a virtual network instead of sockets, for tests. It has no use for
+    /// [`advertise`](Self::advertise).
     pub fn network(mut self, network: &Network) -> Self {
         self.0.network = Some(network.clone());
         self

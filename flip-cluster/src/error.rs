@@ -49,9 +49,17 @@ impl Error {
     /// Reports the first error in a config that was made from the program's settings.
     pub(crate) fn of_config(problems: Vec<ConfigProblem>) -> Self {
         let first = problems.into_iter().find(|problem| problem.severity == Severity::Error);
-        Self::invalid(
-            first.map(|problem| format!("{}: {}", problem.path, problem.message)).unwrap_or_default(),
-        )
+        let Some(ConfigProblem { path, message, .. }) = first else {
+            return Self::invalid("invalid settings");
+        };
+        let setting = match &*path {
+            "cluster_id" => "name",
+            "key_file" => "secret",
+            "bind" | "port" => "bind or advertise",
+            "bootstrap_expect" => "expect",
+            path => path.strip_prefix("cluster.").unwrap_or(path),
+        };
+        Self::invalid(format!("{setting}: {message}"))
     }
 
     /// `refused` is the kind for a command that the node has refused.

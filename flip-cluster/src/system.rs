@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use flip_core::catalog::Edit;
-use flip_core::config::{self, Config, ConfigOverrides, ConfigSource, RUN_HANDLERS};
+use flip_core::config::{self, Config, ConfigOverrides, ConfigSource, EMBEDDED, RUN_HANDLERS};
 use flip_runtime::driver::CommandError;
 use serde_json::{Map, json};
 
@@ -162,12 +162,14 @@ impl<T> fmt::Debug for System<T> {
     }
 }
 
-/// Returns the texts of items, if they and the system's name are valid.
+/// Returns the distinct texts of items, if they and the system's name are valid.
 fn item_names<T: Item>(system: &str, items: impl IntoIterator<Item = T>) -> Result<Vec<String>, Error> {
-    let names: Vec<_> = items.into_iter().take(MAX_ITEMS + 1).map(|item| item.to_string()).collect();
+    let mut names: Vec<_> = items.into_iter().take(MAX_ITEMS + 1).map(|item| item.to_string()).collect();
     if names.len() > MAX_ITEMS {
         return Err(Error::invalid(format!("{system} has more than {MAX_ITEMS} items")));
     }
+    let mut seen = BTreeSet::new();
+    names.retain(|name| seen.insert(name.clone()));
     if let Some(name) = names.iter().find(|name| name.parse::<T>().is_err()) {
         return Err(Error::invalid(format!(
             "the item {name:?} does not parse; `FromStr` must undo `Display`"
@@ -197,15 +199,19 @@ fn missing_edits(
     let missing: Vec<_> = items.iter().filter(|item| !present.contains(item.as_str())).collect();
     let is_same = missing.is_empty() && present.len() == items.len();
     if kind != SystemKind::Spread && !present.is_empty() && !is_same {
-        let (theirs, ours) = (present.len(), items.len());
         let why =
-            format!("the cluster has {name} with {theirs} other items, not these {ours}; use a new name");
+            format!("the cluster has {name} with other items ({} of them); use a new name", present.len());
         return Err(Error::new(ErrorKind::Conflict, why));
     }
     if !config.systems.iter().any(|system| system.name == name) {
         let failback = if kind == SystemKind::Singleton { "never" } else { "auto" };
-        let settings = [("alive", RUN_HANDLERS.0), ("down", RUN_HANDLERS.1), ("failback", failback)];
-        let value = settings.into_iter().map(|(key, value)| (key.into(), value.into())).collect();
+        let settings = [
+            ("alive", json!(RUN_HANDLERS.0)),
+            ("down", json!(RUN_HANDLERS.1)),
+            ("failback", json!(failback)),
+            ("config", json!({EMBEDDED: true})),
+        ];
+        let value = settings.into_iter().map(|(key, value)| (key.into(), value)).collect();
         edits.push(Edit::SetSystem { name: name.into(), value, new: true });
     }
     edits.extend(missing.iter().map(|item| Edit::SetItem {

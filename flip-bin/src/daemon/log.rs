@@ -1,7 +1,4 @@
 //! The daemon's log, on standard error: as text, as JSON, or in the journal's format.
-//!
-//! [`start`] sets up the output. [`EventLogger`] writes one line for each [`Record`] (an event of the
-//! node with its names and text), and rate-limits the kinds that can come in floods.
 
 use std::fmt;
 use std::io::IsTerminal as _;

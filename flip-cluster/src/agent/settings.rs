@@ -80,6 +80,9 @@ impl Settings {
         }
         let seeds = if self.seeds.is_empty() { vec![addr.to_string()] } else { self.seeds.clone() };
         let has_names = self.parse_seeds()?.iter().any(|seed| seed.host.parse::<IpAddr>().is_err());
+        if !has_names && self.expect > Some(seeds.len()) {
+            return Err(Error::invalid(format!("expect: only {} seeds are listed", seeds.len())));
+        }
         let founders = if has_names { DEFAULT_FOUNDERS } else { seeds.len().min(DEFAULT_FOUNDERS) };
         let id =
             self.id.clone().unwrap_or_else(|| format!("{}-{}", addr.ip(), addr.port()).replace(':', "."));

@@ -32,7 +32,8 @@ enum Command {
     Failover(Failover),
     /// How long an address has two holders and how long none, by policy and fault, in the same lab.
     Matrix(Matrix),
-    /// How fast nodes find each other and notice a death, and what they cost, on loopback.
+    /// flip-cluster beside serf and chitchat: joins, deaths and traffic; and the gaps of its shards. Needs
+    /// root.
     Membership(Membership),
     /// Measures the effect of forged datagrams on a cluster on loopback.
     Flood(Flood),
@@ -243,12 +244,12 @@ struct Membership {
     /// Sizes of the clusters.
     #[arg(long, value_delimiter = ',', default_value = "8,32,128")]
     nodes: Vec<usize>,
-    /// Runs per size. Default: 32 for up to 8 nodes, 7 for more.
-    #[arg(long)]
-    runs: Option<usize>,
-    /// Seconds beside three busy loops.
-    #[arg(long, default_value_t = 60)]
-    busy: u64,
+    /// How often each join and each death is measured.
+    #[arg(long, default_value_t = 3)]
+    runs: usize,
+    /// The programs to compare.
+    #[arg(long, value_delimiter = ',', default_value = "flip,serf,chitchat")]
+    peer: Vec<membership_bench::Peer>,
 }
 
 #[derive(Args)]
@@ -367,11 +368,6 @@ fn main() -> anyhow::Result<()> {
             },
             &flip_binary()?,
         ),
-        Command::Membership(args) => membership_bench::run(&membership_bench::Options {
-            nodes: args.nodes,
-            runs: args.runs,
-            busy: Duration::from_secs(args.busy),
-            ..membership_bench::Options::default()
-        }),
+        Command::Membership(args) => membership_bench::run(&args.peer, &args.nodes, args.runs),
     }
 }

@@ -1,0 +1,59 @@
+//! A leader that writes invoices to PostgreSQL, which refuses a former leader by its fencing token.
+//!
+//! Start it like `members.rs`, with `DATABASE="host=… user=…"` and these tables:
+//!
+//! ```sql
+//! CREATE TABLE fence (token bigint NOT NULL);
+//! INSERT INTO fence VALUES (0);
+//! CREATE TABLE invoices (id serial, token bigint);
+//! ```
+
+use std::env::var;
+use std::time::Duration;
+
+use flip::{Cluster, Lease};
+use tokio_postgres::NoTls;
+
+type Error = Box<dyn std::error::Error + Send + Sync>;
+
+/// Raises the fence to the token, and writes only if it was not higher. The lock on its row orders the
+/// writes of two leaders.
+const FENCED_INSERT: &str = "
+    WITH fenced AS (UPDATE fence SET token = $1 WHERE token <= $1 RETURNING token)
+    INSERT INTO invoices (token) SELECT token FROM fenced";
+
+async fn bill(lease: &Lease<String>) -> Result<(), Error> {
+    let (database, connection) = tokio_postgres::connect(&var("DATABASE")?, NoTls).await?;
+    tokio::spawn(connection);
+    let token = i64::try_from(lease.token().get())?;
+    while lease.is_held() {
+        // From here on, the process may pause, or the query may be held up in the network.
+        if database.execute(FENCED_INSERT, &[&token]).await? == 0 {
+            return Err("a later leader has written".into());
+        }
+        println!("wrote an invoice with token {token}");
+        tokio::select! {
+            () = lease.revoked() => break,
+            () = tokio::time::sleep(Duration::from_millis(100)) => {}
+        }
+    }
+    Ok(())
+}
+
+#[tokio::main]
+async fn main() -> Result<(), Error> {
+    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
+    let cluster = Cluster::builder("billing", var("SECRET")?)
+        .bind(var("ADDR")?)
+        .seeds(var("SEEDS")?.split(','))
+        .join()
+        .await?;
+    let handler = |lease| async move {
+        if let Err(error) = bill(&lease).await {
+            tracing::error!("cannot bill: {error}");
+        }
+    };
+    cluster.singleton("billing", handler).await?;
+    tokio::signal::ctrl_c().await?;
+    Ok(cluster.leave().await?)
+}

@@ -1,0 +1,25 @@
+//! Prints the members as they come and go. Start it several times:
+//!
+//! ```sh
+//! export SECRET=$(openssl rand -hex 32) SEEDS=127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003
+//! ADDR=127.0.0.1:7001 cargo run --example members
+//! ```
+
+use std::env::var;
+
+#[tokio::main]
+async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    // The log says why a join has to wait.
+    tracing_subscriber::fmt().with_max_level(tracing::Level::WARN).with_writer(std::io::stderr).init();
+    let cluster = flip::Cluster::builder("chat", var("SECRET")?)
+        .bind(var("ADDR")?)
+        .seeds(var("SEEDS")?.split(','))
+        .tag("http", 8080)
+        .join()
+        .await?;
+    let mut changes = cluster.changes();
+    while let Some(change) = changes.next().await {
+        println!("{change}");
+    }
+    Ok(())
+}

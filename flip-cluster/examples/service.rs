@@ -1,0 +1,134 @@
+//! A sharded key-value service with axum. Any process takes a request, and forwards it to the owner of
+//! its key. The owner keeps its shards in memory, and saves them before they move, so a rolling update
+//! loses no request and no value. A crash loses what was written since the shard has arrived.
+//!
+//! Start it like `members.rs`, with `HTTP=127.0.0.1:8001`, and with `STORE` a folder that all share:
+//!
+//! ```sh
+//! curl -X PUT -d 'two apples' 127.0.0.1:8001/carts/alice
+//! curl 127.0.0.1:8002/carts/alice
+//! ```
+
+use std::collections::HashMap;
+use std::env::var;
+use std::io::ErrorKind;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::extract::{Path, State};
+use axum::http::{Request, StatusCode, request::Parts};
+use axum::response::{IntoResponse, Response};
+use flip::{Cluster, Lease, Member, Shard, System};
+use hyper_util::rt::TokioIo;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::{sleep, timeout};
+
+type Error = Box<dyn std::error::Error + Send + Sync>;
+type Carts = HashMap<String, String>;
+type OpenShard = (Lease<Shard>, Carts);
+
+/// Marks a request that must not be forwarded again.
+const FORWARDED: &str = "x-forwarded-by-member";
+
+/// The shards that this process serves.
+#[derive(Clone, Default)]
+struct OpenShards(Arc<Mutex<HashMap<Shard, OpenShard>>>);
+
+impl OpenShards {
+    /// The handler: serves a shard until it is revoked. Its next owner starts when this has returned.
+    async fn serve(self, store: PathBuf, lease: Lease<Shard>) -> Result<(), Error> {
+        let (shard, file) = (*lease.item(), store.join(format!("{}.json", lease.item())));
+        let carts = match tokio::fs::read(&file).await {
+            Err(error) if error.kind() == ErrorKind::NotFound => Carts::new(),
+            bytes => serde_json::from_slice(&bytes?)?,
+        };
+        self.0.lock().unwrap().insert(shard, (lease.clone(), carts));
+        lease.revoked().await;
+        let (_, carts) = self.0.lock().unwrap().remove(&shard).ok_or("the shard is not open")?;
+        // A store that checks `lease.token()` would also refuse an owner that was paused here.
+        let draft = file.with_extension(lease.token().to_string());
+        tokio::fs::write(&draft, serde_json::to_vec(&carts)?).await?;
+        Ok(tokio::fs::rename(draft, file).await?)
+    }
+
+    /// Answers a request if this process holds the shard.
+    fn answer(&self, shard: Shard, key: &str, request: &Parts, body: &str) -> Option<Response> {
+        let mut shards = self.0.lock().unwrap();
+        let (_, carts) = shards.get_mut(&shard).filter(|(lease, _)| lease.is_held())?;
+        if request.method == "PUT" {
+            carts.insert(key.to_owned(), body.to_owned());
+        }
+        Some(carts.get(key).cloned().ok_or(StatusCode::NOT_FOUND).into_response())
+    }
+}
+
+async fn cart(
+    State((open, shards)): State<(OpenShards, System<Shard>)>,
+    Path(key): Path<String>,
+    request: Parts,
+    body: String,
+) -> Response {
+    // While a shard moves, it has no owner for a moment. GET and PUT are safe to repeat.
+    let attempts = async {
+        loop {
+            if let Some(response) = open.answer(shards.shard_of(&key), &key, &request, &body) {
+                return response;
+            } else if request.headers.contains_key(FORWARDED) {
+                return StatusCode::MISDIRECTED_REQUEST.into_response();
+            } else if let Some(owner) = shards.owner_of(&key)
+                && let Ok(Ok(response)) =
+                    timeout(Duration::from_secs(2), forward(&owner, &request, &body)).await
+                && response.status() != StatusCode::MISDIRECTED_REQUEST
+            {
+                return response;
+            }
+            sleep(Duration::from_millis(10)).await;
+        }
+    };
+    let response = timeout(Duration::from_secs(15), attempts).await;
+    response.unwrap_or_else(|_| StatusCode::SERVICE_UNAVAILABLE.into_response())
+}
+
+async fn forward(owner: &Member, request: &Parts, body: &str) -> Result<Response, Error> {
+    let stream = TcpStream::connect(owner.tag("http").ok_or("the owner has no tag `http`")?).await?;
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
+    tokio::spawn(connection);
+    let mut request = Request::from_parts(request.clone(), body.to_owned());
+    request.headers_mut().insert(FORWARDED, 1.into());
+    Ok(sender.send_request(request).await?.map(Body::new))
+}
+
+#[tokio::main]
+async fn main() -> Result<(), Error> {
+    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
+    let mut terminate = signal(SignalKind::terminate())?;
+    let listener = TcpListener::bind(var("HTTP")?).await?;
+    let cluster = Cluster::builder("shop", var("SECRET")?)
+        .bind(var("ADDR")?)
+        .seeds(var("SEEDS")?.split(','))
+        .tag("http", listener.local_addr()?)
+        .join()
+        .await?;
+
+    let (open, store) = (OpenShards::default(), PathBuf::from(var("STORE")?));
+    let handler = {
+        let open = open.clone();
+        move |lease| {
+            let serving = open.clone().serve(store.clone(), lease);
+            async { serving.await.unwrap_or_else(|error| tracing::error!("cannot serve a shard: {error}")) }
+        }
+    };
+    let shards = cluster.shards("carts", 64, handler).await?;
+    println!("ready");
+
+    let app = axum::Router::new().route("/carts/{key}", axum::routing::get(cart).put(cart));
+    // Other members forward to this one until it has left.
+    let leave = async move {
+        terminate.recv().await;
+        cluster.leave().await.unwrap_or_else(|error| tracing::error!("{error}"));
+    };
+    Ok(axum::serve(listener, app.with_state((open, shards))).with_graceful_shutdown(leave).await?)
+}

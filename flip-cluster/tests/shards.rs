@@ -1,0 +1,157 @@
+//! Shards while members come and go. The judge fails a test if there are ever two owners.
+
+use std::time::Duration;
+
+use flip::{Profile, Shard};
+use tokio::time::sleep;
+
+use crate::support::{Judge, join_all, leave_all, member, network, secs, until};
+
+#[tokio::test(start_paused = true)]
+async fn all_members_name_the_owner_whose_handler_runs() {
+    let (net, judge) = (network(1), Judge::default());
+    let all = join_all((1..=5).map(|n| member(&net, n))).await;
+    let carts = judge.shards_on_all(&all, 64).await;
+    judge.until_even(64, 5).await;
+    sleep(secs(10)).await;
+    let holders = judge.tokens();
+    for (key, system) in (0..200).zip(carts.iter().cycle()) {
+        let shard = system.shard_of(format!("user{key}"));
+        let owner = system.owner_of(format!("user{key}")).unwrap();
+        assert_eq!(
+            (owner.id(), Some(&owner)),
+            (&*holders[shard.0 as usize].0, system.owner(&shard).as_ref())
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_shard_of_a_key_never_changes_and_keys_spread_evenly() {
+    let cluster = member(&network(1), 1).seeds([""]).join().await.unwrap();
+    let carts = Judge::default().shards(&cluster, 64).await;
+    assert_eq!(["", "alice", "bob", "user1", "user2"].map(|key| carts.shard_of(key).0), [61, 49, 27, 46, 49]);
+    let mut keys = [0; 64];
+    (0..64_000).for_each(|key| keys[carts.shard_of(format!("user{key}")).0 as usize] += 1);
+    assert!(keys.iter().all(|count| (850..1150).contains(count)), "{keys:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_rolling_update_leaves_short_gaps_with_old_names_and_with_new_ones() {
+    for (seed, renames) in [(1, false), (2, true)] {
+        let (net, judge) = (network(seed), Judge::default());
+        let mut all = join_all((1..=5).map(|n| member(&net, n))).await;
+        judge.shards_on_all(&all, 32).await;
+        judge.until_even(32, 5).await;
+        for n in 1..=5 {
+            all.remove(0).leave().await.unwrap();
+            let next = if renames { member(&net, n).id(format!("new{n}")) } else { member(&net, n) };
+            all.push(next.join().await.unwrap());
+            judge.shards(&all[4], 32).await;
+            sleep(secs(1)).await;
+        }
+        judge.until_even(32, 5).await;
+        assert!(judge.longest_gap() < Duration::from_millis(500), "{:?}", judge.longest_gap());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_older_half_leaves_at_once() {
+    let (net, judge) = (network(3), Judge::default());
+    let mut all = join_all((1..=6).map(|n| member(&net, n))).await;
+    judge.shards_on_all(&all, 32).await;
+    judge.until_even(32, 6).await;
+    leave_all(all.drain(..3)).await;
+    judge.until_even(32, 3).await;
+    assert!(judge.longest_gap() < Duration::from_millis(500), "{:?}", judge.longest_gap());
+    all.pop();
+    judge.until_even(32, 2).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_shards_of_a_dead_member_are_served_again_soon_after_its_lease() {
+    let (net, judge) = (network(4), Judge::default());
+    let mut all = join_all((1..=4).map(|n| member(&net, n).profile(Profile::Fast))).await;
+    judge.shards_on_all(&all, 16).await;
+    judge.until_even(16, 4).await;
+    sleep(secs(10)).await;
+    let starts = judge.starts();
+    net.isolate(all.remove(0).me().addr());
+    until(Duration::from_millis(1500), "four shards move", || judge.starts() == starts + 4).await;
+    assert_eq!(judge.served(), 16);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_minority_loses_its_shards_and_gets_its_share_back_after_it_was_forgotten() {
+    let (net, judge) = (network(5), Judge::default());
+    let all = join_all((1..=5).map(|n| member(&net, n))).await;
+    let carts = judge.shards_on_all(&all, 20).await;
+    judge.until_even(20, 5).await;
+    sleep(secs(10)).await;
+    net.split([all[3].me().addr(), all[4].me().addr()]);
+    judge.until_even(20, 3).await;
+    sleep(secs(60)).await;
+    net.heal();
+    judge.until_even(20, 5).await;
+    sleep(secs(5)).await;
+    assert!((0..20).all(|shard| carts[4].owner(&Shard(shard)) == carts[0].owner(&Shard(shard))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_restarted_member_gets_no_shard_before_it_has_a_handler() {
+    let (net, judge) = (network(6), Judge::default());
+    let mut all = join_all((1..=4).map(|n| member(&net, n))).await;
+    judge.shards_on_all(&all, 16).await;
+    judge.until_even(16, 4).await;
+    all.pop();
+    all.push(member(&net, 4).join().await.unwrap());
+    judge.until_even(16, 3).await;
+    let starts = judge.starts();
+    sleep(secs(40)).await;
+    assert_eq!((judge.served(), judge.starts()), (16, starts));
+    judge.shards(&all[3], 16).await;
+    judge.until_even(16, 4).await;
+}
+
+/// Cuts, crashes and leaves members under loss. Returns who holds each shard in the end, with its token.
+async fn run_faults(seed: u64) -> Vec<(String, u64)> {
+    let (net, judge) = (network(seed), Judge::default());
+    let mut all = join_all((1..=5).map(|n| member(&net, n))).await;
+    judge.shards_on_all(&all, 10).await;
+    sleep(secs(10)).await;
+    net.loss(0.1);
+    for round in 0..6 {
+        let dice = blake3::hash(&[seed as u8, round]);
+        let [victim, fault, pause, ..] = dice.as_bytes().map(usize::from);
+        let (victim, pause) = (victim % 5, Duration::from_millis(pause as u64 * 30));
+        if fault % 3 == 0 {
+            net.isolate(all[victim].me().addr());
+            sleep(pause).await;
+            net.heal();
+        } else {
+            let stopped = all.remove(victim);
+            if fault % 3 == 1 {
+                stopped.leave().await.unwrap();
+            }
+            drop(stopped);
+            sleep(pause).await;
+            all.insert(victim, member(&net, victim + 1).join().await.unwrap());
+            judge.shards(&all[victim], 10).await;
+        }
+        sleep(secs(10)).await;
+    }
+    net.loss(0.0);
+    judge.until_even(10, 5).await;
+    judge.tokens()
+}
+
+#[test]
+fn random_faults_never_give_two_owners_and_a_seed_repeats() {
+    let run = |seed| {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
+        println!("seed {seed}");
+        runtime.unwrap().block_on(run_faults(seed))
+    };
+    assert_eq!(run(0), run(0));
+    let seeds = std::env::var("FLIP_SEEDS").map_or(3, |seeds| seeds.parse().unwrap());
+    (1..seeds).for_each(|seed| drop(run(seed)));
+}

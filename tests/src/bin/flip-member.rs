@@ -1,0 +1,53 @@
+//! A member for benchmarks and tests of flip-cluster. It prints each change of the members, and leaves
+//! on SIGINT.
+//!
+//! Its environment has `ID`, `ADDR` and `SEEDS`. With `SHARDS` it serves that many, and prints when each
+//! begins and ends. With `FAST` it takes that profile.
+
+use std::env::var;
+use std::hint::black_box;
+use std::time::Instant;
+
+use flip::{Cluster, Lease, Profile, Shard, System};
+use flip_systems::clock;
+use tokio::signal::unix::{SignalKind, signal};
+
+async fn serve(lease: Lease<Shard>) {
+    println!("begin {} {} {}", lease.item(), lease.token(), clock::now().as_nanos());
+    lease.revoked().await;
+    println!("end {} {} {}", lease.item(), lease.token(), clock::now().as_nanos());
+}
+
+fn time_owner_of(shards: &System<Shard>) {
+    const CALLS: usize = 1_000_000;
+    let keys: Vec<_> = (0..1000).map(|n| format!("customer-{n:06}")).collect();
+    let start = Instant::now();
+    let owned = keys.iter().cycle().take(CALLS).filter_map(|key| shards.owner_of(black_box(key))).count();
+    println!("owner_of {} {owned}", start.elapsed().as_secs_f64() * 1e9 / CALLS as f64);
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> anyhow::Result<()> {
+    tracing_subscriber::fmt().with_ansi(false).with_writer(std::io::stderr).init();
+    let (mut interrupt, mut measure) =
+        (signal(SignalKind::interrupt())?, signal(SignalKind::user_defined1())?);
+    let cluster = Cluster::builder("bench", flip_tests::processes::SECRET)
+        .id(var("ID")?)
+        .bind(var("ADDR")?)
+        .seeds(var("SEEDS")?.split(','))
+        .profile(if var("FAST").is_ok() { Profile::Fast } else { Profile::default() })
+        .join()
+        .await?;
+    let shards = match var("SHARDS") {
+        Ok(count) => Some(cluster.shards("carts", count.parse()?, serve).await?),
+        Err(_) => None,
+    };
+    let mut changes = cluster.changes();
+    loop {
+        tokio::select! {
+            Some(change) = changes.next() => println!("{change}"),
+            _ = measure.recv() => shards.iter().for_each(time_owner_of),
+            _ = interrupt.recv() => return Ok(cluster.leave().await?),
+        }
+    }
+}

@@ -1,0 +1,159 @@
+//! The members of one cluster, and whom each of them sees.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::time::{Duration, Instant};
+
+use anyhow::Context;
+use rustix::process::Signal;
+
+use crate::processes::{HOST, Line, Processes, address};
+
+const AGREEMENT_TIMEOUT: Duration = Duration::from_secs(150);
+/// 32 bytes in Base64.
+const SERF_KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
+
+/// The programs that are compared.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum Peer {
+    /// `flip-member`, beside this program.
+    Flip,
+    /// `serf agent`, from the path.
+    Serf,
+    /// `chitchat-member`, beside this program. It cannot leave, so SIGINT kills it.
+    Chitchat,
+}
+
+impl fmt::Display for Peer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&format!("{self:?}").to_lowercase())
+    }
+}
+
+pub(super) struct Fleet {
+    pub(super) processes: Processes,
+    /// The lines that are not about members.
+    pub(super) other_lines: Vec<Line>,
+    peer: Peer,
+    seeds: usize,
+    variables: Vec<(&'static str, &'static str)>,
+    /// The name of each live member, by address.
+    names: BTreeMap<usize, String>,
+    views: BTreeMap<String, BTreeSet<String>>,
+    /// The live members that another has declared down.
+    false_verdicts: BTreeSet<String>,
+    starts: usize,
+}
+
+impl Fleet {
+    pub(super) fn new(
+        peer: Peer,
+        seeds: usize,
+        variables: &[(&'static str, &'static str)],
+    ) -> anyhow::Result<Self> {
+        Ok(Self {
+            processes: Processes::new()?,
+            other_lines: Vec::new(),
+            peer,
+            seeds,
+            variables: variables.to_vec(),
+            names: BTreeMap::new(),
+            views: BTreeMap::new(),
+            false_verdicts: BTreeSet::new(),
+            starts: 0,
+        })
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.names.len()
+    }
+
+    pub(super) fn name(&self, n: usize) -> String {
+        self.names[&n].clone()
+    }
+
+    pub(super) fn false_verdicts(&self) -> usize {
+        self.false_verdicts.len()
+    }
+
+    /// Starts a member with a new name at address `n`.
+    pub(super) fn start(&mut self, n: usize) -> anyhow::Result<()> {
+        self.starts += 1;
+        let (name, here) = (format!("n{}", self.starts), std::env::current_exe()?);
+        let program = match self.peer {
+            Peer::Serf => "serf".into(),
+            peer => here.with_file_name(format!("{peer}-member")),
+        };
+        let mut command = self.processes.member(program, n, self.seeds)?;
+        command.env("ID", &name).envs(self.variables.iter().copied());
+        if self.peer == Peer::Serf {
+            command.args(["agent", "-node", &name, "-bind", &address(n), "-encrypt", SERF_KEY]);
+            command.args(["-rpc-addr", &address(n).replace(":7946", ":7373")]);
+            command.args(["-retry-join", &address(0), "-retry-interval", "1s"]);
+        }
+        self.views.insert(name.clone(), BTreeSet::new());
+        self.processes.start(&name, command)?;
+        self.names.insert(n, name);
+        Ok(())
+    }
+
+    /// Sends a signal to a member, which then no longer counts as live.
+    pub(super) fn remove(&mut self, n: usize, signal: Signal) -> anyhow::Result<()> {
+        let name = self.names.remove(&n).context("no such member")?;
+        self.views.remove(&name);
+        self.processes.signal(&name, signal)
+    }
+
+    pub(super) fn remove_newest(&mut self, signal: Signal) -> anyhow::Result<usize> {
+        let newest = *self.names.keys().last().context("no member")?;
+        self.remove(newest, signal).map(|()| newest)
+    }
+
+    /// Waits until all live members see exactly each other. Returns the seconds since `start`.
+    pub(super) fn until_agreed(&mut self, start: Instant) -> anyhow::Result<f64> {
+        let mut last = start;
+        let count = self.views.len();
+        while self.views.values().any(|view| view.len() != count)
+            || !self.views.values().all(|view| view.iter().eq(self.views.keys()))
+        {
+            let line = self.processes.next_line(start + AGREEMENT_TIMEOUT);
+            let line = line.with_context(|| format!("no agreement within {AGREEMENT_TIMEOUT:?}"))?;
+            last = line.at;
+            self.read(line);
+        }
+        Ok(last.duration_since(start).as_secs_f64())
+    }
+
+    /// Reads the members' lines for this long.
+    pub(super) fn watch(&mut self, period: Duration) {
+        let deadline = Instant::now() + period;
+        while let Some(line) = self.processes.next_line(deadline) {
+            self.read(line);
+        }
+    }
+
+    fn read(&mut self, line: Line) {
+        let event = line.text.split_once("serf: EventMember").map_or(&*line.text, |(_, event)| event);
+        let (member, is_up, has_died) = match event.split(' ').collect::<Vec<_>>()[..] {
+            [member, "joined"] | ["Join:", member, _] => (member, true, false),
+            [member, "left"] | ["Leave:", member, _] => (member, false, false),
+            [member, "died"] | ["Failed:", member, _] => (member, false, true),
+            _ => return self.other_lines.push(line),
+        };
+        let is_live = self.views.contains_key(member);
+        let Some(view) = self.views.get_mut(&line.name) else { return };
+        let _ = if is_up { view.insert(member.to_owned()) } else { view.remove(member) };
+        if has_died && is_live {
+            self.false_verdicts.insert(member.to_owned());
+        }
+    }
+
+    /// Returns how many packets the loopback interface has carried.
+    pub(super) fn packets(&self) -> anyhow::Result<u64> {
+        let table =
+            self.processes.lab.enter(HOST, || std::fs::read_to_string("/proc/thread-self/net/dev"))??;
+        let row =
+            table.lines().find_map(|row| row.trim_start().strip_prefix("lo:")).context("no loopback")?;
+        Ok(row.split_whitespace().nth(1).context("no count of packets")?.parse()?)
+    }
+}

@@ -1,0 +1,5 @@
+//! Programs with flip-cluster, as real processes.
+
+mod daemon;
+mod leader;
+mod service;

@@ -1,0 +1,99 @@
+//! `flip-cluster/examples/service.rs` through a rolling update.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::sync::RwLock;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use flip_tests::needs;
+use flip_tests::processes::{HOST, Processes, address};
+use flip_tests::until::until;
+use rustix::process::Signal;
+
+const MEMBERS: usize = 4;
+const CLIENTS: usize = 4;
+const KEYS: usize = 16;
+
+fn http_address(n: usize) -> String {
+    address(n).replace(":7946", ":8080")
+}
+
+fn start(processes: &mut Processes, n: usize) {
+    let mut command = processes.member(env!("CARGO_BIN_EXE_example-service"), n, 3).unwrap();
+    command.env("HTTP", http_address(n)).env("STORE", processes.scratch.path());
+    processes.start(&n.to_string(), command).unwrap();
+}
+
+/// Sends one request, without a retry, and returns the body of a successful response.
+fn request(member: usize, method: &str, key: &str, body: &str) -> String {
+    let mut stream = TcpStream::connect(http_address(member)).unwrap();
+    let head = format!("{method} /carts/{key} HTTP/1.1\r\nHost: shop\r\nConnection: close");
+    write!(stream, "{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len()).unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    assert!(response.starts_with("HTTP/1.1 200"), "{method} {key} at member {member}: {response}");
+    response.split_once("\r\n\r\n").unwrap().1.to_owned()
+}
+
+/// Ends the clients, also if the test fails.
+struct StopOnDrop<'a>(&'a AtomicBool);
+
+impl Drop for StopOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
+#[test]
+fn a_rolling_update_of_all_processes_fails_no_request_and_loses_no_value() {
+    if !needs::root() {
+        return;
+    }
+    let mut processes = Processes::new().unwrap();
+    (0..MEMBERS).for_each(|n| start(&mut processes, n));
+    for _ in 0..MEMBERS {
+        processes.until_line("a member is ready", |line| line.text == "ready").unwrap();
+    }
+    // A load balancer: it takes a member out when its requests have ended.
+    let backends = RwLock::new(Vec::from_iter(0..MEMBERS));
+    let (stop, rounds) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let client = |client: usize| {
+        for value in (0..).take_while(|_| !stop.load(Ordering::Relaxed)) {
+            let (key, backends) = (format!("{client}-{}", value % KEYS), backends.read().unwrap());
+            if value >= KEYS {
+                assert_eq!(
+                    request(backends[value % backends.len()], "GET", &key, ""),
+                    (value - KEYS).to_string()
+                );
+            }
+            request(backends[(value + 1) % backends.len()], "PUT", &key, &value.to_string());
+            rounds.fetch_add(1, Ordering::Relaxed);
+            drop(backends);
+            std::thread::sleep(Duration::from_millis(10));
+        }
+    };
+    let more_rounds = || {
+        let goal = rounds.load(Ordering::Relaxed) + 2 * CLIENTS * KEYS;
+        until("the clients go on", Duration::from_secs(60), String::new, || {
+            rounds.load(Ordering::Relaxed) > goal
+        });
+    };
+    std::thread::scope(|scope| {
+        let _stop = StopOnDrop(&stop);
+        for n in 0..CLIENTS {
+            let lab = processes.lab.clone();
+            scope.spawn(move || lab.enter(HOST, || client(n)).unwrap());
+        }
+        for n in 0..MEMBERS {
+            more_rounds();
+            backends.write().unwrap().retain(|backend| *backend != n);
+            processes.stop(&n.to_string(), Signal::TERM).unwrap();
+            start(&mut processes, n);
+            processes.until_line("the new process is ready", |line| line.text == "ready").unwrap();
+            backends.write().unwrap().push(n);
+        }
+        more_rounds();
+    });
+    println!("{} rounds of two requests", rounds.into_inner());
+}

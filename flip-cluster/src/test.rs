@@ -55,7 +55,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use crate::error::{Error, ErrorKind};
 
 /// The time that a datagram or a frame takes: one tick of tokio's timers.
-const LATENCY: Duration = Duration::from_millis(1);
+const TRANSIT_DELAY: Duration = Duration::from_millis(1);
 /// The members' clock when the network is created.
 const BOOT_TIME: Time = Time::from_millis(1_000);
 /// The wall clock at that moment, in milliseconds since 1970.
@@ -173,7 +173,7 @@ impl VirtualHost {
     /// Takes as long as a frame does. Across a cut it times out.
     async fn transmit(&self, peer: SocketAddr) -> io::Result<()> {
         let is_cut = lock(&self.network.state).is_cut(self.addr, peer);
-        sleep(if is_cut { EXCHANGE_TIMEOUT } else { LATENCY }).await;
+        sleep(if is_cut { EXCHANGE_TIMEOUT } else { TRANSIT_DELAY }).await;
         if is_cut { Err(io::ErrorKind::TimedOut.into()) } else { Ok(()) }
     }
 }
@@ -264,7 +264,7 @@ impl Sockets for VirtualSockets {
             (from, UdpEvent::Unreachable { addr: to }, Vec::new())
         };
         let port = state.ports.entry(receiver).or_default();
-        port.inbox.push_back((Instant::now() + LATENCY, event, data));
+        port.inbox.push_back((Instant::now() + TRANSIT_DELAY, event, data));
         port.arrival.notify_one();
     }
 

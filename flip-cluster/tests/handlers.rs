@@ -88,7 +88,7 @@ async fn a_handler_that_returns_or_panics_starts_again_under_the_same_lease() {
     let first = Instant::now();
     let handler = move |lease: Lease<String>| {
         starts.send((lease.token(), Instant::now())).unwrap();
-        async move { assert!(first.elapsed().as_secs() % 2 == 0, "a panic of every other run") }
+        async move { assert!(first.elapsed().as_secs().is_multiple_of(2), "a panic of every other run") }
     };
     cluster.singleton("job", handler).await.unwrap();
     let (token, start) = receiver.recv().await.unwrap();

@@ -395,16 +395,12 @@ impl fmt::Display for Command {
             Self::Undrain { server } => write!(f, "undrain {server}"),
             Self::ConfirmReleased { item } => write!(f, "confirm that {item} is released"),
             Self::SetFact { key, .. } => write!(f, "set fact {key}"),
-            Self::SetActive { active: true, reason } => write!(
-                f,
-                "clear the server's inactive mark (reason: \
-                {reason})"
-            ),
-            Self::SetActive { active: false, reason } => write!(
-                f,
-                "mark the server as inactive (reason: \
-                {reason})"
-            ),
+            Self::SetActive { active: true, reason } => {
+                write!(f, "clear the server's inactive mark (reason: {reason})")
+            }
+            Self::SetActive { active: false, reason } => {
+                write!(f, "mark the server as inactive (reason: {reason})")
+            }
             Self::Retry { item } => write!(f, "retry {item}"),
             Self::Reloaded { .. } => f.write_str("record a script reload"),
             Self::Asked { what, .. } => write!(f, "record a request: {what}"),

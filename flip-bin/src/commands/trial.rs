@@ -143,14 +143,12 @@ fn begin(args: &TrialArgs) -> Outcome {
         let missing = TrialSwitchover::new(&status, ours).against_other().join("; ");
         send_edits_quietly(&client, &held.edits(&Value::Null), EDIT_TIMEOUT)?;
         return Err(anyhow!(
-            "{missing}: flip has reacquired the addresses; start the original failover \
-            tool"
+            "{missing}: flip has reacquired the addresses; start the original failover tool"
         )
         .into());
     }
     print_line(
-        "the trial has started: your existing failover tool holds all addresses, and flip only \
-        monitors them",
+        "the trial has started: your existing failover tool holds all addresses, and flip only monitors them",
     );
     Ok(ExitCode::SUCCESS)
 }

@@ -319,8 +319,7 @@ fn raise_priority() {
     tracing::debug!(?priority, "raised the scheduling priority as required by the timing profile");
     if priority == clock::Priority::Unchanged {
         tracing::warn!(
-            "cannot raise the scheduling priority \
-            without CAP_SYS_NICE; high load may delay failover"
+            "cannot raise the scheduling priority without CAP_SYS_NICE; high load may delay failover"
         );
     }
 }

@@ -31,8 +31,7 @@ pub fn read(files: &[SourceFile], report: &mut ImportMessages) -> anyhow::Result
         for key in ["vips", "nodes"] {
             if theirs.get(key) != node.get(key) {
                 report.note(format!(
-                    "{one} and {two} set `{key}` differently; using the value from {one} \
-                    (version {highest})"
+                    "{one} and {two} set `{key}` differently; using the value from {one} (version {highest})"
                 ));
             }
         }
@@ -149,8 +148,7 @@ fn read_group(
         }
         if let Some(state) = part.get("state").and_then(JsNode::text) {
             group.comments.push_unique(format!(
-                "state {state}: not needed; flip adds and removes the \
-                addresses automatically."
+                "state {state}: not needed; flip adds and removes the addresses automatically."
             ));
         }
     }

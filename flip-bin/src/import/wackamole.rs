@@ -266,11 +266,9 @@ fn read_notify(
                     .comments
                     .push_unique(format!("throttle {rate}: use the global setting `announce_rate` instead."));
             }
-            _ if lower == "ping" => setting.comments.push_unique(
-                "ping: announcing addresses with ICMP echo requests is not \
-                    supported."
-                    .into(),
-            ),
+            _ if lower == "ping" => setting
+                .comments
+                .push_unique("ping: announcing addresses with ICMP echo requests is not supported.".into()),
             Some(net) => all.push(json!(net)),
             None => {
                 report.note(format!("{}:{line}: flip cannot notify `{word}`", file.path.display()));

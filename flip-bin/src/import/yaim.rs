@@ -269,8 +269,7 @@ fn add_etcd_pool(settings: &YaimSettings, system: &mut ImportedSystem, report: &
     let url = |member: String| if member.contains("://") { member } else { format!("http://{member}") };
     let members: Vec<_> = members.into_iter().map(url).collect();
     report.note(format!(
-        "the addresses stay in etcd: flip reads the key prefix {folder}ips \
-        from {}",
+        "the addresses stay in etcd: flip reads the key prefix {folder}ips from {}",
         members.join(", ")
     ));
     let mut pool = json!({ "etcd": members, "service": folder });

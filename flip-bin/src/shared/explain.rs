@@ -21,8 +21,7 @@ pub fn render(why: &ItemExplanation) -> String {
     if why.trial {
         let _ = writeln!(
             out,
-            "Trial mode: another failover tool \
-                manages the item; flip only reports what it would do"
+            "Trial mode: another failover tool manages the item; flip only reports what it would do"
         );
     }
     section(&mut out, "Now", &describe_holders(why));
@@ -32,11 +31,7 @@ pub fn render(why: &ItemExplanation) -> String {
     section(
         &mut out,
         "Pending",
-        &or_placeholder(
-            describe_waits(why),
-            "nothing: the item does not need to \
-        move",
-        ),
+        &or_placeholder(describe_waits(why), "nothing: the item does not need to move"),
     );
     section(&mut out, "Lease", &describe_lease(why));
     section(&mut out, "Open cases", &describe_cases(why));
@@ -102,8 +97,7 @@ fn describe_home(why: &ItemExplanation) -> Vec<String> {
         None => vec!["none: no server is a member of the item's system".to_owned()],
         Some(home) if home.kept => {
             vec![format!(
-                "{}: set by `flip move`, or kept from before a change to the servers or \
-                items",
+                "{}: set by `flip move`, or kept from before a change to the servers or items",
                 home.server
             )]
         }
@@ -266,10 +260,9 @@ fn describe_wait(reason: &WaitReason, item: &str, node: &str) -> String {
                 "{holder} holds the item and runs a different config; the item moves once the configs match"
             )
         }
-        WaitReason::AsksHolder { holder } => format!(
-            "waiting for {holder} to respond before moving the \
-            item"
-        ),
+        WaitReason::AsksHolder { holder } => {
+            format!("waiting for {holder} to respond before moving the item")
+        }
         WaitReason::WordMissing { server } => {
             format!("{server} may still hold the item: its latest item list has not been received")
         }

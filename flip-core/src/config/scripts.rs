@@ -217,10 +217,8 @@ pub(super) fn check_uses(uses: &[ScriptUse], scripts: &[NamedScript], problems: 
                 if functions.iter().any(|given| given == function) => {}
             Some(ScriptFileStatus::Functions(functions)) => {
                 let names = raw::format_names(functions.iter().map(String::as_str));
-                let message = format!(
-                    "script \"{name}\" returns {names}, but no function named \
-                                       `{function}`"
-                );
+                let message =
+                    format!("script \"{name}\" returns {names}, but no function named `{function}`");
                 problems.plain_error(&name.at, message);
             }
             other => reject_script(name, other, problems),

@@ -74,8 +74,7 @@ pub(super) fn report(error: &ParseError, problems: &mut Problems) {
         }
         Kind::NestingDepthExceeded => (
             "brackets are nested too deeply".into(),
-            "a valid config never needs more than ten levels of \
-                                                       nesting",
+            "a valid config never needs more than ten levels of nesting",
         ),
         // These two cannot occur, because the options allow comments and trailing commas.
         Kind::CommentsNotAllowed | Kind::TrailingCommasNotAllowed => {

@@ -74,8 +74,7 @@ impl fmt::Display for TimingTradeoff {
         let (silence, outage) = (format_estimate(self.forgives), format_estimate(self.outage));
         write!(
             f,
-            "a server loses its items after {silence} without a response; failover takes about \
-            {outage}"
+            "a server loses its items after {silence} without a response; failover takes about {outage}"
         )?;
         if let Some(leased) = self.leased {
             write!(f, " ({} for \"drop\" items)", format_estimate(leased))?;

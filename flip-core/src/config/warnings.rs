@@ -87,12 +87,8 @@ fn warn_quorum(parsed: &ParsedConfig, voters: usize, quorum: usize, problems: &m
             problems.warning(at, message, format!("{help}; {or_one}{with}"));
         }
     } else if quorum == voters {
-        let then = if dropped.is_some() {
-            ", and all items with \"isolated\": \"drop\" are \
-            released"
-        } else {
-            ""
-        };
+        let then =
+            if dropped.is_some() { ", and all items with \"isolated\": \"drop\" are released" } else { "" };
         let message = format!(
             "quorum {quorum} of {voters} voters: if one voter fails, failover is not possible{except}{then}"
         );
@@ -190,8 +186,7 @@ fn warn_unused(parsed: &ParsedConfig, problems: &mut Problems) {
             problems.warning(
                 &setting.key.at,
                 message,
-                "remove the `config` key, or set `systems` for this \
-                server",
+                "remove the `config` key, or set `systems` for this server",
             );
         }
     }

@@ -53,8 +53,7 @@ impl Checks {
     pub fn new(config: Arc<Config>, scripts: Option<Arc<dyn Scripts>>) -> Result<Self, String> {
         let missing_feature = |kind: &CheckKind| match kind {
             CheckKind::Lua { .. } if scripts.is_none() => Some(
-                "a check of type \"lua\", but this build does not support Lua scripts: use type \
-                     \"exec\"",
+                "a check of type \"lua\", but this build does not support Lua scripts: use type \"exec\"",
             ),
             CheckKind::Http(_) | CheckKind::Postgres { .. } | CheckKind::Pgbouncer { .. }
                 if !cfg!(feature = "checks") =>

@@ -424,8 +424,7 @@ impl EventLoop {
             LoopRequest::RegisterCommand(item, registration, reply) => {
                 let handle = driver.node.find(&item).and_then(|id| match registration.first {
                     Some(_) if !self.commands.has_first(id) => Err(format!(
-                        "`first` is not set for {item}: specify a command, as in `flip run {item} -- \
-                         COMMAND`"
+                        "`first` is not set for {item}: specify a command, as in `flip run {item} -- COMMAND`"
                     )),
                     Some(_) if !registration.runs && self.commands.has_first_runner(id) => {
                         Err(format!("`flip run {item}` is already running on this server"))

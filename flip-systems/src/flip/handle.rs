@@ -338,9 +338,7 @@ impl Handle {
         let response = self.request(LoopRequest::Catalog).await.ok_or(CommandError::Ended)?;
         response.ok_or_else(|| {
             CommandError::Refused(
-                "this server has no replicated catalog; it uses only its config \
-                file"
-                    .to_owned(),
+                "this server has no replicated catalog; it uses only its config file".to_owned(),
             )
         })
     }

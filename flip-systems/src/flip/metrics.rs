@@ -134,8 +134,7 @@ impl Metrics {
             ballots: register(
                 r,
                 "ballots_cast",
-                "Votes cast by this node to declare a server down, by \
-                server",
+                "Votes cast by this node to declare a server down, by server",
             ),
             abstained: register(
                 r,
@@ -200,14 +199,12 @@ impl Metrics {
             cases_open: register(
                 r,
                 "cases_open",
-                "Suspected server failures that are not yet resolved (open \
-                cases)",
+                "Suspected server failures that are not yet resolved (open cases)",
             ),
             ballots_standing: register(
                 r,
                 "ballots_standing",
-                "Votes to declare currently suspected servers \
-                down",
+                "Votes to declare currently suspected servers down",
             ),
             drained: register(r, "members_drained", "Servers drained by an operator"),
             config_differs: register(
@@ -235,14 +232,12 @@ impl Metrics {
             catalog_version: register(
                 r,
                 "catalog_version",
-                "Config file version in effect in the cluster, \
-                as seen by this node",
+                "Config file version in effect in the cluster, as seen by this node",
             ),
             catalog_edits: register(
                 r,
                 "catalog_edits",
-                "Number of runtime config edits stored in the \
-                catalog",
+                "Number of runtime config edits stored in the catalog",
             ),
             catalog_conflicts: register(
                 r,

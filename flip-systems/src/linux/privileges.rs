@@ -234,8 +234,7 @@ pub fn why_unreadable(error: &io::Error) -> String {
     {
         return format!(
             "{why}: flip cannot read other users' files because it dropped the required capability at \
-             startup; \
-             restart flip, or make root the owner of the file"
+             startup; restart flip, or make root the owner of the file"
         );
     }
     why

@@ -79,10 +79,8 @@ pub(super) fn resolve_hosts(
             let first = config.servers.iter().find(|first| first.is_resolved());
             if let Some(first) = first.filter(|first| first.addr.is_ipv4() != spec.addr.is_ipv4()) {
                 let (id, ip) = (&first.id, first.addr.ip());
-                let message = format!(
-                    "{name} resolves to {own_ip}, from which server {id} at {ip} is \
-                    unreachable"
-                );
+                let message =
+                    format!("{name} resolves to {own_ip}, from which server {id} at {ip} is unreachable");
                 report(message, "all servers must use the same address family, IPv4 or IPv6".to_owned());
             }
         } else if elsewhere || server != config.me {

@@ -145,10 +145,8 @@ impl CommandSupervisor<'_> {
             while let Some(signal) = signals.next() {
                 match (signal, &mut self.job) {
                     (ReceivedSignal::Child, Some(job)) => {
-                        let Some(exit) = job.processes.ended().context(
-                            "cannot get the exit status of the \
-                            command",
-                        )?
+                        let Some(exit) =
+                            job.processes.ended().context("cannot get the exit status of the command")?
                         else {
                             continue;
                         };

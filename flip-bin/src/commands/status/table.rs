@@ -354,8 +354,7 @@ fn item_rows(item: &ItemStatus, me: &str, age: Duration) -> Vec<Vec<TableCell>> 
         };
         let again = failure.retry_ms.map_or_else(String::new, |retry| {
             format!(
-                "; retrying in {}; to retry now, run flip retry \
-                {}",
+                "; retrying in {}; to retry now, run flip retry {}",
                 format_remaining(retry, age),
                 item.item
             )

@@ -72,10 +72,8 @@ impl ApiError {
 
     /// The event loop did not respond in time.
     pub fn timed_out(limit: std::time::Duration) -> Self {
-        let message = format!(
-            "the daemon did not respond within {limit:?}, so the result of the request is \
-            unknown"
-        );
+        let message =
+            format!("the daemon did not respond within {limit:?}, so the result of the request is unknown");
         Self::new(StatusCode::GATEWAY_TIMEOUT, "late", message)
             .hint("check the result with `flip status` before you retry")
     }

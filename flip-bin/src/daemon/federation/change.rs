@@ -95,8 +95,7 @@ impl SiteLeader {
                         Ok(())
                     } else {
                         Err(format!(
-                            "site {name} was added to the federation but did not come online in \
-                            time"
+                            "site {name} was added to the federation but did not come online in time"
                         ))
                     }
                 }

@@ -522,12 +522,10 @@ fn hints(status: &Status) -> Vec<String> {
                 .to_owned(),
         );
     }
-    hints.extend(no_majority_hint(status).map(|why| {
-        format!(
-            "{why}. Until a majority is reached, this site cannot \
-            acquire global items"
-        )
-    }));
+    hints.extend(
+        no_majority_hint(status)
+            .map(|why| format!("{why}. Until a majority is reached, this site cannot acquire global items")),
+    );
     hints
 }
 

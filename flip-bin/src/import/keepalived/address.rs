@@ -71,8 +71,7 @@ pub fn read(
                 }
                 "home" | "-nodad" | "nodad" | "mngtmpaddr" | "autojoin" | "no_track" | "use_vmac" => {
                     comments.push_unique(format!(
-                        "option {word} on {}: not supported for individual \
-                        addresses",
+                        "option {word} on {}: not supported for individual addresses",
                         last.text
                     ));
                 }

@@ -36,8 +36,7 @@ pub fn merge(mut hosts: Vec<KeepalivedHost>, report: &mut ImportMessages) -> Imp
         ));
     }
     if hosts.iter().any(|host| host.router_id.as_ref() == Some(&host.id)) {
-        let comment = "These server ids come from router_id. Replace each id with the server's host name throughout \
-             this file.";
+        let comment = "These server ids come from router_id. Replace each id with the server's host name throughout this file.";
         cluster.server_comments.push(comment.into());
     }
     let host_comments: Vec<_> = hosts.iter().map(|host| (host.id.as_str(), &host.comments)).collect();

@@ -42,9 +42,7 @@ pub fn read_vrrp_script(block: &ConfigBlock) -> TrackScript {
                 found.inverted = line.word(2) == Some("reverse");
             }
             "init_fail" => found.comments.push_unique(
-                "init_fail: not needed; a check is never considered passing before its first \
-                    run"
-                .into(),
+                "init_fail: not needed; a check is never considered passing before its first run".into(),
             ),
 
             other => found.comments.push_unique(format!("{}: {}", line.text(), unsupported::reason(other))),
@@ -77,11 +75,9 @@ pub fn read_track_process(block: &ConfigBlock) -> TrackScript {
                 found.inverted = line.word(2) == Some("reverse");
             }
             "full_command" => match_flag = "-f",
-            _ => found.comments.push_unique(format!(
-                "{}: flip only checks that the process is \
-                    running",
-                line.text()
-            )),
+            _ => found
+                .comments
+                .push_unique(format!("{}: flip only checks that the process is running", line.text())),
         }
     }
     if let Some(process) = process {

@@ -127,8 +127,7 @@ fn add_peer_only_servers(
         for ip in &peers {
             let id = sanitize_id(&ip.to_string());
             report.note(format!(
-                "replace the id {id} with the host name: the imported files list this server \
-                only as a peer"
+                "replace the id {id} with the host name: the imported files list this server only as a peer"
             ));
             let comments = vec![
                 "The imported files list this server only as a peer. Replace its id with its host name, here \

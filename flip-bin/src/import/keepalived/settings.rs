@@ -42,15 +42,13 @@ pub fn add_item_settings(
         keys.insert("prefer".into(), json!(ids));
     } else if draft.len() > 1 {
         comments.push_unique(format!(
-            "All servers have priority {priority}, so flip distributes items \
-            round-robin."
+            "All servers have priority {priority}, so flip distributes items round-robin."
         ));
     } else if main.is_master {
         keys.insert("prefer".into(), json!(ids[0]));
     } else {
         comments.push_unique(format!(
-            "Only a BACKUP instance (priority {priority}) was imported: set \
-            `prefer` to the MASTER server."
+            "Only a BACKUP instance (priority {priority}) was imported: set `prefer` to the MASTER server."
         ));
     }
     keys.extend(main.keys.clone());
@@ -84,8 +82,7 @@ pub fn add_item_settings(
             comments.push_unique(format!("{} has a different `{key}`: {theirs}", id(host)));
             let (one, other) = (display_name(first), display_name(host));
             report.note(format!(
-                "{one} and {other} have different `{key}` values for {}; using the value from \
-                {one}",
+                "{one} and {other} have different `{key}` values for {}; using the value from {one}",
                 main.name
             ));
         }
@@ -105,8 +102,7 @@ pub fn ensure_unique_mac(
         keys.shift_remove("mac");
         report.note(format!("only the first {MAX_VIRTUAL_MACS} items get a virtual MAC address"));
         comments.push_unique(format!(
-            "`mac` is omitted: \
-            all {MAX_VIRTUAL_MACS} virtual MAC addresses are in use."
+            "`mac` is omitted: all {MAX_VIRTUAL_MACS} virtual MAC addresses are in use."
         ));
         return;
     }

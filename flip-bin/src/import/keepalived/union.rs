@@ -50,8 +50,7 @@ pub fn merge_addresses(
         for host in lacking {
             let (other, first) = (hosts[host].display_name(hosts), hosts[of[0]].display_name(hosts));
             report.note(format!(
-                "{text} of {name} is defined in {first} but not in {other}; importing it for \
-                    all servers"
+                "{text} of {name} is defined in {first} but not in {other}; importing it for all servers"
             ));
             comments.push_unique(format!("{} is not in {other}.", address.text));
         }

@@ -69,11 +69,9 @@ fn parse(text: &str) -> Option<ParsedMac> {
 #[must_use]
 pub fn describe_mac_conflict(mac: [u8; 6], by: IpAddr) -> String {
     let (value, remedy) = match mac {
-        [.., number] if mac == vrrp_mac(number) => (
-            format!("virtual:{number}"),
-            "choose another virtual MAC \
-            number",
-        ),
+        [.., number] if mac == vrrp_mac(number) => {
+            (format!("virtual:{number}"), "choose another virtual MAC number")
+        }
         _ => (format_mac(mac), "choose another MAC address"),
     };
     format!("host {by} uses the same MAC address (\"mac\": \"{value}\"): {remedy}")

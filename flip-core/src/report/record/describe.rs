@@ -265,8 +265,7 @@ fn item_record(event: &Event, config: &Config) -> Record {
             let record = plain(
                 "returning",
                 Debug,
-                "fault cleared: item will be usable again after the \
-                hold-down period",
+                "fault cleared: item will be usable again after the hold-down period",
             )
             .with_item(config, *item);
             Record { after_ms: Some(fractional_millis(*after)), ..record }
@@ -341,13 +340,10 @@ fn catalog_record(event: &Event, config: &Config) -> Record {
 fn network_record(event: &Event, config: &Config) -> Record {
     match event {
         Event::Reannounced { item } => plain("reannounced", Info, "announced again").with_item(config, *item),
-        Event::Kept { item } => plain(
-            "kept",
-            Info,
-            "keeping the item: another server also held it \
-            temporarily",
-        )
-        .with_item(config, *item),
+        Event::Kept { item } => {
+            plain("kept", Info, "keeping the item: another server also held it temporarily")
+                .with_item(config, *item)
+        }
         Event::Confirmed { item, by } => {
             let record = plain("confirmed", Info, "announcement confirmed").with_item(config, *item);
             Record { by: Some(config.servers[*by].id.clone()), ..record }
@@ -408,12 +404,8 @@ fn process_record(event: &Event) -> Record {
             Record { by: Some(by.clone()), address: Some(from.clone()), action, ..record }
         }
         Event::Stalled { late } => {
-            let record = plain(
-                "stalled",
-                Warning,
-                "this process was paused, suspended or starved of CPU \
-                                                    time",
-            );
+            let record =
+                plain("stalled", Warning, "this process was paused, suspended or starved of CPU time");
             Record { late_ms: Some(fractional_millis(*late)), ..record }
         }
         Event::Suspended { by } => Record {

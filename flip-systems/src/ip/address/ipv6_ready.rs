@@ -55,10 +55,7 @@ impl IpManager {
         let open = || {
             let opened = LocalRouteMonitor::open(&ipv6);
             opened
-                .inspect_err(|error| {
-                    tracing::debug!(%error, "cannot subscribe to local route \
-                notifications")
-                })
+                .inspect_err(|error| tracing::debug!(%error, "cannot subscribe to local route notifications"))
                 .ok()
         };
         let route_monitor = if ipv6.is_empty() { None } else { open() };

@@ -268,8 +268,7 @@ impl AddressState {
                     let failed = self.remove_addresses(&[part]).remove(&part);
                     let suffix = failed.map(|error| format!("; {error}")).unwrap_or_default();
                     format!(
-                        "the kernel did not confirm that {net} was added to \
-                        {}{suffix}",
+                        "the kernel did not confirm that {net} was added to {}{suffix}",
                         self.interface_name_of(part)
                     )
                 }

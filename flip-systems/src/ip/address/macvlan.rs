@@ -227,8 +227,7 @@ impl AddressState {
         } else if self.sysctl_restores.count == MAX_SYSCTL_RESTORES + 1 {
             tracing::warn!(
                 "another program keeps resetting rp_filter on {first}, which makes the floating IP on that \
-                 link unreachable: \
-                 set net.ipv4.conf.flip*.rp_filter = 2 in /etc/sysctl.d"
+                 link unreachable: set net.ipv4.conf.flip*.rp_filter = 2 in /etc/sysctl.d"
             );
         }
     }

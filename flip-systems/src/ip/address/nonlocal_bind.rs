@@ -51,8 +51,7 @@ fn disabled_by_host() -> &'static [bool; 2] {
             let forbidden = is_set_to_zero(&host, name);
             if forbidden {
                 tracing::info!(
-                    "not enabling {name}: this host's sysctl configuration explicitly sets it to \
-                    0"
+                    "not enabling {name}: this host's sysctl configuration explicitly sets it to 0"
                 );
             }
             forbidden

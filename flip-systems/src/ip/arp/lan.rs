@@ -100,8 +100,7 @@ impl LanWatches {
         for lan @ (_, net) in current.keys() {
             match (silent(&self.problems, lan), silent(current, lan)) {
                 (false, true) => tracing::info!(
-                    "none of the servers gets a response from any host on {net}; \
-                    not failing over"
+                    "none of the servers gets a response from any host on {net}; not failing over"
                 ),
                 (true, false) => tracing::info!("hosts on {net} are responding again"),
                 _ => {}
@@ -278,8 +277,7 @@ impl AddressState {
                 let net = lan.1;
                 format!(
                     "hosts on {net} respond to other servers, but not to this one on {link}: check the \
-                     interface's VLAN, or see \
-                     docs/routed.md"
+                     interface's VLAN, or see docs/routed.md"
                 )
             } else if *new {
                 format!("{link} has a carrier, but no neighbour has responded yet")

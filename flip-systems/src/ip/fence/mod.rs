@@ -128,10 +128,9 @@ impl Fence {
         match &self.last_failure {
             _ if self.items.is_empty() => None,
             Some((why, _)) if self.guard.is_some() => Some(format!("a separate process (flip-guard): {why}")),
-            Some((why, _)) => Some(format!(
-                "address lifetimes only; expiry may be delayed on an idle host: \
-                 {why}"
-            )),
+            Some((why, _)) => {
+                Some(format!("address lifetimes only; expiry may be delayed on an idle host: {why}"))
+            }
             None => Some("nftables".to_owned()),
         }
     }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
-use anyhow::{Context, anyhow, bail};
+use anyhow::{Context, Result, anyhow, bail};
 use bytes::Bytes;
 use flip_systems::flip::http_exchange;
 use flip_systems::tls;
@@ -219,7 +219,7 @@ impl ApiClient {
         method: Method,
         path: &str,
         body: Option<&Value>,
-    ) -> anyhow::Result<Response<ResponseBody>> {
+    ) -> Result<Response<ResponseBody>> {
         let connection = self.connect().await.map_err(ConnectError)?;
         let mut request = Request::builder().method(method).uri(format!("{}{path}", self.path_prefix));
         request = match &self.target {
@@ -241,7 +241,7 @@ impl ApiClient {
         Ok(http_exchange(connection, request.body(Full::new(body))?).await?)
     }
 
-    async fn connect(&self) -> anyhow::Result<Box<dyn Connection>> {
+    async fn connect(&self) -> Result<Box<dyn Connection>> {
         match &self.target {
             ApiTarget::Socket(path) => {
                 let stream = UnixStream::connect(path).await.with_context(|| no_socket_message(path))?;
@@ -288,10 +288,7 @@ fn no_socket_message(path: &Path) -> String {
     format!("no daemon at {} ({help})", path.display())
 }
 
-async fn with_timeout<T>(
-    limit: Duration,
-    task: impl Future<Output = anyhow::Result<T>>,
-) -> anyhow::Result<T> {
+async fn with_timeout<T>(limit: Duration, task: impl Future<Output = Result<T>>) -> Result<T> {
     timeout(limit, task).await.unwrap_or_else(|_| Err(anyhow!("timed out after {limit:?}")))
 }
 
@@ -324,7 +321,7 @@ pub fn percent_encode(name: &str) -> String {
 }
 
 impl TcpTarget {
-    fn new(text: &str, args: &ClientArgs) -> anyhow::Result<Self> {
+    fn new(text: &str, args: &ClientArgs) -> Result<Self> {
         const EXPECTED: &str = "expected an address such as https://flip.example.org:7600";
         let uri: Uri = text.parse().with_context(|| format!("--api {text}: {EXPECTED}"))?;
         let tls = match uri.scheme() {
@@ -350,7 +347,7 @@ impl TcpTarget {
 }
 
 /// Reads the first token of a file, as a header.
-fn read_token(file: &Path) -> anyhow::Result<HeaderValue> {
+fn read_token(file: &Path) -> Result<HeaderValue> {
     let shown = file.display();
     let text = std::fs::read_to_string(file).with_context(|| format!("cannot read the token in {shown}"))?;
     let text = zeroize::Zeroizing::new(text);
@@ -364,7 +361,7 @@ fn read_token(file: &Path) -> anyhow::Result<HeaderValue> {
     Ok(header)
 }
 
-fn tls_client_config(ca: Option<&Path>, client_cert: Option<&Path>) -> anyhow::Result<ClientConfig> {
+fn tls_client_config(ca: Option<&Path>, client_cert: Option<&Path>) -> Result<ClientConfig> {
     let verifier = match ca {
         Some(file) => tls::verifier(read_certificates(file)?)
             .map_err(|error| anyhow!("cannot use the certificates in {}: {error}", file.display()))?,

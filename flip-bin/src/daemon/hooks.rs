@@ -31,8 +31,7 @@ use super::status_throttle::StatusThrottle;
 use crate::shared::lock;
 use crate::shared::service::ServiceNotifier;
 use flip_runtime::log::EventLogger;
-use flip_runtime::state::PendingStateWrites;
-use flip_runtime::state::{StateDir, StateWriter};
+use flip_runtime::state::{PendingStateWrites, StateDir, StateWriter};
 
 /// Time for the process to exit after the plugins have stopped.
 const EXIT_MARGIN: Duration = Duration::from_secs(5);

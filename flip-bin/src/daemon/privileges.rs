@@ -87,9 +87,7 @@ pub fn log(status: &PrivilegeStatus) {
     let PrivilegeStatus { user, capabilities, no_new_privileges, kept_everything } = status;
     match kept_everything {
         // With a few capabilities or none, there was hardly anything to give up.
-        Some(why) if capabilities.len() > 4 => {
-            tracing::info!(%user, "kept all privileges, because {why}");
-        }
+        Some(why) if capabilities.len() > 4 => tracing::info!(%user, "kept all privileges, because {why}"),
         _ => {
             tracing::info!(%user, capabilities = %capabilities.join(" "), no_new_privileges, "privileges kept")
         }

@@ -25,6 +25,7 @@ use std::collections::HashSet;
 
 use flip_core::config::Executable;
 
+use anyhow::Result;
 pub use command::run;
 pub use direct::{YaimServer, read_config_text, sole_local_address, source_address};
 use model::ConfigSetting;
@@ -103,11 +104,7 @@ impl<T: PartialEq> PushUnique<T> for Vec<T> {
 /// # Errors
 ///
 /// The files are of different tools, of none that is known, or cannot be understood at all.
-pub fn convert(
-    files: &[SourceFile],
-    tool: Option<ImportSource>,
-    trial: bool,
-) -> anyhow::Result<ImportedConfig> {
+pub fn convert(files: &[SourceFile], tool: Option<ImportSource>, trial: bool) -> Result<ImportedConfig> {
     if let Some(empty) = files.iter().find(|file| file.text.trim().is_empty()) {
         anyhow::bail!("{} is empty", empty.path.display());
     }

@@ -4,14 +4,13 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
-use super::Profile;
-use super::federation;
 use super::ip::takes_part;
 use super::parsed::{ParsedConfig, ParsedServer};
 use super::policy::{self, TakeCoverage};
 use super::problem::Problems;
 use super::raw::abbreviate;
 use super::source::SourceLocation;
+use super::{Profile, federation};
 use crate::base::quorum::majority;
 
 /// Largest number of servers for `turbo`: up to it, all servers ping each other.

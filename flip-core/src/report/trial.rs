@@ -12,6 +12,8 @@
 //!          the other tool has all addresses              flip trial begin
 //! ```
 
+use serde_json::Map;
+
 use crate::base::event::ItemState;
 use crate::catalog::Edit;
 use crate::report::status::{ItemStatus, MemberState, MemberStatus, Status};
@@ -50,10 +52,8 @@ impl<'a> TrialSwitchover<'a> {
     /// Returns the edits that give the key `trial` of the systems this value.
     #[must_use]
     pub fn edits(&self, trial: &serde_json::Value) -> Vec<Edit> {
-        let change = |name| Edit::ChangeSystem {
-            name,
-            change: serde_json::Map::from_iter([("trial".to_owned(), trial.clone())]),
-        };
+        let change =
+            |name| Edit::ChangeSystem { name, change: Map::from_iter([("trial".to_owned(), trial.clone())]) };
         self.systems().into_iter().map(change).collect()
     }
 

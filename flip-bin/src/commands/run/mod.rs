@@ -19,7 +19,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Context as _, anyhow};
+use anyhow::{Context as _, Result, anyhow};
 use flip_core::Time;
 use flip_core::lease::{Deadline, KillSchedule, LeaseStatus};
 use flip_systems::run::egress_fence::EgressFence;
@@ -54,7 +54,7 @@ pub fn run(args: &RunArgs) -> Outcome {
     supervise(args).map_err(|error| Failure { code: EXIT_INTERNAL_ERROR, error })
 }
 
-fn supervise(args: &RunArgs) -> anyhow::Result<ExitCode> {
+fn supervise(args: &RunArgs) -> Result<ExitCode> {
     let user = args.user.as_deref().map(privileges::find_user).transpose()?;
     let spec = CommandSpec { command: args.command.clone(), user };
     let is_first = args.command.is_empty();
@@ -134,12 +134,7 @@ struct CommandSupervisor<'a> {
 
 impl CommandSupervisor<'_> {
     /// Runs the command while this server holds the item, and returns the exit code.
-    fn run(
-        &mut self,
-        spec: &CommandSpec,
-        containment: Containment,
-        signals: &SignalFd,
-    ) -> anyhow::Result<ExitCode> {
+    fn run(&mut self, spec: &CommandSpec, containment: Containment, signals: &SignalFd) -> Result<ExitCode> {
         loop {
             let now = clock::now();
             while let Some(signal) = signals.next() {
@@ -222,7 +217,7 @@ impl CommandSupervisor<'_> {
     }
 
     /// Returns the statuses received from the daemon, and connects to it if necessary.
-    fn receive_statuses(&mut self, now: Time) -> anyhow::Result<Vec<(LeaseStatus, Option<u64>)>> {
+    fn receive_statuses(&mut self, now: Time) -> Result<Vec<(LeaseStatus, Option<u64>)>> {
         if self.connection.is_none()
             && self.last_connect_attempt.is_none_or(|last| now.since(last) >= RECONNECT_INTERVAL)
         {
@@ -269,7 +264,7 @@ impl CommandSupervisor<'_> {
         Ok(statuses)
     }
 
-    fn connect(&mut self) -> anyhow::Result<RunConnection> {
+    fn connect(&mut self) -> Result<RunConnection> {
         // While a command runs, reuse the socket: searching for the daemon could block.
         let socket = match self.socket.take() {
             Some(socket) if self.job.is_some() => socket,
@@ -303,7 +298,7 @@ impl CommandSupervisor<'_> {
 
     /// Undoes what an earlier `flip run` has left, as far as that is due. Returns the exit code if
     /// this process must exit.
-    fn clean_up(&mut self) -> anyhow::Result<Option<ExitCode>> {
+    fn clean_up(&mut self) -> Result<Option<ExitCode>> {
         let (Some(first), Some(connection), None) = (&mut self.first, &mut self.connection, &self.job) else {
             return Ok(None);
         };
@@ -314,7 +309,7 @@ impl CommandSupervisor<'_> {
     }
 
     /// Finds the socket of the daemon.
-    fn find_socket(&self) -> anyhow::Result<PathBuf> {
+    fn find_socket(&self) -> Result<PathBuf> {
         let mut state = self.args.state.clone();
         // systemd sets this variable for the folder of the unit, which is not that of the daemon.
         if state.state_dir.is_none() && std::env::var_os("STATE_DIRECTORY").is_some() {
@@ -329,7 +324,7 @@ impl CommandSupervisor<'_> {
     }
 
     /// Handles an unreachable daemon, which may start later.
-    fn handle_no_daemon(&mut self, now: Time, error: anyhow::Error) -> anyhow::Result<()> {
+    fn handle_no_daemon(&mut self, now: Time, error: anyhow::Error) -> Result<()> {
         if self.job.is_some() {
             return Ok(());
         }
@@ -411,7 +406,7 @@ impl CommandSupervisor<'_> {
     }
 
     /// Sets the kill timer and the egress fence to a new lease deadline.
-    fn arm_kill_timer(&self, deadline: Deadline) -> anyhow::Result<()> {
+    fn arm_kill_timer(&self, deadline: Deadline) -> Result<()> {
         let fires_at = deadline.until.map(|until| KillSchedule::new(until, deadline.lease).burn);
         self.kill_timer.set(fires_at).context("cannot set a timer")?;
         let fence = self.egress_fence.as_ref().map_or(Ok(()), |fence| fence.set(deadline.until));

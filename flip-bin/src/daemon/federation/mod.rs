@@ -36,8 +36,7 @@ use serde_json::Value;
 
 use self::leader::SiteLeader;
 use self::stored_state::StoredSiteState;
-use crate::shared::keys;
-use crate::shared::lock;
+use crate::shared::{keys, lock};
 
 /// Every federation uses the default cluster id; only its key separates it from other clusters.
 const CLUSTER_ID: &str = "flip";

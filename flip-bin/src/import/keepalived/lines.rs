@@ -8,7 +8,7 @@ use std::fmt;
 use std::path::Path;
 use std::rc::Rc;
 
-use anyhow::bail;
+use anyhow::{Result, bail};
 
 use super::{include, repeat};
 use crate::import::source::SourceFile;
@@ -54,7 +54,7 @@ pub struct PreprocessedLines {
 }
 
 /// Reads a file as the host with this name does.
-pub fn read(source: &SourceFile, host: &str) -> anyhow::Result<PreprocessedLines> {
+pub fn read(source: &SourceFile, host: &str) -> Result<PreprocessedLines> {
     let mut lines = PreprocessedLines::default();
     for (name, value) in [("_INSTANCE", host), ("_HASH", "#"), ("_BANG", "!")] {
         lines.variables.insert(name.into(), value.into());
@@ -64,7 +64,7 @@ pub fn read(source: &SourceFile, host: &str) -> anyhow::Result<PreprocessedLines
 }
 
 impl PreprocessedLines {
-    fn expand_file(&mut self, source: &SourceFile, host: &str, depth: usize) -> anyhow::Result<()> {
+    fn expand_file(&mut self, source: &SourceFile, host: &str, depth: usize) -> Result<()> {
         let name: Rc<str> = source.path.display().to_string().into();
         let folder = source.path.parent().unwrap_or(Path::new(""));
         let mut text = source.text.lines().zip(1..);
@@ -99,13 +99,7 @@ impl PreprocessedLines {
         Ok(())
     }
 
-    fn expand_line(
-        &mut self,
-        text: &str,
-        location: &LineLocation,
-        host: &str,
-        depth: usize,
-    ) -> anyhow::Result<()> {
+    fn expand_line(&mut self, text: &str, location: &LineLocation, host: &str, depth: usize) -> Result<()> {
         self.lines_read += 1;
         if depth > MAX_EXPANSION_DEPTH || text.len() > MAX_LINE_BYTES || self.lines_read > MAX_EXPANDED_LINES
         {

@@ -25,10 +25,11 @@ mod unsupported;
 use super::model::ImportedCluster;
 use super::source::{SourceFile, sanitize_id};
 use super::{ImportMessages, PushUnique};
+use anyhow::Result;
 use host::KeepalivedHost;
 
 /// Reads the files of all hosts.
-pub fn read(files: &[SourceFile], report: &mut ImportMessages) -> anyhow::Result<ImportedCluster> {
+pub fn read(files: &[SourceFile], report: &mut ImportMessages) -> Result<ImportedCluster> {
     let mut hosts: Vec<KeepalivedHost> = Vec::new();
     for (at, file) in files.iter().enumerate() {
         if files[..at].iter().any(|other| other.text == file.text) && !lines::read(file, "")?.hosts.is_empty()
@@ -58,11 +59,7 @@ pub fn read(files: &[SourceFile], report: &mut ImportMessages) -> anyhow::Result
 }
 
 /// Reads a file as the host with this name does.
-fn read_host(
-    file: &SourceFile,
-    name: Option<String>,
-    report: &mut ImportMessages,
-) -> anyhow::Result<KeepalivedHost> {
+fn read_host(file: &SourceFile, name: Option<String>, report: &mut ImportMessages) -> Result<KeepalivedHost> {
     let mut lines = lines::read(file, name.as_deref().unwrap_or_default())?;
     let blocks = blocks::parse(&lines.lines, &mut lines.problems);
     let mut host = host::read(&blocks, file.path.display().to_string(), report);

@@ -19,8 +19,7 @@ use flip_core::config::{IpItemAddress, IpRoute};
 use ipnet::IpNet;
 use rustix::io::Errno;
 
-use super::AddressOptions;
-use super::routes;
+use super::{AddressOptions, routes};
 use crate::ip::{AddressState, ItemAddress};
 
 /// The metric of such a route. It is so high that any other route of the host to that network takes

@@ -31,67 +31,7 @@ pub(super) fn standby_record(text: String, is_fault: bool) -> Record {
 
 pub(super) fn event_record(event: &Event, config: &Config) -> Record {
     match event {
-        Event::Started { .. }
-        | Event::MemberUp { .. }
-        | Event::MemberDown { .. }
-        | Event::MemberLeft { .. }
-        | Event::DeclaredDown { .. }
-        | Event::Isolated
-        | Event::QuorumSeen
-        | Event::DuplicateId { .. }
-        | Event::ClockDiffers { .. }
-        | Event::ConfigDiffers { .. }
-        | Event::Transport { .. }
-        | Event::ConfigChanged { .. }
-        | Event::Outcast
-        | Event::Outside
-        | Event::Drained { .. }
-        | Event::Inactive { .. } => member_record(event, config),
-        Event::CatalogFile { .. }
-        | Event::CatalogConflict { .. }
-        | Event::CatalogInvalid { .. }
-        | Event::CatalogNotStored { .. } => catalog_record(event, config),
-        Event::CaseOpened { .. }
-        | Event::CaseClosed { .. }
-        | Event::BallotCast { .. }
-        | Event::Abstained { .. } => case_record(event, config),
-        Event::Item { .. }
-        | Event::HookFailed { .. }
-        | Event::PostFailed { .. }
-        | Event::Drift { .. }
-        | Event::Usable { .. }
-        | Event::Returning { .. }
-        | Event::Lease { .. }
-        | Event::Unclean { .. }
-        | Event::CheckFailed { .. }
-        | Event::Health { .. } => item_record(event, config),
-        Event::Reannounced { .. }
-        | Event::Kept { .. }
-        | Event::Confirmed { .. }
-        | Event::AnsweredByOther { .. }
-        | Event::SameMac { .. }
-        | Event::StillAnswered { .. }
-        | Event::Conflict { .. } => network_record(event, config),
-        Event::Reloaded { .. }
-        | Event::Asked { .. }
-        | Event::Stalled { .. }
-        | Event::Suspended { .. }
-        | Event::KeysChanged { .. }
-        | Event::Refused { .. } => process_record(event),
-    }
-}
-
-/// Formats the speed of another clock, given in parts per million by which it is faster than this
-/// server's.
-pub(crate) fn describe_clock_drift(ppm: i64) -> String {
-    let percent = ppm.unsigned_abs() as f64 / 10_000.0;
-    let than = if ppm < 0 { "slower" } else { "faster" };
-    format!("{percent:.1} % {than} than this server's")
-}
-
-/// Returns the record of an event about members.
-fn member_record(event: &Event, config: &Config) -> Record {
-    match event {
+        // Members.
         Event::Started { generation } => {
             let record = plain("started", Info, "started").with_server(config, config.me);
             Record { generation: Some(*generation), ..record }
@@ -177,13 +117,31 @@ fn member_record(event: &Event, config: &Config) -> Record {
             let reason = Some(Cow::Owned(reason.clone()));
             Record { on: Some(*inactive), reason, ..record.with_server(config, *server) }
         }
-        other => unreachable!("{other:?} is not about a member"),
-    }
-}
 
-/// Returns the record of an event of failure detection.
-fn case_record(event: &Event, config: &Config) -> Record {
-    match event {
+        // The catalog.
+        Event::CatalogFile { version, from, ended } => {
+            let text = "this version of the config file now applies to all servers";
+            let record = plain("catalog_file", Info, text);
+            let by = from.map(|server| config.servers[server].id.clone());
+            Record { version: Some(*version), by, ended: ended.clone(), ..record }
+        }
+        Event::CatalogConflict { server, version } => {
+            let text = "member has a config file with the same `version` but different content; increase \
+                        `version` in the config file that you want to keep, then run `flip reload` on that \
+                        server";
+            let record = plain("catalog_conflict", Error, text).with_server(config, *server);
+            Record { version: Some(*version), ..record }
+        }
+        Event::CatalogInvalid { why } => {
+            let text = "cannot apply the latest changes here: still running the previous config";
+            Record { error: Some(why.clone()), ..plain("catalog_invalid", Error, text) }
+        }
+        Event::CatalogNotStored { why } => {
+            let text = "cannot write to the state dir: edits are refused";
+            Record { error: Some(why.clone()), ..plain("catalog_not_stored", Error, text) }
+        }
+
+        // Failure detection.
         Event::CaseOpened { server, cause } => {
             let record = plain("case_opened", Debug, "case opened").with_server(config, *server);
             Record { reason: Some(Cow::Borrowed(cause.name())), ..record }
@@ -203,13 +161,8 @@ fn case_record(event: &Event, config: &Config) -> Record {
             let record = plain("abstained", Info, text).with_server(config, *server);
             Record { reason: Some(Cow::Borrowed(reason.name())), ..record }
         }
-        other => unreachable!("{other:?} is not about a case"),
-    }
-}
 
-/// Returns the record of an event about an item.
-fn item_record(event: &Event, config: &Config) -> Record {
-    match event {
+        // Items.
         Event::Item { item, from, to, reason } => {
             let record = match to {
                 // This is only a debug message, because the failed link has an event of its own,
@@ -304,41 +257,8 @@ fn item_record(event: &Event, config: &Config) -> Record {
                 if *healthy { plain("health", Info, "healthy") } else { plain("health", Error, "unhealthy") };
             Record { on: Some(*healthy), ..record.with_check(config, *check) }
         }
-        other => unreachable!("{other:?} is not about an item"),
-    }
-}
 
-/// Returns the record of an event about the catalog.
-fn catalog_record(event: &Event, config: &Config) -> Record {
-    match event {
-        Event::CatalogFile { version, from, ended } => {
-            let text = "this version of the config file now applies to all servers";
-            let record = plain("catalog_file", Info, text);
-            let by = from.map(|server| config.servers[server].id.clone());
-            Record { version: Some(*version), by, ended: ended.clone(), ..record }
-        }
-        Event::CatalogConflict { server, version } => {
-            let text = "member has a config file with the same `version` but different content; increase \
-                        `version` in the config file that you want to keep, then run `flip reload` on that \
-                        server";
-            let record = plain("catalog_conflict", Error, text).with_server(config, *server);
-            Record { version: Some(*version), ..record }
-        }
-        Event::CatalogInvalid { why } => {
-            let text = "cannot apply the latest changes here: still running the previous config";
-            Record { error: Some(why.clone()), ..plain("catalog_invalid", Error, text) }
-        }
-        Event::CatalogNotStored { why } => {
-            let text = "cannot write to the state dir: edits are refused";
-            Record { error: Some(why.clone()), ..plain("catalog_not_stored", Error, text) }
-        }
-        other => unreachable!("{other:?} is not about the catalog"),
-    }
-}
-
-/// Returns the record of an event about items on the network.
-fn network_record(event: &Event, config: &Config) -> Record {
-    match event {
+        // Items on the network.
         Event::Reannounced { item } => plain("reannounced", Info, "announced again").with_item(config, *item),
         Event::Kept { item } => {
             plain("kept", Info, "keeping the item: another server also held it temporarily")
@@ -381,13 +301,8 @@ fn network_record(event: &Event, config: &Config) -> Record {
             let record = plain("conflict", Error, text).with_item(config, *item);
             Record { on: Some(*give_up), mac: Some(with.clone()), ..record }
         }
-        other => unreachable!("{other:?} is not a network event"),
-    }
-}
 
-/// Returns the record of an event about this process.
-fn process_record(event: &Event) -> Record {
-    match event {
+        // This process.
         Event::Reloaded { result: Ok(what) } => {
             Record { on: Some(true), ..plain("reloaded", Info, format!("reloaded: {what}")) }
         }
@@ -422,8 +337,15 @@ fn process_record(event: &Event) -> Record {
             reason: Some(Cow::Borrowed(why.name())),
             ..plain("refused", Debug, "refused a datagram")
         },
-        other => unreachable!("{other:?} is not about this process"),
     }
+}
+
+/// Formats the speed of another clock, given in parts per million by which it is faster than this
+/// server's.
+pub(crate) fn describe_clock_drift(ppm: i64) -> String {
+    let percent = ppm.unsigned_abs() as f64 / 10_000.0;
+    let than = if ppm < 0 { "slower" } else { "faster" };
+    format!("{percent:.1} % {than} than this server's")
 }
 
 /// Describes the behaviour of the items without a quorum.

@@ -46,59 +46,106 @@ const DURATION_BUCKETS: [f64; 14] =
 const ITEM_STATES: [ItemState; 5] =
     [ItemState::Acquiring, ItemState::Active, ItemState::Releasing, ItemState::Failing, ItemState::Unclean];
 
+/// Declares [`Series`] with one row for each metric: its field and type, its name, and its help text.
+macro_rules! series {
+    ($($field:ident: $type:ty = $name:literal, $help:literal;)+) => {
+        /// The counters and gauges that have no unit.
+        struct Series {
+            $($field: $type,)+
+        }
+
+        impl Series {
+            fn register(registry: &mut Registry) -> Self {
+                let series = Self { $($field: Default::default(),)+ };
+                $(registry.register($name, $help, series.$field.clone());)+
+                series
+            }
+        }
+    };
+}
+
+series! {
+    // Counted here from events and outputs.
+    events: CounterFamily = "events", "Events by kind and level, as shown by `flip events`";
+    verdicts: CounterFamily = "verdicts", "Times a quorum declared a server down, by server";
+    ballots: CounterFamily = "ballots_cast", "Votes cast by this node to declare a server down, by server";
+    abstained: CounterFamily = "ballots_abstained",
+        "Votes withheld because this node was stalled or isolated, by reason";
+    cases_opened: CounterFamily = "cases_opened",
+        "Suspicions of a server failure (cases) opened by this node, by cause";
+    cases_closed: CounterFamily = "cases_closed",
+        "Closed cases of suspected server failure, by outcome (refuted: the server responded, verdict: \
+         declared down, left: shut down cleanly, replaced: daemon restarted)";
+    false_suspicions: Counter = "false_suspicions",
+        "False suspicions: servers that responded after this node voted them down";
+    view_changes: Counter = "view_changes", "Changes to the set of live members";
+    moves: CounterFamily = "moves",
+        "Item moves to or from this node that were started, by direction (in, out) and cause";
+    hook_failures: CounterFamily = "hook_failures", "Hooks that failed, by system and action";
+    stalls: Counter = "stalls", "Times this process was stopped, suspended or CPU-starved";
+    drifts: Counter = "drifts", "Items that were added or removed outside of flip";
+    conflicts: Counter = "conflicts", "Conflicts over an item with a host outside the cluster";
+    check_failures: CounterFamily = "check_failures", "Failed health checks on this node, by system";
+
+    // Counted by the node.
+    datagrams_refused: CounterFamily = "datagrams_refused", "Datagrams that were refused, by reason";
+    messages: CounterFamily = "messages", "Messages by kind and direction (sent, received)";
+    message_bytes: CounterFamily = "message_bytes", "Plaintext message bytes, by kind and direction";
+    datagrams: CounterFamily = "datagrams", "Datagrams by direction (sent, received)";
+    datagram_bytes: CounterFamily = "datagram_bytes", "Datagram bytes by direction (sent, received)";
+    leases: CounterFamily = "leases",
+        "Lease requests, by side (voter: answered by this node, holder: sent by this node) and result \
+         (granted, refused, expired)";
+
+    // The current state.
+    members: GaugeFamily = "members", "Servers by state, as seen by this node";
+    member_up: GaugeFamily = "member_up", "1 when the server is up, 0 when it is not, by server";
+    items: GaugeFamily = "items", "Items by state and reporting server";
+    items_wrong: GaugeFamily = "items_wrong",
+        "Items in a faulty state, as seen by this node (unheld: no holder, held_twice: multiple holders, \
+         unclean: release not confirmed)";
+    items_exposed: GaugeFamily = "items_exposed",
+        "Items that no server could take over if their holder failed, by cause (trouble = a fault, operator \
+         = an operator action, config = the configuration)";
+    quorum: Gauge = "quorum_seen", "1 when this node sees a quorum, 0 when it is isolated";
+    voters_needed: Gauge = "quorum_size", "Votes needed to declare a server down";
+    cases_open: Gauge = "cases_open", "Suspected server failures that are not yet resolved (open cases)";
+    ballots_standing: Gauge = "ballots_standing", "Votes to declare currently suspected servers down";
+    drained: Gauge = "members_drained", "Servers drained by an operator";
+    config_differs: Gauge = "config_differs",
+        "Members whose server list, quorum or other cluster config differs from this node's";
+    draining_connections: Gauge = "older_connections",
+        "Connections that this node is still draining for items that have moved";
+    held_leases: Gauge = "leases_held", "Items for which this node holds a lease";
+    queue_depth: GaugeFamily = "queue_depth",
+        "Queued or running work, by queue (hooks, items, checks, asks = requests to the event loop, ends = \
+         task completions)";
+    config_info: GaugeFamily = "config_info",
+        "Always 1; the label is the hash of the shared config, and must be the same on all servers";
+    catalog_version: Gauge = "catalog_version",
+        "Config file version in effect in the cluster, as seen by this node";
+    catalog_edits: Gauge = "catalog_edits", "Number of runtime config edits stored in the catalog";
+    catalog_conflicts: Gauge = "catalog_conflicts",
+        "Servers whose config file has the same version as this node's but different content";
+    // The format does not allow two families of the same name, so this cannot be named
+    // after the gauge.
+    catalog_conflicts_met: Counter = "catalog_conflicts_met",
+        "Config file conflicts detected (same version as this node's, different content)";
+    catalog_pushes: Gauge = "catalog_pushes",
+        "Edits made on this node that other servers have not yet written to disk";
+}
+
 /// All metrics of a node.
 pub(super) struct Metrics {
     registry: Registry,
-    // Counted here from events and outputs.
-    events: CounterFamily,
-    verdicts: CounterFamily,
-    ballots: CounterFamily,
-    abstained: CounterFamily,
-    cases_opened: CounterFamily,
-    cases_closed: CounterFamily,
-    false_suspicions: Counter,
-    view_changes: Counter,
-    moves: CounterFamily,
-    hook_failures: CounterFamily,
+    series: Series,
     hook_duration: HistogramFamily,
     failover: FailoverMetrics,
     loop_lag: Histogram,
-    stalls: Counter,
-    drifts: Counter,
-    conflicts: Counter,
-    check_failures: CounterFamily,
     /// The running hooks: system, action and start.
     running_hooks: BTreeMap<u64, (String, &'static str, Time)>,
-    // Counted by the node.
-    datagrams_refused: CounterFamily,
-    messages: CounterFamily,
-    message_bytes: CounterFamily,
-    datagrams: CounterFamily,
-    datagram_bytes: CounterFamily,
-    leases: CounterFamily,
     round_trips: RoundTripHistogram,
-    // The current state.
-    members: GaugeFamily,
-    member_up: GaugeFamily,
-    items: GaugeFamily,
-    items_wrong: GaugeFamily,
-    items_exposed: GaugeFamily,
-    quorum: Gauge,
-    voters_needed: Gauge,
-    cases_open: Gauge,
-    ballots_standing: Gauge,
-    drained: Gauge,
-    config_differs: Gauge,
-    held_leases: Gauge,
-    draining_connections: Gauge,
     view_divergence: SecondsGauge,
-    queue_depth: GaugeFamily,
-    config_info: GaugeFamily,
-    catalog_version: Gauge,
-    catalog_edits: Gauge,
-    catalog_conflicts: Gauge,
-    catalog_conflicts_met: Counter,
-    catalog_pushes: Gauge,
     uptime: SecondsGauge,
     started: Time,
 }
@@ -129,133 +176,7 @@ impl Metrics {
         let uptime = register_seconds(r, "uptime", "Time since this node started", SecondsGauge::default());
         let failover = FailoverMetrics::new(r);
         let metrics = Self {
-            events: register(r, "events", "Events by kind and level, as shown by `flip events`"),
-            verdicts: register(r, "verdicts", "Times a quorum declared a server down, by server"),
-            ballots: register(
-                r,
-                "ballots_cast",
-                "Votes cast by this node to declare a server down, by server",
-            ),
-            abstained: register(
-                r,
-                "ballots_abstained",
-                "Votes withheld because this node was stalled or isolated, by reason",
-            ),
-            cases_opened: register(
-                r,
-                "cases_opened",
-                "Suspicions of a server failure (cases) opened by this node, by cause",
-            ),
-            cases_closed: register(
-                r,
-                "cases_closed",
-                "Closed cases of suspected server failure, by outcome (refuted: the server responded, \
-                 verdict: declared down, left: shut down cleanly, replaced: daemon restarted)",
-            ),
-            false_suspicions: register(
-                r,
-                "false_suspicions",
-                "False suspicions: servers that responded after this node voted them down",
-            ),
-            view_changes: register(r, "view_changes", "Changes to the set of live members"),
-            moves: register(
-                r,
-                "moves",
-                "Item moves to or from this node that were started, by direction (in, out) and cause",
-            ),
-            hook_failures: register(r, "hook_failures", "Hooks that failed, by system and action"),
-            stalls: register(r, "stalls", "Times this process was stopped, suspended or CPU-starved"),
-            drifts: register(r, "drifts", "Items that were added or removed outside of flip"),
-            conflicts: register(r, "conflicts", "Conflicts over an item with a host outside the cluster"),
-            check_failures: register(r, "check_failures", "Failed health checks on this node, by system"),
-            datagrams_refused: register(r, "datagrams_refused", "Datagrams that were refused, by reason"),
-            messages: register(r, "messages", "Messages by kind and direction (sent, received)"),
-            message_bytes: register(r, "message_bytes", "Plaintext message bytes, by kind and direction"),
-            datagrams: register(r, "datagrams", "Datagrams by direction (sent, received)"),
-            datagram_bytes: register(r, "datagram_bytes", "Datagram bytes by direction (sent, received)"),
-            leases: register(
-                r,
-                "leases",
-                "Lease requests, by side (voter: answered by this node, holder: sent by this node) and \
-                 result (granted, refused, expired)",
-            ),
-            members: register(r, "members", "Servers by state, as seen by this node"),
-            member_up: register(r, "member_up", "1 when the server is up, 0 when it is not, by server"),
-            items: register(r, "items", "Items by state and reporting server"),
-            items_wrong: register(
-                r,
-                "items_wrong",
-                "Items in a faulty state, as seen by this node (unheld: no holder, held_twice: multiple \
-                 holders, unclean: release not confirmed)",
-            ),
-            items_exposed: register(
-                r,
-                "items_exposed",
-                "Items that no server could take over if their holder failed, by cause (trouble = a fault, \
-                 operator = an operator action, config = the configuration)",
-            ),
-            quorum: register(r, "quorum_seen", "1 when this node sees a quorum, 0 when it is isolated"),
-            voters_needed: register(r, "quorum_size", "Votes needed to declare a server down"),
-            cases_open: register(
-                r,
-                "cases_open",
-                "Suspected server failures that are not yet resolved (open cases)",
-            ),
-            ballots_standing: register(
-                r,
-                "ballots_standing",
-                "Votes to declare currently suspected servers down",
-            ),
-            drained: register(r, "members_drained", "Servers drained by an operator"),
-            config_differs: register(
-                r,
-                "config_differs",
-                "Members whose server list, quorum or other cluster config differs from this node's",
-            ),
-            draining_connections: register(
-                r,
-                "older_connections",
-                "Connections that this node is still draining for items that have moved",
-            ),
-            held_leases: register(r, "leases_held", "Items for which this node holds a lease"),
-            queue_depth: register(
-                r,
-                "queue_depth",
-                "Queued or running work, by queue (hooks, items, checks, asks = requests to the event loop, \
-                 ends = task completions)",
-            ),
-            config_info: register(
-                r,
-                "config_info",
-                "Always 1; the label is the hash of the shared config, and must be the same on all servers",
-            ),
-            catalog_version: register(
-                r,
-                "catalog_version",
-                "Config file version in effect in the cluster, as seen by this node",
-            ),
-            catalog_edits: register(
-                r,
-                "catalog_edits",
-                "Number of runtime config edits stored in the catalog",
-            ),
-            catalog_conflicts: register(
-                r,
-                "catalog_conflicts",
-                "Servers whose config file has the same version as this node's but different content",
-            ),
-            // The format does not allow two families of the same name, so this cannot be named
-            // after the gauge.
-            catalog_conflicts_met: register(
-                r,
-                "catalog_conflicts_met",
-                "Config file conflicts detected (same version as this node's, different content)",
-            ),
-            catalog_pushes: register(
-                r,
-                "catalog_pushes",
-                "Edits made on this node that other servers have not yet written to disk",
-            ),
+            series: Series::register(r),
             registry,
             hook_duration,
             failover,
@@ -275,28 +196,28 @@ impl Metrics {
         let zero =
             |family: &CounterFamily, by: &[(&'static str, &str)]| drop(family.get_or_create(&labels(by)));
         for server in config.servers.iter() {
-            zero(&self.verdicts, &[("server", &server.id)]);
-            zero(&self.ballots, &[("server", &server.id)]);
+            zero(&self.series.verdicts, &[("server", &server.id)]);
+            zero(&self.series.ballots, &[("server", &server.id)]);
         }
         for reason in AbstainReason::ALL {
-            zero(&self.abstained, &[("reason", reason.name())]);
+            zero(&self.series.abstained, &[("reason", reason.name())]);
         }
         for cause in CaseCause::ALL {
-            zero(&self.cases_opened, &[("cause", cause.name())]);
+            zero(&self.series.cases_opened, &[("cause", cause.name())]);
         }
         for outcome in failover::CASE_OUTCOMES {
-            zero(&self.cases_closed, &[("outcome", outcome)]);
+            zero(&self.series.cases_closed, &[("outcome", outcome)]);
         }
         for cause in Reason::ALL {
             for direction in ["in", "out"] {
-                zero(&self.moves, &[("direction", direction), ("cause", cause.name())]);
+                zero(&self.series.moves, &[("direction", direction), ("cause", cause.name())]);
             }
         }
         for system in &config.systems {
             for action in ["alive", "down", "announce", "post"] {
-                zero(&self.hook_failures, &[("system", &system.name), ("action", action)]);
+                zero(&self.series.hook_failures, &[("system", &system.name), ("action", action)]);
             }
-            zero(&self.check_failures, &[("system", &system.name)]);
+            zero(&self.series.check_failures, &[("system", &system.name)]);
             for action in ["alive", "down"] {
                 let by = [("system", system.name.as_str()), ("action", action), ("result", "ok")];
                 drop(self.hook_duration.get_or_create(&labels(&by)));
@@ -318,41 +239,41 @@ impl Metrics {
             EventLevel::Warning => "warning",
             EventLevel::Error => "error",
         };
-        increment(&self.events, &[("kind", &record.kind), ("level", level)]);
+        increment(&self.series.events, &[("kind", &record.kind), ("level", level)]);
         let server = record.server.as_deref().unwrap_or_default();
         let reason = record.reason.as_deref().unwrap_or_default();
         let system = record.system.as_deref().unwrap_or_default();
         match event {
-            Event::MemberUp { .. } | Event::MemberLeft { .. } => drop(self.view_changes.inc()),
+            Event::MemberUp { .. } | Event::MemberLeft { .. } => drop(self.series.view_changes.inc()),
             Event::MemberDown { .. } => {
-                self.view_changes.inc();
-                increment(&self.verdicts, &[("server", server)]);
+                self.series.view_changes.inc();
+                increment(&self.series.verdicts, &[("server", server)]);
             }
-            Event::CaseOpened { .. } => increment(&self.cases_opened, &[("cause", reason)]),
-            Event::BallotCast { .. } => increment(&self.ballots, &[("server", server)]),
-            Event::Abstained { .. } => increment(&self.abstained, &[("reason", reason)]),
+            Event::CaseOpened { .. } => increment(&self.series.cases_opened, &[("cause", reason)]),
+            Event::BallotCast { .. } => increment(&self.series.ballots, &[("server", server)]),
+            Event::Abstained { .. } => increment(&self.series.abstained, &[("reason", reason)]),
             Event::Item { to: ItemState::Acquiring, .. } => {
-                increment(&self.moves, &[("direction", "in"), ("cause", reason)]);
+                increment(&self.series.moves, &[("direction", "in"), ("cause", reason)]);
             }
             Event::Item { to: ItemState::Releasing, .. } => {
-                increment(&self.moves, &[("direction", "out"), ("cause", reason)]);
+                increment(&self.series.moves, &[("direction", "out"), ("cause", reason)]);
             }
             Event::HookFailed { action, .. } => {
-                increment(&self.hook_failures, &[("system", system), ("action", action.name())]);
+                increment(&self.series.hook_failures, &[("system", system), ("action", action.name())]);
             }
             Event::PostFailed { .. } => {
-                increment(&self.hook_failures, &[("system", system), ("action", "post")])
+                increment(&self.series.hook_failures, &[("system", system), ("action", "post")])
             }
-            Event::CheckFailed { .. } => increment(&self.check_failures, &[("system", system)]),
-            Event::Stalled { .. } | Event::Suspended { .. } => drop(self.stalls.inc()),
-            Event::Drift { .. } => drop(self.drifts.inc()),
-            Event::Conflict { .. } => drop(self.conflicts.inc()),
+            Event::CheckFailed { .. } => increment(&self.series.check_failures, &[("system", system)]),
+            Event::Stalled { .. } | Event::Suspended { .. } => drop(self.series.stalls.inc()),
+            Event::Drift { .. } => drop(self.series.drifts.inc()),
+            Event::Conflict { .. } => drop(self.series.conflicts.inc()),
             _ => {}
         }
         if let Some((outcome, had_voted)) = self.failover.record_event(event, record, node, now) {
-            increment(&self.cases_closed, &[("outcome", outcome)]);
+            increment(&self.series.cases_closed, &[("outcome", outcome)]);
             if had_voted && outcome == "refuted" {
-                self.false_suspicions.inc();
+                self.series.false_suspicions.inc();
             }
         }
         self.failover.take_outage()
@@ -388,7 +309,7 @@ impl Metrics {
             ("ends", loop_depths.completions),
         ];
         for (queue, depth) in queues {
-            set_labeled_gauge(&self.queue_depth, &[("queue", queue)], depth);
+            set_labeled_gauge(&self.series.queue_depth, &[("queue", queue)], depth);
         }
         self.uptime.set(now.since(self.started).as_secs_f64());
         let mut text = String::new();
@@ -402,17 +323,17 @@ impl Metrics {
         for (direction, kinds) in [("sent", &counters.sent), ("received", &counters.received)] {
             for (kind, traffic) in kinds.iter() {
                 let by = [("kind", kind), ("direction", direction)];
-                set_counter(&self.messages, &by, traffic.count);
-                set_counter(&self.message_bytes, &by, traffic.bytes);
+                set_counter(&self.series.messages, &by, traffic.count);
+                set_counter(&self.series.message_bytes, &by, traffic.bytes);
             }
         }
         let (sent, bytes) = node.sent();
-        set_counter(&self.datagrams, &[("direction", "sent")], sent);
-        set_counter(&self.datagram_bytes, &[("direction", "sent")], bytes);
-        set_counter(&self.datagrams, &[("direction", "received")], counters.datagrams.count);
-        set_counter(&self.datagram_bytes, &[("direction", "received")], counters.datagrams.bytes);
+        set_counter(&self.series.datagrams, &[("direction", "sent")], sent);
+        set_counter(&self.series.datagram_bytes, &[("direction", "sent")], bytes);
+        set_counter(&self.series.datagrams, &[("direction", "received")], counters.datagrams.count);
+        set_counter(&self.series.datagram_bytes, &[("direction", "received")], counters.datagrams.bytes);
         for (why, refused) in Refusal::ALL.iter().zip(node.refused_by_reason()) {
-            set_counter(&self.datagrams_refused, &[("reason", why.name())], refused);
+            set_counter(&self.series.datagrams_refused, &[("reason", why.name())], refused);
         }
         let leases = counters.leases;
         for (side, what, count) in [
@@ -422,7 +343,7 @@ impl Metrics {
             ("holder", "refused", leases.denied),
             ("holder", "expired", leases.expired),
         ] {
-            set_counter(&self.leases, &[("side", side), ("result", what)], count);
+            set_counter(&self.series.leases, &[("side", side), ("result", what)], count);
         }
         self.round_trips.set(&counters.round_trips);
     }
@@ -431,7 +352,7 @@ impl Metrics {
         let gauges = node.gauges(now);
         let config = node.config();
         // The config may have changed, so series of removed servers and items must go.
-        for family in [&self.member_up, &self.items, &self.config_info] {
+        for family in [&self.series.member_up, &self.series.items, &self.series.config_info] {
             family.clear();
         }
         for (state, name) in [
@@ -442,49 +363,43 @@ impl Metrics {
             (MemberState::Left, "left"),
         ] {
             let count = gauges.members.iter().filter(|member| **member == state).count();
-            set_labeled_gauge(&self.members, &[("state", name)], count);
+            set_labeled_gauge(&self.series.members, &[("state", name)], count);
         }
         for (server, state) in gauges.members.iter().enumerate() {
             let up = state.is_up();
             let id = config.servers[server].id.as_str();
-            set_labeled_gauge(&self.member_up, &[("server", id)], usize::from(up));
+            set_labeled_gauge(&self.series.member_up, &[("server", id)], usize::from(up));
             for state in ITEM_STATES {
                 let count = gauges.items[server].get(&state).copied().unwrap_or_default();
-                set_labeled_gauge(&self.items, &[("state", state.name()), ("server", id)], count);
+                set_labeled_gauge(&self.series.items, &[("state", state.name()), ("server", id)], count);
             }
         }
         let wrong =
             [("unheld", gauges.unheld), ("held_twice", gauges.held_twice), ("unclean", gauges.unclean)];
         for (what, count) in wrong {
-            set_labeled_gauge(&self.items_wrong, &[("what", what)], count);
+            set_labeled_gauge(&self.series.items_wrong, &[("what", what)], count);
         }
         for by in ExposureCause::ALL {
             let count = gauges.exposed.get(&by).copied().unwrap_or_default();
-            set_labeled_gauge(&self.items_exposed, &[("by", by.name())], count);
+            set_labeled_gauge(&self.series.items_exposed, &[("by", by.name())], count);
         }
-        set_gauge(&self.quorum, usize::from(node.has_quorum()));
-        set_gauge(&self.voters_needed, config.quorum);
-        set_gauge(&self.cases_open, gauges.cases);
-        set_gauge(&self.ballots_standing, gauges.ballots);
-        set_gauge(&self.drained, gauges.drained);
-        set_gauge(&self.config_differs, gauges.config_differs);
-        set_gauge(&self.held_leases, gauges.leases);
-        set_gauge(&self.draining_connections, gauges.older_connections as usize);
+        set_gauge(&self.series.quorum, usize::from(node.has_quorum()));
+        set_gauge(&self.series.voters_needed, config.quorum);
+        set_gauge(&self.series.cases_open, gauges.cases);
+        set_gauge(&self.series.ballots_standing, gauges.ballots);
+        set_gauge(&self.series.drained, gauges.drained);
+        set_gauge(&self.series.config_differs, gauges.config_differs);
+        set_gauge(&self.series.held_leases, gauges.leases);
+        set_gauge(&self.series.draining_connections, gauges.older_connections as usize);
         self.view_divergence.set(node.diverged_for(now).as_secs_f64());
-        set_labeled_gauge(&self.config_info, &[("hash", &format!("{:016x}", node.content_hash()))], 1);
+        set_labeled_gauge(&self.series.config_info, &[("hash", &format!("{:016x}", node.content_hash()))], 1);
         let catalog = node.catalog_status().unwrap_or_default();
-        self.catalog_version.set(i64::try_from(catalog.version).unwrap_or(i64::MAX));
-        set_gauge(&self.catalog_edits, catalog.edits);
-        set_gauge(&self.catalog_conflicts, catalog.conflicts.len());
-        set_gauge(&self.catalog_pushes, catalog.pushes);
-        self.catalog_conflicts_met.inner().store(node.catalog_conflicts(), Ordering::Relaxed);
+        self.series.catalog_version.set(i64::try_from(catalog.version).unwrap_or(i64::MAX));
+        set_gauge(&self.series.catalog_edits, catalog.edits);
+        set_gauge(&self.series.catalog_conflicts, catalog.conflicts.len());
+        set_gauge(&self.series.catalog_pushes, catalog.pushes);
+        self.series.catalog_conflicts_met.inner().store(node.catalog_conflicts(), Ordering::Relaxed);
     }
-}
-
-fn register<M: Metric + Clone + Default>(registry: &mut Registry, name: &str, help: &str) -> M {
-    let metric = M::default();
-    registry.register(name, help, metric.clone());
-    metric
 }
 
 fn register_seconds<M: Metric + Clone>(registry: &mut Registry, name: &str, help: &str, metric: M) -> M {

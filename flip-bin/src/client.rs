@@ -231,14 +231,12 @@ impl ApiClient {
                 request.header(HOST, &url.authority)
             }
         };
-        let body = match body {
-            None => Bytes::new(),
-            Some(body) => {
-                request = request.header(CONTENT_TYPE, "application/json");
-                serde_json::to_vec(body)?.into()
-            }
-        };
-        Ok(http_exchange(connection, request.body(Full::new(body))?).await?)
+        let mut bytes = Bytes::new();
+        if let Some(body) = body {
+            request = request.header(CONTENT_TYPE, "application/json");
+            bytes = serde_json::to_vec(body)?.into();
+        }
+        Ok(http_exchange(connection, request.body(Full::new(bytes))?).await?)
     }
 
     async fn connect(&self) -> Result<Box<dyn Connection>> {

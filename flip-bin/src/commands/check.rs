@@ -75,7 +75,6 @@ fn print_summary(args: &CheckArgs, bundle: &ConfigBundle, resolved_lines: &[Stri
         );
     }
     let script_count = files.names().iter().filter(|name| scripts.get(name).is_some()).count();
-    let items: usize = config.systems.iter().map(|system| system.items.len()).sum();
     writeln!(
         out,
         "{file}: {verdict}{}: {}, {}, quorum {}, {}, {}{}",
@@ -84,7 +83,7 @@ fn print_summary(args: &CheckArgs, bundle: &ConfigBundle, resolved_lines: &[Stri
         pluralize(config.voters.len(), "voter"),
         config.quorum,
         pluralize(config.systems.len(), "system"),
-        pluralize(items, "item"),
+        pluralize(config.item_count(), "item"),
         if script_count == 0 { String::new() } else { format!(", {}", pluralize(script_count, "script")) },
     )?;
     for line in resolved_lines {
@@ -159,11 +158,8 @@ fn host_problems(config: &Config, scripts: &Scripts, config_dir: &Path) -> Vec<H
         for (key, name) in [("alive", &system.alive), ("down", &system.down)] {
             if let Some(message) = scripts.get(name).and_then(|script| script.problem()) {
                 let path = system_key(&system.name, &[key]);
-                problems.push(HostProblem::warning(
-                    path,
-                    message,
-                    "the item will fail on this server until this is fixed",
-                ));
+                let help = "the item will fail on this server until this is fixed";
+                problems.push(HostProblem::warning(path, message, help));
             }
         }
         for (key, program, consequence) in programs(system) {
@@ -178,16 +174,14 @@ fn host_problems(config: &Config, scripts: &Scripts, config_dir: &Path) -> Vec<H
             }
         }
         let own = system.checks.iter().enumerate();
-        let own = own.map(|(n, check)| (vec!["checks".into(), n.to_string()], check));
+        let own = own.map(|check| (system_key(&system.name, &[]), check));
         let items = system.items.iter().enumerate().flat_map(|(item, spec)| {
-            let checks = spec.checks.iter().enumerate();
-            checks.map(move |(n, check)| {
-                (vec!["data".into(), item.to_string(), "checks".into(), n.to_string()], check)
-            })
+            let owner = system_key(&system.name, &["data", &item.to_string()]);
+            spec.checks.iter().enumerate().map(move |check| (owner.clone(), check))
         });
-        for (place, check) in own.chain(items) {
+        for (owner, (n, check)) in own.chain(items) {
             let CheckKind::Exec { command, args } = &check.kind else { continue };
-            let path = [system_key(&system.name, &[]), place, vec!["command".into()]].concat();
+            let path = [owner, vec!["checks".into(), n.to_string(), "command".into()]].concat();
             let program = Executable { path: command.clone(), args: args.clone() };
             if let Err(why) = check_executable(Path::new(command)) {
                 let message = format!("check command {command} {why}");

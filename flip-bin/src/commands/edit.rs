@@ -44,7 +44,8 @@ pub fn item(command: ItemCommand) -> Outcome {
     {
         *system = only_system(&client)?;
     }
-    match with_resolved_item(edit, |text| resolve_item(&client, text)) {
+    let system_and_name = |text: &str| explain_item(&client, text).map(|why| (why.system, why.item));
+    match with_resolved_item(edit, system_and_name) {
         Ok(edit) => submit_edit(&client, &args, &edit),
         Err(error) => report_refusal(&args, error),
     }
@@ -215,12 +216,6 @@ fn only_system(client: &ApiClient) -> Result<String, Failure> {
     }
 }
 
-/// Returns the system and the name of the item that `text` means.
-fn resolve_item(client: &ApiClient, text: &str) -> Result<(String, String), ClientError> {
-    let why = explain_item(client, text)?;
-    Ok((why.system, why.item))
-}
-
 /// Replaces the item as typed (a name or an address) with the system and name that `find` returns.
 fn with_resolved_item(
     mut edit: Edit,
@@ -379,9 +374,9 @@ fn wait_for_move(
                 let text = match current {
                     MoveProgress::InProgress(on) if on.is_empty() => format!("is moving to {to}"),
                     MoveProgress::InProgress(on) => format!("is moving from {} to {to}", on.join(", ")),
-                    MoveProgress::AwaitingVerdict => "is waiting for the vote on whether an unresponsive \
-                        server is down"
-                        .to_owned(),
+                    MoveProgress::AwaitingVerdict => {
+                        "is waiting for the vote on whether an unresponsive server is down".to_owned()
+                    }
                     _ => continue,
                 };
                 writeln!(io::stderr(), "{item} {text}")?;

@@ -31,12 +31,10 @@ fn describe_eviction(status: &Status, server: &str) -> Result<String, String> {
     let unclean: Vec<_> = unclean.map(|item| item.item.as_str()).collect();
     let confirm = match unclean.join(", ").as_str() {
         "" => String::new(),
-        items => {
-            format!(
-                "; unclean items: {items}; these may still be active, so verify that each is released, \
+        items => format!(
+            "; unclean items: {items}; these may still be active, so verify that each is released, \
                 then run flip confirm-released"
-            )
-        }
+        ),
     };
     let Some(member) = status.members.iter().find(|member| member.id == server) else {
         return Err(format!("server {server} does not exist"));

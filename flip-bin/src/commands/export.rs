@@ -20,21 +20,15 @@ pub fn run(args: &ExportArgs) -> Outcome {
     let local_keys = local_keys.into_iter().filter(|(name, _)| LOCAL_KEYS.contains(&name.as_str())).collect();
     if let Err(error) = text {
         let file = args.config.display();
-        writeln!(
-            io::stderr(),
-            "warning: {file}: {error}: add the per-server settings, such as `key_file`, \
-            to the exported config"
-        )?;
+        let help = "add the per-server settings, such as `key_file`, to the exported config";
+        writeln!(io::stderr(), "warning: {file}: {error}: {help}")?;
     }
     let text = format!("{:#}", list.to_file(local_keys));
     let secrets = config::secret_paths(&ConfigSource { file: "", text: &text });
     if let Some(first) = secrets.first() {
         let help = "write it to a file that other users cannot read (umask 077)";
-        writeln!(
-            io::stderr(),
-            "warning: this config contains secrets, such as `{}`: {help}",
-            first.join(".")
-        )?;
+        let key = first.join(".");
+        writeln!(io::stderr(), "warning: this config contains secrets, such as `{key}`: {help}")?;
     }
     print_line(&text)
 }

@@ -142,10 +142,8 @@ fn begin(args: &TrialArgs) -> Outcome {
     if !is_given(&status) {
         let missing = TrialSwitchover::new(&status, ours).against_other().join("; ");
         send_edits_quietly(&client, &held.edits(&Value::Null), EDIT_TIMEOUT)?;
-        return Err(anyhow!(
-            "{missing}: flip has reacquired the addresses; start the original failover tool"
-        )
-        .into());
+        let error = anyhow!("{missing}: flip has reacquired the addresses; start the original failover tool");
+        return Err(error.into());
     }
     print_line(
         "the trial has started: your existing failover tool holds all addresses, and flip only monitors them",
@@ -191,13 +189,11 @@ fn wait_for_status(
     let (mut last, mut printed) = (None, None);
     loop {
         let left = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
-        let event = match left {
-            Some(left) => match inbox.recv_timeout(left) {
-                Err(RecvTimeoutError::Timeout) => {
-                    return Ok(last.context("timed out waiting for the status")?);
-                }
-                event => event.ok(),
-            },
+        let event = match left.map(|left| inbox.recv_timeout(left)) {
+            Some(Err(RecvTimeoutError::Timeout)) => {
+                return Ok(last.context("timed out waiting for the status")?);
+            }
+            Some(event) => event.ok(),
             None => inbox.recv().ok(),
         };
         let status: Status = parse_response(&event.context("the daemon exited")?.data)?;

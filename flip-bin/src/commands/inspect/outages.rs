@@ -56,11 +56,8 @@ pub fn render(full: &FullOutageReport, colour: bool) -> String {
     }
     write_table(&mut out, &rows, colour);
     out.push('\n');
-    let mut rows = vec![if trial {
-        header_row(&["TIME", "ITEM", "NOW", "FLIP", "SEEN"])
-    } else {
-        header_row(&["TIME", "ITEM", "OUTAGE", "SEEN"])
-    }];
+    let durations: &[&str] = if trial { &["NOW", "FLIP"] } else { &["OUTAGE"] };
+    let mut rows = vec![header_row(&[&["TIME", "ITEM"][..], durations, &["SEEN"]].concat())];
     for outage in &report.outages {
         let mut row = plain_row(&[&format_time(outage.from_ms), &outage.item, &describe_times(outage.had)]);
         if trial {

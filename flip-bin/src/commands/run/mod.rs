@@ -140,11 +140,9 @@ impl CommandSupervisor<'_> {
             while let Some(signal) = signals.next() {
                 match (signal, &mut self.job) {
                     (ReceivedSignal::Child, Some(job)) => {
-                        let Some(exit) =
-                            job.processes.ended().context("cannot get the exit status of the command")?
-                        else {
-                            continue;
-                        };
+                        let ended = job.processes.ended();
+                        let ended = ended.context("cannot get the exit status of the command")?;
+                        let Some(exit) = ended else { continue };
                         let was_stopped = job.stopping_since.is_some();
                         self.job = None;
                         self.forward_progress();
@@ -380,12 +378,10 @@ impl CommandSupervisor<'_> {
             // A daemon that has just started has no items yet. The lease stays valid until it
             // expires.
             LeaseStatus::Away | LeaseStatus::Coming(_) => drop(job.away_since.get_or_insert(now)),
-            LeaseStatus::Unknown => {}
-        }
-        match lease {
-            LeaseStatus::Leaving(_) => self.terminate(now, "the item is moving to another server"),
             LeaseStatus::Unknown => self.terminate(now, "the item was removed from the config"),
-            LeaseStatus::Here(_) | LeaseStatus::Away | LeaseStatus::Coming(_) => {}
+        }
+        if let LeaseStatus::Leaving(_) = lease {
+            self.terminate(now, "the item is moving to another server");
         }
         RunAction::Continue
     }

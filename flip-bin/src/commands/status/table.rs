@@ -235,10 +235,8 @@ fn count_connections(count: u32, kind: &str) -> String {
 pub fn describe_trial(item: &ItemStatus) -> String {
     let active = item.holders.iter().filter(|holder| holder.state == ItemState::Active);
     let flip: Vec<_> = active.map(|holder| holder.server.as_str()).collect();
-    let has = item
-        .outside
-        .as_ref()
-        .map_or_else(|| "no server holds it".to_owned(), |host| format!("{host} has it"));
+    let holder = item.outside.as_ref();
+    let has = holder.map_or_else(|| "no server holds it".to_owned(), |host| format!("{host} has it"));
     let would = match (&item.outside, &flip[..]) {
         (None, []) => "flip would also leave it unassigned".to_owned(),
         (Some(_), []) => "flip would not assign it".to_owned(),

@@ -316,9 +316,7 @@ fn draw_popup(frame: &mut Frame, popup: &TopPopup, model: &TopModel) {
         frame.render_widget(Clear, at);
         at
     };
-    let framed = |title: &str| {
-        Block::bordered().title(format!(" {title} ")).border_style(Style::new().fg(Color::Cyan))
-    };
+    let framed = |title: &str| Block::bordered().title(format!(" {title} ")).border_style(Color::Cyan);
     match popup {
         TopPopup::Text { title, text, scroll } => {
             let at = inner(u16::try_from(text.lines().count()).unwrap_or(u16::MAX).max(8));
@@ -327,10 +325,8 @@ fn draw_popup(frame: &mut Frame, popup: &TopPopup, model: &TopModel) {
         }
         TopPopup::Confirm { question, .. } => {
             let at = inner(2);
-            let lines = vec![
-                Line::from(question.as_str()),
-                Line::from("y or enter: yes   any other key: no").dark_gray(),
-            ];
+            let keys = Line::from("y or enter: yes   any other key: no").dark_gray();
+            let lines = vec![Line::from(question.as_str()), keys];
             frame.render_widget(Paragraph::new(lines).wrap(Wrap { trim: false }).block(framed("drain")), at);
         }
         TopPopup::Choose { item, servers, at: chosen } => {

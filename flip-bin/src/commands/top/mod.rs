@@ -64,12 +64,8 @@ pub fn run(args: TopArgs) -> Outcome {
     let args = Arc::new(args);
     let (messages, inbox) = channel();
     spawn_stream_reader(&args, &messages, |_| "/v1/status/watch".to_owned(), parse_status);
-    spawn_stream_reader(
-        &args,
-        &messages,
-        |last_seq| format!("/v1/events?from={}", last_seq + 1),
-        parse_event,
-    );
+    let events_after = |last_seq: u64| format!("/v1/events?from={}", last_seq + 1);
+    spawn_stream_reader(&args, &messages, events_after, parse_event);
     let keys = messages.clone();
     std::thread::spawn(move || {
         loop {

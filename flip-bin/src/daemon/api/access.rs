@@ -154,10 +154,8 @@ impl AccessControl {
         // Compare with every token, so that the timing reveals nothing. Hashes compare in constant
         // time.
         let credentials = self.credentials();
-        let found = credentials.tokens.iter().fold(None, |found, token| match token.hash == given {
-            true => Some(token),
-            false => found,
-        });
+        let tokens = credentials.tokens.iter();
+        let found = tokens.fold(None, |found, token| if token.hash == given { Some(token) } else { found });
         found.map_or(AuthResult::Invalid, |token| AuthResult::Valid(token.name.clone(), token.role))
     }
 

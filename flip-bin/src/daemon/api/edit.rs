@@ -59,10 +59,8 @@ pub async fn edit(State(api): State<ApiState>, JsonBody(body): JsonBody<EditRequ
     let EditRequestBody { edits, local, force, timeout_ms } = body;
     let invalid = |message: String| ApiError::new(StatusCode::UNPROCESSABLE_ENTITY, "invalid", message);
     if edits.is_empty() || edits.len() > MAX_EDITS_PER_COMMAND {
-        return Err(invalid(format!(
-            "invalid number of edits: found {}, expected 1 to {MAX_EDITS_PER_COMMAND}",
-            edits.len()
-        )));
+        let (found, max) = (edits.len(), MAX_EDITS_PER_COMMAND);
+        return Err(invalid(format!("invalid number of edits: found {found}, expected 1 to {max}")));
     }
     let timeout = timeout_ms.map_or(DEFAULT_EDIT_TIMEOUT, Duration::from_millis);
     if timeout.is_zero() || timeout > MAX_EDIT_TIMEOUT {

@@ -39,12 +39,8 @@ pub struct EventsQuery {
         ("Last-Event-ID" = Option<u64>, Header, description = "the number of the last event received"),
     ),
     responses(
-        (
-            status = 200,
-            body = flip_core::record::Record,
-            content_type = "text/event-stream",
-            description = "one event for each record",
-        ),
+        (status = 200, body = flip_core::record::Record, content_type = "text/event-stream",
+         description = "one event for each record"),
         ErrorResponses,
     ),
 )]
@@ -73,19 +69,18 @@ pub async fn events(
                 true => writer.with_keepalive(reader.next()).await,
                 false => Ok(reader.ready()),
             };
-            let sent = match entry {
+            let (id, kind, line) = match entry {
                 Ok(Some(HistoryEntry::Record(record))) => {
-                    let Ok(line) = serde_json::to_string(&role.redacted((*record).clone())) else { return };
-                    writer.send(Some(record.seq), None, &line).await
+                    (Some(record.seq), None, serde_json::to_string(&role.redacted((*record).clone())))
                 }
                 Ok(Some(HistoryEntry::Lost { records })) => {
-                    let Ok(line) = serde_json::to_string(&LostEvents { lost: records }) else { return };
-                    writer.send(None, Some("lost"), &line).await
+                    (None, Some("lost"), serde_json::to_string(&LostEvents { lost: records }))
                 }
                 Ok(None) if follow => return writer.close_with_error(&ApiError::shutting_down()),
                 Ok(None) | Err(_) => return,
             };
-            if sent.is_err() {
+            let Ok(line) = line else { return };
+            if writer.send(id, kind, &line).await.is_err() {
                 return;
             }
         }

@@ -40,10 +40,7 @@ pub struct FormatQuery {
 /// Why an item is where it is, step by step.
 #[utoipa::path(
     get, path = "/v1/why/{item}", tag = "look",
-    params(
-        ("item" = String, Path, description = "the item's name, address, or SYSTEM/NAME"),
-        FormatQuery,
-    ),
+    params(("item" = String, Path, description = "the item's name, address, or SYSTEM/NAME"), FormatQuery),
     responses((status = 200, body = ItemExplanation, description = "the placement reasons"), ErrorResponses),
 )]
 pub async fn why(
@@ -74,11 +71,8 @@ pub struct MovesResponse {
     responses((status = 200, body = MovesResponse, description = "item moves, oldest first"), ErrorResponses),
 )]
 pub async fn moves(State(api): State<ApiState>) -> ApiResult {
-    query_response(async {
-        let moves = api.node.moves().await.ok_or(CommandError::Ended)?;
-        Ok(MovesResponse { wall_ms: clock::wall_millis(), moves })
-    })
-    .await
+    let response = |moves| MovesResponse { wall_ms: clock::wall_millis(), moves };
+    query_response(async { api.node.moves().await.map(response).ok_or(CommandError::Ended) }).await
 }
 
 /// Hypothetical changes to plan for.
@@ -93,10 +87,7 @@ pub struct PlanRequest {
 /// The placement of all items.
 #[utoipa::path(
     get, path = "/v1/plan", tag = "look",
-    responses(
-        (status = 200, body = Plan, description = "the holders and planned moves"),
-        ErrorResponses,
-    ),
+    responses((status = 200, body = Plan, description = "the holders and planned moves"), ErrorResponses),
 )]
 pub async fn plan_now(State(api): State<ApiState>) -> ApiResult {
     query_response(api.node.plan(Vec::new())).await
@@ -106,10 +97,7 @@ pub async fn plan_now(State(api): State<ApiState>) -> ApiResult {
 #[utoipa::path(
     post, path = "/v1/plan", tag = "look",
     request_body = PlanRequest,
-    responses(
-        (status = 200, body = Plan, description = "the holders and planned moves"),
-        ErrorResponses,
-    ),
+    responses((status = 200, body = Plan, description = "the holders and planned moves"), ErrorResponses),
 )]
 pub async fn plan(
     State(api): State<ApiState>,

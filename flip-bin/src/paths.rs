@@ -146,11 +146,8 @@ fn single_socket(
     }
     sockets.sort();
     let names: Vec<_> = sockets.iter().filter_map(|path| Some(name(path)?.to_string_lossy())).collect();
-    bail!(
-        "several daemons are using the state dir {}; select one with --id: {}",
-        dir.display(),
-        names.join(", ")
-    )
+    let (dir, names) = (dir.display(), names.join(", "));
+    bail!("several daemons are using the state dir {dir}; select one with --id: {names}")
 }
 
 /// Finds the socket of a daemon with this state dir.

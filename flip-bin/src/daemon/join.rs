@@ -261,11 +261,8 @@ fn print_voter_status(catalog: &Catalog, bundle: &ConfigBundle) {
     let voters: Vec<_> = config.voters.iter().map(|voter| config.servers[*voter].id.as_str()).collect();
     let id = &me.id;
     let line = if config.voters.contains(&config.me) {
-        format!(
-            "server {id} has joined as a voter: the quorum is {} of {} voters",
-            config.quorum,
-            voters.len()
-        )
+        let (quorum, count) = (config.quorum, voters.len());
+        format!("server {id} has joined as a voter: the quorum is {quorum} of {count} voters")
     } else if catalog.promises_vote(id) {
         format!("server {id} has joined, and will become a voter in a few seconds")
     } else {

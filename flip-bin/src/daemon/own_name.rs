@@ -81,11 +81,8 @@ async fn own_address(host: &HostName, config: &Config, previous: [Option<SocketA
     let why = match &lookup {
         Ok(ips) => {
             let ips: Vec<_> = ips.iter().map(ToString::to_string).collect();
-            format!(
-                "{} resolves to {}, which no other server can use to reach this host",
-                host.name,
-                ips.join(", ")
-            )
+            let (name, found) = (&host.name, ips.join(", "));
+            format!("{name} resolves to {found}, which no other server can use to reach this host")
         }
         Err(why) => format!("cannot resolve {}: {why}", host.name),
     };

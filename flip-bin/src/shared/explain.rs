@@ -247,10 +247,8 @@ fn describe_wait(reason: &WaitReason, item: &str, node: &str) -> String {
             format!("the {action} hook has been running for {}", format_millis(*since_ms))
         }
         WaitReason::Retry { error, in_ms } => {
-            format!(
-                "the hook failed ({error}); retrying in {}; to retry now, run `flip retry {item}`",
-                format_millis(*in_ms)
-            )
+            let wait = format_millis(*in_ms);
+            format!("the hook failed ({error}); retrying in {wait}; to retry now, run `flip retry {item}`")
         }
         WaitReason::Parallel { running, limit } => {
             format!("{running} hooks of this system are already running; the limit (parallel) is {limit}")
@@ -309,21 +307,15 @@ fn describe_lease(why: &ItemExplanation) -> Vec<String> {
         lines.push(format!("granted by {by}; {} grants required", lease.needed));
     }
     for refused in &lease.refused {
-        lines.push(format!(
-            "{} will not grant the lease for the next {}",
-            refused.voter,
-            format_millis(refused.for_ms)
-        ));
+        let (voter, wait) = (&refused.voter, format_millis(refused.for_ms));
+        lines.push(format!("{voter} will not grant the lease for the next {wait}"));
     }
     if let Some(to) = &lease.promised_to {
         lines.push(format!("{} has granted the lease to {to}", why.node));
     }
     if let Some(ms) = lease.silent_for_ms {
-        lines.push(format!(
-            "{} has just started and grants no leases for another {}",
-            why.node,
-            format_millis(ms)
-        ));
+        let (node, wait) = (&why.node, format_millis(ms));
+        lines.push(format!("{node} has just started and grants no leases for another {wait}"));
     }
     lines
 }

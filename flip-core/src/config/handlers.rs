@@ -190,10 +190,9 @@ fn report_missing_down_script(system: &ParsedSystem, scripts: &[NamedScript], pr
     };
     match &system.down {
         Some(handler) => {
-            let message = format!(
-                "found \"{}\", expected a script, because `alive` is a script{path_hint}",
-                abbreviate(name)
-            );
+            let found = abbreviate(name);
+            let message =
+                format!("found \"{found}\", expected a script, because `alive` is a script{path_hint}");
             if is_native(name) {
                 return problems.plain_error(&handler.at, message);
             }

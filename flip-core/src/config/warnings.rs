@@ -156,11 +156,8 @@ fn warn_unreachable_servers(parsed: &ParsedConfig, problems: &mut Problems) {
             "server `{}` has address {}, but `{id}` has {address}: IPv4 and IPv6 servers cannot communicate",
             server.id, ip.value
         );
-        problems.warning(
-            &ip.at,
-            message,
-            "use the same address family for all servers; items can use either",
-        );
+        let help = "use the same address family for all servers; items can use either";
+        problems.warning(&ip.at, message, help);
     } else if let Some((server, ip)) = other(&|other| other.is_loopback() != address.is_loopback()) {
         let (here, there) =
             if address.is_loopback() { (&first.id, &server.id) } else { (&server.id, &first.id) };
@@ -182,11 +179,8 @@ fn warn_unused(parsed: &ParsedConfig, problems: &mut Problems) {
         if let Some(setting) = server.config.first() {
             let id = &server.id;
             let message = format!("`config` has no effect: server `{id}` is not a member of any system");
-            problems.warning(
-                &setting.key.at,
-                message,
-                "remove the `config` key, or set `systems` for this server",
-            );
+            let help = "remove the `config` key, or set `systems` for this server";
+            problems.warning(&setting.key.at, message, help);
         }
     }
 }

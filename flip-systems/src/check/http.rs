@@ -73,10 +73,8 @@ async fn verify_response(check: &HttpCheck, response: Response<ResponseBody>) ->
     if let Some(part) = &check.body_contains
         && !body.windows(part.len()).any(|window| window == part.as_bytes())
     {
-        return Err(format!(
-            "the response body does not contain \"{part}\"; it starts with \"{}\"",
-            body_start()
-        ));
+        let start = body_start();
+        return Err(format!("the response body does not contain \"{part}\"; it starts with \"{start}\""));
     }
     Ok(())
 }

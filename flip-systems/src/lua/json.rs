@@ -79,10 +79,8 @@ impl JsonReader<'_> {
             return Err("the script timed out".to_owned());
         }
         if depth > limits::MAX_JSON_DEPTH {
-            return Err(format!(
-                "nested deeper than {} levels, or a table contains itself",
-                limits::MAX_JSON_DEPTH
-            ));
+            let max = limits::MAX_JSON_DEPTH;
+            return Err(format!("nested deeper than {max} levels, or a table contains itself"));
         }
         match value {
             Value::Nil => Ok(Json::Null),

@@ -102,10 +102,8 @@ pub(super) fn create_function(lua: &Lua, name: &str, context: &Arc<ApiContext>) 
 fn register_timer(registry: &PluginRegistry, ms: &Value, function: Value) -> Result<(), String> {
     let interval = millis("every", ms)?;
     if interval < limits::MIN_TIMER_INTERVAL {
-        return Err(format!(
-            "every: expected an interval of at least {:?}, found {interval:?}",
-            limits::MIN_TIMER_INTERVAL
-        ));
+        let min = limits::MIN_TIMER_INTERVAL;
+        return Err(format!("every: expected an interval of at least {min:?}, found {interval:?}"));
     }
     let Value::Function(function) = function else {
         return Err(format!("every: expected a function, found {}", function.type_name()));

@@ -44,10 +44,8 @@ pub fn prepare(binary: &Path, profile: &str) -> anyhow::Result<Cluster> {
 pub fn run(mut cluster: Cluster) -> anyhow::Result<()> {
     let (ip, profile) = (vip(0), &cluster.spec().profile);
     writeln!(io::stdout(), "Three servers in network namespaces, with the profile {profile}.")?;
-    print_step(&format!(
-        "The servers are starting. A client probes {ip} every {} ms.",
-        PROBE_INTERVAL.as_millis()
-    ))?;
+    let interval = PROBE_INTERVAL.as_millis();
+    print_step(&format!("The servers are starting. A client probes {ip} every {interval} ms."))?;
     (0..cluster.lab().hosts()).try_for_each(|n| cluster.restart(n))?;
     show_at_home(&cluster)?;
     let probe = Probe::start(cluster.lab(), ip, PROBE_INTERVAL)?;

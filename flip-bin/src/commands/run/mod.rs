@@ -354,10 +354,8 @@ impl CommandSupervisor<'_> {
                 LeaseStatus::Away | LeaseStatus::Coming(_) | LeaseStatus::Leaving(_) => {
                     if !std::mem::replace(&mut self.wait_logged, true) {
                         self.log("waiting until this server holds the item");
-                        notify_service_manager(&format!(
-                            "waiting until this server holds {}",
-                            self.args.item
-                        ));
+                        let item = &self.args.item;
+                        notify_service_manager(&format!("waiting until this server holds {item}"));
                     }
                     RunAction::Continue
                 }

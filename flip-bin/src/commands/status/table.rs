@@ -351,11 +351,8 @@ fn item_rows(item: &ItemStatus, me: &str, age: Duration) -> Vec<Vec<TableCell>> 
             times => format!("{times} times: "),
         };
         let again = failure.retry_ms.map_or_else(String::new, |retry| {
-            format!(
-                "; retrying in {}; to retry now, run flip retry {}",
-                format_remaining(retry, age),
-                item.item
-            )
+            let (wait, name) = (format_remaining(retry, age), &item.item);
+            format!("; retrying in {wait}; to retry now, run flip retry {name}")
         });
         let note = format!("{times}{}{again}", failure.error);
         rows.push(row(plain(me), styled("failed", RED), None, styled(&note, RED)));

@@ -178,10 +178,8 @@ fn case_line(member: &MemberStatus) -> Option<Line<'static>> {
     let voters =
         if case.down_ballots.is_empty() { "none yet".to_owned() } else { case.down_ballots.join(", ") };
     let (since, votes) = (format_millis(case.since_ms), case.down_ballots.len());
-    let text = format!(
-        " {} has not responded for {since}: {votes} of {} down votes ({voters})",
-        member.id, case.quorum
-    );
+    let (id, quorum) = (&member.id, case.quorum);
+    let text = format!(" {id} has not responded for {since}: {votes} of {quorum} down votes ({voters})");
     Some(Line::from(text).yellow())
 }
 

@@ -223,10 +223,8 @@ impl FederationHandle {
         let current = lock(&self.0.last_sites);
         let Some(sites) = &*current else {
             let FederationConfig { site, address, .. } = &self.0.settings;
-            return vec![format!(
-                "site {site} has no leader: no server holds the site address {}",
-                address.ip()
-            )];
+            let ip = address.ip();
+            return vec![format!("site {site} has no leader: no server holds the site address {ip}")];
         };
         let away = sites.sites.iter().filter(|site| site.state != "up");
         let away = away.map(|site| format!("site {} is {}; see `flip dc status`", site.name, site.state));

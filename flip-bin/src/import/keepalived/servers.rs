@@ -115,10 +115,9 @@ fn add_peer_only_servers(
             // The same servers in another network, with another address each.
             for (ip, main) in peers.iter().zip(&first) {
                 if let Some(server) = servers.iter_mut().find(|server| server.id == *main) {
-                    let comment = format!(
-                        "Peer {ip} of {} is assumed to be another address of this server.",
-                        unit.name
-                    );
+                    let instance = &unit.name;
+                    let comment =
+                        format!("Peer {ip} of {instance} is assumed to be another address of this server.");
                     server.comments.push_unique(comment);
                 }
             }

@@ -71,10 +71,9 @@ pub fn add_item_settings(
                 // Preemption only matters on the server with the highest priority, which is the first.
                 let setting =
                     if unit.keys.contains_key(key) { "nopreempt or preempt_delay" } else { "no nopreempt" };
+                let (other, used) = (id(host), id(first));
                 comments.push_unique(format!(
-                    "Server {} has {setting}; using the preemption setting of server {} instead.",
-                    id(host),
-                    id(first)
+                    "Server {other} has {setting}; using the preemption setting of server {used} instead."
                 ));
                 continue;
             }

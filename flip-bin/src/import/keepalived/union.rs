@@ -68,10 +68,8 @@ pub fn merge_addresses(
         } else {
             let places: Vec<_> =
                 of.iter().filter_map(|&host| Some(format!("{} on {}", on(host)?, hosts[host].id))).collect();
-            comments.push_unique(format!(
-                "{text}: {}. `auto` selects the interface by subnet.",
-                places.join(", ")
-            ));
+            let places = places.join(", ");
+            comments.push_unique(format!("{text}: {places}. `auto` selects the interface by subnet."));
             Some("auto".to_owned())
         };
         // Every interface has the network of such an address, so `auto` cannot choose.

@@ -36,11 +36,8 @@ pub(super) fn read(node: &JsonNode, problems: &mut Problems) -> Option<ParsedMac
         && (given[0] & 1 != 0 || given == [0; 6])
     {
         let message = format!("\"{text}\" is not a unicast MAC address");
-        problems.error(
-            &node.at,
-            message,
-            "the first byte must be even, for example 02 (locally administered)",
-        );
+        let help = "the first byte must be even, for example 02 (locally administered)";
+        problems.error(&node.at, message, help);
         return None;
     }
     Some(mac)
@@ -101,11 +98,8 @@ pub(in crate::config) fn assign(
             if let Some(first) = taken.get(&given) {
                 let first = problems.locate(first);
                 let message = format!("MAC address {} is already used by {first}", format_mac(given));
-                problems.error(
-                    &mac.at,
-                    message,
-                    "use a unique MAC address for each item, or merge the items into one group",
-                );
+                let help = "use a unique MAC address for each item, or merge the items into one group";
+                problems.error(&mac.at, message, help);
                 continue;
             }
             taken.insert(given, &mac.at);
@@ -118,11 +112,8 @@ pub(in crate::config) fn assign(
         let mut numbers = (0..255u64).filter_map(|step| u8::try_from((id % 255 + step) % 255 + 1).ok());
         let Some(mac) = numbers.find_map(|n| Some(vrrp_mac(n)).filter(|mac| !taken.contains_key(mac))) else {
             let message = "found more than 255 items with virtual MAC addresses";
-            problems.error(
-                at,
-                message,
-                "set explicit MAC addresses for the remaining items: \"mac\": \"02:…\"",
-            );
+            let help = "set explicit MAC addresses for the remaining items: \"mac\": \"02:…\"";
+            problems.error(at, message, help);
             return;
         };
         taken.insert(mac, at);

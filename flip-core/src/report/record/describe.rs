@@ -70,10 +70,8 @@ pub(super) fn event_record(event: &Event, config: &Config) -> Record {
             Record { address: Some(from.to_string()), expected, ..record }
         }
         Event::ClockDiffers { server, ppm } => {
-            let text = format!(
-                "the member's clock runs {}, which exceeds the drift that leases allow",
-                describe_clock_drift(*ppm)
-            );
+            let drift = describe_clock_drift(*ppm);
+            let text = format!("the member's clock runs {drift}, which exceeds the drift that leases allow");
             plain("clock_differs", Warning, text).with_server(config, *server)
         }
         Event::Transport { server, transport, blocked } => {

@@ -267,10 +267,8 @@ impl AddressState {
                 Ok(None) => {
                     let failed = self.remove_addresses(&[part]).remove(&part);
                     let suffix = failed.map(|error| format!("; {error}")).unwrap_or_default();
-                    format!(
-                        "the kernel did not confirm that {net} was added to {}{suffix}",
-                        self.interface_name_of(part)
-                    )
+                    let interface = self.interface_name_of(part);
+                    format!("the kernel did not confirm that {net} was added to {interface}{suffix}")
                 }
                 Err(error) => self.explain_add(net, index, &error),
             };
@@ -285,10 +283,8 @@ impl AddressState {
         let removed = self.remove_item(item);
         let part = self.items[item].addresses.start;
         let net = self.addresses[part].net;
-        let what = format!(
-            "the lease of {net} expired before the address was added to {}",
-            self.interface_name_of(part)
-        );
+        let interface = self.interface_name_of(part);
+        let what = format!("the lease of {net} expired before the address was added to {interface}");
         match removed {
             Ok(()) => format!("{what}: this process was paused or stalled; the address was removed"),
             Err(error) => format!("{what}, and the address may still be present: {error}"),

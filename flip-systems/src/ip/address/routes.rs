@@ -305,11 +305,8 @@ impl AddressState {
                 let message = rule_message(wanted, net, self.mark);
                 let added = self.netlink.delete_rule(message.clone());
                 added.and_then(|()| self.netlink.add_rule(message)).map_err(|error| {
-                    format!(
-                        "cannot add the routing rule for {} to table {}: {error}",
-                        net.addr(),
-                        wanted.table
-                    )
+                    let (address, table) = (net.addr(), wanted.table);
+                    format!("cannot add the routing rule for {address} to table {table}: {error}")
                 })?;
             }
         }

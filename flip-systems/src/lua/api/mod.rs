@@ -235,11 +235,8 @@ fn encode(lua: &Lua, value: &Value, meter: &Meter) -> ApiResult<String> {
 fn decode(text: &Value) -> ApiResult<serde_json::Value> {
     let text = bytes("json.decode", text)?;
     if text.len() > MAX_TEXT_BYTES {
-        return Err(format!(
-            "json.decode: the input is {} bytes long, expected at most {}",
-            text.len(),
-            MAX_TEXT_BYTES
-        ));
+        let (length, max) = (text.len(), MAX_TEXT_BYTES);
+        return Err(format!("json.decode: the input is {length} bytes long, expected at most {max}"));
     }
     serde_json::from_slice(&text).map_err(|error| format!("json.decode: {error}"))
 }

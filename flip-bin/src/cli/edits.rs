@@ -20,7 +20,6 @@ pub enum ItemCommand {
 #[command(allow_missing_positional = true)]
 pub struct ItemAddArgs {
     /// The system's name. Only needed if there are several systems.
-    #[arg(value_name = "SYSTEM")]
     pub system: Option<String>,
     /// The item, as in `data` of a config: text such as 10.0.0.9/24@eth0, or JSON that begins with
     /// { or [.
@@ -33,10 +32,8 @@ pub struct ItemAddArgs {
 #[derive(Debug, Args)]
 pub struct ItemSetArgs {
     /// The system's name.
-    #[arg(value_name = "SYSTEM")]
     pub system: String,
     /// The item's name, or one of its addresses.
-    #[arg(value_name = "ITEM")]
     pub item: String,
     /// New settings, such as isolated=drop or checks='[…]'. The value is JSON or plain text; null
     /// removes the key.
@@ -50,7 +47,6 @@ pub struct ItemSetArgs {
 #[command(allow_missing_positional = true)]
 pub struct ItemRemoveArgs {
     /// The system's name. Only needed if several systems have an item of this name.
-    #[arg(value_name = "SYSTEM")]
     pub system: Option<String>,
     /// The item's name, one of its addresses, or SYSTEM/NAME.
     #[arg(value_name = "ITEM", required = true)]
@@ -62,11 +58,9 @@ pub struct ItemRemoveArgs {
 #[derive(Debug, Args)]
 pub struct MoveArgs {
     /// The item's name, one of its addresses, or SYSTEM/NAME.
-    #[arg(value_name = "ITEM")]
     pub item: String,
     /// Id of the new home (preferred) server. The word `home` returns an item to its current home if
     /// `failback` has left it elsewhere.
-    #[arg(value_name = "SERVER")]
     pub server: String,
     /// Does not wait for the item to move.
     #[arg(long)]
@@ -96,7 +90,6 @@ pub struct ServerAddArgs {
     pub server: String,
     /// HOST or HOST:PORT, such as 10.0.0.4, web4.example.net or 10.0.0.4:2201. An IPv6 address with
     /// a port is written in brackets.
-    #[arg(value_name = "ADDRESS")]
     pub address: HostPortArg,
     /// The systems whose items the server may hold. Without any, the server only votes.
     #[arg(long, value_name = "LIST", value_delimiter = ',')]
@@ -124,7 +117,6 @@ pub enum SystemCommand {
 #[derive(Debug, Args)]
 pub struct SystemAddArgs {
     /// The system's name.
-    #[arg(value_name = "NAME")]
     pub name: String,
     /// The handler for the system's items: ip, memory, or the name of a script. Sets both `alive` and
     /// `down`.
@@ -141,7 +133,6 @@ pub struct SystemAddArgs {
 #[derive(Debug, Args)]
 pub struct SetArgs {
     /// The server's id or the system's name.
-    #[arg(value_name = "NAME")]
     pub name: String,
     /// New settings, such as priority=2 or systems='["ip"]'. The value is JSON or plain text; null
     /// removes the key. In an object, only the named keys change.
@@ -154,7 +145,6 @@ pub struct SetArgs {
 #[derive(Debug, Args)]
 pub struct RemoveArgs {
     /// The server's id or the system's name.
-    #[arg(value_name = "NAME")]
     pub name: String,
     #[command(flatten)]
     pub edit: EditArgs,

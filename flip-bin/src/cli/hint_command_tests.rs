@@ -30,19 +30,17 @@ fn read(words: &[String]) -> Command {
         cli::CliCommand::Reload(args) => {
             by(args.force, Command::File { text: String::new(), scripts: Vec::new() })
         }
-        cli::CliCommand::Key { command: KeyCommand::Add(args) } => {
+        cli::CliCommand::Key(KeyCommand::Add(args)) => {
             assert_eq!(args.generate, Some(cli::KeySource::Config), "a hint names no other key");
             by(args.force, Command::KeyAddOwn)
         }
-        cli::CliCommand::Key { command: KeyCommand::Use(args) } => {
-            by(args.force, Command::KeyUse { id: args.key.0 })
-        }
-        cli::CliCommand::Key { command: KeyCommand::Remove(args) } => {
+        cli::CliCommand::Key(KeyCommand::Use(args)) => by(args.force, Command::KeyUse { id: args.key.0 }),
+        cli::CliCommand::Key(KeyCommand::Remove(args)) => {
             by(args.force, Command::KeyRemove { id: args.key.0 })
         }
-        cli::CliCommand::Server { command } => edits(edit::server_edits(command)),
-        cli::CliCommand::System { command } => one(edit::system_edit(command)),
-        cli::CliCommand::Item { command } => one(edit::item_edit(command)),
+        cli::CliCommand::Server(command) => edits(edit::server_edits(command)),
+        cli::CliCommand::System(command) => one(edit::system_edit(command)),
+        cli::CliCommand::Item(command) => one(edit::item_edit(command)),
         cli::CliCommand::Unfreeze(args) => one((Edit::Unfreeze { since_ms: None }, args)),
         cli::CliCommand::Move(args) => {
             let (system, item) = args.item.split_once('/').expect("SYSTEM/ITEM");

@@ -164,7 +164,7 @@ pub enum CliCommand {
     /// Shows the cluster live on the terminal, with keys to move items and to drain servers.
     ///
     /// `?` lists the keys. Exit code: 0 quit with q, 1 no terminal, 2 no daemon.
-    Top(TopArgs),
+    Top(ClientArgs),
     /// Drains a server that is faulty or permanently lost, and reports where its items go.
     ///
     /// This works while the server is down, too. Only a quorum can declare a server down; this
@@ -187,18 +187,14 @@ pub enum CliCommand {
     /// voters has saved the change (with --local: the server that was asked), 1 refused, 2 no daemon,
     /// 3 changed, but not saved by a majority within --timeout: the change is replicated later, so do
     /// not repeat the command.
-    Item {
-        #[command(subcommand)]
-        command: ItemCommand,
-    },
+    #[command(subcommand)]
+    Item(ItemCommand),
     /// Adds, changes and removes servers of the running cluster.
     ///
     /// Voters are added and removed one at a time, and only if a majority of the voters agrees; a
     /// voter that has just started does not agree for ten seconds. Exit code: as for flip item.
-    Server {
-        #[command(subcommand)]
-        command: ServerCommand,
-    },
+    #[command(subcommand)]
+    Server(ServerCommand),
     /// Removes this server from the cluster, and stops its daemon.
     ///
     /// The server first hands over its items and its vote. Exit code: as for flip item.
@@ -206,10 +202,8 @@ pub enum CliCommand {
     /// Adds, changes and removes systems of the running cluster.
     ///
     /// Exit code: as for flip item.
-    System {
-        #[command(subcommand)]
-        command: SystemCommand,
-    },
+    #[command(subcommand)]
+    System(SystemCommand),
     /// Changes an item's home server, and waits for the item to move.
     ///
     /// The item keeps this home until it is moved again, even if that server fails and returns.
@@ -234,17 +228,13 @@ pub enum CliCommand {
     /// Switches from another tool to flip, or back, without an outage.
     ///
     /// In a trial, another tool holds the addresses, and flip only observes (docs/coming-from.md).
-    Trial {
-        #[command(subcommand)]
-        command: TrialCommand,
-    },
+    #[command(subcommand)]
+    Trial(TrialCommand),
     /// Shows and changes the sites of a federation.
     ///
     /// Exit code: 0 done, 1 refused, and nothing has changed, 2 no daemon.
-    Dc {
-        #[command(subcommand)]
-        command: DcCommand,
-    },
+    #[command(subcommand)]
+    Dc(DcCommand),
     /// Confirms that an unclean item is released, so that another server may take it.
     ///
     /// An item is unclean if its down hook did not finish in time: the item may still be active on
@@ -284,15 +274,11 @@ pub enum CliCommand {
     /// To replace the key, add a new one, use it, and remove the old one. Each step waits until all
     /// servers that are up have confirmed it, and the cluster keeps working. Exit code: 0 done, 1
     /// refused, 2 no daemon.
-    Key {
-        #[command(subcommand)]
-        command: KeyCommand,
-    },
+    #[command(subcommand)]
+    Key(KeyCommand),
     /// Runs hooks manually.
-    Hook {
-        #[command(subcommand)]
-        command: HookCommand,
-    },
+    #[command(subcommand)]
+    Hook(HookCommand),
     /// Kills a server of a small test cluster and shows the failover.
     ///
     /// As root, three daemons run in network namespaces with two virtual IPs, and a client measures
@@ -427,12 +413,6 @@ pub struct InspectArgs {
 }
 
 #[derive(Debug, Args)]
-pub struct TopArgs {
-    #[command(flatten)]
-    pub daemon: ClientArgs,
-}
-
-#[derive(Debug, Args)]
 pub struct OutagesArgs {
     /// Shows only this recent period, such as 30m, 1h or 2d. Default: all records.
     #[arg(long, value_name = "TIME")]
@@ -462,7 +442,6 @@ pub struct EventsArgs {
 #[derive(Debug, Args)]
 pub struct WhyArgs {
     /// The item's name as `flip status` shows it, one of its addresses, or SYSTEM/NAME.
-    #[arg(value_name = "ITEM")]
     pub item: String,
     /// Prints JSON.
     #[arg(long)]
@@ -498,7 +477,6 @@ pub struct PlanArgs {
 #[derive(Debug, Args)]
 pub struct EvictArgs {
     /// The server's id.
-    #[arg(value_name = "SERVER")]
     pub server: String,
     #[command(flatten)]
     pub daemon: ClientArgs,
@@ -509,11 +487,11 @@ pub enum DcCommand {
     /// Adds a site to the federation. If any site cannot participate, nothing changes.
     Add(DcAddArgs),
     /// Lists the sites.
-    List(DcListArgs),
+    List(InspectArgs),
     /// Removes a site, after its global items have moved.
     Remove(DcRemoveArgs),
     /// Shows the sites with their global items, and problems that need attention.
-    Status(DcListArgs),
+    Status(InspectArgs),
 }
 
 #[derive(Debug, Args)]
@@ -528,17 +506,7 @@ pub struct DcAddArgs {
 #[derive(Debug, Args)]
 pub struct DcRemoveArgs {
     /// The site's name.
-    #[arg(value_name = "NAME")]
     pub name: String,
-    #[command(flatten)]
-    pub daemon: ClientArgs,
-}
-
-#[derive(Debug, Args)]
-pub struct DcListArgs {
-    /// Prints JSON.
-    #[arg(long)]
-    pub json: bool,
     #[command(flatten)]
     pub daemon: ClientArgs,
 }
@@ -574,7 +542,6 @@ pub struct AnnounceArgs {
     #[command(flatten)]
     pub daemon: ClientArgs,
     /// The item, as in `data` of the config.
-    #[arg(value_name = "ITEM")]
     pub item: Option<String>,
 }
 
@@ -594,13 +561,10 @@ pub struct HookRunArgs {
     #[command(flatten)]
     pub config: ConfigArgs,
     /// The system's name in the config.
-    #[arg(value_name = "SYSTEM")]
     pub system: String,
     /// The hook.
-    #[arg(value_name = "HOOK")]
     pub hook: HookArg,
     /// The item, as in `data` of the config.
-    #[arg(value_name = "ITEM")]
     pub item: String,
 }
 
@@ -617,7 +581,6 @@ pub enum HookArg {
 #[derive(Debug, Args)]
 pub struct HoldsArgs {
     /// The item's name, one of its addresses, or SYSTEM/NAME.
-    #[arg(value_name = "ITEM")]
     pub item: String,
     #[command(flatten)]
     pub daemon: ClientArgs,
@@ -626,7 +589,6 @@ pub struct HoldsArgs {
 #[derive(Debug, Args)]
 pub struct RunArgs {
     /// The item's name, one of its addresses, or SYSTEM/NAME.
-    #[arg(value_name = "ITEM")]
     pub item: String,
     /// Exits after two seconds with code 0 if another server holds the item. For cron and timers.
     #[arg(long)]
@@ -667,7 +629,6 @@ pub enum TrialCommand {
 #[derive(Debug, Args)]
 pub struct TrialArgs {
     /// Limits the command to this system. Default: all systems with addresses.
-    #[arg(value_name = "SYSTEM")]
     pub system: Option<String>,
     #[command(flatten)]
     pub daemon: ClientArgs,
@@ -684,7 +645,7 @@ pub enum KeyCommand {
     /// config.
     Add(KeyAddArgs),
     /// Lists the keys, the one in use, and the servers that know each key.
-    List(KeyListArgs),
+    List(InspectArgs),
     /// Makes all servers use this key.
     ///
     /// Then put the key into the config of every server: a server that starts without its state
@@ -720,18 +681,8 @@ pub struct KeyAddArgs {
 }
 
 #[derive(Debug, Args)]
-pub struct KeyListArgs {
-    /// Prints JSON.
-    #[arg(long)]
-    pub json: bool,
-    #[command(flatten)]
-    pub daemon: ClientArgs,
-}
-
-#[derive(Debug, Args)]
 pub struct KeyIdArgs {
     /// The key's id, as `flip key list` shows it.
-    #[arg(value_name = "KEY")]
     pub key: KeyId,
     #[command(flatten)]
     pub force: ForceArgs,
@@ -742,7 +693,6 @@ pub struct KeyIdArgs {
 #[derive(Debug, Args)]
 pub struct ServerArgs {
     /// The server's id. Default: the server that is contacted.
-    #[arg(value_name = "SERVER")]
     pub server: Option<String>,
     #[command(flatten)]
     pub daemon: ClientArgs,
@@ -764,7 +714,6 @@ pub struct DrainArgs {
 #[derive(Debug, Args)]
 pub struct ItemArgs {
     /// The item's name, as `flip status` shows it, or one of its addresses.
-    #[arg(value_name = "ITEM")]
     pub item: String,
     #[command(flatten)]
     pub daemon: ClientArgs,
@@ -822,7 +771,7 @@ mod tests {
         let names = |words: &[&str]| {
             let cli = Cli::try_parse_from([&["flip", "item", "remove"], words].concat()).expect("words");
             match cli.command {
-                Some(CliCommand::Item { command: ItemCommand::Remove(args) }) => (args.system, args.item),
+                Some(CliCommand::Item(ItemCommand::Remove(args))) => (args.system, args.item),
                 other => panic!("{other:?}"),
             }
         };

@@ -7,7 +7,7 @@ use flip_core::status::FederationStatus;
 use hyper::Method;
 use serde_json::{Value, json};
 
-use crate::cli::{DcCommand, DcListArgs, SiteArg};
+use crate::cli::{DcCommand, InspectArgs, SiteArg};
 use crate::client::{ApiClient, percent_encode};
 use crate::commands::output::{print, print_line};
 use crate::commands::status::{YELLOW, colourize, use_colour, write_sites};
@@ -38,7 +38,7 @@ fn send_change(client: &ApiClient, method: Method, path: &str, body: Option<&Val
     print_line(&done)
 }
 
-fn show(args: &DcListArgs, with_items: bool) -> Outcome {
+fn show(args: &InspectArgs, with_items: bool) -> Outcome {
     let text = ApiClient::from_args(&args.daemon)?.get_text("/v1/sites")?;
     if args.json {
         return print_line(text.trim_end());

@@ -11,7 +11,7 @@ use hyper::Method;
 use serde_json::json;
 use zeroize::Zeroizing;
 
-use crate::cli::{KeyAddArgs, KeyCommand, KeyIdArgs, KeyListArgs, KeySource, KeygenArgs};
+use crate::cli::{InspectArgs, KeyAddArgs, KeyCommand, KeyIdArgs, KeySource, KeygenArgs};
 use crate::client::{ApiClient, REQUEST_TIMEOUT};
 use crate::commands::operate::send_command;
 use crate::commands::output::{print, print_line};
@@ -75,7 +75,7 @@ fn add(args: KeyAddArgs) -> Outcome {
     print_line(&String::from(key))
 }
 
-fn list(args: &KeyListArgs) -> Outcome {
+fn list(args: &InspectArgs) -> Outcome {
     let status: Status = ApiClient::from_args(&args.daemon)?.get("/v1/status")?;
     if args.json {
         return print_line(&serde_json::to_string(&status.keys)?);

@@ -24,7 +24,7 @@ use hyper::Method;
 use ratatui::crossterm::event::{self, KeyCode, KeyEvent, KeyEventKind, KeyModifiers};
 use serde_json::{Value, json};
 
-use crate::cli::TopArgs;
+use crate::cli::ClientArgs;
 use crate::client::{ApiClient, ClientError, REQUEST_TIMEOUT, parse_response, percent_encode};
 use crate::commands::inspect;
 use crate::shared::explain;
@@ -52,14 +52,14 @@ enum TopMessage {
     TerminalClosed,
 }
 
-pub fn run(args: TopArgs) -> Outcome {
+pub fn run(args: ClientArgs) -> Outcome {
     if !io::stdout().is_terminal() || !io::stdin().is_terminal() {
         let error = anyhow!("flip top requires a terminal; in scripts, use flip status --watch --json");
         return Err(Failure { code: 1, error });
     }
     // This comes before any change of the terminal, so that an error appears on the ordinary
     // screen.
-    let client = ApiClient::from_args(&args.daemon)?;
+    let client = ApiClient::from_args(&args)?;
     client.get_text("/v1/status")?;
     let args = Arc::new(args);
     let (messages, inbox) = channel();
@@ -89,7 +89,7 @@ pub fn run(args: TopArgs) -> Outcome {
 
 fn run_event_loop(
     terminal: &mut ratatui::DefaultTerminal,
-    args: &Arc<TopArgs>,
+    args: &Arc<ClientArgs>,
     messages: &Sender<TopMessage>,
     inbox: &Receiver<TopMessage>,
 ) -> Outcome {
@@ -164,7 +164,7 @@ fn parse_event(last_seq: &mut u64, data: &str) -> Result<TopMessage, ClientError
 /// Reads a stream in a thread of its own, and reopens it when it ends. `path` and `read` get the
 /// sequence number of the last event that was received.
 fn spawn_stream_reader(
-    args: &Arc<TopArgs>,
+    args: &Arc<ClientArgs>,
     to: &Sender<TopMessage>,
     path: impl Fn(u64) -> String + Send + 'static,
     read: impl Fn(&mut u64, &str) -> Result<TopMessage, ClientError> + Send + 'static,
@@ -173,7 +173,7 @@ fn spawn_stream_reader(
     std::thread::spawn(move || {
         let mut last_seq = 0;
         loop {
-            let stream = ApiClient::from_args(&args.daemon).and_then(|client| client.stream(&path(last_seq)));
+            let stream = ApiClient::from_args(&args).and_then(|client| client.stream(&path(last_seq)));
             let why = match stream {
                 Ok(events) => {
                     for event in events.filter(|event| event.kind.is_empty()) {
@@ -198,9 +198,9 @@ fn spawn_stream_reader(
 }
 
 /// Sends a command to the daemon in a thread of its own, so that the screen keeps updating.
-fn spawn_request(args: Arc<TopArgs>, request: TopRequest, to: Sender<TopMessage>) {
+fn spawn_request(args: Arc<ClientArgs>, request: TopRequest, to: Sender<TopMessage>) {
     std::thread::spawn(move || {
-        let result = ApiClient::from_args(&args.daemon).and_then(|client| send_request(&client, &request));
+        let result = ApiClient::from_args(&args).and_then(|client| send_request(&client, &request));
         // The program may be exiting by now.
         let _ = to.send(result.unwrap_or_else(|error| TopMessage::Response(format_error(error), true)));
     });

@@ -197,8 +197,7 @@ pub struct QuorumAfter {
 
 /// One item that moves.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
-#[cfg_attr(feature = "schema", schema(as = Move))]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = Move))]
 pub struct PlannedMove {
     /// The item.
     #[serde(flatten)]
@@ -222,8 +221,7 @@ pub struct ItemName {
 
 /// The number of items on one server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
-#[cfg_attr(feature = "schema", schema(as = Load))]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = Load))]
 pub struct ServerLoad {
     /// Id of the server.
     pub server: String,

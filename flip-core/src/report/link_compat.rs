@@ -23,9 +23,8 @@ use crate::base::event::ItemState;
 
 /// A state of an item in LINK.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = LinkState))]
 #[serde(rename_all = "UPPERCASE")]
-#[cfg_attr(feature = "schema", schema(as = LinkState))]
 pub enum LinkCompatState {
     /// The item was not placed yet.
     Booting,

@@ -117,8 +117,7 @@ pub struct ServerSpans {
 
 /// The durations of an outage by kind, in milliseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
-#[cfg_attr(feature = "schema", schema(as = Times))]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = Times))]
 pub struct OutageDurations {
     /// Nobody reached the address.
     pub nobody_ms: u64,
@@ -146,8 +145,7 @@ pub struct Outage {
 
 /// The outages in a period.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
-#[cfg_attr(feature = "schema", schema(as = Report))]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = Report))]
 pub struct OutageReport {
     /// Start of the earliest record, in milliseconds since 1970.
     pub from_ms: u64,
@@ -164,9 +162,8 @@ pub struct OutageReport {
 /// An interval for which the records do not show whether clients reached an item. It does not count
 /// as an outage.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = UnknownTime))]
 #[non_exhaustive]
-#[cfg_attr(feature = "schema", schema(as = UnknownTime))]
 pub struct EvidenceGap {
     /// The item as `system/name`.
     pub item: String,
@@ -178,9 +175,8 @@ pub struct EvidenceGap {
 
 /// A report, and the times for which it has no evidence.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = FullReport))]
 #[non_exhaustive]
-#[cfg_attr(feature = "schema", schema(as = FullReport))]
 pub struct FullOutageReport {
     /// The outages.
     #[serde(flatten)]

@@ -129,9 +129,8 @@ pub struct Record {
 
 /// The importance of an event for the operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = Level))]
 #[serde(rename_all = "snake_case")]
-#[cfg_attr(feature = "schema", schema(as = Level))]
 pub enum EventLevel {
     /// Useful when looking for the cause of a problem.
     Debug,

@@ -75,8 +75,7 @@ pub struct Status {
 
 /// Items that no server could take if their holder died, all for the same reasons.
 #[derive(Clone, Debug, Serialize, Deserialize, PartialEq, Eq)]
-#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
-#[cfg_attr(feature = "schema", schema(as = ExposedStatus))]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = ExposedStatus))]
 pub struct ExposureStatus {
     /// Their names.
     pub items: Vec<String>,
@@ -89,10 +88,9 @@ pub struct ExposureStatus {
 
 /// Why no other server could take an item.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize, PartialEq, Eq, PartialOrd, Ord)]
-#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = ExposedBy))]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
-#[cfg_attr(feature = "schema", schema(as = ExposedBy))]
 pub enum ExposureCause {
     /// There is a fault on a server that should be able to take them.
     Trouble,
@@ -153,8 +151,7 @@ pub struct StepDetail {
 
 /// The sites of a federation, as the site that answers sees them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
-#[cfg_attr(feature = "schema", schema(as = Sites))]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = Sites))]
 pub struct FederationStatus {
     /// The name of the answering site.
     pub site: String,
@@ -419,8 +416,7 @@ pub struct ItemStatus {
 
 /// Connections of an item that a former holder is still draining.
 #[derive(Clone, Debug, Serialize, Deserialize, PartialEq, Eq)]
-#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
-#[cfg_attr(feature = "schema", schema(as = OlderStatus))]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = OlderStatus))]
 pub struct DrainingStatus {
     /// Id of that server.
     pub server: String,
@@ -490,8 +486,7 @@ pub struct FailureStatus {
 
 /// The result of an item's announcements by the answering node.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq)]
-#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
-#[cfg_attr(feature = "schema", schema(as = AnnouncedStatus))]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = AnnouncedStatus))]
 pub struct AnnouncementStatus {
     /// Id of the server that confirmed that the answering node, and no other host, answers for the
     /// item.

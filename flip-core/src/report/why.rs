@@ -11,8 +11,7 @@ use crate::report::status::{CheckStatus, FailureStatus, HolderStatus};
 
 /// The whole answer. Ages are in milliseconds; `…_in_ms` and `for_ms` are times still to come.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
-#[cfg_attr(feature = "schema", schema(as = Why))]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = Why))]
 pub struct ItemExplanation {
     /// Id of the answering node.
     pub node: String,
@@ -57,8 +56,7 @@ pub struct ItemExplanation {
 
 /// The server on which an item stays instead of its home, and when it fails back.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
-#[cfg_attr(feature = "schema", schema(as = Stay))]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = Stay))]
 pub struct StayExplanation {
     /// Id of the server.
     pub server: String,
@@ -71,8 +69,7 @@ pub struct StayExplanation {
 
 /// The home of an item.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
-#[cfg_attr(feature = "schema", schema(as = Home))]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = Home))]
 pub struct HomeExplanation {
     /// Id of the server.
     pub server: String,
@@ -89,8 +86,7 @@ pub struct HomeExplanation {
 
 /// One server as a place for the item.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
-#[cfg_attr(feature = "schema", schema(as = Candidate))]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = Candidate))]
 pub struct CandidateServer {
     /// Its id.
     pub server: String,
@@ -104,10 +100,9 @@ pub struct CandidateServer {
 
 /// A reason against a server.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = Obstacle))]
 #[serde(tag = "kind", rename_all = "snake_case")]
 #[non_exhaustive]
-#[cfg_attr(feature = "schema", schema(as = Obstacle))]
 pub enum PlacementObstacle {
     /// It takes no part in the item's system, or is an arbiter.
     NotInSystem,
@@ -193,9 +188,8 @@ pub struct FailedCheck {
 
 /// The reason for a choice of placement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = Because))]
 #[serde(rename_all = "snake_case")]
-#[cfg_attr(feature = "schema", schema(as = Because))]
 pub enum PlacementReason {
     /// Its home may have it.
     Home,
@@ -211,10 +205,9 @@ pub enum PlacementReason {
 
 /// Something that an item waits for.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = Wait))]
 #[serde(tag = "kind", rename_all = "snake_case")]
 #[non_exhaustive]
-#[cfg_attr(feature = "schema", schema(as = Wait))]
 pub enum WaitReason {
     /// The answering node sees no quorum: it takes nothing.
     NoQuorum {
@@ -350,8 +343,7 @@ pub enum WaitReason {
 
 /// The lease of an item, as the answering node knows it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
-#[cfg_attr(feature = "schema", schema(as = LeaseWhy))]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = LeaseWhy))]
 pub struct LeaseExplanation {
     /// True if the answering node claims it.
     pub claimed: bool,
@@ -382,8 +374,7 @@ pub struct RefusedLease {
 
 /// An open case: the probing of a suspect member, and the votes against it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
-#[cfg_attr(feature = "schema", schema(as = CaseWhy))]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = CaseWhy))]
 pub struct CaseExplanation {
     /// Id of the suspect server.
     pub server: String,
@@ -402,8 +393,7 @@ pub struct CaseExplanation {
 
 /// One move of the item.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
-#[cfg_attr(feature = "schema", schema(as = Moved))]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = Moved))]
 pub struct MoveSummary {
     /// Age, ms.
     pub ago_ms: u64,
@@ -417,8 +407,7 @@ pub struct MoveSummary {
 
 /// One move of any item that the answering node remembers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
-#[cfg_attr(feature = "schema", schema(as = ItemMoved))]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = ItemMoved))]
 pub struct ItemMoveSummary {
     /// The system's name.
     pub system: String,
@@ -436,9 +425,8 @@ pub struct ItemMoveSummary {
 
 /// The kinds of moves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = What))]
 #[serde(rename_all = "snake_case")]
-#[cfg_attr(feature = "schema", schema(as = What))]
 pub enum MoveKind {
     /// It became active there.
     Came,

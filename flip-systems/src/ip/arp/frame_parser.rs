@@ -150,10 +150,14 @@ fn find_link_layer_option(mut options: &[u8], kind: u8) -> Option<Mac> {
 #[cfg(test)]
 mod tests {
     use super::super::frames::{announcement, solicitation, solicited_node, unicast_announcement};
-    use super::super::probe::tests::conflict_probe;
+    use super::super::probe::NeighbourRequest;
     use super::*;
 
     const MAC: Mac = Mac([0x02, 0x00, 0x5e, 0x0a, 0x0b, 0x0c]);
+
+    fn conflict_probe(address: IpAddr, mac: Mac) -> Vec<u8> {
+        NeighbourRequest::conflict_probe(3, mac, address).frame().unwrap()
+    }
 
     fn hex(bytes: &[u8]) -> String {
         bytes.iter().map(|b| format!("{b:02x}")).collect()

@@ -255,11 +255,15 @@ mod tests {
     use std::io::Read;
 
     use super::super::frames::announcement;
-    use super::super::probe::tests::conflict_probe;
+    use super::super::probe::NeighbourRequest;
     use super::*;
     use crate::linux::interfaces::Mac;
 
     const MAC: Mac = Mac([2, 0, 0x5e, 1, 2, 3]);
+
+    fn conflict_probe(address: IpAddr, mac: Mac) -> Vec<u8> {
+        NeighbourRequest::conflict_probe(3, mac, address).frame().unwrap()
+    }
 
     /// Returns whether the kernel lets a frame through.
     fn passes(filter: &[SockFilter], frame: &[u8]) -> bool {

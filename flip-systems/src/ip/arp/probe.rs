@@ -185,7 +185,7 @@ impl AddressProber {
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+mod tests {
     use super::*;
 
     const AT: Time = Time::from_millis(1_000_000);
@@ -200,10 +200,6 @@ pub(super) mod tests {
         target: IpAddr::V4(Ipv4Addr::new(192, 0, 2, 7)),
         unicast_to: None,
     };
-
-    pub(crate) fn conflict_probe(address: IpAddr, mac: Mac) -> Vec<u8> {
-        NeighbourRequest::conflict_probe(IFINDEX, mac, address).frame().unwrap()
-    }
 
     fn ip(text: &str) -> IpAddr {
         text.parse().unwrap()

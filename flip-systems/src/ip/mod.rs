@@ -326,17 +326,14 @@ impl IpManager {
 
 /// Opens the packet socket, after checking that this process has the capabilities that it needs.
 fn open_packet_socket() -> Result<Socket, OpenError> {
-    let allowed = rustix::thread::capabilities(None).map_err(|error| OpenError::Kernel {
-        doing: "read the capabilities of this process",
-        source: error.into(),
-    })?;
+    let unreadable = |source| OpenError::Kernel { doing: "read the capabilities of this process", source };
+    let allowed = rustix::thread::capabilities(None).map_err(io::Error::from).map_err(unreadable)?;
     if !allowed.effective.contains(CapabilitySet::NET_ADMIN) {
         return Err(OpenError::Capability { missing: "CAP_NET_ADMIN" });
     }
-    Socket::new(Domain::PACKET, Type::RAW.nonblocking().cloexec(), None).map_err(|source| {
-        match source.kind() {
-            io::ErrorKind::PermissionDenied => OpenError::Capability { missing: "CAP_NET_RAW" },
-            _ => OpenError::Kernel { doing: "open a packet socket", source },
-        }
+    let socket = Socket::new(Domain::PACKET, Type::RAW.nonblocking().cloexec(), None);
+    socket.map_err(|source| match source.kind() {
+        io::ErrorKind::PermissionDenied => OpenError::Capability { missing: "CAP_NET_RAW" },
+        _ => OpenError::Kernel { doing: "open a packet socket", source },
     })
 }

@@ -136,10 +136,8 @@ impl System for IpSystem {
         Box::pin(async move {
             // The item may be coming back while its macvlan is still being deleted.
             manager.wait_for_macvlan_deletion(item).await;
-            let (probed, ()) = tokio::join!(
-                manager.probe_before_taking(item, reason),
-                manager.query_former_holder(item, reason)
-            );
+            let probe = manager.probe_before_taking(item, reason);
+            let (probed, ()) = tokio::join!(probe, manager.query_former_holder(item, reason));
             probed?;
             manager.start_item_forwarding(item, reason).await;
             let result = match manager.bring_up(item, lifetime, reason) {

@@ -111,15 +111,18 @@ impl AddressWatch {
     }
 }
 
+/// Returns whether the prefix of an address covers more than the address itself.
+pub(crate) fn has_subnet(net: IpNet) -> bool {
+    net.prefix_len() < net.max_prefix_len()
+}
+
 /// Returns the interfaces among which `auto` has to choose for an address: those with an address of
 /// their own in a network that contains it, with the longest prefix. One name is a clear choice;
 /// with several names or none the hook fails. Addresses that flip added cannot be distinguished
 /// here and count as well.
 #[must_use]
 pub fn with_network_of(interfaces: &[InterfaceInfo], address: IpAddr) -> Vec<&str> {
-    let contains = |net: &&IpNet| {
-        net.contains(&address) && net.addr() != address && net.prefix_len() < net.max_prefix_len()
-    };
+    let contains = |net: &&IpNet| net.contains(&address) && net.addr() != address && has_subnet(**net);
     let prefix_len = |nic: &InterfaceInfo| nic.addresses.iter().filter(contains).map(IpNet::prefix_len).max();
     let Some(longest) = interfaces.iter().filter_map(prefix_len).max() else { return Vec::new() };
     let best = interfaces.iter().filter(|nic| prefix_len(nic) == Some(longest));
@@ -172,12 +175,12 @@ impl KernelLink {
             no_arp: flags.intersects(LinkFlags::Loopback | LinkFlags::Noarp),
             ..Self::default()
         };
+        let altname =
+            |property: &Prop| if let Prop::AltIfName(name) = property { Some(name.clone()) } else { None };
         for attribute in &message.attributes {
             match attribute {
                 LinkAttribute::PropList(properties) => {
-                    link.altnames.extend(properties.iter().filter_map(|property| {
-                        if let Prop::AltIfName(name) = property { Some(name.clone()) } else { None }
-                    }))
+                    link.altnames.extend(properties.iter().filter_map(altname))
                 }
                 LinkAttribute::Address(mac) => link.mac = mac.as_slice().try_into().ok().map(Mac),
                 LinkAttribute::IfAlias(alias) => link.alias = Some(alias.clone()),
@@ -188,14 +191,6 @@ impl KernelLink {
             }
         }
         Some(link)
-    }
-
-    /// Creates a link with a carrier, for tests.
-    #[cfg(test)]
-    pub(crate) fn of_kind(index: u32, name: &str, up: bool, ethernet: bool, mac: Option<Mac>) -> Self {
-        let (name, altnames, alias, parent) = (name.to_owned(), Vec::new(), None, None);
-        let (master, vrf, carrier, no_arp) = (None, false, up, !ethernet);
-        Self { index, name, altnames, up, carrier, mac, alias, parent, master, vrf, ethernet, no_arp }
     }
 
     /// Returns whether this is the link's name or one of its alternative names.
@@ -246,6 +241,14 @@ pub(crate) fn octets(ip: IpAddr) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    impl KernelLink {
+        /// Creates a link with a carrier, for tests.
+        pub(crate) fn of_kind(index: u32, name: &str, up: bool, ethernet: bool, mac: Option<Mac>) -> Self {
+            let name = name.to_owned();
+            Self { index, name, up, carrier: up, mac, ethernet, no_arp: !ethernet, ..Self::default() }
+        }
+    }
 
     #[test]
     fn loopback_has_no_arp() {

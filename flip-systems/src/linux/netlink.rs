@@ -216,12 +216,10 @@ impl Netlink {
     /// # Errors
     /// The kernel's.
     pub(crate) fn is_local(&mut self, ip: IpAddr) -> io::Result<bool> {
+        let no_route = ignore(&[libc::ENETUNREACH, libc::EHOSTUNREACH, libc::EINVAL, libc::EACCES]);
         match self.route_to(ip, None) {
             Ok(routes) => Ok(routes.iter().any(|route| route.header.kind == RouteType::Local)),
-            Err(error) => match error.raw_os_error() {
-                Some(libc::ENETUNREACH | libc::EHOSTUNREACH | libc::EINVAL | libc::EACCES) => Ok(false),
-                _ => Err(error),
-            },
+            Err(error) => no_route(error).map(|()| false),
         }
     }
 

@@ -83,9 +83,7 @@ impl fmt::Display for Error {
                 "cannot switch to user `{name}`: start flip as root, or as `{name}` with the required \
                  capabilities; alternatively, remove `user` from the config"
             ),
-            Self::Threads(count) => {
-                write!(f, "cannot drop privileges: {count} threads are already running")
-            }
+            Self::Threads(count) => write!(f, "cannot drop privileges: {count} threads are already running"),
             Self::Kernel { doing, source: _ } => write!(f, "cannot {doing}"),
         }
     }
@@ -112,22 +110,15 @@ fn kernel<E: Into<io::Error>>(doing: &'static str) -> impl Fn(E) -> Error {
 /// When no user has this name, or the list of users cannot be read.
 pub fn find_user(user: &str) -> Result<Identity, Error> {
     let number = user.parse::<u32>().ok();
-    let found = match number {
-        Some(uid) => User::from_uid(Uid::from_raw(uid)),
-        None => User::from_name(user),
-    };
+    let found = number.map_or_else(|| User::from_name(user), |uid| User::from_uid(Uid::from_raw(uid)));
     let Some(found) = found.map_err(kernel("read the user database"))? else {
         let uid = number.ok_or_else(|| Error::NoUser(user.to_owned()))?;
         return Ok(Identity { name: user.to_owned(), uid, gid: uid, groups: Vec::new() });
     };
     let name = CString::new(found.name.clone()).map_err(|_| Error::NoUser(user.to_owned()))?;
     let groups = getgrouplist(&name, found.gid).map_err(kernel("read the user database"))?;
-    Ok(Identity {
-        name: found.name,
-        uid: found.uid.as_raw(),
-        gid: found.gid.as_raw(),
-        groups: groups.into_iter().map(Gid::as_raw).collect(),
-    })
+    let groups = groups.into_iter().map(Gid::as_raw).collect();
+    Ok(Identity { name: found.name, uid: found.uid.as_raw(), gid: found.gid.as_raw(), groups })
 }
 
 /// Becomes a user, with all groups and without any privileges of the present one. Only for
@@ -228,10 +219,8 @@ pub fn why_unreadable(error: &io::Error) -> String {
     let reads_all = |current: CapabilitySets| {
         current.effective.intersects(CapabilitySet::DAC_READ_SEARCH | CapabilitySet::DAC_OVERRIDE)
     };
-    if error.kind() == io::ErrorKind::PermissionDenied
-        && geteuid().is_root()
-        && !capabilities(None).is_ok_and(reads_all)
-    {
+    let is_denied = error.kind() == io::ErrorKind::PermissionDenied;
+    if is_denied && geteuid().is_root() && !capabilities(None).is_ok_and(reads_all) {
         return format!(
             "{why}: flip cannot read other users' files because it dropped the required capability at \
              startup; restart flip, or make root the owner of the file"

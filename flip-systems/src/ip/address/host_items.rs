@@ -60,12 +60,8 @@ impl IpManager {
         for item in 0..state.items.len() {
             let managed = &state.items[item];
             let of_host = managed.addresses.clone().find_map(|part| found.get(part)?.host_copy);
-            let text = match of_host {
-                Some(actual) if !managed.vacant => {
-                    Some(format!("{} on {}", actual.net, state.link_name(actual.ifindex)))
-                }
-                _ => None,
-            };
+            let of_host = of_host.filter(|_| !managed.vacant);
+            let text = of_host.map(|actual| format!("{} on {}", actual.net, state.link_name(actual.ifindex)));
             if text == managed.host_copy {
                 if std::mem::take(&mut state.items[item].needs_host_copy_report) {
                     self.drift.report(state.items[item].item_ref, SystemReport::HostHas(text));

@@ -52,13 +52,10 @@ impl IpManager {
         let ipv6 = |address| if let IpAddr::V6(ip) = address { Some(ip) } else { None };
         let ipv6: Vec<_> = self.lock().ips_of(item).filter_map(ipv6).collect();
         // Opened before the addresses are added, so that no notification is missed.
-        let open = || {
-            let opened = LocalRouteMonitor::open(&ipv6);
-            opened
-                .inspect_err(|error| tracing::debug!(%error, "cannot subscribe to local route notifications"))
-                .ok()
-        };
-        let route_monitor = if ipv6.is_empty() { None } else { open() };
+        let log =
+            |error: &io::Error| tracing::debug!(%error, "cannot subscribe to local route notifications");
+        let route_monitor =
+            if ipv6.is_empty() { None } else { LocalRouteMonitor::open(&ipv6).inspect_err(log).ok() };
         let unready = self.install_and_announce(item, lifetime, reason)?;
         match route_monitor {
             _ if unready.is_empty() => Ok(None),
@@ -95,10 +92,7 @@ impl IpManager {
                     let mut state = self.lock();
                     unready.retain(|(ip, index)| !state.has_local_route(*ip, *index));
                 }
-                Err(error) => {
-                    tracing::debug!(%error, "cannot receive local route notifications");
-                    return;
-                }
+                Err(error) => return tracing::debug!(%error, "cannot receive local route notifications"),
             }
         }
     }

@@ -33,7 +33,7 @@ use super::plan::{self, LOOPBACK_IFINDEX, PlanStep};
 use super::{AddressOptions, AddressOwner, InterfaceAddress};
 use crate::ip::{AddressState, ItemAddress, address};
 use crate::linux::clock;
-use crate::linux::interfaces::{address_of, no_such_interface};
+use crate::linux::interfaces::{address_of, has_subnet, no_such_interface};
 use crate::linux::netlink::MAX_ADDRESS_BATCH;
 use crate::linux::netlink_socket::ignore;
 use crate::system::capability_missing;
@@ -102,9 +102,8 @@ impl AddressState {
             && !managed.shared_with_tool
             && let Some(found) = &managed.host_copy
         {
-            return Err(format!(
-                "{found} is configured on this host outside of flip and will not be modified"
-            ));
+            let why = format!("{found} is configured on this host outside of flip and will not be modified");
+            return Err(why);
         }
         self.update_fence(&[item], lifetime);
         let mut result = self.try_install(item, lifetime);
@@ -152,13 +151,9 @@ impl AddressState {
 
     /// Makes the fence block the addresses of these items when their lease expires.
     fn update_fence(&mut self, items: &[usize], lifetime: Lifetime) {
-        match lifetime.deadline() {
-            Some(expiry) => {
-                let covered = items.iter().map(|item| (*item, self.link_addresses_of(*item))).collect();
-                self.fence.protect(covered, expiry);
-            }
-            None => self.fence.unprotect(items),
-        }
+        let Some(expiry) = lifetime.deadline() else { return self.fence.unprotect(items) };
+        let covered = items.iter().map(|item| (*item, self.link_addresses_of(*item))).collect();
+        self.fence.protect(covered, expiry);
     }
 
     fn try_install(&mut self, item: usize, lifetime: Lifetime) -> Result<(), String> {
@@ -215,8 +210,7 @@ impl AddressState {
         let mut requests = Vec::new();
         for &(at, net, index) in places {
             let part = &self.addresses[at];
-            let shares_route = matches!(net, IpNet::V6(net) if net.prefix_len() < net.max_prefix_len())
-                && !part.options.noprefixroute;
+            let shares_route = net.addr().is_ipv6() && has_subnet(net) && !part.options.noprefixroute;
             let is_permanent =
                 part.present && part.installed.is_none_or(|installed| installed.expires_at.is_none());
             if shares_route && is_permanent && !self.effective_options(at).noprefixroute {
@@ -535,12 +529,10 @@ impl AddressState {
 
     /// Returns the other IPv4 addresses of a link, as the kernel has them.
     fn other_ipv4_addresses(&mut self, net: IpNet, index: u32) -> Vec<AddressMessage> {
-        let others = |message: &AddressMessage| {
-            message.header.index == index
-                && address_of(message).is_some_and(|other| other != net && other.addr().is_ipv4())
-        };
-        let all = self.netlink.addresses().unwrap_or_default();
-        all.into_iter().filter(others).collect()
+        let is_other = |other: IpNet| other != net && other.addr().is_ipv4();
+        let mut all = self.netlink.addresses().unwrap_or_default();
+        all.retain(|message| message.header.index == index && address_of(message).is_some_and(is_other));
+        all
     }
 
     /// Restores those of these addresses that are no longer on the link.

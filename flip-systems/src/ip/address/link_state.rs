@@ -10,6 +10,7 @@ use flip_core::config::Interface;
 
 use super::InterfaceAddress;
 use super::plan::{self, InterfaceError, LinkTable, WantedAddress};
+use crate::ip::item::ItemAddress;
 use crate::ip::{AddressState, IpManager, address};
 use crate::linux::interfaces::KernelLink;
 use crate::system::SystemReport;
@@ -143,10 +144,9 @@ impl AddressState {
             let links = parts.iter().map(|part| required_link(&part.wanted(), &self.links, &actual).ok());
             let no_arp: Option<Vec<_>> = links.map(|link| link.filter(|link| !link.has_arp())).collect();
             let no_arp = no_arp.and_then(|links| links.first().map(|link| link.name.clone()));
-            let problem = parts
-                .iter()
-                .find_map(|part| self.watched_links.problem(&part.wanted(), &self.links, &actual));
-            (problem.or_else(|| self.lan_problem(parts, &networks)), no_arp)
+            let problem_of =
+                |part: &ItemAddress| self.watched_links.problem(&part.wanted(), &self.links, &actual);
+            (parts.iter().find_map(problem_of).or_else(|| self.lan_problem(parts, &networks)), no_arp)
         });
         status.collect()
     }

@@ -84,11 +84,10 @@ impl AddressState {
             }
             let step = PlanStep::Set { part: 0, net, index };
             let moved = self.apply_additions(at, &[step], current.remaining_lifetime(clock::now()));
-            let moved = moved.and_then(|()| {
-                self.delete_address(current.net, current.ifindex).map_err(|error| {
-                    format!("cannot delete the address from its previous interface: {error}")
-                })
-            });
+            let undeletable =
+                |error| format!("cannot delete the address from its previous interface: {error}");
+            let moved =
+                moved.and_then(|()| self.delete_address(current.net, current.ifindex).map_err(undeletable));
             if let Err(error) = moved {
                 tracing::warn!(
                     "cannot move {net} to or from lo while it is shared with another failover tool: {error}"

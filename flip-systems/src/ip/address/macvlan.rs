@@ -173,9 +173,7 @@ impl AddressState {
         for KernelLink { index, name, .. } in left {
             match self.delete_link(index) {
                 Ok(()) => tracing::info!("removed link {name} left by a previous run"),
-                Err(error) => {
-                    tracing::warn!(%error, "cannot remove link {name} left by a previous run")
-                }
+                Err(error) => tracing::warn!(%error, "cannot remove link {name} left by a previous run"),
             }
         }
     }

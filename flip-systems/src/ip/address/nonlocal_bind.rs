@@ -32,9 +32,7 @@ impl AddressState {
                 continue;
             }
             match fs::write(&path, "1") {
-                Ok(()) => {
-                    tracing::info!("changed {path} to 1 to allow binding to non-local addresses")
-                }
+                Ok(()) => tracing::info!("changed {path} to 1 to allow binding to non-local addresses"),
                 Err(error) => tracing::debug!(%error, "cannot set {path} to 1"),
             }
         }

@@ -36,8 +36,8 @@ impl AddressState {
         for actual in misplaced(&all, self.mark) {
             let parts: Vec<_> = self.conflicts.indexes_of(actual.net.addr()).collect();
             for part in parts {
-                if let Some(installed) =
-                    self.addresses[part].installed.filter(|installed| installed.is_same_as(&actual))
+                if let Some(installed) = self.addresses[part].installed
+                    && installed.is_same_as(&actual)
                     && let Err(error) = self.move_to_end(part, installed)
                 {
                     tracing::warn!(%error, "cannot reorder the interface's addresses so that {} follows the \

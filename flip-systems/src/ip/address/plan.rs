@@ -19,7 +19,7 @@ use ipnet::IpNet;
 
 use super::macvlan::MacvlanLink;
 use super::{AddressOwner, InterfaceAddress, installed_form};
-use crate::linux::interfaces::{KernelLink, no_such_interface};
+use crate::linux::interfaces::{KernelLink, has_subnet, no_such_interface};
 
 /// The links of this host, by index.
 pub(crate) type LinkTable = BTreeMap<u32, KernelLink>;
@@ -84,33 +84,27 @@ pub(crate) enum InterfaceError {
 
 impl fmt::Display for InterfaceError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
+        let (address, why) = match self {
             Self::Missing { interface, there } => {
-                f.write_str(&no_such_interface(interface, there.iter().map(String::as_str)))
+                return f.write_str(&no_such_interface(interface, there.iter().map(String::as_str)));
             }
-            Self::Down { interface } => write!(f, "interface {interface} is down: bring it up"),
+            Self::Down { interface } => return write!(f, "interface {interface} is down: bring it up"),
             Self::NoNetwork { address, networks } if networks.is_empty() => {
-                write!(
-                    f,
-                    "cannot auto-detect the interface for {address}: no interface has a subnet; set \
-                     `interface`"
-                )
+                (address, "no interface has a subnet".to_owned())
             }
-            Self::NoNetwork { address, networks } => write!(
-                f,
-                "cannot auto-detect the interface for {address}: the address is not in any local subnet \
-                 ({}); set `interface`",
-                networks.join(", ")
-            ),
-            Self::Ambiguous { address, interfaces } => write!(
-                f,
-                "cannot auto-detect the interface for {address}: interfaces {} are on the same \
-                 subnet; set `interface`",
-                interfaces.join(" and ")
-            ),
-        }
+            Self::NoNetwork { address, networks } => {
+                (address, format!("the address is not in any local subnet ({})", networks.join(", ")))
+            }
+            Self::Ambiguous { address, interfaces } => {
+                (address, format!("interfaces {} are on the same subnet", interfaces.join(" and ")))
+            }
+        };
+        write!(f, "cannot auto-detect the interface for {address}: {why}; set `interface`")
     }
 }
+
+/// The link for an address, or why it has none.
+pub(crate) type LinkChoice<'l> = Result<&'l KernelLink, InterfaceError>;
 
 /// Returns the steps that bring up an item: for all its addresses, or an error if one has no usable
 /// link. An address that flip added with another prefix is removed.
@@ -130,11 +124,8 @@ pub(crate) fn install_steps(
         steps.push(PlanStep::Set { part, net: installed_form(wanted.net), index: link.index });
     }
     for (part, (wanted, link)) in places() {
-        let others = actual.iter().filter(|b| {
-            (b.ifindex, b.net.addr()) == (link.index, wanted.net.addr())
-                && b.net != installed_form(wanted.net)
-                && wanted.is_ours(b)
-        });
+        let there = actual.iter().filter(|b| (b.ifindex, b.net.addr()) == (link.index, wanted.net.addr()));
+        let others = there.filter(|b| b.net != installed_form(wanted.net) && wanted.is_ours(b));
         steps.extend(others.map(|b| PlanStep::Delete { part, net: b.net, index: b.ifindex }));
     }
     Ok(steps)
@@ -268,7 +259,7 @@ pub(crate) fn choose_link<'l>(
     wanted: &WantedAddress<'_>,
     links: &'l LinkTable,
     actual: &[InterfaceAddress],
-) -> Result<&'l KernelLink, InterfaceError> {
+) -> LinkChoice<'l> {
     match wanted.macvlan {
         Some(macvlan) => usable_link(&macvlan.name, links),
         None => parent_link(wanted, links, actual),
@@ -280,14 +271,14 @@ fn parent_link<'l>(
     wanted: &WantedAddress<'_>,
     links: &'l LinkTable,
     actual: &[InterfaceAddress],
-) -> Result<&'l KernelLink, InterfaceError> {
+) -> LinkChoice<'l> {
     match wanted.interface {
         Interface::Name(name) => usable_link(name, links),
         Interface::Auto => usable_link(&auto_link(wanted.net.addr(), links, actual)?.name, links),
     }
 }
 
-fn usable_link<'l>(name: &str, links: &'l LinkTable) -> Result<&'l KernelLink, InterfaceError> {
+fn usable_link<'l>(name: &str, links: &'l LinkTable) -> LinkChoice<'l> {
     let Some(link) = link_by_name(name, links) else {
         let there = links.values().map(|link| link.name.clone()).collect();
         return Err(InterfaceError::Missing { interface: name.to_owned(), there });
@@ -306,16 +297,13 @@ pub(crate) fn current_ifindex(
     }
     match wanted.interface {
         Interface::Name(name) => link_by_name(name, links).map(|link| link.index),
-        Interface::Auto => wanted
-            .ifindex
-            .filter(|at| links.contains_key(at))
-            .or_else(|| auto_link(wanted.net.addr(), links, actual).ok().map(|link| link.index))
-            .or_else(|| {
-                let ours = |b: &&InterfaceAddress| {
-                    b.owner == AddressOwner::ThisDaemon && b.net.addr() == wanted.net.addr()
-                };
-                actual.iter().find(ours).map(|b| b.ifindex)
-            }),
+        Interface::Auto => {
+            let is_ours = |b: &&InterfaceAddress| b.owner == AddressOwner::ThisDaemon;
+            let known = wanted.ifindex.filter(|at| links.contains_key(at));
+            let chosen = || auto_link(wanted.net.addr(), links, actual).ok().map(|link| link.index);
+            let found = || actual.iter().filter(is_ours).find(|b| b.net.addr() == wanted.net.addr());
+            known.or_else(chosen).or_else(|| found().map(|b| b.ifindex))
+        }
     }
 }
 
@@ -326,19 +314,9 @@ pub(crate) fn link_by_name<'l>(name: &str, links: &'l LinkTable) -> Option<&'l K
 
 /// Returns the link whose own network contains the address, with the longest prefix, as the host's
 /// routes would choose. Addresses that flip added do not count, because they move.
-fn auto_link<'l>(
-    address: IpAddr,
-    links: &'l LinkTable,
-    actual: &[InterfaceAddress],
-) -> Result<&'l KernelLink, InterfaceError> {
-    let networks = || {
-        actual.iter().filter(|b| {
-            b.owner == AddressOwner::Host
-                && b.net.prefix_len() < b.net.max_prefix_len()
-                && b.net.addr() != address
-                && links.contains_key(&b.ifindex)
-        })
-    };
+fn auto_link<'l>(address: IpAddr, links: &'l LinkTable, actual: &[InterfaceAddress]) -> LinkChoice<'l> {
+    let of_host = actual.iter().filter(|b| b.owner == AddressOwner::Host && links.contains_key(&b.ifindex));
+    let networks = || of_host.clone().filter(|b| has_subnet(b.net) && b.net.addr() != address);
     let holding = || networks().filter(|b| b.net.contains(&address));
     let Some(longest) = holding().map(|b| b.net.prefix_len()).max() else {
         let of_family = networks().filter(|b| b.net.addr().is_ipv4() == address.is_ipv4());

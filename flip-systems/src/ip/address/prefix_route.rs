@@ -21,6 +21,7 @@ use rustix::io::Errno;
 
 use super::{AddressOptions, routes};
 use crate::ip::{AddressState, ItemAddress};
+use crate::linux::interfaces::has_subnet;
 
 /// The metric of such a route. It is so high that any other route of the host to that network takes
 /// precedence.
@@ -50,9 +51,7 @@ impl AddressState {
     /// change how this server reaches the others.
     pub(crate) fn effective_options(&self, part: usize) -> AddressOptions {
         let part = &self.addresses[part];
-        let has_route = part.net.addr().is_ipv6()
-            && part.net.prefix_len() < part.net.max_prefix_len()
-            && !part.options.noprefixroute;
+        let has_route = part.net.addr().is_ipv6() && has_subnet(part.net) && !part.options.noprefixroute;
         let diverts = has_route && would_divert_traffic(part.net, &self.host_addresses, &self.peer_ips);
         AddressOptions { noprefixroute: part.options.noprefixroute || diverts, ..part.options }
     }
@@ -60,8 +59,7 @@ impl AddressState {
     /// Updates the routes after an address of the host came or went.
     pub(crate) fn recheck_prefix_routes(&mut self) {
         // If the list cannot be read, the next notification or resync repeats this.
-        let has_network = |part: &ItemAddress| part.net.prefix_len() < part.net.max_prefix_len();
-        if self.addresses.iter().any(has_network) && self.load_addresses().is_ok() {
+        if self.addresses.iter().any(|part| has_subnet(part.net)) && self.load_addresses().is_ok() {
             self.sync_prefix_routes(0..self.addresses.len());
         }
     }
@@ -99,10 +97,7 @@ impl AddressState {
 
 /// Returns whether a host with these addresses has one in a network that contains this one.
 fn is_in_host_network(net: IpNet, own: &[IpNet]) -> bool {
-    let holds = |own: &IpNet| {
-        own.prefix_len() < own.max_prefix_len() && own.addr() != net.addr() && own.contains(&net.addr())
-    };
-    own.iter().any(holds)
+    own.iter().any(|own| has_subnet(*own) && own.addr() != net.addr() && own.contains(&net.addr()))
 }
 
 /// Returns whether a route to the network of an address would divert existing traffic: to another

@@ -85,13 +85,11 @@ pub fn release_items(siblings: Option<usize>) -> io::Result<Vec<RemovalResult>> 
     rules.retain(|rule| !marks.clone().any(|mark| hidden_address::is_drain_rule(rule, mark)));
     for rule in rules {
         let what = routes::describe_rule(&rule);
-        let error = netlink.delete_rule(rule).err();
-        removed.push(RemovalResult { what, error });
+        removed.push(RemovalResult { what, error: netlink.delete_rule(rule).err() });
     }
     for route in routes {
         let what = routes::describe_route(&route);
-        let error = netlink.delete_route(route).err();
-        removed.push(RemovalResult { what, error });
+        removed.push(RemovalResult { what, error: netlink.delete_route(route).err() });
     }
     for link in links.iter().filter(|link| marks.clone().any(|mark| macvlan::is_created_by(link, mark))) {
         let error = netlink.delete_link(link.index).or_else(ignore(NOT_FOUND)).err();

@@ -26,6 +26,7 @@ use crate::ip::AddressState;
 use crate::ip::arp::announcer::is_link_local;
 use crate::ip::tcp::drain::hidden_address;
 use crate::linux::clock;
+use crate::linux::interfaces::has_subnet;
 use crate::linux::netlink::Netlink;
 
 const RT_TABLE_MAIN: u32 = 254;
@@ -257,7 +258,7 @@ impl AddressState {
             b.ifindex == index
                 && b.owner == AddressOwner::Host
                 && b.net.addr().is_ipv4() == via.is_ipv4()
-                && b.net.prefix_len() < b.net.max_prefix_len()
+                && has_subnet(b.net)
                 && !is_link_local(b.net.addr())
         };
         self.addresses[part].net.contains(&via)

@@ -34,7 +34,7 @@ use super::probe::{AddressProber, ProbeRequester};
 use super::takeover_check::{TakeoverChecks, decode_request, decode_response};
 use crate::ip::{AddressState, BackgroundTask, IpManager};
 use crate::linux::host::read_sysctl;
-use crate::linux::interfaces::{KernelLink, address_of};
+use crate::linux::interfaces::{KernelLink, address_of, has_subnet};
 use crate::linux::netlink::NeighbourEntry;
 use crate::linux::{clock, sys};
 use crate::system::bus::{Bus, topic};
@@ -131,7 +131,7 @@ impl AnnouncerState {
 
     /// Invalidates the cached networks if an address with a prefix was added or deleted.
     pub(crate) fn on_address_change(&mut self, net: IpNet) {
-        if net.prefix_len() < net.max_prefix_len() {
+        if has_subnet(net) {
             self.networks = None;
         }
     }
@@ -432,8 +432,7 @@ impl AddressState {
                 Ok(all) => {
                     let nets =
                         all.iter().filter_map(|message| Some((message.header.index, address_of(message)?)));
-                    self.announcer.networks =
-                        Some(nets.filter(|(_, net)| net.prefix_len() < net.max_prefix_len()).collect());
+                    self.announcer.networks = Some(nets.filter(|(_, net)| has_subnet(*net)).collect());
                 }
                 Err(error) => tracing::warn!(%error, "cannot list the addresses"),
             }

@@ -86,12 +86,9 @@ impl AddressState {
         let neighbours = self.cached_neighbours(now);
         let reported = self.announcer.reported_neighbours.unexpired(now);
         let all = neighbours.iter().map(|one| (one.ip, one.mac)).chain(reported);
-        let is_other = |ip: &IpAddr| {
-            ip.is_ipv4() == self.addresses[part].net.addr().is_ipv4()
-                && !is_link_local(*ip)
-                && !self.peer_ips.contains(ip)
-                && !self.conflicts.is_item_address(*ip)
-        };
-        all.filter(|(_, at)| *at == mac).map(|(ip, _)| ip).find(is_other)
+        let v4 = self.addresses[part].net.addr().is_ipv4();
+        let is_known = |ip: IpAddr| self.peer_ips.contains(&ip) || self.conflicts.is_item_address(ip);
+        let mut with_mac = all.filter(|(_, at)| *at == mac).map(|(ip, _)| ip);
+        with_mac.find(|&ip| ip.is_ipv4() == v4 && !is_link_local(ip) && !is_known(ip))
     }
 }

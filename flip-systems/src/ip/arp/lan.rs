@@ -22,7 +22,7 @@ use super::probe::NeighbourRequest;
 use super::takeover_check::{ResolveResult, encode_request};
 use crate::ip::address::plan;
 use crate::ip::{AddressState, IpManager, ItemAddress};
-use crate::linux::interfaces::Mac;
+use crate::linux::interfaces::{Mac, has_subnet};
 use crate::system::bus::{Bus, topic};
 
 /// How many other servers are asked whether a host answers them.
@@ -213,12 +213,11 @@ impl AddressState {
             Interface::Auto if part.macvlan.is_some() => None,
             Interface::Auto => part.installed.map(|installed| installed.ifindex),
         };
-        let containing = networks
-            .iter()
-            .filter(|(ifindex, net)| named.is_none_or(|named| named == *ifindex) && net.contains(&address));
+        let on_link = networks.iter().filter(|(ifindex, _)| named.is_none_or(|named| named == *ifindex));
+        let containing = on_link.filter(|(_, net)| net.contains(&address));
         let lan = match containing.max_by_key(|(_, net)| net.prefix_len()) {
             Some(lan) => *lan,
-            None if part.net.prefix_len() < part.net.max_prefix_len() => (named?, part.net.trunc()),
+            None if has_subnet(part.net) => (named?, part.net.trunc()),
             None => return None,
         };
         let link = self.links.get(&lan.0)?;
@@ -233,10 +232,10 @@ impl AddressState {
         let there: Vec<_> = on_link.map(|(_, net)| net.addr()).collect();
         let mut own =
             there.into_iter().filter(|ip| ip.is_ipv6() == v6 && !self.conflicts.is_item_address(*ip));
-        own.clone()
-            .find(|ip| lan.1.contains(ip))
-            .or_else(|| own.find(|ip| v6 && is_link_local(*ip)))
-            .or((!v6).then_some(Ipv4Addr::UNSPECIFIED.into()))
+        let in_network = own.clone().find(|ip| lan.1.contains(ip));
+        in_network.or_else(|| {
+            if v6 { own.find(|ip| is_link_local(*ip)) } else { Some(Ipv4Addr::UNSPECIFIED.into()) }
+        })
     }
 
     /// Returns the hosts that may be on a network: those that this host has seen, then the other

@@ -77,13 +77,10 @@ impl FrameListener {
     /// As [`FrameListener::for_conflicts`].
     pub(crate) fn for_replies(v6: bool) -> io::Result<Self> {
         if v6 {
-            Self::bind(libc::ETH_P_IPV6, &unicast_advertisement_filter())
-        } else {
-            Self::bind(
-                libc::ETH_P_ARP,
-                &[load_packet_type(), jump_if_equal(PACKET_HOST, 0, 1), accept(), reject()],
-            )
+            return Self::bind(libc::ETH_P_IPV6, &unicast_advertisement_filter());
         }
+        let unicast_filter = [load_packet_type(), jump_if_equal(PACKET_HOST, 0, 1), accept(), reject()];
+        Self::bind(libc::ETH_P_ARP, &unicast_filter)
     }
 
     /// Opens a listener for the TCP segments that verify the forwarding path to this host

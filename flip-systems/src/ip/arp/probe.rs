@@ -110,8 +110,11 @@ struct AddressProbe {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct ProberOutput {
     pub(crate) requests: Vec<NeighbourRequest>,
-    pub(crate) results: Vec<(ProbeRequester, IpAddr, ResolveResult)>,
+    pub(crate) results: Vec<ProbeResult>,
 }
+
+/// Who asked, about which address, and the answer.
+pub(crate) type ProbeResult = (ProbeRequester, IpAddr, ResolveResult);
 
 impl AddressProber {
     /// Creates a prober that starts at most `rate` probes a second.

@@ -316,9 +316,8 @@ impl MemberMacs {
     /// Returns whether a host was asked about one of these addresses, and did not answer for it.
     /// Then it is not the server that has them.
     pub(super) fn did_not_answer_for(&self, mac: Mac, addresses: &[IpAddr], now: Time) -> bool {
-        let finished = self.queries.get(&mac.0).filter(|query| !query.is_pending(now));
-        finished
-            .is_some_and(|query| addresses.iter().any(|address| query.proxy_test_addresses.contains(address)))
+        let Some(query) = self.queries.get(&mac.0) else { return false };
+        !query.is_pending(now) && addresses.iter().any(|address| query.proxy_test_addresses.contains(address))
     }
 
     /// Returns whether some host is still being identified.

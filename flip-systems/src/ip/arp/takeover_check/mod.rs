@@ -23,7 +23,7 @@ pub(crate) use self::protocol::{
 };
 use super::announcer::is_link_local;
 use super::conflicts::MacOwner;
-use super::probe::{NeighbourRequest, ProbeRequester};
+use super::probe::{NeighbourRequest, ProbeRequester, ProbeResult};
 use crate::ip::{AddressState, IpManager};
 use crate::linux::interfaces::Mac;
 use crate::system::bus::{Bus, TakeoverCheckResult, topic};
@@ -47,11 +47,7 @@ impl IpManager {
         peers.into_iter().filter(|peer| state.announcer.members.contains(peer)).collect()
     }
 
-    pub(crate) fn send_resolve_responses(
-        &self,
-        bus: &Bus,
-        finished: Vec<(ProbeRequester, IpAddr, ResolveResult)>,
-    ) {
+    pub(crate) fn send_resolve_responses(&self, bus: &Bus, finished: Vec<ProbeResult>) {
         let mut results: BTreeMap<ProbeRequester, Vec<(IpAddr, ResolveResult)>> = BTreeMap::new();
         for (requester, ip, result) in finished {
             results.entry(requester).or_default().push((ip, result));

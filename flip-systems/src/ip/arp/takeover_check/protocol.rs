@@ -208,12 +208,7 @@ pub(crate) fn encode_request(request_id: u32, addresses: &[IpAddr]) -> Vec<Vec<u
 
 /// Returns the id and the addresses of a request.
 pub(crate) fn decode_request(message: &[u8]) -> Option<(u32, Vec<IpAddr>)> {
-    let (request_id, mut rest) = decode_header(message)?;
-    let mut found = Vec::new();
-    while !rest.is_empty() {
-        found.push(decode_address(&mut rest)?);
-    }
-    Some((request_id, found))
+    decode_entries(message, decode_address)
 }
 
 /// Encodes a response, in as many messages as needed.
@@ -238,29 +233,30 @@ pub(crate) const MAX_RESPONDERS: usize = 3;
 
 /// Returns the request id and the results of a response.
 pub(crate) fn decode_response(message: &[u8]) -> Option<(u32, Vec<(IpAddr, ResolveResult)>)> {
-    let (request_id, mut rest) = decode_header(message)?;
-    let mut found = Vec::new();
-    while !rest.is_empty() {
-        let ip = decode_address(&mut rest)?;
-        let [count] = take(&mut rest)?;
+    decode_entries(message, |rest| {
+        let ip = decode_address(rest)?;
+        let [count] = take(rest)?;
         let result = if count == u8::MAX {
             ResolveResult::NotOnLink
         } else {
             let seen = rest.split_off(..usize::from(count) * 6)?;
             ResolveResult::Responders(seen.as_chunks::<6>().0.iter().map(|mac| Mac(*mac)).collect())
         };
-        found.push((ip, result));
-    }
-    Some((request_id, found))
+        Some((ip, result))
+    })
 }
 
 fn encode_header(request_id: u32) -> Vec<u8> {
     [&[FORMAT_VERSION][..], &request_id.to_be_bytes()].concat()
 }
 
-fn decode_header(message: &[u8]) -> Option<(u32, &[u8])> {
-    let (request_id, rest) = message.strip_prefix(&[FORMAT_VERSION])?.split_first_chunk::<4>()?;
-    Some((u32::from_be_bytes(*request_id), rest))
+fn decode_entries<T>(message: &[u8], decode: fn(&mut &[u8]) -> Option<T>) -> Option<(u32, Vec<T>)> {
+    let (request_id, mut rest) = message.strip_prefix(&[FORMAT_VERSION])?.split_first_chunk::<4>()?;
+    let mut entries = Vec::new();
+    while !rest.is_empty() {
+        entries.push(decode(&mut rest)?);
+    }
+    Some((u32::from_be_bytes(*request_id), entries))
 }
 
 #[cfg(test)]

@@ -174,10 +174,8 @@ pub(super) fn list_installed(netlink: &mut Netlink, mark: u8) -> io::Result<Vec<
 
 /// Returns whether a route of the daemon with this mark belongs to a hidden address.
 pub(crate) fn is_drain_route(route: &RouteMessage, mark: u8) -> bool {
-    u8::from(route.header.protocol) == mark
-        && route.attributes.iter().any(|a| {
-            matches!(a, RouteAttribute::Table(DRAIN_TABLE) | RouteAttribute::Priority(HOLDER_ROUTE_METRIC))
-        })
+    let signs = [RouteAttribute::Table(DRAIN_TABLE), RouteAttribute::Priority(HOLDER_ROUTE_METRIC)];
+    u8::from(route.header.protocol) == mark && signs.iter().any(|sign| route.attributes.contains(sign))
 }
 
 /// Returns whether a rule of the daemon with this mark belongs to hidden addresses.

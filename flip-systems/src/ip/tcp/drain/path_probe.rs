@@ -94,9 +94,8 @@ impl PathProbes {
 
     /// Returns how long the probe for an address may still take; zero if none is under way.
     pub(super) fn time_left(&self, address: IpAddr, now: Time) -> Duration {
-        self.pending
-            .get(&address)
-            .map_or(Duration::ZERO, |(_, since)| PATH_PROBE_TIMEOUT.saturating_sub(now.since(*since)))
+        let Some((_, since)) = self.pending.get(&address) else { return Duration::ZERO };
+        PATH_PROBE_TIMEOUT.saturating_sub(now.since(*since))
     }
 
     /// Records that a probe has reached a former holder. Returns the requests that waited for it.

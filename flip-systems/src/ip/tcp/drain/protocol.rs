@@ -641,10 +641,8 @@ impl DrainProtocol {
     /// and reports with a timeout that is long enough for a restart.
     pub(super) fn on_shutdown(&mut self, held: &[(IpAddr, Mac)], now: Time) {
         self.shutting_down = true;
-        let requests = held
-            .iter()
-            .map(|&(address, mac)| DrainMessage { address, body: DrainMessageBody::ForwardRequest(mac) });
-        self.send(None, requests.chain(self.own_reports(now)).collect());
+        let request = |&(address, mac)| DrainMessage { address, body: DrainMessageBody::ForwardRequest(mac) };
+        self.send(None, held.iter().map(request).chain(self.own_reports(now)).collect());
     }
 
     fn expire_now(&mut self, address: IpAddr, now: Time) {

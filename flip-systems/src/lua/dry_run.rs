@@ -47,10 +47,8 @@ fn run_chunk(bytecode: &[u8], file: &str, libraries: StdLib) -> Option<Form> {
     sandbox.meter.start(DRY_RUN_TIMEOUT);
     let deadline = Instant::now() + DRY_RUN_TIMEOUT;
     let mut returned = thread.resume::<MultiValue>(("", sandbox.lua.create_table().ok()?)).ok()?;
-    while thread.status() == ThreadStatus::Resumable
-        && sandbox.meter.stop_reason().is_none()
-        && Instant::now() < deadline
-    {
+    let may_run = || sandbox.meter.stop_reason().is_none() && Instant::now() < deadline;
+    while thread.status() == ThreadStatus::Resumable && may_run() {
         returned = thread.resume::<MultiValue>(()).ok()?;
     }
     if thread.status() != ThreadStatus::Finished {

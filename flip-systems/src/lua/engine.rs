@@ -300,11 +300,8 @@ impl EngineContext {
 async fn execute_call(shared: &Arc<EngineContext>, call: &ScriptCall) -> CallReport {
     let start = Instant::now();
     let meter = Arc::new(Meter::new(shared.limits.steps, shared.measure_cpu));
-    let context = Arc::new(ApiContext {
-        system: call.system.clone(),
-        item: call.item.clone(),
-        ..ApiContext::new(shared, Arc::clone(&meter), &call.script.file)
-    });
+    let context = ApiContext::new(shared, Arc::clone(&meter), &call.script.file);
+    let context = Arc::new(ApiContext { system: call.system.clone(), item: call.item.clone(), ..context });
     let (result, memory) = match shared.sandbox(call.script.libraries, &context) {
         Ok(sandbox) => {
             let result = run_in_sandbox(&context, &sandbox, call).await;
@@ -313,14 +310,8 @@ async fn execute_call(shared: &Arc<EngineContext>, call: &ScriptCall) -> CallRep
         }
         Err(error) => (Err(describe_error(&error, &context)), 0),
     };
-    CallReport {
-        result,
-        wall: start.elapsed(),
-        cpu: meter.cpu(),
-        overrun: meter.overrun(),
-        memory,
-        steps: meter.steps(),
-    }
+    let wall = start.elapsed();
+    CallReport { result, wall, cpu: meter.cpu(), overrun: meter.overrun(), memory, steps: meter.steps() }
 }
 
 async fn run_in_sandbox(

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flip_core::Lifetime;
+use flip_core::config::System as SystemSpec;
 use flip_core::event::Reason;
 use serde_json::Map;
 
@@ -31,11 +32,7 @@ impl LuaSystem {
     ///
     /// # Errors
     /// The name for which the engine has no script.
-    pub fn new(
-        engine: Arc<Engine>,
-        system: &flip_core::config::System,
-        timeout: Duration,
-    ) -> Result<Self, String> {
+    pub fn new(engine: Arc<Engine>, system: &SystemSpec, timeout: Duration) -> Result<Self, String> {
         for name in [&system.alive, &system.down] {
             engine.script(name).ok_or_else(|| name.clone())?;
         }
@@ -122,11 +119,8 @@ impl System for LuaSystem {
                     Ok(ScriptOutcome::Yes) => here.push(item),
                     Ok(ScriptOutcome::No(_) | ScriptOutcome::Absent) => {}
                     Err(error) => {
-                        tracing::warn!(
-                            item = name,
-                            error,
-                            "`observe` failed: assuming that the item is not on this server"
-                        )
+                        let consequence = "assuming that the item is not on this server";
+                        tracing::warn!(item = name, error, "`observe` failed: {consequence}");
                     }
                 }
             }

@@ -300,21 +300,14 @@ async fn run_plugin(
     loaded: Option<oneshot::Sender<PluginLoadResult>>,
 ) {
     let plugin = match (Plugin::load(shared, &script, timeout).await, loaded) {
-        (Ok(plugin), loaded) => {
-            if let Some(loaded) = loaded {
-                // The caller may be gone; the plugin runs anyway.
-                let _ = loaded.send(Ok(()));
-            }
+        (Ok(plugin), None) => plugin,
+        (Ok(plugin), Some(loaded)) => {
+            // The caller may be gone; the plugin runs anyway.
+            let _ = loaded.send(Ok(()));
             plugin
         }
-        (Err(error), Some(loaded)) => {
-            let _ = loaded.send(Err((error, inbox)));
-            return;
-        }
-        (Err(error), None) => {
-            tracing::error!(plugin = script.name, error, "cannot start the plugin");
-            return;
-        }
+        (Err(error), Some(loaded)) => return drop(loaded.send(Err((error, inbox)))),
+        (Err(error), None) => return tracing::error!(plugin = script.name, error, "cannot start the plugin"),
     };
     let PluginInbox { mut events, mut stop_request } = inbox;
     loop {
@@ -407,13 +400,11 @@ impl Plugin {
                 if !lock(&self.registry.callbacks).handlers.iter().any(|(name, _)| *name == "view") {
                     return;
                 }
-                match self.context.shared.host.status().await {
-                    Ok(status) => {
-                        self.call_handlers("view", |lua| cluster::members(lua, &status).map(Value::Table))
-                            .await;
-                    }
-                    Err(error) => self.log_error(&error),
-                }
+                let status = match self.context.shared.host.status().await {
+                    Ok(status) => status,
+                    Err(error) => return self.log_error(&error),
+                };
+                self.call_handlers("view", |lua| cluster::members(lua, &status).map(Value::Table)).await;
             }
         }
     }

@@ -41,10 +41,9 @@ impl Post for LuaPost {
             json!({ "item": item.name, "here": change.here, "reason": reason(change.reason) })
         };
         let changes: Vec<Value> = call.changes.iter().map(change).collect();
-        let argument: Map<String, Value> =
-            [("system".into(), json!(system.name)), ("changes".into(), json!(changes))].into_iter().collect();
+        let argument = [("system".into(), json!(system.name)), ("changes".into(), json!(changes))];
         let call = ScriptCall {
-            own: Some(argument),
+            own: Some(Map::from_iter(argument)),
             config: Arc::new(system.config.clone()),
             reason: "post".to_owned(),
             timeout: call.timeout,
@@ -80,8 +79,7 @@ impl Scripts for LuaChecks {
         let system = &config.systems[at.system];
         let item = at.item.map(|item| &system.items[item]);
         let Some(compiled) = self.engine.script(script) else {
-            let error = format!("script {script} does not exist");
-            return Box::pin(std::future::ready(Err(error)));
+            return Box::pin(std::future::ready(Err(format!("script {script} does not exist"))));
         };
         let name = item.map_or(&system.name, |item| &item.name);
         let call = ScriptCall {

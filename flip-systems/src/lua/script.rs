@@ -58,9 +58,9 @@ impl Script {
     /// One line for the operator, with file and line.
     pub fn compile(name: &str, file: &str, text: &[u8]) -> Result<Self, String> {
         if text.len() > MAX_SCRIPT_BYTES {
+            let size = text.len();
             return Err(format!(
-                "{file}: the script is too large ({} bytes, maximum {MAX_SCRIPT_BYTES})",
-                text.len()
+                "{file}: the script is too large ({size} bytes, maximum {MAX_SCRIPT_BYTES})"
             ));
         }
         let text = std::str::from_utf8(text).map_err(|error| {

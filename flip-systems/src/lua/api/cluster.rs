@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use flip_core::status::Status;
-use mlua::{Lua, Table, Value};
+use mlua::{Lua, MultiValue, Table, Value};
 
 use super::{ApiContext, ApiResult, NativeLookup, text, to_lua_result};
+use crate::lua::host::HostFuture;
 use crate::lua::json;
 use crate::lua::meter::Meter;
 
@@ -54,10 +55,7 @@ pub(super) fn create_function(lua: &Lua, name: &str, context: &Arc<ApiContext>) 
                 let json = json.transpose().map_err(|error| format!("set_fact: {error}"))?;
                 Ok(host.set_fact(key, json.map(|json| json.to_string())))
             });
-            async move {
-                let result = async { request?.await.map_err(|error| format!("set_fact: {error}")) }.await;
-                to_lua_result(&lua, result)
-            }
+            await_request(lua, "set_fact", request)
         })?,
         "active" => lua.create_async_function(move |lua, (active, reason): (Value, Value)| {
             let request = match active {
@@ -66,14 +64,17 @@ pub(super) fn create_function(lua: &Lua, name: &str, context: &Arc<ApiContext>) 
                 }
                 other => Err(format!("active: expected true or false, found {}", other.type_name())),
             };
-            async move {
-                let result = async { request?.await.map_err(|error| format!("active: {error}")) }.await;
-                to_lua_result(&lua, result)
-            }
+            await_request(lua, "active", request)
         })?,
         _ => return Ok(None),
     };
     Ok(Some((Value::Function(f), true)))
+}
+
+/// Waits for the host to carry out a request, if its arguments were valid.
+async fn await_request(lua: Lua, name: &str, request: ApiResult<HostFuture<()>>) -> mlua::Result<MultiValue> {
+    let result = async { request?.await.map_err(|error| format!("{name}: {error}")) }.await;
+    to_lua_result(&lua, result)
 }
 
 /// Returns the name of a state, as in `flip status --json`.
@@ -114,11 +115,10 @@ fn items(lua: &Lua, system: &str, status: &Status) -> mlua::Result<ApiResult<Tab
     }
     if list.raw_len() == 0 {
         let known: BTreeSet<_> = status.items.iter().map(|item| item.system.as_str()).collect();
-        let known = Vec::from_iter(known);
-        return Ok(Err(format!(
-            "items: system {system:?} does not exist or has no items; available systems: {}",
-            known.join(", ")
-        )));
+        let known = Vec::from_iter(known).join(", ");
+        let why =
+            format!("items: system {system:?} does not exist or has no items; available systems: {known}");
+        return Ok(Err(why));
     }
     Ok(Ok(list))
 }
@@ -138,8 +138,6 @@ fn facts(lua: &Lua, server: Option<&str>, status: &Status, meter: &Meter) -> mlu
         }
         all.raw_set(member.id.as_str(), facts)?;
     }
-    Ok(match server {
-        Some(server) => Err(format!("get_facts: no server named {server:?}")),
-        None => Ok(all),
-    })
+    let Some(server) = server else { return Ok(Ok(all)) };
+    Ok(Err(format!("get_facts: no server named {server:?}")))
 }

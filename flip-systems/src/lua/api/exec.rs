@@ -31,12 +31,9 @@ pub(super) async fn run(request: ExecRequest) -> Result<ExecOutput, String> {
     let name = command.as_std().get_program().to_string_lossy().into_owned();
     let options = RunOptions { input: &stdin, drain_timeout: OUTPUT_DRAIN_TIMEOUT, run_key: None };
     let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
-    let run = runner::run(
-        command.stdout(Stdio::piped()),
-        options,
-        |chunk| append_output(&mut stdout, chunk),
-        |chunk| append_output(&mut stderr, chunk),
-    );
+    let on_stdout = |chunk: &[u8]| append_output(&mut stdout, chunk);
+    let on_stderr = |chunk: &[u8]| append_output(&mut stderr, chunk);
+    let run = runner::run(command.stdout(Stdio::piped()), options, on_stdout, on_stderr);
     let status = match tokio::time::timeout(timeout, run).await {
         Ok(Ok(status)) => status,
         Ok(Err(RunError::NotStarted(why))) => return Err(format!("exec: {why}")),

@@ -115,30 +115,21 @@ fn create_function(lua: &Lua, name: &str, context: &Arc<ApiContext>) -> NativeLo
             to_lua_result::<()>(lua, Err(why.to_owned()))
         })?);
     }
+    let meter = Arc::clone(&context.meter);
     match name {
-        "string_find" => {
-            synchronous(lua.create_function(move |_, arguments| strings::find(arguments, &context.meter))?)
+        "string_find" => synchronous(lua.create_function(move |_, args| strings::find(args, &meter))?),
+        "string_split" => {
+            synchronous(lua.create_function(move |lua, args| strings::split(lua, args, &meter))?)
         }
-        "string_split" => synchronous(
-            lua.create_function(move |lua, arguments| strings::split(lua, arguments, &context.meter))?,
-        ),
         "json.null" => Ok(Some((Value::NULL, false))),
-        "json.array" => synchronous(lua.create_function(|lua, table: Value| {
-            let result = || match table {
-                Value::Table(table) => {
-                    let metatable = json::array(lua).map_err(|error| error.to_string())?;
-                    table.set_metatable(Some(metatable)).map_err(|error| format!("json.array: {error}"))?;
-                    Ok(table)
-                }
-                other => Err(format!("json.array: expected a table, found a {}", other.type_name())),
-            };
-            to_lua_result(lua, result())
-        })?),
-        "json.encode" => synchronous(lua.create_function(move |lua, value: Value| {
-            to_lua_result(lua, encode(lua, &value, &context.meter))
-        })?),
+        "json.array" => {
+            synchronous(lua.create_function(|lua, table| to_lua_result(lua, as_array(lua, table)))?)
+        }
+        "json.encode" => synchronous(
+            lua.create_function(move |lua, value: Value| to_lua_result(lua, encode(lua, &value, &meter)))?,
+        ),
         "json.decode" => synchronous(lua.create_function(move |lua, text: Value| match decode(&text) {
-            Ok(value) => to_lua_result(lua, Ok(json::to_lua(lua, &value, &context.meter)?)),
+            Ok(value) => to_lua_result(lua, Ok(json::to_lua(lua, &value, &meter)?)),
             Err(error) => to_lua_result::<()>(lua, Err(error)),
         })?),
         "env" => synchronous(lua.create_function(|lua, name: Value| to_lua_result(lua, env(lua, &name)))?),
@@ -158,11 +149,11 @@ fn create_function(lua: &Lua, name: &str, context: &Arc<ApiContext>) -> NativeLo
             to_lua_result(lua, result())
         })?),
         "sleep" => asynchronous(lua.create_async_function(|lua, ms: Value| async move {
-            match millis("sleep", &ms) {
-                Ok(pause) => tokio::time::sleep(pause).await,
-                Err(error) => return to_lua_result::<()>(&lua, Err(error)),
+            let pause = millis("sleep", &ms);
+            if let Ok(pause) = pause {
+                tokio::time::sleep(pause).await;
             }
-            to_lua_result(&lua, Ok(()))
+            to_lua_result(&lua, pause.map(drop))
         })?),
         "read" => asynchronous(lua.create_async_function(|lua, path: Value| async move {
             match async { read(bytes("read", &path)?).await }.await {
@@ -221,6 +212,16 @@ fn log(context: &ApiContext, level: ScriptLogLevel, parts: &MultiValue) -> ApiRe
     let ApiContext { shared, file, system, item, .. } = context;
     shared.log.line(&ScriptLogLine { level, script: file, system, item, text: &text });
     Ok(())
+}
+
+/// Marks a table as a JSON array.
+fn as_array(lua: &Lua, table: Value) -> ApiResult<Table> {
+    let Value::Table(table) = table else {
+        return Err(format!("json.array: expected a table, found a {}", table.type_name()));
+    };
+    let metatable = json::array(lua).map_err(|error| error.to_string())?;
+    table.set_metatable(Some(metatable)).map_err(|error| format!("json.array: {error}"))?;
+    Ok(table)
 }
 
 fn encode(lua: &Lua, value: &Value, meter: &Meter) -> ApiResult<String> {

@@ -54,23 +54,19 @@ struct PostgresConnector {
 
 impl PostgresConnector {
     async fn new(login: &DatabaseLogin, source: Option<IpAddr>) -> Result<Self, String> {
-        let tls = match &login.tls {
-            DatabaseTlsMode::Off => None,
-            encryption => {
-                let (name, ca_file) = match encryption {
-                    DatabaseTlsMode::Verify { name, ca_file } => (name.as_ref(), Some(ca_file.clone())),
-                    DatabaseTlsMode::Off | DatabaseTlsMode::Prefer | DatabaseTlsMode::Require => (None, None),
-                };
-                let client = super::run_blocking(move || match &ca_file {
-                    None => tls::client_config(TrustAnchors::AcceptAny),
-                    Some(None) => tls::client_config(TrustAnchors::Host),
-                    Some(Some(file)) => tls::client_config(TrustAnchors::File(file)),
-                });
-                let server = tls::server_name(name.unwrap_or(&login.host))?;
-                Some(PostgresTls { client: Arc::new(client.await??), server, started: Arc::default() })
-            }
+        let (name, ca_file) = match &login.tls {
+            DatabaseTlsMode::Off => return Ok(Self { login: login.clone(), source, tls: None }),
+            DatabaseTlsMode::Prefer | DatabaseTlsMode::Require => (None, None),
+            DatabaseTlsMode::Verify { name, ca_file } => (name.as_ref(), Some(ca_file.clone())),
         };
-        Ok(Self { login: login.clone(), source, tls })
+        let client = super::run_blocking(move || match &ca_file {
+            None => tls::client_config(TrustAnchors::AcceptAny),
+            Some(None) => tls::client_config(TrustAnchors::Host),
+            Some(Some(file)) => tls::client_config(TrustAnchors::File(file)),
+        });
+        let server = tls::server_name(name.unwrap_or(&login.host))?;
+        let tls = PostgresTls { client: Arc::new(client.await??), server, started: Arc::default() };
+        Ok(Self { login: login.clone(), source, tls: Some(tls) })
     }
 
     async fn connect(&self) -> Result<PostgresStream<'static>, CheckFault> {
@@ -185,10 +181,9 @@ impl PostgresSession {
         if let Some(file) = &login.password_file {
             let path = file.clone();
             let content = super::run_blocking(move || std::fs::read(path)).await?;
-            let content = content.map_err(|error| {
-                format!("cannot read the password file {file}: {}", why_unreadable(&error))
-            })?;
-            config.password(content.trim_ascii());
+            let unreadable =
+                |error| format!("cannot read the password file {file}: {}", why_unreadable(&error));
+            config.password(content.map_err(unreadable)?.trim_ascii());
         }
         let mut result = Self::log_in(connector.clone(), &mut config).await;
         if let Err(fault) = &result
@@ -206,14 +201,12 @@ impl PostgresSession {
     async fn log_in(connector: PostgresConnector, config: &mut Config) -> Result<Self, CheckFault> {
         config.ssl_mode(connector.ssl_mode());
         let stream = connector.connect().await?;
-        let failed = |error: tokio_postgres::Error| {
-            let why = describe(&error);
-            // A server at its connection limit still works for its existing clients.
-            match error.code() == Some(&SqlState::TOO_MANY_CONNECTIONS) {
-                true => CheckFault::NotAsked(why),
-                false => CheckFault::Failed(why),
-            }
-        };
+        // A server at its connection limit still works for its existing clients.
+        let failed =
+            |error: tokio_postgres::Error| match error.code() == Some(&SqlState::TOO_MANY_CONNECTIONS) {
+                true => CheckFault::NotAsked(describe(&error)),
+                false => CheckFault::Failed(describe(&error)),
+            };
         // The client also gets the errors of the connection.
         let mut task = JoinSet::new();
         let client = if let Some(tls) = connector.tls.clone() {
@@ -336,9 +329,9 @@ async fn check_pooler(
         let pools = console.rows("SHOW POOLS").await?;
         let waiting = sum(&pools, pool, |column| column == "cl_waiting");
         if waiting > max_waiting {
-            return Err(format!(
-                "{waiting} clients are waiting for a connection, expected at most {max_waiting}"
-            ));
+            let why =
+                format!("{waiting} clients are waiting for a connection, expected at most {max_waiting}");
+            return Err(why);
         }
     }
     Ok(())
@@ -381,11 +374,9 @@ fn supports_show_state(version: &str) -> bool {
 /// Returns the sum of these columns over the pools of one database, or of all.
 fn sum(pools: &[SimpleQueryRow], database: Option<&str>, wanted: impl Fn(&str) -> bool) -> u64 {
     let pools = pools.iter().filter(|row| database.is_none_or(|name| value(row, "database") == Some(name)));
-    pools
-        .flat_map(|row| row.columns().iter().map(move |column| (row, column.name())))
-        .filter(|(_, column)| wanted(column))
-        .filter_map(|(row, column)| value(row, column)?.parse::<u64>().ok())
-        .sum()
+    let cells = pools.flat_map(|row| row.columns().iter().map(move |column| (row, column.name())));
+    let cells = cells.filter(|(_, column)| wanted(column));
+    cells.filter_map(|(row, column)| value(row, column)?.parse::<u64>().ok()).sum()
 }
 
 fn value<'r>(row: &'r SimpleQueryRow, column: &str) -> Option<&'r str> {
@@ -397,10 +388,7 @@ fn describe(error: &tokio_postgres::Error) -> String {
     if let Some(db_error) = error.as_db_error() {
         return format!("{} ({})", db_error.message(), db_error.code().code());
     }
-    match error.source() {
-        Some(cause) => describe_os_error(cause),
-        None => error.to_string(),
-    }
+    error.source().map_or_else(|| error.to_string(), describe_os_error)
 }
 
 #[cfg(test)]

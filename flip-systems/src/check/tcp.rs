@@ -26,10 +26,8 @@ pub(super) async fn open(to: &CheckEndpoint, source: Option<IpAddr>) -> Result<T
         let connected = match source {
             None => TcpStream::connect(address).await,
             Some(source) => {
-                let socket = bind_socket(source).map_err(|error| {
-                    fault(&error).map(|why| format!("cannot connect from {source}: {why}"))
-                })?;
-                socket.connect(address).await
+                let unbound = |error| fault(&error).map(|why| format!("cannot connect from {source}: {why}"));
+                bind_socket(source).map_err(unbound)?.connect(address).await
             }
         };
         match connected {

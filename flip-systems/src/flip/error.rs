@@ -56,13 +56,15 @@ pub enum Error {
     Late,
 }
 
+/// Writes the problems of a config, with an empty line between them.
+pub(super) fn write_problems(f: &mut fmt::Formatter<'_>, problems: &[ConfigProblem]) -> fmt::Result {
+    f.write_str(&problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n\n"))
+}
+
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Config(problems) => {
-                let problems: Vec<_> = problems.iter().map(ToString::to_string).collect();
-                f.write_str(&problems.join("\n\n"))
-            }
+            Self::Config(problems) => write_problems(f, problems),
             Self::Bind(error) => error.fmt(f),
             Self::Listen { addr, .. } => write!(f, "cannot listen on {addr} (TCP)"),
             Self::Systems(error) => error.fmt(f),

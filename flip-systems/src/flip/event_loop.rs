@@ -23,6 +23,8 @@ use crate::flip::notify::Notifier;
 use crate::flip::registry::Registry;
 use crate::flip::systems::Systems;
 use crate::linux::clock;
+#[cfg(feature = "ip")]
+use crate::linux::own_address;
 use crate::net::witness::Witness;
 use crate::run::commands::CommandRegistry;
 use crate::system::bus::{BusMessage, TakeoverCheckResult};
@@ -140,10 +142,7 @@ impl EventLoop {
             self.handle_report(&mut driver, item, report);
         }
         #[cfg(feature = "ip")]
-        tokio::spawn(crate::linux::own_address::watch(
-            self.config.my().addr.ip(),
-            self.own_address.0.clone(),
-        ));
+        tokio::spawn(own_address::watch(self.config.my().addr.ip(), self.own_address.0.clone()));
         driver.node.set_fenced(self.systems.is_fenced());
         self.inbox.set_running();
         match driver.run(&mut self).await.map_err(wait_error)? {
@@ -397,10 +396,8 @@ impl EventLoop {
 
     fn handle_request(&mut self, driver: &mut Driver, request: LoopRequest) {
         match request {
-            LoopRequest::Status(origin, reply) => {
-                // The caller may be gone.
-                let _ = reply.send(self.status(&driver.node, origin));
-            }
+            // The caller may be gone.
+            LoopRequest::Status(origin, reply) => drop(reply.send(self.status(&driver.node, origin))),
             LoopRequest::ProgramResponse(id, text) => driver.feed(self, Input::Answered { id, text }),
             LoopRequest::Ping(reply) => {
                 let _ = reply.send(());
@@ -490,12 +487,7 @@ impl EventLoop {
         let token = node.fencing_token(item).filter(|_| system.release == ReleaseMechanism::Hook);
         let token = token.map(|token| self.commands.issue_token(item, token, None));
         let run = with_token(token, self.systems.run_after(call, start_first));
-        let run = async move {
-            match stop_first {
-                Some(stop) => stop.after(run).await,
-                None => run.await,
-            }
-        };
+        let run = async move { if let Some(stop) = stop_first { stop.after(run).await } else { run.await } };
         let run = async move {
             match commands_stopped {
                 // Nothing may delay the release. The commands are killed when their lease expires.

@@ -73,10 +73,7 @@ impl fmt::Display for ReadError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::File(why) => f.write_str(why),
-            Self::Config(problems) => {
-                let problems: Vec<_> = problems.iter().map(ToString::to_string).collect();
-                f.write_str(&problems.join("\n\n"))
-            }
+            Self::Config(problems) => super::error::write_problems(f, problems),
         }
     }
 }
@@ -189,11 +186,9 @@ fn read_config(
     let id = id.or(fallback_id);
     // A pipe can be read only once.
     let translated = path.is_file() && self::read_text(path).is_ok_and(|own| own != text);
-    let dir = install_path.parent().unwrap_or(Path::new("")).to_owned();
-    let path = path.to_owned();
     let files = ConfigFiles {
-        path,
-        dir,
+        path: path.to_owned(),
+        dir: install_path.parent().unwrap_or(Path::new("")).to_owned(),
         reader,
         translated,
         id,
@@ -203,18 +198,16 @@ fn read_config(
         text,
         key: None,
     };
-    let key_file = match config::key_file_path(&files.source(&files.file())) {
-        Some(path) => Some(read_key(&files.resolve_path(&path)).map_err(ReadError::File)?),
-        None => None,
-    };
+    let file = files.file();
+    let source = files.source(&file);
+    let key_file = config::key_file_path(&source).map(|path| read_key(&files.resolve_path(&path)));
+    let key_file = key_file.transpose().map_err(ReadError::File)?;
     let key = key_file.as_ref().map(|(content, _)| content.as_slice());
     let mut bundle = ConfigBundle { elsewhere, ..files.load(key).map_err(ReadError::Config)? };
     bundle.files.key = Some(bundle.config.key.clone());
     if let Some((_, Some(message))) = &key_file {
         let help = "anyone who can read the key can forge cluster messages: run chmod 600 on the file, \
             unless you trust all members of the file's group";
-        let source = files.file();
-        let source = files.source(&source);
         let warning = ConfigProblem::at(&source, Severity::Warning, &["key_file"], message, Some(help));
         bundle.warnings.push(warning);
     }

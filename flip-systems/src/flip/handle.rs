@@ -25,6 +25,9 @@ const REQUEST_QUEUE_CAPACITY: usize = 256;
 /// How many events are kept for a slow receiver, which then misses the oldest.
 pub const EVENT_QUEUE_CAPACITY: usize = 1024;
 
+/// Where the event loop sends its response to a request.
+pub(super) type Reply<T> = oneshot::Sender<T>;
+
 /// Who sent a request. Scripts may get a cached status, and their commands are logged at debug
 /// level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,22 +38,22 @@ pub(super) enum RequestOrigin {
 
 /// A query or command for the loop, with the channel for the response.
 pub(super) enum LoopRequest {
-    Status(RequestOrigin, oneshot::Sender<Arc<Status>>),
-    Ping(oneshot::Sender<()>),
+    Status(RequestOrigin, Reply<Arc<Status>>),
+    Ping(Reply<()>),
     /// The embedding program's response to a [`ProgramRequest`].
     ProgramResponse(u64, String),
-    Command(RequestOrigin, Command, oneshot::Sender<Result<String, CommandError>>),
+    Command(RequestOrigin, Command, Reply<Result<String, CommandError>>),
     Report(Box<Record>),
-    Catalog(oneshot::Sender<Option<Catalog>>),
-    RegisterCommand(String, CommandRegistration, oneshot::Sender<Result<CommandHandle, String>>),
-    Why(String, oneshot::Sender<Result<ItemExplanation, String>>),
-    Plan(Vec<WhatIf>, oneshot::Sender<Result<Plan, String>>),
-    Moves(oneshot::Sender<Vec<ItemMoveSummary>>),
-    Metrics(oneshot::Sender<String>),
-    ResetDraining(String, oneshot::Sender<()>),
+    Catalog(Reply<Option<Catalog>>),
+    RegisterCommand(String, CommandRegistration, Reply<Result<CommandHandle, String>>),
+    Why(String, Reply<Result<ItemExplanation, String>>),
+    Plan(Vec<WhatIf>, Reply<Result<Plan, String>>),
+    Moves(Reply<Vec<ItemMoveSummary>>),
+    Metrics(Reply<String>),
+    ResetDraining(String, Reply<()>),
     /// For tests, which have no other way to change the config.
     #[cfg(test)]
-    ApplyConfig(Arc<Config>, oneshot::Sender<()>),
+    ApplyConfig(Arc<Config>, Reply<()>),
 }
 
 /// The requested state of the node.
@@ -288,10 +291,7 @@ impl Handle {
     /// the end of the node there are no more (`RecvError::Closed`).
     #[must_use]
     pub fn events(&self) -> broadcast::Receiver<NodeEvent> {
-        match self.events.upgrade() {
-            Some(events) => events.subscribe(),
-            None => broadcast::channel(1).1,
-        }
+        self.events.upgrade().map_or_else(|| broadcast::channel(1).1, |events| events.subscribe())
     }
 
     /// Explains why an item is where it is. `item` is its name, one of its addresses, or
@@ -336,11 +336,8 @@ impl Handle {
     /// When the node has none, or has ended.
     pub async fn catalog(&self) -> Result<Catalog, CommandError> {
         let response = self.request(LoopRequest::Catalog).await.ok_or(CommandError::Ended)?;
-        response.ok_or_else(|| {
-            CommandError::Refused(
-                "this server has no replicated catalog; it uses only its config file".to_owned(),
-            )
-        })
+        let why = "this server has no replicated catalog; it uses only its config file";
+        response.ok_or_else(|| CommandError::Refused(why.to_owned()))
     }
 
     /// Returns events as records, from sequence number `from` on as far as they are kept, followed
@@ -413,15 +410,7 @@ impl Handle {
         });
     }
 
-    #[cfg(test)]
-    pub(super) async fn adopt(&self, config: Config) {
-        self.request(|reply| LoopRequest::ApplyConfig(Arc::new(config), reply)).await;
-    }
-
-    pub(super) async fn request<T>(
-        &self,
-        make_request: impl FnOnce(oneshot::Sender<T>) -> LoopRequest,
-    ) -> Option<T> {
+    pub(super) async fn request<T>(&self, make_request: impl FnOnce(Reply<T>) -> LoopRequest) -> Option<T> {
         let (reply, response) = oneshot::channel();
         self.requests.send(make_request(reply)).await.ok()?;
         response.await.ok()

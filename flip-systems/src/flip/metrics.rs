@@ -243,6 +243,10 @@ impl Metrics {
         let server = record.server.as_deref().unwrap_or_default();
         let reason = record.reason.as_deref().unwrap_or_default();
         let system = record.system.as_deref().unwrap_or_default();
+        let count_move =
+            |direction| increment(&self.series.moves, &[("direction", direction), ("cause", reason)]);
+        let count_hook_failure =
+            |action| increment(&self.series.hook_failures, &[("system", system), ("action", action)]);
         match event {
             Event::MemberUp { .. } | Event::MemberLeft { .. } => drop(self.series.view_changes.inc()),
             Event::MemberDown { .. } => {
@@ -252,18 +256,10 @@ impl Metrics {
             Event::CaseOpened { .. } => increment(&self.series.cases_opened, &[("cause", reason)]),
             Event::BallotCast { .. } => increment(&self.series.ballots, &[("server", server)]),
             Event::Abstained { .. } => increment(&self.series.abstained, &[("reason", reason)]),
-            Event::Item { to: ItemState::Acquiring, .. } => {
-                increment(&self.series.moves, &[("direction", "in"), ("cause", reason)]);
-            }
-            Event::Item { to: ItemState::Releasing, .. } => {
-                increment(&self.series.moves, &[("direction", "out"), ("cause", reason)]);
-            }
-            Event::HookFailed { action, .. } => {
-                increment(&self.series.hook_failures, &[("system", system), ("action", action.name())]);
-            }
-            Event::PostFailed { .. } => {
-                increment(&self.series.hook_failures, &[("system", system), ("action", "post")])
-            }
+            Event::Item { to: ItemState::Acquiring, .. } => count_move("in"),
+            Event::Item { to: ItemState::Releasing, .. } => count_move("out"),
+            Event::HookFailed { action, .. } => count_hook_failure(action.name()),
+            Event::PostFailed { .. } => count_hook_failure("post"),
             Event::CheckFailed { .. } => increment(&self.series.check_failures, &[("system", system)]),
             Event::Stalled { .. } | Event::Suspended { .. } => drop(self.series.stalls.inc()),
             Event::Drift { .. } => drop(self.series.drifts.inc()),

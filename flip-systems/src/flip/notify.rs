@@ -170,10 +170,8 @@ impl Notifier {
 
     /// Waits until an item's program starts (true) or finishes preparing this server.
     pub(crate) async fn next_preparation(&mut self) -> PreparationUpdate {
-        match self.preparing.1.recv().await {
-            Some(preparing) => preparing,
-            None => std::future::pending().await,
-        }
+        let Some(preparing) = self.preparing.1.recv().await else { return std::future::pending().await };
+        preparing
     }
 
     /// Waits until every program has run for the last change of its item.

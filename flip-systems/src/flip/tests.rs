@@ -16,6 +16,12 @@ use crate::system::memory::Memory;
 /// Longer than any step here takes on a busy machine.
 const LONG: Duration = Duration::from_secs(30);
 
+impl Handle {
+    async fn adopt(&self, config: Config) {
+        self.request(|reply| handle::LoopRequest::ApplyConfig(Arc::new(config), reply)).await;
+    }
+}
+
 /// Returns a server on a free port of loopback, with one item in memory.
 fn alone(memory: &Memory) -> Builder {
     let text = serde_json::json!({

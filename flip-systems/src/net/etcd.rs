@@ -167,11 +167,8 @@ impl Etcd {
             return Ok(value.to_owned());
         }
         let entries = done.responses.into_iter().filter_map(|response| response.response_range);
-        let entry = entries
-            .flat_map(|found| found.kvs)
-            .next()
-            .ok_or("the etcd response does not contain the requested key")?;
-        decode(&entry.value)
+        let entry = entries.flat_map(|found| found.kvs).next();
+        decode(&entry.ok_or("the etcd response does not contain the requested key")?.value)
     }
 
     /// Creates an entry, or replaces its value.

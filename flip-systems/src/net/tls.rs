@@ -115,12 +115,10 @@ pub fn explain(error: &io::Error) -> String {
                  or later and an RSA, P-256, P-384 or Ed25519 key (other key types require TLS 1.3 with verification disabled)"
             );
         }
-        InvalidCertificate(CertificateError::UnknownIssuer) => {
-            format!(
-                "signed by an unknown authority; put the CA certificate or the server certificate \
+        InvalidCertificate(CertificateError::UnknownIssuer) => format!(
+            "signed by an unknown authority; put the CA certificate or the server certificate \
                  {CA_FILE_HINT}"
-            )
-        }
+        ),
         InvalidCertificate(NotValidForNameContext { expected, presented }) => match presented.as_slice() {
             [] => format!("the certificate has no subjectAltName; {REISSUE_HINT} {CA_FILE_HINT}"),
             names => wrong_name(names.iter().map(|name| bare_name(name)), expected),

@@ -17,10 +17,9 @@ pub fn is_local_address(ip: IpAddr) -> bool {
 pub(crate) fn first_local_address(server: &flip_core::config::Server) -> IpAddr {
     let first = server.addr.ip();
     if server.more.is_empty() {
-        first
-    } else {
-        server.ips().find(|ip| is_local_address(*ip)).unwrap_or(first)
+        return first;
     }
+    server.ips().find(|ip| is_local_address(*ip)).unwrap_or(first)
 }
 
 /// Returns whether an address is on an interface. A successful bind does not prove it: with

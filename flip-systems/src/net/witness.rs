@@ -73,11 +73,9 @@ impl Witness {
         }
         let to = SocketAddr::new(self.addr, 0).into();
         let socket = SockRef::from(&self.socket);
-        if socket.send_to(&message, &to).is_err() {
-            // This may be the error of an earlier request, and is cleared by reporting it.
-            if let Err(error) = socket.send_to(&message, &to) {
-                tracing::debug!(witness = %self.addr, %error, "cannot ping the witness");
-            }
+        // The first error may be that of an earlier request, and is cleared by reporting it.
+        if let Err(error) = socket.send_to(&message, &to).or_else(|_| socket.send_to(&message, &to)) {
+            tracing::debug!(witness = %self.addr, %error, "cannot ping the witness");
         }
     }
 

@@ -33,18 +33,15 @@ fn check_shebang(head: &[u8], path: &Path, exists: &dyn Fn(&str) -> bool) -> Opt
     };
     let line = rest.split(|byte| *byte == b'\n').next().unwrap_or_default();
     if line.ends_with(b"\r") {
+        let fix = format!("sed -i 's/\\r$//' {path}");
         return Some(format!(
-            "the script has Windows line endings, so its interpreter is not found; run: sed -i 's/\\r$//' \
-             {path}"
+            "the script has Windows line endings, so its interpreter is not found; run: {fix}"
         ));
     }
     let interpreter = String::from_utf8_lossy(line);
     let interpreter = interpreter.split_whitespace().next().unwrap_or_default();
-    (!exists(interpreter)).then(|| {
-        format!(
-            "the interpreter \"{interpreter}\" is not on this host; install it, or correct the shebang line"
-        )
-    })
+    let help = "install it, or correct the shebang line";
+    (!exists(interpreter)).then(|| format!("the interpreter \"{interpreter}\" is not on this host; {help}"))
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 //! not run them, because their authors would gain these privileges.
 
 use std::os::unix::fs::MetadataExt as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -58,7 +58,7 @@ fn others_may_write(file: &Path) -> Option<String> {
     }
     let trusted = TrustedWriters { owners, groups: [0, getegid().as_raw()] };
     // A link can be replaced as well as its target.
-    let paths = file.ancestors().chain(folder.ancestors()).filter_map(|path| {
+    let (culprit, command) = file.ancestors().chain(folder.ancestors()).find_map(|path| {
         let metadata = std::fs::metadata(path).ok()?;
         let permissions = PathPermissions {
             owner: metadata.uid(),
@@ -66,33 +66,26 @@ fn others_may_write(file: &Path) -> Option<String> {
             mode: metadata.mode(),
             is_dir: metadata.is_dir(),
         };
-        Some((path.to_owned(), permissions))
-    });
-    let mut violations =
-        paths.filter_map(|(path, permissions)| check_permissions(&path, permissions, &trusted));
-    let (culprit, command) = violations.next()?;
+        Some((path, check_permissions(path, permissions, &trusted)?))
+    })?;
     let what = if culprit == file { "the file".to_owned() } else { culprit.display().to_string() };
+    let file = file.display();
     Some(format!(
-        "refusing to run {} with elevated privileges: other users can modify {what}; run: {command}",
-        file.display()
+        "refusing to run {file} with elevated privileges: other users can modify {what}; run: {command}"
     ))
 }
 
 /// Returns the command that removes write access of others, if they have it.
-fn check_permissions(
-    path: &Path,
-    permissions: PathPermissions,
-    trusted: &TrustedWriters,
-) -> Option<(PathBuf, String)> {
+fn check_permissions(path: &Path, permissions: PathPermissions, trusted: &TrustedWriters) -> Option<String> {
     let shown = path.display();
     if !trusted.owners.contains(&permissions.owner) {
-        return Some((path.to_owned(), format!("chown root {shown}")));
+        return Some(format!("chown root {shown}"));
     }
     // In a sticky directory, users can change only their own files.
     let is_sticky = permissions.is_dir && permissions.mode & 0o1000 != 0;
     let by_group = permissions.mode & 0o020 != 0 && !trusted.groups.contains(&permissions.group);
     let by_all = permissions.mode & 0o002 != 0;
-    (!is_sticky && (by_group || by_all)).then(|| (path.to_owned(), format!("chmod go-w {shown}")))
+    (!is_sticky && (by_group || by_all)).then(|| format!("chmod go-w {shown}"))
 }
 
 /// Returns the owners of the running program and of the directories above it. They could replace
@@ -131,7 +124,6 @@ mod tests {
                 PathPermissions { owner, group, mode, is_dir: is_folder },
                 &trusted,
             )
-            .map(|(_, command)| command)
         };
         let table = [
             ((0, 0, 0o755, false), None),

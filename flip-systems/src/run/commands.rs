@@ -149,14 +149,12 @@ impl RegisteredCommand {
 /// extensions (under 1/16 of the lease) are skipped.
 fn is_significant_change(sent: LeaseStatus, current: LeaseStatus) -> bool {
     use LeaseStatus::{Here, Leaving};
-    match (sent, current) {
-        (Here(sent), Here(current)) | (Leaving(sent), Leaving(current)) => {
-            match (sent.until, current.until) {
-                (Some(old), Some(new)) => new.since(old) >= current.lease / 16 || new < old,
-                (old, new) => old != new,
-            }
-        }
-        _ => sent != current,
+    let ((Here(sent), Here(current)) | (Leaving(sent), Leaving(current))) = (sent, current) else {
+        return sent != current;
+    };
+    match (sent.until, current.until) {
+        (Some(old), Some(new)) => new.since(old) >= current.lease / 16 || new < old,
+        (old, new) => old != new,
     }
 }
 

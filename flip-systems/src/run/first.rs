@@ -73,17 +73,15 @@ impl UndoLog {
     /// If the file cannot be read.
     pub fn read(path: &Path) -> io::Result<Self> {
         let mut log = Self::new(path)?;
-        match fs::read(path) {
-            // A truncated file was left by a crash of the machine, so it is from an earlier boot.
-            Ok(text) => {
-                if let Ok(started) = serde_json::from_slice::<UndoLogContent>(&text)
-                    && started.boot == log.content.boot
-                {
-                    log.content = started;
-                }
-            }
-            Err(error) if error.kind() == ErrorKind::NotFound => {}
-            Err(error) => return Err(error),
+        let text = match fs::read(path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(log),
+            text => text?,
+        };
+        // A truncated file was left by a crash of the machine, so it is from an earlier boot.
+        if let Ok(started) = serde_json::from_slice::<UndoLogContent>(&text)
+            && started.boot == log.content.boot
+        {
+            log.content = started;
         }
         Ok(log)
     }

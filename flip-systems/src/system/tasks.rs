@@ -115,10 +115,8 @@ impl System for TaskSystem {
                 Some(_) => return Ok(()),
                 None => drift.forget(at),
             }
-            let handle = tokio::spawn(with_token(
-                fencing_token(),
-                supervise_task(factory, task, drift, at, all_tasks),
-            ));
+            let supervised = supervise_task(factory, task, drift, at, all_tasks);
+            let handle = tokio::spawn(with_token(fencing_token(), supervised));
             let abort = handle.abort_handle();
             let join_handle = Arc::new(tokio::sync::Mutex::new(Some(handle)));
             running.insert(item, RunningTask { abort, is_stopping: false, join_handle });
@@ -171,8 +169,7 @@ async fn supervise_task(
             work.get_or_insert_with(|| factory(task.clone())).as_mut().poll(cx)
         }));
         match polled {
-            Ok(Poll::Pending) => Poll::Pending,
-            Ok(Poll::Ready(())) => Poll::Ready(true),
+            Ok(poll) => poll.map(|()| true),
             // The panic message was already printed.
             Err(_) => Poll::Ready(false),
         }

@@ -30,6 +30,7 @@ use crate::system::{
 };
 
 /// All systems that are served.
+#[derive(Default)]
 pub(super) struct SystemTable {
     /// By position in the config.
     systems: BTreeMap<usize, ServedSystem>,
@@ -99,12 +100,7 @@ impl ServedSystem {
 impl SystemTable {
     pub(crate) fn new(config: &Config) -> Self {
         let servers = config.servers.iter().enumerate().map(|(at, server)| (server.id.clone(), at));
-        Self {
-            systems: BTreeMap::new(),
-            instances_by_number: BTreeMap::new(),
-            next_number: config.systems.len(),
-            server_numbers: servers.collect(),
-        }
+        Self { next_number: config.systems.len(), server_numbers: servers.collect(), ..Self::default() }
     }
 
     /// Returns the object that serves an item, and the item's position there.
@@ -173,10 +169,8 @@ impl SystemTable {
     /// Switches to another config: unchanged items keep their instance, and the others are
     /// forgotten. Returns the instances to open, and those that are finished.
     fn apply_config(&mut self, config: &Config) -> (Vec<InstanceSpec>, Vec<SystemInstance>) {
-        let mut known: BTreeMap<String, ServedSystem> = std::mem::take(&mut self.systems)
-            .into_values()
-            .map(|served| (served.spec.name.clone(), served))
-            .collect();
+        let known = std::mem::take(&mut self.systems).into_values();
+        let mut known: BTreeMap<_, _> = known.map(|served| (served.spec.name.clone(), served)).collect();
         self.instances_by_number.clear();
         let (mut to_open, mut finished) = (Vec::new(), Vec::new());
         for (position, spec) in config.systems.iter().enumerate() {
@@ -222,13 +216,11 @@ impl ServedSystem {
     /// serves.
     fn apply_config(self, spec: &Spec, finished: &mut Vec<SystemInstance>) -> (Self, Vec<usize>) {
         let is_unchanged = self.spec.looks_like(spec);
-        let before: BTreeMap<ItemId, (&Item, (usize, usize))> = self
-            .spec
-            .items
-            .iter()
-            .zip(&self.item_locations)
-            .filter_map(|(item, location)| Some((item.id, (item, (*location)?))))
-            .filter(|(_, (_, (instance, _)))| !self.unopened.contains(&self.instances[*instance].number))
+        let is_open =
+            |&(instance, _): &(usize, usize)| !self.unopened.contains(&self.instances[instance].number);
+        let located = self.spec.items.iter().zip(&self.item_locations);
+        let before: BTreeMap<ItemId, (&Item, (usize, usize))> = located
+            .filter_map(|(item, location)| Some((item.id, (item, location.filter(is_open)?))))
             .collect();
         let mut unserved = Vec::new();
         let mut locations = Vec::with_capacity(spec.items.len());
@@ -240,16 +232,15 @@ impl ServedSystem {
             }
             locations.push(location.map(|(_, location)| *location));
         }
-        let mut instances = self.instances;
-        let mut kept = vec![BTreeMap::new(); instances.len()];
+        let mut kept = vec![BTreeMap::new(); self.instances.len()];
         for (at, location) in locations.iter().enumerate() {
             if let Some((instance, item)) = location {
                 kept[*instance].insert(*item, at);
             }
         }
-        let mut new_positions = vec![None; instances.len()];
+        let mut new_positions = vec![None; self.instances.len()];
         let mut remaining = Vec::new();
-        for (at, mut instance) in instances.drain(..).enumerate() {
+        for (at, mut instance) in self.instances.into_iter().enumerate() {
             for (item, location) in instance.items.iter_mut().enumerate() {
                 let now = kept[at].get(&item).copied();
                 if location.is_some() && now.is_none() {
@@ -303,10 +294,8 @@ impl Systems {
         }
         let mut leftovers = Vec::new();
         for (handler, to_open) in by_handler {
-            let assigned: Vec<_> = to_open
-                .iter()
-                .map(|pending| self.assignment(pending.number, &pending.system, config))
-                .collect();
+            let assigned = to_open.iter().map(|spec| self.assignment(spec.number, &spec.system, config));
+            let assigned: Vec<_> = assigned.collect();
             let result = registry.handlers[handler].open(&assigned, &self.drift, &self.bus)?;
             leftovers.extend(result.leftovers);
             opened.extend(to_open.into_iter().zip(result.systems));

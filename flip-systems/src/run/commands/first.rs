@@ -277,12 +277,8 @@ impl CommandRegistry {
         let has_runner = table.first_runners(item).next().is_some();
         let first = table.first.get_mut(&item)?;
         let starting = starting.map(|command| {
-            let system = &first.system;
-            let suggested_ms = 5 * limit.as_millis();
-            format!(
-                "`{command}` timed out after {limit:?}; to allow more time, run `flip system set {system} \
-                 timeout={suggested_ms}`"
-            )
+            let fix = format!("flip system set {} timeout={}", first.system, 5 * limit.as_millis());
+            format!("`{command}` timed out after {limit:?}; to allow more time, run `{fix}`")
         });
         first.record_runner_presence(has_runner, now);
         (deadline <= now || first.is_runner_overdue(now))

@@ -21,10 +21,8 @@ pub fn read(files: &[SourceFile], report: &mut ImportMessages) -> anyhow::Result
         let port = get("PORT").unwrap_or("1313");
         let list = format!("link-client --host {server}:{port} list");
         report.note(format!("the addresses of {server} are in etcd, not in the file. List them with `{list}` and add them to `data`"));
-        system.comments.extend([
-            format!("LINK keeps the addresses of {server} in etcd. To list them:"),
-            format!("\t{list}"),
-        ]);
+        system.comments.push(format!("LINK keeps the addresses of {server} in etcd. To list them:"));
+        system.comments.push(format!("\t{list}"));
         interfaces.push(get("INTERFACE").unwrap_or("auto"));
         if cluster.servers.is_empty() {
             convert_settings(&settings, &mut cluster, &mut system);
@@ -33,10 +31,8 @@ pub fn read(files: &[SourceFile], report: &mut ImportMessages) -> anyhow::Result
         let interface = own.map(|&interface| interface.to_owned());
         cluster.servers.push(ImportedServer { id: server, interface, ..ImportedServer::default() });
     }
-    system.comments.extend([
-        "List each address in `data` (without duplicates), or add it at run time:".to_owned(),
-        "\tflip item add ip 10.0.0.9/32".to_owned(),
-    ]);
+    let advice = "List each address in `data` (without duplicates), or add it at run time:";
+    system.comments.extend([advice.to_owned(), "\tflip item add ip 10.0.0.9/32".to_owned()]);
     system.settings.push(failback_never(ImportSource::Link));
     system.config.insert(0, ConfigSetting::new("interface", *interfaces.first().unwrap_or(&"auto")));
     cluster.systems.push(system);
@@ -92,10 +88,8 @@ fn convert_settings(settings: &[(&str, &str)], cluster: &mut ImportedCluster, sy
     if !announce.is_empty() {
         system.config.push(ConfigSetting::new("announce", announce));
     }
-    system.comments.extend([
-        "For each address that has a health check in LINK, add the following key and adjust the port:"
-            .to_owned(),
-        format!("\t\"checks\": [{check}]"),
-    ]);
+    let advice =
+        "For each address that has a health check in LINK, add the following key and adjust the port:";
+    system.comments.extend([advice.to_owned(), format!("\t\"checks\": [{check}]")]);
     comment_ignored_settings(&mut cluster.server_comments, &ignored);
 }

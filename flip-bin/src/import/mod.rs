@@ -108,10 +108,7 @@ pub fn convert(files: &[SourceFile], tool: Option<ImportSource>, trial: bool) ->
     if let Some(empty) = files.iter().find(|file| file.text.trim().is_empty()) {
         anyhow::bail!("{} is empty", empty.path.display());
     }
-    let tool = match tool {
-        Some(tool) => tool,
-        None => source::detect_common_tool(files)?,
-    };
+    let tool = tool.map_or_else(|| source::detect_common_tool(files), Ok)?;
     let mut report = ImportMessages::default();
     let mut cluster = match tool {
         ImportSource::Keepalived => keepalived::read(files, &mut report)?,
@@ -122,7 +119,7 @@ pub fn convert(files: &[SourceFile], tool: Option<ImportSource>, trial: bool) ->
     };
     if trial {
         let comment = format!("{tool} continues to manage the addresses until you run `flip trial end`.");
-        let setting = ConfigSetting { comments: vec![comment], ..ConfigSetting::new("trial", true) };
+        let setting = ConfigSetting::new("trial", true).with_comment(comment);
         for system in &mut cluster.systems {
             system.settings.push(setting.clone());
         }

@@ -77,6 +77,11 @@ pub struct ConfigSetting {
 }
 
 impl ConfigSetting {
+    /// Puts a comment above the setting.
+    pub fn with_comment(mut self, comment: impl Into<String>) -> Self {
+        self.comments.push(comment.into());
+        self
+    }
     pub fn new(key: &'static str, value: impl Into<Value>) -> Self {
         Self { comments: Vec::new(), key, value: value.into() }
     }

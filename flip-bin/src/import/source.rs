@@ -100,12 +100,10 @@ pub fn detect_common_tool(files: &[SourceFile]) -> anyhow::Result<ImportSource> 
                  the tool with --from"
             );
         };
-        match found {
-            Some((first, other)) if first != tool => {
-                let other = other.path.display();
-                bail!("{other} is a {first} config, but {name} is a {tool} config: import them separately");
-            }
-            _ => found = found.or(Some((tool, file))),
+        let (first, other) = *found.get_or_insert((tool, file));
+        if first != tool {
+            let other = other.path.display();
+            bail!("{other} is a {first} config, but {name} is a {tool} config: import them separately");
         }
     }
     found.map(|(tool, _)| tool).context("expected at least one file")
@@ -127,14 +125,12 @@ pub fn detect_tool(file: &SourceFile) -> Option<ImportSource> {
         words.iter().any(|word| line.starts_with(word))
     };
     // Keys of an object, which may stand in one line.
+    let padding = [' ', '\'', '"'];
     let has_key = |words: &[&str]| {
         let keys = lines().flat_map(|line| line.split([',', '{', '(']));
-        keys.map(|key| key.trim_start_matches([' ', '\'', '"'])).any(|key| {
-            words.iter().any(|word| {
-                key.strip_prefix(word)
-                    .is_some_and(|rest| rest.trim_start_matches(['\'', '"', ' ']).starts_with(':'))
-            })
-        })
+        let keys = keys.map(|key| key.trim_start_matches(padding));
+        let mut rests = keys.flat_map(|key| words.iter().filter_map(move |word| key.strip_prefix(word)));
+        rests.any(|rest| rest.trim_start_matches(padding).starts_with(':'))
     };
     let yaim_keys =
         ["dcs-endpoints", "dcs-type", "checker-type", "endpoints", "pgbouncer_address", "dcs-namespace"];

@@ -1,7 +1,7 @@
 //! Reads vippy.conf. The file of one host describes the whole cluster.
 
 use anyhow::bail;
-use serde_json::{Value as Json, json};
+use serde_json::json;
 
 use super::address::{format_address, parse, parse_notify_target, seconds_to_millis};
 use super::groups::{self, AddressGroup, GroupAddress};
@@ -48,10 +48,8 @@ pub fn read(files: &[SourceFile], report: &mut ImportMessages) -> anyhow::Result
 fn set_server_ips(read: &[(&SourceFile, JsNode)], cluster: &mut ImportedCluster) {
     for (file, node) in read {
         let own = node.get("chat_interface").and_then(JsNode::text).and_then(parse);
-        if let Some((ip, _)) = own
-            && let Some(server) =
-                cluster.servers.iter_mut().find(|server| server.id == file.guess_server_id())
-        {
+        let server = cluster.servers.iter_mut().find(|server| server.id == file.guess_server_id());
+        if let (Some((ip, _)), Some(server)) = (own, server) {
             server.ip = Some(ip);
         }
     }
@@ -147,17 +145,15 @@ fn read_group(
             }
         }
         if let Some(state) = part.get("state").and_then(JsNode::text) {
-            group.comments.push_unique(format!(
-                "state {state}: not needed; flip adds and removes the addresses automatically."
-            ));
+            let why = "not needed; flip adds and removes the addresses automatically";
+            group.comments.push_unique(format!("state {state}: {why}."));
         }
     }
     group
 }
 
 fn read_notify(node: &JsNode, report: &mut ImportMessages, file: &SourceFile) -> ConfigSetting {
-    let mut setting = ConfigSetting::new("notify", Json::Null);
-    let mut all = Vec::new();
+    let (mut all, mut comments) = (Vec::new(), Vec::new());
     for entry in node.list() {
         let text = entry.get("ip").unwrap_or(entry).text().unwrap_or_default();
         match parse_notify_target(text) {
@@ -165,13 +161,10 @@ fn read_notify(node: &JsNode, report: &mut ImportMessages, file: &SourceFile) ->
             Some(net) => all.push(json!(net)),
             None => {
                 report.note(format!("{}:{}: flip cannot notify `{text}`", file.path.display(), entry.line));
-                setting
-                    .comments
-                    .push_unique(format!("{text} is omitted: expected a network of up to 4096 hosts."));
+                comments.push_unique(format!("{text} is omitted: expected a network of up to 4096 hosts."));
             }
         }
     }
     all.truncate(16);
-    setting.value = all.into();
-    setting
+    ConfigSetting { comments, key: "notify", value: all.into() }
 }

@@ -2,7 +2,7 @@
 //! toolkit. So each imported file becomes one server, named after its path.
 
 use anyhow::bail;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::address::{duration_to_millis, format_address, parse, parse_notify_target};
 use super::groups::{self, AddressGroup, GroupAddress};
@@ -110,9 +110,7 @@ fn tokenize(file: &SourceFile) -> anyhow::Result<Vec<WackamoleToken<'_>>> {
             };
             match first {
                 '{' => open.push(number),
-                '}' if open.pop().is_none() => {
-                    bail!("{name}:{number}: unmatched `}}`")
-                }
+                '}' if open.pop().is_none() => bail!("{name}:{number}: unmatched `}}`"),
                 _ => {}
             }
             words.push((number, rest[..end].trim_matches(['"', '\''])));
@@ -143,12 +141,12 @@ fn read_setting(
     let file_name = file.path.display();
     let text = words.get(value).map_or("", |(_, word)| word);
     match lower.as_str() {
-        "virtualinterfaces" | "vifs" | "vips" if open => read_groups(block, file, host, report),
+        "virtualinterfaces" | "vifs" | "vips" if open => host.groups.extend(read_groups(block, file, report)),
         "prefer" if open => host.prefer.extend(block.iter().map(|(_, word)| preferred_ip(word))),
         "prefer" if text.eq_ignore_ascii_case("none") => {}
         "prefer" => host.prefer.push(preferred_ip(text)),
-        "notify" if open => read_notify(block, host, report, file),
-        "notify" => read_notify(words.get(value..next).unwrap_or_default(), host, report, file),
+        "notify" if open => host.config.push(read_notify(block, report, file)),
+        "notify" => host.config.push(read_notify(words.get(value..next).unwrap_or_default(), report, file)),
         "mature" => host.settings.extend(
             duration_to_millis(text, 0, 600_000).map(|delay| ConfigSetting::new("start_delay", delay)),
         ),
@@ -215,14 +213,14 @@ fn preferred_ip(word: &str) -> String {
 fn read_groups(
     block: &[WackamoleToken],
     file: &SourceFile,
-    host: &mut WackamoleHost,
     report: &mut ImportMessages,
-) {
+) -> Vec<AddressGroup> {
+    let mut groups = Vec::new();
     let mut group: Option<AddressGroup> = None;
     for (line, word) in block {
         match *word {
             "{" => group = Some(AddressGroup::default()),
-            "}" => host.groups.extend(group.take()),
+            "}" => groups.extend(group.take()),
             word => {
                 let location = format!("{}:{line}", file.path.display());
                 let (interface, ip) = split_interface(word);
@@ -238,22 +236,17 @@ fn read_groups(
                         group.addresses.extend(addresses);
                         group.comments.extend(comments);
                     }
-                    None => host.groups.push(AddressGroup { comments, prefer: Vec::new(), addresses }),
+                    None => groups.push(AddressGroup { comments, prefer: Vec::new(), addresses }),
                 }
             }
         }
     }
-    host.groups.extend(group);
+    groups.extend(group);
+    groups
 }
 
-fn read_notify(
-    words: &[WackamoleToken],
-    host: &mut WackamoleHost,
-    report: &mut ImportMessages,
-    file: &SourceFile,
-) {
-    let mut setting = ConfigSetting::new("notify", Value::Null);
-    let mut all = Vec::new();
+fn read_notify(words: &[WackamoleToken], report: &mut ImportMessages, file: &SourceFile) -> ConfigSetting {
+    let (mut all, mut comments) = (Vec::new(), Vec::new());
     let mut words = words.iter();
     while let Some((line, word)) = words.next() {
         let lower = word.to_ascii_lowercase();
@@ -262,23 +255,18 @@ fn read_notify(
             _ if lower == "none" => {}
             _ if lower == "throttle" => {
                 let rate = words.next().map_or("", |(_, rate)| rate);
-                setting
-                    .comments
+                comments
                     .push_unique(format!("throttle {rate}: use the global setting `announce_rate` instead."));
             }
-            _ if lower == "ping" => setting
-                .comments
+            _ if lower == "ping" => comments
                 .push_unique("ping: announcing addresses with ICMP echo requests is not supported.".into()),
             Some(net) => all.push(json!(net)),
             None => {
                 report.note(format!("{}:{line}: flip cannot notify `{word}`", file.path.display()));
-                setting
-                    .comments
-                    .push_unique(format!("{word} is omitted: expected a network of up to 4096 hosts."));
+                comments.push_unique(format!("{word} is omitted: expected a network of up to 4096 hosts."));
             }
         }
     }
     all.truncate(16);
-    setting.value = all.into();
-    host.config.push(setting);
+    ConfigSetting { comments, key: "notify", value: all.into() }
 }

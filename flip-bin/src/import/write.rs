@@ -48,10 +48,8 @@ pub fn render_config(
     let small_cluster_advice = handle_small_cluster(&mut cluster, tool, report);
     let mut parts = match cluster.key {
         ImportedKey::New => {
-            let mut key = CommentedEntry::new("key_file", CommentedJson::Plain(json!("/etc/flip/key")));
             let comment = "The key that all servers share. Create it with `flip keygen --out /etc/flip/key`.";
-            key.comments.push(comment.to_owned());
-            vec![key]
+            vec![ConfigSetting::new("key_file", "/etc/flip/key").with_comment(comment).into()]
         }
         ImportedKey::Existing(Some(key)) => vec![ConfigSetting::new("key", key).into()],
         ImportedKey::Existing(None) => Vec::new(),
@@ -105,11 +103,9 @@ fn handle_small_cluster(
          of an unreachable peer{as_before}. Remove this line after adding a third server or a witness."
     );
     set_isolated_take(cluster, &comment);
-    report.note(
-        "fewer than three servers: in a network partition, both servers hold the same addresses. See the \
-         comment at `servers` for alternatives"
-            .to_owned(),
-    );
+    let note = "fewer than three servers: in a network partition, both servers hold the same addresses. See \
+                the comment at `servers` for alternatives";
+    report.note(note.to_owned());
     vec![
         "Two servers cannot distinguish a dead peer from a partition, so both hold the items in a partition. \
          To avoid this, add a third server that only votes: \"vote\": { \"ip\": \"10.0.0.3\" }. \
@@ -123,18 +119,15 @@ fn handle_small_cluster(
 fn set_isolated_take(cluster: &mut ImportedCluster, comment: &str) {
     for system in &mut cluster.systems {
         if !system.settings.iter().any(|setting| setting.key == "isolated") {
-            let mut isolated = ConfigSetting::new("isolated", "take");
-            isolated.comments.push(comment.to_owned());
-            system.settings.insert(0, isolated);
+            system.settings.insert(0, ConfigSetting::new("isolated", "take").with_comment(comment));
         }
     }
 }
 
 /// Returns the setting for a tool that leaves an address with the server that took it.
 pub fn failback_never(tool: ImportSource) -> ConfigSetting {
-    let mut failback = ConfigSetting::new("failback", "never");
-    failback.comments.push(format!("As with {tool}, addresses do not fail back when a server recovers."));
-    failback
+    let comment = format!("As with {tool}, addresses do not fail back when a server recovers.");
+    ConfigSetting::new("failback", "never").with_comment(comment)
 }
 
 fn server_entry(server: ImportedServer, systems: &[String], report: &mut ImportMessages) -> CommentedEntry {
@@ -181,8 +174,7 @@ fn write_value(text: &mut String, depth: usize, tree: &CommentedJson) {
     };
     text.push(open);
     if parts.is_empty() {
-        text.push(close);
-        return;
+        return text.push(close);
     }
     text.push('\n');
     for part in parts {
@@ -280,9 +272,8 @@ pub fn comment_ignored_settings(comments: &mut Vec<String>, settings: &[(String,
     reasons.extend_unique(settings.iter().map(|(_, reason)| *reason));
     for reason in reasons {
         let mut named: Vec<&str> = Vec::new();
-        for (setting, _) in settings.iter().filter(|(_, other)| *other == reason) {
-            named.push_unique(setting.as_str());
-        }
+        let with_reason = settings.iter().filter(|(_, other)| *other == reason);
+        named.extend_unique(with_reason.map(|(setting, _)| setting.as_str()));
         comments.push_unique(format!("{}: {reason}", named.join(", ")));
     }
 }

@@ -109,9 +109,8 @@ fn parse(file: &SourceFile) -> anyhow::Result<YaimSettings> {
             values.push(scalar(entry, &location)?);
             continue;
         }
-        let Some((key, value)) =
-            text.split_once(':').filter(|(key, _)| !key.starts_with(char::is_whitespace))
-        else {
+        let entry = text.split_once(':').filter(|(key, _)| !key.starts_with(char::is_whitespace));
+        let Some((key, value)) = entry else {
             bail!("{location}: found `{}`, expected `key: value` or `- value`", text.trim());
         };
         let value = value.trim();
@@ -210,15 +209,12 @@ fn convert_settings(
     let mut ignored = Vec::new();
     for (key, values) in settings {
         let reason = match key.as_str() {
-            "dcs-endpoints" | "endpoints" | "etcd-endpoints" | "dcs-namespace" | "dcs-clustername"
-            | "service" | "etcd-user" | "dcs-user" | "etcd-ca-file" | "etcd-cert-file" | "etcd-key-file" => {
-                continue;
-            }
+            "dcs-endpoints" | "endpoints" | "etcd-endpoints" => continue,
+            "dcs-namespace" | "dcs-clustername" | "service" => continue,
+            "etcd-user" | "dcs-user" | "etcd-ca-file" | "etcd-cert-file" | "etcd-key-file" => continue,
             "nodename" | "interface" | "http-url" | "interval" | "retry-num" | "netmask" => continue,
-            "http-expected-response"
-            | "http-expected-response-contains"
-            | "http-ca-file"
-            | "http-expected-code" => continue,
+            "http-expected-response" | "http-expected-response-contains" => continue,
+            "http-ca-file" | "http-expected-code" => continue,
             "pgbouncer-address" | "pgbouncer-port" | "pgbouncer-user" | "pgbouncer-database" => continue,
             "http-user" | "http-password" => "set `Authorization` in the `headers` of the check",
             "pgbouncer-password" => "store the password in a file, and set `password_file` in the check",
@@ -268,24 +264,21 @@ fn add_etcd_pool(settings: &YaimSettings, system: &mut ImportedSystem, report: &
     let members = etcd_endpoints(settings);
     let url = |member: String| if member.contains("://") { member } else { format!("http://{member}") };
     let members: Vec<_> = members.into_iter().map(url).collect();
-    report.note(format!(
-        "the addresses stay in etcd: flip reads the key prefix {folder}ips from {}",
-        members.join(", ")
-    ));
+    let urls = members.join(", ");
+    report.note(format!("the addresses stay in etcd: flip reads the key prefix {folder}ips from {urls}"));
     let mut pool = json!({ "etcd": members, "service": folder });
     if let Some(prefix) = get(settings, &["netmask"]).and_then(|prefix| prefix.parse::<u8>().ok()) {
         pool["prefix"] = prefix.into();
     }
-    let mut setting = ConfigSetting::new("pool", Value::Null);
+    let mut comments = Vec::new();
     let names = [("etcd-ca-file", "ca_file"), ("etcd-cert-file", "cert_file"), ("etcd-key-file", "key_file")];
     copy_settings(settings, &names, &mut pool);
     if let Some(user) = get(settings, &["etcd-user", "dcs-user"]) {
         pool["user"] = user.into();
         pool["password_file"] = "/etc/flip/etcd".into();
-        setting.comments.push("Store the etcd password in the file named by `password_file`.".to_owned());
+        comments.push("Store the etcd password in the file named by `password_file`.".to_owned());
     }
-    setting.value = pool;
-    system.settings.push(setting);
+    system.settings.push(ConfigSetting { comments, key: "pool", value: pool });
 }
 
 #[cfg(test)]

@@ -70,10 +70,8 @@ pub fn read(
                     comments.push_unique(format!("{word} {value}: {why}"));
                 }
                 "home" | "-nodad" | "nodad" | "mngtmpaddr" | "autojoin" | "no_track" | "use_vmac" => {
-                    comments.push_unique(format!(
-                        "option {word} on {}: not supported for individual addresses",
-                        last.text
-                    ));
+                    let why = "not supported for individual addresses";
+                    comments.push_unique(format!("option {word} on {}: {why}", last.text));
                 }
                 "-" | "+" => {}
                 _ if parse(word).is_some() => {
@@ -99,9 +97,8 @@ fn parse_virtual_address(
         Some(found) => (format_address(found), Some(found.0)),
         None => {
             let location = &line.location;
-            report.lost_address(format!(
-                "{location}: `{word}` of {item} is not an address such as 10.0.0.9/24"
-            ));
+            let problem = format!("`{word}` of {item} is not an address such as 10.0.0.9/24");
+            report.lost_address(format!("{location}: {problem}"));
             comments.push_unique(format!("{word} ({location}) is not an address: correct or remove it."));
             (word.to_owned(), None)
         }
@@ -163,12 +160,8 @@ pub fn parse_rule(line: &ConfigBlock) -> RouteOrRule {
         }
     }
     keys.retain(|_, value| !value.is_null());
-    let table = keys.get("table").is_some_and(Value::is_number);
-    if table && is_same_family(&keys, &["from", "to"]) {
-        Ok(keys)
-    } else {
-        Err("this rule is not supported".into())
-    }
+    let is_valid = keys.get("table").is_some_and(Value::is_number) && is_same_family(&keys, &["from", "to"]);
+    if is_valid { Ok(keys) } else { Err("this rule is not supported".into()) }
 }
 
 /// Returns whether the networks and addresses under these keys are of one address family.

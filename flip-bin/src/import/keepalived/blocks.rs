@@ -85,16 +85,12 @@ pub fn parse(lines: &[ConfigLine], problems: &mut Vec<String>) -> Vec<ConfigBloc
                 BlockToken::Open => {
                     let before = open.last_mut().map_or(&mut done, |block| &mut block.children);
                     // The brace may be on the line after its words.
-                    let mut block = match before.pop_if(|last| words.is_empty() && !last.has_braces) {
-                        Some(last) => last,
-                        None => new_block(location, std::mem::take(&mut words)),
-                    };
+                    let last = before.pop_if(|last| words.is_empty() && !last.has_braces);
+                    let mut block = last.unwrap_or_else(|| new_block(location, std::mem::take(&mut words)));
                     block.has_braces = true;
-                    let is_unclosed = |outer: &ConfigBlock| {
-                        TOP_LEVEL_BLOCKS.contains(&block.keyword())
-                            || LEAF_BLOCKS.contains(&block.keyword())
-                                && LEAF_BLOCKS.contains(&outer.keyword())
-                    };
+                    let is_top_level = TOP_LEVEL_BLOCKS.contains(&block.keyword());
+                    let is_leaf = |block: &ConfigBlock| LEAF_BLOCKS.contains(&block.keyword());
+                    let is_unclosed = |outer: &ConfigBlock| is_top_level || is_leaf(&block) && is_leaf(outer);
                     while let Some(outer) = open.last().filter(|outer| is_unclosed(outer)) {
                         problems.push(format!("{}: `{}` has no closing brace", outer.location, outer.text()));
                         close_block(&mut open, &mut done);

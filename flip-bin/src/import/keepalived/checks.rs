@@ -86,16 +86,13 @@ pub fn item_checks(
     if !weighted.is_empty() {
         let named: Vec<_> =
             weighted.iter().map(|(name, of)| format!("{name} ({})", of[0].1.weight)).collect();
-        let comment = format!(
-            "{}: weights are not supported. A server that fails such a check holds the item only {}.",
-            named.join(", "),
-            if keep {
-                "if the check also fails on all other servers"
-            } else {
-                "after the check passes again"
-            }
-        );
-        comments.push_unique(comment);
+        let when = if keep {
+            "if the check also fails on all other servers"
+        } else {
+            "after the check passes again"
+        };
+        let effect = format!("A server that fails such a check holds the item only {when}.");
+        comments.push_unique(format!("{}: weights are not supported. {effect}", named.join(", ")));
     }
     let mut checks: Vec<Value> =
         found.iter().map(|(name, of)| merge_check(name, of, draft.len(), hosts, comments)).collect();

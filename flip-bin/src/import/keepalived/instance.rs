@@ -238,9 +238,8 @@ pub fn read_sync_group(
         let Some(at) = units.iter().position(|unit| unit.name == member) else {
             let location = &line.location;
             report.note(format!("{location}: the group {name} lists the unknown instance `{member}`"));
-            group
-                .comments
-                .push_unique(format!("{member} is not defined as a vrrp_instance in the imported files"));
+            let comment = format!("{member} is not defined as a vrrp_instance in the imported files");
+            group.comments.push_unique(comment);
             continue;
         };
         let unit = units.remove(at);

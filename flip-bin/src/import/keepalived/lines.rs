@@ -101,12 +101,10 @@ impl PreprocessedLines {
 
     fn expand_line(&mut self, text: &str, location: &LineLocation, host: &str, depth: usize) -> Result<()> {
         self.lines_read += 1;
-        if depth > MAX_EXPANSION_DEPTH || text.len() > MAX_LINE_BYTES || self.lines_read > MAX_EXPANDED_LINES
-        {
-            bail!(
-                "{location}: the definitions expand recursively or are too large (limit: \
-                {MAX_EXPANDED_LINES} lines)"
-            );
+        let is_too_large = text.len() > MAX_LINE_BYTES || self.lines_read > MAX_EXPANDED_LINES;
+        if depth > MAX_EXPANSION_DEPTH || is_too_large {
+            let limit = format!("limit: {MAX_EXPANDED_LINES} lines");
+            bail!("{location}: the definitions expand recursively or are too large ({limit})");
         }
         let text = text.trim();
         if let Some(rest) = text.strip_prefix('@') {

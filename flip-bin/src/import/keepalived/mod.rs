@@ -32,11 +32,10 @@ use host::KeepalivedHost;
 pub fn read(files: &[SourceFile], report: &mut ImportMessages) -> Result<ImportedCluster> {
     let mut hosts: Vec<KeepalivedHost> = Vec::new();
     for (at, file) in files.iter().enumerate() {
-        if files[..at].iter().any(|other| other.text == file.text) && !lines::read(file, "")?.hosts.is_empty()
-        {
+        let named = lines::read(file, "")?.hosts;
+        if files[..at].iter().any(|other| other.text == file.text) && !named.is_empty() {
             continue; // The same file for all hosts, with `@host` lines.
         }
-        let named = lines::read(file, "")?.hosts;
         let of_this_one = named.iter().find(|name| **name == file.guess_server_id()).cloned();
         let mut names: Vec<Option<String>> = match of_this_one {
             Some(name) if files.len() > 1 => vec![Some(name)],
@@ -72,10 +71,7 @@ fn read_host(file: &SourceFile, name: Option<String>, report: &mut ImportMessage
         host.comments.push_unique(problem.clone());
         report.note(problem);
     }
-    host.id = match (&name, &host.router_id) {
-        (Some(name), _) => sanitize_id(name),
-        (None, Some(router_id)) => sanitize_id(router_id),
-        (None, None) => file.guess_server_id(),
-    };
+    let given_id = name.as_deref().or(host.router_id.as_deref());
+    host.id = given_id.map_or_else(|| file.guess_server_id(), sanitize_id);
     Ok(host)
 }

@@ -61,15 +61,13 @@ impl NotifyScripts {
         priority: u32,
         comments: &mut Vec<String>,
     ) -> bool {
+        use NotifyState::{Backup, Fault, Master};
+
         let states: &[(NotifyState, &str)] = match line.keyword() {
-            "notify_master" => &[(NotifyState::Master, "")],
-            "notify_backup" => &[(NotifyState::Backup, "")],
-            "notify_fault" => &[(NotifyState::Fault, "")],
-            "notify" => &[
-                (NotifyState::Master, "MASTER"),
-                (NotifyState::Backup, "BACKUP"),
-                (NotifyState::Fault, "FAULT"),
-            ],
+            "notify_master" => &[(Master, "")],
+            "notify_backup" => &[(Backup, "")],
+            "notify_fault" => &[(Fault, "")],
+            "notify" => &[(Master, "MASTER"), (Backup, "BACKUP"), (Fault, "FAULT")],
             _ => return false,
         };
         let script = line.word(1).unwrap_or_default().trim().trim_end_matches(';');
@@ -77,14 +75,11 @@ impl NotifyScripts {
             return true;
         }
         for &(state, word) in states {
-            let call = match word {
-                "" => NotifyCall { state, command: script.to_owned(), priority: None },
-                word => {
-                    let command = format!("{script} {kind} {} {word}", shell_quote(name));
-                    NotifyCall { state, command, priority: Some(priority) }
-                }
+            let (command, priority) = match word {
+                "" => (script.to_owned(), None),
+                word => (format!("{script} {kind} {} {word}", shell_quote(name)), Some(priority)),
             };
-            self.calls.push(call);
+            self.calls.push(NotifyCall { state, command, priority });
         }
         if line.words.len() > 2 {
             let user = line.words[2..].join(" ");
@@ -124,10 +119,9 @@ impl NotifyScripts {
         let cases = cases.filter(|(_, run)| !run.is_empty());
         let cases: Vec<_> = cases.map(|(event, run)| format!("{event}) {run};;")).collect();
         if cases.is_empty() {
-            String::new()
-        } else {
-            format!("case \"$FLIP_EVENT\" in {} esac", cases.join(" "))
+            return String::new();
         }
+        format!("case \"$FLIP_EVENT\" in {} esac", cases.join(" "))
     }
 }
 

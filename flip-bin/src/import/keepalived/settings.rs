@@ -41,9 +41,8 @@ pub fn add_item_settings(
     if differ {
         keys.insert("prefer".into(), json!(ids));
     } else if draft.len() > 1 {
-        comments.push_unique(format!(
-            "All servers have priority {priority}, so flip distributes items round-robin."
-        ));
+        let comment = format!("All servers have priority {priority}, so flip distributes items round-robin.");
+        comments.push_unique(comment);
     } else if main.is_master {
         keys.insert("prefer".into(), json!(ids[0]));
     } else {
@@ -100,9 +99,8 @@ pub fn ensure_unique_mac(
     if macs.len() >= MAX_VIRTUAL_MACS {
         keys.shift_remove("mac");
         report.note(format!("only the first {MAX_VIRTUAL_MACS} items get a virtual MAC address"));
-        comments.push_unique(format!(
-            "`mac` is omitted: all {MAX_VIRTUAL_MACS} virtual MAC addresses are in use."
-        ));
+        let why = format!("all {MAX_VIRTUAL_MACS} virtual MAC addresses are in use");
+        comments.push_unique(format!("`mac` is omitted: {why}."));
         return;
     }
     if macs.contains(mac) {

@@ -156,11 +156,8 @@ impl EtcdDiscovery {
         };
         if cluster.members.is_empty() {
             // Ignore a closed standard error.
-            let _ = writeln!(
-                std::io::stderr(),
-                "server {id} is creating a new cluster; servers that use the same etcd key prefix will join \
-                 it"
-            );
+            let others = "servers that use the same etcd key prefix will join it";
+            let _ = writeln!(std::io::stderr(), "server {id} is creating a new cluster; {others}");
         } else {
             let name = format!("flip/servers/{id}");
             let registered = runtime()?.block_on(Etcd::new(pool).set(&name, &address.to_string()));
@@ -188,9 +185,8 @@ fn find_or_bootstrap(
             };
             match lookup.await {
                 Ok((bootstrap, joined)) => {
-                    let bootstrap: BootstrapEntry = serde_json::from_str(&bootstrap).with_context(|| {
-                        format!("invalid cluster entry in etcd at {}flip/cluster", pool.service)
-                    })?;
+                    let invalid = || format!("invalid cluster entry in etcd at {}flip/cluster", pool.service);
+                    let bootstrap = serde_json::from_str(&bootstrap).with_context(invalid)?;
                     let joined = joined.into_iter().filter_map(|(id, at)| Some((id, at.parse().ok()?)));
                     return Ok(cluster_to_join(bootstrap, joined.collect(), &own.server));
                 }

@@ -305,10 +305,8 @@ fn adopt_cluster_config(bundle: &mut ConfigBundle, catalog: &Catalog) -> anyhow:
     let known = config.my().addr;
     let id = &config.my().id;
     if own != known && config.my().host.is_none() && is_local_address(known.ip()) {
-        let message = format!(
-            "this file specifies the address {own}, but {known} is registered in the cluster for \
-                {id}; using {known}"
-        );
+        let registered = format!("{known} is registered in the cluster for {id}");
+        let message = format!("this file specifies the address {own}, but {registered}; using {known}");
         let help = format!("update this file, or run `flip server set {id} ip=... port=...`");
         let file = bundle.files.file();
         let source = bundle.files.source(&file);

@@ -101,15 +101,15 @@ async fn source_address_to_peers(own: &HostName, config: &Config) -> Option<IpAd
     let mut all: Vec<_> = others().filter(|other| other.is_resolved()).map(|other| other.addr.ip()).collect();
     if all.is_empty() {
         let names = others().filter_map(|other| other.host.as_ref());
-        let _ = timeout(RESOLVE_TIMEOUT, async {
+        let lookups = async {
             for host in names {
                 all.extend(resolve_host(&host.name).await.unwrap_or_default());
                 if !all.is_empty() {
                     break;
                 }
             }
-        })
-        .await;
+        };
+        let _ = timeout(RESOLVE_TIMEOUT, lookups).await;
     }
     all.into_iter().filter(is_routable).filter_map(source_address).find(is_routable)
 }

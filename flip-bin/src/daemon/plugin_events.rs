@@ -10,14 +10,8 @@ use flip_systems::lua::reason;
 /// its kind.
 pub fn plugin_event(event: &Event, record: &Record) -> Option<PluginEvent> {
     let item_event = |up, phase, why: Reason, error| {
-        Some(PluginEvent::Item {
-            up,
-            phase,
-            system: record.system.clone()?,
-            item: record.item.clone()?,
-            reason: reason(why).to_owned(),
-            error,
-        })
+        let (system, item) = (record.system.clone()?, record.item.clone()?);
+        Some(PluginEvent::Item { up, phase, system, item, reason: reason(why).to_owned(), error })
     };
     match event {
         Event::Item { from, to, reason, .. } => match (from, to) {

@@ -74,12 +74,8 @@ fn status(plan: &PrivilegePlan, held: ProcessPrivileges) -> PrivilegeStatus {
         }
         None => "the config sets \"privileges\": \"keep\"".to_owned(),
     };
-    PrivilegeStatus {
-        kept_everything: plan.keep.is_none().then(why),
-        user: held.user,
-        capabilities: held.capabilities,
-        no_new_privileges: held.no_new_privileges,
-    }
+    let ProcessPrivileges { user, capabilities, no_new_privileges } = held;
+    PrivilegeStatus { kept_everything: plan.keep.is_none().then(why), user, capabilities, no_new_privileges }
 }
 
 /// Writes the privileges to the log.

@@ -43,10 +43,8 @@ pub async fn watch(node: Handle) {
         let config = node.config();
         let Some(status) = node.status().await else { return };
         let took = clock::now().since(began);
-        let programs = tokio::task::spawn_blocking({
-            let config = config.clone();
-            move || missing_programs(&config)
-        });
+        let shared = config.clone();
+        let programs = tokio::task::spawn_blocking(move || missing_programs(&shared));
         let mut problems = item_problems(&status, &config);
         problems.extend(programs.await.unwrap_or_default());
         let problems = truncate_problems(problems);

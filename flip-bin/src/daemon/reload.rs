@@ -137,10 +137,8 @@ impl ConfigReloader {
 
     /// Restarts the plugins whose scripts have changed, and returns their names.
     async fn reload_plugins(&self, scripts: &Scripts) -> Result<Vec<String>, String> {
-        match &self.plugins {
-            Some(plugins) => Plugins::reload(plugins, &self.engine, scripts).await,
-            None => Ok(Vec::new()),
-        }
+        let Some(plugins) = &self.plugins else { return Ok(Vec::new()) };
+        Plugins::reload(plugins, &self.engine, scripts).await
     }
 
     async fn reload_access(&self) -> Result<(), String> {

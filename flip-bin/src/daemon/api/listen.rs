@@ -109,11 +109,10 @@ impl UnixApiListener {
                 );
                 None
             }
-            listener => Some(listener.with_context(|| {
-                format!(
-                    "cannot create the socket {shown}; choose another path (at most 107 bytes) with --socket"
-                )
-            })?),
+            listener => {
+                let help = "choose another path (at most 107 bytes) with --socket";
+                Some(listener.with_context(|| format!("cannot create the socket {shown}; {help}"))?)
+            }
         };
         Ok(Self { path: path.to_owned(), listener, read_only: false })
     }

@@ -72,9 +72,8 @@ pub async fn current_status(api: &ApiState) -> Result<Arc<Status>, ApiError> {
 }
 
 /// Responds with a part of the current status.
-async fn respond_with_part<T, F>(api: &ApiState, role: ClientRole, part: F) -> ApiResult
+async fn respond_with_part<T: Serialize, F>(api: &ApiState, role: ClientRole, part: F) -> ApiResult
 where
-    T: Serialize,
     F: FnOnce(&Status) -> Result<T, ApiError> + Send + 'static,
 {
     let snapshot = StatusSnapshot::current(api).await?;
@@ -99,12 +98,8 @@ pub async fn status(State(api): State<ApiState>, Extension(role): Extension<Clie
 #[utoipa::path(
     get, path = "/v1/status/watch", tag = "look",
     responses(
-        (
-            status = 200,
-            body = String,
-            content_type = "text/event-stream",
-            description = "one event for each change",
-        ),
+        (status = 200, body = String, content_type = "text/event-stream",
+            description = "one event for each change"),
         ErrorResponses,
     ),
 )]
@@ -159,10 +154,8 @@ pub async fn member(
 ) -> ApiResult {
     respond_with_part(&api, role, move |status| {
         let found = status.members.iter().find(|member| member.id == server).cloned();
-        found.ok_or_else(|| {
-            ApiError::not_found(format!("server {server} not found"))
-                .hint("GET /v1/members lists all servers")
-        })
+        let hint = "GET /v1/members lists all servers";
+        found.ok_or_else(|| ApiError::not_found(format!("server {server} not found")).hint(hint))
     })
     .await
 }

@@ -13,7 +13,7 @@ use flip_core::federation::{AdditionAction, SiteAddition, SiteTransition};
 use flip_core::quorum;
 use flip_core::status::Status;
 use flip_systems::{Handle, clock};
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
 use super::global_items::HANDLERS;
 use super::leader::{SiteLeader, no_majority_hint};
@@ -91,13 +91,9 @@ impl SiteLeader {
                     let left = addition.until_ms.saturating_sub(clock::wall_millis());
                     let is_up = |status: &Status| is_up(status, name);
                     let arrived = wait_for_status(&node, Duration::from_millis(left), is_up).await;
-                    if arrived {
-                        Ok(())
-                    } else {
-                        Err(format!(
-                            "site {name} was added to the federation but did not come online in time"
-                        ))
-                    }
+                    let late =
+                        format!("site {name} was added to the federation but did not come online in time");
+                    if arrived { Ok(()) } else { Err(late) }
                 }
                 AdditionAction::Remove => remove_voter(&node, name).await,
             };
@@ -160,11 +156,7 @@ impl SiteLeader {
             let request = FederationRequest::new("DELETE", &format!("/v1/sites/{own}"), String::new());
             let message = SiteMessage::Request(request);
             match self.federation.send_to_leader(site.addr, &message, LEADER_REQUEST_TIMEOUT).await {
-                Ok(reply) => {
-                    let reply: FederationResponse =
-                        serde_json::from_value(reply).map_err(|error| error.to_string())?;
-                    return reply.to_result();
-                }
+                Ok(reply) => return FederationResponse::from_value(reply)?.to_result(),
                 Err(why) => last_error = format!("site {}: {why}", site.id),
             }
         }
@@ -220,12 +212,10 @@ pub fn complete_global_edits(edits: Vec<Edit>, config: &Config) -> Vec<Edit> {
         if !systems.contains(&system) {
             systems.push(system.clone());
             let [alive, down] = HANDLERS;
-            let value = json!({ "alive": alive, "down": down });
-            let value = value.as_object().cloned().unwrap_or_default();
+            let value = Map::from_iter([("alive".into(), alive.into()), ("down".into(), down.into())]);
             all.push(Edit::SetSystem { name: system.clone(), value, new: true });
             let sites = config.servers.iter().filter(|site| !site.retired);
-            let change = json!({ "systems": systems });
-            let change = change.as_object().cloned().unwrap_or_default();
+            let change = Map::from_iter([("systems".into(), json!(systems))]);
             all.extend(sites.map(|site| Edit::ChangeServer { id: site.id.clone(), change: change.clone() }));
         }
         all.push(Edit::SetItem { system, value: with_default_name(value), new });

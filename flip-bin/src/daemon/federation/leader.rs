@@ -230,6 +230,17 @@ impl SiteStore {
         let _guard = self.write_lock.lock().await;
         self.get().store(&self.node).await
     }
+
+    /// Changes the site's membership, together with the catalog that it starts from, if any.
+    async fn set_site(&self, site: SiteMembership, catalog: Option<&Catalog>) -> Result<(), String> {
+        let change = |stored: &mut StoredSiteState| {
+            stored.site = site;
+            if let Some(catalog) = catalog {
+                stored.set_catalog(catalog);
+            }
+        };
+        self.update(change).await
+    }
 }
 
 /// Persists the state of the site's node, and passes on requests to it.
@@ -328,13 +339,7 @@ impl SiteLeader {
         tracing::info!("site {} is {} now", self.federation.0.settings.site, site.name());
         let founds = before == SiteMembership::Standalone && site == SiteMembership::Member;
         let catalog = if founds { self.node.catalog().await.ok() } else { None };
-        let change = |stored: &mut StoredSiteState| {
-            stored.site = site;
-            if let Some(catalog) = &catalog {
-                stored.set_catalog(catalog);
-            }
-        };
-        self.state.update(change).await
+        self.state.set_site(site, catalog.as_ref()).await
     }
 
     /// Does the periodic work of the current membership state.
@@ -348,15 +353,10 @@ impl SiteLeader {
                 if let Ok(catalog) = join::catalog(members, &self.node.config(), Duration::ZERO).await
                     && catalog.value(&CatalogKey::Server(name.clone())).is_some()
                     && let Ok(site) = site.after(&SiteTransition::Admitted, name, now)
+                    && self.state.set_site(site, Some(&catalog)).await.is_ok()
                 {
-                    let change = |stored: &mut StoredSiteState| {
-                        stored.site = site;
-                        stored.set_catalog(&catalog);
-                    };
-                    if self.state.update(change).await.is_ok() {
-                        tracing::info!("site {name} has joined a federation");
-                        self.restart.notify_one();
-                    }
+                    tracing::info!("site {name} has joined a federation");
+                    self.restart.notify_one();
                 }
             }
             SiteMembership::CandidateReview { candidate, until_ms } if *until_ms <= now => {
@@ -371,10 +371,10 @@ impl SiteLeader {
                     // Another site may have done so.
                     let _ = submit_edits(&self.node, edits, STEP_TIMEOUT).await;
                 }
-                let _ = self.state.update(|stored| stored.site = SiteMembership::Member).await;
+                let _ = self.state.set_site(SiteMembership::Member, None).await;
             }
             SiteMembership::Invited { .. } => {
-                let _ = self.state.update(|stored| stored.site = SiteMembership::Standalone).await;
+                let _ = self.state.set_site(SiteMembership::Standalone, None).await;
             }
             SiteMembership::Member if self.state.maybe_removed.load(Ordering::Relaxed) => {
                 self.leave_if_removed().await
@@ -522,10 +522,9 @@ fn hints(status: &Status) -> Vec<String> {
                 .to_owned(),
         );
     }
-    hints.extend(
-        no_majority_hint(status)
-            .map(|why| format!("{why}. Until a majority is reached, this site cannot acquire global items")),
-    );
+    if let Some(why) = no_majority_hint(status) {
+        hints.push(format!("{why}. Until a majority is reached, this site cannot acquire global items"));
+    }
     hints
 }
 

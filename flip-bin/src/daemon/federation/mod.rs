@@ -107,6 +107,11 @@ impl FederationResponse {
         Self { status, body: body.to_string() }
     }
 
+    /// Parses the reply of a site's leader.
+    fn from_value(reply: Value) -> Result<Self, String> {
+        serde_json::from_value(reply).map_err(|error| error.to_string())
+    }
+
     /// The inverse of [`FederationResponse::from_result`].
     fn to_result(&self) -> Result<String, String> {
         let body: Value = serde_json::from_str(&self.body).unwrap_or_default();
@@ -209,9 +214,7 @@ impl FederationHandle {
         for site in sites() {
             let _ = writeln!(text, "flip_site_up{{site=\"{}\"}} {}", site.name, u8::from(site.is_up()));
         }
-        text.push_str(
-            "# HELP flip_site_items global items that the site holds\n# TYPE flip_site_items gauge\n",
-        );
+        text += "# HELP flip_site_items global items that the site holds\n# TYPE flip_site_items gauge\n";
         for site in sites() {
             let _ = writeln!(text, "flip_site_items{{site=\"{}\"}} {}", site.name, site.items.len());
         }
@@ -285,7 +288,7 @@ impl FederationHandle {
             let FederationConfig { site, address, .. } = &self.0.settings;
             format!("cannot reach the leader of site {site} at {address}: {why}")
         })?;
-        serde_json::from_value(response).map_err(|error| error.to_string())
+        FederationResponse::from_value(response)
     }
 
     /// Sends a message to the leader of any site, and waits for the response.

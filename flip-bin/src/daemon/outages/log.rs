@@ -12,7 +12,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use flip_core::outages::{HOST_ONLY_SUBJECT, ObservedSpan, SpanKind};
 use serde::{Deserialize, Serialize};
 
-use super::writer::{FILE_NAME, LogWriter};
+use super::writer::{FILE_NAME, LogWriter, LogWriterJob};
 
 const MAX_FILE_BYTES: u64 = 4 << 20;
 /// How long shutdown waits for the disk.
@@ -47,12 +47,8 @@ impl OutageLog {
         let last = fs::metadata(&path).and_then(|found| found.modified()).ok();
         let last =
             last.and_then(|at| at.duration_since(UNIX_EPOCH).ok()).map_or(now, |at| at.as_millis() as u64);
-        let mut log = Self {
-            writer: LogWriter::open(dir, clock),
-            size: text.len() as u64,
-            closed: Vec::new(),
-            open: BTreeMap::new(),
-        };
+        let writer = LogWriter::open(dir, clock);
+        let mut log = Self { writer, size: text.len() as u64, closed: Vec::new(), open: BTreeMap::new() };
         // A line that was cut off by a full disk is skipped.
         for line in text.lines().filter_map(|line| serde_json::from_str::<OutageLogLine>(line).ok()) {
             log.apply(line.what, &line.item, line.is, line.at);
@@ -96,7 +92,7 @@ impl OutageLog {
 
     /// Sets the time at which this run ends. Spans that were closed before keep their own end.
     pub(super) fn set_end_time(&self, at: u64) {
-        self.writer.set_end_time(at);
+        self.writer.submit(LogWriterJob::SetEndTime(at));
     }
 
     /// Records that an item was just added to the config, so that its absence before is not an
@@ -118,12 +114,8 @@ impl OutageLog {
 
     /// Returns all spans that end after `from`. Open spans end at `now`.
     pub(super) fn spans_since(&self, from: u64, now: u64) -> Vec<ObservedSpan> {
-        let open = self.open.iter().map(|((what, item), from)| ObservedSpan {
-            what: *what,
-            item: item.clone(),
-            from: *from,
-            to: now.max(*from),
-        });
+        let open = self.open.clone().into_iter();
+        let open = open.map(|((what, item), from)| ObservedSpan { what, item, from, to: now.max(from) });
         self.closed.iter().filter(|span| span.to > from).cloned().chain(open).collect()
     }
 
@@ -135,7 +127,7 @@ impl OutageLog {
     fn write(&mut self, line: &OutageLogLine) {
         let text = encode_lines(std::slice::from_ref(line));
         self.size += text.len() as u64;
-        self.writer.append(text);
+        self.writer.submit(LogWriterJob::Append(text));
         if self.size > MAX_FILE_BYTES {
             self.drop_older_half();
             self.rewrite();
@@ -163,7 +155,7 @@ impl OutageLog {
         lines.extend(self.open.iter().map(|((what, item), from)| line(*what, item, true, *from)));
         let text = encode_lines(&lines);
         self.size = text.len() as u64;
-        self.writer.replace(text);
+        self.writer.submit(LogWriterJob::Replace(text));
     }
 }
 

@@ -126,27 +126,27 @@ impl OutageRecorder {
     /// Records what an event of the node means for outages.
     pub fn handle_event(&self, record: &Record) {
         let at = self.clock.now();
+        let observe = |peer: PeerObservation, server: &str, is_open| {
+            self.record(SpanKind::Watched, &peer.subject_for(server), is_open, at)
+        };
         match (&*record.kind, &record.server) {
             ("member_down", Some(server)) if record.generation == Some(0) => {
-                self.record(SpanKind::Watched, &PeerObservation::NeverSeen.subject_for(server), true, at);
+                observe(PeerObservation::NeverSeen, server, true);
             }
             ("member_down", Some(server)) => {
                 let since = self.silent_since(at);
                 self.record(SpanKind::Lost, server, true, since);
                 tokio::spawn(self.clone().probe_host(server.clone(), since));
             }
-            ("member_left", Some(server)) => {
-                self.record(SpanKind::Watched, &PeerObservation::Left.subject_for(server), true, at)
-            }
+            ("member_left", Some(server)) => observe(PeerObservation::Left, server, true),
             ("member_up", Some(server)) => {
                 self.record(SpanKind::Lost, server, false, at);
-                for peer in [PeerObservation::Left, PeerObservation::NeverSeen] {
-                    self.record(SpanKind::Watched, &peer.subject_for(server), false, at);
-                }
+                observe(PeerObservation::Left, server, false);
+                observe(PeerObservation::NeverSeen, server, false);
             }
             ("stalled", _) => {
-                if let Some(late) = record.late_ms.map(|late| late as u64).filter(|late| *late > MIN_STALL_MS)
-                {
+                let late = record.late_ms.unwrap_or_default() as u64;
+                if late > MIN_STALL_MS {
                     lock(&self.log).record_stall(at.saturating_sub(late), at);
                 }
             }

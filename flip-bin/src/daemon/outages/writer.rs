@@ -15,10 +15,12 @@ pub(super) const FILE_NAME: &str = "outages";
 /// the run.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 
-enum LogWriterJob {
+pub(super) enum LogWriterJob {
     Append(Vec<u8>),
+    /// Replaces the whole text.
     Replace(Vec<u8>),
-    /// Fixes the file's modification time, which stops the heartbeat.
+    /// Notes that the daemon ran until this time: fixes the file's modification time, which stops
+    /// the heartbeat.
     SetEndTime(u64),
     /// Acknowledges that all earlier jobs are done.
     Flush(mpsc::SyncSender<()>),
@@ -59,24 +61,10 @@ impl LogWriter {
         })
     }
 
-    fn submit(&self, job: LogWriterJob) {
+    pub(super) fn submit(&self, job: LogWriterJob) {
         if let Some(jobs) = &self.0 {
             drop(jobs.send(job));
         }
-    }
-
-    pub(super) fn append(&self, text: Vec<u8>) {
-        self.submit(LogWriterJob::Append(text));
-    }
-
-    /// Replaces the whole text.
-    pub(super) fn replace(&self, text: Vec<u8>) {
-        self.submit(LogWriterJob::Replace(text));
-    }
-
-    /// Notes that the daemon ran until this time.
-    pub(super) fn set_end_time(&self, at: u64) {
-        self.submit(LogWriterJob::SetEndTime(at));
     }
 
     /// Waits up to `timeout` for all earlier writes.
@@ -102,7 +90,7 @@ mod tests {
         let log_writer =
             LogWriter(Some(LogWriter::spawn(OwnedFd::from(writer).into(), PathBuf::new(), || 0).unwrap()));
         for _ in 0..1_000 {
-            log_writer.append(vec![b'x'; 1_000]);
+            log_writer.submit(LogWriterJob::Append(vec![b'x'; 1_000]));
         }
         log_writer.flush(Duration::from_millis(10));
     }

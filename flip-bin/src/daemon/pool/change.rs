@@ -27,16 +27,14 @@ impl PoolDiff {
         let own = pool_items(config, &pool.system);
         let (kept, removed): (Vec<_>, Vec<_>) =
             own.partition(|(_, address)| listing.addresses.contains_key(address));
-        let items = config.systems.iter().flat_map(|system| {
-            system.items.iter().filter(|item| !item.retired).map(|item| (item, system.name == pool.system))
-        });
-        let parts = items.flat_map(|(item, is_this_system)| {
-            let parts = item.ip.iter().flat_map(|ip| &ip.parts);
-            parts.map(move |part| {
-                (part.net.addr(), (is_this_system && item.of_pool).then(|| part.net.prefix_len()))
-            })
-        });
-        let known: BTreeMap<IpAddr, Option<u8>> = parts.collect();
+        let mut known: BTreeMap<IpAddr, Option<u8>> = BTreeMap::new();
+        for system in &config.systems {
+            for item in system.items.iter().filter(|item| !item.retired) {
+                let is_of_pool = system.name == pool.system && item.of_pool;
+                let nets = item.ip.iter().flat_map(|ip| &ip.parts).map(|part| part.net);
+                known.extend(nets.map(|net| (net.addr(), is_of_pool.then(|| net.prefix_len()))));
+            }
+        }
         let is_new = |address: &IpAddr| match known.get(address) {
             None => true,
             // An item of the config, or of another system, stays as it is.

@@ -67,20 +67,15 @@ impl PoolProblems {
     /// Records the result of a poll. Each error is logged once.
     fn record(&self, system: &str, outcome: Result<(), String>) {
         let mut all = lock(&self.0);
-        match outcome {
-            Err(why) => {
-                let known = all.get(system);
-                if known.is_none_or(|(known, _)| *known != why) {
-                    tracing::warn!("the pool of system {system}: {why}");
-                }
-                let since = known.map_or_else(clock::now, |(_, since)| *since);
-                all.insert(system.to_owned(), (why, since));
+        if let Err(why) = outcome {
+            let known = all.get(system);
+            if known.is_none_or(|(known, _)| *known != why) {
+                tracing::warn!("the pool of system {system}: {why}");
             }
-            Ok(()) => {
-                if all.remove(system).is_some() {
-                    tracing::info!("the pool of system {system} is available again");
-                }
-            }
+            let since = known.map_or_else(clock::now, |(_, since)| *since);
+            all.insert(system.to_owned(), (why, since));
+        } else if all.remove(system).is_some() {
+            tracing::info!("the pool of system {system} is available again");
         }
     }
 }
@@ -133,12 +128,10 @@ impl PoolSyncError {
         match self {
             Self::Etcd(why) => format!("{why}; keeping the current addresses"),
             Self::InvalidEntry(why) | Self::Refused(why) => why,
-            Self::ApiVersionMismatch(why) => {
-                format!(
-                    "the addresses are stored only in the etcd v2 API, and will be lost when etcd drops v2 \
+            Self::ApiVersionMismatch(why) => format!(
+                "the addresses are stored only in the etcd v2 API, and will be lost when etcd drops v2 \
                      support: {why}"
-                )
-            }
+            ),
         }
     }
 }
@@ -239,10 +232,7 @@ impl PoolReconciler {
 
 /// Returns whether missing entries were removed on purpose, rather than lost with the database.
 fn has_lost_nothing(last_complete: Option<Revision>, listing: &PoolListing) -> bool {
-    match last_complete {
-        Some(before) => listing.at.follows(before),
-        None => !listing.addresses.is_empty(),
-    }
+    last_complete.map_or(!listing.addresses.is_empty(), |before| listing.at.follows(before))
 }
 
 fn check_entries_valid(listing: &PoolListing) -> Result<(), PoolSyncError> {

@@ -26,10 +26,8 @@ use shared::outcome::{Failure, Outcome};
 
 pub fn main() -> ExitCode {
     let mut command = help::command();
-    let cli = match Cli::from_arg_matches_mut(&mut command.get_matches_mut()) {
-        Ok(cli) => cli,
-        Err(error) => error.format(&mut command).exit(),
-    };
+    let parsed = Cli::from_arg_matches_mut(&mut command.get_matches_mut());
+    let cli = parsed.unwrap_or_else(|error| error.format(&mut command).exit());
     let outcome = match cli.command {
         Some(CliCommand::Check(args)) => check::run(&args),
         Some(CliCommand::Simulate(args)) => simulate::run(&args),

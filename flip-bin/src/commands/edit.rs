@@ -208,11 +208,10 @@ fn only_system(client: &ApiClient) -> Result<String, Failure> {
     match &names[..] {
         [only] => Ok(only.clone()),
         [] => Err(anyhow!("no systems are configured: add one with `flip system add ip`").into()),
-        _ => Err(anyhow!(
-            "specify the system with `flip item add SYSTEM VALUE`; available systems: {}",
-            names.join(", ")
-        )
-        .into()),
+        _ => {
+            let usage = "flip item add SYSTEM VALUE";
+            Err(anyhow!("specify the system with `{usage}`; available systems: {}", names.join(", ")).into())
+        }
     }
 }
 

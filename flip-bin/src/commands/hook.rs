@@ -63,9 +63,7 @@ pub fn run(args: &HookRunArgs) -> Outcome {
         };
     };
     let context = Context { reason: Reason::Home, timeout, lifetime: Lifetime::ENDLESS };
-    let Some(call) = scripted.call(hook, item, &context) else {
-        return not_run("error: no such item");
-    };
+    let Some(call) = scripted.call(hook, item, &context) else { return not_run("error: no such item") };
     if !call.script.has(hook) {
         return not_run(&format!("error: {} has no function `{}`", call.script.file, hook.name()));
     }

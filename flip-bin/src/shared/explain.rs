@@ -8,7 +8,8 @@ use std::fmt::Write;
 use flip_core::event::ItemState;
 use flip_core::status::Status;
 use flip_core::why::{
-    CandidateServer, ItemExplanation, MoveKind, MoveSummary, PlacementObstacle, PlacementReason, WaitReason,
+    CandidateServer, HomeExplanation, ItemExplanation, MoveKind, MoveSummary, PlacementObstacle,
+    PlacementReason, WaitReason,
 };
 
 use super::durations::format_millis;
@@ -19,20 +20,14 @@ pub fn render(why: &ItemExplanation) -> String {
     // Writing to a string does not fail.
     let _ = writeln!(out, "{} of {}, as seen by {}", why.item, why.system, why.node);
     if why.trial {
-        let _ = writeln!(
-            out,
-            "Trial mode: another failover tool manages the item; flip only reports what it would do"
-        );
+        out += "Trial mode: another failover tool manages the item; flip only reports what it would do\n";
     }
     section(&mut out, "Now", &describe_holders(why));
-    section(&mut out, "Home", &describe_home(why));
+    section(&mut out, "Home", &[describe_home(why)]);
     section(&mut out, "Servers", &why.servers.iter().map(describe_candidate).collect::<Vec<_>>());
     section(&mut out, "Placement", &[describe_placement(why)]);
-    section(
-        &mut out,
-        "Pending",
-        &or_placeholder(describe_waits(why), "nothing: the item does not need to move"),
-    );
+    let pending = or_placeholder(describe_waits(why), "nothing: the item does not need to move");
+    section(&mut out, "Pending", &pending);
     section(&mut out, "Lease", &describe_lease(why));
     section(&mut out, "Open cases", &describe_cases(why));
     section(&mut out, "Last moves", &describe_moves(why));
@@ -89,25 +84,21 @@ fn describe_holders(why: &ItemExplanation) -> Vec<String> {
     lines
 }
 
-fn describe_home(why: &ItemExplanation) -> Vec<String> {
+fn describe_home(why: &ItemExplanation) -> String {
     match &why.home {
         None if why.replicated => {
-            vec!["none: the item runs on every eligible server (\"type\": \"replicate\")".to_owned()]
+            "none: the item runs on every eligible server (\"type\": \"replicate\")".to_owned()
         }
-        None => vec!["none: no server is a member of the item's system".to_owned()],
-        Some(home) if home.kept => {
-            vec![format!(
-                "{}: set by `flip move`, or kept from before a change to the servers or items",
-                home.server
-            )]
+        None => "none: no server is a member of the item's system".to_owned(),
+        Some(HomeExplanation { server, kept: true, .. }) => {
+            format!("{server}: set by `flip move`, or kept from before a change to the servers or items")
         }
-        Some(home) if home.preferred => vec![format!("{}, set by `prefer` in the config", home.server)],
-        Some(home) => vec![format!(
-            "{}: this is item number {} in its system, and items are distributed round-robin over {}",
-            home.server,
-            home.place,
-            home.dealt_over.join(", ")
-        )],
+        Some(home) if home.preferred => format!("{}, set by `prefer` in the config", home.server),
+        Some(HomeExplanation { server, place, dealt_over, .. }) => format!(
+            "{server}: this is item number {place} in its system, and items are distributed round-robin \
+             over {}",
+            dealt_over.join(", ")
+        ),
     }
 }
 
@@ -155,11 +146,8 @@ fn describe_obstacle(obstacle: &PlacementObstacle) -> String {
                 None => check.check.clone(),
             };
             let texts: Vec<_> = trouble.iter().cloned().chain(checks.iter().map(describe_check)).collect();
-            if texts.is_empty() {
-                "unhealthy".to_owned()
-            } else {
-                format!("unhealthy ({})", texts.join("; "))
-            }
+            let details = texts.join("; ");
+            if texts.is_empty() { "unhealthy".to_owned() } else { format!("unhealthy ({details})") }
         }
         PlacementObstacle::Unproven { returns_in_ms: Some(ms) } => {
             format!("the link has recovered, but must stay up for another {}", format_millis(*ms))
@@ -201,12 +189,10 @@ fn describe_placement(why: &ItemExplanation) -> String {
         }
         PlacementReason::Replicated => format!("on {to}: the item runs on all eligible servers"),
         PlacementReason::Nobody => "nowhere: no server is eligible".to_owned(),
-        PlacementReason::InReach => {
-            format!(
-                "on {to}: there is no quorum, so \"isolated\": \"take\" assigns the item to a reachable \
-                server"
-            )
-        }
+        PlacementReason::InReach => format!(
+            "on {to}: there is no quorum, so \"isolated\": \"take\" assigns the item to a reachable \
+             server"
+        ),
     }
 }
 
@@ -223,12 +209,10 @@ fn describe_wait(reason: &WaitReason, item: &str, node: &str) -> String {
             "the address is configured on {on} outside of flip; flip takes over once the address is removed \
              from that server"
         ),
-        WaitReason::Unclean { on } => {
-            format!(
-                "the item may still be active on {on}: verify that it has been released, then run `flip \
-                 confirm-released {item}`"
-            )
-        }
+        WaitReason::Unclean { on } => format!(
+            "the item may still be active on {on}: verify that it has been released, then run `flip \
+             confirm-released {item}`"
+        ),
         WaitReason::Case { server, heard_by, .. } if !heard_by.is_empty() => {
             let reach = if heard_by.len() == 1 { "reaches" } else { "reach" };
             format!(
@@ -253,11 +237,9 @@ fn describe_wait(reason: &WaitReason, item: &str, node: &str) -> String {
         WaitReason::Parallel { running, limit } => {
             format!("{running} hooks of this system are already running; the limit (parallel) is {limit}")
         }
-        WaitReason::OtherConfig { holder } => {
-            format!(
-                "{holder} holds the item and runs a different config; the item moves once the configs match"
-            )
-        }
+        WaitReason::OtherConfig { holder } => format!(
+            "{holder} holds the item and runs a different config; the item moves once the configs match"
+        ),
         WaitReason::AsksHolder { holder } => {
             format!("waiting for {holder} to respond before moving the item")
         }
@@ -294,14 +276,11 @@ fn describe_wait(reason: &WaitReason, item: &str, node: &str) -> String {
 
 fn describe_lease(why: &ItemExplanation) -> Vec<String> {
     let Some(lease) = &why.lease else { return Vec::new() };
-    let mut lines = Vec::new();
-    match (lease.claimed, lease.held_for_ms) {
-        (_, Some(ms)) => {
-            lines.push(format!("{} holds the lease for another {}", why.node, format_millis(ms)))
-        }
-        (true, None) => lines.push(format!("{} is waiting for the lease", why.node)),
-        (false, None) => lines.push(format!("{} is not requesting the lease", why.node)),
-    }
+    let mut lines = vec![match (lease.claimed, lease.held_for_ms) {
+        (_, Some(ms)) => format!("{} holds the lease for another {}", why.node, format_millis(ms)),
+        (true, None) => format!("{} is waiting for the lease", why.node),
+        (false, None) => format!("{} is not requesting the lease", why.node),
+    }];
     if lease.claimed {
         let by = if lease.granted.is_empty() { "no voter".to_owned() } else { lease.granted.join(", ") };
         lines.push(format!("granted by {by}; {} grants required", lease.needed));
@@ -326,14 +305,8 @@ fn describe_cases(why: &ItemExplanation) -> Vec<String> {
             if case.ballots.is_empty() { String::new() } else { format!(" ({})", case.ballots.join(", ")) };
         let abstains =
             if case.abstains { "; this server abstains, because the fault may be local" } else { "" };
-        format!(
-            "{} for {} ({}): {} of {} ballots{by}{abstains}",
-            case.server,
-            format_millis(case.since_ms),
-            case.cause,
-            case.ballots.len(),
-            case.quorum
-        )
+        let ballots = format!("{} of {} ballots{by}", case.ballots.len(), case.quorum);
+        format!("{} for {} ({}): {ballots}{abstains}", case.server, format_millis(case.since_ms), case.cause)
     };
     why.cases.iter().map(line).collect()
 }

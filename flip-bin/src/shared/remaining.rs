@@ -43,12 +43,10 @@ impl RemainingItems {
             let Some(state) = holder.map(|holder| holder.state).or(silent) else { continue };
             if state == ItemState::Unclean {
                 left.unclean.push(item.item.clone());
+            } else if holds(state) && item.wanted.iter().all(|wanted| wanted == server) {
+                left.staying.push(item.item.clone());
             } else if holds(state) {
-                if item.wanted.iter().all(|wanted| wanted == server) {
-                    left.staying.push(item.item.clone());
-                } else {
-                    left.moving.push(format!("{}/{}", item.system, item.item));
-                }
+                left.moving.push(format!("{}/{}", item.system, item.item));
             }
         }
         left

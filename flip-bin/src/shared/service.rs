@@ -39,10 +39,8 @@ impl ServiceNotifier {
         let number = |name: &str| env::var(name).ok()?.parse::<u64>().ok();
         let is_for_this_process =
             number("WATCHDOG_PID").is_none_or(|pid| pid == u64::from(std::process::id()));
-        let watchdog = number("WATCHDOG_USEC")
-            .filter(|usec| *usec > 0 && is_for_this_process)
-            .map(Duration::from_micros);
-        Self::open(&name, watchdog).map(Some)
+        let watchdog_usec = number("WATCHDOG_USEC").filter(|usec| *usec > 0 && is_for_this_process);
+        Self::open(&name, watchdog_usec.map(Duration::from_micros)).map(Some)
     }
 
     fn open(name: &OsString, watchdog: Option<Duration>) -> anyhow::Result<Self> {

@@ -53,11 +53,10 @@ pub(super) fn resolve_hosts(
             answers = answers.at(*here);
         } else if has_routable {
             let found: Vec<_> = found.iter().map(ToString::to_string).collect();
-            problems.push(HostProblem::warning(
-                server_ip_key_path(config, config.me),
-                format!("{} resolves to {}, which is not this host", own.name, join_names(&found)),
-                format!("correct {} in DNS or in /etc/hosts, or add the address to this host", own.name),
-            ));
+            let message = format!("{} resolves to {}, which is not this host", own.name, join_names(&found));
+            let help =
+                format!("correct {} in DNS or in /etc/hosts, or add the address to this host", own.name);
+            problems.push(HostProblem::warning(server_ip_key_path(config, config.me), message, help));
         }
     }
     answers.apply(config);

@@ -205,11 +205,9 @@ impl CommandSupervisor<'_> {
             }
             self.forward_progress();
             let due = self.handle_timeouts(now);
-            let files = [
-                self.connection.as_ref().map(std::os::fd::AsFd::as_fd),
-                self.first.as_ref().and_then(Prerequisites::progress_fd),
-            ];
-            supervisor::wait_for_any(signals, files, due.since(clock::now()))
+            let connection = self.connection.as_ref().map(std::os::fd::AsFd::as_fd);
+            let progress = self.first.as_ref().and_then(Prerequisites::progress_fd);
+            supervisor::wait_for_any(signals, [connection, progress], due.since(clock::now()))
                 .context("cannot wait for events")?;
         }
     }

@@ -107,8 +107,7 @@ impl TopModel {
     pub fn items(&self) -> impl Iterator<Item = &ItemStatus> {
         let all = self.status.as_ref().map_or(&[][..], |status| &status.items);
         all.iter().filter(|item| {
-            self.filter.is_empty()
-                || item.item.contains(&self.filter)
+            item.item.contains(&self.filter)
                 || item.system.contains(&self.filter)
                 || item.holders.iter().any(|holder| holder.server == self.filter)
         })

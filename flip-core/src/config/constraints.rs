@@ -196,11 +196,10 @@ impl<'p> ConstraintResolver<'p> {
     fn find_member(&self, id: &LocatedValue<String>, key: &str, problems: &mut Problems) -> Option<usize> {
         let Some(index) = self.parsed.server_ids().position(|known| known == id.value) else {
             // True for the first element of an item in array form: ["node2", "10.0.0.1"].
-            let is_array_form = ip::is_ip(self.system)
-                && id.at.path.ends_with(']')
-                && id.at.path.contains(".data[")
-                && !id.at.path.contains(".prefer")
-                && !id.at.path.contains(".servers");
+            let path = &id.at.path;
+            let is_in_key = path.contains(".prefer") || path.contains(".servers");
+            let is_array_form =
+                ip::is_ip(self.system) && path.ends_with(']') && path.contains(".data[") && !is_in_key;
             let what = if is_array_form {
                 "an IP address or a server id"
             } else {

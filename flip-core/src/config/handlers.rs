@@ -91,32 +91,26 @@ pub(super) fn check(system: &ParsedSystem, scripts: &[NamedScript], problems: &m
     if down == *partner {
         return;
     }
-    match &system.down {
-        Some(handler) => {
-            let found = abbreviate(&handler.name);
-            let message = format!("found \"{found}\", expected \"{partner}\" to match `{alive}`");
-            problems.plain_error(&handler.at, message);
-        }
-        None => reject_default_handler(system, "down", &[*partner], problems),
-    }
+    let Some(handler) = &system.down else {
+        return reject_default_handler(system, "down", &[*partner], problems);
+    };
+    let found = abbreviate(&handler.name);
+    let message = format!("found \"{found}\", expected \"{partner}\" to match `{alive}`");
+    problems.plain_error(&handler.at, message);
 }
 
 /// Checks that `down` is a program, because `alive` is one.
 fn check_program(system: &ParsedSystem, down: &str, problems: &mut Problems) {
-    match &system.down {
-        Some(_) if is_program(down) => {}
-        Some(handler) => {
-            let message = format!(
-                "found \"{}\", expected the path of a program, because `alive` is set to a program",
-                abbreviate(down)
-            );
-            problems.plain_error(&handler.at, message);
-        }
-        None => {
-            let message = format!("`down` is not set for system `{}`", system.name);
-            let help = "specify the program that stops an item, for example \"down\": \"/etc/flip/down.sh\"";
-            problems.error(&system.name.at, message, help);
-        }
+    let Some(handler) = &system.down else {
+        let message = format!("`down` is not set for system `{}`", system.name);
+        let help = "specify the program that stops an item, for example \"down\": \"/etc/flip/down.sh\"";
+        return problems.error(&system.name.at, message, help);
+    };
+    if !is_program(down) {
+        let found = abbreviate(down);
+        let message =
+            format!("found \"{found}\", expected the path of a program, because `alive` is set to a program");
+        problems.plain_error(&handler.at, message);
     }
 }
 
@@ -188,25 +182,19 @@ fn report_missing_down_script(system: &ParsedSystem, scripts: &[NamedScript], pr
         Some(ScriptFileStatus::Missing(path)) => format!("; {path} does not exist"),
         _ => String::new(),
     };
-    match &system.down {
-        Some(handler) => {
-            let found = abbreviate(name);
-            let message =
-                format!("found \"{found}\", expected a script, because `alive` is a script{path_hint}");
-            if is_native(name) {
-                return problems.plain_error(&handler.at, message);
-            }
-            problems.warn_dangling(&handler.at, message, "create the script and run `flip reload`");
-        }
-        None => {
-            let message = format!(
-                "`down` is not set for system `{}`, and the default `{}` is not a script{path_hint}",
-                system.name,
-                abbreviate(name)
-            );
-            problems.error(&system.name.at, message, "set `down` to the script that stops an item");
-        }
+    let found = abbreviate(name);
+    let Some(handler) = &system.down else {
+        let message = format!(
+            "`down` is not set for system `{}`, and the default `{found}` is not a script{path_hint}",
+            system.name
+        );
+        return problems.error(&system.name.at, message, "set `down` to the script that stops an item");
+    };
+    let message = format!("found \"{found}\", expected a script, because `alive` is a script{path_hint}");
+    if is_native(name) {
+        return problems.plain_error(&handler.at, message);
     }
+    problems.warn_dangling(&handler.at, message, "create the script and run `flip reload`");
 }
 
 /// Reports an unknown handler under the key `role`, which is `alive` or `down`.

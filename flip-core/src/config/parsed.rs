@@ -482,9 +482,7 @@ fn read_system(entry: &JsonEntry, problems: &mut Problems) -> ParsedSystem {
     let mut system = ParsedSystem { name: owned_key(entry), ..ParsedSystem::defaults() };
     check_name(&system.name, "the name of a system", problems);
     let expected = "an object with keys such as `type` and `data`";
-    let Some(fields) = entry.node.fields(expected, &["systems"], problems) else {
-        return system;
-    };
+    let Some(fields) = entry.node.fields(expected, &["systems"], problems) else { return system };
     hooks::check_spellings(&fields, problems);
     system.given_keys = system.update(&fields, problems);
     if let Some(pool) = &mut system.pool {

@@ -169,13 +169,8 @@ impl Config {
         };
         let vital = if all { Vec::new() } else { self.required_capabilities(server) };
         let keep = (!all).then(|| self.capabilities_to_keep(server, user.is_none(), &vital));
-        let pass_on = match (&keep, &programs) {
-            (Some(keep), Some(_)) => [Capability::NetAdmin, Capability::NetRaw]
-                .into_iter()
-                .filter(|net| keep.contains(net))
-                .collect(),
-            _ => Vec::new(),
-        };
+        let mut pass_on = vec![Capability::NetAdmin, Capability::NetRaw];
+        pass_on.retain(|net| programs.is_some() && keep.as_ref().is_some_and(|keep| keep.contains(net)));
         let no_new_privileges = keep.is_some() && programs.is_none();
         PrivilegePlan { user, keep, vital, pass_on, no_new_privileges, programs }
     }
@@ -298,9 +293,6 @@ fn read_user(node: &JsonNode, problems: &mut Problems) -> Option<String> {
     let is_valid_uid = user.value.parse::<u32>().is_ok_and(|uid| uid < u32::MAX);
     let is_well_formed =
         (1..=bounds::NAME_LENGTH).contains(&user.value.len()) && user.value.chars().all(is_allowed);
-    if is_well_formed && (!is_numeric || is_valid_uid) {
-        Some(user.value)
-    } else {
-        node.invalid(expected, problems)
-    }
+    let is_valid = is_well_formed && (!is_numeric || is_valid_uid);
+    if is_valid { Some(user.value) } else { node.invalid(expected, problems) }
 }

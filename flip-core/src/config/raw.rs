@@ -126,9 +126,7 @@ impl<'t> JsonNode<'t> {
 
     /// Returns the entries of an object, in order. If a key is there twice, the first one counts.
     pub(super) fn entries(&self, expected: &str, problems: &mut Problems) -> Option<Vec<JsonEntry<'t>>> {
-        let Value::Object(object) = self.value else {
-            return self.invalid(expected, problems);
-        };
+        let Value::Object(object) = self.value else { return self.invalid(expected, problems) };
         let mut seen = BTreeMap::new();
         let mut entries = Vec::new();
         for property in &object.properties {
@@ -173,9 +171,7 @@ impl<'t> JsonNode<'t> {
     }
 
     pub(super) fn elements(&self, expected: &str, problems: &mut Problems) -> Option<Vec<Self>> {
-        let Value::Array(array) = self.value else {
-            return self.invalid(expected, problems);
-        };
+        let Value::Array(array) = self.value else { return self.invalid(expected, problems) };
         let child = |(index, value)| self.child_at(value, format!("{}[{index}]", self.at.path));
         Some(array.elements.iter().enumerate().map(child).collect())
     }

@@ -41,10 +41,7 @@ pub struct LoadedConfig {
 /// if the key is missing or invalid; [`load`] then reports that.
 #[must_use]
 pub fn key_file_path(source: &ConfigSource) -> Option<String> {
-    if source.text.len() > bounds::FILE_BYTES {
-        return None;
-    }
-    let root = raw::try_parse(source.text)?;
+    let root = parse_file(source)?;
     let node = JsonNode::root(&root).child("key_file")?;
     node.value.as_string_lit().map(|path| path.value.clone().into_owned())
 }
@@ -53,10 +50,7 @@ pub fn key_file_path(source: &ConfigSource) -> Option<String> {
 /// can be checked on any host. `None` if a server is selected, or if there are no servers.
 #[must_use]
 pub fn fallback_server_id(source: &ConfigSource, host_name: &str) -> Option<String> {
-    if source.text.len() > bounds::FILE_BYTES {
-        return None;
-    }
-    let root = raw::try_parse(source.text)?;
+    let root = parse_file(source)?;
     let root = JsonNode::root(&root);
     let Value::Object(servers) = root.child("servers")?.value else { return None };
     let mut ids = servers.properties.iter().map(|server| server.name.as_str());
@@ -87,6 +81,11 @@ pub fn find_local_server(
     });
     let only = here.next()?.name.as_str().to_owned();
     here.next().is_none().then_some(only)
+}
+
+/// Parses a file, unless it is too large or is not valid JSON.
+fn parse_file<'t>(source: &ConfigSource<'t>) -> Option<Value<'t>> {
+    if source.text.len() > bounds::FILE_BYTES { None } else { raw::try_parse(source.text) }
 }
 
 /// Returns whether the file has a value at this key path, for callers that want to point at it with

@@ -72,10 +72,8 @@ fn format_estimate(span: Duration) -> String {
 impl fmt::Display for TimingTradeoff {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (silence, outage) = (format_estimate(self.forgives), format_estimate(self.outage));
-        write!(
-            f,
-            "a server loses its items after {silence} without a response; failover takes about {outage}"
-        )?;
+        write!(f, "a server loses its items after {silence} without a response")?;
+        write!(f, "; failover takes about {outage}")?;
         if let Some(leased) = self.leased {
             write!(f, " ({} for \"drop\" items)", format_estimate(leased))?;
         }

@@ -45,7 +45,9 @@ fn warn_quorum(parsed: &ParsedConfig, voters: usize, quorum: usize, problems: &m
     let named = named.or(parsed.voters.as_ref().map(|voters| &voters.at));
     let at = named.unwrap_or(&in_servers);
     let add_arbiter = "add a third server as an arbiter (no `systems` required)";
-    let witness = "a `witness` such as {\"ping\": \"GATEWAY_IP\"}";
+    let add_witness =
+        "add a `witness` such as {\"ping\": \"GATEWAY_IP\"} to prevent an isolated server from taking over";
+    let has_witness = parsed.local.witness.is_some();
     let dropped = policy::first_drop_location(parsed);
     let taken = policy::take_coverage(parsed);
     let except = if taken == TakeCoverage::Some { " (except for \"take\" items)" } else { "" };
@@ -78,11 +80,7 @@ fn warn_quorum(parsed: &ParsedConfig, voters: usize, quorum: usize, problems: &m
                 "two {who} with quorum 2 cannot fail over{except}: if one fails, the other has no quorum"
             );
             let or_one = "or set `quorum` to 1 if split brain is acceptable";
-            let with = if parsed.local.witness.is_some() {
-                String::new()
-            } else {
-                format!(", and add {witness} to prevent an isolated server from taking over")
-            };
+            let with = if has_witness { String::new() } else { format!(", and {add_witness}") };
             problems.warning(at, message, format!("{help}; {or_one}{with}"));
         }
     } else if quorum == voters {
@@ -93,18 +91,14 @@ fn warn_quorum(parsed: &ParsedConfig, voters: usize, quorum: usize, problems: &m
         );
         problems.warning(at, message, format!("set `quorum` to {}, or use the default", majority(voters)));
     } else if quorum * 2 <= voters && dropped.is_none() {
-        let sides =
-            if parsed.local.witness.is_some() { "sides (if they can reach the witness)" } else { "sides" };
+        let sides = if has_witness { "sides (if they can reach the witness)" } else { "sides" };
         let message = format!(
             "quorum {quorum} is not a majority of {voters} voters: in a network partition, both {sides} may \
              hold the same items"
         );
         let help = match voters {
-            2 if parsed.local.witness.is_some() => format!("{add_arbiter}, and remove `quorum`"),
-            2 => format!(
-                "{add_arbiter}, and remove `quorum`; or add {witness} to prevent an isolated server from \
-                 taking over"
-            ),
+            2 if has_witness => format!("{add_arbiter}, and remove `quorum`"),
+            2 => format!("{add_arbiter}, and remove `quorum`; or {add_witness}"),
             _ => format!("set `quorum` to {}, or use the default", majority(voters)),
         };
         problems.warning(at, message, help);
@@ -133,12 +127,8 @@ fn warn_partial_networks(parsed: &ParsedConfig, problems: &mut Problems) {
     let count = |server: &ParsedServer| 1 + server.address.extra_ips.len();
     let Some(most) = parsed.servers.iter().max_by_key(|server| count(server)) else { return };
     if let Some(server) = parsed.servers.iter().find(|server| count(server) < count(most)) {
-        let message = format!(
-            "server `{}` has only {} of {} addresses: it is unreachable on at least one cluster network",
-            server.id,
-            count(server),
-            count(most)
-        );
+        let lack = format!("server `{}` has only {} of {} addresses", server.id, count(server), count(most));
+        let message = format!("{lack}: it is unreachable on at least one cluster network");
         let help = "list one address per network, with the networks in the same order for every server";
         problems.warning(server.address.ip.as_ref().map_or(&server.id.at, |ip| &ip.at), message, help);
     }

@@ -29,9 +29,7 @@ pub(in crate::config) enum ParsedMac {
 pub(super) fn read(node: &JsonNode, problems: &mut Problems) -> Option<ParsedMac> {
     let expected = "\"virtual\", \"virtual:NUMBER\" (1 to 255), or a MAC address such as 02:00:5e:00:00:07";
     let text = node.text(expected, problems)?;
-    let Some(mac) = parse(&text.value) else {
-        return node.invalid(expected, problems);
-    };
+    let Some(mac) = parse(&text.value) else { return node.invalid(expected, problems) };
     if let ParsedMac::Explicit(given) = mac
         && (given[0] & 1 != 0 || given == [0; 6])
     {

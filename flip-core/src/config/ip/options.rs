@@ -141,18 +141,14 @@ fn read_network(node: &JsonNode, of: IpNet, problems: &mut Problems) -> Option<I
         return IpNet::new(of.addr(), 0).ok().map(|net| net.trunc());
     }
     let parsed = text.value.parse::<IpNet>().or_else(|_| text.value.parse::<IpAddr>().map(IpNet::from));
-    let Ok(net) = parsed else {
-        return node.invalid(expected, problems);
-    };
+    let Ok(net) = parsed else { return node.invalid(expected, problems) };
     check_same_family(node, net.addr(), of, problems).then(|| net.trunc())
 }
 
 fn read_ip(node: &JsonNode, of: IpNet, problems: &mut Problems) -> Option<IpAddr> {
     let expected = "an IP address such as 10.0.0.254";
     let text = node.text(expected, problems)?;
-    let Ok(address) = text.value.parse::<IpAddr>() else {
-        return node.invalid(expected, problems);
-    };
+    let Ok(address) = text.value.parse::<IpAddr>() else { return node.invalid(expected, problems) };
     check_same_family(node, address, of, problems).then_some(address)
 }
 

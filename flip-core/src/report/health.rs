@@ -20,13 +20,10 @@ impl Status {
         let (unheld, items): (Vec<_>, Vec<_>) =
             self.items.iter().filter(|item| !is_correctly_placed(item)).partition(|item| is_unheld(item));
         let items = items.into_iter().map(|item| {
-            let name = &item.item;
+            let (name, silent) = (&item.item, item.silent_on.join(", "));
             match item.silent_on.is_empty() || is_active(item) {
                 true => format!("{name} has not moved to its assigned server yet"),
-                false => format!(
-                    "{name} was last active on {}, which is not responding",
-                    item.silent_on.join(", ")
-                ),
+                false => format!("{name} was last active on {silent}, which is not responding"),
             }
         });
         let items = describe_unheld_items(&unheld).into_iter().chain(items);
@@ -38,15 +35,8 @@ impl Status {
         let exposed = self.exposed.iter().flatten().filter(|exposed| exposed.by == ExposureCause::Trouble);
         let exposed = exposed.map(|exposed| exposed.text.clone());
         let members = self.members.iter().filter_map(member_problem);
-        quorum
-            .into_iter()
-            .chain(members)
-            .chain(items)
-            .chain(unhealthy)
-            .chain(self.conflicts())
-            .chain(self.unmonitored_items())
-            .chain(exposed)
-            .chain(leases)
+        let items = items.chain(unhealthy).chain(self.conflicts()).chain(self.unmonitored_items());
+        quorum.into_iter().chain(members).chain(items).chain(exposed).chain(leases)
     }
 
     /// Describes the items held here whose checks keep being inconclusive.
@@ -81,17 +71,13 @@ impl Status {
     pub fn if_one_more_dies(&self) -> Option<String> {
         let exposed = self.exposed.as_ref()?;
         // If no item has a holder, there is nothing to take over.
-        if self.items.iter().all(is_unheld)
-            || exposed.iter().any(|exposed| exposed.by == ExposureCause::Trouble)
-        {
+        let has_trouble = exposed.iter().any(|exposed| exposed.by == ExposureCause::Trouble);
+        if self.items.iter().all(is_unheld) || has_trouble {
             return None;
         }
         let texts: Vec<_> = exposed.iter().map(|exposed| exposed.text.as_str()).collect();
-        Some(if texts.is_empty() {
-            "the remaining servers take over its items".to_owned()
-        } else {
-            texts.join("; ")
-        })
+        let fine = "the remaining servers take over its items";
+        Some(if texts.is_empty() { fine.to_owned() } else { texts.join("; ") })
     }
 }
 

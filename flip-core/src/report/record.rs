@@ -166,46 +166,6 @@ impl Record {
         describe::standby_record(text, is_fault)
     }
 
-    /// Returns a record with a kind, a level and a text only.
-    fn with_text(kind: &'static str, level: EventLevel, text: &'static str) -> Self {
-        Self {
-            seq: 0,
-            wall_ms: 0,
-            kind: Cow::Borrowed(kind),
-            level,
-            text: Cow::Borrowed(text),
-            server: None,
-            system: None,
-            item: None,
-            check: None,
-            from: None,
-            to: None,
-            reason: None,
-            cause: None,
-            generation: None,
-            old_generation: None,
-            voters: Vec::new(),
-            ballots: None,
-            quorum: None,
-            after_ms: None,
-            late_ms: None,
-            retry_ms: None,
-            address: None,
-            expected: None,
-            action: None,
-            error: None,
-            failures: None,
-            fall: None,
-            by: None,
-            mac: None,
-            times: None,
-            on: None,
-            version: None,
-            ended: Vec::new(),
-            keys: Vec::new(),
-        }
-    }
-
     fn with_server(mut self, config: &Config, server: usize) -> Self {
         self.server = Some(config.servers[server].id.clone());
         self

@@ -64,6 +64,7 @@ fn edit_args(edits: &[Edit]) -> Option<Vec<String>> {
         _ => None,
     };
     let words = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>();
+    let with_settings = |command: &[&str], settings| [words(command), setting_args(settings)].concat();
     if let Some(ids) = edits.iter().map(removed).collect::<Option<Vec<_>>>().filter(|ids| !ids.is_empty()) {
         return Some([words(&["server", "remove"]), ids].concat());
     }
@@ -72,21 +73,15 @@ fn edit_args(edits: &[Edit]) -> Option<Vec<String>> {
         Edit::SetServer { id, value, new: true } => {
             [words(&["server", "add", id, &server_address_arg(value)?]), server_option_args(value)].concat()
         }
-        Edit::ChangeServer { id, change } => [words(&["server", "set", id]), setting_args(change)].concat(),
-        Edit::SetSystem { name, value, new: true } => {
-            [words(&["system", "add", name]), setting_args(value)].concat()
-        }
-        Edit::ChangeSystem { name, change } => {
-            [words(&["system", "set", name]), setting_args(change)].concat()
-        }
+        Edit::ChangeServer { id, change } => with_settings(&["server", "set", id], change),
+        Edit::SetSystem { name, value, new: true } => with_settings(&["system", "add", name], value),
+        Edit::ChangeSystem { name, change } => with_settings(&["system", "set", name], change),
         Edit::RemoveSystem { name } => words(&["system", "remove", name]),
         Edit::SetItem { system, value, new: true } => {
             let value = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
             words(&["item", "add", system, &value])
         }
-        Edit::ChangeItem { system, item, change } => {
-            [words(&["item", "set", system, item]), setting_args(change)].concat()
-        }
+        Edit::ChangeItem { system, item, change } => with_settings(&["item", "set", system, item], change),
         Edit::RemoveItem { system, item } => words(&["item", "remove", system, item]),
         Edit::MoveItem { system, item, to } => words(&["move", &format!("{system}/{item}"), to]),
         Edit::Unfreeze { since_ms: None } => words(&["unfreeze"]),

@@ -209,11 +209,9 @@ impl ItemEvidence<'_> {
         let isolations = evidence.of_kind(EvidenceKind::NoQuorumOrStalled);
         let mut ongoing = isolations.filter(|span| (span.from..span.to).contains(&at));
         ongoing.any(|EvidenceSpan { server, from, .. }| {
-            let took_address = self.item_spans.iter().any(|span| {
-                span.kind == view.holder_evidence()
-                    && span.server == server
-                    && (at + 1..from + TAKEOVER_WINDOW_MS).contains(&span.from)
-            });
+            let window = at + 1..from + TAKEOVER_WINDOW_MS;
+            let mut held = self.item_spans.iter().filter(|span| span.kind == view.holder_evidence());
+            let took_address = held.any(|span| span.server == server && window.contains(&span.from));
             let was_starting =
                 evidence.of_kind_for_server(EvidenceKind::Recording, server).any(|run| run.from == from);
             took_address && !was_starting && !self.starts_near(EvidenceKind::Left, from)
@@ -225,12 +223,9 @@ impl ItemEvidence<'_> {
     fn min_duration_ms(&self, interval: &OutageInterval) -> u64 {
         let mut held = self.item_spans.iter().filter(|span| span.kind == EvidenceKind::HasAddress);
         let ends_by_takeover = held.any(|span| span.from == interval.to);
+        let is_failover = ends_by_takeover && self.starts_near(EvidenceKind::DeclaredDown, interval.from);
         match (interval.view, interval.kind) {
-            (OutageView::Actual, OutageKind::Unreachable)
-                if ends_by_takeover && self.starts_near(EvidenceKind::DeclaredDown, interval.from) =>
-            {
-                100
-            }
+            (OutageView::Actual, OutageKind::Unreachable) if is_failover => 100,
             (OutageView::Actual, OutageKind::Unreachable) => 300,
             (OutageView::WithFlip, OutageKind::Unreachable) => 100,
             (_, OutageKind::HeldTwice) => 700,

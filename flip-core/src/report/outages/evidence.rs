@@ -175,10 +175,9 @@ impl<'a> OutageEvidence<'a> {
             let recordings = self.of_kind_for_server(EvidenceKind::Recording, server);
             let next = recordings.map(|next| next.from).filter(|from| *from >= end).min();
             let latest = next.unwrap_or(u64::MAX).min(end + ORPHAN_TTL_MS);
-            let restarted = next.filter(|next| {
-                self.of_kind_for_server(EvidenceKind::NoDaemon, server)
-                    .any(|host| host.from <= end && host.to >= *next)
-            });
+            let mut without_daemon = self.of_kind_for_server(EvidenceKind::NoDaemon, server);
+            let restarted =
+                next.filter(move |next| without_daemon.any(|host| host.from <= end && host.to >= *next));
             if let (Some(next), None) = (next, restarted) {
                 let reboot = EvidenceSpan { kind: EvidenceKind::Rebooted, from: end, to: next, ..run };
                 self.server_spans.push(reboot);
@@ -190,11 +189,9 @@ impl<'a> OutageEvidence<'a> {
                 |span: &EvidenceSpan, kind| span.kind == kind && span.server == server && span.to == end;
             for spans in self.item_spans.values_mut() {
                 let stays = restarted.is_none_or(|next| {
-                    let is_back = |span: &EvidenceSpan| {
-                        span.kind == EvidenceKind::HasAddress
-                            && (next..next + CORRELATION_WINDOW_MS).contains(&span.from)
-                    };
-                    spans.iter().any(|span| span.server == server && is_back(span))
+                    let soon = next..next + CORRELATION_WINDOW_MS;
+                    let mut held = spans.iter().filter(|span| span.kind == EvidenceKind::HasAddress);
+                    held.any(|span| span.server == server && soon.contains(&span.from))
                 });
                 for span in spans {
                     let keeps_address = stays && ends_here(span, EvidenceKind::HasAddress);
@@ -218,11 +215,10 @@ impl<'a> OutageEvidence<'a> {
             self.of_kind_for_server(EvidenceKind::DeclaredDown, isolated.server)
                 .any(|lost| lost.overlaps(isolated.from, isolated.to))
         };
-        let cut_off: Vec<_> =
-            self.of_kind(EvidenceKind::NoQuorumOrStalled).filter(was_declared_down).collect();
-        self.server_spans.extend(
-            cut_off.into_iter().map(|isolated| EvidenceSpan { kind: EvidenceKind::CutOff, ..isolated }),
-        );
+        let isolated = self.of_kind(EvidenceKind::NoQuorumOrStalled).filter(was_declared_down);
+        let cut_off = isolated.map(|isolated| EvidenceSpan { kind: EvidenceKind::CutOff, ..isolated });
+        let cut_off: Vec<_> = cut_off.collect();
+        self.server_spans.extend(cut_off);
     }
 
     /// Returns what happened to servers near an outage, in a report that ends at `report_end`.
@@ -239,9 +235,7 @@ impl<'a> OutageEvidence<'a> {
                 EvidenceKind::NoDaemon if concerns => {
                     format!("the daemon on {server} was not running for {length}")
                 }
-                EvidenceKind::CutOff if concerns => {
-                    format!("{server} was isolated or stalled for {length}")
-                }
+                EvidenceKind::CutOff if concerns => format!("{server} was isolated or stalled for {length}"),
                 EvidenceKind::NoQuorumOrStalled if concerns && !is_also(EvidenceKind::CutOff, span.from) => {
                     format!("{server} had no quorum or was stalled for {length}")
                 }
@@ -270,12 +264,10 @@ impl<'a> OutageEvidence<'a> {
         ];
         for (kind, text) in seen {
             for EvidenceSpan { server, .. } in self.of_kind(kind).filter(|span| span.overlaps(from, to)) {
-                let recorded = self
-                    .of_kind_for_server(EvidenceKind::Recording, server)
-                    .any(|run| run.from <= from && run.to >= to);
-                if !(kind == EvidenceKind::Member && recorded)
-                    && causes.iter().all(|(known, _)| *known != server)
-                {
+                let mut runs = self.of_kind_for_server(EvidenceKind::Recording, server);
+                let has_records =
+                    kind == EvidenceKind::Member && runs.any(|run| run.from <= from && run.to >= to);
+                if !has_records && causes.iter().all(|(known, _)| *known != server) {
                     causes.insert((server, format!("{server} {text}")));
                 }
             }

@@ -9,14 +9,50 @@ use crate::base::event::{AbstainReason, CaseCause, Event, ItemState, Reason, Ref
 use crate::config::{Config, IsolationPolicy, format_mac};
 use crate::io::HookAction;
 
-fn plain(event: &'static str, level: EventLevel, text: impl Into<Cow<'static, str>>) -> Record {
-    Record { text: text.into(), ..Record::with_text(event, level, "") }
+/// Returns a record with a kind, a level and a text only.
+fn plain(kind: &'static str, level: EventLevel, text: impl Into<Cow<'static, str>>) -> Record {
+    Record {
+        seq: 0,
+        wall_ms: 0,
+        kind: Cow::Borrowed(kind),
+        level,
+        text: text.into(),
+        server: None,
+        system: None,
+        item: None,
+        check: None,
+        from: None,
+        to: None,
+        reason: None,
+        cause: None,
+        generation: None,
+        old_generation: None,
+        voters: Vec::new(),
+        ballots: None,
+        quorum: None,
+        after_ms: None,
+        late_ms: None,
+        retry_ms: None,
+        address: None,
+        expected: None,
+        action: None,
+        error: None,
+        failures: None,
+        fall: None,
+        by: None,
+        mac: None,
+        times: None,
+        on: None,
+        version: None,
+        ended: Vec::new(),
+        keys: Vec::new(),
+    }
 }
 
 pub(super) fn site_record(name: &str, up: bool) -> Record {
     let record = match up {
-        true => Record::with_text("site", Info, "site is up"),
-        false => Record::with_text("site", Error, "site is down"),
+        true => plain("site", Info, "site is up"),
+        false => plain("site", Error, "site is down"),
     };
     Record { server: Some(name.to_owned()), on: Some(up), ..record }
 }
@@ -24,7 +60,7 @@ pub(super) fn site_record(name: &str, up: bool) -> Record {
 pub(super) fn standby_record(text: String, is_fault: bool) -> Record {
     if text.is_empty() {
         let text = "redundancy restored: items can fail over again";
-        return Record { on: Some(false), ..Record::with_text("standby", Info, text) };
+        return Record { on: Some(false), ..plain("standby", Info, text) };
     }
     Record { on: Some(true), ..plain("standby", if is_fault { Warning } else { Info }, text) }
 }
@@ -178,9 +214,8 @@ pub(super) fn event_record(event: &Event, config: &Config) -> Record {
                 ItemState::Releasing => plain("item", Debug, "item is being released"),
             };
             let reason = Some(Cow::Borrowed(reason.name()));
+            let record = record.with_item(config, *item).with_server(config, config.me);
             Record { from: Some(*from), to: Some(*to), reason, ..record }
-                .with_item(config, *item)
-                .with_server(config, config.me)
         }
         Event::HookFailed { item, action, error, failures, retry_in } => Record {
             action: Some(Cow::Borrowed(action.name())),
@@ -213,12 +248,8 @@ pub(super) fn event_record(event: &Event, config: &Config) -> Record {
             ..plain("usable", Info, "item is usable on this server again").with_item(config, *item)
         },
         Event::Returning { item, after } => {
-            let record = plain(
-                "returning",
-                Debug,
-                "fault cleared: item will be usable again after the hold-down period",
-            )
-            .with_item(config, *item);
+            let text = "fault cleared: item will be usable again after the hold-down period";
+            let record = plain("returning", Debug, text).with_item(config, *item);
             Record { after_ms: Some(fractional_millis(*after)), ..record }
         }
         Event::Lease { item, held } => {

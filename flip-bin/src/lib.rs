@@ -26,10 +26,8 @@ use shared::outcome::{Failure, Outcome};
 
 pub fn main() -> ExitCode {
     let mut command = help::command();
-    let cli = match Cli::from_arg_matches_mut(&mut command.get_matches_mut()) {
-        Ok(cli) => cli,
-        Err(error) => error.format(&mut command).exit(),
-    };
+    let parsed = Cli::from_arg_matches_mut(&mut command.get_matches_mut());
+    let cli = parsed.unwrap_or_else(|error| error.format(&mut command).exit());
     let outcome = match cli.command {
         Some(CliCommand::Check(args)) => check::run(&args),
         Some(CliCommand::Simulate(args)) => simulate::run(&args),
@@ -45,27 +43,27 @@ pub fn main() -> ExitCode {
         Some(CliCommand::Metrics(args)) => inspect::metrics(&args),
         Some(CliCommand::Top(args)) => top::run(args),
         Some(CliCommand::Evict(args)) => evict::run(&args),
-        Some(CliCommand::Item { command }) => edit::item(command),
-        Some(CliCommand::Server { command }) => edit::server(command),
+        Some(CliCommand::Item(command)) => edit::item(command),
+        Some(CliCommand::Server(command)) => edit::server(command),
         Some(CliCommand::Leave(args)) => edit::leave(&args),
-        Some(CliCommand::System { command }) => edit::system(command),
+        Some(CliCommand::System(command)) => edit::system(command),
         Some(CliCommand::Move(args)) => edit::move_item(&args),
         Some(CliCommand::Drain(args)) => operate::drain(args),
         Some(CliCommand::Undrain(args)) => operate::undrain(args),
         Some(CliCommand::Freeze(args)) => freeze::freeze(&args),
         Some(CliCommand::Unfreeze(args)) => freeze::unfreeze(&args),
-        Some(CliCommand::Trial { command }) => trial::run(command),
+        Some(CliCommand::Trial(command)) => trial::run(command),
         Some(CliCommand::Retry(args)) => operate::retry(args),
         Some(CliCommand::Reload(args)) => operate::reload(&args),
         Some(CliCommand::Export(args)) => export::run(&args),
         Some(CliCommand::Announce(args)) => operate::announce(args),
         Some(CliCommand::ConfirmReleased(args)) => operate::confirm_released(args),
         Some(CliCommand::Release(args)) => release::run(&args),
-        Some(CliCommand::Key { command }) => key::run(command),
-        Some(CliCommand::Hook { command: HookCommand::Run(args) }) => hook::run(&args),
+        Some(CliCommand::Key(command)) => key::run(command),
+        Some(CliCommand::Hook(HookCommand::Run(args))) => hook::run(&args),
         Some(CliCommand::Demo(args)) => demo::run(&args),
         Some(CliCommand::Keygen(args)) => key::generate(&args),
-        Some(CliCommand::Dc { command }) => dc::run(command),
+        Some(CliCommand::Dc(command)) => dc::run(command),
         Some(CliCommand::Import(args)) => import::run(&args),
         Some(CliCommand::Man) => man::run(),
         Some(CliCommand::Completions { shell }) => completions(shell),

@@ -261,11 +261,8 @@ fn print_voter_status(catalog: &Catalog, bundle: &ConfigBundle) {
     let voters: Vec<_> = config.voters.iter().map(|voter| config.servers[*voter].id.as_str()).collect();
     let id = &me.id;
     let line = if config.voters.contains(&config.me) {
-        format!(
-            "server {id} has joined as a voter: the quorum is {} of {} voters",
-            config.quorum,
-            voters.len()
-        )
+        let (quorum, count) = (config.quorum, voters.len());
+        format!("server {id} has joined as a voter: the quorum is {quorum} of {count} voters")
     } else if catalog.promises_vote(id) {
         format!("server {id} has joined, and will become a voter in a few seconds")
     } else {
@@ -308,10 +305,8 @@ fn adopt_cluster_config(bundle: &mut ConfigBundle, catalog: &Catalog) -> anyhow:
     let known = config.my().addr;
     let id = &config.my().id;
     if own != known && config.my().host.is_none() && is_local_address(known.ip()) {
-        let message = format!(
-            "this file specifies the address {own}, but {known} is registered in the cluster for \
-                {id}; using {known}"
-        );
+        let registered = format!("{known} is registered in the cluster for {id}");
+        let message = format!("this file specifies the address {own}, but {registered}; using {known}");
         let help = format!("update this file, or run `flip server set {id} ip=... port=...`");
         let file = bundle.files.file();
         let source = bundle.files.source(&file);

@@ -74,12 +74,8 @@ fn status(plan: &PrivilegePlan, held: ProcessPrivileges) -> PrivilegeStatus {
         }
         None => "the config sets \"privileges\": \"keep\"".to_owned(),
     };
-    PrivilegeStatus {
-        kept_everything: plan.keep.is_none().then(why),
-        user: held.user,
-        capabilities: held.capabilities,
-        no_new_privileges: held.no_new_privileges,
-    }
+    let ProcessPrivileges { user, capabilities, no_new_privileges } = held;
+    PrivilegeStatus { kept_everything: plan.keep.is_none().then(why), user, capabilities, no_new_privileges }
 }
 
 /// Writes the privileges to the log.
@@ -87,9 +83,7 @@ pub fn log(status: &PrivilegeStatus) {
     let PrivilegeStatus { user, capabilities, no_new_privileges, kept_everything } = status;
     match kept_everything {
         // With a few capabilities or none, there was hardly anything to give up.
-        Some(why) if capabilities.len() > 4 => {
-            tracing::info!(%user, "kept all privileges, because {why}");
-        }
+        Some(why) if capabilities.len() > 4 => tracing::info!(%user, "kept all privileges, because {why}"),
         _ => {
             tracing::info!(%user, capabilities = %capabilities.join(" "), no_new_privileges, "privileges kept")
         }

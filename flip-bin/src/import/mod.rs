@@ -25,6 +25,7 @@ use std::collections::HashSet;
 
 use flip_core::config::Executable;
 
+use anyhow::Result;
 pub use command::run;
 pub use direct::{YaimServer, read_config_text, sole_local_address, source_address};
 use model::ConfigSetting;
@@ -103,18 +104,11 @@ impl<T: PartialEq> PushUnique<T> for Vec<T> {
 /// # Errors
 ///
 /// The files are of different tools, of none that is known, or cannot be understood at all.
-pub fn convert(
-    files: &[SourceFile],
-    tool: Option<ImportSource>,
-    trial: bool,
-) -> anyhow::Result<ImportedConfig> {
+pub fn convert(files: &[SourceFile], tool: Option<ImportSource>, trial: bool) -> Result<ImportedConfig> {
     if let Some(empty) = files.iter().find(|file| file.text.trim().is_empty()) {
         anyhow::bail!("{} is empty", empty.path.display());
     }
-    let tool = match tool {
-        Some(tool) => tool,
-        None => source::detect_common_tool(files)?,
-    };
+    let tool = tool.map_or_else(|| source::detect_common_tool(files), Ok)?;
     let mut report = ImportMessages::default();
     let mut cluster = match tool {
         ImportSource::Keepalived => keepalived::read(files, &mut report)?,
@@ -125,7 +119,7 @@ pub fn convert(
     };
     if trial {
         let comment = format!("{tool} continues to manage the addresses until you run `flip trial end`.");
-        let setting = ConfigSetting { comments: vec![comment], ..ConfigSetting::new("trial", true) };
+        let setting = ConfigSetting::new("trial", true).with_comment(comment);
         for system in &mut cluster.systems {
             system.settings.push(setting.clone());
         }

@@ -129,9 +129,8 @@ pub struct Record {
 
 /// The importance of an event for the operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = Level))]
 #[serde(rename_all = "snake_case")]
-#[cfg_attr(feature = "schema", schema(as = Level))]
 pub enum EventLevel {
     /// Useful when looking for the cause of a problem.
     Debug,
@@ -165,46 +164,6 @@ impl Record {
     #[must_use]
     pub fn standby(text: String, is_fault: bool) -> Self {
         describe::standby_record(text, is_fault)
-    }
-
-    /// Returns a record with a kind, a level and a text only.
-    fn with_text(kind: &'static str, level: EventLevel, text: &'static str) -> Self {
-        Self {
-            seq: 0,
-            wall_ms: 0,
-            kind: Cow::Borrowed(kind),
-            level,
-            text: Cow::Borrowed(text),
-            server: None,
-            system: None,
-            item: None,
-            check: None,
-            from: None,
-            to: None,
-            reason: None,
-            cause: None,
-            generation: None,
-            old_generation: None,
-            voters: Vec::new(),
-            ballots: None,
-            quorum: None,
-            after_ms: None,
-            late_ms: None,
-            retry_ms: None,
-            address: None,
-            expected: None,
-            action: None,
-            error: None,
-            failures: None,
-            fall: None,
-            by: None,
-            mac: None,
-            times: None,
-            on: None,
-            version: None,
-            ended: Vec::new(),
-            keys: Vec::new(),
-        }
     }
 
     fn with_server(mut self, config: &Config, server: usize) -> Self {

@@ -53,11 +53,10 @@ pub(super) fn resolve_hosts(
             answers = answers.at(*here);
         } else if has_routable {
             let found: Vec<_> = found.iter().map(ToString::to_string).collect();
-            problems.push(HostProblem::warning(
-                server_ip_key_path(config, config.me),
-                format!("{} resolves to {}, which is not this host", own.name, join_names(&found)),
-                format!("correct {} in DNS or in /etc/hosts, or add the address to this host", own.name),
-            ));
+            let message = format!("{} resolves to {}, which is not this host", own.name, join_names(&found));
+            let help =
+                format!("correct {} in DNS or in /etc/hosts, or add the address to this host", own.name);
+            problems.push(HostProblem::warning(server_ip_key_path(config, config.me), message, help));
         }
     }
     answers.apply(config);
@@ -79,10 +78,8 @@ pub(super) fn resolve_hosts(
             let first = config.servers.iter().find(|first| first.is_resolved());
             if let Some(first) = first.filter(|first| first.addr.is_ipv4() != spec.addr.is_ipv4()) {
                 let (id, ip) = (&first.id, first.addr.ip());
-                let message = format!(
-                    "{name} resolves to {own_ip}, from which server {id} at {ip} is \
-                    unreachable"
-                );
+                let message =
+                    format!("{name} resolves to {own_ip}, from which server {id} at {ip} is unreachable");
                 report(message, "all servers must use the same address family, IPv4 or IPv6".to_owned());
             }
         } else if elsewhere || server != config.me {

@@ -19,7 +19,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Context as _, anyhow};
+use anyhow::{Context as _, Result, anyhow};
 use flip_core::Time;
 use flip_core::lease::{Deadline, KillSchedule, LeaseStatus};
 use flip_systems::run::egress_fence::EgressFence;
@@ -54,7 +54,7 @@ pub fn run(args: &RunArgs) -> Outcome {
     supervise(args).map_err(|error| Failure { code: EXIT_INTERNAL_ERROR, error })
 }
 
-fn supervise(args: &RunArgs) -> anyhow::Result<ExitCode> {
+fn supervise(args: &RunArgs) -> Result<ExitCode> {
     let user = args.user.as_deref().map(privileges::find_user).transpose()?;
     let spec = CommandSpec { command: args.command.clone(), user };
     let is_first = args.command.is_empty();
@@ -134,24 +134,15 @@ struct CommandSupervisor<'a> {
 
 impl CommandSupervisor<'_> {
     /// Runs the command while this server holds the item, and returns the exit code.
-    fn run(
-        &mut self,
-        spec: &CommandSpec,
-        containment: Containment,
-        signals: &SignalFd,
-    ) -> anyhow::Result<ExitCode> {
+    fn run(&mut self, spec: &CommandSpec, containment: Containment, signals: &SignalFd) -> Result<ExitCode> {
         loop {
             let now = clock::now();
             while let Some(signal) = signals.next() {
                 match (signal, &mut self.job) {
                     (ReceivedSignal::Child, Some(job)) => {
-                        let Some(exit) = job.processes.ended().context(
-                            "cannot get the exit status of the \
-                            command",
-                        )?
-                        else {
-                            continue;
-                        };
+                        let ended = job.processes.ended();
+                        let ended = ended.context("cannot get the exit status of the command")?;
+                        let Some(exit) = ended else { continue };
                         let was_stopped = job.stopping_since.is_some();
                         self.job = None;
                         self.forward_progress();
@@ -214,17 +205,15 @@ impl CommandSupervisor<'_> {
             }
             self.forward_progress();
             let due = self.handle_timeouts(now);
-            let files = [
-                self.connection.as_ref().map(std::os::fd::AsFd::as_fd),
-                self.first.as_ref().and_then(Prerequisites::progress_fd),
-            ];
-            supervisor::wait_for_any(signals, files, due.since(clock::now()))
+            let connection = self.connection.as_ref().map(std::os::fd::AsFd::as_fd);
+            let progress = self.first.as_ref().and_then(Prerequisites::progress_fd);
+            supervisor::wait_for_any(signals, [connection, progress], due.since(clock::now()))
                 .context("cannot wait for events")?;
         }
     }
 
     /// Returns the statuses received from the daemon, and connects to it if necessary.
-    fn receive_statuses(&mut self, now: Time) -> anyhow::Result<Vec<(LeaseStatus, Option<u64>)>> {
+    fn receive_statuses(&mut self, now: Time) -> Result<Vec<(LeaseStatus, Option<u64>)>> {
         if self.connection.is_none()
             && self.last_connect_attempt.is_none_or(|last| now.since(last) >= RECONNECT_INTERVAL)
         {
@@ -271,7 +260,7 @@ impl CommandSupervisor<'_> {
         Ok(statuses)
     }
 
-    fn connect(&mut self) -> anyhow::Result<RunConnection> {
+    fn connect(&mut self) -> Result<RunConnection> {
         // While a command runs, reuse the socket: searching for the daemon could block.
         let socket = match self.socket.take() {
             Some(socket) if self.job.is_some() => socket,
@@ -305,7 +294,7 @@ impl CommandSupervisor<'_> {
 
     /// Undoes what an earlier `flip run` has left, as far as that is due. Returns the exit code if
     /// this process must exit.
-    fn clean_up(&mut self) -> anyhow::Result<Option<ExitCode>> {
+    fn clean_up(&mut self) -> Result<Option<ExitCode>> {
         let (Some(first), Some(connection), None) = (&mut self.first, &mut self.connection, &self.job) else {
             return Ok(None);
         };
@@ -316,7 +305,7 @@ impl CommandSupervisor<'_> {
     }
 
     /// Finds the socket of the daemon.
-    fn find_socket(&self) -> anyhow::Result<PathBuf> {
+    fn find_socket(&self) -> Result<PathBuf> {
         let mut state = self.args.state.clone();
         // systemd sets this variable for the folder of the unit, which is not that of the daemon.
         if state.state_dir.is_none() && std::env::var_os("STATE_DIRECTORY").is_some() {
@@ -331,7 +320,7 @@ impl CommandSupervisor<'_> {
     }
 
     /// Handles an unreachable daemon, which may start later.
-    fn handle_no_daemon(&mut self, now: Time, error: anyhow::Error) -> anyhow::Result<()> {
+    fn handle_no_daemon(&mut self, now: Time, error: anyhow::Error) -> Result<()> {
         if self.job.is_some() {
             return Ok(());
         }
@@ -363,10 +352,8 @@ impl CommandSupervisor<'_> {
                 LeaseStatus::Away | LeaseStatus::Coming(_) | LeaseStatus::Leaving(_) => {
                     if !std::mem::replace(&mut self.wait_logged, true) {
                         self.log("waiting until this server holds the item");
-                        notify_service_manager(&format!(
-                            "waiting until this server holds {}",
-                            self.args.item
-                        ));
+                        let item = &self.args.item;
+                        notify_service_manager(&format!("waiting until this server holds {item}"));
                     }
                     RunAction::Continue
                 }
@@ -387,12 +374,10 @@ impl CommandSupervisor<'_> {
             // A daemon that has just started has no items yet. The lease stays valid until it
             // expires.
             LeaseStatus::Away | LeaseStatus::Coming(_) => drop(job.away_since.get_or_insert(now)),
-            LeaseStatus::Unknown => {}
-        }
-        match lease {
-            LeaseStatus::Leaving(_) => self.terminate(now, "the item is moving to another server"),
             LeaseStatus::Unknown => self.terminate(now, "the item was removed from the config"),
-            LeaseStatus::Here(_) | LeaseStatus::Away | LeaseStatus::Coming(_) => {}
+        }
+        if let LeaseStatus::Leaving(_) = lease {
+            self.terminate(now, "the item is moving to another server");
         }
         RunAction::Continue
     }
@@ -413,7 +398,7 @@ impl CommandSupervisor<'_> {
     }
 
     /// Sets the kill timer and the egress fence to a new lease deadline.
-    fn arm_kill_timer(&self, deadline: Deadline) -> anyhow::Result<()> {
+    fn arm_kill_timer(&self, deadline: Deadline) -> Result<()> {
         let fires_at = deadline.until.map(|until| KillSchedule::new(until, deadline.lease).burn);
         self.kill_timer.set(fires_at).context("cannot set a timer")?;
         let fence = self.egress_fence.as_ref().map_or(Ok(()), |fence| fence.set(deadline.until));

@@ -235,10 +235,8 @@ fn count_connections(count: u32, kind: &str) -> String {
 pub fn describe_trial(item: &ItemStatus) -> String {
     let active = item.holders.iter().filter(|holder| holder.state == ItemState::Active);
     let flip: Vec<_> = active.map(|holder| holder.server.as_str()).collect();
-    let has = item
-        .outside
-        .as_ref()
-        .map_or_else(|| "no server holds it".to_owned(), |host| format!("{host} has it"));
+    let holder = item.outside.as_ref();
+    let has = holder.map_or_else(|| "no server holds it".to_owned(), |host| format!("{host} has it"));
     let would = match (&item.outside, &flip[..]) {
         (None, []) => "flip would also leave it unassigned".to_owned(),
         (Some(_), []) => "flip would not assign it".to_owned(),
@@ -353,12 +351,8 @@ fn item_rows(item: &ItemStatus, me: &str, age: Duration) -> Vec<Vec<TableCell>> 
             times => format!("{times} times: "),
         };
         let again = failure.retry_ms.map_or_else(String::new, |retry| {
-            format!(
-                "; retrying in {}; to retry now, run flip retry \
-                {}",
-                format_remaining(retry, age),
-                item.item
-            )
+            let (wait, name) = (format_remaining(retry, age), &item.item);
+            format!("; retrying in {wait}; to retry now, run flip retry {name}")
         });
         let note = format!("{times}{}{again}", failure.error);
         rows.push(row(plain(me), styled("failed", RED), None, styled(&note, RED)));

@@ -178,10 +178,8 @@ fn case_line(member: &MemberStatus) -> Option<Line<'static>> {
     let voters =
         if case.down_ballots.is_empty() { "none yet".to_owned() } else { case.down_ballots.join(", ") };
     let (since, votes) = (format_millis(case.since_ms), case.down_ballots.len());
-    let text = format!(
-        " {} has not responded for {since}: {votes} of {} down votes ({voters})",
-        member.id, case.quorum
-    );
+    let (id, quorum) = (&member.id, case.quorum);
+    let text = format!(" {id} has not responded for {since}: {votes} of {quorum} down votes ({voters})");
     Some(Line::from(text).yellow())
 }
 
@@ -316,9 +314,7 @@ fn draw_popup(frame: &mut Frame, popup: &TopPopup, model: &TopModel) {
         frame.render_widget(Clear, at);
         at
     };
-    let framed = |title: &str| {
-        Block::bordered().title(format!(" {title} ")).border_style(Style::new().fg(Color::Cyan))
-    };
+    let framed = |title: &str| Block::bordered().title(format!(" {title} ")).border_style(Color::Cyan);
     match popup {
         TopPopup::Text { title, text, scroll } => {
             let at = inner(u16::try_from(text.lines().count()).unwrap_or(u16::MAX).max(8));
@@ -327,10 +323,8 @@ fn draw_popup(frame: &mut Frame, popup: &TopPopup, model: &TopModel) {
         }
         TopPopup::Confirm { question, .. } => {
             let at = inner(2);
-            let lines = vec![
-                Line::from(question.as_str()),
-                Line::from("y or enter: yes   any other key: no").dark_gray(),
-            ];
+            let keys = Line::from("y or enter: yes   any other key: no").dark_gray();
+            let lines = vec![Line::from(question.as_str()), keys];
             frame.render_widget(Paragraph::new(lines).wrap(Wrap { trim: false }).block(framed("drain")), at);
         }
         TopPopup::Choose { item, servers, at: chosen } => {

@@ -36,8 +36,7 @@ use serde_json::Value;
 
 use self::leader::SiteLeader;
 use self::stored_state::StoredSiteState;
-use crate::shared::keys;
-use crate::shared::lock;
+use crate::shared::{keys, lock};
 
 /// Every federation uses the default cluster id; only its key separates it from other clusters.
 const CLUSTER_ID: &str = "flip";
@@ -106,6 +105,11 @@ impl FederationResponse {
             Err(why) => (409, serde_json::json!({"error": {"code": "refused", "message": why, "hint": ""}})),
         };
         Self { status, body: body.to_string() }
+    }
+
+    /// Parses the reply of a site's leader.
+    fn from_value(reply: Value) -> Result<Self, String> {
+        serde_json::from_value(reply).map_err(|error| error.to_string())
     }
 
     /// The inverse of [`FederationResponse::from_result`].
@@ -210,9 +214,7 @@ impl FederationHandle {
         for site in sites() {
             let _ = writeln!(text, "flip_site_up{{site=\"{}\"}} {}", site.name, u8::from(site.is_up()));
         }
-        text.push_str(
-            "# HELP flip_site_items global items that the site holds\n# TYPE flip_site_items gauge\n",
-        );
+        text += "# HELP flip_site_items global items that the site holds\n# TYPE flip_site_items gauge\n";
         for site in sites() {
             let _ = writeln!(text, "flip_site_items{{site=\"{}\"}} {}", site.name, site.items.len());
         }
@@ -224,10 +226,8 @@ impl FederationHandle {
         let current = lock(&self.0.last_sites);
         let Some(sites) = &*current else {
             let FederationConfig { site, address, .. } = &self.0.settings;
-            return vec![format!(
-                "site {site} has no leader: no server holds the site address {}",
-                address.ip()
-            )];
+            let ip = address.ip();
+            return vec![format!("site {site} has no leader: no server holds the site address {ip}")];
         };
         let away = sites.sites.iter().filter(|site| site.state != "up");
         let away = away.map(|site| format!("site {} is {}; see `flip dc status`", site.name, site.state));
@@ -288,7 +288,7 @@ impl FederationHandle {
             let FederationConfig { site, address, .. } = &self.0.settings;
             format!("cannot reach the leader of site {site} at {address}: {why}")
         })?;
-        serde_json::from_value(response).map_err(|error| error.to_string())
+        FederationResponse::from_value(response)
     }
 
     /// Sends a message to the leader of any site, and waits for the response.

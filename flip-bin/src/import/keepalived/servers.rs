@@ -115,10 +115,9 @@ fn add_peer_only_servers(
             // The same servers in another network, with another address each.
             for (ip, main) in peers.iter().zip(&first) {
                 if let Some(server) = servers.iter_mut().find(|server| server.id == *main) {
-                    let comment = format!(
-                        "Peer {ip} of {} is assumed to be another address of this server.",
-                        unit.name
-                    );
+                    let instance = &unit.name;
+                    let comment =
+                        format!("Peer {ip} of {instance} is assumed to be another address of this server.");
                     server.comments.push_unique(comment);
                 }
             }
@@ -127,8 +126,7 @@ fn add_peer_only_servers(
         for ip in &peers {
             let id = sanitize_id(&ip.to_string());
             report.note(format!(
-                "replace the id {id} with the host name: the imported files list this server \
-                only as a peer"
+                "replace the id {id} with the host name: the imported files list this server only as a peer"
             ));
             let comments = vec![
                 "The imported files list this server only as a peer. Replace its id with its host name, here \

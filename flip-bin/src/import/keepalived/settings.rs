@@ -41,16 +41,13 @@ pub fn add_item_settings(
     if differ {
         keys.insert("prefer".into(), json!(ids));
     } else if draft.len() > 1 {
-        comments.push_unique(format!(
-            "All servers have priority {priority}, so flip distributes items \
-            round-robin."
-        ));
+        let comment = format!("All servers have priority {priority}, so flip distributes items round-robin.");
+        comments.push_unique(comment);
     } else if main.is_master {
         keys.insert("prefer".into(), json!(ids[0]));
     } else {
         comments.push_unique(format!(
-            "Only a BACKUP instance (priority {priority}) was imported: set \
-            `prefer` to the MASTER server."
+            "Only a BACKUP instance (priority {priority}) was imported: set `prefer` to the MASTER server."
         ));
     }
     keys.extend(main.keys.clone());
@@ -73,10 +70,9 @@ pub fn add_item_settings(
                 // Preemption only matters on the server with the highest priority, which is the first.
                 let setting =
                     if unit.keys.contains_key(key) { "nopreempt or preempt_delay" } else { "no nopreempt" };
+                let (other, used) = (id(host), id(first));
                 comments.push_unique(format!(
-                    "Server {} has {setting}; using the preemption setting of server {} instead.",
-                    id(host),
-                    id(first)
+                    "Server {other} has {setting}; using the preemption setting of server {used} instead."
                 ));
                 continue;
             }
@@ -84,8 +80,7 @@ pub fn add_item_settings(
             comments.push_unique(format!("{} has a different `{key}`: {theirs}", id(host)));
             let (one, other) = (display_name(first), display_name(host));
             report.note(format!(
-                "{one} and {other} have different `{key}` values for {}; using the value from \
-                {one}",
+                "{one} and {other} have different `{key}` values for {}; using the value from {one}",
                 main.name
             ));
         }
@@ -104,10 +99,8 @@ pub fn ensure_unique_mac(
     if macs.len() >= MAX_VIRTUAL_MACS {
         keys.shift_remove("mac");
         report.note(format!("only the first {MAX_VIRTUAL_MACS} items get a virtual MAC address"));
-        comments.push_unique(format!(
-            "`mac` is omitted: \
-            all {MAX_VIRTUAL_MACS} virtual MAC addresses are in use."
-        ));
+        let why = format!("all {MAX_VIRTUAL_MACS} virtual MAC addresses are in use");
+        comments.push_unique(format!("`mac` is omitted: {why}."));
         return;
     }
     if macs.contains(mac) {

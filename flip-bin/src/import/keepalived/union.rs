@@ -50,8 +50,7 @@ pub fn merge_addresses(
         for host in lacking {
             let (other, first) = (hosts[host].display_name(hosts), hosts[of[0]].display_name(hosts));
             report.note(format!(
-                "{text} of {name} is defined in {first} but not in {other}; importing it for \
-                    all servers"
+                "{text} of {name} is defined in {first} but not in {other}; importing it for all servers"
             ));
             comments.push_unique(format!("{} is not in {other}.", address.text));
         }
@@ -69,10 +68,8 @@ pub fn merge_addresses(
         } else {
             let places: Vec<_> =
                 of.iter().filter_map(|&host| Some(format!("{} on {}", on(host)?, hosts[host].id))).collect();
-            comments.push_unique(format!(
-                "{text}: {}. `auto` selects the interface by subnet.",
-                places.join(", ")
-            ));
+            let places = places.join(", ");
+            comments.push_unique(format!("{text}: {places}. `auto` selects the interface by subnet."));
             Some("auto".to_owned())
         };
         // Every interface has the network of such an address, so `auto` cannot choose.

@@ -29,18 +29,13 @@ pub(in crate::config) enum ParsedMac {
 pub(super) fn read(node: &JsonNode, problems: &mut Problems) -> Option<ParsedMac> {
     let expected = "\"virtual\", \"virtual:NUMBER\" (1 to 255), or a MAC address such as 02:00:5e:00:00:07";
     let text = node.text(expected, problems)?;
-    let Some(mac) = parse(&text.value) else {
-        return node.invalid(expected, problems);
-    };
+    let Some(mac) = parse(&text.value) else { return node.invalid(expected, problems) };
     if let ParsedMac::Explicit(given) = mac
         && (given[0] & 1 != 0 || given == [0; 6])
     {
         let message = format!("\"{text}\" is not a unicast MAC address");
-        problems.error(
-            &node.at,
-            message,
-            "the first byte must be even, for example 02 (locally administered)",
-        );
+        let help = "the first byte must be even, for example 02 (locally administered)";
+        problems.error(&node.at, message, help);
         return None;
     }
     Some(mac)
@@ -69,11 +64,9 @@ fn parse(text: &str) -> Option<ParsedMac> {
 #[must_use]
 pub fn describe_mac_conflict(mac: [u8; 6], by: IpAddr) -> String {
     let (value, remedy) = match mac {
-        [.., number] if mac == vrrp_mac(number) => (
-            format!("virtual:{number}"),
-            "choose another virtual MAC \
-            number",
-        ),
+        [.., number] if mac == vrrp_mac(number) => {
+            (format!("virtual:{number}"), "choose another virtual MAC number")
+        }
         _ => (format_mac(mac), "choose another MAC address"),
     };
     format!("host {by} uses the same MAC address (\"mac\": \"{value}\"): {remedy}")
@@ -103,11 +96,8 @@ pub(in crate::config) fn assign(
             if let Some(first) = taken.get(&given) {
                 let first = problems.locate(first);
                 let message = format!("MAC address {} is already used by {first}", format_mac(given));
-                problems.error(
-                    &mac.at,
-                    message,
-                    "use a unique MAC address for each item, or merge the items into one group",
-                );
+                let help = "use a unique MAC address for each item, or merge the items into one group";
+                problems.error(&mac.at, message, help);
                 continue;
             }
             taken.insert(given, &mac.at);
@@ -120,11 +110,8 @@ pub(in crate::config) fn assign(
         let mut numbers = (0..255u64).filter_map(|step| u8::try_from((id % 255 + step) % 255 + 1).ok());
         let Some(mac) = numbers.find_map(|n| Some(vrrp_mac(n)).filter(|mac| !taken.contains_key(mac))) else {
             let message = "found more than 255 items with virtual MAC addresses";
-            problems.error(
-                at,
-                message,
-                "set explicit MAC addresses for the remaining items: \"mac\": \"02:…\"",
-            );
+            let help = "set explicit MAC addresses for the remaining items: \"mac\": \"02:…\"";
+            problems.error(at, message, help);
             return;
         };
         taken.insert(mac, at);

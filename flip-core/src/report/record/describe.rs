@@ -9,14 +9,50 @@ use crate::base::event::{AbstainReason, CaseCause, Event, ItemState, Reason, Ref
 use crate::config::{Config, IsolationPolicy, format_mac};
 use crate::io::HookAction;
 
-fn plain(event: &'static str, level: EventLevel, text: impl Into<Cow<'static, str>>) -> Record {
-    Record { text: text.into(), ..Record::with_text(event, level, "") }
+/// Returns a record with a kind, a level and a text only.
+fn plain(kind: &'static str, level: EventLevel, text: impl Into<Cow<'static, str>>) -> Record {
+    Record {
+        seq: 0,
+        wall_ms: 0,
+        kind: Cow::Borrowed(kind),
+        level,
+        text: text.into(),
+        server: None,
+        system: None,
+        item: None,
+        check: None,
+        from: None,
+        to: None,
+        reason: None,
+        cause: None,
+        generation: None,
+        old_generation: None,
+        voters: Vec::new(),
+        ballots: None,
+        quorum: None,
+        after_ms: None,
+        late_ms: None,
+        retry_ms: None,
+        address: None,
+        expected: None,
+        action: None,
+        error: None,
+        failures: None,
+        fall: None,
+        by: None,
+        mac: None,
+        times: None,
+        on: None,
+        version: None,
+        ended: Vec::new(),
+        keys: Vec::new(),
+    }
 }
 
 pub(super) fn site_record(name: &str, up: bool) -> Record {
     let record = match up {
-        true => Record::with_text("site", Info, "site is up"),
-        false => Record::with_text("site", Error, "site is down"),
+        true => plain("site", Info, "site is up"),
+        false => plain("site", Error, "site is down"),
     };
     Record { server: Some(name.to_owned()), on: Some(up), ..record }
 }
@@ -24,74 +60,14 @@ pub(super) fn site_record(name: &str, up: bool) -> Record {
 pub(super) fn standby_record(text: String, is_fault: bool) -> Record {
     if text.is_empty() {
         let text = "redundancy restored: items can fail over again";
-        return Record { on: Some(false), ..Record::with_text("standby", Info, text) };
+        return Record { on: Some(false), ..plain("standby", Info, text) };
     }
     Record { on: Some(true), ..plain("standby", if is_fault { Warning } else { Info }, text) }
 }
 
 pub(super) fn event_record(event: &Event, config: &Config) -> Record {
     match event {
-        Event::Started { .. }
-        | Event::MemberUp { .. }
-        | Event::MemberDown { .. }
-        | Event::MemberLeft { .. }
-        | Event::DeclaredDown { .. }
-        | Event::Isolated
-        | Event::QuorumSeen
-        | Event::DuplicateId { .. }
-        | Event::ClockDiffers { .. }
-        | Event::ConfigDiffers { .. }
-        | Event::Transport { .. }
-        | Event::ConfigChanged { .. }
-        | Event::Outcast
-        | Event::Outside
-        | Event::Drained { .. }
-        | Event::Inactive { .. } => member_record(event, config),
-        Event::CatalogFile { .. }
-        | Event::CatalogConflict { .. }
-        | Event::CatalogInvalid { .. }
-        | Event::CatalogNotStored { .. } => catalog_record(event, config),
-        Event::CaseOpened { .. }
-        | Event::CaseClosed { .. }
-        | Event::BallotCast { .. }
-        | Event::Abstained { .. } => case_record(event, config),
-        Event::Item { .. }
-        | Event::HookFailed { .. }
-        | Event::PostFailed { .. }
-        | Event::Drift { .. }
-        | Event::Usable { .. }
-        | Event::Returning { .. }
-        | Event::Lease { .. }
-        | Event::Unclean { .. }
-        | Event::CheckFailed { .. }
-        | Event::Health { .. } => item_record(event, config),
-        Event::Reannounced { .. }
-        | Event::Kept { .. }
-        | Event::Confirmed { .. }
-        | Event::AnsweredByOther { .. }
-        | Event::SameMac { .. }
-        | Event::StillAnswered { .. }
-        | Event::Conflict { .. } => network_record(event, config),
-        Event::Reloaded { .. }
-        | Event::Asked { .. }
-        | Event::Stalled { .. }
-        | Event::Suspended { .. }
-        | Event::KeysChanged { .. }
-        | Event::Refused { .. } => process_record(event),
-    }
-}
-
-/// Formats the speed of another clock, given in parts per million by which it is faster than this
-/// server's.
-pub(crate) fn describe_clock_drift(ppm: i64) -> String {
-    let percent = ppm.unsigned_abs() as f64 / 10_000.0;
-    let than = if ppm < 0 { "slower" } else { "faster" };
-    format!("{percent:.1} % {than} than this server's")
-}
-
-/// Returns the record of an event about members.
-fn member_record(event: &Event, config: &Config) -> Record {
-    match event {
+        // Members.
         Event::Started { generation } => {
             let record = plain("started", Info, "started").with_server(config, config.me);
             Record { generation: Some(*generation), ..record }
@@ -130,10 +106,8 @@ fn member_record(event: &Event, config: &Config) -> Record {
             Record { address: Some(from.to_string()), expected, ..record }
         }
         Event::ClockDiffers { server, ppm } => {
-            let text = format!(
-                "the member's clock runs {}, which exceeds the drift that leases allow",
-                describe_clock_drift(*ppm)
-            );
+            let drift = describe_clock_drift(*ppm);
+            let text = format!("the member's clock runs {drift}, which exceeds the drift that leases allow");
             plain("clock_differs", Warning, text).with_server(config, *server)
         }
         Event::Transport { server, transport, blocked } => {
@@ -177,13 +151,31 @@ fn member_record(event: &Event, config: &Config) -> Record {
             let reason = Some(Cow::Owned(reason.clone()));
             Record { on: Some(*inactive), reason, ..record.with_server(config, *server) }
         }
-        other => unreachable!("{other:?} is not about a member"),
-    }
-}
 
-/// Returns the record of an event of failure detection.
-fn case_record(event: &Event, config: &Config) -> Record {
-    match event {
+        // The catalog.
+        Event::CatalogFile { version, from, ended } => {
+            let text = "this version of the config file now applies to all servers";
+            let record = plain("catalog_file", Info, text);
+            let by = from.map(|server| config.servers[server].id.clone());
+            Record { version: Some(*version), by, ended: ended.clone(), ..record }
+        }
+        Event::CatalogConflict { server, version } => {
+            let text = "member has a config file with the same `version` but different content; increase \
+                        `version` in the config file that you want to keep, then run `flip reload` on that \
+                        server";
+            let record = plain("catalog_conflict", Error, text).with_server(config, *server);
+            Record { version: Some(*version), ..record }
+        }
+        Event::CatalogInvalid { why } => {
+            let text = "cannot apply the latest changes here: still running the previous config";
+            Record { error: Some(why.clone()), ..plain("catalog_invalid", Error, text) }
+        }
+        Event::CatalogNotStored { why } => {
+            let text = "cannot write to the state dir: edits are refused";
+            Record { error: Some(why.clone()), ..plain("catalog_not_stored", Error, text) }
+        }
+
+        // Failure detection.
         Event::CaseOpened { server, cause } => {
             let record = plain("case_opened", Debug, "case opened").with_server(config, *server);
             Record { reason: Some(Cow::Borrowed(cause.name())), ..record }
@@ -203,13 +195,8 @@ fn case_record(event: &Event, config: &Config) -> Record {
             let record = plain("abstained", Info, text).with_server(config, *server);
             Record { reason: Some(Cow::Borrowed(reason.name())), ..record }
         }
-        other => unreachable!("{other:?} is not about a case"),
-    }
-}
 
-/// Returns the record of an event about an item.
-fn item_record(event: &Event, config: &Config) -> Record {
-    match event {
+        // Items.
         Event::Item { item, from, to, reason } => {
             let record = match to {
                 // This is only a debug message, because the failed link has an event of its own,
@@ -227,9 +214,8 @@ fn item_record(event: &Event, config: &Config) -> Record {
                 ItemState::Releasing => plain("item", Debug, "item is being released"),
             };
             let reason = Some(Cow::Borrowed(reason.name()));
+            let record = record.with_item(config, *item).with_server(config, config.me);
             Record { from: Some(*from), to: Some(*to), reason, ..record }
-                .with_item(config, *item)
-                .with_server(config, config.me)
         }
         Event::HookFailed { item, action, error, failures, retry_in } => Record {
             action: Some(Cow::Borrowed(action.name())),
@@ -262,13 +248,8 @@ fn item_record(event: &Event, config: &Config) -> Record {
             ..plain("usable", Info, "item is usable on this server again").with_item(config, *item)
         },
         Event::Returning { item, after } => {
-            let record = plain(
-                "returning",
-                Debug,
-                "fault cleared: item will be usable again after the \
-                hold-down period",
-            )
-            .with_item(config, *item);
+            let text = "fault cleared: item will be usable again after the hold-down period";
+            let record = plain("returning", Debug, text).with_item(config, *item);
             Record { after_ms: Some(fractional_millis(*after)), ..record }
         }
         Event::Lease { item, held } => {
@@ -305,49 +286,13 @@ fn item_record(event: &Event, config: &Config) -> Record {
                 if *healthy { plain("health", Info, "healthy") } else { plain("health", Error, "unhealthy") };
             Record { on: Some(*healthy), ..record.with_check(config, *check) }
         }
-        other => unreachable!("{other:?} is not about an item"),
-    }
-}
 
-/// Returns the record of an event about the catalog.
-fn catalog_record(event: &Event, config: &Config) -> Record {
-    match event {
-        Event::CatalogFile { version, from, ended } => {
-            let text = "this version of the config file now applies to all servers";
-            let record = plain("catalog_file", Info, text);
-            let by = from.map(|server| config.servers[server].id.clone());
-            Record { version: Some(*version), by, ended: ended.clone(), ..record }
-        }
-        Event::CatalogConflict { server, version } => {
-            let text = "member has a config file with the same `version` but different content; increase \
-                        `version` in the config file that you want to keep, then run `flip reload` on that \
-                        server";
-            let record = plain("catalog_conflict", Error, text).with_server(config, *server);
-            Record { version: Some(*version), ..record }
-        }
-        Event::CatalogInvalid { why } => {
-            let text = "cannot apply the latest changes here: still running the previous config";
-            Record { error: Some(why.clone()), ..plain("catalog_invalid", Error, text) }
-        }
-        Event::CatalogNotStored { why } => {
-            let text = "cannot write to the state dir: edits are refused";
-            Record { error: Some(why.clone()), ..plain("catalog_not_stored", Error, text) }
-        }
-        other => unreachable!("{other:?} is not about the catalog"),
-    }
-}
-
-/// Returns the record of an event about items on the network.
-fn network_record(event: &Event, config: &Config) -> Record {
-    match event {
+        // Items on the network.
         Event::Reannounced { item } => plain("reannounced", Info, "announced again").with_item(config, *item),
-        Event::Kept { item } => plain(
-            "kept",
-            Info,
-            "keeping the item: another server also held it \
-            temporarily",
-        )
-        .with_item(config, *item),
+        Event::Kept { item } => {
+            plain("kept", Info, "keeping the item: another server also held it temporarily")
+                .with_item(config, *item)
+        }
         Event::Confirmed { item, by } => {
             let record = plain("confirmed", Info, "announcement confirmed").with_item(config, *item);
             Record { by: Some(config.servers[*by].id.clone()), ..record }
@@ -385,13 +330,8 @@ fn network_record(event: &Event, config: &Config) -> Record {
             let record = plain("conflict", Error, text).with_item(config, *item);
             Record { on: Some(*give_up), mac: Some(with.clone()), ..record }
         }
-        other => unreachable!("{other:?} is not a network event"),
-    }
-}
 
-/// Returns the record of an event about this process.
-fn process_record(event: &Event) -> Record {
-    match event {
+        // This process.
         Event::Reloaded { result: Ok(what) } => {
             Record { on: Some(true), ..plain("reloaded", Info, format!("reloaded: {what}")) }
         }
@@ -408,12 +348,8 @@ fn process_record(event: &Event) -> Record {
             Record { by: Some(by.clone()), address: Some(from.clone()), action, ..record }
         }
         Event::Stalled { late } => {
-            let record = plain(
-                "stalled",
-                Warning,
-                "this process was paused, suspended or starved of CPU \
-                                                    time",
-            );
+            let record =
+                plain("stalled", Warning, "this process was paused, suspended or starved of CPU time");
             Record { late_ms: Some(fractional_millis(*late)), ..record }
         }
         Event::Suspended { by } => Record {
@@ -430,8 +366,15 @@ fn process_record(event: &Event) -> Record {
             reason: Some(Cow::Borrowed(why.name())),
             ..plain("refused", Debug, "refused a datagram")
         },
-        other => unreachable!("{other:?} is not about this process"),
     }
+}
+
+/// Formats the speed of another clock, given in parts per million by which it is faster than this
+/// server's.
+pub(crate) fn describe_clock_drift(ppm: i64) -> String {
+    let percent = ppm.unsigned_abs() as f64 / 10_000.0;
+    let than = if ppm < 0 { "slower" } else { "faster" };
+    format!("{percent:.1} % {than} than this server's")
 }
 
 /// Describes the behaviour of the items without a quorum.

@@ -173,9 +173,7 @@ impl AddressState {
         for KernelLink { index, name, .. } in left {
             match self.delete_link(index) {
                 Ok(()) => tracing::info!("removed link {name} left by a previous run"),
-                Err(error) => {
-                    tracing::warn!(%error, "cannot remove link {name} left by a previous run")
-                }
+                Err(error) => tracing::warn!(%error, "cannot remove link {name} left by a previous run"),
             }
         }
     }
@@ -227,8 +225,7 @@ impl AddressState {
         } else if self.sysctl_restores.count == MAX_SYSCTL_RESTORES + 1 {
             tracing::warn!(
                 "another program keeps resetting rp_filter on {first}, which makes the floating IP on that \
-                 link unreachable: \
-                 set net.ipv4.conf.flip*.rp_filter = 2 in /etc/sysctl.d"
+                 link unreachable: set net.ipv4.conf.flip*.rp_filter = 2 in /etc/sysctl.d"
             );
         }
     }

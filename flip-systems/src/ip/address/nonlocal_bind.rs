@@ -32,9 +32,7 @@ impl AddressState {
                 continue;
             }
             match fs::write(&path, "1") {
-                Ok(()) => {
-                    tracing::info!("changed {path} to 1 to allow binding to non-local addresses")
-                }
+                Ok(()) => tracing::info!("changed {path} to 1 to allow binding to non-local addresses"),
                 Err(error) => tracing::debug!(%error, "cannot set {path} to 1"),
             }
         }
@@ -51,8 +49,7 @@ fn disabled_by_host() -> &'static [bool; 2] {
             let forbidden = is_set_to_zero(&host, name);
             if forbidden {
                 tracing::info!(
-                    "not enabling {name}: this host's sysctl configuration explicitly sets it to \
-                    0"
+                    "not enabling {name}: this host's sysctl configuration explicitly sets it to 0"
                 );
             }
             forbidden

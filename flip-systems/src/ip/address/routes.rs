@@ -26,6 +26,7 @@ use crate::ip::AddressState;
 use crate::ip::arp::announcer::is_link_local;
 use crate::ip::tcp::drain::hidden_address;
 use crate::linux::clock;
+use crate::linux::interfaces::has_subnet;
 use crate::linux::netlink::Netlink;
 
 const RT_TABLE_MAIN: u32 = 254;
@@ -257,7 +258,7 @@ impl AddressState {
             b.ifindex == index
                 && b.owner == AddressOwner::Host
                 && b.net.addr().is_ipv4() == via.is_ipv4()
-                && b.net.prefix_len() < b.net.max_prefix_len()
+                && has_subnet(b.net)
                 && !is_link_local(b.net.addr())
         };
         self.addresses[part].net.contains(&via)
@@ -305,11 +306,8 @@ impl AddressState {
                 let message = rule_message(wanted, net, self.mark);
                 let added = self.netlink.delete_rule(message.clone());
                 added.and_then(|()| self.netlink.add_rule(message)).map_err(|error| {
-                    format!(
-                        "cannot add the routing rule for {} to table {}: {error}",
-                        net.addr(),
-                        wanted.table
-                    )
+                    let (address, table) = (net.addr(), wanted.table);
+                    format!("cannot add the routing rule for {address} to table {table}: {error}")
                 })?;
             }
         }

@@ -77,13 +77,10 @@ impl FrameListener {
     /// As [`FrameListener::for_conflicts`].
     pub(crate) fn for_replies(v6: bool) -> io::Result<Self> {
         if v6 {
-            Self::bind(libc::ETH_P_IPV6, &unicast_advertisement_filter())
-        } else {
-            Self::bind(
-                libc::ETH_P_ARP,
-                &[load_packet_type(), jump_if_equal(PACKET_HOST, 0, 1), accept(), reject()],
-            )
+            return Self::bind(libc::ETH_P_IPV6, &unicast_advertisement_filter());
         }
+        let unicast_filter = [load_packet_type(), jump_if_equal(PACKET_HOST, 0, 1), accept(), reject()];
+        Self::bind(libc::ETH_P_ARP, &unicast_filter)
     }
 
     /// Opens a listener for the TCP segments that verify the forwarding path to this host
@@ -255,11 +252,15 @@ mod tests {
     use std::io::Read;
 
     use super::super::frames::announcement;
-    use super::super::probe::tests::conflict_probe;
+    use super::super::probe::NeighbourRequest;
     use super::*;
     use crate::linux::interfaces::Mac;
 
     const MAC: Mac = Mac([2, 0, 0x5e, 1, 2, 3]);
+
+    fn conflict_probe(address: IpAddr, mac: Mac) -> Vec<u8> {
+        NeighbourRequest::conflict_probe(3, mac, address).frame().unwrap()
+    }
 
     /// Returns whether the kernel lets a frame through.
     fn passes(filter: &[SockFilter], frame: &[u8]) -> bool {

@@ -110,8 +110,11 @@ struct AddressProbe {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct ProberOutput {
     pub(crate) requests: Vec<NeighbourRequest>,
-    pub(crate) results: Vec<(ProbeRequester, IpAddr, ResolveResult)>,
+    pub(crate) results: Vec<ProbeResult>,
 }
+
+/// Who asked, about which address, and the answer.
+pub(crate) type ProbeResult = (ProbeRequester, IpAddr, ResolveResult);
 
 impl AddressProber {
     /// Creates a prober that starts at most `rate` probes a second.
@@ -185,7 +188,7 @@ impl AddressProber {
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+mod tests {
     use super::*;
 
     const AT: Time = Time::from_millis(1_000_000);
@@ -200,10 +203,6 @@ pub(super) mod tests {
         target: IpAddr::V4(Ipv4Addr::new(192, 0, 2, 7)),
         unicast_to: None,
     };
-
-    pub(crate) fn conflict_probe(address: IpAddr, mac: Mac) -> Vec<u8> {
-        NeighbourRequest::conflict_probe(IFINDEX, mac, address).frame().unwrap()
-    }
 
     fn ip(text: &str) -> IpAddr {
         text.parse().unwrap()

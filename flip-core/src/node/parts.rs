@@ -402,6 +402,8 @@ impl NodeParts {
         }
         if proved || challenge.is_some() {
             gossip.retry_state_request(cx, members, server);
+            // The server may have refused these so far, and digests take long to repair that.
+            gossip.send_script_facts(cx, server, cx.config.me);
         }
         let mut messages = messages.into_iter();
         for (kind, content) in message::contents(body) {

@@ -279,7 +279,16 @@ impl Gossip {
             self.send_script_facts(cx, from, server);
         }
         if missed {
-            let versions = self.script_versions(cx);
+            // The answer to a selection is about the same servers. Another random one would rarely name
+            // what is missing, and would be answered in turn.
+            let own = |entry: &ScriptFactVersion| {
+                let Some(server) = cx.server_of(entry.about) else { return *entry };
+                let published = self.scripts.servers.get(&server);
+                let (generation, seq) = published.map_or((0, 0), |it| (it.generation, it.seq));
+                ScriptFactVersion { about: MemberId { generation, ..entry.about }, seq }
+            };
+            let versions =
+                if is_complete { self.script_versions(cx) } else { versions.iter().map(own).collect() };
             cx.send(from, &Message::Heard(versions));
         }
     }

@@ -198,6 +198,11 @@ pub const MAX_SMALL_CONFIG_ITEMS: usize = 64;
 pub const PER_ITEM_CLEANUP_DELAY: Duration = Duration::from_micros(20);
 /// Delay per item between two config changes, which limits the load with many items.
 pub const PER_ITEM_ADOPTION_DELAY: Duration = Duration::from_micros(20);
+/// Number of servers up to which each one that joins takes effect at once.
+pub(crate) const MAX_SMALL_CONFIG_SERVERS: usize = 16;
+/// Delay per server between two config changes if there are more. Without it, the work for servers that
+/// join at once grows with the cube of their number.
+pub(crate) const PER_SERVER_ADOPTION_DELAY: Duration = Duration::from_millis(2);
 /// Length of one entry of the catalog, in bytes.
 pub const MAX_CATALOG_ENTRY_LEN: usize = 64 << 10;
 /// Length of the names in the key of an entry, in bytes.

@@ -128,10 +128,26 @@ pub(crate) struct Replica {
     retained_privileges: Option<PrivilegePlan>,
 }
 
+/// Returns whether entries of servers are debounced like those of items. Under rule R9 they never are,
+/// because there the config says who votes.
+fn has_many_servers(base: &LowerLayers) -> bool {
+    base.cx.config.servers.len() > limits::MAX_SMALL_CONFIG_SERVERS && !base.cx.voting.is_legacy()
+}
+
+/// Returns the minimum time between two debounced configs. Applying one costs time for each item, and a
+/// datagram to each server.
+fn min_apply_interval(base: &LowerLayers) -> Duration {
+    let (items, servers) = (base.cx.config.item_count(), base.cx.config.servers.len());
+    let items = if items > limits::MAX_SMALL_CONFIG_ITEMS { items as u32 } else { 0 };
+    let servers = if has_many_servers(base) { servers as u32 } else { 0 };
+    limits::PER_ITEM_ADOPTION_DELAY * items + limits::PER_SERVER_ADOPTION_DELAY * servers
+}
+
 /// How urgently the stored catalog must be applied.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ApplyUrgency {
-    /// Only items changed. Wait for the minimum interval, and for the rest of a pull in progress.
+    /// Only items changed, or servers of a large cluster. Wait for the minimum interval, and for the
+    /// rest of a pull in progress.
     #[default]
     Debounced,
     /// Wait only for the rest of a pull in progress.
@@ -356,7 +372,7 @@ impl ReplicaManager {
             replica.digest_due.get_or_insert(base.cx.now + DIGEST_DELAY);
         }
         let adopted = batch.file.as_ref().map(|file| (file.version, replica.catalog.ended_by(file.version)));
-        replica.track_config_change(&mut batch);
+        replica.track_config_change(&mut batch, has_many_servers(base));
         if let Some(file) = batch.file {
             replica.catalog.set_file(file);
         }
@@ -378,8 +394,7 @@ impl ReplicaManager {
             let ended = ended.iter().map(ToString::to_string).collect();
             base.cx.event(Event::CatalogFile { version, from, ended });
         }
-        let apply_now = base.cx.config.item_count() <= limits::MAX_SMALL_CONFIG_ITEMS
-            || replica.urgency > ApplyUrgency::Debounced;
+        let apply_now = min_apply_interval(base).is_zero() || replica.urgency > ApplyUrgency::Debounced;
         let WriteBatch { acks, own_entries, waiters, former_voters, .. } = batch;
         Some(WrittenBatch { acks, own_entries, waiters, former_voters, count, apply_now })
     }
@@ -400,7 +415,7 @@ impl ReplicaManager {
     /// the catalog changes the running config. It waits for the rest of a pull in progress, and
     /// debounces changes of items, so that a series of edits does not cost a new config each.
     pub(crate) fn due_config(&mut self, base: &mut LowerLayers) -> Option<Arc<Config>> {
-        let pause = self.min_apply_interval(base);
+        let pause = min_apply_interval(base);
         let replica = self.replica.as_mut()?;
         if replica.apply_due(pause).is_none_or(|due| base.cx.now < due) {
             return None;
@@ -431,16 +446,6 @@ impl ReplicaManager {
         }
     }
 
-    /// Returns the minimum time between two configs if only items change. Applying a config costs
-    /// time for each item.
-    pub(crate) fn min_apply_interval(&self, base: &LowerLayers) -> Duration {
-        let items = base.cx.config.item_count();
-        if items <= limits::MAX_SMALL_CONFIG_ITEMS {
-            return Duration::ZERO;
-        }
-        limits::PER_ITEM_ADOPTION_DELAY * u32::try_from(items).unwrap_or(u32::MAX)
-    }
-
     /// Continues with proposals, digests and writes that may have waited for the config.
     pub(crate) fn continue_catalog(&mut self, base: &mut LowerLayers) {
         self.drive_proposal(base);
@@ -462,7 +467,7 @@ impl ReplicaManager {
             let again = (push.attempts < MAX_PUSH_ATTEMPTS).then_some(push.retransmit_at);
             push.waiters.iter().map(|waiter| waiter.deadline).chain(again)
         });
-        let run = replica.apply_due(self.min_apply_interval(base));
+        let run = replica.apply_due(min_apply_interval(base));
         let pull = replica.pulls.due(replica.is_busy());
         let own = [pull, run, replica.voter_changes.due(), replica.digest_due, replica.rebalance_due];
         match pushes.chain(own.into_iter().flatten()).min() {
@@ -634,11 +639,16 @@ impl Replica {
     }
 
     /// Records how the stored batch changes the config, and how urgent that is.
-    fn track_config_change(&mut self, batch: &mut WriteBatch) {
+    fn track_config_change(&mut self, batch: &mut WriteBatch, has_many_servers: bool) {
         let is_item = |(key, _): &CatalogEntry| matches!(key, CatalogKey::Item(..) | CatalogKey::Home(..));
         let beyond_items =
             batch.file.is_some() || batch.local.is_some() || !batch.entries.iter().all(is_item);
-        let urgency = if !beyond_items && batch.former_voters.is_none() {
+        let is_routine = |entry: &CatalogEntry| {
+            !agreement::concerns_voters(entry) && !matches!(entry.0, CatalogKey::System(_))
+        };
+        let is_from_others = batch.file.is_none() && batch.local.is_none() && batch.composed.is_none();
+        let may_wait = has_many_servers && is_from_others && batch.entries.iter().all(is_routine);
+        let urgency = if (may_wait || !beyond_items) && batch.former_voters.is_none() {
             ApplyUrgency::Debounced
         } else if batch.composed.is_some() {
             ApplyUrgency::Immediate

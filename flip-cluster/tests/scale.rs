@@ -9,7 +9,7 @@ async fn join_die_and_leave(count: usize) {
     let (net, start, wall) = (network(1), Instant::now(), std::time::Instant::now());
     let mut all = join_all((1..=count).map(|n| member(&net, n))).await;
     let agree = |all: &[flip::Cluster]| all.iter().all(|it| it.members().len() == all.len());
-    until(secs(120), "all see all", || agree(&all)).await;
+    until(secs(20), "all see all", || agree(&all)).await;
     println!("{count} have joined after {:.2?} ({:.0?} of real time)", start.elapsed(), wall.elapsed());
     let generations = all[0].members();
     sleep(secs(10)).await;
@@ -29,8 +29,9 @@ async fn join_die_and_leave(count: usize) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn forty_members() {
-    join_die_and_leave(40).await;
+async fn seventy_members() {
+    // More than one digest can list.
+    join_die_and_leave(70).await;
 }
 
 #[tokio::test(start_paused = true)]

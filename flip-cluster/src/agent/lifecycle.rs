@@ -59,7 +59,7 @@ pub(super) async fn run(mut agent: Agent, settings: Settings) -> Result<(), Erro
             .instrument(tracing::info_span!("flip", member = id))
             .await
             .map_err(Error::io);
-        agent.detach();
+        agent.detach(&driver.node);
         let error = match exit? {
             Exit::Left | Exit::Aborted => return Ok(()),
             Exit::Late => {

@@ -38,6 +38,9 @@ use crate::message::{BROADCAST_TOPIC, Message};
 /// How often a voter tells a sole seed that is not up where the cluster is, by an empty datagram.
 const SEED_BEACON_INTERVAL: Duration = Duration::from_millis(250);
 
+/// The time between two snapshots, for each member, because a snapshot goes through all of them.
+const PER_MEMBER_SNAPSHOT_DELAY: Duration = Duration::from_micros(100);
+
 /// What ends the agent's wait.
 pub(crate) enum Request {
     Config(oneshot::Sender<Arc<Config>>),
@@ -85,6 +88,7 @@ struct Agent {
     config_readers: Vec<oneshot::Sender<Arc<Config>>>,
     /// The node's revision of facts at the last snapshot; none if an event has happened since.
     published_revision: Option<u64>,
+    next_snapshot: Time,
     /// True if the config or the declared systems have changed in this turn.
     systems_changed: bool,
     has_seen_quorum: bool,
@@ -115,6 +119,7 @@ impl Agent {
             message_watchers: Vec::new(),
             config_readers: Vec::new(),
             published_revision: None,
+            next_snapshot: Time::ZERO,
             systems_changed: false,
             has_seen_quorum: false,
             sole_seed: None,
@@ -133,7 +138,8 @@ impl Agent {
     }
 
     /// Ends all that belongs to a node that has stopped, but keeps its tags for the next one.
-    fn detach(&mut self) {
+    fn detach(&mut self, node: &Node) {
+        self.publish(node);
         self.tasks.clear();
         (self.releases, self.storage) = (JoinSet::new(), None);
         self.systems.values().for_each(|system| system.owners.store(Arc::default()));
@@ -283,9 +289,12 @@ impl Application for Agent {
         if std::mem::take(&mut self.systems_changed) {
             self.report_missing_handlers(driver);
         }
-        let node = &mut driver.node;
+        let (node, now) = (&mut driver.node, self.env.now());
         self.tasks.iter().for_each(|(item, task)| task.renew(lease_expiry(node, *item)));
-        if self.published_revision.replace(node.facts_revision()) != Some(node.facts_revision()) {
+        let is_stale = self.published_revision != Some(node.facts_revision());
+        if is_stale && (self.next_snapshot <= now || !self.config_readers.is_empty()) {
+            self.published_revision = Some(node.facts_revision());
+            self.next_snapshot = now + PER_MEMBER_SNAPSHOT_DELAY * node.config().servers.len() as u32;
             self.publish(node);
         }
         for reply in self.config_readers.drain(..) {
@@ -293,11 +302,14 @@ impl Application for Agent {
             let _ = reply.send(self.config.clone()?);
         }
         let retry_at = self.storage.as_mut().and_then(|storage| {
-            storage.pending.retry_if_due(&storage.state, self.env.now());
+            storage.pending.retry_if_due(&storage.state, now);
             node.set_remembered(storage.pending.remembers_leases());
             storage.pending.next_deadline()
         });
-        self.send_seed_beacon(driver).into_iter().chain(retry_at).min()
+        [self.send_seed_beacon(driver), retry_at, is_stale.then_some(self.next_snapshot)]
+            .into_iter()
+            .flatten()
+            .min()
     }
 }
 

@@ -82,7 +82,8 @@ impl Builder {
     ///
     /// If no seed is in a cluster, the seeds found one by a vote. Without seeds, the process founds one
     /// alone. **Use three seeds or a [state dir](Self::state_dir) in production:** a sole seed that
-    /// restarts without one, while it is cut off, founds a second cluster.
+    /// restarts without one, while it is cut off, founds a second cluster. A sole seed also listens for
+    /// its former cluster first, so it starts after 1 s, and admits others after 4 s.
     pub fn seeds(mut self, seeds: impl IntoIterator<Item: Display>) -> Self {
         self.0.seeds = seeds.into_iter().map(|seed| seed.to_string().trim().to_owned()).collect();
         self.0.seeds.retain(|seed| !seed.is_empty());

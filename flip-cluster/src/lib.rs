@@ -1,4 +1,127 @@
-#![doc = include_str!("../README.md")]
+//! Members, a leader and shards for Rust processes that come and go.
+//!
+//! There is no store and no first process: all start with the same name, secret and seeds. To own an item is
+//! to hold a `Lease`, and **no two members hold it at once**. A process can still be paused between a look at
+//! its lease and a write, so send the lease's fencing token with the write.
+//!
+//! ```toml
+//! [dependencies]
+//! flip-cluster = { git = "URL" }    # the URL of this repository; imported as `flip`
+//! tokio = { version = "1", features = ["full"] }
+//! ```
+//!
+//! ## Members
+//!
+//! ```rust,no_run
+//! use std::env::var;
+//!
+//! #[tokio::main]
+//! async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//!     let cluster = flip::Cluster::builder("chat", var("SECRET")?)
+//!         .bind(var("ADDR")?)
+//!         .seeds(var("SEEDS")?.split(','))
+//!         .tag("http", 8080)
+//!         .join().await?;
+//!     let mut changes = cluster.changes();
+//!     while let Some(change) = changes.next().await {
+//!         println!("{change}");
+//!     }
+//!     Ok(())
+//! }
+//! ```
+//!
+//! Start it three times, each with another of these addresses as `ADDR`:
+//!
+//! ```sh
+//! export SECRET=$(openssl rand -hex 32) SEEDS=127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003
+//! ```
+//!
+//! `join` waits until two of the three seeds run. flip logs through `tracing`, so a subscriber shows why it
+//! waits. A new cluster grants its first leases after about 5 s.
+//!
+//! ## A leader
+//!
+//! ```rust,no_run
+//! # use std::time::Duration;
+//! # use flip::Lease;
+//! # use tokio::time::sleep;
+//! # async fn write_invoices(_: flip::Token) {}
+//! async fn bill(lease: Lease<String>) {
+//!     while lease.is_held() {
+//!         write_invoices(lease.token()).await; // The database refuses lower tokens.
+//!         tokio::select! {
+//!             () = lease.revoked() => return,
+//!             () = sleep(Duration::from_secs(1)) => {}
+//!         }
+//!     }
+//! }
+//!
+//! # async fn run(cluster: flip::Cluster) -> Result<(), Box<dyn std::error::Error>> {
+//! cluster.singleton("billing", bill).await?;
+//! tokio::signal::ctrl_c().await?;
+//! cluster.leave().await?;
+//! # Ok(()) }
+//! ```
+//!
+//! ## Shards
+//!
+//! ```rust,no_run
+//! # use flip::{Lease, Shard};
+//! # struct Carts;
+//! # impl Carts { async fn flush(self) {} }
+//! # async fn load(_: &Shard) -> Carts { Carts }
+//! # async fn forward(_: std::net::IpAddr, _: Option<&str>) {}
+//! # async fn poll_tenant(_: Lease<u32>) {}
+//! async fn serve(lease: Lease<Shard>) {
+//!     let carts = load(lease.item()).await;
+//!     lease.revoked().await;
+//!     carts.flush().await; // The next owner begins when this function has returned.
+//! }
+//!
+//! # async fn run(cluster: flip::Cluster) -> Result<(), flip::Error> {
+//! let carts = cluster.shards("carts", 64, serve).await?;
+//! if let Some(owner) = carts.owner_of("alice") {
+//!     forward(owner.addr().ip(), owner.tag("http")).await;
+//! }
+//!
+//! // Any values with Display and FromStr are items.
+//! cluster.spread("tenants", [7, 9], poll_tenant).await?;
+//! # Ok(()) }
+//! ```
+//!
+//! The folder `examples` has a leader whose late writes PostgreSQL refuses, and a sharded service with axum.
+//! The module `flip::test` runs your handlers on a virtual network, with cuts and loss.
+//!
+//! ## When something fails
+//!
+//! | what happens | result |
+//! | --- | --- |
+//! | a member calls `leave` | its leases are revoked, and each item moves when its handler has returned |
+//! | a member dies, is paused or is cut off | its handlers are dropped, and its items move when their leases have run out: after 2 s, or 1 s with `Profile::Fast` |
+//! | a handler returns or panics by itself | it starts again a second later |
+//! | the program blocks its runtime | nothing moves, because flip has a thread of its own |
+//! | a voter leaves, or is dead for 30 s | another member gets its vote |
+//! | **two of the three voters die at once** | nobody holds a lease, and the others report `Change::Isolated`, until one of the two is back with its `state_dir`; without one, restart all members |
+//!
+//! Three members vote, however many there are. So it takes three members to survive a death, and two voters
+//! must not die within 30 s. Without `state_dir`, a cluster whose members all stop begins anew: it has
+//! forgotten added items, and its tokens grow only if the wall clock has.
+//!
+//! ## Look at a running cluster
+//!
+//! A flip daemon can join the cluster without serving anything. Save this as `admin.json`, with your
+//! name, secret and addresses, and run `flip --config admin.json`:
+//!
+//! ```json
+//! { "cluster_id": "chat", "key_file": "secret.txt", "bind": "127.0.0.1", "votes": false, "join": ["127.0.0.1:7001"] }
+//! ```
+//!
+//! Then `flip status`, `flip top`, `flip why carts/7` and `flip drain MEMBER` work. Your program does not list
+//! the daemon as a member.
+//!
+//! ## Platforms
+//!
+//! It needs tokio and a Unix. It is tested on Linux, and known to compile for macOS and FreeBSD.
 #![forbid(unsafe_code)]
 #![warn(missing_docs, missing_debug_implementations)]
 

@@ -4,8 +4,8 @@
 //!
 //! # A cluster by hand
 //!
-//! To run a node with real sockets in your own program, use `flip_systems::Flip`. The example below
-//! shows how the rules are driven. Two servers share one item and are connected without any
+//! To run a node with real sockets in your own program, use the crate `flip-cluster`. The example
+//! below shows how the rules are driven. Two servers share one item and are connected without any
 //! network. Each one has the same config, gets one input at a time, and returns what has to be
 //! done. The first server in the list takes the item as soon as both have heard each other.
 //!

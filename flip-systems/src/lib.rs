@@ -2,6 +2,9 @@
 //!
 //! # flip in your own program
 //!
+//! **For members, a leader or shards, use the crate `flip-cluster`.** This crate is for programs that
+//! also want the daemon's config file, addresses, scripts or checks.
+//!
 //! You have something whose pieces should each be on one server at a time: shards, jobs, a leader's
 //! duties. Implement how a piece is started and stopped ([`System`]), give it a name that the
 //! config can use, and run a node in each of your processes. The nodes find out which of them are

@@ -1,7 +1,7 @@
 //! A member for benchmarks and tests of flip-cluster. It prints each change of the members, and leaves
 //! on SIGINT.
 //!
-//! Its environment has `ID`, `ADDR` and `SEEDS`. With `SHARDS` it serves that many, and prints when each
+//! Its environment has `SECRET`, `ID`, `ADDR` and `SEEDS`. With `SHARDS` it serves that many, and prints when each
 //! begins and ends. With `FAST` it takes that profile.
 
 use std::env::var;
@@ -9,7 +9,7 @@ use std::hint::black_box;
 use std::time::Instant;
 
 use flip::{Cluster, Lease, Profile, Shard, System};
-use flip_systems::clock;
+use flip_runtime::clock;
 use tokio::signal::unix::{SignalKind, signal};
 
 async fn serve(lease: Lease<Shard>) {
@@ -27,11 +27,11 @@ fn time_owner_of(shards: &System<Shard>) {
 }
 
 #[tokio::main(flavor = "current_thread")]
-async fn main() -> anyhow::Result<()> {
+async fn main() -> Result<(), Box<dyn std::error::Error>> {
     tracing_subscriber::fmt().with_ansi(false).with_writer(std::io::stderr).init();
     let (mut interrupt, mut measure) =
         (signal(SignalKind::interrupt())?, signal(SignalKind::user_defined1())?);
-    let cluster = Cluster::builder("bench", flip_tests::processes::SECRET)
+    let cluster = Cluster::builder("bench", var("SECRET")?)
         .id(var("ID")?)
         .bind(var("ADDR")?)
         .seeds(var("SEEDS")?.split(','))

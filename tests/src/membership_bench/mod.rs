@@ -12,6 +12,8 @@ use self::fleet::Fleet;
 pub use self::fleet::Peer;
 use crate::spread::Spread;
 
+/// How long the seed runs alone. That of flip first listens for a former cluster.
+const SEED_LEAD_PERIOD: Duration = Duration::from_secs(5);
 /// How long a cluster gets to come to rest, and how long its packets are counted then.
 const SETTLE_PERIOD: Duration = Duration::from_secs(15);
 const COUNTING_PERIOD: Duration = Duration::from_secs(10);
@@ -23,7 +25,7 @@ const COUNTING_PERIOD: Duration = Duration::from_secs(10);
 pub fn run(peers: &[Peer], sizes: &[usize], runs: usize) -> anyhow::Result<()> {
     println!(
         "| members | | all see all, s | live members declared down | `kill -9` known to all, s | `SIGSTOP` known to \
-         all, s | packets a second and member | the older half has left, s | packets after that |"
+         all, s | packets a second and member | half have left, s | packets after that |"
     );
     println!("| ---: | --- | ---: | ---: | ---: | ---: | ---: | ---: | ---: |");
     for &size in sizes {
@@ -37,18 +39,26 @@ pub fn run(peers: &[Peer], sizes: &[usize], runs: usize) -> anyhow::Result<()> {
 
 fn measure(peer: Peer, size: usize, runs: usize) -> anyhow::Result<String> {
     let (mut joins, mut false_verdicts) = (Vec::new(), 0);
-    let mut fleet = Fleet::new(peer, 1, &[])?;
-    for _ in 0..runs {
-        false_verdicts += fleet.false_verdicts();
-        fleet = Fleet::new(peer, 1, &[])?;
+    let (mut traffic, mut deaths) = (String::new(), String::new());
+    for run in 0..runs.max(2) {
+        let mut fleet = Fleet::new(peer, 1, &[])?;
         fleet.start(0)?;
-        fleet.until_agreed(Instant::now())?;
+        fleet.watch(SEED_LEAD_PERIOD);
         let start = Instant::now();
         (1..size).try_for_each(|n| fleet.start(n))?;
         joins.push(fleet.until_agreed(start)?);
+        match run {
+            0 => deaths = measure_deaths(&mut fleet, runs)?,
+            1 => traffic = measure_traffic(&mut fleet)?,
+            _ => {}
+        }
+        false_verdicts += fleet.false_verdicts();
     }
-    let at_rest = packet_rate(&mut fleet)?;
+    Ok(format!("{} | {false_verdicts} | {deaths} | {traffic}", Spread::new(joins, 2)))
+}
 
+fn measure_deaths(fleet: &mut Fleet, runs: usize) -> anyhow::Result<String> {
+    fleet.watch(SETTLE_PERIOD);
     let mut deaths = [(Signal::KILL, Vec::new()), (Signal::STOP, Vec::new())];
     for run in 0..runs {
         for (signal, times) in &mut deaths {
@@ -62,14 +72,16 @@ fn measure(peer: Peer, size: usize, runs: usize) -> anyhow::Result<String> {
             fleet.watch(Duration::from_millis(3_000 + 370 * run as u64));
         }
     }
+    Ok(deaths.map(|(_, times)| Spread::new(times, 2).to_string()).join(" | "))
+}
 
+/// Counts packets before and after the older half has left. The seed stays.
+fn measure_traffic(fleet: &mut Fleet) -> anyhow::Result<String> {
+    let before = packet_rate(fleet)?;
     let start = Instant::now();
-    (0..size / 2).try_for_each(|n| fleet.remove(n, Signal::INT))?;
+    (1..=fleet.len() / 2).try_for_each(|n| fleet.remove(n, Signal::INT))?;
     let left = fleet.until_agreed(start)?;
-    let after = packet_rate(&mut fleet)?;
-    false_verdicts += fleet.false_verdicts();
-    let (joins, [killed, stopped]) = (Spread::new(joins, 2), deaths.map(|(_, times)| Spread::new(times, 2)));
-    Ok(format!("{joins} | {false_verdicts} | {killed} | {stopped} | {at_rest:.1} | {left:.1} | {after:.1}"))
+    Ok(format!("{before:.1} | {left:.1} | {:.1}", packet_rate(fleet)?))
 }
 
 /// Returns the packets a second and member at rest, by UDP, TCP and ICMP.

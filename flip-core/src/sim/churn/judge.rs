@@ -305,6 +305,18 @@ impl ChurnWorld {
             .then(|| format!("the catalog lists {listed:?}, but the set is {}", describe(&set.voters)))
     }
 
+    /// Adds to the timeline what `flip why` says on each member about the items without a holder.
+    pub(super) fn note_unheld_items(&mut self) {
+        for at in self.members() {
+            let ChurnMachine { node: Some(node), clock, .. } = &self.machines[at] else { continue };
+            let items = node.config().systems[0].items.iter();
+            let unheld = items.filter(|item| self.machines.iter().all(|it| !it.held.contains(&item.name)));
+            let answers: Vec<_> =
+                unheld.map(|item| node.explain(&item.name, clock.local(self.now))).collect();
+            answers.iter().flatten().for_each(|why| self.note(Some(at), || format!("{why:?}")));
+        }
+    }
+
     /// Checks at rest that every acknowledged edit holds, unless another one may have replaced it.
     pub(super) fn check_edits(&mut self) {
         let Some(node) = self.members().first().and_then(|at| self.machines[*at].node.as_ref()) else {

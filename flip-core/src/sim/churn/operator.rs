@@ -189,6 +189,7 @@ impl ChurnWorld {
             }
         }
         if let Some(what) = self.unrest().filter(|_| self.outcome.violations.is_empty()) {
+            self.note_unheld_items();
             self.broken("P6", what);
         }
     }

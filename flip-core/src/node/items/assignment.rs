@@ -18,7 +18,6 @@ use crate::node::items::host_items::HostItemOwners;
 use crate::placement::Holders;
 use crate::placement::eligible::{EligibilitySource, SystemRules};
 use crate::placement::plan::{ClusterSnapshot, ClusterState, ItemCondition, ServerCondition};
-use crate::rules::facts::ItemStateChanges;
 
 impl Items {
     /// Starts a batch of membership updates. Placement is computed only once, at its end.
@@ -159,18 +158,11 @@ impl Items {
         SystemRules::new(&base.cx.config, system, source)
     }
 
-    /// Returns whether a server has got an item that belongs elsewhere, as far as this node knew.
-    /// The item may stay there, so placement has to be computed again.
-    pub(crate) fn has_misplaced_item(
-        &self,
-        base: &LowerLayers,
-        server: usize,
-        changes: &ItemStateChanges,
-    ) -> bool {
-        changes.iter().any(|(id, _, state)| {
-            matches!(state, Some(ItemState::Active | ItemState::Acquiring))
-                && base.cx.find_item(*id).is_some_and(|at| !self.table.holders(at).contains(&server))
-        })
+    /// Returns whether an item's new state on a server may change its placement. Away from its home, an
+    /// item stays with a server that has got it, and only for as long as that one has it.
+    pub(crate) fn outdates_placement(&self, server: usize, at: ItemRef, state: Option<ItemState>) -> bool {
+        let holds = matches!(state, Some(ItemState::Active | ItemState::Acquiring));
+        holds != self.table.holders(at).contains(&server) && (holds || self.table.home(at) != Some(server))
     }
 
     /// Returns what this node knows of the cluster, as far as placement depends on it.

@@ -72,6 +72,7 @@ impl Items {
         self.note_change_for_post(base, at, from);
         self.table.facts_dirty = true;
         self.table.placement_dirty |= from == ItemState::Failing || to == ItemState::Failing;
+        self.table.placement_dirty |= self.outdates_placement(base.cx.config.me, at, Some(to));
         self.table.schedule(at);
         if matches!(to, ItemState::Standby | ItemState::Acquiring) {
             // In standby, the item's `notify` program is about to run, and the item must not return

@@ -23,13 +23,12 @@ impl Items {
             self.reannounce(base, item);
             base.leases.expedite_claim(&mut base.cx, item);
         }
-        let mut published = pending.fact_changes.iter();
-        let misplaced = published.any(|(server, changes)| self.has_misplaced_item(base, *server, changes));
+        let mut misplaced = false;
         for (server, changes) in pending.fact_changes {
             for (id, _, state) in changes {
-                if let (Some(ItemState::Active), Some(at)) = (state, base.cx.find_item(id)) {
-                    self.table.at_mut(at).was_held = true;
-                }
+                let Some(at) = base.cx.find_item(id) else { continue };
+                self.table.at_mut(at).was_held |= state == Some(ItemState::Active);
+                misplaced |= self.outdates_placement(server, at, state);
             }
             self.note_duplicates_on(base, server);
         }

@@ -38,8 +38,7 @@ pub(crate) struct ItemTable {
     pub(crate) facts_dirty: bool,
     /// When the facts were last published because of such a change.
     pub(crate) facts_published_at: Option<Time>,
-    /// Since placement was computed, an item has become `Failing` here or ceased to be so, or the
-    /// fitness of this node has changed.
+    /// Since placement was computed, the fitness of this node has changed, or a state that it depends on.
     pub(crate) placement_dirty: bool,
     /// With a quorum, placement was computed and every item had a step, at least once.
     pub(crate) placed: bool,

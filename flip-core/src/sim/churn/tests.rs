@@ -159,3 +159,21 @@ fn the_founding_that_prevails_raises_its_number_above_the_other() {
     world.judge.may_overlap = false;
     assert!(move_first_item(&mut world).0 >> 30 > other);
 }
+
+/// Otherwise the former holder leaves it to the plain placement, and the others to the former holder.
+#[test]
+fn an_item_that_stayed_away_from_home_is_placed_anew_when_its_lease_ends() {
+    let mut world = at_rest();
+    let (drain, undrain) = (|server| Command::Drain { server }, |server| Command::Undrain { server });
+    for command in [drain(name_of(0)), drain(name_of(1)), undrain(name_of(1))] {
+        world.command(2, command, Request::Hinted);
+        world.end();
+    }
+    assert_eq!(world.machines[2].held.len(), 3);
+    world.cuts = (0..3).flat_map(|from| (0..3).map(move |to| (from, to))).collect();
+    world.run_for(2 * world.lease_ms);
+    let parts = &mut world.machines[2].node.as_mut().expect("it runs").parts;
+    parts.items.compute_placement(&mut parts.base);
+    world.end();
+    assert_unbroken(&world);
+}

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use crate::base::id::ShortId;
 use crate::base::{limits, quorum};
+use crate::catalog::Edit;
 use crate::config::Config;
 use crate::node::channel::ctx::Ctx;
 use crate::node::membership::verdict_quorums::VerdictQuorum;
@@ -64,8 +65,11 @@ impl Replica {
         request: &EditRequest,
     ) -> Result<bool, String> {
         let changed = changed_voters(before, after);
-        // An operator's word on a vote is recorded for one founding, so it waits for the first.
-        let sets_vote = |edit| self.catalog.vote_in(edit).is_some();
+        // An operator's word on a vote is recorded for one founding, so it waits for the first. The
+        // entry of a new server has no such record.
+        let sets_vote = |edit: &Edit| {
+            !matches!(edit, Edit::SetServer { new: true, .. }) && self.catalog.vote_in(edit).is_some()
+        };
         let awaits_founding = self.agreement.is_unfounded
             && matches!(&request.change, RequestedChange::Edits(edits) if edits.iter().any(sets_vote));
         if changed.is_empty() && !awaits_founding

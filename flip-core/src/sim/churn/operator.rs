@@ -211,6 +211,20 @@ impl ChurnWorld {
                 }
             }
         }
+        self.repeat_overruled_removal();
+    }
+
+    /// Removes a founder again that has stopped for its removal, if a file of a higher version has taken
+    /// the place of that (P9). Without a vote it costs no quorum, so no hint asks for it.
+    fn repeat_overruled_removal(&mut self) {
+        let Some(&at) = self.members().first().filter(|_| self.file_version > 1) else { return };
+        let gone = self.machines[..self.founders].iter().filter(|it| it.is_gone).map(|it| it.name.clone());
+        let named = self.machines[at].members();
+        let back: Vec<_> =
+            gone.filter(|id| named.contains(id) && self.judge.has_removal_request(id)).collect();
+        for id in back {
+            self.edit(at, Edit::RemoveServer { id: id.clone() }, false, Request::Remove(id));
+        }
     }
 
     fn replace_oldest(&mut self) {

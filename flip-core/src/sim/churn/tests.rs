@@ -1,6 +1,7 @@
 use std::time::Duration;
 
 use super::ChurnCase;
+use super::draw::ChurnStep;
 use super::judge::Request;
 use super::machine::{ChurnDisk, ITEMS, Release, founder_file, name_of};
 use super::world::ChurnWorld;
@@ -174,6 +175,19 @@ fn an_item_that_stayed_away_from_home_is_placed_anew_when_its_lease_ends() {
     world.run_for(2 * world.lease_ms);
     let parts = &mut world.machines[2].node.as_mut().expect("it runs").parts;
     parts.items.compute_placement(&mut parts.base);
+    world.end();
+    assert_unbroken(&world);
+}
+
+#[test]
+fn a_removal_that_a_higher_file_overrules_can_be_repeated() {
+    let mut world = at_rest();
+    world.take_step(&ChurnStep::SetVote { at: 1, server: 0, votes: false });
+    world.end();
+    world.take_step(&ChurnStep::Reload { at: 1 });
+    world.take_step(&ChurnStep::Remove { at: 2, server: 0 });
+    world.run_for(10_000);
+    assert!(world.machines[0].is_gone && world.machines[2].members().contains(&name_of(0)));
     world.end();
     assert_unbroken(&world);
 }

@@ -5,6 +5,7 @@ use super::draw::ChurnStep;
 use super::judge::Request;
 use super::machine::{ChurnDisk, ITEMS, Release, founder_file, name_of};
 use super::world::ChurnWorld;
+use crate::catalog::Edit;
 use crate::io::Command;
 
 /// Returns the broken promises of a case, with the end of its timeline.
@@ -190,4 +191,26 @@ fn a_removal_that_a_higher_file_overrules_can_be_repeated() {
     assert!(world.machines[0].is_gone && world.machines[2].members().contains(&name_of(0)));
     world.end();
     assert_unbroken(&world);
+}
+
+/// It would ask for `--force`, and with that take the items of members that it has never heard of.
+#[test]
+fn a_member_finds_the_cluster_although_all_others_were_replaced_while_it_was_away() {
+    for is_off in [false, true] {
+        let mut world = at_rest();
+        if is_off {
+            world.power_off(0);
+        }
+        world.partition(|at| at == 0, false);
+        for old in [1, 2] {
+            let new = world.join(old);
+            world.run_for(10_000);
+            let id = name_of(old);
+            world.edit(new, Edit::RemoveServer { id: id.clone() }, false, Request::Remove(id));
+            assert!(world.run_until(30_000, |world| world.machines[old].is_gone));
+        }
+        world.end();
+        assert_unbroken(&world);
+        assert!(!world.judge.is_forced);
+    }
 }

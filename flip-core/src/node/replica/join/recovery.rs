@@ -1,6 +1,6 @@
-//! Recovery of a server that lost its state dir, and whose config file does not name all members.
-//! It would refuse their greetings and found a second cluster. So it fetches the catalog of an
-//! unknown sender that has the cluster's key, by the [join protocol](crate::wire::join).
+//! Recovery of a server that does not know the members: it lost its state dir, or they were replaced while
+//! it was away. It would refuse their greetings, and found a second cluster or ask for `--force`. So it
+//! fetches the catalog of an unknown sender with the cluster's key, by the [join protocol](crate::wire::join).
 //!
 //! ```text
 //!  datagram of an unknown sender ──► challenge ──► pages ─┬─► merged: it names both servers
@@ -39,7 +39,7 @@ const REMOVED_SENDER_TTL: Duration = Duration::from_secs(60);
 /// Number of addresses that are asked at once.
 const MAX_FETCHES: usize = 8;
 
-/// The fetches of a server that may have lost its catalog.
+/// The fetches of a server that may lack members.
 #[derive(Default)]
 pub(super) struct Recovery {
     fetches: BTreeMap<SocketAddr, CatalogFetch>,
@@ -76,11 +76,11 @@ impl Recovery {
 }
 
 impl ReplicaManager {
-    /// Returns the replica if it may lack members because a disk was lost.
+    /// Returns the replica if it may lack members: its disk was lost, or those that it has are no quorum.
     fn recovering_replica(&self, base: &LowerLayers) -> Option<&Replica> {
         let may_be_lost = |replica: &&Replica| replica.count_at_start == 0 || !replica.catalog.is_complete();
         let may_recover = !base.cx.is_federation && base.members.leaving.is_none();
-        self.replica.as_ref().filter(may_be_lost).filter(|_| may_recover)
+        self.replica.as_ref().filter(|it| may_recover && (may_be_lost(it) || !base.members.has_quorum))
     }
 
     /// Returns whether this server is alone, but may be about to find its cluster. If it admitted
@@ -148,8 +148,9 @@ impl ReplicaManager {
     /// Stores what a member's catalog has. The usual comparison with the voters makes it complete.
     fn merge_recovered(&mut self, base: &mut LowerLayers, sender: ShortId, theirs: &Catalog) {
         let Some(replica) = &mut self.replica else { return };
-        // Otherwise, this server has only missed a recent join.
-        if !replica.has_synced || !replica.catalog.is_complete() || theirs.floor() > replica.known_count() {
+        // Otherwise, this server has only missed a join.
+        let is_blank = replica.count_at_start == 0 && !replica.has_synced;
+        if is_blank || !replica.catalog.is_complete() || theirs.floor() > replica.known_count() {
             replica.set_complete(false);
             // It was not the only voter, so it may have accepted a proposal before its start.
             self.sole_voter_hash = None;

@@ -73,7 +73,7 @@ impl ChurnWorld {
                 members.iter().for_each(|at| self.machines[*at].is_gone = false);
             }
             Departure::Die { at } => {
-                let Some(at) = victim(at) else { return };
+                let Some(at) = victim(at).filter(|at| self.has_majority_without(*at)) else { return };
                 self.power_off(at);
                 self.machines[at].is_gone = true;
                 self.join(self.running()[0]);
@@ -91,6 +91,11 @@ impl ChurnWorld {
             Departure::Restart | Departure::Replace => self.update(&members, departure),
         }
         self.end();
+    }
+
+    /// Returns whether the other voters are a majority (Q). An operator may have left only two with a vote.
+    fn has_majority_without(&self, at: usize) -> bool {
+        self.machines[at].voter_set().is_some_and(|set| set.voters.len() >= 3 || !set.involves(&name_of(at)))
     }
 
     /// Tells daemons to stop, one after the other, and waits until they have.

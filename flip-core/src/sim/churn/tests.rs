@@ -1,6 +1,7 @@
 use std::time::Duration;
 
 use super::ChurnCase;
+use super::departures::Departure;
 use super::draw::ChurnStep;
 use super::judge::Request;
 use super::machine::{ChurnDisk, ITEMS, Release, founder_file, name_of};
@@ -213,4 +214,13 @@ fn a_member_finds_the_cluster_although_all_others_were_replaced_while_it_was_awa
         assert_unbroken(&world);
         assert!(!world.judge.is_forced);
     }
+}
+
+#[test]
+fn no_case_kills_one_of_two_voters_for_good() {
+    let vote = ChurnStep::SetVote { at: 0, server: 2, votes: false };
+    let steps = [ChurnStep::Rest, vote, ChurnStep::Rest, ChurnStep::Depart(Departure::Die { at: 0 })];
+    let steps = steps.map(|step| (step, 0)).into();
+    let case = ChurnCase { founders: 3, forget_after_ms: Some(5000), steps, ..ChurnCase::draw(18) };
+    assert_eq!(failure(&case), None);
 }

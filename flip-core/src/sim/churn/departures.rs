@@ -66,7 +66,15 @@ impl ChurnWorld {
         match departure {
             Departure::ScaleIn { mask, spread_ms } => {
                 let leavers = members.iter().copied().filter(|at| mask >> (at % 32) & 1 == 1);
-                self.stop(&Vec::from_iter(leavers.take(members.len() - 1)), spread_ms);
+                let mut leavers = Vec::from_iter(leavers.take(members.len() - 1));
+                // No vote is handed to a member from which an operator has taken it.
+                let is_heir = |at: &usize| !leavers.contains(at) && !self.judge.has_lost_vote(&name_of(*at));
+                if !members.iter().any(is_heir)
+                    && let Some(voter) = leavers.iter().rposition(|at| self.is_voter(*at))
+                {
+                    leavers.remove(voter);
+                }
+                self.stop(&leavers, spread_ms);
             }
             Departure::StopAll { spread_ms } => {
                 self.stop(&members, spread_ms);
@@ -95,7 +103,11 @@ impl ChurnWorld {
 
     /// Returns whether the other voters are a majority (Q). An operator may have left only two with a vote.
     fn has_majority_without(&self, at: usize) -> bool {
-        self.machines[at].voter_set().is_some_and(|set| set.voters.len() >= 3 || !set.involves(&name_of(at)))
+        !self.is_voter(at) || self.machines[at].voter_set().is_some_and(|set| set.voters.len() >= 3)
+    }
+
+    fn is_voter(&self, at: usize) -> bool {
+        self.machines[at].voter_set().is_some_and(|set| set.involves(&name_of(at)))
     }
 
     /// Tells daemons to stop, one after the other, and waits until they have.

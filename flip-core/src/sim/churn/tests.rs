@@ -217,10 +217,12 @@ fn a_member_finds_the_cluster_although_all_others_were_replaced_while_it_was_awa
 }
 
 #[test]
-fn no_case_kills_one_of_two_voters_for_good() {
-    let vote = ChurnStep::SetVote { at: 0, server: 2, votes: false };
-    let steps = [ChurnStep::Rest, vote, ChurnStep::Rest, ChurnStep::Depart(Departure::Die { at: 0 })];
-    let steps = steps.map(|step| (step, 0)).into();
-    let case = ChurnCase { founders: 3, forget_after_ms: Some(5000), steps, ..ChurnCase::draw(18) };
-    assert_eq!(failure(&case), None);
+fn departures_leave_a_majority_although_a_member_may_not_vote() {
+    for departure in [Departure::Die { at: 0 }, Departure::ScaleIn { mask: 0b11, spread_ms: 0 }] {
+        let vote = ChurnStep::SetVote { at: 0, server: 2, votes: false };
+        let steps = [ChurnStep::Rest, vote, ChurnStep::Rest, ChurnStep::Depart(departure)];
+        let steps = steps.map(|step| (step, 0)).into();
+        let case = ChurnCase { founders: 3, forget_after_ms: Some(5000), steps, ..ChurnCase::draw(18) };
+        assert_eq!(failure(&case), None);
+    }
 }

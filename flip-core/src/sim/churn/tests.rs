@@ -1,9 +1,12 @@
 use std::time::Duration;
 
 use super::ChurnCase;
+use super::departures::Departure;
+use super::draw::ChurnStep;
 use super::judge::Request;
 use super::machine::{ChurnDisk, ITEMS, Release, founder_file, name_of};
 use super::world::ChurnWorld;
+use crate::catalog::Edit;
 use crate::io::Command;
 
 /// Returns the broken promises of a case, with the end of its timeline.
@@ -158,4 +161,68 @@ fn the_founding_that_prevails_raises_its_number_above_the_other() {
     assert!(set_number(&world) > other);
     world.judge.may_overlap = false;
     assert!(move_first_item(&mut world).0 >> 30 > other);
+}
+
+/// Otherwise the former holder leaves it to the plain placement, and the others to the former holder.
+#[test]
+fn an_item_that_stayed_away_from_home_is_placed_anew_when_its_lease_ends() {
+    let mut world = at_rest();
+    let (drain, undrain) = (|server| Command::Drain { server }, |server| Command::Undrain { server });
+    for command in [drain(name_of(0)), drain(name_of(1)), undrain(name_of(1))] {
+        world.command(2, command, Request::Hinted);
+        world.end();
+    }
+    assert_eq!(world.machines[2].held.len(), 3);
+    world.cuts = (0..3).flat_map(|from| (0..3).map(move |to| (from, to))).collect();
+    world.run_for(2 * world.lease_ms);
+    let parts = &mut world.machines[2].node.as_mut().expect("it runs").parts;
+    parts.items.compute_placement(&mut parts.base);
+    world.end();
+    assert_unbroken(&world);
+}
+
+#[test]
+fn a_removal_that_a_higher_file_overrules_can_be_repeated() {
+    let mut world = at_rest();
+    world.take_step(&ChurnStep::SetVote { at: 1, server: 0, votes: false });
+    world.end();
+    world.take_step(&ChurnStep::Reload { at: 1 });
+    world.take_step(&ChurnStep::Remove { at: 2, server: 0 });
+    world.run_for(10_000);
+    assert!(world.machines[0].is_gone && world.machines[2].members().contains(&name_of(0)));
+    world.end();
+    assert_unbroken(&world);
+}
+
+/// It would ask for `--force`, and with that take the items of members that it has never heard of.
+#[test]
+fn a_member_finds_the_cluster_although_all_others_were_replaced_while_it_was_away() {
+    for is_off in [false, true] {
+        let mut world = at_rest();
+        if is_off {
+            world.power_off(0);
+        }
+        world.partition(|at| at == 0, false);
+        for old in [1, 2] {
+            let new = world.join(old);
+            world.run_for(10_000);
+            let id = name_of(old);
+            world.edit(new, Edit::RemoveServer { id: id.clone() }, false, Request::Remove(id));
+            assert!(world.run_until(30_000, |world| world.machines[old].is_gone));
+        }
+        world.end();
+        assert_unbroken(&world);
+        assert!(!world.judge.is_forced);
+    }
+}
+
+#[test]
+fn departures_leave_a_majority_although_a_member_may_not_vote() {
+    for departure in [Departure::Die { at: 0 }, Departure::ScaleIn { mask: 0b11, spread_ms: 0 }] {
+        let vote = ChurnStep::SetVote { at: 0, server: 2, votes: false };
+        let steps = [ChurnStep::Rest, vote, ChurnStep::Rest, ChurnStep::Depart(departure)];
+        let steps = steps.map(|step| (step, 0)).into();
+        let case = ChurnCase { founders: 3, forget_after_ms: Some(5000), steps, ..ChurnCase::draw(18) };
+        assert_eq!(failure(&case), None);
+    }
 }

@@ -101,7 +101,7 @@
 //! | a handler returns or panics by itself | it starts again a second later |
 //! | the program blocks its runtime | nothing moves, because flip has a thread of its own |
 //! | a voter leaves, or is dead for 30 s | another member gets its vote |
-//! | **two of the three voters die at once** | nobody holds a lease, and the others report `Change::Isolated`, until one of the two is back with its `state_dir`; without one, restart all members |
+//! | **two of the three voters die at once** | nobody holds a lease, and the others report `Change::Isolated`, until both are back under their ids, or one with its `state_dir`; else stop all members and start them again |
 //!
 //! Three members vote, however many there are. So it takes three members to survive a death, and two voters
 //! must not die within 30 s. Without `state_dir`, a cluster whose members all stop begins anew: it has

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use flip::{Profile, Shard};
-use tokio::time::sleep;
+use flip::{Change, Profile, Shard};
+use tokio::time::{sleep, timeout};
 
 use crate::support::{Judge, join_all, leave_all, member, network, secs, until};
 
@@ -110,6 +110,63 @@ async fn a_restarted_member_gets_no_shard_before_it_has_a_handler() {
     assert_eq!((judge.served(), judge.starts()), (16, starts));
     judge.shards(&all[3], 16).await;
     judge.until_even(16, 4).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_cluster_shrinks_to_one_member_grows_again_and_stops_as_a_whole() {
+    let (net, judge) = (network(7), Judge::default());
+    let mut all = join_all((1..=3).map(|n| member(&net, n))).await;
+    judge.shards_on_all(&all, 6).await;
+    for left in [3, 2] {
+        judge.until_even(6, left).await;
+        all.pop().unwrap().leave().await.unwrap();
+    }
+    sleep(secs(60)).await;
+    judge.until_even(6, 1).await;
+    all.extend(join_all((2..=3).map(|n| member(&net, n))).await);
+    judge.shards_on_all(&all[1..], 6).await;
+    judge.until_even(6, 3).await;
+    assert!(judge.longest_gap() < Duration::from_millis(500), "{:?}", judge.longest_gap());
+
+    leave_all(all).await;
+    let all = join_all((1..=3).map(|n| member(&net, n))).await;
+    judge.shards_on_all(&all, 6).await;
+    judge.until_even(6, 3).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn while_two_of_three_voters_are_dead_nobody_holds_a_lease() {
+    let (net, judge) = (network(8), Judge::default());
+    let mut all = join_all((1..=3).map(|n| member(&net, n))).await;
+    judge.shards_on_all(&all, 6).await;
+    judge.until_even(6, 3).await;
+    all.truncate(1);
+    sleep(secs(60)).await;
+    assert_eq!(judge.served(), 0);
+    let mut changes = all[0].changes();
+    while timeout(secs(1), changes.next()).await.expect("it says so") != Some(Change::Isolated) {}
+    all.extend(join_all((2..=3).map(|n| member(&net, n))).await);
+    judge.shards_on_all(&all[1..], 6).await;
+    judge.until_even(6, 3).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_rolling_update_of_a_large_cluster_leaves_short_gaps() {
+    let count = std::env::var("FLIP_MEMBERS").map_or(20, |count| count.parse().unwrap());
+    let shards = std::env::var("FLIP_SHARDS").map_or(256, |count| count.parse().unwrap());
+    let (net, judge) = (network(9), Judge::default());
+    let mut all = join_all((1..=count).map(|n| member(&net, n))).await;
+    judge.shards_on_all(&all, shards).await;
+    judge.until_even(shards as usize, count).await;
+    judge.forget_gaps();
+    for n in 1..=4 {
+        all.remove(0).leave().await.unwrap();
+        all.push(member(&net, n).id(format!("new{n}")).join().await.unwrap());
+        judge.shards(&all[count - 1], shards).await;
+    }
+    judge.until_even(shards as usize, count).await;
+    println!("longest gap: {:?}", judge.longest_gap());
+    assert!(judge.longest_gap() < Duration::from_millis(500));
 }
 
 /// Cuts, crashes and leaves members under loss. Returns who holds each shard in the end, with its token.

@@ -161,6 +161,10 @@ impl Judge {
         self.0.lock().unwrap().longest_gap
     }
 
+    pub fn forget_gaps(&self) {
+        self.0.lock().unwrap().longest_gap = Duration::ZERO;
+    }
+
     pub fn starts(&self) -> usize {
         self.0.lock().unwrap().starts
     }

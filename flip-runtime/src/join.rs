@@ -274,8 +274,8 @@ async fn try_member(
         let response = match env.exchange(member, joiner.question(random(env)?)).await {
             Ok(response) => response,
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
-                break "the member closed the connection: it has a different `key` or `cluster_id`, or runs \
-                 an older release"
+                break "the member closed the connection: it has a different `key` or `cluster_id` (the \
+                       cluster's secret and name), or runs an older release"
                     .to_owned();
             }
             Err(error) if StuckExchange::is(&error) => break error.to_string(),

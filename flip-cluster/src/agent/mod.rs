@@ -8,7 +8,7 @@ mod lifecycle;
 mod settings;
 mod snapshot;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,6 +40,10 @@ const SEED_BEACON_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The time between two snapshots, for each member, because a snapshot goes through all of them.
 const PER_MEMBER_SNAPSHOT_DELAY: Duration = Duration::from_micros(100);
+
+/// Handlers learn of renewals this much later for each batch of leases. An older expiry is always safe.
+const RENEWAL_BATCH_DELAY: Duration = Duration::from_millis(1);
+const RENEWAL_BATCH_SIZE: usize = 100;
 
 /// What ends the agent's wait.
 pub(crate) enum Request {
@@ -79,6 +83,8 @@ struct Agent {
     config: Option<Arc<Config>>,
     tags: BTreeMap<String, String>,
     systems: BTreeMap<String, DeclaredSystem>,
+    /// The systems whose items were reported as unusable.
+    undeclared: BTreeSet<String>,
     tasks: BTreeMap<ItemId, HandlerTask>,
     releases: JoinSet<Request>,
     membership: Arc<ArcSwap<Membership>>,
@@ -89,6 +95,7 @@ struct Agent {
     /// The node's revision of facts at the last snapshot; none if an event has happened since.
     published_revision: Option<u64>,
     next_snapshot: Time,
+    next_renewal: Time,
     /// True if the config or the declared systems have changed in this turn.
     systems_changed: bool,
     has_seen_quorum: bool,
@@ -112,6 +119,7 @@ impl Agent {
             config: None,
             tags,
             systems: BTreeMap::new(),
+            undeclared: BTreeSet::new(),
             tasks: BTreeMap::new(),
             releases: JoinSet::new(),
             membership: Arc::default(),
@@ -120,6 +128,7 @@ impl Agent {
             config_readers: Vec::new(),
             published_revision: None,
             next_snapshot: Time::ZERO,
+            next_renewal: Time::ZERO,
             systems_changed: false,
             has_seen_quorum: false,
             sole_seed: None,
@@ -152,7 +161,13 @@ impl Agent {
     fn report_missing_handlers(&mut self, driver: &mut Driver) {
         let Some(config) = self.config.clone() else { return };
         for &system in &config.my().systems {
-            let is_declared = self.systems.contains_key(&config.systems[system].name);
+            let name = &config.systems[system].name;
+            let is_declared = self.systems.contains_key(name);
+            if !is_declared {
+                self.undeclared.insert(name.clone());
+            } else if !self.undeclared.remove(name) {
+                continue;
+            }
             for item in 0..config.systems[system].items.len() {
                 let trouble = (!is_declared).then(|| "this process has not declared the system".to_owned());
                 driver.feed(self, Input::Usable { item: ItemRef { system, item }, trouble });
@@ -290,7 +305,11 @@ impl Application for Agent {
             self.report_missing_handlers(driver);
         }
         let (node, now) = (&mut driver.node, self.env.now());
-        self.tasks.iter().for_each(|(item, task)| task.renew(lease_expiry(node, *item)));
+        let defers_renewal = now < self.next_renewal;
+        if !defers_renewal {
+            self.tasks.iter().for_each(|(item, task)| task.renew(lease_expiry(node, *item)));
+            self.next_renewal = now + RENEWAL_BATCH_DELAY * (self.tasks.len() / RENEWAL_BATCH_SIZE) as u32;
+        }
         let is_stale = self.published_revision != Some(node.facts_revision());
         if is_stale && (self.next_snapshot <= now || !self.config_readers.is_empty()) {
             self.published_revision = Some(node.facts_revision());
@@ -306,10 +325,8 @@ impl Application for Agent {
             node.set_remembered(storage.pending.remembers_leases());
             storage.pending.next_deadline()
         });
-        [self.send_seed_beacon(driver), retry_at, is_stale.then_some(self.next_snapshot)]
-            .into_iter()
-            .flatten()
-            .min()
+        let deferred = [is_stale.then_some(self.next_snapshot), defers_renewal.then_some(self.next_renewal)];
+        deferred.into_iter().chain([self.send_seed_beacon(driver), retry_at]).flatten().min()
     }
 }
 

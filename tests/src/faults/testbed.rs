@@ -12,6 +12,7 @@ use super::checkers::{self, ANSWER_TIMEOUT, Checker, Violation};
 use super::fleet::{Fleet, JOB_LOG, addresses};
 use super::operator::{Operator, voters};
 use crate::cluster::Watch;
+use crate::lab::Who;
 use crate::probe::Answers;
 
 /// How often processes are looked after.
@@ -77,6 +78,7 @@ impl Testbed {
                 Err(problem) if began.elapsed() >= CONVERGENCE_TIMEOUT => {
                     let text = format!("{CONVERGENCE_TIMEOUT:?} after the heal, {problem:#}");
                     self.violations.push(Checker::Convergence.violation(text));
+                    self.save_networks()?;
                     break None;
                 }
                 Err(_) => {}
@@ -131,6 +133,21 @@ impl Testbed {
         }
         checkers::each_item_is_held_once(&self.fleet)?;
         Ok(Some(agreed.clone()))
+    }
+
+    /// Saves what the kernel has on each host and on the client, beside the logs.
+    fn save_networks(&self) -> anyhow::Result<()> {
+        for who in (0..self.fleet.lab.hosts()).map(Who::Host).chain([Who::Client]) {
+            let mut command = self.fleet.lab.command(who, "sh")?;
+            command.args([
+                "-c",
+                "ip address; ip route; ip neighbour; ss -uan; nstat -az | grep -v ' 0 '; nft list ruleset",
+            ]);
+            let name =
+                if let Who::Host(host) = who { format!("host{host}.net") } else { "client.net".into() };
+            command.stdout(self.fleet.scratch.log(&name)?).status()?;
+        }
+        Ok(())
     }
 
     /// Ends all processes. The files stay if there are violations.

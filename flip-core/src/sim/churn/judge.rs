@@ -87,6 +87,13 @@ impl ChurnJudge {
         self.requests.iter().any(|record| matches!(&record.request, Request::Vote(id, false) if id == name))
     }
 
+    pub(super) fn has_only_unacknowledged_removal(&self, name: &str) -> bool {
+        let removal = Request::Remove(name.to_owned());
+        let has =
+            |succeeded| self.requests.iter().any(|it| it.request == removal && it.succeeded == succeeded);
+        has(None) && !has(Some(true))
+    }
+
     pub(super) fn has_removal_request(&self, name: &str) -> bool {
         self.requests.iter().any(|record| matches!(&record.request, Request::Remove(id) if id == name))
     }

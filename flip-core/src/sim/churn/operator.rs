@@ -211,19 +211,23 @@ impl ChurnWorld {
                 }
             }
         }
-        self.repeat_overruled_removal();
+        self.repeat_lost_removals();
     }
 
-    /// Removes a founder again that has stopped for its removal, if a file of a higher version has taken
-    /// the place of that (P9). Without a vote it costs no quorum, so no hint asks for it.
-    fn repeat_overruled_removal(&mut self) {
-        let Some(&at) = self.members().first().filter(|_| self.file_version > 1) else { return };
-        let gone = self.machines[..self.founders].iter().filter(|it| it.is_gone).map(|it| it.name.clone());
+    /// Removes servers again that have stopped for a removal which P9 does not keep: a file of a higher
+    /// version took its place, or it was never acknowledged and a disk was lost. Without a vote they cost
+    /// no quorum, so no hint asks for it.
+    fn repeat_lost_removals(&mut self) {
+        let Some(&at) = self.members().first() else { return };
         let named = self.machines[at].members();
-        let back: Vec<_> =
-            gone.filter(|id| named.contains(id) && self.judge.has_removal_request(id)).collect();
-        for id in back {
-            self.edit(at, Edit::RemoveServer { id: id.clone() }, false, Request::Remove(id));
+        for gone in 0..self.machines.len() {
+            let id = name_of(gone);
+            let is_overruled =
+                gone < self.founders && self.file_version > 1 && self.judge.has_removal_request(&id);
+            let is_lost = self.outcome.lost_disks > 0 && self.judge.has_only_unacknowledged_removal(&id);
+            if self.machines[gone].is_gone && named.contains(&id) && (is_overruled || is_lost) {
+                self.edit(at, Edit::RemoveServer { id: id.clone() }, false, Request::Remove(id));
+            }
         }
     }
 

@@ -226,3 +226,18 @@ fn departures_leave_a_majority_although_a_member_may_not_vote() {
         assert_eq!(failure(&case), None);
     }
 }
+
+#[test]
+fn an_unacknowledged_removal_that_is_lost_with_a_disk_can_be_repeated() {
+    let mut world = at_rest();
+    let (writer, removed) = (world.join(0), world.join(0));
+    world.end();
+    world.partition(|at| at == writer || at == removed, false);
+    let id = name_of(removed);
+    world.edit(writer, Edit::RemoveServer { id: id.clone() }, false, Request::Remove(id));
+    assert!(world.run_until(30_000, |world| world.machines[removed].is_gone));
+    world.lose_disk(writer, 0);
+    world.end();
+    assert_unbroken(&world);
+    assert_eq!(world.judge.requests.len(), 2);
+}

@@ -215,8 +215,8 @@ impl ChurnWorld {
     }
 
     /// Removes servers again that have stopped for a removal which P9 does not keep: a file of a higher
-    /// version took its place, or it was never acknowledged and a disk was lost. Without a vote they cost
-    /// no quorum, so no hint asks for it.
+    /// version took its place, or it was never acknowledged and no member has it. If they cost no quorum,
+    /// no hint asks for it.
     fn repeat_lost_removals(&mut self) {
         let Some(&at) = self.members().first() else { return };
         let named = self.machines[at].members();
@@ -224,7 +224,7 @@ impl ChurnWorld {
             let id = name_of(gone);
             let is_overruled =
                 gone < self.founders && self.file_version > 1 && self.judge.has_removal_request(&id);
-            let is_lost = self.outcome.lost_disks > 0 && self.judge.has_only_unacknowledged_removal(&id);
+            let is_lost = self.judge.has_only_unacknowledged_removal(&id);
             if self.machines[gone].is_gone && named.contains(&id) && (is_overruled || is_lost) {
                 self.edit(at, Edit::RemoveServer { id: id.clone() }, false, Request::Remove(id));
             }

@@ -228,16 +228,19 @@ fn departures_leave_a_majority_although_a_member_may_not_vote() {
 }
 
 #[test]
-fn an_unacknowledged_removal_that_is_lost_with_a_disk_can_be_repeated() {
-    let mut world = at_rest();
-    let (writer, removed) = (world.join(0), world.join(0));
-    world.end();
-    world.partition(|at| at == writer || at == removed, false);
-    let id = name_of(removed);
-    world.edit(writer, Edit::RemoveServer { id: id.clone() }, false, Request::Remove(id));
-    assert!(world.run_until(30_000, |world| world.machines[removed].is_gone));
-    world.lose_disk(writer, 0);
-    world.end();
-    assert_unbroken(&world);
-    assert_eq!(world.judge.requests.len(), 2);
+fn an_unacknowledged_removal_that_no_member_has_can_be_repeated() {
+    for is_own_edit in [false, true] {
+        let mut world = at_rest();
+        let (other, removed) = (world.join(0), world.join(0));
+        let writer = if is_own_edit { removed } else { other };
+        world.end();
+        world.partition(|at| at == writer || at == removed, false);
+        let id = name_of(removed);
+        world.edit(writer, Edit::RemoveServer { id: id.clone() }, false, Request::Remove(id));
+        assert!(world.run_until(30_000, |world| world.machines[removed].is_gone));
+        world.lose_disk(writer, 0);
+        world.end();
+        assert_unbroken(&world);
+        assert_eq!(world.judge.requests.len(), 2);
+    }
 }

@@ -52,7 +52,7 @@ impl fmt::Display for CommandError {
 
 impl std::error::Error for CommandError {}
 
-/// What a node serves: the systems of the daemon, or the handlers of a program. The loop calls these
+/// The user of a node: the daemon's systems, or a program's handlers. The loop calls these
 /// methods between two inputs, so they must not block.
 pub trait Application: Send {
     /// An event that ends the loop's wait.

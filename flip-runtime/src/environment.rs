@@ -23,7 +23,7 @@ pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 /// The filter that the header of a frame must pass. The node may replace it.
 pub type FilterWatch = watch::Receiver<Arc<HeaderFilter>>;
 
-/// What a node needs before and after it has bound its ports.
+/// The clock, random bytes, DNS and outgoing connections. They need no bound port.
 pub trait Environment: Send + Sync {
     /// As [`clock::now`].
     fn now(&self) -> Time;
@@ -105,7 +105,7 @@ pub struct HostSockets {
     /// The address from which the node sends, for as long as it runs.
     own_ip: IpAddr,
     extra_networks: ExtraNetworks,
-    /// What `wait` has received from an additional network.
+    /// The event that `wait` has received from an additional network.
     received: Option<(UdpEvent, Vec<u8>)>,
     alarm: Alarm,
     suspend_detector: SuspendDetector,

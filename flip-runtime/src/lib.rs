@@ -1,5 +1,5 @@
-//! What every node of flip needs around the rules of `flip-core`: the event loop, sockets, a clock and
-//! a state dir. The daemon and the crate `flip-cluster` share it.
+//! The event loop, sockets, clock and state dir around the rules of `flip-core`.
+//! The daemon and the crate `flip-cluster` share it.
 //!
 //! **This crate has no stable API.** To embed flip in your program, use `flip-cluster`.
 //!

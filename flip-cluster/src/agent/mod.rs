@@ -45,7 +45,7 @@ const PER_MEMBER_SNAPSHOT_DELAY: Duration = Duration::from_micros(100);
 const RENEWAL_BATCH_DELAY: Duration = Duration::from_millis(1);
 const RENEWAL_BATCH_SIZE: usize = 100;
 
-/// What ends the agent's wait.
+/// An event that ends the agent's wait.
 pub(crate) enum Request {
     Config(oneshot::Sender<Arc<Config>>),
     Command(Command, CommandReply),

@@ -9,7 +9,7 @@ use crate::config::{BOOTSTRAP_EXPECT, SeedAddress, reference};
 const MISMATCH: &str = "ignoring `cluster` and the timings in the config file: they differ from the \
     cluster's, and apply only when it is bootstrapped; to change them, edit and load a `flip export`";
 
-/// What a file with `bootstrap_expect` says about the cluster that its seeds found.
+/// The settings that a file with `bootstrap_expect` has for the cluster that its seeds found.
 #[derive(Clone, Debug)]
 pub struct BootstrapSettings {
     pub(crate) expect: usize,

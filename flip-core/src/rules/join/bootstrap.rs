@@ -32,7 +32,7 @@ pub struct Bootstrap<'a> {
     file: &'a JoinConfig,
     settings: &'a BootstrapSettings,
     rng: StdRng,
-    /// What this server responds, and the nonce of its own request.
+    /// This server's response, and the nonce of its own request.
     own: SeedMessage,
     /// True if the last responses had none of something that may be a member.
     may_vote: bool,
@@ -50,7 +50,7 @@ fn sessions(responses: &Responses) -> Vec<(SocketAddr, u64)> {
     responses.iter().map(|(seed, response)| (*seed, response.session)).collect()
 }
 
-/// What a [`Bootstrap`] does next.
+/// The next step of a [`Bootstrap`].
 #[non_exhaustive]
 pub enum BootstrapStep {
     /// Send each frame to its address, and pass the responses to [`Bootstrap::on_responses`].

@@ -319,6 +319,7 @@ impl IpManager {
             state.update_present(item);
             state.sync_loopback_copy(item);
         }
+        state.unfence_absent_items();
         state.restore_address_order();
         Ok(items.iter().map(|item| state.items[*item].present).collect())
     }

@@ -159,6 +159,7 @@ impl IpManager {
                 part.installed = None;
             }
         }
+        state.unfence_absent_items();
         state.sync_prefix_routes(0..state.addresses.len());
         for item in 0..state.items.len() {
             state.sync_loopback_copy(item);

@@ -125,6 +125,14 @@ impl AddressState {
         self.fence.start(leftovers, self.needs_fence(), self.mark);
     }
 
+    /// Takes the items out of the fence whose addresses are all gone. No hook runs for a leftover that
+    /// the kernel has removed, and its expired lease would block all other addresses for good.
+    pub(crate) fn unfence_absent_items(&mut self) {
+        let is_absent = |item: &usize| self.addresses_of(*item).iter().all(|part| !part.present);
+        let absent: Vec<_> = self.fence.protected_items().filter(is_absent).collect();
+        self.fence.unprotect(&absent);
+    }
+
     /// Returns the index of an address that is on this host.
     pub(crate) fn present_part(&self, ip: IpAddr) -> Option<usize> {
         self.conflicts.indexes_of(ip).find(|part| self.addresses[*part].present)

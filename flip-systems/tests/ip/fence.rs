@@ -6,6 +6,7 @@ use std::process::{Command, Stdio};
 use std::sync::mpsc::channel;
 use std::time::{Duration, Instant};
 
+use flip_core::config::IsolationPolicy;
 use flip_core::{HookAction, HookCall, Lifetime};
 use flip_systems::{Systems, clock};
 
@@ -84,6 +85,23 @@ fn nft(arguments: &[&str], input: &str) -> String {
 async fn take_leased(systems: &Systems, at: usize) {
     let lifetime = Lifetime { seconds: 60, latest: Some(clock::now() + Duration::from_secs(20)) };
     systems.run(HookCall { lifetime, ..call(at, HookAction::Alive) }).await.unwrap();
+}
+
+/// A leftover has no lease, and one token serves all addresses.
+#[test]
+fn a_leftover_that_expires_during_the_start_blocks_no_other_address() {
+    in_namespace(|| async {
+        let mut config = config("v0", &[V4, V6]);
+        Systems::open(&config).unwrap().run(call(0, HookAction::Alive)).await.unwrap();
+        config.systems[0].items.iter_mut().for_each(|item| item.policy.isolated = IsolationPolicy::Drop);
+        let systems = Systems::open(&config).unwrap();
+        let has_token = || nft(&["list", "set", "inet", "flip", "live"], "").contains("expires");
+        assert!(!has_token(), "the leftover is fenced");
+        ip(&format!("addr del {V4}/32 dev v0"));
+        assert!(systems.observe().await.unwrap().iter().all(|(_, present)| !present));
+        take_leased(&systems, 1).await;
+        assert!(has_token());
+    });
 }
 
 /// People save their firewall with `nft list ruleset`, and load it at the next boot. One line that

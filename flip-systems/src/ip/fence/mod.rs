@@ -204,6 +204,10 @@ impl Fence {
         }
     }
 
+    pub(crate) fn protected_items(&self) -> impl Iterator<Item = usize> + '_ {
+        self.items.keys().copied()
+    }
+
     fn addresses(&self) -> impl Iterator<Item = &LinkAddress> {
         self.items.values().flat_map(|(_, addresses)| addresses)
     }

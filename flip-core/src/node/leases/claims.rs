@@ -92,8 +92,8 @@ impl NodeLeases {
             let missing: Vec<_> = due.iter().copied().filter(lacks).collect();
             self.claim_from(cx, members, voter, &missing);
         }
-        // A claim that all voters granted is not sent again, and one that a quorum granted only
-        // rarely.
+        // A claim that all voters granted is not sent again. One that a quorum granted is sent rarely,
+        // and when a voter's quarantine ends: the next voter may restart right after that.
         let voters = if cx.voting.is_legacy() { cx.config.voters.clone() } else { cx.lease_granters() };
         let slow_retry = self.lease / 4;
         let holder = &self.holder;
@@ -101,7 +101,9 @@ impl NodeLeases {
         self.pending_claims.retain(|at, _| !has_token(*at) || !voters.iter().all(|to| holder.has(*to, *at)));
         for (at, pending) in self.pending_claims.iter_mut().filter(|(at, _)| has_token(**at)) {
             if holder.deadline(*at).is_some_and(|deadline| deadline > cx.now) && pending.retry_at > cx.now {
-                pending.retry_at = pending.retry_at.max(cx.now + slow_retry);
+                let refused_until = pending.refused_until.filter(|until| *until > cx.now);
+                let retry_at = refused_until.into_iter().fold(cx.now + slow_retry, Time::min);
+                pending.retry_at = pending.retry_at.max(retry_at);
             }
         }
     }
@@ -150,6 +152,9 @@ impl NodeLeases {
             cx.history.record_claim_response(id, cx.config.servers[me].short, retry_after, cx.now);
             self.holder.answered(me, (*at, id), epoch.counter, cx.now, answer, cx.now);
             self.note_grant(*at, answer, cx.now);
+            if let Some((pending, wait)) = self.pending_claims.get_mut(at).zip(retry_after) {
+                pending.note_refusal(wait, cx.now);
+            }
         }
         cx.changes.step_all_items = true;
     }
@@ -258,6 +263,7 @@ impl NodeLeases {
             if self.holder.epoch(at).is_some() {
                 let retry_at = cx.now + wait.min(self.lease / 16);
                 let pending = self.pending_claims.entry(at).or_insert(PendingClaim::new(retry_at));
+                pending.note_refusal(wait, cx.now);
                 if pending.fast_retries == 0 {
                     pending.retry_at = pending.retry_at.max(retry_at);
                 }

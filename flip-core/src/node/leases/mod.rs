@@ -120,11 +120,21 @@ pub(crate) struct PendingClaim {
     /// How many more times it is sent after [`FAST_RETRY_INTERVAL`]. The former holder has released
     /// the item, but its release may reach a voter after the claim.
     fast_retries: u32,
+    /// The next time at which a voter that has refused it may grant it.
+    refused_until: Option<Time>,
 }
 
 impl PendingClaim {
     const fn new(retry_at: Time) -> Self {
-        Self { first_granted_at: None, retry_at, fast_retries: 0 }
+        Self { first_granted_at: None, retry_at, fast_retries: 0, refused_until: None }
+    }
+
+    /// Records a voter's refusal, which lasts for `wait`.
+    fn note_refusal(&mut self, wait: Duration, now: Time) {
+        // The voter has rounded its answer down to milliseconds.
+        let until = now + wait + Duration::from_millis(1);
+        let earlier = self.refused_until.filter(|earlier| *earlier > now);
+        self.refused_until = Some(earlier.map_or(until, |earlier| earlier.min(until)));
     }
 }
 

@@ -71,7 +71,15 @@ impl Replica {
             !matches!(edit, Edit::SetServer { new: true, .. }) && self.catalog.vote_in(edit).is_some()
         };
         let awaits_founding = self.agreement.is_unfounded
-            && matches!(&request.change, RequestedChange::Edits(edits) if edits.iter().any(sets_vote));
+            && match &request.change {
+                RequestedChange::Edits(edits) => edits.iter().any(sets_vote),
+                // A file travels apart from the list that keeps the votes. A server that has only
+                // the file would count all members as founders.
+                RequestedChange::File(..) => {
+                    after.voters.len() < after.servers.len() && !self.catalog.file().lists_voters()
+                }
+                RequestedChange::Stays(_) | RequestedChange::Voters(_) | RequestedChange::Forget(..) => false,
+            };
         if changed.is_empty() && !awaits_founding
             || request.force
             || matches!(request.change, RequestedChange::Voters(_))

@@ -28,6 +28,27 @@ fn members_come_and_go_and_all_promises_hold() {
 }
 
 #[test]
+fn a_voter_is_asked_again_as_soon_as_its_quarantine_ends() {
+    let steps = vec![(ChurnStep::Rest, 0), (ChurnStep::Depart(Departure::Restart), 0)];
+    assert_eq!(failure(&ChurnCase { steps, ..ChurnCase::draw(1_009_328) }), None);
+}
+
+#[test]
+fn a_reload_before_the_founding_makes_no_joiner_a_founder() {
+    let steps = vec![
+        (ChurnStep::Join { via: 771 }, 2383),
+        (ChurnStep::Join { via: 324 }, 214),
+        (ChurnStep::Disk { at: 770, ms: Some(700) }, 11),
+        (ChurnStep::Reload { at: 729 }, 5),
+        (ChurnStep::LoseDisk { at: 333, ms: 9 }, 10),
+        (ChurnStep::Partition { mask: 1_312_125_445, one_way: false }, 10),
+        (ChurnStep::LoseDisk { at: 107, ms: 2685 }, 2881),
+        (ChurnStep::Join { via: 202 }, 11_217),
+    ];
+    assert_eq!(failure(&ChurnCase { steps, ..ChurnCase::draw(1_037_833) }), None);
+}
+
+#[test]
 fn all_promises_hold_in_the_directed_cases() {
     for case in ChurnCase::directed(1) {
         if let Some(failure) = failure(&case) {

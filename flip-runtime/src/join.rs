@@ -270,7 +270,10 @@ async fn try_member(
     joiner: &mut Joiner,
     deadline: Instant,
 ) -> Result<JoinAttempt, String> {
+    let began = Instant::now();
     let why = loop {
+        // A member that takes long may be busy with the requests of many others.
+        let pause = (began.elapsed() / 2).clamp(POLL_INTERVAL, RETRY_DELAY / 2);
         let response = match env.exchange(member, joiner.question(random(env)?)).await {
             Ok(response) => response,
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
@@ -283,7 +286,7 @@ async fn try_member(
         };
         match joiner.answer(&response) {
             Ok(JoinStep::Ask) => {}
-            Ok(JoinStep::Wait) if Instant::now() < deadline => sleep(POLL_INTERVAL).await,
+            Ok(JoinStep::Wait) if Instant::now() < deadline => sleep(pause).await,
             Ok(JoinStep::Wait) => {
                 break "timed out waiting for the member to add this server to the \
                 cluster"

@@ -84,6 +84,10 @@ impl Ctx {
         (self.config.timing.window() * 3).max(Duration::from_secs(1))
     }
 
+    pub(crate) fn is_large_cluster(&self) -> bool {
+        self.config.servers.len() > limits::MAX_SMALL_CONFIG_SERVERS
+    }
+
     pub(crate) fn is_voter(&self) -> bool {
         self.config.voters.binary_search(&self.config.me).is_ok()
     }

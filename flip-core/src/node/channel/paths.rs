@@ -50,6 +50,8 @@ struct PeerPaths {
     await_report_until: Time,
     /// The server's last report: a bit for each path on which it receives from this node.
     reported_mask: Option<u8>,
+    /// True if TCP has been the best path.
+    has_needed_stream: bool,
 }
 
 /// Where a datagram goes.
@@ -169,13 +171,20 @@ impl PathTable {
         is_needed.then_some(if was_heard { Transport::Udp } else { Transport::UdpOrRefused })
     }
 
-    /// Gives up TCP where UDP has worked for a while.
+    /// Gives up TCP where UDP has worked for a while, or works and has never failed: a server that
+    /// starts or is overloaded is silent too.
     pub(crate) fn close_streams(&mut self, now: Time) {
         for peer in self.servers.values_mut() {
             let best = &peer.paths[peer.best];
-            let works = best.stable_since.is_some_and(|since| now.since(since) >= 4 * PATH_FAILBACK_DELAY)
-                && best.is_alive(now);
-            if works && !best.target.by_stream && peer.suspected_since.is_none() {
+            peer.has_needed_stream |= best.target.by_stream;
+            let is_stable =
+                best.stable_since.is_some_and(|since| now.since(since) >= 4 * PATH_FAILBACK_DELAY);
+            let has_never_failed = !peer.has_needed_stream && peer.reported_mask.is_some();
+            if (is_stable || has_never_failed && peer.reaches_peer(peer.best))
+                && best.is_alive(now)
+                && !best.target.by_stream
+                && peer.suspected_since.is_none()
+            {
                 peer.paths.retain(|path| !path.target.by_stream);
                 debug_assert!(peer.best < peer.paths.len(), "the TCP path must have been the last one");
             }

@@ -230,7 +230,7 @@ impl Gossip {
     /// Exchanges the whole state with a server. Does nothing if the last exchange with any server
     /// began less than half a digest interval ago.
     pub(crate) fn request_state(&mut self, cx: &mut Ctx, members: &Membership, server: usize) {
-        let pause = cx.config.timing.digest_interval / 2;
+        let pause = cx.config.timing.digest_interval / 2 * members.overload_factor(cx);
         if self.sync.state_requested_at.is_some_and(|last| cx.now.since(last) < pause) {
             return;
         }

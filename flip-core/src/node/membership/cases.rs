@@ -242,7 +242,8 @@ impl Membership {
 
     /// Gives servers that were never seen some time before cases about them are opened.
     pub(crate) fn wait_for_unseen(&mut self, cx: &mut Ctx) {
-        cx.timers.set(NodeTimer::NeverSeen, cx.now + cx.startup_grace());
+        let extra = super::probing::mass_join_delay(cx.config.servers.len());
+        cx.timers.set(NodeTimer::NeverSeen, cx.now + cx.startup_grace() + extra);
     }
 
     /// Discards all ballots, because the voters have changed. A voter that still suspects the

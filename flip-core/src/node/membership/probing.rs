@@ -21,6 +21,12 @@ use crate::wire::message::{Message, Ping};
 /// round to everybody.
 const MAX_DISCOVERY_PINGS: usize = 32;
 
+/// Returns how much longer so many servers may take to come up if they join at once. They all ask the
+/// same few members, and each has to shake hands with all others.
+pub(super) fn mass_join_delay(servers: usize) -> Duration {
+    Duration::from_millis(40) * servers.saturating_sub(limits::MAX_SMALL_CONFIG_SERVERS) as u32
+}
+
 impl Membership {
     /// Sends a ping to a server.
     pub(crate) fn ping(&mut self, cx: &mut Ctx, to: usize, purpose: PingPurpose) {
@@ -125,6 +131,9 @@ impl Membership {
             true => Vec::new(),
             false => self.draw_servers_to_greet(cx),
         };
+        // Many missing servers are probably starting, and a flood of pings would slow them down.
+        let backoff = mass_join_delay(missing.len()).min(limits::MAX_GREETING_BACKOFF);
+        self.discovery_interval = self.discovery_interval.max(backoff);
         missing.shuffle(&mut cx.rng);
         missing.truncate(MAX_DISCOVERY_PINGS);
         for server in &missing {

@@ -75,6 +75,12 @@ impl Membership {
         self.last_stall.is_some_and(|stall| now.since(stall) <= limits::STALL_RECOVERY_PERIOD)
     }
 
+    /// Returns the factor for the pauses between work that costs a datagram for each member. If the
+    /// nodes of a large cluster share too few processors, that work would keep them stalled.
+    pub(crate) fn overload_factor(&self, cx: &Ctx) -> u32 {
+        if cx.is_large_cluster() && self.has_recent_stall(cx.now) { 8 } else { 1 }
+    }
+
     /// Returns until when this node announces nothing after a stall. The others may have taken over
     /// its items meanwhile, and the messages that waited in its socket do not show that.
     pub(crate) fn announcements_suppressed_until(&self, cx: &Ctx, now: Time) -> Option<Time> {
@@ -101,7 +107,9 @@ impl Membership {
                 self.ping(cx, voter, PingPurpose::Probe);
             }
         }
-        self.schedule_discovery(cx);
+        if !cx.is_large_cluster() {
+            self.schedule_discovery(cx);
+        }
     }
 
     pub(crate) fn heard_since_stall(&self, server: usize) -> bool {

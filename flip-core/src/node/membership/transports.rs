@@ -85,7 +85,10 @@ impl Membership {
     pub(crate) fn probe_transports(&mut self, cx: &mut Ctx) -> Option<Vec<usize>> {
         cx.timers.set(NodeTimer::TransportProbe, cx.now + limits::PATH_RETRY_BACKOFF[0]);
         let all_healthy = self.view.all_up() && self.cases.is_empty() && cx.channel.transports.is_empty();
-        if all_healthy || self.leaving.is_some() || self.is_removed() {
+        // In a large cluster, a server that hears nobody tries TCP itself.
+        let is_in_flux = cx.timers.has(&NodeTimer::NeverSeen) || self.has_recent_stall(cx.now);
+        let may_wait = cx.is_large_cluster() && self.ever_had_quorum && is_in_flux;
+        if all_healthy || may_wait || self.leaving.is_some() || self.is_removed() {
             return None;
         }
         let unheard = |server: &usize| {

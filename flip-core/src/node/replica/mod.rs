@@ -131,7 +131,7 @@ pub(crate) struct Replica {
 /// Returns whether entries of servers are debounced like those of items. Under rule R9 they never are,
 /// because there the config says who votes.
 fn has_many_servers(base: &LowerLayers) -> bool {
-    base.cx.config.servers.len() > limits::MAX_SMALL_CONFIG_SERVERS && !base.cx.voting.is_legacy()
+    base.cx.is_large_cluster() && !base.cx.voting.is_legacy()
 }
 
 /// Returns the minimum time between two debounced configs. Applying one costs time for each item, and a
@@ -139,7 +139,8 @@ fn has_many_servers(base: &LowerLayers) -> bool {
 fn min_apply_interval(base: &LowerLayers) -> Duration {
     let (items, servers) = (base.cx.config.item_count(), base.cx.config.servers.len());
     let items = if items > limits::MAX_SMALL_CONFIG_ITEMS { items as u32 } else { 0 };
-    let servers = if has_many_servers(base) { servers as u32 } else { 0 };
+    let servers =
+        if has_many_servers(base) { servers as u32 * base.members.overload_factor(&base.cx) } else { 0 };
     limits::PER_ITEM_ADOPTION_DELAY * items + limits::PER_SERVER_ADOPTION_DELAY * servers
 }
 
@@ -310,7 +311,7 @@ impl ReplicaManager {
     /// Begins to write the changes that wait, unless a write is under way.
     pub(crate) fn write_next(&mut self, base: &mut LowerLayers) {
         let Some(mut replica) = self.replica.take() else { return };
-        if replica.storing.is_none() {
+        if replica.storing.is_none() && replica.joins_due(base) <= Some(base.cx.now) {
             replica.agreement.is_unfounded = base.cx.voting.is_unfounded();
             let answers = replica.start_batch(&self.adoption.wanted);
             for (requester, result) in answers {
@@ -467,7 +468,8 @@ impl ReplicaManager {
             let again = (push.attempts < MAX_PUSH_ATTEMPTS).then_some(push.retransmit_at);
             push.waiters.iter().map(|waiter| waiter.deadline).chain(again)
         });
-        let run = replica.apply_due(min_apply_interval(base));
+        let run =
+            replica.apply_due(min_apply_interval(base)).into_iter().chain(replica.joins_due(base)).min();
         let pull = replica.pulls.due(replica.is_busy());
         let own = [pull, run, replica.voter_changes.due(), replica.digest_due, replica.rebalance_due];
         match pushes.chain(own.into_iter().flatten()).min() {
@@ -636,6 +638,19 @@ impl Replica {
             Some(last) if self.urgency == ApplyUrgency::Debounced => last + pause,
             _ => Time::ZERO,
         })
+    }
+
+    /// Returns when the queued changes are written, if they are only joins to a large cluster. Servers
+    /// that join at once then come in few batches, and each batch costs a datagram between all members.
+    fn joins_due(&self, base: &LowerLayers) -> Option<Time> {
+        let is_join =
+            |it: &EditRequest| (join::FIRST_JOIN_REQUESTER..join::NO_REQUESTER).contains(&it.requester);
+        let queued = &self.queued;
+        let has_only_joins =
+            queued.entries.is_empty() && queued.file.is_none() && queued.requests.iter().all(is_join);
+        let waits = has_many_servers(base) && has_only_joins && !queued.requests.is_empty();
+        let pause = limits::PER_SERVER_ADOPTION_DELAY * base.cx.config.servers.len() as u32;
+        Some(self.last_applied.filter(|_| waits && self.storing.is_none())? + 2 * pause)
     }
 
     /// Records how the stored batch changes the config, and how urgent that is.

@@ -731,6 +731,7 @@ impl Replica {
     ) -> Result<ComposedConfig, String> {
         if staged.local.is_none()
             && let Some(composed) = self.composed.as_ref().filter(|composed| composed.is_current())
+            && composed.has_file_of(&self.catalog)
             && changes.keys().all(CatalogKey::is_note)
         {
             return Ok(composed.clone());

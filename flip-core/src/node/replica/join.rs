@@ -160,10 +160,15 @@ impl ReplicaManager {
         let servers = &self.adoption.wanted.servers;
         if let Some(known) = servers.iter().find(|server| server.id == id && !server.retired) {
             // An operator added the server, or it has lost its state dir.
-            if known.addr == addr {
+            let running = base.cx.config.servers.with_id(&id);
+            // Without a quorum, its entry may be from an earlier attempt that no majority has stored.
+            let is_member =
+                |at| base.cx.config.voters.contains(&at) || base.members.view.get(at).generation > 0;
+            if known.addr == addr && !base.members.has_quorum && !running.is_some_and(is_member) {
+                return refused("this member has no quorum".into(), true);
+            } else if known.addr == addr {
                 return JoinResponse::Entered;
             }
-            let running = base.cx.config.servers.with_id(&id);
             if let Some(again) = running.and_then(|server| base.members.may_be_up(&base.cx, server)) {
                 let at = known.addr;
                 let why = format!(

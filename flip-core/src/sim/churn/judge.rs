@@ -206,6 +206,7 @@ impl ChurnWorld {
                 |machine: &ChurnMachine| machine.name == voter.name && machine.disk_id() == voter.disk;
             let is_stored = |machine: &ChurnMachine| machine.disk.voter_state().is_some();
             voter.name != name_of(at)
+                && !self.judge.may_be_removed(&voter.name)
                 && self.machines.iter().any(|machine| is_it(machine) && is_stored(machine))
         };
         let holds = |voters: &Vec<Voter>| {
@@ -307,6 +308,10 @@ impl ChurnWorld {
                 "the set {} has a voter that is gone, or a lost disk",
                 describe(&set.voters)
             ));
+        }
+        let goal = node.parts.replica.voter_goal(set.founding.id);
+        if goal.is_some_and(|goal| set.voters.iter().any(|voter| !goal.allows(&voter.name))) {
+            return Some(format!("the set {} has a voter that should not vote", describe(&set.voters)));
         }
         (names(&set.voters) != listed)
             .then(|| format!("the catalog lists {listed:?}, but the set is {}", describe(&set.voters)))

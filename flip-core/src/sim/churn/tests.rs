@@ -49,6 +49,30 @@ fn a_reload_before_the_founding_makes_no_joiner_a_founder() {
 }
 
 #[test]
+fn a_file_that_is_stored_together_with_a_note_takes_effect() {
+    let steps = vec![
+        (ChurnStep::Join { via: 219 }, 174),
+        (ChurnStep::Rest, 0),
+        (ChurnStep::Disk { at: 444, ms: Some(700) }, 221),
+        (ChurnStep::SetVote { at: 549, server: 441, votes: true }, 2384),
+        (ChurnStep::Reload { at: 266 }, 1133),
+        (ChurnStep::SetVote { at: 594, server: 1, votes: true }, 2112),
+    ];
+    assert_eq!(failure(&ChurnCase { steps, ..ChurnCase::draw(2_008_412) }), None);
+}
+
+#[test]
+fn a_member_without_a_quorum_lets_no_new_server_in() {
+    let mut world = at_rest();
+    world.partition(|at| at == 1 || at == 2, false);
+    let new = world.join(0);
+    world.run_for(30_000);
+    assert!(world.machines[new].node.is_none());
+    world.end();
+    assert_unbroken(&world);
+}
+
+#[test]
 fn all_promises_hold_in_the_directed_cases() {
     for case in ChurnCase::directed(1) {
         if let Some(failure) = failure(&case) {

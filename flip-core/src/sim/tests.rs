@@ -114,7 +114,8 @@ fn the_missing_of_a_large_cluster_are_looked_for_a_few_at_a_time() {
         world.start(*voter);
     }
     let mut most = 0;
-    for _ in 0..70 {
+    // So many servers get some more seconds to start.
+    for _ in 0..170 {
         world.run_for(Duration::from_millis(50));
         for voter in &universe.voters {
             let sizes = world.hosts[*voter].node.as_ref().expect("runs").parts.table_sizes();

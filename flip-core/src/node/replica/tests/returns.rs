@@ -170,7 +170,9 @@ fn replayed_greetings_change_nothing_and_draw_no_more_than_they_have() {
         }
         assert!(drawn <= usize::from(n) * greeting.len());
     }
-    assert_eq!((drawn, node.parts.fingerprint()), (8 * FIRST_PAGE_REQUEST_LEN, before));
+    // Eight addresses are asked at once, and a real member may be one of them.
+    assert!([7, 8].map(|fetches| fetches * FIRST_PAGE_REQUEST_LEN).contains(&drawn), "{drawn}");
+    assert_eq!(node.parts.fingerprint(), before);
     cluster.run(SECOND);
     // Two of these greetings are enough to find the cluster.
     cluster.cut.clear();

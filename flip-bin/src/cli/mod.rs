@@ -397,6 +397,9 @@ pub struct StatusArgs {
     /// Shows the status again after every change, until interrupted.
     #[arg(short, long)]
     pub watch: bool,
+    /// Also shows the members of a healthy cluster, generations, hashes, the fence and the privileges.
+    #[arg(short, long)]
+    pub verbose: bool,
     /// Prints the status in the format of `vippyctl status`: the state of this node and the owner
     /// of each group.
     #[arg(long, conflicts_with_all = ["json", "watch"])]

@@ -12,7 +12,8 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use flip_core::config::{
-    AdminConfig, CheckKind, Config, ConfigProblem, Executable, IpItemAddress, IsolationPolicy, Severity,
+    AdminConfig, CheckKind, Config, ConfigProblem, EDITION, Executable, IpItemAddress, IsolationPolicy,
+    Severity, edition_changes,
 };
 use flip_core::placement::overloaded_server;
 use flip_systems::files::{ConfigBundle, host_name};
@@ -89,7 +90,9 @@ fn print_summary(args: &CheckArgs, bundle: &ConfigBundle, resolved_lines: &[Stri
     for line in resolved_lines {
         writeln!(out, "{line}")?;
     }
-    if config.servers.len() > 1 {
+    let takes_alone =
+        config.systems.iter().flat_map(|it| &it.items).any(|it| it.policy.isolated == IsolationPolicy::Take);
+    if config.servers.len() > 1 && (config.quorum < config.voters.len() || takes_alone) {
         writeln!(out, "{}", config.trade())?;
     }
     if let Some(server) = overloaded_server(config) {
@@ -97,6 +100,14 @@ fn print_summary(args: &CheckArgs, bundle: &ConfigBundle, resolved_lines: &[Stri
         let hint = "because placement starts at that server in every system; set `\"spread_systems\": true` to \
              balance the items";
         writeln!(out, "{id} gets more items than other servers, {hint}")?;
+    }
+    let changes = edition_changes(&files.source(&files.file()));
+    if !changes.is_empty() {
+        writeln!(
+            out,
+            "with \"edition\": {EDITION}, these defaults would differ:\n  {}",
+            changes.join("\n  ")
+        )?;
     }
     if bundle.elsewhere {
         let hint = "this host is not one of the configured servers, so its interfaces and programs were not \

@@ -248,10 +248,20 @@ fn send_edits(client: &ApiClient, args: &EditArgs, edits: &[Edit]) -> Result<(),
     let body = json!({
         "edits": edits, "local": args.local, "force": args.force, "timeout_ms": args.timeout * 1000,
     });
+    let began = Instant::now();
     let response = post_edits(client, &body, Duration::from_secs(args.timeout))?;
     let line = if args.json { json!(response).to_string() } else { response.done };
     // A closed standard output is no reason to fail.
     let _ = writeln!(io::stdout(), "{line}");
+    let sets_checks = |edit: &Edit| match edit {
+        Edit::ChangeItem { change, .. } | Edit::ChangeSystem { change, .. } => change.contains_key("checks"),
+        Edit::SetItem { value, .. } => value.get("checks").is_some(),
+        _ => false,
+    };
+    if !args.json && edits.iter().any(sets_checks) {
+        // The edit is done, whatever becomes of this.
+        let _ = super::first_results::print(client, began);
+    }
     Ok(())
 }
 

@@ -1,13 +1,15 @@
 //! Commands for operators: `flip drain`, `flip undrain`, `flip confirm-released`, `flip retry`,
 //! `flip reload`, `flip announce`.
 
+use std::collections::BTreeSet;
 use std::io::{self, Write};
 use std::process::ExitCode;
 use std::sync::mpsc::RecvTimeoutError;
 use std::time::{Duration, Instant};
 
+use flip_core::event::ItemState;
 use flip_core::plan::{Plan, WhatIf};
-use flip_core::status::Status;
+use flip_core::status::{ItemStatus, Status};
 use hyper::Method;
 use serde_json::{Value, json};
 
@@ -18,7 +20,7 @@ use crate::commands::pending::WaitProgress;
 use crate::commands::status::describe_draining;
 use crate::shared::api::CommandResponse;
 use crate::shared::outcome::{Failure, Outcome};
-use crate::shared::remaining::RemainingItems;
+use crate::shared::remaining::{RemainingItems, holds};
 
 /// How long a reload may take: longer than the daemon gives its plugins to stop and to start.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(90);
@@ -31,7 +33,7 @@ const FIRST_STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 pub fn drain(args: DrainArgs) -> Outcome {
     let client = ApiClient::from_args(&args.server.daemon)?;
     let status: Status = client.get("/v1/status")?;
-    let server = args.server.server.unwrap_or(status.node);
+    let server = args.server.server.unwrap_or_else(|| status.node.clone());
     let was_drained = status.members.iter().any(|member| member.id == server && member.drained);
     let drain = format!("/v1/drain/{}", percent_encode(&server));
     if args.no_wait {
@@ -44,7 +46,7 @@ pub fn drain(args: DrainArgs) -> Outcome {
     send_command(&client, Method::POST, &drain, None)?;
     // The status stream consumes the first client.
     let query_client = ApiClient::from_args(&args.server.daemon)?;
-    let why = match wait_empty(client, &query_client, &server)? {
+    let why = match wait_empty(client, &query_client, &server, &status)? {
         DrainOutcome::Empty => {
             let watch_client = ApiClient::from_args(&args.server.daemon)?;
             wait_connections_drained(watch_client, &query_client, &server, args.wait.map(|limit| limit.0))?;
@@ -130,16 +132,49 @@ enum DrainOutcome {
     Unclean(String),
 }
 
-/// Waits until a server holds nothing that another server may hold.
-fn wait_empty(client: ApiClient, query_client: &ApiClient, server: &str) -> Result<DrainOutcome, Failure> {
+/// Waits until a server holds nothing that another server may hold, and the items that it had `before`
+/// are active elsewhere.
+fn wait_empty(
+    client: ApiClient,
+    query_client: &ApiClient,
+    server: &str,
+    before: &Status,
+) -> Result<DrainOutcome, Failure> {
     let started = Instant::now();
     let inbox = client.watch_status()?;
+    let had = before
+        .items
+        .iter()
+        .filter(|item| item.holders.iter().any(|it| it.server == server && holds(it.state)));
+    let had: BTreeSet<_> = had.map(|item| (&item.system, &item.item)).collect();
     let mut remaining = None;
     let mut reported_count = None;
     let mut pending = WaitProgress::new();
     loop {
         match inbox.recv_timeout(PROGRESS_DELAY) {
-            Ok(event) => remaining = Some(RemainingItems::of(&parse_response(&event.data)?, server)),
+            Ok(event) => {
+                let status: Status = parse_response(&event.data)?;
+                let left = remaining.insert(RemainingItems::of(&status, server));
+                let is_nowhere = |item: &&ItemStatus| {
+                    let is_active = item
+                        .holders
+                        .iter()
+                        .any(|it| it.state == ItemState::Active || it.server == server && holds(it.state));
+                    had.contains(&(&item.system, &item.item))
+                        && !is_active
+                        && item.unclean_on.is_none()
+                        && !item.retired
+                };
+                for item in status.items.iter().filter(is_nowhere) {
+                    if item.wanted.iter().all(|wanted| wanted == server) {
+                        let name = &item.item;
+                        return Ok(DrainOutcome::Blocked(format!(
+                            "{name} did not start on another server: see `flip why {name}`"
+                        )));
+                    }
+                    left.moving.push(format!("{}/{}", item.system, item.item));
+                }
+            }
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => {
                 return Err(daemon_lost(&format!("the daemon exited before {server} was drained")));

@@ -72,10 +72,13 @@ pub async fn watch(node: Handle) {
             continue;
         }
         let next = events.recv();
-        let event = match [standby.next_deadline(), hints.next_deadline()].into_iter().flatten().min() {
-            Some(due) => timeout_at(due, next).await.unwrap_or(Err(RecvError::Lagged(0))),
-            None => next.await,
-        };
+        // The reason of a problem may change without an event.
+        let refresh = (!published.is_empty()).then(Instant::now);
+        let event =
+            match [standby.next_deadline(), hints.next_deadline(), refresh].into_iter().flatten().min() {
+                Some(due) => timeout_at(due, next).await.unwrap_or(Err(RecvError::Lagged(0))),
+                None => next.await,
+            };
         if matches!(event, Err(RecvError::Closed)) {
             return;
         }

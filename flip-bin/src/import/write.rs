@@ -54,6 +54,7 @@ pub fn render_config(
         ImportedKey::Existing(Some(key)) => vec![ConfigSetting::new("key", key).into()],
         ImportedKey::Existing(None) => Vec::new(),
     };
+    parts.insert(0, ConfigSetting::new("edition", flip_core::config::EDITION).into());
     parts.extend(cluster.settings.into_iter().map(CommentedEntry::from));
     let names: Vec<_> = cluster.systems.iter().map(|system| system.name.clone()).collect();
     let servers = cluster.servers.into_iter().map(|found| server_entry(found, &names, report)).collect();

@@ -200,7 +200,7 @@ fn items_come_change_move_and_go_by_command() {
         let names: Vec<_> = status.items.iter().map(|item| item.item.as_str()).collect();
         status.healthy() && names == ["y", "w", "l"]
     });
-    let table = text(&local.status_command(0).output().unwrap().stdout);
+    let table = text(&local.status_command(0).arg("--verbose").output().unwrap().stdout);
     assert!(table.contains("\ncatalog: config file version 0 ("), "{table}");
 }
 

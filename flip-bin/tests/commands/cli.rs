@@ -145,8 +145,8 @@ fn never_two_holders_takes_more_than_half_of_the_votes() {
     let (code, told) =
         check(&file.replace("\"192.0.2.10/24\"", r#"{"ip": "192.0.2.10", "isolated": "drop"}"#), &[]);
     assert_eq!(code, Some(2), "{told}");
-    assert!(told.contains("cluster.json:7:15 (key quorum)"), "{told}");
-    assert!(told.contains("cluster.system.ip.data[0].isolated on line 22 is \"drop\""), "{told}");
+    assert!(told.contains("cluster.json:8:15 (key quorum)"), "{told}");
+    assert!(told.contains("cluster.system.ip.data[0].isolated on line 23 is \"drop\""), "{told}");
     assert!(told.contains("as an arbiter"), "{told}");
 }
 
@@ -260,7 +260,10 @@ fn status_shows_the_cluster_and_its_exit_code_its_health() {
     let out = local.status_command(2).output().unwrap();
     let table = text(&out.stdout);
     assert_eq!(out.status.code(), Some(0), "{table}");
-    assert!(table.starts_with("healthy: 3 of 3 members live, quorum 2, view "), "{table}");
+    assert!(table.starts_with("healthy: 3 of 3 members live, quorum 2, seen by c\n"), "{table}");
+    assert!(table.lines().position(|line| line.starts_with("SYSTEM")).unwrap() <= 5, "{table}");
+    let verbose = text(&local.status_command(2).arg("--verbose").output().unwrap().stdout);
+    assert!(verbose.contains("GENERATION") && !table.contains("GENERATION"), "{verbose}");
     assert!(!table.contains('\x1b'), "no colours in a pipe: {table}");
     let json = local.status_command(0).arg("--json").output().unwrap();
     let status: Status = serde_json::from_slice(&json.stdout).unwrap();

@@ -270,7 +270,7 @@ fn a_daemon_that_touches_nothing_keeps_nothing_and_says_so() {
     let privileges = status.privileges.expect("a daemon says what it may do");
     assert_eq!(privileges.capabilities, [""; 0]);
     assert!(privileges.no_new_privileges);
-    let shown = local.status_command(0).output().unwrap();
+    let shown = local.status_command(0).arg("--verbose").output().unwrap();
     let shown = String::from_utf8(shown.stdout).unwrap();
     assert!(shown.ends_with(&format!("runs as {} without privileges\n", privileges.user)), "{shown}");
 }

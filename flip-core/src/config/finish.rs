@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use super::parsed::ParsedSystem;
+use super::parsed::{ParsedSetting, ParsedSystem};
 use super::problem::Problems;
 use super::{IP_FINISH, IsolationPolicy, bounds};
 
@@ -16,8 +16,16 @@ pub fn read_finish(value: &Value) -> Option<Duration> {
 }
 
 /// Rejects `finish` in a system whose items must never be on two servers: a draining connection
-/// could still write to the old holder while the new one is active.
-pub(super) fn check_system(system: &ParsedSystem, problems: &mut Problems) {
+/// could still write to the old holder while the new one is active. Warns where it has no effect.
+/// `shared` are the settings of all systems.
+pub(super) fn check_system(shared: &[ParsedSetting], system: &ParsedSystem, problems: &mut Problems) {
+    let used = shared.iter().chain(&system.config).rfind(|setting| setting.key.value == IP_FINISH);
+    if let Some(used) =
+        used.filter(|setting| setting.value.value != 0 && super::ip::is_routed(shared, system))
+    {
+        let message = format!("`finish` has no effect in system `{}`: its addresses are routed", system.name);
+        problems.warning(&used.key.at, message, "remove `finish`: a move breaks their open connections");
+    }
     let given = system.config.iter().find(|setting| setting.key.value == IP_FINISH);
     let Some(given) = given.filter(|setting| setting.value.value != 0) else { return };
     if system.policy.isolated == IsolationPolicy::Drop {

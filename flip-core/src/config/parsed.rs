@@ -9,6 +9,7 @@ use jsonc_parser::ast::Value;
 
 use super::admin::{self, AdminConfig};
 use super::constraints::{self, ParsedConstraints};
+use super::edition::{self, EDITION, Edition};
 use super::federation::{self, FederationConfig};
 use super::forms::{
     Custom, FILE_PATH, Millis, OneOf, Optional, PORT, ReadLater, Text, WholeNumber, WithLocation,
@@ -25,8 +26,9 @@ use super::rows::{GivenKeys, Settings, settings};
 use super::scripts::{self, ParsedLua};
 use super::source::{LocatedValue, SourceLocation};
 use super::{
-    Check, ClusterRules, DEFAULT_ORPHAN_TTL, DEFAULT_PORT, HostName, ItemPolicy, LogLevel, PrivilegeSettings,
-    Profile, SystemKind, Timing, bounds, checks, ip, policy, privileges, secrets,
+    Check, ClusterRules, DEFAULT_ORPHAN_TTL, DEFAULT_PORT, HostName, ItemPolicy, LogLevel, NamedScript,
+    PrivilegeSettings, Profile, SystemKind, Timing, bounds, checks, first, handlers, ip, policy, privileges,
+    secrets,
 };
 
 /// The sections of the reference that describe the top of a file.
@@ -63,6 +65,8 @@ settings! {
         /// The version of this file. All servers run the file with the highest version, so raise it
         /// when you [change the file](operating.md#change-the-config).
         version: u64 = "version", Custom("a whole number", read_version), "7", default_json 0;
+        /// Selects [better defaults](#editions). Set it in each new config.
+        edition: Option<u64> = "edition", Optional(WholeNumber("an edition", EDITION..=EDITION)), "2027";
         /// The servers that [vote](failover.md#voters) on whether a silent server is down.
         voters: Option<LocatedValue<Vec<LocatedValue<String>>>> = "voters",
             WithLocation(Custom("an array of server ids", read_voters)), r#"["web1", "web2", "vote"]"#,
@@ -326,12 +330,21 @@ pub(super) struct ParsedSetting {
     pub value: LocatedValue<serde_json::Value>,
 }
 
-/// Reads a file's root value. Invalid values are reported and left out.
-pub(super) fn read(root: &JsonNode, problems: &mut Problems) -> Option<ParsedConfig> {
+/// Reads a file's root value. Invalid values are reported and left out. Sets the defaults that depend
+/// on other keys.
+pub(super) fn read(
+    root: &JsonNode,
+    scripts: &[NamedScript],
+    problems: &mut Problems,
+) -> Option<ParsedConfig> {
+    problems.edition = Edition::of(root);
     problems.text.redact(secrets::spans(root.value));
     let fields = root.fields("an object with the key `servers`", TOP_LEVEL_SECTIONS, problems)?;
     let (mut parsed, _) = ParsedConfig::parse(&fields, problems);
     parsed.read_timings_and_local_keys(root, &fields, problems);
+    handlers::apply_default_isolation(&mut parsed, scripts);
+    first::apply_default_isolation(&mut parsed);
+    edition::apply(root, &mut parsed, scripts, &mut problems.edition);
     Some(parsed)
 }
 

@@ -3,6 +3,7 @@
 
 use std::fmt;
 
+use super::edition::Edition;
 use super::raw::{self, JsonNode};
 use super::secrets;
 use super::source::{ConfigSource, SourceLocation, SourceText, Span};
@@ -103,6 +104,8 @@ impl fmt::Display for ConfigProblem {
 /// Collects the problems of one file. Beyond [`MAX_REPORTED_PROBLEMS`], they are only counted.
 pub(super) struct Problems<'a> {
     pub text: SourceText<'a>,
+    /// It is here because every reader gets this struct.
+    pub edition: Edition,
     errors: ProblemList,
     warnings: ProblemList,
 }
@@ -120,7 +123,12 @@ const MAX_REPORTED_PROBLEMS: usize = 100;
 impl<'a> Problems<'a> {
     pub(super) fn new(source: &ConfigSource<'a>) -> Self {
         let text = SourceText::new(source);
-        Self { text, errors: ProblemList::default(), warnings: ProblemList::default() }
+        Self {
+            text,
+            edition: Edition::default(),
+            errors: ProblemList::default(),
+            warnings: ProblemList::default(),
+        }
     }
 
     pub(super) fn plain_error(&mut self, at: &SourceLocation, message: impl ToString) {

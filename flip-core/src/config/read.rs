@@ -9,7 +9,7 @@ use super::raw::{self, JsonNode};
 use super::resolve::{self, ClusterKeyOrigin};
 use super::scripts::NamedScript;
 use super::source::{ConfigSource, SourceLocation, Span};
-use super::{ClusterKey, Config, SeedAddress, bounds, first, handlers, key, parsed, syntax};
+use super::{ClusterKey, Config, SeedAddress, bounds, key, parsed, syntax};
 
 /// Everything that the config depends on beside its own text. The caller reads the files and asks
 /// the host.
@@ -142,9 +142,7 @@ pub(super) fn load_with(
         ClusterKeyOrigin::Known(_) => bounds::CATALOG_BYTES,
     };
     let ((config, members), warnings) = read_source(source, max_bytes, "servers", |root, problems| {
-        let mut parsed = parsed::read(root, problems)?;
-        handlers::apply_default_isolation(&mut parsed, overrides.scripts);
-        first::apply_default_isolation(&mut parsed);
+        let parsed = parsed::read(root, overrides.scripts, problems)?;
         Some((resolve::resolve(root, &parsed, overrides, key_origin, problems)?, parsed.local.seeds))
     })?;
     Ok(LoadedConfig { config, warnings, members })

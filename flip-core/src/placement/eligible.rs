@@ -17,6 +17,8 @@ pub(crate) trait EligibilitySource {
     /// Returns when a server's hold-down ends, so that it may get items; none if it may hold none
     /// at all.
     fn hold_down_end(&self, server: usize) -> Option<Time>;
+    /// Returns whether a server is drained, and could hold items otherwise.
+    fn is_only_drained(&self, server: usize) -> bool;
     /// Returns whether a server may be unfit for an item that has no health checks.
     fn is_any_unfit(&self) -> bool;
     /// Returns the item's fitness on a server, by its checks and its link.
@@ -36,6 +38,8 @@ pub(crate) struct SystemRules<'a, L> {
     cluster: L,
     ready: Vec<bool>,
     past_hold_down: Vec<bool>,
+    /// The drained servers that hold an item if no other one can. Empty if the config forbids that.
+    last_resort: Vec<bool>,
     /// The next time at which a server's hold-down ends.
     pub(crate) next_hold_down_end: Option<Time>,
     /// For each item, the servers that may hold it; none if its fitness is the same on all of them.
@@ -59,11 +63,17 @@ impl<'a, L: EligibilitySource> SystemRules<'a, L> {
             }
             SystemKind::Replicate => (ready.clone(), None),
         };
+        let mut last_resort = Vec::new();
+        if config.rules.drained_as_last_resort && spec.kind == SystemKind::Shard {
+            let is_drained = |server| config.takes_part(server, system) && cluster.is_only_drained(server);
+            last_resort = (0..config.servers.len()).map(is_drained).collect();
+        }
         let differ = cluster.is_any_unfit()
+            || last_resort.contains(&true)
             || !spec.checks.is_empty()
             || spec.items.iter().any(|item| !item.checks.is_empty());
         let candidates = vec![OnceCell::new(); if differ { spec.items.len() } else { 0 }];
-        Self { config, system, cluster, ready, past_hold_down, next_hold_down_end, candidates }
+        Self { config, system, cluster, ready, past_hold_down, last_resort, next_hold_down_end, candidates }
     }
 
     /// Returns whether a server may hold an item, as far as the cluster's state matters.
@@ -76,8 +86,14 @@ impl<'a, L: EligibilitySource> SystemRules<'a, L> {
             self.candidates.get(item).and_then(|fit| fit.get_or_init(|| self.candidates_for(at)).as_ref());
         match fit {
             Some(fit) => fit[server],
-            None => self.past_hold_down[server] && !self.cluster.is_failing(server, at),
+            None => self.is_past_hold_down(server, at) && !self.cluster.is_failing(server, at),
         }
+    }
+
+    /// A hold-down keeps items from coming to a server. It evicts none that is to stay there (`failback`).
+    fn is_past_hold_down(&self, server: usize, at: ItemRef) -> bool {
+        let stays = || self.config.systems[at.system].items[at.item].stay == Some(server);
+        self.past_hold_down[server] || self.ready[server] && stays() && self.cluster.holds(server, at)
     }
 
     fn candidates_for(&self, at: ItemRef) -> Option<Vec<bool>> {
@@ -95,10 +111,22 @@ impl<'a, L: EligibilitySource> SystemRules<'a, L> {
                         || self.cluster.fitness(server, at) != Fitness::Unhealthy)
             },
         };
-        if item.placing.is_none() {
-            return eligibility.fit(&self.ready, &self.past_hold_down);
+        let servers = || 0..self.ready.len();
+        let past_hold_down: Vec<_> = servers().map(|server| self.is_past_hold_down(server, at)).collect();
+        let ready = item.filter_allowed(&self.ready);
+        let fit = eligibility.fit(&ready, &item.filter_allowed(&past_hold_down));
+        let is_sick =
+            |server| (eligibility.fitness)(server) == Fitness::Unhealthy || (eligibility.failing)(server);
+        if !self.last_resort.contains(&true) || servers().any(|server| ready[server] && !is_sick(server)) {
+            return fit;
         }
-        eligibility.fit(&item.filter_allowed(&self.ready), &item.filter_allowed(&self.past_hold_down))
+        // A drained server comes before the sick ones only if it is healthy itself.
+        let drained = item.filter_allowed(&self.last_resort);
+        let spare = eligibility.fit(&drained, &drained);
+        let spare =
+            spare.unwrap_or_else(|| servers().map(|server| drained[server] && !is_sick(server)).collect());
+        let is_better = servers().any(|server| spare[server] && !is_sick(server));
+        fit.filter(|fit| !is_better && fit.contains(&true)).or(Some(spare))
     }
 
     /// Returns for each server whether it may hold an item.
@@ -155,9 +183,9 @@ impl ItemEligibility<'_> {
     /// and `past_hold_down` those of them that are past their hold-down. None if the servers do not differ,
     /// so that only the item's hooks count.
     ///
-    /// A server in hold-down is better than an unhealthy one. If no server passes, and none may
-    /// pass soon, `"when_all_fail": "keep"` leaves the item to its holder, or else allows all
-    /// servers whose checks fail.
+    /// A server in hold-down is better than an unhealthy one. If no server passes,
+    /// `"when_all_fail": "keep"` leaves the item to its holder. Without one it allows all servers whose
+    /// checks fail, unless another may pass soon.
     #[must_use]
     pub fn fit(&self, ready: &[bool], past_hold_down: &[bool]) -> Option<Vec<bool>> {
         let is_fit = |server: usize| !ready[server] || (self.fitness)(server) == Fitness::Fit;
@@ -184,12 +212,13 @@ impl ItemEligibility<'_> {
             // A link that is back, but not for long, is better than none.
             return choose(ready, &is_unproven).or(nobody);
         }
-        if !self.keep || choose(ready, &is_unproven).is_some() {
+        if !self.keep {
             return nobody;
         }
         let unhealthy = |server| (self.fitness)(server) == Fitness::Unhealthy;
         let holder = |server| unhealthy(server) && (self.holds)(server);
-        choose(ready, &holder).or_else(|| choose(ready, &unhealthy)).or(nobody)
+        let may_pass_soon = choose(ready, &is_unproven).is_some();
+        choose(ready, &holder).or_else(|| choose(ready, &unhealthy).filter(|_| !may_pass_soon)).or(nobody)
     }
 }
 

@@ -140,6 +140,13 @@ impl EligibilitySource for HypotheticalCluster<'_> {
         (condition.is_ready() && self.failed_server != Some(server)).then_some(mature)
     }
 
+    fn is_only_drained(&self, server: usize) -> bool {
+        let is_only_drained =
+            |it: &ServerCondition| it.drained && ServerCondition { drained: false, ..*it }.is_ready();
+        self.failed_server != Some(server)
+            && self.state.present.servers.get(server).is_some_and(is_only_drained)
+    }
+
     fn is_any_unfit(&self) -> bool {
         self.state.present.items.values().any(|known| !known.unfit.is_empty())
     }

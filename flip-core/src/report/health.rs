@@ -35,7 +35,14 @@ impl Status {
         let exposed = self.exposed.iter().flatten().filter(|exposed| exposed.by == ExposureCause::Trouble);
         let exposed = exposed.map(|exposed| exposed.text.clone());
         let members = self.members.iter().filter_map(member_problem);
-        let items = items.chain(unhealthy).chain(self.conflicts()).chain(self.unmonitored_items());
+        let drained = self.members.iter().filter(|member| member.drained).filter_map(|member| {
+            let held = self.items.iter().filter(|item| item.wanted.contains(&member.id));
+            let held: Vec<_> = held.map(|item| item.item.as_str()).collect();
+            let names = join_first_names(&held);
+            (!held.is_empty()).then(|| format!("no server but the drained {} can hold {names}", member.id))
+        });
+        let items =
+            items.chain(unhealthy).chain(drained).chain(self.conflicts()).chain(self.unmonitored_items());
         quorum.into_iter().chain(members).chain(items).chain(exposed).chain(leases)
     }
 
@@ -195,8 +202,9 @@ fn describe_unfit_servers(item: &ItemStatus) -> String {
 fn describe_unhealthy_holders(item: &ItemStatus) -> Option<String> {
     let active = servers_in_state(item, ItemState::Active);
     let servers: Vec<_> = active.filter(|server| item.unhealthy_on.contains(server)).collect();
-    (!servers.is_empty())
-        .then(|| format!("{} is active but unhealthy on {}", item.item, join_names(&servers)))
+    (!servers.is_empty()).then(|| {
+        format!("{} is active but unhealthy on {}: no server is healthier", item.item, join_names(&servers))
+    })
 }
 
 /// Returns the servers on which an item is in this state.

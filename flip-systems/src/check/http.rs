@@ -30,7 +30,15 @@ pub(super) async fn probe(check: &HttpCheck) -> Result<(), CheckFault> {
             http::exchange(tls::handshake(stream, name, Arc::new(config)).await?, request).await
         }
     };
-    Ok(verify_response(check, response.map_err(http::describe_error)?).await?)
+    let response = response.map_err(http::describe_error)?;
+    // A refused login says nothing about the service. Without one, 403 may mean that its files are gone.
+    let has_login = check.headers.iter().any(|(name, _)| name.eq_ignore_ascii_case("authorization"));
+    let is_refused = response.status() == 401 || response.status() == 403 && has_login;
+    verify_response(check, response).await.map_err(if is_refused {
+        CheckFault::NotAsked
+    } else {
+        CheckFault::Failed
+    })
 }
 
 fn tls_config(tls: &CheckTls) -> Result<ClientConfig, String> {

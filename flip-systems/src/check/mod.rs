@@ -12,6 +12,7 @@ mod postgres;
 mod tcp;
 
 use std::pin::Pin;
+use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -106,7 +107,7 @@ impl Checks {
             #[cfg(feature = "checks")]
             CheckKind::Http(http) => http::probe(http).await,
             CheckKind::Exec { command, args } => {
-                external::run(command, args, &self.environment(call.check), "").await?;
+                external::run_with(Stdio::piped(), command, args, &self.environment(call.check), "").await?;
                 Ok(())
             }
             CheckKind::Lua { script } => match &self.scripts {
@@ -121,7 +122,7 @@ impl Checks {
             CheckKind::Pgbouncer { login, pool, max_waiting } => {
                 postgres::probe_pgbouncer(login, self.source(login), pool.as_deref(), *max_waiting).await
             }
-            CheckKind::Ping { ip } => Ok(ping::probe(*ip).await?),
+            CheckKind::Ping { ip } => ping::probe(*ip).await,
             #[cfg(not(feature = "checks"))]
             CheckKind::Http(_) | CheckKind::Postgres { .. } | CheckKind::Pgbouncer { .. } => {
                 Err("this program was built without the `checks` feature".to_owned().into())

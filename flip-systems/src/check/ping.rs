@@ -3,6 +3,8 @@
 use std::io;
 use std::net::IpAddr;
 
+use flip_core::CheckFault;
+
 use crate::net::witness::Witness;
 use flip_runtime::os::describe_os_error;
 
@@ -10,7 +12,7 @@ use flip_runtime::os::describe_os_error;
 /// cookie.
 const NONCE: u16 = 1;
 
-pub(super) async fn probe(ip: IpAddr) -> Result<(), String> {
+pub(super) async fn probe(ip: IpAddr) -> Result<(), CheckFault> {
     let socket = Witness::open(ip).map_err(|error| match error.kind() {
         io::ErrorKind::PermissionDenied => {
             "cannot open an ICMP socket: grant flip CAP_NET_RAW, or allow ping sockets for its group \
@@ -18,7 +20,8 @@ pub(super) async fn probe(ip: IpAddr) -> Result<(), String> {
                 .to_owned()
         }
         _ => format!("cannot open an ICMP socket: {}", describe_os_error(&error)),
-    })?;
+    });
+    let socket = socket.map_err(CheckFault::NotAsked)?;
     socket.ping(NONCE);
-    socket.answered().await.map(drop).map_err(|error| describe_os_error(&error))
+    Ok(socket.answered().await.map(drop).map_err(|error| describe_os_error(&error))?)
 }

@@ -201,12 +201,7 @@ impl PostgresSession {
     async fn log_in(connector: PostgresConnector, config: &mut Config) -> Result<Self, CheckFault> {
         config.ssl_mode(connector.ssl_mode());
         let stream = connector.connect().await?;
-        // A server at its connection limit still works for its existing clients.
-        let failed =
-            |error: tokio_postgres::Error| match error.code() == Some(&SqlState::TOO_MANY_CONNECTIONS) {
-                true => CheckFault::NotAsked(describe(&error)),
-                false => CheckFault::Failed(describe(&error)),
-            };
+        let failed = |error| classify(&error);
         // The client also gets the errors of the connection.
         let mut task = JoinSet::new();
         let client = if let Some(tls) = connector.tls.clone() {
@@ -221,11 +216,12 @@ impl PostgresSession {
         Ok(Self { client, connection: task, running: RunningQuery { connector, cancel_token: None } })
     }
 
-    async fn rows(&mut self, query: &str) -> Result<Vec<SimpleQueryRow>, String> {
+    async fn rows(&mut self, query: &str) -> Result<Vec<SimpleQueryRow>, CheckFault> {
         self.running.cancel_token = Some(self.client.cancel_token());
         let result = self.client.simple_query(query).await;
         self.running.cancel_token = None;
-        let messages = result.map_err(|error| format!("the query failed: {}", describe(&error)))?;
+        let messages =
+            result.map_err(|error| classify(&error).map(|why| format!("the query failed: {why}")))?;
         let rows = messages.into_iter().filter_map(|message| match message {
             SimpleQueryMessage::Row(row) => Some(row),
             _ => None,
@@ -240,6 +236,17 @@ impl PostgresSession {
         drop(client);
         let _elapsed = tokio::time::timeout(CLOSE_TIMEOUT, connection.join_next()).await;
     }
+}
+
+/// A server that is at its connection limit, or refuses the check's login (SQLSTATE class 28) or rights,
+/// still works for its clients.
+fn classify(error: &tokio_postgres::Error) -> CheckFault {
+    let is_refusal = |state: &SqlState| {
+        state.code().starts_with("28")
+            || [SqlState::TOO_MANY_CONNECTIONS, SqlState::INSUFFICIENT_PRIVILEGE].contains(state)
+    };
+    let fault = if error.code().is_some_and(is_refusal) { CheckFault::NotAsked } else { CheckFault::Failed };
+    fault(describe(error))
 }
 
 /// Runs a query on a PostgreSQL server.
@@ -274,7 +281,7 @@ async fn check_role_and_query(
             return Err(CheckFault::OtherRole(why));
         }
     }
-    Ok(session.rows(query).await.map(drop)?)
+    session.rows(query).await.map(drop)
 }
 
 /// Queries the console of a pgbouncer.
@@ -287,7 +294,7 @@ pub(super) async fn probe_pgbouncer(
     let mut console = PostgresSession::open(login, source).await?;
     let result = check_pooler(&mut console, login, source, pool, max_waiting).await;
     console.close().await;
-    Ok(result?)
+    result
 }
 
 async fn check_pooler(
@@ -296,7 +303,7 @@ async fn check_pooler(
     source: Option<IpAddr>,
     pool: Option<&str>,
     max_waiting: Option<u64>,
-) -> Result<(), String> {
+) -> Result<(), CheckFault> {
     let version = console.rows("SHOW VERSION").await?;
     if let Some(pool) = pool {
         let named = |row: &SimpleQueryRow| value(row, "name") == Some(pool);
@@ -314,15 +321,15 @@ async fn check_pooler(
             databases = console.rows("SHOW DATABASES").await?;
         }
         let Some(row) = databases.iter().find(|row| named(row)) else {
-            return Err(format!("pgbouncer has no database \"{pool}\""));
+            return Err(format!("pgbouncer has no database \"{pool}\"").into());
         };
         for state in ["paused", "disabled"] {
             if value(row, state).is_some_and(|value| value != "0") {
-                return Err(format!("the database \"{pool}\" is {state} in pgbouncer"));
+                return Err(format!("the database \"{pool}\" is {state} in pgbouncer").into());
             }
         }
         if let Some(state) = paused_state(console, &version, pool).await? {
-            return Err(format!("pgbouncer is {state} for all databases"));
+            return Err(format!("pgbouncer is {state} for all databases").into());
         }
     }
     if let Some(max_waiting) = max_waiting {
@@ -331,7 +338,7 @@ async fn check_pooler(
         if waiting > max_waiting {
             let why =
                 format!("{waiting} clients are waiting for a connection, expected at most {max_waiting}");
-            return Err(why);
+            return Err(why.into());
         }
     }
     Ok(())
@@ -343,7 +350,7 @@ async fn paused_state(
     console: &mut PostgresSession,
     version: &[SimpleQueryRow],
     pool: &str,
-) -> Result<Option<String>, String> {
+) -> Result<Option<String>, CheckFault> {
     if version.first().and_then(|row| row.get(0)).is_some_and(supports_show_state) {
         let states = console.rows("SHOW STATE").await?;
         let state = states.iter().find(|row| value(row, "value") == Some("yes"));
@@ -360,7 +367,7 @@ async fn paused_state(
     }
     // The console's own database cannot be paused: this changes nothing. pgbouncer gives all console
     // errors the same SQLSTATE (08P01), so only the text tells the reasons apart.
-    let refused = console.rows("PAUSE pgbouncer").await.err().unwrap_or_default();
+    let refused = console.rows("PAUSE pgbouncer").await.err().map(CheckFault::text).unwrap_or_default();
     Ok(refused.contains("already suspended/paused").then(|| "paused".to_owned()))
 }
 

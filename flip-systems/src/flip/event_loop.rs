@@ -309,6 +309,10 @@ impl Application for EventLoop {
         for (item, problem) in self.commands.take_problem_changes(|item| driver.node.lease_status(item)) {
             driver.feed(self, Input::Usable { item, trouble: problem });
         }
+        for (item, why) in self.commands.take_failures() {
+            driver.node.command_failed(item, why, clock::now());
+            driver.feed(self, Input::Timeout);
+        }
         driver.node.set_commands(self.commands.running_counts());
         if let Some(connections) = self.systems.draining_connections() {
             driver.node.set_draining_connections(&connections);

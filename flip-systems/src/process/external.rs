@@ -27,11 +27,11 @@ pub(crate) const TOKEN_VARIABLE: &str = "FLIP_TOKEN";
 /// The variables that distinguish runs of the same program.
 const RUN_KEY_VARIABLES: [&str; 3] = ["FLIP_ACTION", "FLIP_SYSTEM", "FLIP_ITEM"];
 
-/// The end of what a program has written to standard error.
+/// The end of what a program has written to one of its outputs.
 #[derive(Clone, Default)]
-struct StderrTail(Arc<Mutex<Vec<u8>>>);
+struct OutputTail(Arc<Mutex<Vec<u8>>>);
 
-impl StderrTail {
+impl OutputTail {
     fn append(&self, chunk: &[u8]) {
         let mut output = lock(&self.0);
         output.extend_from_slice(chunk);
@@ -49,7 +49,7 @@ impl StderrTail {
 tokio::task_local! {
     /// The buffer for [`run`]'s stderr, so that [`with_timeout`] still has it after the program was
     /// killed.
-    static STDERR_TAIL: StderrTail;
+    static STDERR_TAIL: OutputTail;
 }
 
 /// Waits for a future that may run a program, but not longer than `limit`.
@@ -62,7 +62,7 @@ pub(crate) async fn with_timeout<T>(
     message: &str,
     work: impl Future<Output = T>,
 ) -> Result<T, String> {
-    let stderr = StderrTail::default();
+    let stderr = OutputTail::default();
     let done = tokio::time::timeout(limit, STDERR_TAIL.scope(stderr.clone(), work)).await;
     done.map_err(|_elapsed| match stderr.last_line() {
         Some(line) => format!("{message}: {line}"),
@@ -83,21 +83,36 @@ pub(crate) async fn run(
     environment: &[(&'static str, String)],
     input: &str,
 ) -> Result<Option<String>, CheckFault> {
+    run_with(Stdio::null(), command, args, environment, input).await
+}
+
+/// Like [`run`]. If `stdout` is a pipe, its last line is the reason when standard error has none: that is
+/// where monitoring plugins write it.
+pub(crate) async fn run_with(
+    stdout: Stdio,
+    command: &str,
+    args: &[String],
+    environment: &[(&'static str, String)],
+    input: &str,
+) -> Result<Option<String>, CheckFault> {
     let key = run_key(command, args, environment);
     if let Some(group) = stuck_processes::surviving_group(&key) {
         return Err(still_running_fault(command, group).await);
     }
     let mut process = Command::new(command);
     process.env_remove(TOKEN_VARIABLE);
-    process.args(args).envs(environment.iter().cloned()).current_dir("/").stdout(Stdio::null());
+    process.args(args).envs(environment.iter().cloned()).current_dir("/").stdout(stdout);
     let options =
         RunOptions { input: input.as_bytes(), drain_timeout: OUTPUT_DRAIN_TIMEOUT, run_key: Some(key) };
-    let stderr = STDERR_TAIL.try_with(StderrTail::clone).unwrap_or_default();
-    let on_stderr = |chunk: &[u8]| {
-        stderr.append(chunk);
+    let stderr = STDERR_TAIL.try_with(OutputTail::clone).unwrap_or_default();
+    let stdout = OutputTail::default();
+    let append = |tail: &OutputTail, chunk: &[u8]| {
+        tail.append(chunk);
         Ok(())
     };
-    let status = match runner::run(&mut process, options, |_| Ok(()), on_stderr).await {
+    let run =
+        runner::run(&mut process, options, |chunk| append(&stdout, chunk), |chunk| append(&stderr, chunk));
+    let status = match run.await {
         Ok(status) => status,
         Err(RunError::NotStarted(why)) => return Err(CheckFault::NotAsked(why)),
         Err(RunError::Aborted(why)) => return Err(format!("{command}: {why}").into()),
@@ -117,7 +132,7 @@ pub(crate) async fn run(
         (None, Some(signal)) => format!("was killed by signal {signal}"),
         (None, None) => "ended".to_owned(),
     };
-    let detail = last_line.map(|line| format!(": {line}")).unwrap_or_default();
+    let detail = last_line.or_else(|| stdout.last_line()).map(|line| format!(": {line}")).unwrap_or_default();
     Err(format!("{command} {how}{detail}").into())
 }
 

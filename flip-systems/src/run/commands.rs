@@ -81,6 +81,8 @@ struct CommandTable {
     disconnected_until: BTreeMap<(ItemId, CommandKind), Time>,
     /// The state of the prerequisites, for each item that has `first`.
     first: BTreeMap<ItemId, PrerequisiteState>,
+    /// The commands that have failed right after their start, with the reason, until the node has them.
+    failures: Vec<(ItemId, String)>,
     /// By item of the config: the node's first fencing token, and the one that was issued for it.
     tokens: BTreeMap<ItemId, (u64, u64)>,
 }
@@ -201,6 +203,11 @@ impl CommandRegistry {
             }
         }
         leased
+    }
+
+    /// Returns the commands that have failed right after their start since the last call.
+    pub(crate) fn take_failures(&self) -> Vec<(ItemId, String)> {
+        std::mem::take(&mut self.lock().failures)
     }
 
     /// Returns how many commands of each item run.

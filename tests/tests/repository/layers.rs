@@ -79,7 +79,7 @@ const FOLDERS: [Folder; 10] = [
             "export hook release simulate status",
             "check dc demo inspect",
             "pending run",
-            "evict operate top",
+            "evict first_results operate top",
             "edit key",
             "freeze trial",
         ],

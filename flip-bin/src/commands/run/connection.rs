@@ -55,9 +55,8 @@ impl RunConnection {
         }
         // HTTP/1.0, so that the response is not chunked.
         let request = format!(
-            "POST /v1/run/{}?grace_ms={grace_ms}&runs={runs}{extra_query} HTTP/1.0\r\nHost: localhost\r\nContent-Length: {}\r\n\r\n",
+            "POST /v1/run/{}?grace_ms={grace_ms}&runs={runs}{extra_query} HTTP/1.0\r\nHost: localhost\r\nContent-Length: {MAX_RUN_BODY_BYTES}\r\n\r\n",
             percent_encode(item),
-            if *first { MAX_RUN_BODY_BYTES } else { RUN_EXITED_BODY.len() },
         );
         socket.write_all(request.as_bytes())?;
         Ok(Self { socket, buffer: Vec::new(), status: None })
@@ -121,7 +120,7 @@ impl RunConnection {
         Some(text)
     }
 
-    /// Reports the progress of the `first` commands.
+    /// Reports the progress of the `first` commands, or that a command has failed to start.
     pub fn report(&mut self, line: &str) {
         // If the daemon is gone, the next request carries the state.
         let _ = self.socket.write_all(format!("{line}\n").as_bytes());

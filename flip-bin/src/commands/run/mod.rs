@@ -50,6 +50,11 @@ const DAEMON_RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// yet.
 const DAEMON_RESTART_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
+/// A command that fails within this time has failed to start.
+const STARTUP_PERIOD: Duration = Duration::from_secs(10);
+/// How long the commands of `first` wait for their address to leave, after this process was told to stop.
+const ADDRESS_REMOVAL_TIMEOUT: Duration = Duration::from_secs(2);
+
 pub fn run(args: &RunArgs) -> Outcome {
     supervise(args).map_err(|error| Failure { code: EXIT_INTERNAL_ERROR, error })
 }
@@ -100,6 +105,9 @@ struct RunningJob {
     deadline: Deadline,
     /// The fencing token in its environment.
     token: Option<u64>,
+    started_at: Time,
+    /// When this process got a signal that is meant to end the command.
+    signalled_at: Option<Time>,
     /// When it was told to stop.
     stopping_since: Option<Time>,
     killed: bool,
@@ -143,18 +151,23 @@ impl CommandSupervisor<'_> {
                         let ended = job.processes.ended();
                         let ended = ended.context("cannot get the exit status of the command")?;
                         let Some(exit) = ended else { continue };
-                        let was_stopped = job.stopping_since.is_some();
-                        self.job = None;
-                        self.forward_progress();
-                        if was_stopped {
-                            return Ok(ExitCode::from(EXIT_ITEM_LOST));
-                        }
-                        if let Some(fence) = self.egress_fence.take() {
-                            fence.end();
-                        }
-                        return Ok(exit_code(exit));
+                        return Ok(self.finish_job(exit, now));
                     }
-                    (ReceivedSignal::ForCommand(signal), Some(job)) => job.processes.signal(signal),
+                    (ReceivedSignal::ForCommand(signal), Some(job)) => {
+                        let is_first_signal = job.signalled_at.is_none();
+                        job.signalled_at =
+                            job.signalled_at.or(supervisor::is_fatal_signal(signal).then_some(now));
+                        let has_address = self.first.as_ref().is_some_and(|first| first.ready);
+                        match &mut self.connection {
+                            // The daemon removes the address, and then lets the service stop.
+                            Some(connection)
+                                if has_address && is_first_signal && signal == supervisor::SIGTERM =>
+                            {
+                                connection.report("failed it was told to stop");
+                            }
+                            _ => job.processes.signal(signal),
+                        }
+                    }
                     (ReceivedSignal::ForCommand(signal) | ReceivedSignal::ToAll(signal), None)
                         if supervisor::is_fatal_signal(signal) =>
                     {
@@ -168,6 +181,11 @@ impl CommandSupervisor<'_> {
                     RunAction::Continue => {}
                     RunAction::Exit(code) => return Ok(code),
                     RunAction::Start(deadline) => {
+                        // In a planned move, the former holder has run the command already.
+                        self.remote_holder.iter_mut().for_each(RemoteHolderCheck::expedite);
+                        if self.check_remote_holder(now) == Some(ExitCode::SUCCESS) {
+                            return Ok(ExitCode::SUCCESS);
+                        }
                         self.egress_fence = EgressFence::new().unwrap_or_else(|error| {
                             self.log(&format!(
                                 "cannot set up egress fencing, so buffered data may be sent \
@@ -193,6 +211,8 @@ impl CommandSupervisor<'_> {
                             processes,
                             deadline,
                             token,
+                            started_at: now,
+                            signalled_at: None,
                             stopping_since: None,
                             killed: false,
                             away_since: None,
@@ -210,6 +230,26 @@ impl CommandSupervisor<'_> {
             supervisor::wait_for_any(signals, [connection, progress], due.since(clock::now()))
                 .context("cannot wait for events")?;
         }
+    }
+
+    /// Returns the exit code for a command that has ended, and reports one that has failed to start.
+    fn finish_job(&mut self, exit: CommandExit, now: Time) -> ExitCode {
+        self.forward_progress();
+        let Some(job) = self.job.take() else { return exit_code(exit) };
+        if job.stopping_since.is_some() && (job.signalled_at.is_none() || self.first.is_none()) {
+            return ExitCode::from(EXIT_ITEM_LOST);
+        }
+        if let Some(fence) = self.egress_fence.take().filter(|_| job.stopping_since.is_none()) {
+            fence.end();
+        }
+        let is_worker = !self.args.no_wait && self.first.is_none() && job.signalled_at.is_none();
+        if let Some(connection) =
+            self.connection.as_mut().filter(|_| is_worker && exit != CommandExit::Code(0))
+            && now.since(job.started_at) < STARTUP_PERIOD
+        {
+            connection.report(&format!("failed the command {exit} right after its start"));
+        }
+        exit_code(exit)
     }
 
     /// Returns the statuses received from the daemon, and connects to it if necessary.
@@ -254,7 +294,11 @@ impl CommandSupervisor<'_> {
                 }
             }
         }
-        if statuses.is_empty() && self.job.is_none() && self.has_timed_out(now) {
+        if statuses.is_empty()
+            && self.job.is_none()
+            && self.remote_holder.is_none()
+            && self.has_timed_out(now)
+        {
             return Err(anyhow!("the daemon does not answer"));
         }
         Ok(statuses)
@@ -390,8 +434,8 @@ impl CommandSupervisor<'_> {
         match check.poll(client, &self.args.item, now) {
             RemoteHolderStatus::Undecided => None,
             RemoteHolderStatus::HeldElsewhere => Some(ExitCode::SUCCESS),
-            RemoteHolderStatus::Unheld => {
-                self.log("no server holds the item, so the command was not run: see `flip why`");
+            RemoteHolderStatus::Unheld(why) => {
+                self.log(&format!("{why}, so the command was not run: see `flip why`"));
                 Some(ExitCode::from(EXIT_INTERNAL_ERROR))
             }
         }
@@ -438,6 +482,9 @@ impl CommandSupervisor<'_> {
             Some(schedule) => Some(schedule.ask),
             None => job.away_since.map(|since| since + DAEMON_RESTART_GRACE_PERIOD),
         };
+        let told_at = job.signalled_at.filter(|_| self.first.is_some());
+        let terminate_at =
+            terminate_at.into_iter().chain(told_at.map(|at| at + ADDRESS_REMOVAL_TIMEOUT)).min();
         if terminate_at.is_some_and(|terminate_at| terminate_at <= now) {
             self.terminate(now, "this server may no longer hold the item");
         }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use flip_core::Time;
 use flip_core::event::ItemState;
 use flip_core::status::{MemberState, Status};
+use flip_core::why::ItemExplanation;
 
 use crate::client::ApiClient;
 use crate::commands::inspect::explain_item;
@@ -17,6 +18,8 @@ use crate::commands::inspect::explain_item;
 const HOLDER_CONFIRMATION_PERIOD: Duration = Duration::from_secs(2);
 /// How long to wait for any server to hold the item.
 const NO_HOLDER_TIMEOUT: Duration = Duration::from_secs(60);
+
+const NO_HOLDER: &str = "no server holds the item";
 
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -27,8 +30,8 @@ pub(super) enum RemoteHolderStatus {
     Undecided,
     /// Another server runs the command, or has run it.
     HeldElsewhere,
-    /// No server holds the item.
-    Unheld,
+    /// The command runs on no server, for this reason.
+    Unheld(&'static str),
 }
 
 /// The daemon's view of the item and the members.
@@ -52,6 +55,11 @@ impl RemoteHolderCheck {
         Self { client: None, started_at: now, last_poll: None, holder: None }
     }
 
+    /// Makes the next poll due at once.
+    pub(super) const fn expedite(&mut self) {
+        self.last_poll = None;
+    }
+
     /// Queries the daemon if a poll is due.
     pub(super) fn poll(
         &mut self,
@@ -64,7 +72,14 @@ impl RemoteHolderCheck {
         }
         self.last_poll = Some(now);
         self.client = self.client.take().or_else(client);
-        self.evaluate(self.client.as_ref().and_then(|client| fetch_snapshot(client, item)), now)
+        let why = self.client.as_ref().and_then(|client| explain_item(client, item).ok());
+        if why.as_ref().is_some_and(|why| why.trial) {
+            return RemoteHolderStatus::Unheld("another tool has the item during a trial");
+        }
+        self.evaluate(
+            self.client.as_ref().zip(why).and_then(|(client, why)| fetch_snapshot(client, why)),
+            now,
+        )
     }
 
     fn evaluate(&mut self, snapshot: Option<HolderSnapshot>, now: Time) -> RemoteHolderStatus {
@@ -74,7 +89,9 @@ impl RemoteHolderCheck {
             let has_moved = holder.as_ref() != Some(known);
             let is_confirmed = has_moved || now.since(*since) >= HOLDER_CONFIRMATION_PERIOD;
             match members.iter().find(|(id, _)| id == known).map(|(_, state)| *state) {
-                Some(MemberState::Up) if is_confirmed => return RemoteHolderStatus::HeldElsewhere,
+                Some(MemberState::Up | MemberState::Left) if is_confirmed => {
+                    return RemoteHolderStatus::HeldElsewhere;
+                }
                 Some(MemberState::Up) => {}
                 Some(MemberState::Suspect) => *since = now,
                 _ => self.holder = None,
@@ -84,12 +101,11 @@ impl RemoteHolderCheck {
             self.holder = holder.map(|holder| (holder, now));
         }
         let timed_out = self.holder.is_none() && now.since(self.started_at) >= NO_HOLDER_TIMEOUT;
-        if timed_out { RemoteHolderStatus::Unheld } else { RemoteHolderStatus::Undecided }
+        if timed_out { RemoteHolderStatus::Unheld(NO_HOLDER) } else { RemoteHolderStatus::Undecided }
     }
 }
 
-fn fetch_snapshot(client: &ApiClient, item: &str) -> Option<HolderSnapshot> {
-    let why = explain_item(client, item).ok()?;
+fn fetch_snapshot(client: &ApiClient, why: ItemExplanation) -> Option<HolderSnapshot> {
     let status: Status = client.get("/v1/status").ok()?;
     let active = why.holders.into_iter().find(|holder| holder.state == ItemState::Active);
     Some(HolderSnapshot {
@@ -123,7 +139,7 @@ mod tests {
             (vec![("a", Up, 0), ("", Down, 1), ("b", Down, 2), ("b", Down, 3)], Undecided),
             (vec![("a", Up, 0), ("", Down, 1), ("b", Down, 2), ("b", Down, 4)], HeldElsewhere),
             (vec![("", Down, 0), ("", Down, 59)], Undecided),
-            (vec![("", Down, 0), ("", Down, 60)], Unheld),
+            (vec![("", Down, 0), ("", Down, 60)], Unheld(NO_HOLDER)),
         ];
         for (seen, expected) in table {
             let mut elsewhere = RemoteHolderCheck::new(Time::ZERO);

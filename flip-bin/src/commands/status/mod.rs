@@ -31,7 +31,7 @@ fn print_once(client: &ApiClient, args: &StatusArgs) -> Outcome {
     if args.vippy {
         return print(&vippy::render(&status));
     }
-    print(&if args.json { line } else { render(&status, Duration::ZERO, use_colour()) })?;
+    print(&if args.json { line } else { render(&status, Duration::ZERO, use_colour(), args.verbose) })?;
     Ok(ExitCode::from(u8::from(!status.healthy())))
 }
 
@@ -50,7 +50,11 @@ fn watch(client: ApiClient, args: &StatusArgs) -> Outcome {
                 if args.json {
                     writeln!(io::stdout(), "{}", event.data)?;
                 } else if !redraw {
-                    writeln!(io::stdout(), "{}", render(&status, Duration::ZERO, use_colour()))?;
+                    writeln!(
+                        io::stdout(),
+                        "{}",
+                        render(&status, Duration::ZERO, use_colour(), args.verbose)
+                    )?;
                 }
                 shown = Some((status, Instant::now()));
             }
@@ -61,7 +65,7 @@ fn watch(client: ApiClient, args: &StatusArgs) -> Outcome {
         }
         if redraw && let Some((status, at)) = &shown {
             // Moves to the top, draws the table, and clears the rest of a longer one.
-            let table = render(status, at.elapsed(), use_colour()).replace('\n', "\x1b[K\n");
+            let table = render(status, at.elapsed(), use_colour(), args.verbose).replace('\n', "\x1b[K\n");
             print(&format!("\x1b[H{table}\x1b[J"))?;
         }
     }

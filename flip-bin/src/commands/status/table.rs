@@ -20,6 +20,9 @@ pub const RED: &str = "31";
 const DIM: &str = "2";
 pub const BOLD: &str = "1";
 
+/// The priority and the generation, in the table of members.
+const DETAIL_COLUMNS: std::ops::Range<usize> = 4..6;
+
 // Columns of the table of items.
 const SYSTEM_COLUMN: usize = 0;
 const HOLDER_COLUMN: usize = 3;
@@ -35,8 +38,9 @@ impl TableCell {
     }
 }
 
-/// Formats the whole status, which was fetched `age` ago. Ends with a line feed.
-pub fn render(status: &Status, age: Duration, colour: bool) -> String {
+/// Formats the whole status, which was fetched `age` ago. Ends with a line feed. Unless `verbose`, it
+/// leaves out what nobody has to act on.
+pub fn render(status: &Status, age: Duration, colour: bool, verbose: bool) -> String {
     let mut out = String::new();
     let (word, style) = if status.healthy() { ("healthy", GREEN) } else { ("degraded", YELLOW) };
     let quorum = match status.has_quorum {
@@ -47,16 +51,23 @@ pub fn render(status: &Status, age: Duration, colour: bool) -> String {
     // Writing to a string does not fail.
     let Status { live, view, node, .. } = status;
     let total = status.members.len();
-    let _ = writeln!(out, "{verdict}: {live} of {total} members live, {quorum}, view {view}, seen by {node}");
+    let view = if verbose { format!(", view {view}") } else { String::new() };
+    let _ = writeln!(out, "{verdict}: {live} of {total} members live, {quorum}{view}, seen by {node}");
     if let Some(problems) = status.problem_summary() {
         let _ = writeln!(out, "because {problems}");
     }
     if let Some(consequence) = status.if_one_more_dies() {
         let _ = writeln!(out, "if one more server dies: {consequence}");
     }
-    out.push('\n');
-
-    write_table(&mut out, &members_table(status, age), colour);
+    let is_notable = |it: &MemberStatus| {
+        it.state != MemberState::Up || it.drained || it.older_release || !it.inactive.is_empty()
+    };
+    if verbose || !status.healthy() || status.items.is_empty() || status.members.iter().any(is_notable) {
+        let mut table = members_table(status, age);
+        table.iter_mut().filter(|_| !verbose).for_each(|row| drop(row.drain(DETAIL_COLUMNS)));
+        out.push('\n');
+        write_table(&mut out, &table, colour);
+    }
     for member in &status.members {
         if let Some(text) = describe_draining(status, &member.id, age) {
             let _ = writeln!(out, "\n{text}");
@@ -76,13 +87,13 @@ pub fn render(status: &Status, age: Duration, colour: bool) -> String {
             let _ = writeln!(out, "{} {hint}", colourize("hint:", Some(YELLOW), colour));
         }
     }
-    if let Some(catalog) = &status.catalog {
+    if let Some(catalog) = status.catalog.as_ref().filter(|catalog| verbose || !catalog.complete) {
         let _ = writeln!(out, "\n{}", describe_catalog(catalog));
     }
-    if let Some(fence) = &status.fence {
+    if let Some(fence) = status.fence.as_ref().filter(|_| verbose) {
         let _ = writeln!(out, "\nfencing of leased addresses: {fence}");
     }
-    if let Some(privileges) = &status.privileges {
+    if let Some(privileges) = status.privileges.as_ref().filter(|_| verbose) {
         let _ = writeln!(out, "\n{}", describe_privileges(privileges));
     }
     out
@@ -657,7 +668,7 @@ mod tests {
         };
         let expected = "\
 degraded: 2 of 3 members live, quorum 2, view 00c0ffee00c0ffee, seen by a
-because bee does not answer; c has not been seen yet; export is active nowhere: may still be on bee; and 2 more
+because bee does not answer; c has not been seen yet; export is active nowhere: may still be on bee; and 3 more
 
 MEMBER  STATE    SINCE      ADDRESS         PRIORITY  GENERATION  LOSS  NOTES
 a       up       1 min 1 s  192.0.2.1:2200  1         1700000000  -     this node
@@ -678,7 +689,7 @@ hint: datagrams from 192.0.2.9 do not open
 
 catalog: config file version 3 (00c0ffee00c0ffee), 1 edit, 2 not yet saved on all servers
 ";
-        assert_eq!(render(&status, Duration::ZERO, false), expected);
+        assert_eq!(render(&status, Duration::ZERO, false, true), expected);
         let other = AnnouncementStatus {
             other: Some("02:00:00:00:00:07".to_owned()),
             seen_by: Some("bee".to_owned()),
@@ -690,7 +701,8 @@ catalog: config file version 3 (00c0ffee00c0ffee), 1 edit, 2 not yet saved on al
         );
         assert_eq!(describe_announcement(&AnnouncementStatus::default()), "announced");
         assert_eq!(describe_commands(2, ItemState::Releasing), "waiting for 2 commands to exit");
-        let coloured = render(&status, Duration::ZERO, true);
+        let coloured = render(&status, Duration::ZERO, true, false);
+        assert!(!coloured.contains("GENERATION") && !coloured.contains("00c0ffee"), "{coloured}");
         assert!(coloured.contains("\x1b[33msuspect\x1b[0m"), "{coloured}");
     }
 

@@ -17,7 +17,7 @@
 //! ```
 //!
 //! `stuck` means that a `stop` command fails, so its service may still be running. `clean` revokes
-//! that.
+//! that. Any other command sends only `failed`, if it fails right after its start.
 //!
 //! Times are nanoseconds of CLOCK_BOOTTIME, so only this host can use them. If the connection
 //! closes without the body, the command counts as running until the last `until_ns`.

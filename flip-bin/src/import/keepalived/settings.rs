@@ -54,9 +54,7 @@ pub fn add_item_settings(
     let (checks, keep) = checks::item_checks(draft, hosts, comments, report);
     if !checks.is_empty() {
         keys.insert("checks".into(), checks.into());
-    }
-    if keep {
-        keys.insert("when_all_fail".into(), "keep".into());
+        keys.insert("when_all_fail".into(), if keep { "keep" } else { "release" }.into());
     }
     let host_comments: Vec<_> =
         draft.iter().map(|(host, unit)| (hosts[*host].id.as_str(), &unit.comments)).collect();

@@ -12,11 +12,14 @@ pub enum PassesOn {
     All,
     /// One at a time, such as a primary or a leader. The others are standbys.
     One,
+    /// Only the holder of the item, because the service runs only there. The others do not run it.
+    Holder,
 }
 
 impl PassesOn {
     /// The values in the config.
-    pub(in crate::config) const NAMES: [(&'static str, Self); 2] = [("all", Self::All), ("one", Self::One)];
+    pub(in crate::config) const NAMES: [(&'static str, Self); 3] =
+        [("all", Self::All), ("one", Self::One), ("holder", Self::Holder)];
 }
 
 impl Check {

@@ -166,6 +166,13 @@ pub(super) fn is_ip(system: &ParsedSystem) -> bool {
     super::handlers::alive_name(system) == "ip_up"
 }
 
+/// Returns whether a system has its addresses on `lo`, for a routing daemon to announce them.
+/// `shared` are the settings of all systems.
+pub(super) fn is_routed(shared: &[ParsedSetting], system: &ParsedSystem) -> bool {
+    let interface = shared.iter().chain(&system.config).rfind(|setting| setting.key.value == "interface");
+    is_ip(system) && interface.is_some_and(|setting| setting.value.value == "lo")
+}
+
 /// Checks all settings that an `ip` system reads, and that every server has an interface for it.
 pub(super) fn check_settings(root: &JsonNode, parsed: &ParsedConfig, problems: &mut Problems) {
     let systems = &parsed.cluster.systems;
@@ -174,7 +181,7 @@ pub(super) fn check_settings(root: &JsonNode, parsed: &ParsedConfig, problems: &
     }
     for system in systems.iter().filter(|system| is_ip(system)) {
         check_config(root, &["cluster", "system", &system.name.value, "config"], true, problems);
-        finish::check_system(system, problems);
+        finish::check_system(&parsed.cluster.config, system, problems);
         check_has_interface(parsed, system, problems);
     }
     for server in parsed.servers.iter().filter(|server| !server.config.is_empty()) {

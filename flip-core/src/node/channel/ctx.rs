@@ -163,9 +163,7 @@ impl Ctx {
 
     /// Returns whether the config lets no server have an item.
     pub(crate) fn has_no_eligible_server(&self, at: ItemRef) -> bool {
-        let item = &self.config.systems[at.system].items[at.item];
-        let may = |server| self.config.takes_part(server, at.system) && item.may_be_on(server);
-        !item.retired && !(0..self.config.servers.len()).any(may)
+        self.config.is_unplaceable(at.system, &self.config.systems[at.system].items[at.item])
     }
 
     /// Returns the servers that grant leases: the voters, and newcomers that will be.

@@ -14,7 +14,7 @@ use crate::base::id::ItemRef;
 use crate::base::limits;
 use crate::base::time::Time;
 use crate::catalog::{Edit, HOME};
-use crate::config::{DEFAULT_PORT, Failback, default_key};
+use crate::config::{Check, DEFAULT_PORT, Failback, default_key};
 use crate::io::Command;
 use crate::node::channel::admission::UNDECRYPTABLE_HINT_THRESHOLD;
 use crate::node::channel::nat::SealMismatch;
@@ -305,7 +305,7 @@ impl Observer<'_> {
         let up: Vec<_> = candidates.iter().copied().filter(|server| members.view.is_up(*server)).collect();
         if !up.is_empty() {
             if !up.iter().all(|server| gossip.is_drained(cx, *server)) {
-                return None;
+                return self.when_all_fail_hint(system, &up, items);
             }
             let drained = cx.ids(&up);
             let mut hint = OperatorHint::new(format!(
@@ -318,7 +318,9 @@ impl Observer<'_> {
                 let intent = StepPrecondition::Wish("when maintenance is finished".into());
                 hint = hint.run(intent, Command::Undrain { server: id.to_owned() });
             }
-            return Some(hint);
+            let edition =
+                r#"to let drained servers step in, set "edition": 2027 or `drained_as_last_resort`"#;
+            return Some(if cx.config.rules.drained_as_last_resort { hint } else { hint.act(edition) });
         }
         let down = cx.ids(candidates);
         if down.is_empty() {
@@ -341,12 +343,32 @@ impl Observer<'_> {
         Some(hint)
     }
 
+    /// Returns a hint if one of these unheld items is nowhere only because of `"when_all_fail": "release"`.
+    fn when_all_fail_hint(&self, system: usize, up: &[usize], items: &[usize]) -> Option<OperatorHint> {
+        let spec = &self.base.cx.config.systems[system];
+        let could_stay = |at: &ItemRef| {
+            let is_sick =
+                |server: &usize| self.items.fitness_on(self.base, *server, *at) == Fitness::Unhealthy;
+            let follows_role =
+                spec.checks.iter().chain(&spec.items[at.item].checks).any(Check::looks_for_role);
+            self.base.cx.has_health_check(*at)
+                && up.iter().all(is_sick)
+                && !follows_role
+                && !self.base.needs_lease(*at)
+        };
+        let at = items.iter().map(|item| ItemRef { system, item: *item }).find(could_stay)?;
+        let problem =
+            format!("{} was released because its checks fail on all servers", spec.items[at.item].name);
+        let act = r#"if a server should keep it in that case, set "when_all_fail": "keep", the default of "edition": 2027"#;
+        Some(OperatorHint::new(problem).act(act))
+    }
+
     /// Returns hints about items that follow the primary of a database, while several servers claim
     /// that role.
     fn role_hints(&self) -> Vec<OperatorHint> {
         let follows = |at: &ItemRef| {
             let system = &self.base.cx.config.systems[at.system];
-            system.checks.iter().chain(&system.items[at.item].checks).any(crate::config::Check::asks_for_one)
+            system.checks.iter().chain(&system.items[at.item].checks).any(Check::asks_for_one)
         };
         self.base.cx.item_refs().filter(follows).filter_map(|at| self.role_hint(at)).collect()
     }

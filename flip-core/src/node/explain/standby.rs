@@ -65,7 +65,11 @@ impl Observer<'_> {
                 }
                 TakeoverBlocker::Quorum => {
                     let gone = cx.config.voters.iter().copied();
-                    gone.filter_map(|voter| Some((voter, self.absence_reason(voter)?))).collect()
+                    let lost_vote = |it: StandbyObstacle| StandbyObstacle {
+                        reason: it.reason + ", and a quorum needs its vote",
+                        ..it
+                    };
+                    gone.filter_map(|voter| Some((voter, lost_vote(self.absence_reason(voter)?)))).collect()
                 }
                 TakeoverBlocker::Servers => {
                     others.map(|server| (server, self.standby_obstacle(at, server))).collect()
@@ -131,7 +135,7 @@ impl Observer<'_> {
         let reasons: Vec<_> =
             why.iter().map(|(server, why)| format!("{}: {why}", config.servers[*server].id)).collect();
         let reasons = match by {
-            ExposureCause::Config => "by the config".to_owned(),
+            ExposureCause::Config => "the config has no other server for it, or too few voters".to_owned(),
             _ => reasons.join("; "),
         };
         ExposureStatus {

@@ -367,6 +367,7 @@ impl Observer<'_> {
         for server in extra {
             let others: Vec<_> =
                 wanted.iter().filter(|to| **to != server).map(|to| cx.server_name(*to)).collect();
+            let has_first = !cx.config.systems[at.system].items[at.item].first.is_empty();
             if others.is_empty() {
                 continue;
             }
@@ -382,7 +383,7 @@ impl Observer<'_> {
                 Some(ReleaseWait::VoterSetChange { until }) => {
                     WaitReason::VotersChanged { from, in_ms: millis(until.since(now)) }
                 }
-                _ if cx.isolation_policy(at) == IsolationPolicy::Drop => WaitReason::Releasing { from },
+                _ if has_first || self.base.needs_lease(at) => WaitReason::Releasing { from },
                 _ if wanted.iter().any(|to| *to != server && has(*to)) => {
                     WaitReason::Lingers { from, to: others }
                 }
@@ -393,6 +394,7 @@ impl Observer<'_> {
         {
             self.add_local_wait_reasons(at, now, &mut waits);
         }
+        waits.dedup();
         waits
     }
 
@@ -426,6 +428,7 @@ impl Observer<'_> {
                 waits.push(WaitReason::OtherConfig { holder: name(holder) });
             }
             TakeWait::HolderPong(holder) => waits.push(WaitReason::AsksHolder { holder: name(holder) }),
+            TakeWait::Stop(holder) => waits.push(WaitReason::Releasing { from: name(holder) }),
             TakeWait::Probe(_) => waits.extend(self.arp_witness_wait(at, now)),
             TakeWait::Lease => {
                 let lease = self.explain_lease(at, now);

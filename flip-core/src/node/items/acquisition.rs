@@ -6,10 +6,12 @@ use crate::base::event::ItemState;
 use crate::base::id::ItemRef;
 use crate::base::limits;
 use crate::base::time::Time;
+use crate::config::SystemKind;
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
 use crate::node::items::holder_probe::HolderProbeStep;
+use crate::wire::voters::AGREEMENT_VERSION;
 
 /// Why this node does not yet take an item that is assigned to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,6 +22,8 @@ pub(crate) enum TakeWait {
     Holder(usize),
     /// This server has the item by another config, and keeps it.
     OtherConfig(usize),
+    /// This server has to stop the commands of `first` before they start here.
+    Stop(usize),
     /// This server has the item, and has to prove that it is alive.
     HolderPong(usize),
     /// This server may still have an address of the item, under the lease of a former config.
@@ -46,7 +50,7 @@ impl Items {
             if let Some(server) = self.possible_holder(base, at, now) {
                 return Some(TakeWait::MissingFacts(server));
             }
-            if let Some(wait) = self.holder_wait(base, at, now) {
+            if let Some(wait) = self.holder_wait(base, at, now).or_else(|| stop_wait(base, at)) {
                 return Some(wait);
             }
         }
@@ -82,6 +86,9 @@ impl Items {
     /// Sends the request that can end the wait, and schedules the next step of the item.
     pub(crate) fn wait_to_take(&mut self, base: &mut LowerLayers, at: ItemRef, wait: TakeWait) {
         match wait {
+            TakeWait::Stop(_) => {
+                base.cx.timers.set_earlier(NodeTimer::Item(at), base.cx.now + base.cx.item_retry_interval());
+            }
             TakeWait::MissingFacts(_) => {
                 reached!("takeover: blocked by a missing item list from a live server");
                 base.cx.timers.set_earlier(NodeTimer::Item(at), base.cx.now + base.cx.item_retry_interval());
@@ -107,4 +114,17 @@ impl Items {
             TakeWait::Lease => base.leases.request_lease(&mut base.cx, at),
         }
     }
+}
+
+/// Returns the wait for a server that still runs an item's `first`. An older release is not waited for,
+/// because it waits for its successor.
+fn stop_wait(base: &LowerLayers, at: ItemRef) -> Option<TakeWait> {
+    let system = &base.cx.config.systems[at.system];
+    let is_exclusive = system.kind == SystemKind::Shard && !system.items[at.item].first.is_empty();
+    let runs_it = |server: &usize| {
+        base.members.is_up_and_responsive(*server)
+            && !base.members.answers_below_version(*server, AGREEMENT_VERSION)
+            && matches!(base.published_state(*server, at), Some(ItemState::Active | ItemState::Releasing))
+    };
+    is_exclusive.then(|| base.cx.others().find(runs_it))?.map(TakeWait::Stop)
 }

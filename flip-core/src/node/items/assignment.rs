@@ -238,6 +238,12 @@ impl EligibilitySource for NodeEligibilitySource<'_> {
         ready.then(|| members.hold_down_end(cx, server, self.now))
     }
 
+    fn is_only_drained(&self, server: usize) -> bool {
+        let LowerLayers { cx, members, gossip, .. } = self.base;
+        let is_unable = gossip.is_inactive(members, server) || gossip.is_departing(cx, members, server);
+        self.usable[server] && gossip.is_drained(cx, server) && !is_unable
+    }
+
     fn is_any_unfit(&self) -> bool {
         self.items.is_any_unfit(self.base)
     }

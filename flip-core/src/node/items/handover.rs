@@ -74,7 +74,8 @@ impl Items {
     /// it may release the item now. In a planned move it waits until a successor reports that it
     /// holds the item (rule K3), and a moment longer, to answer clients that have not heard of the
     /// successor yet. A replicated item needs no successor. One that needs a lease is released
-    /// first, but only if a successor can take it and get the lease now.
+    /// first, but only if a successor can take it and get the lease now. So is one with `first`, whose
+    /// service must not run twice.
     pub(crate) fn release_wait(&self, base: &LowerLayers, at: ItemRef, now: Time) -> Option<ReleaseWait> {
         let spec = &base.cx.config.systems[at.system];
         if spec.kind == SystemKind::Replicate || self.yields_to_anti_affinity(base, at) {
@@ -90,6 +91,14 @@ impl Items {
             let until = base.leases.no_new_grants_until();
             let voters = (now < until).then_some(ReleaseWait::VoterSetChange { until });
             return self.successor_config_wait(base, at).or(voters);
+        }
+        if !spec.items[at.item].first.is_empty() {
+            let has_successor = self.may_be_taken(base, at) && self.has_successor_up(base, at);
+            return if has_successor {
+                self.successor_config_wait(base, at)
+            } else {
+                Some(ReleaseWait::Quorum)
+            };
         }
         let Some((since, successor)) = self.confirmed_successor(base, at) else {
             return Some(ReleaseWait::Successor);

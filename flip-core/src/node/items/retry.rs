@@ -8,6 +8,7 @@ use crate::base::event::{ItemState, Reason};
 use crate::base::id::ItemRef;
 use crate::base::limits;
 use crate::base::time::{Time, millis};
+use crate::config::RUN_HANDLERS;
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
@@ -42,6 +43,21 @@ impl Items {
         let item = self.table.at_mut(at);
         item.hooks.give_up_count = item.hooks.give_up_count.saturating_add(1);
         self.delay_next_hook(base, at, base.cx.config.systems[at.system].hooks.cool_down);
+    }
+
+    /// Counts a command that has failed right after its start. After `fall` of them, a job is given up
+    /// like one whose hooks fail. An address stays: the command is not what its clients use.
+    pub(crate) fn on_command_failed(&mut self, base: &LowerLayers, at: ItemRef, why: String, now: Time) {
+        let (system, item) = (&base.cx.config.systems[at.system], self.table.at_mut(at));
+        let recent =
+            item.hooks.command_failures.take().filter(|(_, last)| now.since(*last) < limits::DRIFT_WINDOW);
+        let failures = recent.map_or(0, |(failures, _)| failures) + 1;
+        if failures < system.hooks.fall {
+            item.hooks.command_failures = Some((failures, now));
+        } else if system.alive == RUN_HANDLERS.0 && item.state == ItemState::Active {
+            (item.hooks.error, item.hooks.exhausted) = (Some(why), true);
+            self.table.schedule(at);
+        }
     }
 
     /// Shortens the pause of a `Failing` item if no other server may have it. The pause is there

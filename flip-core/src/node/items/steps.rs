@@ -163,7 +163,9 @@ impl Items {
     /// Keeps an item here, unless another server has it too and this one has to release it.
     fn keep(&mut self, base: &mut LowerLayers, at: ItemRef) {
         let wanted = self.assigned_holders(base, at).contains(&base.cx.config.me);
-        if base.needs_lease(at) {
+        if self.table.at(at).hooks.exhausted {
+            return self.start_transition(base, at, HookAction::Down, Reason::HookFailed);
+        } else if base.needs_lease(at) {
             return self.maintain(base, at);
         }
         if self.resolve_duplicate_holders(base, at) {

@@ -83,6 +83,8 @@ pub(crate) struct HookRuns {
     pub(crate) failures: u32,
     /// How many times in a row the item became `Failing` here after failures of hooks.
     pub(crate) give_up_count: u32,
+    /// How many commands of `flip run` have lately failed right after their start, and when the last did.
+    pub(crate) command_failures: Option<(u32, Time)>,
     /// The error of the last hook that failed, until one succeeds.
     pub(crate) error: Option<String>,
     /// No hook starts before this time.

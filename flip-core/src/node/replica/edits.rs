@@ -22,6 +22,7 @@ use crate::node::replica::{
     EditRequest, EditWaiter, EntryPush, MAX_PUSH_ATTEMPTS, PUSH_BACKOFF, Replica, ReplicaManager,
     RequestedChange, WriteBatch, agreement, forgetting, join, lookups, voter_edits,
 };
+use crate::report::hint::join_first_names;
 use crate::wire::message::{EntriesAck, EntriesPush, Message};
 use crate::wire::voters::VoterMessage;
 
@@ -288,7 +289,7 @@ impl ReplicaManager {
             );
         }
         for mut waiter in waiters {
-            waiter.description += &format!(" (saved on a majority: {acks} of {voters} voters){caveats}");
+            waiter.description += &format!(" (saved on a majority of {voters} voters){caveats}");
             if changes_voters && waiter.requester < join::FIRST_JOIN_REQUESTER {
                 self.await_voters(waiter);
             } else {
@@ -356,6 +357,16 @@ impl ReplicaManager {
             self.check_push(base, ack.push);
         }
         self.schedule_catalog_timer(base);
+    }
+}
+
+/// Returns a warning if a change leaves more items without any server that may hold them.
+fn unplaceable_warning(before: &Config, after: &Config) -> String {
+    let (before, after) = (before.unplaceable_items().count(), Vec::from_iter(after.unplaceable_items()));
+    if after.len() > before {
+        format!("; warning: no server may hold {}", join_first_names(&after))
+    } else {
+        String::new()
     }
 }
 
@@ -491,6 +502,7 @@ impl Replica {
                 && let Ok(tentative) = self.compose_tentative(changes, first, staged, running)
                 && voter_edits::changed_voters(running, tentative.config()).is_empty()
                 && self.restart_warning(running, tentative.config()).is_empty()
+                && unplaceable_warning(running, tentative.config()).is_empty()
                 && self.warnings(changes, first, &tentative).is_empty()
             {
                 answers.append(&mut refused);
@@ -522,6 +534,7 @@ impl Replica {
                 }
                 let needs_consent = self.needs_voter_consent(running, tentative.config(), &request)?;
                 let description = description + &self.restart_warning(present, tentative.config());
+                let description = description + &unplaceable_warning(present, tentative.config());
                 Ok((description, tentative, needs_consent))
             });
             if !matches!(result, Ok((_, _, false))) {

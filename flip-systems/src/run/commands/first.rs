@@ -12,7 +12,7 @@
 //! | --- | --- |
 //! | a `start` fails, or takes longer than the `timeout` of hooks | those before it are undone, and the hook has failed |
 //! | no `flip run ITEM` waits here | this server is unfit for the item |
-//! | the runner exits while the address is here | the same, at once: the address moves |
+//! | the runner exits or is told to, while the address is here | the same, at once: the address moves |
 //! | a `stop` fails, or is killed | the `down` hook has failed, until a later `flip run` has stopped it |
 
 use std::sync::Arc;
@@ -351,7 +351,9 @@ impl CommandRegistry {
         let mut changed = Vec::new();
         let ids: Vec<_> = table.first.keys().copied().collect();
         for id in ids {
-            let has_runner = table.first_runners(id).next().is_some();
+            let has_runner = table
+                .first_runners(id)
+                .any(|it| !matches!(it.first_progress, Some(PrerequisiteProgress::Failed(_))));
             let Some(first) = table.first.get_mut(&id) else { continue };
             first.record_runner_presence(has_runner, now);
             let problem = first.problem(status_of(id), now);
@@ -412,11 +414,19 @@ impl CommandHandle {
         Some(Arc::clone(&table.first.get(&self.item)?.commands))
     }
 
-    /// Records the progress of the commands of `first`.
+    /// Records the progress of the commands of `first`. Any other command reports only that it has failed
+    /// right after its start.
     pub fn report(&self, progress: PrerequisiteProgress) {
         let mut table = self.commands.lock();
+        let runner = table.first_runners(self.item).find(|command| command.id == self.id);
+        let Some(was_ready) = runner.map(RegisteredCommand::is_ready_runner) else {
+            let PrerequisiteProgress::Failed(why) = progress else { return };
+            return table.failures.push((self.item, why));
+        };
         if let Some(first) = table.first.get_mut(&self.item) {
             match &progress {
+                // It was told to stop, and waits for the address to leave.
+                PrerequisiteProgress::Failed(_) if was_ready => first.runner_lost = true,
                 PrerequisiteProgress::Failed(why) => first.start_error = Some(first.with_journal_hint(why)),
                 PrerequisiteProgress::Stuck(why) => first.stop_error = Some(first.with_journal_hint(why)),
                 PrerequisiteProgress::Clean => first.stop_error = None,
@@ -424,8 +434,7 @@ impl CommandHandle {
             }
         }
         let mut commands = table.items.get_mut(&self.item).into_iter().flatten();
-        if let Some(command) =
-            commands.find(|command| command.id == self.id && command.first_progress.is_some())
+        if let Some(command) = commands.find(|command| command.id == self.id)
             && !matches!(progress, PrerequisiteProgress::Stuck(_) | PrerequisiteProgress::Clean)
         {
             command.first_progress = Some(progress);

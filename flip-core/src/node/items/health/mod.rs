@@ -15,11 +15,15 @@
 //! - An inconclusive run (the check could not query the service) says nothing about the service, so
 //!   a healthy check stays healthy. A server whose check was never conclusive takes an item only if
 //!   no other server may have it.
+//! - A check that an edit has added is inconclusive until it has passed on some server: it may have
+//!   a typo.
 //! - A check of the item's own address can succeed only on the holder, and so can a check of a
-//!   service that runs only there (`first`). So only the holder runs it, and the others count as
+//!   service that runs only there (`first`, `"passes_on": "holder"`). So only the holder runs it, and the others count as
 //!   fit until they have the item themselves.
 //! - A flapping service would move its items each time. From the second time on, it has to succeed
 //!   for a while before it counts as healthy, unless no other server is fit.
+//! - A service that times out on the holder, and answers as soon as the item has left, was overloaded
+//!   by the item's clients. The next holder will be too, so this server waits even if that one fails.
 //! - The same holds just after another server has taken an item that is to stay there (`failback`).
 //!   Otherwise one answer of a sick former primary would get it back.
 //!
@@ -29,6 +33,8 @@
 //! at home here need not move twice. Every server publishes its fitness for each checked item
 //! ([`crate::rules::facts`]), so all servers compute the same placement.
 
+#[cfg(test)]
+mod last_resort_tests;
 pub(crate) mod passes;
 pub(crate) mod schedule;
 #[cfg(test)]
@@ -87,6 +93,10 @@ struct CheckTracker {
     inconclusive_runs: u32,
     /// At least one run was conclusive.
     ever_conclusive: bool,
+    /// When an edit added it, until it has passed on some server.
+    added_at: Option<Time>,
+    /// Its last failure was a timeout, while this server held an item of it.
+    timed_out_as_holder: bool,
     /// How many times it became unhealthy after it had been healthy, and the last time.
     flaps: (u32, Time),
     /// Since when it has succeeded again without counting as healthy yet.
@@ -99,6 +109,12 @@ impl CheckTracker {
     /// a role check: ignoring that one could put the item on a standby.
     fn is_never_conclusive(&self) -> bool {
         !self.ever_conclusive && self.inconclusive_runs >= self.spec.fall && !self.spec.looks_for_role()
+    }
+
+    /// Returns whether the check timed out under the load of its item, and passed once that had left.
+    fn was_overloaded(&self) -> bool {
+        let soon = self.since + self.spec.timeout + 2 * self.spec.interval;
+        self.timed_out_as_holder && self.recovering_since.is_some_and(|since| since <= soon)
     }
 
     /// Returns for how long it has to succeed before it counts as healthy again.
@@ -151,6 +167,8 @@ impl HealthChecks {
                     error: None,
                     inconclusive_runs: 0,
                     ever_conclusive: false,
+                    added_at: None,
+                    timed_out_as_holder: false,
                     flaps: (0, now),
                     recovering_since: None,
                     run: None,
@@ -201,6 +219,7 @@ impl HealthChecks {
             }
             moved.push(place);
         }
+        fresh.iter().for_each(|index| self.trackers[*index].added_at = Some(now));
         let place = |index: usize| moved.get(index).copied().flatten();
         self.running = running.into_iter().filter_map(|(id, index)| Some((id, place(index)?))).collect();
         self.waiting = waiting.into_iter().filter_map(place).collect();

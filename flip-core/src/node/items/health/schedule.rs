@@ -11,11 +11,15 @@ use crate::base::event::{Event, ItemState};
 use crate::base::fitness::Fitness;
 use crate::base::id::ItemRef;
 use crate::base::limits;
+use crate::config::checks::PassesOn;
 use crate::io::{CheckCall, CheckFault, Output};
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
 use crate::node::items::health::{CheckTracker, RunningCheck};
+
+/// How long a server waits after each overload by the clients of its item.
+const OVERLOAD_HOLD_DOWN_PERIOD: Duration = Duration::from_secs(60);
 
 impl Items {
     /// Schedules the first run of every check.
@@ -52,7 +56,7 @@ impl Items {
         }
         let spec = &self.health.trackers[index].spec;
         let Some(run) = self.health.trackers[index].run else {
-            if self.check_needs_absent_item(index) {
+            if self.check_needs_absent_item(base, index) {
                 self.skip_check(base, index);
             } else if self.health.running.len() >= limits::MAX_CONCURRENT_CHECKS {
                 self.health.waiting.push_back(index);
@@ -68,10 +72,17 @@ impl Items {
     }
 
     /// Returns whether a check cannot succeed here, because its item is not active here.
-    fn check_needs_absent_item(&self, index: usize) -> bool {
-        let tracker = &self.health.trackers[index];
-        let Some(item) = tracker.required_item else { return false };
-        self.item_state(ItemRef { system: tracker.at.system, item }).0 != ItemState::Active
+    fn check_needs_absent_item(&self, base: &LowerLayers, index: usize) -> bool {
+        let CheckTracker { at, spec, required_item, .. } = &self.health.trackers[index];
+        match *required_item {
+            Some(item) => self.item_state(ItemRef { system: at.system, item }).0 != ItemState::Active,
+            None => spec.passes_on == Some(PassesOn::Holder) && !self.holds_item_of(base, index),
+        }
+    }
+
+    /// Returns whether an item that depends on a check is active here.
+    fn holds_item_of(&self, base: &LowerLayers, index: usize) -> bool {
+        self.items_of_check(base, index).any(|at| self.item_state(at).0 == ItemState::Active)
     }
 
     /// Skips a check whose item is not active here, and counts it as healthy. Exception: if the check
@@ -79,7 +90,8 @@ impl Items {
     fn skip_check(&mut self, base: &mut LowerLayers, index: usize) {
         let tracker = &mut self.health.trackers[index];
         base.cx.timers.set(NodeTimer::Check(index), base.cx.now + tracker.spec.interval);
-        tracker.recovering_since = Some(base.cx.now);
+        (tracker.recovering_since, tracker.added_at) = (Some(base.cx.now), None);
+        tracker.timed_out_as_holder = false;
         let (flaps, last) = tracker.flaps;
         let has_failed = flaps > 0 && base.cx.now.since(last) < limits::FLAP_WINDOW;
         if !has_failed || !self.items_of_check(base, index).all(|at| self.is_placed_on_fit_peer(base, at)) {
@@ -146,6 +158,13 @@ impl Items {
         };
         base.cx.timers.set(NodeTimer::Check(index), next);
         if !run.invalidated {
+            let is_holder = self.holds_item_of(base, index);
+            let tracker = &mut self.health.trackers[index];
+            if result.is_err() && tracker.state == Fitness::Fit {
+                tracker.timed_out_as_holder =
+                    is_holder && base.cx.now.since(run.since) >= tracker.spec.timeout;
+            }
+            let result = self.excuse_new_check(base, index, result);
             self.count_run(base, index, result);
         }
         while self.health.running.len() < limits::MAX_CONCURRENT_CHECKS
@@ -183,6 +202,32 @@ impl Items {
         let at = ItemRef { system: tracker.at.system, item: tracker.at.item.unwrap_or_default() };
         let has_item = at.item < base.cx.config.systems[at.system].items.len();
         tracker.spec.looks_for_role() && has_item && self.has_fit_peer(base, at)
+    }
+
+    /// Makes the failure of a new check inconclusive, until it has passed here or on another server.
+    fn excuse_new_check(
+        &mut self,
+        base: &LowerLayers,
+        index: usize,
+        result: Result<(), CheckFault>,
+    ) -> Result<(), CheckFault> {
+        let CheckTracker { added_at: Some(added_at), required_item, spec, .. } = &self.health.trackers[index]
+        else {
+            return result;
+        };
+        // A peer also counts as fit before it has the new config, and if only the holder runs the check.
+        let peers_run_it = required_item.is_none()
+            && spec.passes_on != Some(PassesOn::Holder)
+            && base.members.all_have_this_config()
+            && base.cx.now.since(*added_at) >= limits::CHECK_WARM_UP_PERIOD;
+        if result.is_ok()
+            || peers_run_it && self.items_of_check(base, index).any(|at| self.has_fit_peer(base, at))
+        {
+            self.health.trackers[index].added_at = None;
+            return result;
+        }
+        let Err(CheckFault::Failed(error)) = result else { return result };
+        Err(CheckFault::NotAsked(format!("{error} (ignored until this new check passes on some server)")))
     }
 
     /// Counts a result, and changes the fitness of the check if there are enough like it in a row.
@@ -223,7 +268,7 @@ impl Items {
             let since = *tracker.recovering_since.get_or_insert(base.cx.now);
             if let Some((wait, why)) = self.recovery_hold_down(base, index)
                 && base.cx.now < since + wait
-                && self.items_of_check(base, index).all(|at| self.is_placed_on_fit_peer(base, at))
+                && self.items_of_check(base, index).all(|at| self.may_hold_down(base, index, at))
             {
                 let secs = wait.as_secs();
                 let why = format!(
@@ -242,7 +287,13 @@ impl Items {
     fn recovery_hold_down(&self, base: &LowerLayers, index: usize) -> Option<(Duration, String)> {
         let tracker = &self.health.trackers[index];
         let wait = tracker.hold_down(base.cx.config.timing.mature, base.cx.now);
-        if !wait.is_zero() {
+        if tracker.was_overloaded() {
+            let why = "it timed out while this server had the clients".to_owned();
+            return Some((
+                limits::MAX_HOLD_DOWN_PERIOD.min(OVERLOAD_HOLD_DOWN_PERIOD * tracker.flaps.0),
+                why,
+            ));
+        } else if !wait.is_zero() {
             return Some((wait, format!("has failed {} times recently", tracker.flaps.0)));
         }
         let has_moved = self.items_of_check(base, index).any(|at| self.has_unrecorded_stay(base, at));
@@ -275,12 +326,18 @@ impl Items {
         }
     }
 
+    /// Returns whether a check that passes again may wait, because an item is as well off elsewhere.
+    fn may_hold_down(&self, base: &LowerLayers, index: usize, at: ItemRef) -> bool {
+        let is_elsewhere =
+            matches!(self.assigned_holders(base, at)[..], [holder] if holder != base.cx.config.me);
+        self.is_placed_on_fit_peer(base, at) || is_elsewhere && self.health.trackers[index].was_overloaded()
+    }
+
     /// Ends the damping of the checks of an item, if no other server is fit for it.
     pub(crate) fn end_hold_down(&mut self, base: &mut LowerLayers, at: ItemRef) {
-        let waits = |index: &usize| self.health.trackers[*index].recovering_since.is_some();
-        let waiting: Vec<_> = self.health.check_indices(at).filter(waits).collect();
-        if !waiting.is_empty() && !self.is_placed_on_fit_peer(base, at) {
-            for index in waiting {
+        for index in self.health.check_indices(at) {
+            if self.health.trackers[index].recovering_since.is_some() && !self.may_hold_down(base, index, at)
+            {
                 self.set_fitness(base, index, Fitness::Fit);
             }
         }
@@ -302,9 +359,7 @@ impl Items {
         }
         match self.health.trackers[index].state {
             Fitness::Fit => true,
-            Fitness::Young | Fitness::Unproven => {
-                self.items_of_check(base, index).any(|at| self.item_state(at).0 == ItemState::Active)
-            }
+            Fitness::Young | Fitness::Unproven => self.holds_item_of(base, index),
             Fitness::Unhealthy => false,
         }
     }

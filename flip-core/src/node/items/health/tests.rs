@@ -262,6 +262,9 @@ fn an_item_leaves_a_dead_server_though_no_check_can_ask() {
         (0..2).filter(|item| cluster.nodes[node].item_state(at(*item)) == ItemState::Active).count()
     };
     assert_eq!((held(&cluster, 0), held(&cluster, 1)), (1, 1), "each stays where it is");
+    // A new check counts once it has passed.
+    cluster.answers[0] = CheckAnswer::Well;
+    cluster.run(MS(2000));
     cluster.answers[0] = CheckAnswer::Sick;
     cluster.run(MS(10_000));
     assert_eq!((held(&cluster, 0), held(&cluster, 1)), (0, 2));
@@ -350,7 +353,7 @@ fn where_all_fail_nobody_holds_it_unless_the_config_says_keep() {
         let status = cluster.nodes[2].status(cluster.now);
         assert_eq!(status.items[0].unhealthy_on, ["a", "b", "c"]);
         let problem = if keeps {
-            "0 is active but unhealthy on b"
+            "0 is active but unhealthy on b: no server is healthier"
         } else {
             "0 is active nowhere: unhealthy on a, b and c"
         };

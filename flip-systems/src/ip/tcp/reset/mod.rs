@@ -222,14 +222,7 @@ impl ConnectionResetter {
         let Some(diag) = diag.as_mut() else {
             return addresses.iter().map(|address| (*address, Vec::new())).collect();
         };
-        let mut translated = Vec::new();
-        for v6 in [false, true] {
-            if addresses.iter().any(|address| address.is_ipv6() == v6) {
-                // The kernel may have no connection tracking, and then there is no DNAT.
-                let found = Nftables::open().and_then(|mut it| conntrack::dnat_connections(&mut it, v6));
-                translated.extend(found.unwrap_or_default());
-            }
-        }
+        let translated = dnat_connections(addresses);
         let mut lists = Vec::new();
         for &address in addresses {
             let found = self.0.list(diag, &[address], SocketEnd::Local, sockdiag::OPEN_STATES);
@@ -342,6 +335,16 @@ impl ConnectionResetter {
     }
 }
 
+/// Returns the connections to these addresses that this host forwards by DNAT, as to a container. They
+/// have no socket here.
+fn dnat_connections(addresses: &[IpAddr]) -> Vec<TcpConnection> {
+    let families = [false, true].into_iter().filter(|v6| addresses.iter().any(|it| it.is_ipv6() == *v6));
+    // The kernel may have no connection tracking, and then there is no DNAT.
+    let all =
+        families.flat_map(|v6| Nftables::open().and_then(|mut it| conntrack::dnat_connections(&mut it, v6)));
+    all.flatten().filter(|connection| addresses.contains(&connection.local.0)).collect()
+}
+
 impl ResetterState {
     /// Lists the connections of any number of addresses. Logs a failure, and returns `None` then.
     fn list(
@@ -362,7 +365,7 @@ impl ResetterState {
         let mut lists: BTreeMap<_, Vec<_>> = addresses.iter().map(|address| (*address, Vec::new())).collect();
         let mut diag = lock(&self.diag);
         let found = self.list(diag.as_mut()?, &addresses, SocketEnd::Local, sockdiag::ESTABLISHED_STATES)?;
-        for TcpConnection { local, remote, .. } in found {
+        for TcpConnection { local, remote, .. } in found.into_iter().chain(dnat_connections(&addresses)) {
             // A connection from the address to itself dies with this host.
             if remote.0 != local.0 {
                 let client = TcpClient { ip: remote.0, port: remote.1, server_port: local.1 };

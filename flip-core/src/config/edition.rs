@@ -1,0 +1,212 @@
+//! The key `edition`, which selects better defaults without changing what a released config means.
+//!
+//! Each default that differs is one call of [`Edition::set_default`] in this file. After loading, nothing
+//! asks for the edition.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::checks::{DEFAULT_CHECK_TIMEOUT, PassesOn};
+use super::parsed::{self, ParsedConfig, ParsedSetting};
+use super::problem::Problems;
+use super::raw::{self, Fields, JsonNode};
+use super::source::LocatedValue;
+use super::{
+    Check, CheckKind, ConfigSource, Failback, IP_TICKLE, IsolationPolicy, NamedScript, SystemKind,
+    WhenAllFail, handlers, ip,
+};
+
+/// The newest edition.
+pub const EDITION: u64 = 2027;
+
+/// The shortest default of a check's `timeout`.
+const MIN_DEFAULT_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The edition of the file that is being read.
+#[derive(Default)]
+pub(super) struct Edition {
+    is_newest: bool,
+    /// The defaults of the newest edition that would change this file.
+    changes: BTreeSet<&'static str>,
+}
+
+impl Edition {
+    /// The key's row reports an invalid value.
+    pub(super) fn of(root: &JsonNode) -> Self {
+        Self { is_newest: root.child("edition").is_some(), changes: BTreeSet::new() }
+    }
+
+    /// Gives a key that the file does not have its newest default. Returns whether that changed it.
+    fn set_default<T: PartialEq>(&mut self, field: &mut T, newest: T, change: &'static str) -> bool {
+        let differs = *field != newest;
+        if differs && self.is_newest {
+            *field = newest;
+        } else if differs {
+            self.changes.insert(change);
+        }
+        differs && self.is_newest
+    }
+}
+
+/// Returns what `"edition": 2027` would change in a file without that key, in one line each.
+#[must_use]
+pub fn edition_changes(source: &ConfigSource) -> Vec<&'static str> {
+    let Some(root) = raw::try_parse(source.text) else { return Vec::new() };
+    let (root, mut problems) = (JsonNode::root(&root), Problems::new(source));
+    parsed::read(&root, &[], &mut problems);
+    problems.edition.changes.into_iter().collect()
+}
+
+/// Sets the defaults of a check whose object has these fields.
+pub(super) fn apply_to_check(check: &mut Check, node: &JsonNode, fields: &Fields, problems: &mut Problems) {
+    if fields.get("timeout").is_none() {
+        let timeout = check.interval.clamp(MIN_DEFAULT_CHECK_TIMEOUT, DEFAULT_CHECK_TIMEOUT);
+        problems.edition.set_default(
+            &mut check.timeout,
+            timeout,
+            "`timeout` of a check follows its `interval`",
+        );
+    }
+    if let (CheckKind::Http(http), None) = (&mut check.kind, fields.get("status")) {
+        problems.edition.set_default(&mut http.status, vec![(200, 399)], "a redirect passes an http check");
+    }
+    let is_guessed_role = check.passes_on.is_none() && check.looks_for_role() && !check.asks_for_one();
+    let change = "a word such as \"primary\" makes no role check; set `passes_on`";
+    if is_guessed_role && problems.edition.set_default(&mut check.passes_on, Some(PassesOn::All), change) {
+        let message = "this check seems to test for a role, but counts as one that all servers pass";
+        problems.warning(&node.at, message, r#"set "passes_on" to "one" for a role, or to "all""#);
+    }
+}
+
+/// Sets all other defaults. Call it after those of `isolated`.
+pub(super) fn apply(
+    root: &JsonNode,
+    parsed: &mut ParsedConfig,
+    scripts: &[NamedScript],
+    edition: &mut Edition,
+) {
+    let rules = &mut parsed.timings.rules;
+    if root.child("spread_systems").is_none() && (edition.is_newest || parsed.cluster.systems.len() > 1) {
+        edition.set_default(&mut rules.spread_systems, true, "`spread_systems` is on");
+    }
+    if root.child("drained_as_last_resort").is_none() {
+        let change = "a drained server holds an item that no other server can (`drained_as_last_resort`)";
+        edition.set_default(&mut rules.drained_as_last_resort, true, change);
+    }
+    for system in &mut parsed.cluster.systems {
+        let is_routed = ip::is_routed(&parsed.cluster.config, system);
+        let is_job = system.kind == SystemKind::Shard
+            && handlers::is_run_handler(&handlers::alive_name(system), scripts);
+        for item in &mut system.items {
+            let lacks = |key| item.given_keys.at(key).or(system.given_keys.at(key)).is_none();
+            let mut checks = system.checks.iter().chain(&item.checks).peekable();
+            // Nowhere is safer than a sick server for these: a lease, a role, and a route that can be withdrawn.
+            let may_keep = checks.peek().is_some() && !checks.any(Check::looks_for_role);
+            if lacks("when_all_fail")
+                && may_keep
+                && !is_routed
+                && item.policy.isolated != IsolationPolicy::Drop
+            {
+                let change = "an item stays where it is if its checks fail on all servers (`when_all_fail`)";
+                edition.set_default(&mut item.policy.when_all_fail, WhenAllFail::Keep, change);
+            }
+            let change = "a job is not stopped for a move back to its home (`failback`)";
+            if is_job
+                && lacks("failback")
+                && edition.set_default(&mut item.policy.failback, Failback::Never, change)
+            {
+                item.given_keys.add("failback", system.name.at.clone());
+            }
+        }
+        let mut has_tickle =
+            parsed.cluster.config.iter().chain(&system.config).any(|it| it.key.value == IP_TICKLE);
+        let change = "clients' connections are reset after a move (`tickle`)";
+        if ip::is_ip(system) && !is_routed && edition.set_default(&mut has_tickle, true, change) {
+            let key = LocatedValue { value: IP_TICKLE.to_owned(), at: system.name.at.clone() };
+            system
+                .config
+                .push(ParsedSetting { value: LocatedValue { value: true.into(), at: key.at.clone() }, key });
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::{Config, ConfigOverrides, load};
+
+    const SYSTEMS: &str = r#"
+        "ip": {"config": {"interface": "eth0"}, "data": [
+            {"ip": "10.0.0.10", "checks": [{"type": "http", "url": "http://127.0.0.1/", "interval": 2000}]},
+            {"ip": "10.0.0.11", "checks": [{"type": "tcp", "port": 1, "timeout": 4000}], "when_all_fail": "release"},
+            {"ip": "10.0.0.12", "checks": [{"type": "tcp", "port": 1}], "isolated": "drop"},
+            {"ip": "10.0.0.13", "checks": [{"type": "postgres", "role": "primary"}]},
+            {"ip": "10.0.0.14", "checks": [{"type": "http", "url": "http://127.0.0.1/primary", "status": 200}]}]},
+        "routed": {"alive": "ip_up", "down": "ip_down", "config": {"interface": "lo"}, "data": ["10.1.0.1"],
+            "checks": [{"type": "tcp", "port": 1}]},
+        "run": {"data": ["backup", {"name": "mails", "failback": "auto"}]}"#;
+
+    fn text(top: &str) -> String {
+        format!(
+            r#"{{{top} "id": "a", "cluster": {{"system": {{{SYSTEMS}}}}},
+            "servers": {{"a": {{"ip": "10.0.0.1", "systems": ["ip", "routed", "run"]}}}}}}"#
+        )
+    }
+
+    fn config(top: &str) -> Config {
+        let source = ConfigSource { file: "", text: &text(top) };
+        load(&source, &ConfigOverrides::default()).expect("a valid config").config
+    }
+
+    fn kept(config: &Config) -> Vec<&str> {
+        let items = config.systems.iter().flat_map(|system| &system.items);
+        items.filter(|item| item.policy.when_all_fail == WhenAllFail::Keep).map(|item| &*item.name).collect()
+    }
+
+    #[test]
+    fn the_edition_changes_defaults_and_nothing_that_a_file_says() {
+        let (old, new) = (config(""), config(r#""edition": 2027, "spread_systems": false,"#));
+        assert_eq!((kept(&old), kept(&new)), (vec![], vec!["10.0.0.10", "10.0.0.14"]));
+        let check = |config: &Config, item: usize| config.systems[0].items[item].checks[0].clone();
+        let timeouts = |config| [0, 1, 2].map(|item| check(config, item).timeout.as_secs());
+        assert_eq!((timeouts(&old), timeouts(&new)), ([5, 4, 5], [2, 4, 5]));
+        let status = |config, item| match check(config, item).kind {
+            CheckKind::Http(http) => http.status,
+            _ => Vec::new(),
+        };
+        assert_eq!(
+            [status(&old, 0), status(&new, 0), status(&new, 4)],
+            [[(200, 299)], [(200, 399)], [(200, 200)]]
+        );
+        let roles = |config| [3, 4].map(|item| check(config, item).looks_for_role());
+        assert_eq!((roles(&old), roles(&new)), ([true, true], [true, false]));
+        let failback = |config: &Config| [0, 1].map(|item| config.systems[2].items[item].policy.failback);
+        assert_eq!(
+            (failback(&old), failback(&new)),
+            ([Failback::Auto; 2], [Failback::Never, Failback::Auto])
+        );
+        let tickle =
+            |config: &Config| [0, 1].map(|system| config.systems[system].config.contains_key(IP_TICKLE));
+        assert_eq!((tickle(&old), tickle(&new)), ([false, false], [true, false]));
+        assert!(
+            new.rules.drained_as_last_resort
+                && !old.rules.drained_as_last_resort
+                && !new.rules.spread_systems
+        );
+    }
+
+    #[test]
+    fn an_older_file_is_told_what_would_differ() {
+        let changes = |top| edition_changes(&ConfigSource { file: "", text: &text(top) });
+        assert_eq!(changes("").len(), 8, "{:?}", changes(""));
+        assert_eq!(changes(r#""spread_systems": false,"#).len(), 7);
+        assert_eq!(changes(r#""edition": 2027,"#), [""; 0]);
+    }
+
+    #[test]
+    fn an_unknown_edition_is_refused() {
+        let source = ConfigSource { file: "", text: &text(r#""edition": 2030,"#) };
+        let problems = load(&source, &ConfigOverrides::default()).expect_err("an unknown edition");
+        assert!(problems.iter().any(|problem| problem.message.contains("2027")), "{problems:?}");
+    }
+}

@@ -1,0 +1,194 @@
+//! An item leaves only for a better place: drained servers, new checks and overloaded services.
+
+use std::sync::Arc;
+
+use crate::base::event::{Event, ItemState};
+use crate::config::checks::PassesOn;
+use crate::config::{Config, Failback, IsolationPolicy, RUN_HANDLERS, StartStopCommands, WhenAllFail};
+use crate::io::{Command, Input};
+use crate::placement::plan::{self, ClusterState};
+use crate::testing::cluster::{CheckAnswer, MS, TestCluster};
+
+fn keep(config: &mut Config) {
+    config.systems[0].items[0].policy.when_all_fail = WhenAllFail::Keep;
+}
+
+fn started(change: impl Fn(&mut Config)) -> TestCluster {
+    let mut cluster = TestCluster::new("abc", change);
+    cluster.run(MS(8000));
+    assert_eq!(cluster.holders(), [0]);
+    cluster
+}
+
+fn drain(cluster: &mut TestCluster, server: &str) {
+    cluster.feed(0, Input::Command { asker: 1, command: Command::Drain { server: server.to_owned() } });
+    cluster.run(MS(2000));
+}
+
+fn adopt(cluster: &mut TestCluster, change: impl Fn(&mut Config)) {
+    for node in 0..cluster.nodes.len() {
+        let mut config = Config::clone(cluster.nodes[node].config());
+        change(&mut config);
+        cluster.nodes[node].adopt(Arc::new(config), cluster.now);
+        cluster.feed(node, Input::Timeout);
+    }
+}
+
+/// Returns the servers that the item has come to or left, with that state.
+fn moves(cluster: &TestCluster) -> Vec<(usize, ItemState)> {
+    let moves = cluster.events.iter().filter_map(|(node, event)| match event {
+        Event::Item { to: to @ (ItemState::Acquiring | ItemState::Standby), .. } => Some((*node, *to)),
+        _ => None,
+    });
+    moves.collect()
+}
+
+#[test]
+fn a_drained_server_is_the_last_resort_if_the_config_says_so() {
+    for (is_last_resort, isolated) in
+        [(false, IsolationPolicy::Keep), (true, IsolationPolicy::Keep), (true, IsolationPolicy::Drop)]
+    {
+        let mut cluster = started(|config| {
+            config.rules.drained_as_last_resort = is_last_resort;
+            config.systems[0].items[0].policy.isolated = isolated;
+        });
+        drain(&mut cluster, "a");
+        assert_ne!(cluster.holders(), [0]);
+        cluster.answers[1..].fill(CheckAnswer::Sick);
+        cluster.run(MS(6000));
+        assert_eq!(cluster.holders(), if is_last_resort { vec![0] } else { vec![] });
+        let status = cluster.nodes[1].status(cluster.now);
+        assert_eq!(
+            status.summary.contains("no server but the drained a"),
+            is_last_resort,
+            "{}",
+            status.summary
+        );
+        cluster.answers[2] = CheckAnswer::Well;
+        cluster.run(MS(3000));
+        assert_eq!(cluster.holders(), [2]);
+    }
+}
+
+#[test]
+fn a_drained_server_that_is_as_sick_as_the_holder_takes_nothing() {
+    let mut cluster = started(|config| {
+        config.rules.drained_as_last_resort = true;
+        keep(config);
+    });
+    drain(&mut cluster, "a");
+    cluster.answers.fill(CheckAnswer::Sick);
+    cluster.run(MS(8000));
+    assert!(matches!(cluster.holders()[..], [1 | 2]), "{:?}", cluster.states());
+}
+
+#[test]
+fn the_status_names_the_key_that_has_cost_an_item() {
+    let mut cluster = started(|_| {});
+    cluster.answers.fill(CheckAnswer::Sick);
+    cluster.run(MS(6000));
+    let hints = cluster.nodes[0].status(cluster.now).hints;
+    assert!(hints.iter().any(|hint| hint.contains("when_all_fail") && hint.contains("edition")), "{hints:?}");
+}
+
+#[test]
+fn a_new_check_takes_nothing_away_before_it_has_passed_somewhere() {
+    let mut cluster = started(|_| {});
+    cluster.answers.fill(CheckAnswer::Sick);
+    adopt(&mut cluster, |config| config.systems[0].items[0].checks[0].fall = 1);
+    cluster.run(MS(20_000));
+    assert_eq!(moves(&cluster).iter().filter(|(_, to)| *to == ItemState::Acquiring).count(), 1);
+    assert_eq!(cluster.holders(), [0]);
+    assert!(!cluster.nodes[0].status(cluster.now).healthy());
+    cluster.answers[2] = CheckAnswer::Well;
+    cluster.run(MS(5000));
+    assert_eq!(cluster.holders(), [2]);
+    cluster.answers[2] = CheckAnswer::Sick;
+    cluster.run(MS(5000));
+    assert_eq!(cluster.holders(), [0; 0], "it has passed, so it counts");
+}
+
+#[test]
+fn a_new_check_that_fails_everywhere_prevents_no_failover() {
+    let mut cluster = started(|_| {});
+    cluster.answers.fill(CheckAnswer::Sick);
+    adopt(&mut cluster, |config| config.systems[0].items[0].checks[0].fall = 2);
+    cluster.run(MS(5000));
+    cluster.cut[0] = true;
+    cluster.run(MS(15_000));
+    assert_eq!(cluster.holders().iter().filter(|holder| **holder > 0).count(), 1, "{:?}", cluster.states());
+}
+
+#[test]
+fn an_overload_that_follows_the_item_moves_it_once_to_each_server() {
+    let mut cluster = started(keep);
+    cluster.events.clear();
+    for _ in 0..500 {
+        let answer = |state| if state == ItemState::Active { CheckAnswer::Never } else { CheckAnswer::Well };
+        cluster.answers = cluster.states().into_iter().map(answer).collect();
+        cluster.run(MS(100));
+    }
+    assert_eq!(moves(&cluster).iter().filter(|(_, to)| *to == ItemState::Acquiring).count(), 2);
+    let [holder] = cluster.holders()[..] else { panic!("{:?}", cluster.states()) };
+    cluster.cut[holder] = true;
+    cluster.run(MS(3000));
+    assert!(cluster.holders().iter().any(|other| *other != holder), "the others can still take it");
+}
+
+#[test]
+fn only_the_holder_runs_a_check_that_passes_on_the_holder() {
+    let mut cluster = started(|config| {
+        let mut checks = std::mem::take(&mut config.systems[0].items[0].checks);
+        checks[0].passes_on = Some(PassesOn::Holder);
+        config.systems[0].checks = checks;
+    });
+    assert_eq!(cluster.ran.iter().map(Vec::is_empty).collect::<Vec<_>>(), [false, true, true]);
+    cluster.answers[0] = CheckAnswer::Sick;
+    cluster.run(MS(6000));
+    assert!(matches!(cluster.holders()[..], [1 | 2]), "{:?}", cluster.states());
+}
+
+#[test]
+fn a_job_that_fails_at_each_start_moves_but_an_address_does_not() {
+    for is_job in [true, false] {
+        let mut cluster = started(|config| {
+            if is_job {
+                config.systems[0].alive = RUN_HANDLERS.0.to_owned();
+            }
+        });
+        let item = cluster.nodes[0].config().systems[0].items[0].id;
+        for _ in 0..3 {
+            assert_eq!(cluster.holders(), [0]);
+            cluster.nodes[0].command_failed(item, "the command has failed".to_owned(), cluster.now);
+            cluster.feed(0, Input::Timeout);
+            cluster.run(MS(1000));
+        }
+        assert_eq!(cluster.state(0), if is_job { ItemState::Failing } else { ItemState::Active });
+        assert_eq!(cluster.holders().len(), 1);
+    }
+}
+
+#[test]
+fn a_planned_move_stops_first_before_it_starts_elsewhere() {
+    let mut cluster = started(|config| {
+        config.systems[0].items[0].first = [StartStopCommands { start: "mount".into(), stop: None }].into();
+        config.systems[0].items[0].checks.clear();
+    });
+    cluster.events.clear();
+    drain(&mut cluster, "a");
+    assert!(matches!(moves(&cluster)[..], [(0, ItemState::Standby), (1 | 2, ItemState::Acquiring)]));
+}
+
+#[test]
+fn a_hold_down_evicts_no_item_that_is_to_stay() {
+    let cluster = started(|config| config.systems[0].items[0].policy.failback = Failback::Never);
+    let mut state = cluster.nodes[0].parts.items.cluster_state(&cluster.nodes[0].parts.base, cluster.now);
+    let mut config = Config::clone(cluster.nodes[0].config());
+    config.systems[0].items[0].stay = Some(1);
+    let place = |state: &ClusterState| plan::place(&config, state.clone());
+    state.mature[1] = cluster.now + MS(60_000);
+    assert_eq!(place(&state)[0][0], [0]);
+    let known = state.present.items.entry(config.systems[0].items[0].id).or_default();
+    (known.holds, known.unfit) = ([1].into(), [].into());
+    assert_eq!(place(&state)[0][0], [1]);
+}

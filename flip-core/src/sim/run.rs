@@ -131,7 +131,7 @@ pub fn run_config(case: &SimCase, config: &Config, universe: &Config, timeline: 
         datagrams: world.datagrams,
         simulated: world.now.since(begin),
         #[cfg(feature = "harness")]
-        marks: crate::base::coverage::take(),
+        marks: super::coverage::take(),
         #[cfg(not(feature = "harness"))]
         marks: 0,
         excused: std::mem::take(&mut world.checker.excused),

@@ -5,7 +5,7 @@ pub(crate) mod bootstrap;
 pub mod filter;
 pub mod fragments;
 #[cfg(test)]
-mod golden;
+mod golden_tests;
 pub mod join;
 pub mod message;
 pub mod replay;

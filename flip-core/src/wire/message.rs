@@ -490,139 +490,103 @@ impl Message {
     pub fn encode(&self, body: &mut Vec<u8>) {
         let start = body.len();
         body.extend_from_slice(&[self.kind(), 0, 0]);
-        match self {
-            Self::Swim(bytes) => body.extend_from_slice(bytes),
-            Self::Ping(m) | Self::Pong(m) => codec::encode(m, body),
-            Self::Ballot(m) => codec::encode(m, body),
-            Self::Hint(m) | Self::VerdictAck(m) => codec::encode(m, body),
-            Self::Verdict(m) => codec::encode(m, body),
-            Self::Leave(m) | Self::LeaveAck(m) => codec::encode(m, body),
-            Self::Facts(m) => codec::encode(m, body),
-            Self::FactsWanted => {}
-            Self::Digest(m) => codec::encode(m, body),
-            Self::State(m) => codec::encode(m, body),
-            Self::Claim(m) => codec::encode(m, body),
-            Self::Grant(m) => codec::encode(m, body),
-            Self::Renew(m) => codec::encode(m, body),
-            Self::Renewed(m) => codec::encode(m, body),
-            Self::Release(m) => codec::encode(m, body),
-            Self::Marks(m) => codec::encode(m, body),
-            Self::Flaps(m) => codec::encode(m, body),
-            Self::Told(m) => codec::encode(m, body),
-            Self::Heard(m) => codec::encode(m, body),
-            Self::Aside(m) => codec::encode(m, body),
-            Self::Catalog(m) => codec::encode(m, body),
-            Self::Entries(m) => codec::encode(m, body),
-            Self::Kept(m) => codec::encode(m, body),
-            Self::Exchange(m) => codec::encode(m, body),
-            Self::Propose(m) => codec::encode(m, body),
-            Self::Accepted(m) => codec::encode(m, body),
-            Self::Piece(m) => codec::encode(m, body),
-            Self::MorePieces(m) => codec::encode(m, body),
-            Self::Level(m) => codec::encode(m, body),
-            Self::Ways(heard) => codec::encode(heard, body),
-            Self::Hello(m) => codec::encode(m, body),
-            Self::Duplicate(m) => codec::encode(m, body),
-            Self::Keys(m) => codec::encode(m, body),
-            Self::Ring(m) => codec::encode(m, body),
-        }
+        self.encode_content(body);
         // A state or an exchange is alone in its frame, which has its own length. If the length
         // field is too small for it, the field stays zero.
         let len = u16::try_from(body.len() - start - 3).unwrap_or(0);
         body[start + 1..start + 3].copy_from_slice(&len.to_be_bytes());
     }
+}
 
-    /// Returns the number of its kind on the wire.
-    pub(crate) const fn kind(&self) -> u8 {
-        match self {
-            Self::Swim(_) => 1,
-            Self::Ping(_) => 2,
-            Self::Pong(_) => 3,
-            Self::Ballot(_) => 4,
-            Self::Hint(_) => 5,
-            Self::Verdict(_) => 6,
-            Self::VerdictAck(_) => 7,
-            Self::Leave(_) => 8,
-            Self::LeaveAck(_) => 9,
-            Self::Facts(_) => 10,
-            Self::FactsWanted => 11,
-            Self::Digest(_) => 12,
-            Self::State(_) => 13,
-            Self::Claim(_) => 14,
-            Self::Grant(_) => 15,
-            Self::Renew(_) => 16,
-            Self::Renewed(_) => 17,
-            Self::Release(_) => 18,
-            Self::Marks(_) => 19,
-            Self::Flaps(_) => 20,
-            Self::Told(_) => 21,
-            Self::Heard(_) => 22,
-            Self::Aside(_) => 23,
-            Self::Catalog(_) => 24,
-            Self::Entries(_) => 25,
-            Self::Kept(_) => 26,
-            Self::Exchange(_) => 27,
-            Self::Propose(_) => 28,
-            Self::Accepted(_) => 29,
-            Self::Piece(_) => 30,
-            Self::MorePieces(_) => 31,
-            Self::Hello(_) => 32,
-            Self::Duplicate(_) => 33,
-            Self::Keys(_) => 34,
-            Self::Ring(_) => 35,
-            Self::Level(_) => 36,
-            Self::Ways(_) => 37,
+/// Defines the number, the name and the codec of each kind of message from one table. `Swim` and
+/// `FactsWanted` have no row, because their content is not bincode.
+macro_rules! message_kinds {
+    ($($kind:literal => $variant:ident, $name:literal;)+) => {
+        impl Message {
+            /// Returns the number of its kind on the wire.
+            pub(crate) const fn kind(&self) -> u8 {
+                match self {
+                    Self::Swim(_) => SWIM_KIND,
+                    Self::FactsWanted => FACTS_WANTED_KIND,
+                    $(Self::$variant(_) => $kind,)+
+                }
+            }
+
+            fn encode_content(&self, body: &mut Vec<u8>) {
+                match self {
+                    Self::Swim(bytes) => body.extend_from_slice(bytes),
+                    Self::FactsWanted => {}
+                    $(Self::$variant(content) => codec::encode(content, body),)+
+                }
+            }
+
+            /// Returns `None` for padding and for a kind that this release does not know.
+            fn decode_content(kind: u8, content: &[u8]) -> Result<Option<Self>, DecodeError> {
+                Ok(match kind {
+                    SWIM_KIND => Some(Self::Swim(content.to_vec())),
+                    FACTS_WANTED_KIND => Some(Self::FactsWanted),
+                    $($kind => Some(Self::$variant(codec::decode(content)?)),)+
+                    _ => None,
+                })
+            }
         }
-    }
+
+        /// Returns the name of a kind, for logs and metrics.
+        #[must_use]
+        pub const fn name(kind: u8) -> Option<&'static str> {
+            match kind {
+                SWIM_KIND => Some("swim"),
+                FACTS_WANTED_KIND => Some("facts_wanted"),
+                $($kind => Some($name),)+
+                _ => None,
+            }
+        }
+    };
+}
+
+const SWIM_KIND: u8 = 1;
+const FACTS_WANTED_KIND: u8 = 11;
+
+message_kinds! {
+    2 => Ping, "ping";
+    3 => Pong, "pong";
+    4 => Ballot, "ballot";
+    5 => Hint, "hint";
+    6 => Verdict, "verdict";
+    7 => VerdictAck, "verdict_ack";
+    8 => Leave, "leave";
+    9 => LeaveAck, "leave_ack";
+    10 => Facts, "facts";
+    12 => Digest, "digest";
+    13 => State, "state";
+    14 => Claim, "claim";
+    15 => Grant, "grant";
+    16 => Renew, "renew";
+    17 => Renewed, "renewed";
+    18 => Release, "release";
+    19 => Marks, "marks";
+    20 => Flaps, "flaps";
+    21 => Told, "told";
+    22 => Heard, "heard";
+    23 => Aside, "aside";
+    24 => Catalog, "catalog";
+    25 => Entries, "entries";
+    26 => Kept, "kept";
+    27 => Exchange, "exchange";
+    28 => Propose, "propose";
+    29 => Accepted, "accepted";
+    30 => Piece, "piece";
+    31 => MorePieces, "more_pieces";
+    32 => Hello, "hello";
+    33 => Duplicate, "duplicate";
+    34 => Keys, "keys";
+    35 => Ring, "ring";
+    36 => Level, "level";
+    37 => Ways, "ways";
 }
 
 /// One more than the largest kind.
 pub const KINDS: usize = 38;
-
-/// Returns the name of a kind, for logs and metrics.
-#[must_use]
-pub const fn name(kind: u8) -> Option<&'static str> {
-    Some(match kind {
-        1 => "swim",
-        2 => "ping",
-        3 => "pong",
-        4 => "ballot",
-        5 => "hint",
-        6 => "verdict",
-        7 => "verdict_ack",
-        8 => "leave",
-        9 => "leave_ack",
-        10 => "facts",
-        11 => "facts_wanted",
-        12 => "digest",
-        13 => "state",
-        14 => "claim",
-        15 => "grant",
-        16 => "renew",
-        17 => "renewed",
-        18 => "release",
-        19 => "marks",
-        20 => "flaps",
-        21 => "told",
-        22 => "heard",
-        23 => "aside",
-        24 => "catalog",
-        25 => "entries",
-        26 => "kept",
-        27 => "exchange",
-        28 => "propose",
-        29 => "accepted",
-        30 => "piece",
-        31 => "more_pieces",
-        32 => "hello",
-        33 => "duplicate",
-        34 => "keys",
-        35 => "ring",
-        36 => "level",
-        37 => "ways",
-        _ => return None,
-    })
-}
 
 /// Returns the kind and the content of each message in a valid body, without padding.
 pub(crate) fn contents(mut body: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
@@ -719,46 +683,7 @@ pub fn decode_all(mut body: &[u8]) -> Result<Vec<Message>, DecodeError> {
         let len = if is_long { rest.len() } else { usize::from(u16::from_be_bytes([*high, *low])) };
         let (content, after) = rest.split_at_checked(len).ok_or(DecodeError)?;
         body = after;
-        messages.push(match kind {
-            1 => Message::Swim(content.to_vec()),
-            2 => Message::Ping(codec::decode(content)?),
-            3 => Message::Pong(codec::decode(content)?),
-            4 => Message::Ballot(codec::decode(content)?),
-            5 => Message::Hint(codec::decode(content)?),
-            6 => Message::Verdict(codec::decode(content)?),
-            7 => Message::VerdictAck(codec::decode(content)?),
-            8 => Message::Leave(codec::decode(content)?),
-            9 => Message::LeaveAck(codec::decode(content)?),
-            10 => Message::Facts(codec::decode(content)?),
-            11 => Message::FactsWanted,
-            12 => Message::Digest(codec::decode(content)?),
-            13 => Message::State(codec::decode(content)?),
-            14 => Message::Claim(codec::decode(content)?),
-            15 => Message::Grant(codec::decode(content)?),
-            16 => Message::Renew(codec::decode(content)?),
-            17 => Message::Renewed(codec::decode(content)?),
-            18 => Message::Release(codec::decode(content)?),
-            19 => Message::Marks(codec::decode(content)?),
-            20 => Message::Flaps(codec::decode(content)?),
-            21 => Message::Told(codec::decode(content)?),
-            22 => Message::Heard(codec::decode(content)?),
-            23 => Message::Aside(codec::decode(content)?),
-            24 => Message::Catalog(codec::decode(content)?),
-            25 => Message::Entries(codec::decode(content)?),
-            26 => Message::Kept(codec::decode(content)?),
-            27 => Message::Exchange(codec::decode(content)?),
-            28 => Message::Propose(codec::decode(content)?),
-            29 => Message::Accepted(codec::decode(content)?),
-            30 => Message::Piece(codec::decode(content)?),
-            31 => Message::MorePieces(codec::decode(content)?),
-            32 => Message::Hello(codec::decode(content)?),
-            33 => Message::Duplicate(codec::decode(content)?),
-            34 => Message::Keys(codec::decode(content)?),
-            35 => Message::Ring(codec::decode(content)?),
-            36 => Message::Level(codec::decode(content)?),
-            37 => Message::Ways(codec::decode(content)?),
-            _ => continue,
-        });
+        messages.extend(Message::decode_content(*kind, content)?);
     }
     if body.is_empty() { Ok(messages) } else { Err(DecodeError) }
 }

@@ -22,7 +22,7 @@ use crate::base::id::{CheckRef, ItemRef};
 use crate::config::Config;
 
 /// One event. Fields that its kind does not use are left out.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct Record {
     /// Sequence number of the event since the daemon's start, from 1, without gaps.
@@ -128,13 +128,14 @@ pub struct Record {
 }
 
 /// The importance of an event for the operator.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = Level))]
 #[serde(rename_all = "snake_case")]
 pub enum EventLevel {
     /// Useful when looking for the cause of a problem.
     Debug,
     /// A change that matters to a user.
+    #[default]
     Info,
     /// A problem that an operator should look into.
     Warning,
@@ -148,22 +149,6 @@ impl Record {
     #[must_use]
     pub fn new(event: &Event, config: &Config, seq: u64, wall_ms: u64) -> Self {
         Self { seq, wall_ms, ..describe::event_record(event, config) }
-    }
-
-    /// Creates the record of a site of the federation that went up or down. The node fills in the
-    /// sequence number and time.
-    #[must_use]
-    pub fn site(name: &str, up: bool) -> Self {
-        describe::site_record(name, up)
-    }
-
-    /// Creates the record that no server could take some items if their holder died, with the items
-    /// and the reasons as `text`; or, if that is empty, that others could take them again.
-    /// `is_fault` is false if the cause is planned, such as a drain. The node fills in the sequence
-    /// number and time.
-    #[must_use]
-    pub fn standby(text: String, is_fault: bool) -> Self {
-        describe::standby_record(text, is_fault)
     }
 
     fn with_server(mut self, config: &Config, server: usize) -> Self {

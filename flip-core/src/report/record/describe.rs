@@ -11,58 +11,33 @@ use crate::io::HookAction;
 
 /// Returns a record with a kind, a level and a text only.
 fn plain(kind: &'static str, level: EventLevel, text: impl Into<Cow<'static, str>>) -> Record {
-    Record {
-        seq: 0,
-        wall_ms: 0,
-        kind: Cow::Borrowed(kind),
-        level,
-        text: text.into(),
-        server: None,
-        system: None,
-        item: None,
-        check: None,
-        from: None,
-        to: None,
-        reason: None,
-        cause: None,
-        generation: None,
-        old_generation: None,
-        voters: Vec::new(),
-        ballots: None,
-        quorum: None,
-        after_ms: None,
-        late_ms: None,
-        retry_ms: None,
-        address: None,
-        expected: None,
-        action: None,
-        error: None,
-        failures: None,
-        fall: None,
-        by: None,
-        mac: None,
-        times: None,
-        on: None,
-        version: None,
-        ended: Vec::new(),
-        keys: Vec::new(),
-    }
+    Record { kind: Cow::Borrowed(kind), level, text: text.into(), ..Record::default() }
 }
 
-pub(super) fn site_record(name: &str, up: bool) -> Record {
-    let record = match up {
-        true => plain("site", Info, "site is up"),
-        false => plain("site", Error, "site is down"),
-    };
-    Record { server: Some(name.to_owned()), on: Some(up), ..record }
-}
-
-pub(super) fn standby_record(text: String, is_fault: bool) -> Record {
-    if text.is_empty() {
-        let text = "redundancy restored: items can fail over again";
-        return Record { on: Some(false), ..plain("standby", Info, text) };
+impl Record {
+    /// Creates the record of a site of the federation that went up or down. The node fills in the
+    /// sequence number and time.
+    #[must_use]
+    pub fn site(name: &str, up: bool) -> Self {
+        let record = match up {
+            true => plain("site", Info, "site is up"),
+            false => plain("site", Error, "site is down"),
+        };
+        Self { server: Some(name.to_owned()), on: Some(up), ..record }
     }
-    Record { on: Some(true), ..plain("standby", if is_fault { Warning } else { Info }, text) }
+
+    /// Creates the record that no server could take some items if their holder died, with the items
+    /// and the reasons as `text`; or, if that is empty, that others could take them again.
+    /// `is_fault` is false if the cause is planned, such as a drain. The node fills in the sequence
+    /// number and time.
+    #[must_use]
+    pub fn standby(text: String, is_fault: bool) -> Self {
+        if text.is_empty() {
+            let text = "redundancy restored: items can fail over again";
+            return Self { on: Some(false), ..plain("standby", Info, text) };
+        }
+        Self { on: Some(true), ..plain("standby", if is_fault { Warning } else { Info }, text) }
+    }
 }
 
 pub(super) fn event_record(event: &Event, config: &Config) -> Record {

@@ -32,7 +32,6 @@ pub struct FileLayer {
 /// The content in parts, in listed order. Values are JSON texts.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct FileParts {
-    pub cluster: Arc<str>,
     pub servers: Vec<(String, Arc<str>)>,
     pub systems: Vec<FileLayerSystem>,
     /// All entries by key.
@@ -364,7 +363,7 @@ fn split_into_parts(root: &Value, federated: bool) -> Option<FileParts> {
         }
     }
     let cluster: Arc<str> = canonical_json(&Value::Object(root)).into();
-    let mut by_key = BTreeMap::from([(CatalogKey::Cluster, Arc::clone(&cluster))]);
+    let mut by_key = BTreeMap::from([(CatalogKey::Cluster, cluster)]);
     for (id, value) in &servers {
         by_key.insert(CatalogKey::Server(id.clone()), Arc::clone(value));
     }
@@ -374,7 +373,7 @@ fn split_into_parts(root: &Value, federated: bool) -> Option<FileParts> {
             by_key.insert(CatalogKey::Item(name.clone(), item.clone()), Arc::clone(value));
         }
     }
-    Some(FileParts { cluster, servers, systems, by_key, omits_global_script_items })
+    Some(FileParts { servers, systems, by_key, omits_global_script_items })
 }
 
 fn is_global(item: &Value) -> bool {

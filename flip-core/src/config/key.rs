@@ -98,15 +98,7 @@ fn read<'a>(text: &'a [u8], at: &SourceLocation, problems: &mut Problems) -> Clu
 }
 
 fn from_hex(text: &[u8]) -> Option<ClusterKey> {
-    if text.len() != 64 {
-        return None;
-    }
-    let digit = |byte: u8| char::from(byte).to_digit(16).and_then(|digit| u8::try_from(digit).ok());
-    let mut key = ClusterKey([0; 32]);
-    for (byte, pair) in key.0.iter_mut().zip(text.chunks_exact(2)) {
-        *byte = digit(pair[0])? << 4 | digit(pair[1])?;
-    }
-    Some(key)
+    blake3::Hash::from_hex(text).ok().map(|bytes| ClusterKey(bytes.into()))
 }
 
 #[cfg(test)]

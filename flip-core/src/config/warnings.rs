@@ -6,11 +6,10 @@ use std::net::{IpAddr, SocketAddr};
 
 use super::ip::takes_part;
 use super::parsed::{ParsedConfig, ParsedServer};
-use super::policy::{self, TakeCoverage};
 use super::problem::Problems;
 use super::raw::abbreviate;
 use super::source::SourceLocation;
-use super::{Profile, federation};
+use super::{IsolationPolicy, Profile, federation, policy};
 use crate::base::quorum::majority;
 
 /// Largest number of servers for `turbo`: up to it, all servers ping each other.
@@ -49,8 +48,10 @@ fn warn_quorum(parsed: &ParsedConfig, voters: usize, quorum: usize, problems: &m
         "add a `witness` such as {\"ping\": \"GATEWAY_IP\"} to prevent an isolated server from taking over";
     let has_witness = parsed.local.witness.is_some();
     let dropped = policy::first_drop_location(parsed);
-    let taken = policy::take_coverage(parsed);
-    let except = if taken == TakeCoverage::Some { " (except for \"take\" items)" } else { "" };
+    // A server takes `take` items even without a quorum.
+    let has_take = parsed.items().any(|item| item.policy.isolated == IsolationPolicy::Take);
+    let is_all_take = has_take && parsed.items().all(|item| item.policy.isolated == IsolationPolicy::Take);
+    let except = if has_take && !is_all_take { " (except for \"take\" items)" } else { "" };
     if servers == 1 {
         let message = "the cluster has a single server, so failover is not possible";
         // Servers with yaim.yml find each other in etcd.
@@ -59,7 +60,7 @@ fn warn_quorum(parsed: &ParsedConfig, voters: usize, quorum: usize, problems: &m
             false => "list all servers of the cluster in the config of every server",
         };
         problems.warning(&in_servers, message, help);
-    } else if quorum == voters && taken == TakeCoverage::All {
+    } else if quorum == voters && is_all_take {
         // The remaining server takes the items alone, as the config says.
     } else if voters == 1 {
         let message = format!("there is only one voter: if it fails, failover is not possible{except}");

@@ -394,12 +394,6 @@ impl Sessions {
         self.get(server)?.live.as_ref().map(|live| live.since)
     }
 
-    /// Returns the live session of a server.
-    #[cfg(test)]
-    pub(crate) fn live_session(&self, server: usize) -> Option<u64> {
-        self.get(server)?.live.as_ref().map(|live| live.id)
-    }
-
     /// Returns the id of the key that a server used last.
     pub(crate) fn key(&self, server: usize) -> Option<u8> {
         self.get(server)?.key
@@ -426,6 +420,13 @@ impl Sessions {
 mod tests {
     use super::*;
     use std::time::Duration;
+
+    impl Sessions {
+        /// Returns the live session of a server.
+        pub(crate) fn live_session(&self, server: usize) -> Option<u64> {
+            self.get(server)?.live.as_ref().map(|live| live.id)
+        }
+    }
 
     fn header(session: u64, counter: u64) -> PacketHeader {
         PacketHeader { wire: 1, key: 0, server: 1, session, counter }

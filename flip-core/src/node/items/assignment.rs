@@ -62,24 +62,6 @@ impl Items {
         self.compare_with_plan(base);
     }
 
-    /// Asserts that `flip plan` places the items as this node has just done. A plan ignores items
-    /// that a host has outside of flip, so systems with such items are skipped.
-    #[cfg(any(test, feature = "harness"))]
-    fn compare_with_plan(&self, base: &LowerLayers) {
-        if base.cx.config.item_count() > 100 {
-            return;
-        }
-        let planned = crate::placement::plan::place(&base.cx.config, self.cluster_state(base, base.cx.now));
-        let host_owners = self.host_item_owners(base);
-        for (system, planned) in planned.into_iter().enumerate() {
-            let spec = &base.cx.config.systems[system];
-            let is_host_owned = |item: &crate::config::Item| host_owners.has(item.id);
-            if spec.trial || !spec.items.iter().any(is_host_owned) {
-                assert_eq!(self.table.placement[system], planned, "flip plan disagrees on {}", spec.name);
-            }
-        }
-    }
-
     /// Schedules a step of every item, because the reachable servers may have changed.
     pub(crate) fn on_reachability_changed(&mut self) {
         self.same_config_placement.clear();

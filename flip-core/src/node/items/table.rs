@@ -21,7 +21,7 @@ use crate::placement::{self, Holders};
 #[derive(Debug)]
 pub(crate) struct ItemTable {
     /// By system, then by item.
-    items: Vec<Vec<LocalItem>>,
+    pub(crate) items: Vec<Vec<LocalItem>>,
     /// The servers to which placement assigns each item. Follows the view after it has settled.
     pub(crate) placement: Vec<Vec<Holders>>,
     /// The homes of each system's items ([`placement::homes`]).
@@ -195,22 +195,6 @@ impl LocalItem {
 }
 
 impl ItemTable {
-    /// Adds the table to a digest of what a node knows, except for what follows from the config.
-    #[cfg(any(test, feature = "sim"))]
-    pub(crate) fn trace(&self, trace: &mut crate::sim::trace::TraceDigest) {
-        use std::hash::Hash;
-        (&self.items, &self.placement, self.next_hook_id, self.hooks.len()).hash(trace);
-        (
-            self.stale,
-            self.facts_dirty,
-            self.facts_published_at,
-            self.placement_dirty,
-            self.placed,
-            self.member_batch,
-        )
-            .hash(trace);
-    }
-
     /// Returns the table for a config, with no item here.
     pub(crate) fn new(config: &Config, now: Time) -> Self {
         let row = |system: &System| system.items.iter().map(|_| LocalItem::new(now)).collect();

@@ -60,12 +60,6 @@ impl Membership {
         self.skewed_servers.contains(&server)
     }
 
-    /// Treats a server as running another config, whatever it advertises.
-    #[cfg(test)]
-    pub(crate) fn assume_other_config(&mut self, server: usize) {
-        self.skewed_servers.insert(server);
-    }
-
     /// Returns whether all servers are known to run this node's config.
     pub(crate) fn all_have_this_config(&self) -> bool {
         self.skewed_servers.is_empty()

@@ -20,6 +20,8 @@ pub(crate) mod probing;
 pub(crate) mod records;
 pub(crate) mod removed;
 pub(crate) mod stall;
+#[cfg(any(test, feature = "sim"))]
+mod testing;
 pub(crate) mod transports;
 pub(crate) mod verdict_quorums;
 pub(crate) mod verdicts;

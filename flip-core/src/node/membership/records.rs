@@ -100,18 +100,3 @@ impl ServerRecords {
         }
     }
 }
-
-#[cfg(any(test, feature = "sim"))]
-impl crate::node::membership::Membership {
-    /// Returns the state that datagrams and verdicts change, for the simulator's fingerprint.
-    pub(crate) fn last_heard_and_broadcasts(&self) -> Vec<(usize, Option<Time>, &Option<VerdictBroadcast>)> {
-        self.records
-            .iter()
-            .map(|(server, record)| (server, record.last_heard, &record.verdict_broadcast))
-            .collect()
-    }
-
-    pub(crate) const fn ballots(&self) -> &crate::rules::ballot::BallotBox {
-        &self.ballots
-    }
-}

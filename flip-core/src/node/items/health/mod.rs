@@ -37,6 +37,8 @@
 mod last_resort_tests;
 pub(crate) mod passes;
 pub(crate) mod schedule;
+#[cfg(any(test, feature = "sim"))]
+mod testing;
 #[cfg(test)]
 mod tests;
 

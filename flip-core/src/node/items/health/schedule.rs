@@ -284,7 +284,7 @@ impl Items {
 
     /// Returns for how long an unhealthy check has to succeed before it counts as healthy, and why;
     /// none if it need not wait.
-    fn recovery_hold_down(&self, base: &LowerLayers, index: usize) -> Option<(Duration, String)> {
+    pub(super) fn recovery_hold_down(&self, base: &LowerLayers, index: usize) -> Option<(Duration, String)> {
         let tracker = &self.health.trackers[index];
         let wait = tracker.hold_down(base.cx.config.timing.mature, base.cx.now);
         if tracker.was_overloaded() {
@@ -298,17 +298,6 @@ impl Items {
         }
         let has_moved = self.items_of_check(base, index).any(|at| self.has_unrecorded_stay(base, at));
         has_moved.then(|| (limits::CHECK_HOLD_DOWN_PERIOD, "another server has just taken over".to_owned()))
-    }
-
-    /// Returns how long until all checks that succeed again count as healthy; none if none waits.
-    #[cfg(any(test, feature = "sim"))]
-    pub(crate) fn hold_down_remaining(&self, base: &LowerLayers) -> Option<Duration> {
-        let now = base.cx.now;
-        let ends = |index: usize| {
-            Some(self.health.trackers[index].recovering_since? + self.recovery_hold_down(base, index)?.0)
-        };
-        let last = (0..self.health.trackers.len()).filter_map(ends).max()?;
-        (last > now).then(|| last.since(now))
     }
 
     /// If no other server may have the item, stops waiting for things that are no evidence against

@@ -6,7 +6,10 @@ use std::time::Duration;
 use crate::base::event::ItemState;
 use crate::base::id::ItemRef;
 use crate::base::time::Time;
+use crate::node::Node;
+use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
+use crate::node::items::table::ItemTable;
 use crate::node::parts::NodeParts;
 use crate::sim::trace::TraceDigest;
 
@@ -110,5 +113,48 @@ impl NodeParts {
     /// Returns the state of an item here and when it began.
     pub(crate) fn item_state(&self, at: ItemRef) -> (ItemState, Time) {
         self.items.item_state(at)
+    }
+}
+
+impl Node {
+    /// Also supports the next wire version, as a node of the next release will.
+    pub fn speak_next_version(&mut self) {
+        self.parts.base.cx.channel.seals.speak(crate::wire::seal::NEXT_WIRE_VERSION);
+    }
+}
+
+impl Items {
+    /// Asserts that `flip plan` places the items as this node has just done. A plan ignores items
+    /// that a host has outside of flip, so systems with such items are skipped.
+    #[cfg(any(test, feature = "harness"))]
+    pub(crate) fn compare_with_plan(&self, base: &LowerLayers) {
+        if base.cx.config.item_count() > 100 {
+            return;
+        }
+        let planned = crate::placement::plan::place(&base.cx.config, self.cluster_state(base, base.cx.now));
+        let host_owners = self.host_item_owners(base);
+        for (system, planned) in planned.into_iter().enumerate() {
+            let spec = &base.cx.config.systems[system];
+            let is_host_owned = |item: &crate::config::Item| host_owners.has(item.id);
+            if spec.trial || !spec.items.iter().any(is_host_owned) {
+                assert_eq!(self.table.placement[system], planned, "flip plan disagrees on {}", spec.name);
+            }
+        }
+    }
+}
+
+impl ItemTable {
+    /// Adds the table to a digest of what a node knows, except for what follows from the config.
+    fn trace(&self, trace: &mut TraceDigest) {
+        (&self.items, &self.placement, self.next_hook_id, self.hooks.len()).hash(trace);
+        (
+            self.stale,
+            self.facts_dirty,
+            self.facts_published_at,
+            self.placement_dirty,
+            self.placed,
+            self.member_batch,
+        )
+            .hash(trace);
     }
 }

@@ -16,7 +16,6 @@ use crate::config::Config;
 use crate::io::{CheckFault, Command, Input, Output};
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::channel::fragmentation::ReassembledMessage;
-use crate::node::channel::paths::DatagramArrival;
 use crate::node::channel::sessions::{ProofOutcome, SessionStatus};
 use crate::node::gossip::script_facts::ScriptFactUpdate;
 use crate::node::items::Items;
@@ -291,11 +290,6 @@ impl NodeParts {
     }
 }
 
-/// Classifies a datagram that arrives for the first time.
-fn first_arrival(body: &[u8]) -> DatagramArrival {
-    if message::is_path_report(body) { DatagramArrival::Report } else { DatagramArrival::First }
-}
-
 /// Messages of the other servers.
 impl NodeParts {
     /// Handles a datagram. Returns false if it was refused: then nothing has changed.
@@ -304,22 +298,17 @@ impl NodeParts {
         let admitted = self.base.cx.admit(Some(from), data, limits::MAX_DATAGRAM_LEN);
         let done = admitted.and_then(|(header, status, body)| {
             let done = self.on_decrypted(from, data.len(), &header, status, &body);
-            let arrival = done.map(|()| first_arrival(&body));
             self.base.cx.channel.outbox.recycle_buffer(body);
-            arrival
+            done
         });
         let cx = &mut self.base.cx;
-        let arrival = match done {
-            Ok(arrival) => Some(arrival),
-            // It has already arrived by another path.
-            Err(Refusal::Replay) => Some(DatagramArrival::Duplicate),
-            Err(_) => None,
-        };
-        if let (Some(path), Some(arrival)) = (path, arrival) {
-            if cx.channel.paths.on_datagram(from, path, arrival, cx.now) {
+        // It has already arrived by another path.
+        let is_duplicate = done == Err(Refusal::Replay);
+        if let Some(path) = path.filter(|_| done.is_ok() || is_duplicate) {
+            if cx.channel.paths.on_datagram(from, path, is_duplicate, cx.now) {
                 cx.send_path_report(from);
             }
-            if arrival == DatagramArrival::Duplicate {
+            if is_duplicate {
                 return false;
             }
         }
@@ -536,7 +525,7 @@ impl NodeParts {
             let path = base.cx.open_stream_path(header.server);
             if self.on_decrypted(from, data.len(), &header, status, &body).is_ok() {
                 let cx = &mut self.base.cx;
-                if cx.channel.paths.on_datagram(from, path, first_arrival(&body), cx.now) {
+                if cx.channel.paths.on_datagram(from, path, false, cx.now) {
                     cx.send_path_report(from);
                 }
             }

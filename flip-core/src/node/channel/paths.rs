@@ -76,16 +76,6 @@ struct NetworkPath {
     stable_since: Option<Time>,
 }
 
-/// How a datagram came.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum DatagramArrival {
-    First,
-    /// It had come on another path before.
-    Duplicate,
-    /// It is a report, which goes on all paths anyway.
-    Report,
-}
-
 /// A path that carries nothing, in one direction at least.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct DeadPath {
@@ -209,12 +199,13 @@ impl PathTable {
     }
 
     /// Records that a datagram of a server arrived on a path. Returns whether a report is due,
-    /// because the server was suspected and the last reports to it were empty.
+    /// because the server was suspected and the last reports to it were empty. A duplicate had come
+    /// on another path before.
     pub(crate) fn on_datagram(
         &mut self,
         server: SocketAddr,
         index: usize,
-        arrival: DatagramArrival,
+        is_duplicate: bool,
         now: Time,
     ) -> bool {
         // The datagram may have brought another config, with fewer paths.
@@ -229,7 +220,7 @@ impl PathTable {
         }
         let is_better = index < peer.best && peer.paths[index].is_stable(now) && peer.reaches_peer(index);
         let is_preferred = is_better || suspected_since.is_some();
-        if index != peer.best && arrival != DatagramArrival::Duplicate && is_preferred {
+        if index != peer.best && !is_duplicate && is_preferred {
             peer.paths[peer.best].stable_since = None;
             peer.best = index;
         }

@@ -7,10 +7,9 @@ use crate::base::time::{Time, millis};
 use crate::config::{IsolationPolicy, System};
 use crate::node::explain::Observer;
 use crate::node::items::base::LowerLayers;
-use crate::node::items::health::CheckReport;
 use crate::report::status::{
-    CaseStatus, CatalogStatus, CheckHealth, CheckStatus, DrainingStatus, HolderStatus, ItemStatus,
-    MemberState, MemberStatus, PROBLEMS_FACT, Status,
+    CaseStatus, CatalogStatus, DrainingStatus, HolderStatus, ItemStatus, MemberState, MemberStatus,
+    PROBLEMS_FACT, Status,
 };
 
 impl Observer<'_> {
@@ -162,7 +161,7 @@ impl Observer<'_> {
             unclean_on: gossip.unclean_on(cx, id).map(name),
             retired: system.items[at.item].retired,
             link: self.takes_part(at).then(|| self.items.link_state(at)),
-            checks: self.check_status(at, now),
+            checks: self.items.check_status(at, now),
             unhealthy_on: self.unhealthy_on(at).map(name).collect(),
             failure: self.items.table.failure(at, now),
             unusable: self.items.unusable_status(self.base, at, now),
@@ -189,24 +188,6 @@ impl Observer<'_> {
             Some(DrainingStatus { server: server.id.clone(), connections: *connections, left_ms })
         };
         all.filter_map(status).collect()
-    }
-
-    /// Returns the last results of an item's health checks on this node.
-    pub(crate) fn check_status(&self, at: ItemRef, now: Time) -> Vec<CheckStatus> {
-        let status = |check: CheckReport<'_>| CheckStatus {
-            check: check.spec.kind.to_string(),
-            health: match check.state {
-                Fitness::Fit => CheckHealth::Healthy,
-                Fitness::Young | Fitness::Unproven => CheckHealth::Unproven,
-                Fitness::Unhealthy => CheckHealth::Unhealthy,
-            },
-            since_ms: millis(now.since(check.since)),
-            failures: check.failures,
-            error: check.error.map(|(text, _)| text.clone()),
-            error_ms: check.error.map(|(_, at)| millis(now.since(*at))),
-            unanswered: check.inconclusive,
-        };
-        self.items.health_of(at).map(status).collect()
     }
 
     pub(crate) fn takes_part(&self, at: ItemRef) -> bool {

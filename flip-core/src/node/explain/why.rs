@@ -5,7 +5,6 @@
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use crate::base::event::{ItemState, Reason};
 use crate::base::fitness::Fitness;
@@ -26,8 +25,7 @@ use crate::placement::plan::{self, Plan, WhatIf};
 use crate::report::status::CheckHealth;
 use crate::report::why::{
     CandidateServer, CaseExplanation, FailedCheck, HomeExplanation, ItemExplanation, ItemMoveSummary,
-    LeaseExplanation, MoveKind, MoveSummary, PlacementObstacle, PlacementReason, RefusedLease,
-    StayExplanation, WaitReason,
+    MoveKind, MoveSummary, PlacementObstacle, PlacementReason, StayExplanation, WaitReason,
 };
 use crate::rules::view::Liveness;
 
@@ -136,7 +134,7 @@ impl Observer<'_> {
             because,
             waits: self.wait_reasons(at, &wanted, now),
             wanted: self.server_names(wanted),
-            lease: (cx.isolation_policy(at) == IsolationPolicy::Drop).then(|| self.explain_lease(at, now)),
+            lease: self.base.needs_lease(at).then(|| self.base.leases.explain(cx, at, now)),
             cases: self.explain_cases(at, now),
             moves: self.moves_of(at, now),
             isolated: status.isolated,
@@ -290,7 +288,7 @@ impl Observer<'_> {
                 against.push(PlacementObstacle::Unproven { returns_in_ms });
             }
             Fitness::Unhealthy if is_local => {
-                let checks = self.check_status(at, now).into_iter();
+                let checks = self.items.check_status(at, now).into_iter();
                 let failed = checks.filter(|check| check.health == CheckHealth::Unhealthy);
                 let checks =
                     failed.map(|check| FailedCheck { check: check.check, error: check.error }).collect();
@@ -390,7 +388,7 @@ impl Observer<'_> {
                 Some(_) | None => WaitReason::Handover { from, to: others },
             });
         }
-        if self.items.item_state(at).0 == ItemState::Releasing && self.items.table.progress(at).hook.is_some()
+        if self.items.item_state(at).0 == ItemState::Releasing && self.items.table.running_hook(at).is_some()
         {
             self.add_local_wait_reasons(at, now, &mut waits);
         }
@@ -400,8 +398,7 @@ impl Observer<'_> {
 
     /// Adds what this node has to wait for before it can take or release an item.
     pub(crate) fn add_local_wait_reasons(&self, at: ItemRef, now: Time, waits: &mut Vec<WaitReason>) {
-        let progress = self.items.table.progress(at);
-        if let Some(action) = progress.hook {
+        if let Some((_, action)) = self.items.table.running_hook(at) {
             let since_ms = millis(now.since(self.items.item_state(at).1));
             waits.push(WaitReason::HookRuns { action: action.name().to_owned(), since_ms });
             return;
@@ -411,7 +408,7 @@ impl Observer<'_> {
         {
             waits.push(WaitReason::Retry { error: failure.error, in_ms });
         }
-        if let Some(running) = progress.blocking_hooks {
+        if let Some(running) = self.items.table.queue.blocking_hooks(at) {
             let limit = self.base.cx.config.systems[at.system].hooks.parallel;
             waits.push(WaitReason::Parallel { running, limit });
         }
@@ -431,7 +428,7 @@ impl Observer<'_> {
             TakeWait::Stop(holder) => waits.push(WaitReason::Releasing { from: name(holder) }),
             TakeWait::Probe(_) => waits.extend(self.arp_witness_wait(at, now)),
             TakeWait::Lease => {
-                let lease = self.explain_lease(at, now);
+                let lease = self.base.leases.explain(&self.base.cx, at, now);
                 waits.push(WaitReason::Lease { granted: lease.granted.len(), needed: lease.needed });
             }
         }
@@ -440,7 +437,7 @@ impl Observer<'_> {
     /// Returns the wait for another host that answers ARP or NDP probes for an item; none if nobody
     /// has answered yet.
     fn arp_witness_wait(&self, at: ItemRef, now: Time) -> Option<WaitReason> {
-        let responder = self.items.table.progress(at).responder?;
+        let responder = self.items.table.responder(at)?;
         if let Some(on) = self.items.external_owner(self.base, at) {
             return Some(WaitReason::HostHas { on });
         }
@@ -452,28 +449,6 @@ impl Observer<'_> {
             since_ms: millis(now.since(responder.since)),
             taken_in_ms: millis((responder.since + timeout).since(now)),
         })
-    }
-
-    /// Returns the state of an item's lease, with the voters that granted or refused it.
-    pub(crate) fn explain_lease(&self, at: ItemRef, now: Time) -> LeaseExplanation {
-        let cx = &self.base.cx;
-        let id = cx.item_id(at);
-        let lease = self.base.leases.snapshot(cx.item_index.at(at), now);
-        let granted = cx.config.voters.iter().filter(|voter| lease.granted.contains(voter));
-        let refused = cx.config.voters.iter().filter_map(|voter| {
-            let wait = cx.history.refused_for(id, cx.config.servers[*voter].short, now)?;
-            Some(RefusedLease { voter: cx.server_name(*voter), for_ms: millis(wait) })
-        });
-        LeaseExplanation {
-            claimed: lease.claimed,
-            held_for_ms: lease.deadline.filter(|until| *until > now).map(|until| millis(until.since(now))),
-            needed: lease.needed,
-            granted: granted.map(|voter| cx.server_name(*voter)).collect(),
-            refused: refused.collect(),
-            promised_to: if cx.is_voter() { lease.promised_to.map(|to| cx.server_name(to)) } else { None },
-            silent_for_ms: (cx.is_voter() && lease.quarantine_remaining > Duration::ZERO)
-                .then(|| millis(lease.quarantine_remaining)),
-        }
     }
 
     /// Returns the open cases about servers that take part in the item's system.

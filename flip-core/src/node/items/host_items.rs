@@ -251,7 +251,7 @@ impl Items {
             return None;
         }
         // No live daemon reports the copy, but a host answers this node's probes.
-        if let Some(responder) = self.table.progress(at).responder {
+        if let Some(responder) = self.table.responder(at) {
             let server = responder.server.and_then(|server| base.cx.config.server_index(server));
             return Some(server.map_or_else(|| format_mac(responder.mac), name));
         }

@@ -58,6 +58,7 @@ use crate::node::items::link_state::LinkFaults;
 use crate::node::items::table::ItemTable;
 
 /// Everything that this node knows about its items, and about how fit it is for them.
+#[derive(Default)]
 pub(crate) struct Items {
     pub(crate) table: ItemTable,
     pub(crate) health: HealthChecks,
@@ -75,17 +76,7 @@ pub(crate) struct Items {
 impl Items {
     /// Returns the items of a node that has just started.
     pub(crate) fn new(config: &Config, now: Time) -> Self {
-        Self {
-            table: ItemTable::new(config, now),
-            health: HealthChecks::new(config, now),
-            passes: PassHistory::default(),
-            links: LinkFaults::default(),
-            host_items: HostItems::default(),
-            own_address_lost_at: None,
-            reachable: ReachablePlacement::default(),
-            same_config_placement: BTreeMap::new(),
-            failback: FailbackTimers::default(),
-        }
+        Self { table: ItemTable::new(config, now), health: HealthChecks::new(config, now), ..Self::default() }
     }
 
     /// Remaps positions after a config change. Returns the new position of each health check, and

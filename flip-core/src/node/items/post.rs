@@ -13,7 +13,7 @@ use crate::node::items::base::LowerLayers;
 use crate::node::items::table::LocalItem;
 
 /// The changes that `post` hooks have to report, by system.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct PendingPostHooks {
     systems: Vec<SystemPostState>,
 }

@@ -18,7 +18,7 @@ use crate::node::items::queue::StepQueue;
 use crate::placement::{self, Holders};
 
 /// All items of the config as this node knows them.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct ItemTable {
     /// By system, then by item.
     pub(crate) items: Vec<Vec<LocalItem>>,
@@ -202,18 +202,11 @@ impl ItemTable {
             items: config.systems.iter().map(row).collect(),
             placement: config.systems.iter().map(|system| vec![Vec::new(); system.items.len()]).collect(),
             homes: (0..config.systems.len()).map(|system| placement::homes(config, system)).collect(),
-            hooks: BTreeMap::new(),
             next_hook_id: 1,
             post_hooks: PendingPostHooks::new(config.systems.len()),
             stale: true,
             queue: StepQueue::new(config.systems.len()),
-            facts_dirty: false,
-            facts_published_at: None,
-            placement_dirty: false,
-            placed: false,
-            member_batch: None,
-            outdated: BTreeSet::new(),
-            adopting: false,
+            ..Self::default()
         }
     }
 
@@ -373,31 +366,13 @@ impl ItemTable {
         &mut self.items[at.system][at.item]
     }
 
-    /// Returns the progress of an item here.
-    pub(crate) fn progress(&self, at: ItemRef) -> ItemProgress {
-        ItemProgress {
-            hook: self.running_hook(at).map(|(_, action)| action),
-            blocking_hooks: self.queue.blocking_hooks(at),
-            wanted_since: self.at(at).acquisition.wanted_since,
-            responder: self.at(at).acquisition.holder_probe.and_then(|probe| probe.responder),
-        }
+    /// Returns the host that answers for an item on the network.
+    pub(crate) fn responder(&self, at: ItemRef) -> Option<ObservedHolder> {
+        self.at(at).acquisition.holder_probe?.responder
     }
 
     /// Returns the number of running hooks, and of items that wait for one to end.
     pub(crate) fn queue_depths(&self) -> (usize, usize) {
         (self.hooks.len(), self.queue.waiting_count())
     }
-}
-
-/// The progress of an item here, for the operator.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct ItemProgress {
-    /// The hook that runs.
-    pub(crate) hook: Option<HookAction>,
-    /// The number of running hooks of its system, if it waits for one of them to end.
-    pub(crate) blocking_hooks: Option<usize>,
-    /// Since when this node has wanted to take it from its present holder.
-    pub(crate) wanted_since: Option<Time>,
-    /// The host that answers for it on the network.
-    pub(crate) responder: Option<ObservedHolder>,
 }

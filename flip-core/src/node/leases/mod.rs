@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::base::id::{ItemId, ItemRef, ShortId};
-use crate::base::time::Time;
+use crate::base::time::{Time, millis};
 use crate::base::{limits, quorum};
 use crate::config::index_map::{IndexMap, reindex_item_vec, rekey, vec_from_positions};
 use crate::config::{Config, ReleaseMechanism, System};
@@ -22,6 +22,7 @@ use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::gossip::Gossip;
 use crate::node::leases::addresses::LeasedAddresses;
 use crate::node::membership::Membership;
+use crate::report::why::{LeaseExplanation, RefusedLease};
 use crate::rules::lease::token::{ClaimToken, TokenCounter};
 use crate::rules::lease::{
     ClockDriftMonitor, ItemIndex, LeaseHolder, LeaseVoter, LongestPromise, MIN_UNFENCED_LEASE_TTL,
@@ -91,23 +92,6 @@ pub(crate) struct NodeLeases {
     pub(crate) token_counter: TokenCounter,
     /// Votes that wait for a higher ceiling, each with its claimant.
     deferred_votes: Vec<(ShortId, TokenVote)>,
-}
-
-/// The state of an item's lease, for the operator.
-#[derive(Clone, Debug)]
-pub(crate) struct LeaseSnapshot {
-    /// True if this node claims it.
-    pub(crate) claimed: bool,
-    /// Until when this node may hold the item.
-    pub(crate) deadline: Option<Time>,
-    /// Number of grants that it needs.
-    pub(crate) needed: usize,
-    /// The voters that have granted the present claim.
-    pub(crate) granted: BTreeSet<usize>,
-    /// The server to which this node, as a voter, has granted it.
-    pub(crate) promised_to: Option<usize>,
-    /// For how much longer this node, as a voter, grants nothing.
-    pub(crate) quarantine_remaining: Duration,
 }
 
 /// A claim that not all voters have granted.
@@ -238,16 +222,27 @@ impl NodeLeases {
         self.voter.silent_for(now)
     }
 
-    /// Returns the state of an item's lease.
-    pub(crate) fn snapshot(&self, position: usize, now: Time) -> LeaseSnapshot {
+    /// Returns the state of an item's lease, with the voters that granted or refused it.
+    pub(crate) fn explain(&self, cx: &Ctx, at: ItemRef, now: Time) -> LeaseExplanation {
+        let position = cx.item_index.at(at);
         let token = &self.tokens[position];
-        LeaseSnapshot {
-            claimed: self.holder.epoch(position).is_some(),
-            deadline: self.holder.deadline(position).filter(|_| token.proposed.is_none()),
+        let deadline = self.holder.deadline(position).filter(|_| token.proposed.is_none());
+        let granters: BTreeSet<_> = self.holder.granted_by(position).collect();
+        let has_granted = |voter: &&usize| granters.contains(*voter) && !token.awaits(**voter, now);
+        let refused = cx.config.voters.iter().filter_map(|voter| {
+            let wait = cx.history.refused_for(cx.item_id(at), cx.short_of(*voter), now)?;
+            Some(RefusedLease { voter: cx.server_name(*voter), for_ms: millis(wait) })
+        });
+        let promised_to = self.voter.promised_to(position, now).filter(|_| cx.is_voter());
+        let quarantine = self.quarantine_remaining(now);
+        LeaseExplanation {
+            claimed: self.is_claimed(position),
+            held_for_ms: deadline.filter(|until| *until > now).map(|until| millis(until.since(now))),
             needed: self.holder.needed(),
-            granted: self.holder.granted_by(position).filter(|voter| !token.awaits(*voter, now)).collect(),
-            promised_to: self.voter.promised_to(position, now),
-            quarantine_remaining: self.voter.silent_for(now),
+            granted: cx.config.voters.iter().filter(has_granted).map(|at| cx.server_name(*at)).collect(),
+            refused: refused.collect(),
+            promised_to: promised_to.map(|to| cx.server_name(to)),
+            silent_for_ms: (cx.is_voter() && !quarantine.is_zero()).then(|| millis(quarantine)),
         }
     }
 

@@ -2,6 +2,7 @@
 //! [`view`](crate::rules::view).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::LazyLock;
 
 use crate::base::time::Time;
 use crate::config::index_map::IndexMap;
@@ -10,7 +11,7 @@ use crate::config::index_map::IndexMap;
 #[derive(Debug, Default)]
 pub(crate) struct ServerRecords(BTreeMap<usize, ServerRecord>);
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct ServerRecord {
     /// When it was last heard.
     pub(super) last_heard: Option<Time>,
@@ -54,31 +55,15 @@ pub(super) struct PeerConfigState {
     pub(super) is_reported: bool,
 }
 
-impl ServerRecord {
-    const fn new() -> Self {
-        Self {
-            last_heard: None,
-            contact_restored_at: None,
-            last_proven_alive: None,
-            holder_pinged_at: None,
-            feature_version: None,
-            version_asked_since: None,
-            flaps: BTreeMap::new(),
-            verdict_broadcast: None,
-            config: PeerConfigState { digest: None, hashes: None, suspected_skew: None, is_reported: false },
-        }
-    }
-}
-
 impl ServerRecords {
     /// Returns the record of a server, which is empty if there is nothing to remember.
     pub(super) fn get(&self, server: usize) -> &ServerRecord {
-        static EMPTY: ServerRecord = ServerRecord::new();
+        static EMPTY: LazyLock<ServerRecord> = LazyLock::new(ServerRecord::default);
         self.0.get(&server).unwrap_or(&EMPTY)
     }
 
     pub(super) fn get_mut(&mut self, server: usize) -> &mut ServerRecord {
-        self.0.entry(server).or_insert_with(ServerRecord::new)
+        self.0.entry(server).or_default()
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (usize, &ServerRecord)> {

@@ -20,6 +20,7 @@ use crate::wire::voters::{Acceptor, Instance, Proposal, ProposalNumber, VoterMes
 const PROPOSER_DELAY: Duration = Duration::from_millis(500);
 
 /// This node's attempts to have the next set chosen, and the proposers that wait for its vote.
+#[derive(Default)]
 pub(super) struct ProposalAttempt {
     proposer: Option<(Instance, Proposer)>,
     /// The highest number that this node has seen, with its own session.
@@ -34,19 +35,12 @@ pub(super) struct ProposalAttempt {
 
 impl ProposalAttempt {
     pub(super) fn new(session: u64) -> Self {
-        let highest = ProposalNumber { round: 0, session };
-        Self {
-            proposer: None,
-            highest,
-            waiting_since: None,
-            send_at: Time::ZERO,
-            unanswered: BTreeSet::new(),
-        }
+        Self { highest: ProposalNumber { round: 0, session }, ..Self::default() }
     }
 
     /// Forgets an instance that is over.
     pub(super) fn reset(&mut self) {
-        *self = Self { highest: self.highest, ..Self::new(0) };
+        *self = Self { highest: self.highest, ..Self::default() };
     }
 }
 

@@ -50,12 +50,13 @@ use crate::base::event::{ItemState, Reason};
 use crate::base::fitness::Fitness;
 use crate::base::id::{CheckRef, ItemId, ItemRef};
 use crate::base::limits;
-use crate::base::time::Time;
+use crate::base::time::{Time, millis};
 use crate::config::index_map::IndexMap;
 use crate::config::{Check, Config, SystemKind, WhenAllFail};
 use crate::node::channel::ctx::Ctx;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
+use crate::report::status::{CheckHealth, CheckStatus};
 
 /// All checks that this node runs.
 #[derive(Debug, Default)]
@@ -263,30 +264,25 @@ impl HealthChecks {
     }
 }
 
-/// A check of an item as the status shows it.
-#[derive(Debug)]
-pub(crate) struct CheckReport<'a> {
-    pub(crate) spec: &'a Check,
-    pub(crate) state: Fitness,
-    pub(crate) since: Time,
-    pub(crate) failures: u32,
-    pub(crate) error: Option<&'a (String, Time)>,
-    pub(crate) inconclusive: bool,
-}
-
 impl Items {
-    /// Returns the checks of an item here, for the status.
-    pub(crate) fn health_of(&self, at: ItemRef) -> impl Iterator<Item = CheckReport<'_>> {
-        self.health.checks_of(at).map(|tracker| CheckReport {
-            spec: &tracker.spec,
-            state: tracker.state,
-            since: tracker.since,
+    /// Returns the last results of an item's health checks on this node.
+    pub(crate) fn check_status(&self, at: ItemRef, now: Time) -> Vec<CheckStatus> {
+        let status = |tracker: &CheckTracker| CheckStatus {
+            check: tracker.spec.kind.to_string(),
+            health: match tracker.state {
+                Fitness::Fit => CheckHealth::Healthy,
+                Fitness::Young | Fitness::Unproven => CheckHealth::Unproven,
+                Fitness::Unhealthy => CheckHealth::Unhealthy,
+            },
+            since_ms: millis(now.since(tracker.since)),
             // Inconclusive runs are shown as failures, because the service is not monitored
             // meanwhile.
             failures: tracker.failures.max(tracker.inconclusive_runs),
-            error: tracker.error.as_ref(),
-            inconclusive: tracker.inconclusive_runs > 0 && tracker.state != Fitness::Unhealthy,
-        })
+            error: tracker.error.as_ref().map(|(text, _)| text.clone()),
+            error_ms: tracker.error.as_ref().map(|(_, at)| millis(now.since(*at))),
+            unanswered: tracker.inconclusive_runs > 0 && tracker.state != Fitness::Unhealthy,
+        };
+        self.health.checks_of(at).map(status).collect()
     }
 
     /// Returns how fit a server is for an item, by its own facts. A server that has published

@@ -217,7 +217,7 @@ impl NodeParts {
             }
             NodeTimer::Lease => items.on_lease_timer(base),
             NodeTimer::Item(item) => items.on_item_timer(item, base.cx.now),
-            NodeTimer::ContinueSteps => items.table.allow_next_batch(),
+            NodeTimer::ContinueSteps => items.table.queue.allow_next_batch(),
             NodeTimer::WarmUpEnd => items.end_warm_up(),
             NodeTimer::Check(check) => items.on_check_timer(base, check),
             NodeTimer::LinkRecovery => items.run_link_timer(base),
@@ -249,8 +249,8 @@ impl NodeParts {
     fn on_command(&mut self, asker: u64, command: &Command) {
         let Self { base, items, replica, .. } = self;
         let LowerLayers { cx, members, gossip, .. } = base;
-        let (command, force) = command.split_force();
-        let result = match command {
+        let (plain, force) = command.split_force();
+        let result = match plain {
             Command::Drain { server } => gossip.drain(cx, members, server, true),
             Command::Undrain { server } => gossip.drain(cx, members, server, false),
             Command::ConfirmReleased { item } => gossip.confirm_released(cx, members, item),
@@ -279,10 +279,10 @@ impl NodeParts {
             | Command::KeyAddOwn
             | Command::KeyUse { .. }
             | Command::KeyRemove { .. } => {
-                return gossip.on_key_command(cx, members, asker, command, force);
+                return gossip.on_key_command(cx, members, asker, plain, force);
             }
             Command::Edit { .. } | Command::File { .. } | Command::ByForce(_) => {
-                return replica.on_edit_command(base, asker, command, force);
+                return replica.on_edit_command(base, asker, command);
             }
         };
         items.apply_pending_changes(base);
@@ -362,7 +362,7 @@ impl NodeParts {
         if let ProofOutcome::DuplicateDaemon { second, from } = proof {
             let at = from.unwrap_or(cx.addr_of(server));
             cx.report_duplicate(server, at);
-            cx.report_second_daemon(server, second, at, header);
+            cx.report_second_daemon(second, at, header);
         }
         if status != SessionStatus::Live && !proved {
             let may_have_moved = members.may_have_moved(cx, server, from);
@@ -438,7 +438,7 @@ impl NodeParts {
                 cx.channel.outbox.record_ping(server);
                 if known {
                     members.note_ping(cx, server);
-                    gossip.compare_facts(cx, members, server, ping.generation, ping.facts);
+                    gossip.compare_facts(cx, members, server, ping);
                 }
             }
             Message::Pong(pong) => {
@@ -449,7 +449,7 @@ impl NodeParts {
                 }
                 members.on_pong(cx, server, pong);
                 if known {
-                    gossip.compare_facts(cx, members, server, pong.generation, pong.facts);
+                    gossip.compare_facts(cx, members, server, pong);
                 }
             }
             Message::Ballot(ballot) => members.on_ballot(cx, server, ballot),

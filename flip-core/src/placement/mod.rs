@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BinaryHeap};
 
 pub use crate::aliases::placement::*;
 use crate::base::id::{ItemId, ShortId};
-use crate::config::{Config, Item, System, SystemKind};
+use crate::config::{Config, Item, SystemKind};
 pub use crate::placement::sticky::place_sticky;
 
 /// Positions of the servers that hold an item: one for a sharded item, any number for a replicated
@@ -181,12 +181,11 @@ fn assign_items(
     let orphans: Vec<_> = (0..placed.len()).filter(|item| placed[*item].is_empty()).collect();
     for &item in &orphans {
         // The predicate runs for many servers, so items without constraints get the cheaper one.
+        let id = spec.items[item].id;
         let found = if spec.items[item].placing.is_none() && apart.conflicts_of(item).is_empty() {
-            fewest.assign_least_loaded(spec, item, eligible)
+            fewest.assign_least_loaded(id, |server| eligible(server, item))
         } else {
-            fewest.assign_least_loaded(spec, item, |server, item| {
-                may(server, item) && apart.allows(&placed, item, server)
-            })
+            fewest.assign_least_loaded(id, |server| may(server, item) && apart.allows(&placed, item, server))
         };
         placed[item].extend(found);
     }
@@ -250,15 +249,9 @@ impl ServersByLoad {
     }
 
     /// Returns the eligible server with the fewest items, and counts this item for it.
-    pub(crate) fn assign_least_loaded(
-        &mut self,
-        spec: &System,
-        item: usize,
-        eligible: impl Fn(usize, usize) -> bool,
-    ) -> Option<usize> {
-        let id = spec.items[item].id;
+    fn assign_least_loaded(&mut self, id: ItemId, eligible: impl Fn(usize) -> bool) -> Option<usize> {
         let ((load, priority), at) = self.buckets.iter().find_map(|(key, servers)| {
-            let fit = servers.iter().enumerate().filter(|(_, (server, _))| eligible(*server, item));
+            let fit = servers.iter().enumerate().filter(|(_, (server, _))| eligible(*server));
             let (at, _) = fit.min_by_key(|(_, (_, short))| rendezvous_weight(id, *short))?;
             Some((*key, at))
         })?;

@@ -182,11 +182,8 @@ impl Swim {
     ) {
         let me = *self.foca.identity();
         let outputs = std::mem::take(&mut self.runtime.outputs);
-        *self = Self {
-            foca: Foca::new(me, foca_config(timing, everybody_probed), rng, SwimCodec(self.gate.clone())),
-            gate: self.gate.clone(),
-            runtime: GatedRuntime { now, ..GatedRuntime::default() },
-        };
+        self.foca = Foca::new(me, foca_config(timing, everybody_probed), rng, SwimCodec(self.gate.clone()));
+        self.runtime = GatedRuntime { now, ..GatedRuntime::default() };
         let down: Vec<_> = down.collect();
         for peer in &down {
             self.gate.agree(*peer);

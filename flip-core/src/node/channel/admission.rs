@@ -138,13 +138,8 @@ impl Ctx {
 
     /// Informs two daemons with the same id about each other. The second one, at `at`, has just
     /// proven that it is alive.
-    pub(crate) fn report_second_daemon(
-        &mut self,
-        server: usize,
-        session: u64,
-        at: SocketAddr,
-        header: &PacketHeader,
-    ) {
+    pub(crate) fn report_second_daemon(&mut self, session: u64, at: SocketAddr, header: &PacketHeader) {
+        let server = header.server;
         // The first one may have become live with this very datagram.
         self.follow_live_session(server);
         let second = PacketHeader { session, ..*header };
@@ -294,7 +289,7 @@ impl Ctx {
         }
         if is_duplicate {
             self.report_duplicate(server, at);
-            self.report_second_daemon(server, header.session, at, header);
+            self.report_second_daemon(header.session, at, header);
             return false;
         }
         // The answer of the first daemon shows whether this one is the second.

@@ -40,11 +40,6 @@ impl OperatorHistory {
         self.moves.push_back(moved);
     }
 
-    /// Returns all recorded moves, oldest first.
-    pub(crate) fn all_moves(&self) -> impl Iterator<Item = &PastMove> {
-        self.moves.iter()
-    }
-
     /// Returns the last moves of an item, oldest first.
     pub(crate) fn moves_of(&self, item: ItemId) -> Vec<PastMove> {
         let moves = self.moves.iter().rev().filter(|moved| moved.item == item);

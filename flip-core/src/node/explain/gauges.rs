@@ -87,7 +87,7 @@ impl Observer<'_> {
                 }
             };
             if server == cx.config.me {
-                for (item, state) in self.items.table.held_states(&cx.config) {
+                for (item, (state, _)) in self.items.table.held(&cx.config) {
                     add(item, state);
                 }
             } else if members.view.is_up(server) {

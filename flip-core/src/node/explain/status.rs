@@ -89,8 +89,8 @@ impl Observer<'_> {
         let spec = &cx.config.servers[server];
         let record = members.view.get(server);
         let case = members.cases.get(&server).map(|case| CaseStatus {
-            cause: format!("{:?}", case.cause()),
-            since_ms: millis(now.since(case.opened())),
+            cause: format!("{:?}", case.cause),
+            since_ms: millis(now.since(case.opened)),
             down_ballots: self.down_voters(server, now),
             quorum: cx.config.quorum,
         });

@@ -4,7 +4,7 @@
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use crate::base::event::{ItemState, Reason};
 use crate::base::fitness::Fitness;
@@ -248,7 +248,7 @@ impl Observer<'_> {
         {
             against.push(PlacementObstacle::Immature { for_ms: millis(hold_down_end.since(now)) });
         }
-        self.add_fitness_obstacles(at, server, now, &mut against);
+        against.extend(self.fitness_obstacles(at, server, now));
         if let Some(on) = gossip.unclean_on(cx, cx.item_id(at)) {
             against.push(PlacementObstacle::Unclean { on: cx.server_name(on) });
         }
@@ -268,14 +268,9 @@ impl Observer<'_> {
         }
     }
 
-    /// Adds the reasons from health checks, the item's link and its hooks.
-    fn add_fitness_obstacles(
-        &self,
-        at: ItemRef,
-        server: usize,
-        now: Time,
-        against: &mut Vec<PlacementObstacle>,
-    ) {
+    /// Returns the reasons from health checks, the item's link and its hooks.
+    fn fitness_obstacles(&self, at: ItemRef, server: usize, now: Time) -> Vec<PlacementObstacle> {
+        let mut against = Vec::new();
         let is_local = server == self.base.cx.config.me;
         let unusable = if is_local { self.items.unusable_status(self.base, at, now) } else { None };
         let returns_in_ms = unusable.as_ref().and_then(|unusable| unusable.returns_in_ms);
@@ -307,6 +302,7 @@ impl Observer<'_> {
             };
             against.push(PlacementObstacle::HooksFailing { error });
         }
+        against
     }
 
     /// Returns everything that keeps an item from being where it belongs.
@@ -329,7 +325,7 @@ impl Observer<'_> {
         let missing: Vec<_> = wanted.iter().copied().filter(|server| !has(*server)).collect();
         let holders = (0..cx.config.servers.len()).filter(|server| has(*server));
         let extra: Vec<_> = holders.filter(|server| !wanted.contains(server)).collect();
-        if self.items.table.is_stale() {
+        if self.items.table.stale {
             waits.push(WaitReason::Settling);
         }
         let is_misplaced = !missing.is_empty() || !extra.is_empty();
@@ -458,11 +454,11 @@ impl Observer<'_> {
         let cases = members.cases.iter().filter(|(server, _)| takes_part(server));
         let explanations = cases.map(|(server, case)| CaseExplanation {
             server: cx.server_name(*server),
-            cause: case.cause().name().to_owned(),
-            since_ms: millis(now.since(case.opened())),
+            cause: case.cause.name().to_owned(),
+            since_ms: millis(now.since(case.opened)),
             ballots: self.down_voters(*server, now),
             quorum: cx.config.quorum,
-            abstains: case.abstains(),
+            abstains: case.abstained,
         });
         explanations.collect()
     }
@@ -470,17 +466,15 @@ impl Observer<'_> {
     /// Returns the last moves of all items, oldest first, up to
     /// [`limits::MOVE_HISTORY_LEN`](crate::base::limits::MOVE_HISTORY_LEN).
     pub(crate) fn moves(&self, now: Time) -> Vec<ItemMoveSummary> {
-        let systems = self.base.cx.config.systems.iter();
-        let items = systems.flat_map(|system| system.items.iter().map(move |item| (system, item)));
-        let names: BTreeMap<_, _> = items.map(|(system, item)| (item.id, (system, item))).collect();
         let named = |moved: &PastMove| {
-            let (system, item) = names.get(&moved.item)?;
+            let at = self.base.cx.find_item(moved.item)?;
+            let system = &self.base.cx.config.systems[at.system];
             let MoveSummary { ago_ms, server, what, trigger } = self.summarize_move(moved, now)?;
-            let (system, item) = (system.name.clone(), item.name.clone());
+            let (system, item) = (system.name.clone(), system.items[at.item].name.clone());
             Some(ItemMoveSummary { system, item, ago_ms, server, what, trigger })
         };
         // Moves of items and servers that have left the config are not shown.
-        self.base.cx.history.all_moves().filter_map(named).collect()
+        self.base.cx.history.moves.iter().filter_map(named).collect()
     }
 
     /// Returns a move with names instead of ids; none if its server has left the config.

@@ -1,7 +1,7 @@
 //! Gossip of item facts: each server publishes which items it holds and which it is unfit for, and
 //! digests reveal lost updates (anti-entropy).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use rand::RngExt;
@@ -9,7 +9,6 @@ use rand::seq::IndexedRandom;
 
 use crate::base::coverage::reached;
 use crate::base::event::ItemState;
-use crate::base::fitness::Fitness;
 use crate::base::id::{ItemId, ItemRef};
 use crate::base::limits;
 use crate::base::time::Time;
@@ -21,7 +20,7 @@ use crate::node::gossip::Gossip;
 use crate::node::membership::Membership;
 use crate::report::why::MoveKind;
 use crate::rules::facts::MemberFacts;
-use crate::wire::message::{FactsMessage, FullState, Message, StateDigest};
+use crate::wire::message::{FactsMessage, FullState, Message, Ping, StateDigest};
 
 impl Gossip {
     /// Returns another server that reports that it holds an item which only one server may hold.
@@ -39,7 +38,8 @@ impl Gossip {
 
     /// Returns whether a server is up and reports that it holds an item.
     pub(crate) fn is_active_on(&self, members: &Membership, server: usize, item: ItemId) -> bool {
-        members.view.is_up(server) && self.has_published_state(members, server, item, ItemState::Active)
+        members.view.is_up(server)
+            && matches!(self.published_state(members, server, item), Some((ItemState::Active, _)))
     }
 
     /// Returns the facts that a server has published in its current generation. Those of earlier
@@ -58,16 +58,6 @@ impl Gossip {
         item: ItemId,
     ) -> Option<(ItemState, Time)> {
         self.current_facts(members, server)?.held.get(&item).copied()
-    }
-
-    pub(crate) fn has_published_state(
-        &self,
-        members: &Membership,
-        server: usize,
-        item: ItemId,
-        state: ItemState,
-    ) -> bool {
-        self.published_state(members, server, item).is_some_and(|(published, _)| published == state)
     }
 
     /// Records for the operator which items a server held when it was declared down.
@@ -163,15 +153,8 @@ impl Gossip {
 
     /// Compares the sequence number of a server's newest facts, from a ping or a pong, with the
     /// facts that are here. Requests them if they were lost.
-    pub(crate) fn compare_facts(
-        &mut self,
-        cx: &mut Ctx,
-        members: &Membership,
-        server: usize,
-        generation: u64,
-        seq: u32,
-    ) {
-        if !self.note_facts_version(server, generation, seq, cx.now) {
+    pub(crate) fn compare_facts(&mut self, cx: &mut Ctx, members: &Membership, server: usize, ping: Ping) {
+        if !self.note_facts_version(server, ping.generation, ping.facts, cx.now) {
             return;
         }
         let pause = Duration::from_millis(20);
@@ -265,19 +248,12 @@ impl Gossip {
 
     /// Publishes which items this node holds, which it is unfit for, and which its host has outside
     /// of flip.
-    pub(crate) fn publish_own_facts(
-        &mut self,
-        cx: &mut Ctx,
-        members: &Membership,
-        held: BTreeMap<ItemId, (ItemState, Time)>,
-        unfit: BTreeMap<ItemId, Fitness>,
-        host_has: BTreeSet<ItemId>,
-    ) {
+    pub(crate) fn publish_own_facts(&mut self, cx: &mut Ctx, members: &Membership, items: MemberFacts) {
         let me = cx.config.me;
         let (generation, seq) = (cx.generation, self.facts.of(me).seq + 1);
         let departing = members.leaving.is_some();
         cx.facts_seq = seq;
-        self.facts.put(me, MemberFacts { generation, seq, departing, held, unfit, host_has });
+        self.facts.put(me, MemberFacts { generation, seq, departing, ..items });
         self.sync.facts_retransmits_left = 2;
         self.send_facts_to_all(cx, members);
     }

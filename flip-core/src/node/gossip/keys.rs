@@ -72,18 +72,8 @@ impl Gossip {
             Command::KeyRemove { id } => {
                 ring.without(*id).map(|ring| (format!("key {id:02x} removed"), ring))
             }
-            Command::Drain { .. }
-            | Command::Undrain { .. }
-            | Command::ConfirmReleased { .. }
-            | Command::Retry { .. }
-            | Command::Reloaded { .. }
-            | Command::Asked { .. }
-            | Command::Announce { .. }
-            | Command::SetFact { .. }
-            | Command::SetActive { .. }
-            | Command::Edit { .. }
-            | Command::File { .. }
-            | Command::ByForce(_) => return,
+            // `NodeParts::on_command` passes only key commands.
+            _ => return,
         };
         let (description, next) = match plan {
             Ok(plan) => plan,

@@ -32,7 +32,8 @@ impl LowerLayers {
 
     /// Returns whether the leases allow this node to hold an item now.
     pub(crate) fn may_hold(&self, at: ItemRef, now: Time) -> bool {
-        self.leases.may_hold(&self.cx, &self.members, &self.gossip, at, now)
+        let Self { cx, members, gossip, leases } = self;
+        leases.is_leased(cx, at, now) || leases.awaits_first_lease(cx, members, gossip, at, now)
     }
 
     /// Sends the messages that this input has caused. A lease renewal that is nearly due is

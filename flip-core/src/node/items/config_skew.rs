@@ -107,12 +107,7 @@ impl Items {
     /// servers. The holders yield in this order, each group after a longer delay: those that do not
     /// want the item, the one with the lowest id last; then those that want it by different
     /// configs, except for the one with the lowest id.
-    fn duplicate_holder_outcome(
-        &self,
-        base: &LowerLayers,
-        at: ItemRef,
-        now: Time,
-    ) -> Option<DuplicateHolderOutcome> {
+    fn duplicate_holder_outcome(&self, base: &LowerLayers, at: ItemRef) -> Option<DuplicateHolderOutcome> {
         let since = self.table.at(at).holding.duplicate_holder?;
         let id = base.cx.item_id(at);
         let holds = |server: &usize| base.gossip.is_active_on(&base.members, *server, id);
@@ -135,10 +130,10 @@ impl Items {
         };
         // An item that belonged here until a moment ago may be on a planned move, so the pause
         // begins then.
-        let since = since.unwrap_or(now);
-        let until =
-            since.max(self.table.unwanted_since(at).unwrap_or(since)) + CONFIG_SKEW_DELAY * delay_factor;
-        if lowest_rival.is_some() && !(wanted && has_lowest_id) && now >= until {
+        let since = since.unwrap_or(base.cx.now);
+        let until = since.max(self.table.at(at).holding.unwanted_since.unwrap_or(since))
+            + CONFIG_SKEW_DELAY * delay_factor;
+        if lowest_rival.is_some() && !(wanted && has_lowest_id) && base.cx.now >= until {
             return Some(DuplicateHolderOutcome::Yield);
         }
         Some(DuplicateHolderOutcome::Wait { until, rivals })
@@ -149,7 +144,7 @@ impl Items {
     /// its own scripts run again.
     pub(crate) fn resolve_duplicate_holders(&mut self, base: &mut LowerLayers, at: ItemRef) -> bool {
         let now = base.cx.now;
-        let outcome = self.duplicate_holder_outcome(base, at, now);
+        let outcome = self.duplicate_holder_outcome(base, at);
         let rival = &mut self.table.at_mut(at).holding.duplicate_holder;
         *rival = match outcome {
             None => None,

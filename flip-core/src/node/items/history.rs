@@ -56,6 +56,6 @@ impl Items {
         let (id, short) = (base.cx.item_id(at), base.cx.config.servers[server].short);
         self.table.is_engaged(at)
             || base.gossip.other_holders(&base.cx, &base.members, at).iter().any(|other| *other != server)
-            || base.cx.history.all_moves().any(|moved| moved.item == id && moved.server != short)
+            || base.cx.history.moves.iter().any(|moved| moved.item == id && moved.server != short)
     }
 }

@@ -96,7 +96,7 @@ impl Items {
                 wake_at(base.cx.now);
                 continue;
             }
-            let Some(wanted) = base.leases.refresh_lifetime(&base.cx, &base.members, at, base.cx.now) else {
+            let Some(wanted) = base.leases.refresh_lifetime(&base.cx, &base.members, at) else {
                 wake_at(base.cx.now);
                 continue;
             };

@@ -8,6 +8,7 @@ use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
 use crate::node::membership::leaving::LeaveState;
+use crate::rules::facts::MemberFacts;
 
 impl Items {
     /// Applies the changes that the parts below the items have reported.
@@ -62,7 +63,7 @@ impl Items {
             self.suspect_former_host_items();
             self.schedule_stay_check(base);
         }
-        if pending.needs_placement || misplaced || pending.cases_settled && self.table.is_stale() {
+        if pending.needs_placement || misplaced || pending.cases_settled && self.table.stale {
             self.compute_placement(base);
         }
         if let Some(until) = pending.placement_deadline {
@@ -115,6 +116,7 @@ impl Items {
     pub(crate) fn publish_facts(&mut self, base: &mut LowerLayers) {
         let held = self.table.held(&base.cx.config);
         let (unfit, host_has) = (self.unfit(base), self.host_items.ids());
-        base.gossip.publish_own_facts(&mut base.cx, &base.members, held, unfit, host_has);
+        let facts = MemberFacts { held, unfit, host_has, ..MemberFacts::default() };
+        base.gossip.publish_own_facts(&mut base.cx, &base.members, facts);
     }
 }

@@ -272,10 +272,6 @@ impl ItemTable {
         item.acquisition.wanted_since = None;
     }
 
-    pub(crate) const fn is_stale(&self) -> bool {
-        self.stale
-    }
-
     /// Records that the fitness of this node has changed, so that its facts are published again.
     pub(crate) fn fitness_changed(&mut self) {
         self.queue.schedule_all();
@@ -286,11 +282,6 @@ impl ItemTable {
     /// Schedules a step of every item.
     pub(crate) const fn schedule_all(&mut self) {
         self.queue.schedule_all();
-    }
-
-    /// Allows the next batch of a large sweep.
-    pub(crate) const fn allow_next_batch(&mut self) {
-        self.queue.allow_next_batch();
     }
 
     /// Schedules a step of an item.
@@ -304,14 +295,6 @@ impl ItemTable {
             .filter(|at| self.at(*at).state != ItemState::Standby)
             .map(|at| (config.systems[at.system].items[at.item].id, (self.at(at).state, self.at(at).since)))
             .collect()
-    }
-
-    /// Returns the same items without the times, in listed order.
-    pub(crate) fn held_states(&self, config: &Config) -> impl Iterator<Item = (ItemId, ItemState)> {
-        let rows = self.items.iter().zip(&config.systems);
-        let states = rows.flat_map(|(row, system)| row.iter().zip(&system.items));
-        let held = states.filter(|(item, _)| item.state != ItemState::Standby);
-        held.map(|(item, spec)| (spec.id, item.state))
     }
 
     /// Returns the states of all items of the config here.
@@ -328,11 +311,6 @@ impl ItemTable {
             && !self.stale
             && !self.hooks.values().any(|(item, _)| counts(*item))
             && !self.refs().any(|at| untried(self.at(at)) && counts(at))
-    }
-
-    /// Returns since when an item has been here although it belongs elsewhere.
-    pub(crate) fn unwanted_since(&self, at: ItemRef) -> Option<Time> {
-        self.at(at).holding.unwanted_since
     }
 
     /// Returns the hook that runs on an item.
@@ -369,10 +347,5 @@ impl ItemTable {
     /// Returns the host that answers for an item on the network.
     pub(crate) fn responder(&self, at: ItemRef) -> Option<ObservedHolder> {
         self.at(at).acquisition.holder_probe?.responder
-    }
-
-    /// Returns the number of running hooks, and of items that wait for one to end.
-    pub(crate) fn queue_depths(&self) -> (usize, usize) {
-        (self.hooks.len(), self.queue.waiting_count())
     }
 }

@@ -9,7 +9,6 @@ use crate::base::time::Time;
 use crate::config::IsolationPolicy;
 use crate::io::Output;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
-use crate::node::gossip::Gossip;
 use crate::node::leases::{NodeLeases, PendingClaim};
 use crate::node::membership::Membership;
 use crate::report::hint::OperatorHint;
@@ -35,19 +34,6 @@ impl NodeLeases {
     /// starts.
     pub(crate) fn down_hook_timeout(&self, now: Time) -> Duration {
         self.holder.length(now) / 4
-    }
-
-    /// Returns whether an item may be here now: it needs no lease, has one, or may wait for its
-    /// first one.
-    pub(crate) fn may_hold(
-        &self,
-        cx: &Ctx,
-        members: &Membership,
-        gossip: &Gossip,
-        at: ItemRef,
-        now: Time,
-    ) -> bool {
-        self.is_leased(cx, at, now) || self.awaits_first_lease(cx, members, gossip, at, now)
     }
 
     /// Returns whether an item has the lease that it needs. True if it needs none.

@@ -43,14 +43,8 @@ impl NodeLeases {
     /// address must expire soon after the daemon dies (rule K5): both hosts would answer with the
     /// same MAC address, so the next holder could not override it. Nothing refreshes an address
     /// while its hook runs, so [`Self::hook_lifetime`] gives more.
-    pub(crate) fn refresh_lifetime(
-        &self,
-        cx: &Ctx,
-        members: &Membership,
-        at: ItemRef,
-        now: Time,
-    ) -> Option<Lifetime> {
-        let mut lifetime = self.hook_lifetime(cx, members, at, now)?;
+    pub(crate) fn refresh_lifetime(&self, cx: &Ctx, members: &Membership, at: ItemRef) -> Option<Lifetime> {
+        let mut lifetime = self.hook_lifetime(cx, members, at, cx.now)?;
         let is_limited = lifetime.latest.is_none() && lifetime.seconds != Lifetime::FOREVER;
         if is_limited && cx.config.systems[at.system].items[at.item].has_own_mac() {
             // The lifetime must outlast a tolerated silence of the daemon, even if a third of it

@@ -39,8 +39,8 @@ const MAX_NEVER_SEEN_CASES: usize = 64;
 /// An open case about one server.
 #[derive(Debug, Hash)]
 pub(crate) struct Case {
-    cause: CaseCause,
-    opened: Time,
+    pub(crate) cause: CaseCause,
+    pub(crate) opened: Time,
     /// Start of the current window.
     window_start: Time,
     /// Pings to the subject in this window.
@@ -60,7 +60,8 @@ pub(crate) struct Case {
     ballot_sent_at: Option<Time>,
     /// The generation that the ballot is about.
     ballot_generation: u64,
-    abstained: bool,
+    /// True while this node gets no answer, but may be cut off itself.
+    pub(crate) abstained: bool,
 }
 
 impl Case {
@@ -115,19 +116,6 @@ impl Case {
     /// Returns true if the subject did not answer for a whole window.
     pub(crate) const fn is_silent(&self) -> bool {
         self.silent_windows > 0
-    }
-
-    /// Returns true while this node gets no answer, but may be cut off itself.
-    pub(crate) const fn abstains(&self) -> bool {
-        self.abstained
-    }
-
-    pub(crate) const fn cause(&self) -> CaseCause {
-        self.cause
-    }
-
-    pub(crate) const fn opened(&self) -> Time {
-        self.opened
     }
 
     /// Records that a contact ping sent at `sent` was answered, if it belongs to this window.

@@ -184,7 +184,7 @@ impl ReplicaManager {
             items.table.fitness_changed();
         }
         base.members.join_new_servers(&mut base.cx, old);
-        if items.table.is_stale() {
+        if items.table.stale {
             items.table.schedule_all();
         } else {
             items.compute_placement(base);

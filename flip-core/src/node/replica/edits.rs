@@ -20,7 +20,7 @@ use crate::node::items::base::LowerLayers;
 use crate::node::items::failback::StayUpdate;
 use crate::node::replica::{
     EditRequest, EditWaiter, EntryPush, MAX_PUSH_ATTEMPTS, PUSH_BACKOFF, Replica, ReplicaManager,
-    RequestedChange, WriteBatch, agreement, forgetting, join, lookups, voter_edits,
+    RequestedChange, WriteBatch, WrittenBatch, agreement, forgetting, join, lookups, voter_edits,
 };
 use crate::report::hint::join_first_names;
 use crate::wire::message::{EntriesAck, EntriesPush, Message};
@@ -45,26 +45,15 @@ pub(crate) struct StagedFile {
 impl ReplicaManager {
     /// Queues the edits or the config file of a command, or refuses them. With `force`, it does not
     /// wait for unreachable servers.
-    pub(crate) fn on_edit_command(
-        &mut self,
-        base: &mut LowerLayers,
-        requester: u64,
-        command: &Command,
-        force: bool,
-    ) {
-        match self.queue_edit(base, requester, command, force) {
+    pub(crate) fn on_edit_command(&mut self, base: &mut LowerLayers, requester: u64, command: &Command) {
+        match self.queue_edit(base, requester, command) {
             Ok(()) => self.write_next(base),
             Err(why) => self.answer_edit(base, requester, Err(why)),
         }
     }
 
-    fn queue_edit(
-        &mut self,
-        base: &LowerLayers,
-        requester: u64,
-        command: &Command,
-        force: bool,
-    ) -> Result<(), String> {
+    fn queue_edit(&mut self, base: &LowerLayers, requester: u64, command: &Command) -> Result<(), String> {
+        let (command, force) = command.split_force();
         let Some(replica) = &mut self.replica else {
             return Err(
                 "this server does not support runtime changes; edit its config file and restart it".into()
@@ -148,13 +137,8 @@ impl ReplicaManager {
 
     /// Sends entries that this node made and stored to all servers that are up. Answers the
     /// requesters that wait only for the local disk.
-    pub(crate) fn push_own_entries(
-        &mut self,
-        base: &mut LowerLayers,
-        own: Vec<CatalogEntry>,
-        waiters: Vec<EditWaiter>,
-        former: Option<BTreeSet<ShortId>>,
-    ) {
+    pub(crate) fn push_own_entries(&mut self, base: &mut LowerLayers, written: WrittenBatch) {
+        let WrittenBatch { own_entries: own, waiters, former_voters, .. } = written;
         let (local, waiters): (Vec<_>, Vec<_>) = waiters.into_iter().partition(|waiter| waiter.local);
         // Without entries, only the file changed, and the description says where it applies.
         let suffix = if own.is_empty() { "" } else { " (saved on this server; replicating to the others)" };
@@ -174,7 +158,7 @@ impl ReplicaManager {
             entries: own,
             acked_by: BTreeSet::from([base.cx.config.my().short]),
             not_applied_by: BTreeSet::new(),
-            former_voters: former,
+            former_voters,
             waiters,
             attempts: 0,
             retransmit_at: base.cx.now,

@@ -119,12 +119,7 @@ impl ReplicaManager {
     }
 
     /// Returns the challenge for an attempt in this period.
-    pub(crate) fn join_challenge(
-        &mut self,
-        base: &mut LowerLayers,
-        attempt: [u8; 16],
-        epoch: u64,
-    ) -> [u8; 16] {
+    fn join_challenge(&mut self, base: &mut LowerLayers, attempt: [u8; 16], epoch: u64) -> [u8; 16] {
         let secret = self.joins.secret.get_or_insert_with(|| base.cx.rng.random());
         let hash = blake3::Hasher::new_keyed(secret).update(&attempt).update(&epoch.to_be_bytes()).finalize();
         std::array::from_fn(|at| hash.as_bytes()[at])
@@ -218,7 +213,7 @@ impl ReplicaManager {
         edits.extend(previous.map(|previous| Edit::RemoveServer { id: previous.id.clone() }));
         self.joins.attempts.insert(attempt, progress);
         let command = Command::Edit { edits, local: false, force: false, timeout: limits::PROPOSAL_TTL };
-        self.on_edit_command(base, requester, &command, false);
+        self.on_edit_command(base, requester, &command);
         JoinResponse::Wait
     }
 
@@ -251,7 +246,7 @@ impl ReplicaManager {
         if !edits.is_empty() {
             base.members.removal.address_changed &= !own;
             let command = Command::Edit { edits, local: true, force: false, timeout: limits::PROPOSAL_TTL };
-            self.on_edit_command(base, NO_REQUESTER, &command, false);
+            self.on_edit_command(base, NO_REQUESTER, &command);
         }
     }
 

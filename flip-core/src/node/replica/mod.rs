@@ -401,12 +401,12 @@ impl ReplicaManager {
     }
 
     /// Sends a stored batch to the others, after the config that follows from it took effect.
-    pub(crate) fn replicate_batch(&mut self, base: &mut LowerLayers, written: WrittenBatch) {
+    pub(crate) fn replicate_batch(&mut self, base: &mut LowerLayers, mut written: WrittenBatch) {
         if let Some(replica) = &mut self.replica {
             replica.push_pending = false;
         }
-        self.acknowledge(base, written.acks, written.count);
-        self.push_own_entries(base, written.own_entries, written.waiters, written.former_voters);
+        self.acknowledge(base, std::mem::take(&mut written.acks), written.count);
+        self.push_own_entries(base, written);
         self.drive_pull(base);
         self.schedule_catalog_timer(base);
         self.write_next(base);

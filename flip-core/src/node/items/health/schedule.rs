@@ -68,7 +68,7 @@ impl Items {
         // The driver should have ended the run at its timeout, but did not.
         let error = format!("no result within {} ms", spec.timeout.as_millis());
         self.health.running.remove(&run.id);
-        self.finish_check(base, index, run, Err(CheckFault::Failed(error)));
+        self.finish_check(base, index, Err(CheckFault::Failed(error)));
     }
 
     /// Returns whether a check cannot succeed here, because its item is not active here.
@@ -130,18 +130,12 @@ impl Items {
             let error = format!("took {} ms, expected at most {}", took.as_millis(), timeout.as_millis());
             Err(CheckFault::Failed(error))
         });
-        self.finish_check(base, index, run, result);
+        self.finish_check(base, index, result);
     }
 
     /// Ends a run of a check, plans the next one, and starts checks that were waiting.
-    pub(crate) fn finish_check(
-        &mut self,
-        base: &mut LowerLayers,
-        index: usize,
-        run: RunningCheck,
-        result: Result<(), CheckFault>,
-    ) {
-        self.health.trackers[index].run = None;
+    fn finish_check(&mut self, base: &mut LowerLayers, index: usize, result: Result<(), CheckFault>) {
+        let Some(run) = self.health.trackers[index].run.take() else { return };
         let next = if run.invalidated {
             base.cx.now
         } else {

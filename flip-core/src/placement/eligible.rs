@@ -92,7 +92,7 @@ impl<'a, L: EligibilitySource> SystemRules<'a, L> {
 
     /// A hold-down keeps items from coming to a server. It evicts none that is to stay there (`failback`).
     fn is_past_hold_down(&self, server: usize, at: ItemRef) -> bool {
-        let stays = || self.config.systems[at.system].items[at.item].stay == Some(server);
+        let stays = || self.config.item_at(at).stay == Some(server);
         self.past_hold_down[server] || self.ready[server] && stays() && self.cluster.holds(server, at)
     }
 

@@ -12,13 +12,38 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 
 pub use crate::aliases::placement::*;
-use crate::base::id::{ItemId, ShortId};
-use crate::config::{Config, Item, SystemKind};
+use crate::base::id::{ItemId, ItemRef, ShortId};
+use crate::config::{Check, Config, Item, SystemKind};
 pub use crate::placement::sticky::place_sticky;
 
 /// Positions of the servers that hold an item: one for a sharded item, any number for a replicated
 /// one, none if no server may hold it.
 pub type Holders = Vec<usize>;
+
+impl Config {
+    /// Returns all items, in listed order.
+    pub(crate) fn item_refs(&self) -> impl Iterator<Item = ItemRef> {
+        let systems = self.systems.iter().enumerate();
+        systems.flat_map(|(system, spec)| (0..spec.items.len()).map(move |item| ItemRef { system, item }))
+    }
+
+    pub(crate) fn item_at(&self, at: ItemRef) -> &Item {
+        &self.systems[at.system].items[at.item]
+    }
+
+    /// Returns the checks on which an item depends: those of its system, then its own.
+    pub(crate) fn item_checks(&self, at: ItemRef) -> impl Iterator<Item = &Check> {
+        self.systems[at.system].checks.iter().chain(&self.item_at(at).checks)
+    }
+
+    /// Returns the position of a server, or an error for the operator.
+    pub(crate) fn server_called(&self, id: &str) -> Result<usize, String> {
+        self.servers.iter().position(|server| server.id == id).ok_or_else(|| {
+            let known: Vec<_> = self.servers.iter().map(|server| server.id.as_str()).collect();
+            format!("there is no server {id}; known servers: {}", known.join(", "))
+        })
+    }
+}
 
 /// Returns the home of each item of `system`: the server to which it belongs while all are up.
 ///

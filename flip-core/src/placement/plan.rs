@@ -125,7 +125,7 @@ struct HypotheticalCluster<'a> {
 
 impl HypotheticalCluster<'_> {
     fn item_condition(&self, at: ItemRef) -> Option<&ItemCondition> {
-        self.state.present.items.get(&self.config.systems[at.system].items[at.item].id)
+        self.state.present.items.get(&self.config.item_at(at).id)
     }
 }
 
@@ -377,7 +377,7 @@ fn takeover_blocker(
     holder: usize,
     rules: &SystemRules<HypotheticalCluster>,
 ) -> Option<TakeoverBlocker> {
-    let item = &config.systems[at.system].items[at.item];
+    let item = config.item_at(at);
     let voters = || config.voters.iter().filter(|voter| **voter != holder);
     let live = |voter: &&usize| present.servers.get(**voter).is_none_or(|server| server.live);
     let other = |server: &usize| {
@@ -400,16 +400,10 @@ fn apply_what_if(
     state: &mut ClusterState,
     notes: &mut Vec<String>,
 ) -> Result<(), String> {
-    let find = |id: &str| {
-        config.servers.iter().position(|server| server.id == id).ok_or_else(|| {
-            let known: Vec<_> = config.servers.iter().map(|server| server.id.as_str()).collect();
-            format!("there is no server {id}; known servers: {}", known.join(", "))
-        })
-    };
     let present = &mut state.present;
     match event {
         WhatIf::Down(id) => {
-            let server = find(id)?;
+            let server = config.server_called(id)?;
             if !present.servers[server].live {
                 notes.push(format!("{id} is already down"));
             }
@@ -417,7 +411,7 @@ fn apply_what_if(
             clear_server_facts(present, server);
         }
         WhatIf::Up(id) => {
-            let server = find(id)?;
+            let server = config.server_called(id)?;
             if present.servers[server].live {
                 notes.push(format!("{id} is already up"));
             } else {
@@ -433,13 +427,13 @@ fn apply_what_if(
             }
         }
         WhatIf::Stop(id) => {
-            for server in stop::impact_of_stop(config, state, find(id)?).stopped_servers {
+            for server in stop::impact_of_stop(config, state, config.server_called(id)?).stopped_servers {
                 state.present.servers[server].live = false;
                 clear_server_facts(&mut state.present, server);
             }
         }
-        WhatIf::Drain(id) => present.servers[find(id)?].drained = true,
-        WhatIf::Undrain(id) => present.servers[find(id)?].drained = false,
+        WhatIf::Drain(id) => present.servers[config.server_called(id)?].drained = true,
+        WhatIf::Undrain(id) => present.servers[config.server_called(id)?].drained = false,
         WhatIf::AddItem { system, name } => {
             let Some(spec) = config.systems.iter_mut().find(|spec| spec.name == *system) else {
                 let known: Vec<_> = config.systems.iter().map(|spec| spec.name.as_str()).collect();

@@ -124,8 +124,7 @@ impl Ctx {
     }
 
     pub(crate) fn has_health_check(&self, at: ItemRef) -> bool {
-        let system = &self.config.systems[at.system];
-        !system.checks.is_empty() || !system.items[at.item].checks.is_empty()
+        self.config.item_checks(at).next().is_some()
     }
 
     /// Returns the time until the next step of an item that waits for another server's answer. It
@@ -143,7 +142,7 @@ impl Ctx {
     }
 
     pub(crate) fn isolation_policy(&self, at: ItemRef) -> IsolationPolicy {
-        self.config.systems[at.system].items[at.item].policy.isolated
+        self.config.item_at(at).policy.isolated
     }
 
     pub(crate) fn released_by_kernel(&self, at: ItemRef) -> bool {
@@ -153,17 +152,17 @@ impl Ctx {
     /// Returns whether part of an item keeps running here if its `down` hook fails. The kernel
     /// removes an address by itself, but does not stop what runs before it (`first`).
     pub(crate) fn needs_down_hook(&self, at: ItemRef) -> bool {
-        !self.released_by_kernel(at) || !self.config.systems[at.system].items[at.item].first.is_empty()
+        !self.released_by_kernel(at) || !self.config.item_at(at).first.is_empty()
     }
 
     /// Returns whether an item can be announced to neighbours.
     pub(crate) fn has_neighbours(&self, at: ItemRef) -> bool {
-        self.config.systems[at.system].items[at.item].has_neighbours()
+        self.config.item_at(at).has_neighbours()
     }
 
     /// Returns whether the config lets no server have an item.
     pub(crate) fn has_no_eligible_server(&self, at: ItemRef) -> bool {
-        self.config.is_unplaceable(at.system, &self.config.systems[at.system].items[at.item])
+        self.config.is_unplaceable(at.system, self.config.item_at(at))
     }
 
     /// Returns the servers that grant leases: the voters, and newcomers that will be.
@@ -192,17 +191,25 @@ impl Ctx {
     }
 
     pub(crate) fn item_id(&self, at: ItemRef) -> ItemId {
-        self.config.systems[at.system].items[at.item].id
+        self.config.item_at(at).id
     }
 
     pub(crate) fn server_of(&self, about: MemberId) -> Option<usize> {
         self.config.server_index(ShortId(about.id))
     }
 
-    /// Returns all items of the config, in listed order.
+    /// Returns all items, in listed order.
     pub(crate) fn item_refs(&self) -> impl Iterator<Item = ItemRef> {
-        let systems = self.config.systems.iter().enumerate();
-        systems.flat_map(|(system, spec)| (0..spec.items.len()).map(move |item| ItemRef { system, item }))
+        self.config.item_refs()
+    }
+
+    /// Returns the items with this name or address, or an error for the operator if there are none.
+    pub(crate) fn items_called(&self, name: &str) -> Result<Vec<ItemRef>, String> {
+        let found: Vec<_> = self.item_refs().filter(|at| self.config.item_at(*at).is_called(name)).collect();
+        if found.is_empty() {
+            return Err(format!("there is no item {name}; run `flip status` to list the items"));
+        }
+        Ok(found)
     }
 
     pub(crate) fn server_name(&self, server: usize) -> String {

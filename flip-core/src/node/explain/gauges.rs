@@ -90,12 +90,11 @@ impl Observer<'_> {
                 for (item, (state, _)) in self.items.table.held(&cx.config) {
                     add(item, state);
                 }
-            } else if members.view.is_up(server) {
-                let facts = gossip.facts.of(server);
-                if facts.generation == members.view.get(server).generation {
-                    for (item, (state, _)) in &facts.held {
-                        add(*item, *state);
-                    }
+            } else if members.view.is_up(server)
+                && let Some(facts) = gossip.current_facts(members, server)
+            {
+                for (item, (state, _)) in &facts.held {
+                    add(*item, *state);
                 }
             }
             items.push(states);

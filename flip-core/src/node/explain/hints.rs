@@ -233,7 +233,7 @@ impl Observer<'_> {
         }
         let mut hint = members.no_quorum_hint(cx)?;
         let lost = cx.item_refs().filter(|at| !self.silent_holders(*at).is_empty());
-        let lost: Vec<_> = lost.map(|at| cx.config.systems[at.system].items[at.item].name.as_str()).collect();
+        let lost: Vec<_> = lost.map(|at| cx.config.item_at(at).name.as_str()).collect();
         if !lost.is_empty() {
             let verb = pluralize(lost.len(), "was", "were");
             hint.trouble += &format!(
@@ -264,7 +264,7 @@ impl Observer<'_> {
         // Items that the same servers may hold have one hint.
         let mut unheld: BTreeMap<(usize, Vec<usize>), Vec<usize>> = BTreeMap::new();
         for at in cx.item_refs() {
-            let item = &cx.config.systems[at.system].items[at.item];
+            let item = cx.config.item_at(at);
             // A holder may keep an item that belongs to a server that is down.
             let placed = !self.items.assigned_holders(self.base, at).is_empty() || self.is_held(at);
             if item.retired || placed || self.items.external_owner(self.base, at).is_some() {
@@ -349,8 +349,7 @@ impl Observer<'_> {
         let could_stay = |at: &ItemRef| {
             let is_sick =
                 |server: &usize| self.items.fitness_on(self.base, *server, *at) == Fitness::Unhealthy;
-            let follows_role =
-                spec.checks.iter().chain(&spec.items[at.item].checks).any(Check::looks_for_role);
+            let follows_role = self.base.cx.config.item_checks(*at).any(Check::looks_for_role);
             self.base.cx.has_health_check(*at)
                 && up.iter().all(is_sick)
                 && !follows_role
@@ -366,10 +365,7 @@ impl Observer<'_> {
     /// Returns hints about items that follow the primary of a database, while several servers claim
     /// that role.
     fn role_hints(&self) -> Vec<OperatorHint> {
-        let follows = |at: &ItemRef| {
-            let system = &self.base.cx.config.systems[at.system];
-            system.checks.iter().chain(&system.items[at.item].checks).any(Check::asks_for_one)
-        };
+        let follows = |at: &ItemRef| self.base.cx.config.item_checks(*at).any(Check::asks_for_one);
         self.base.cx.item_refs().filter(follows).filter_map(|at| self.role_hint(at)).collect()
     }
 
@@ -387,7 +383,7 @@ impl Observer<'_> {
         }
         let holds = |server: &&usize| self.items.state_on(self.base, **server, at) == ItemState::Active;
         let name = |server: &usize| cx.config.servers[*server].id.as_str();
-        let item = &cx.config.systems[at.system].items[at.item];
+        let item = cx.config.item_at(at);
         let stays = match servers.iter().find(holds) {
             Some(holder) if item.policy.failback != Failback::Auto => {
                 format!("{} stays on {}", item.name, name(holder))

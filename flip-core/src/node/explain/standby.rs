@@ -51,7 +51,7 @@ impl Observer<'_> {
             if self.items.external_owner(self.base, at).is_some() {
                 continue;
             }
-            let spec = &cx.config.systems[at.system].items[at.item];
+            let spec = cx.config.item_at(at);
             let mut others = (0..cx.config.servers.len())
                 .filter(|server| *server != exposed.holder)
                 .filter(|server| cx.config.takes_part(*server, at.system) && spec.may_be_on(*server));
@@ -97,15 +97,8 @@ impl Observer<'_> {
         if !self.voters?.is_changing(self.base, &self.cluster.adoption.wanted) {
             return None;
         }
-        let mut names = Vec::new();
-        for (system, spec) in config.systems.iter().enumerate() {
-            for (item, spec) in spec.items.iter().enumerate() {
-                let at = ItemRef { system, item };
-                if self.base.needs_lease(at) && !named.contains(&at) {
-                    names.push(spec.name.as_str());
-                }
-            }
-        }
+        let leased = config.item_refs().filter(|at| self.base.needs_lease(*at) && !named.contains(at));
+        let names: Vec<_> = leased.map(|at| config.item_at(at).name.as_str()).collect();
         (!names.is_empty()).then(|| ExposureStatus {
             by: ExposureCause::Trouble,
             text: format!(
@@ -130,7 +123,7 @@ impl Observer<'_> {
 
     fn exposure(&self, by: ExposureCause, why: &[(usize, String)], items: &[ItemRef]) -> ExposureStatus {
         let config = &self.base.cx.config;
-        let names = items.iter().map(|at| config.systems[at.system].items[at.item].name.as_str());
+        let names = items.iter().map(|at| config.item_at(*at).name.as_str());
         let names: Vec<_> = names.collect();
         let reasons: Vec<_> =
             why.iter().map(|(server, why)| format!("{}: {why}", config.servers[*server].id)).collect();
@@ -151,7 +144,7 @@ impl Observer<'_> {
         let mut lost = impact_of_stop(config, &self.items.cluster_state(self.base, now), server);
         lost.lost_items.retain(|at| self.items.external_owner(self.base, *at).is_none());
         let first = *lost.lost_items.first()?;
-        let spec = &config.systems[first.system].items[first.item];
+        let spec = config.item_at(first);
         let is_needed = |other: &usize| match lost.has_quorum {
             true => config.takes_part(*other, first.system) && spec.may_be_on(*other),
             false => config.voters.contains(other) && lost.stopped_servers.contains(other),
@@ -166,7 +159,7 @@ impl Observer<'_> {
             [] => "With this config, the cluster has no quorum without this server".to_owned(),
             others => format!("Wait for {}", join_first_names(others)),
         };
-        let names = lost.lost_items.iter().map(|at| config.systems[at.system].items[at.item].name.as_str());
+        let names = lost.lost_items.iter().map(|at| config.item_at(*at).name.as_str());
         let names = join_first_names(&names.collect::<Vec<_>>());
         let id = &config.servers[server].id;
         Some(format!("{id} cannot be stopped safely now: no server would hold {names}. {next}"))

@@ -71,8 +71,7 @@ impl Observer<'_> {
         let is_trial = |at: &ItemRef| cx.config.systems[at.system].trial;
         let outside =
             cx.item_refs().filter(|at| !is_trial(at) && self.items.external_owner(self.base, *at).is_some());
-        let names: Vec<_> =
-            outside.map(|at| cx.config.systems[at.system].items[at.item].name.as_str()).collect();
+        let names: Vec<_> = outside.map(|at| cx.config.item_at(at).name.as_str()).collect();
         if !names.is_empty() {
             plan.notes.push(format!(
                 "items currently set up outside of flip: {}. The plan assumes that flip manages these items",
@@ -264,7 +263,7 @@ impl Observer<'_> {
         let cx = &self.base.cx;
         match server == cx.config.me {
             true => self.items.links.is_preparing(at),
-            false => cx.config.systems[at.system].items[at.item].notify.is_some(),
+            false => cx.config.item_at(at).notify.is_some(),
         }
     }
 
@@ -361,7 +360,7 @@ impl Observer<'_> {
         for server in extra {
             let others: Vec<_> =
                 wanted.iter().filter(|to| **to != server).map(|to| cx.server_name(*to)).collect();
-            let has_first = !cx.config.systems[at.system].items[at.item].first.is_empty();
+            let has_first = !cx.config.item_at(at).first.is_empty();
             if others.is_empty() {
                 continue;
             }

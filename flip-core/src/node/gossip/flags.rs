@@ -179,10 +179,7 @@ impl Gossip {
         id: &str,
         set: bool,
     ) -> Result<String, String> {
-        let Some(server) = cx.config.servers.iter().position(|server| server.id == id) else {
-            let known: Vec<_> = cx.config.servers.iter().map(|server| server.id.as_str()).collect();
-            return Err(format!("there is no server {id}; known servers: {}", known.join(", ")));
-        };
+        let server = cx.config.server_called(id)?;
         let is_unchanged = self.is_drained(cx, server) == set;
         // A server that is down may have "drained" on its disk, so an undrain always gets a newer
         // version.
@@ -210,14 +207,7 @@ impl Gossip {
         members: &Membership,
         name: &str,
     ) -> Result<String, String> {
-        let found: Vec<_> = (0..cx.item_index.len())
-            .map(|at| cx.item_index.item(at))
-            .filter(|at| cx.config.systems[at.system].items[at.item].is_called(name))
-            .map(|at| cx.item_id(at))
-            .collect();
-        if found.is_empty() {
-            return Err(format!("there is no item {name}; run `flip status` to list the items"));
-        }
+        let found: Vec<_> = cx.items_called(name)?.into_iter().map(|at| cx.item_id(at)).collect();
         if found.iter().all(|id| self.unclean_on(cx, *id).is_none()) {
             return Err(format!("{name} is not marked unclean; nothing to confirm"));
         }

@@ -39,7 +39,7 @@ impl Items {
     /// Announces an item that is here again, or all such items, because an operator asked for it.
     pub(crate) fn announce_now(&mut self, base: &LowerLayers, name: Option<&str>) -> Result<String, String> {
         let found = match name {
-            Some(name) => self.items_called(base, name)?,
+            Some(name) => base.cx.items_called(name)?,
             None => self.table.refs().collect(),
         };
         let mut here: Vec<_> =
@@ -65,16 +65,6 @@ impl Items {
             Some(name) => format!("{me} is announcing {name} again"),
             None => format!("{me} is announcing {} items again", here.len()),
         })
-    }
-
-    /// Returns the items with this name or address, or an error for the operator if there are none.
-    pub(crate) fn items_called(&self, base: &LowerLayers, name: &str) -> Result<Vec<ItemRef>, String> {
-        let named = |at: &ItemRef| base.cx.config.systems[at.system].items[at.item].is_called(name);
-        let found: Vec<_> = self.table.refs().filter(named).collect();
-        if found.is_empty() {
-            return Err(format!("there is no item {name}; run `flip status` to list the items"));
-        }
-        Ok(found)
     }
 
     /// Returns the error for an item that is not here, with the servers that hold it.

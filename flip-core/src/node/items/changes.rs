@@ -13,7 +13,7 @@ use crate::rules::view::Liveness;
 impl Items {
     /// Returns why placement puts an item where it is.
     pub(crate) fn placement_reason(&self, base: &LowerLayers, at: ItemRef) -> Reason {
-        let is_address = base.cx.config.systems[at.system].items[at.item].ip.is_some();
+        let is_address = base.cx.config.item_at(at).ip.is_some();
         match self.table.home(at) {
             _ if !base.members.has_quorum => Reason::Isolated,
             Some(_) if self.is_at_recorded_stay(base, at) && !self.table.placed => Reason::Home,

@@ -84,7 +84,7 @@ impl Items {
                 continue;
             }
             let (id, me) = (base.cx.item_id(at), base.cx.config.me);
-            let spec = &base.cx.config.systems[at.system].items[at.item];
+            let spec = base.cx.config.item_at(at);
             let (stay, failback) = (spec.stay, spec.policy.failback);
             let Some(home) = self.table.home(at) else { continue };
             let mut wanted = (home != me).then_some(me);
@@ -119,7 +119,7 @@ impl Items {
 
     /// Returns whether placement puts an item on the server where it stays.
     pub(crate) fn is_at_recorded_stay(&self, base: &LowerLayers, at: ItemRef) -> bool {
-        let stay = base.cx.config.systems[at.system].items[at.item].stay;
+        let stay = base.cx.config.item_at(at).stay;
         stay.is_some_and(|server| *self.assigned_holders(base, at) == [server])
     }
 
@@ -134,7 +134,7 @@ impl Items {
     /// Returns how much longer an item stays here before it goes home; none if time does not decide
     /// that.
     pub(crate) fn failback_remaining(&self, base: &LowerLayers, at: ItemRef, now: Time) -> Option<Duration> {
-        let Failback::After(time) = base.cx.config.systems[at.system].items[at.item].policy.failback else {
+        let Failback::After(time) = base.cx.config.item_at(at).policy.failback else {
             return None;
         };
         Some((*self.failback.0.get(&base.cx.item_id(at))? + time).since(now))

@@ -54,19 +54,14 @@ impl HostItems {
     /// After a config change, forgets the items that were removed or whose addresses changed; the driver
     /// rescans those. Returns whether an external copy on this host was forgotten.
     pub(crate) fn reindex(&mut self, to: &IndexMap, old: &Config, new: &Config) -> bool {
-        let systems = old.systems.iter().enumerate();
-        let items = systems.flat_map(|(system, spec)| {
-            spec.items.iter().enumerate().map(move |(item, spec)| (ItemRef { system, item }, spec))
-        });
-        let is_same = |(at, before): &(ItemRef, &Item)| {
-            let after = to.item(*at).map(|at| &new.systems[at.system].items[at.item]);
-            after.is_some_and(|after| after.addresses() == before.addresses())
+        let is_same = |at: &ItemRef| {
+            to.item(*at).is_some_and(|after| new.item_at(after).addresses() == old.item_at(*at).addresses())
         };
         let Self { present, ever_present, maybe_elsewhere, relevant: _ } = self;
         if ever_present.is_empty() && maybe_elsewhere.is_empty() {
             return false;
         }
-        let same: BTreeSet<_> = items.filter(is_same).map(|(_, item)| item.id).collect();
+        let same: BTreeSet<_> = old.item_refs().filter(is_same).map(|at| old.item_at(at).id).collect();
         let before = present.len();
         present.retain(|id, _| same.contains(id));
         ever_present.retain(|id| same.contains(id));
@@ -285,7 +280,7 @@ impl Items {
             let host = self.external_owner(base, at)?;
             let found = self.host_items.present.get(&base.cx.item_id(at));
             let what = found.map_or_else(String::new, |found| format!(" ({found})"));
-            Some(format!("{} on {host}{what}", base.cx.config.systems[at.system].items[at.item].name))
+            Some(format!("{} on {host}{what}", base.cx.config.item_at(at).name))
         };
         let copies: Vec<_> = base.cx.item_refs().filter_map(describe).collect();
         let problem =

@@ -280,24 +280,22 @@ impl Items {
     /// Adapts the leases to items that have become "drop" here, or have ceased to be. `old` is the
     /// config before, and `to` maps it to the present one.
     pub(crate) fn on_isolation_policy(&mut self, base: &mut LowerLayers, old: &Config, to: &IndexMap) {
-        for (system, spec) in old.systems.iter().enumerate() {
-            for (item, before) in spec.items.iter().enumerate() {
-                let Some(at) = to.item(ItemRef { system, item }) else { continue };
-                let position = base.cx.item_index.at(at);
-                let needed_lease = before.policy.isolated == IsolationPolicy::Drop;
-                match (needed_lease, base.needs_lease(at)) {
-                    (false, true) if self.item_state(at).0 == ItemState::Active => {
-                        let wait = quarantine_duration(max_requested_lease(&base.cx.config));
-                        base.leases.first_lease_deadlines.insert(position, base.cx.now + wait);
-                        // The lease will give the address a lifetime, however long the kernel was
-                        // to keep it before.
-                        if let Some(expiry) = &mut base.leases.kernel_lifetimes[position] {
-                            *expiry = KernelLifetime::Forever;
-                        }
+        for before in old.item_refs() {
+            let Some(at) = to.item(before) else { continue };
+            let position = base.cx.item_index.at(at);
+            let needed_lease = old.item_at(before).policy.isolated == IsolationPolicy::Drop;
+            match (needed_lease, base.needs_lease(at)) {
+                (false, true) if self.item_state(at).0 == ItemState::Active => {
+                    let wait = quarantine_duration(max_requested_lease(&base.cx.config));
+                    base.leases.first_lease_deadlines.insert(position, base.cx.now + wait);
+                    // The lease will give the address a lifetime, however long the kernel was
+                    // to keep it before.
+                    if let Some(expiry) = &mut base.leases.kernel_lifetimes[position] {
+                        *expiry = KernelLifetime::Forever;
                     }
-                    (true, false) => base.leases.end_claim(&mut base.cx, position),
-                    _ => {}
                 }
+                (true, false) => base.leases.end_claim(&mut base.cx, position),
+                _ => {}
             }
         }
     }

@@ -45,7 +45,7 @@ impl Items {
         if !self.table.adopting {
             return None;
         }
-        let item = &base.cx.config.systems[at.system].items[at.item];
+        let item = base.cx.config.item_at(at);
         if item.retired {
             return Some(Reason::Removed);
         }

@@ -98,7 +98,7 @@ impl Items {
 
     /// Runs the failed hooks of an item again at once, because an operator has fixed the cause.
     pub(crate) fn retry(&mut self, base: &mut LowerLayers, name: &str) -> Result<String, String> {
-        let found = self.items_called(base, name)?;
+        let found = base.cx.items_called(name)?;
         let waits = |at: &ItemRef| {
             let item = self.table.at(*at);
             item.hooks.running.is_none()

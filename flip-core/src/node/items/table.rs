@@ -293,7 +293,7 @@ impl ItemTable {
     pub(crate) fn held(&self, config: &Config) -> BTreeMap<ItemId, (ItemState, Time)> {
         self.refs()
             .filter(|at| self.at(*at).state != ItemState::Standby)
-            .map(|at| (config.systems[at.system].items[at.item].id, (self.at(at).state, self.at(at).since)))
+            .map(|at| (config.item_at(at).id, (self.at(at).state, self.at(at).since)))
             .collect()
     }
 

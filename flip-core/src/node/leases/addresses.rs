@@ -95,7 +95,7 @@ impl LeasedAddresses {
 
     /// Returns the addresses of an item that a lease can cover, as this node defines the item.
     fn of(&self, cx: &Ctx, at: ItemRef) -> impl Iterator<Item = IpAddr> {
-        let item = &cx.config.systems[at.system].items[at.item];
+        let item = cx.config.item_at(at);
         addresses_of(item).filter(|address| !self.ambiguous.contains(address))
     }
 

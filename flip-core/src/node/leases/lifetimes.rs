@@ -46,7 +46,7 @@ impl NodeLeases {
     pub(crate) fn refresh_lifetime(&self, cx: &Ctx, members: &Membership, at: ItemRef) -> Option<Lifetime> {
         let mut lifetime = self.hook_lifetime(cx, members, at, cx.now)?;
         let is_limited = lifetime.latest.is_none() && lifetime.seconds != Lifetime::FOREVER;
-        if is_limited && cx.config.systems[at.system].items[at.item].has_own_mac() {
+        if is_limited && cx.config.item_at(at).has_own_mac() {
             // The lifetime must outlast a tolerated silence of the daemon, even if a third of it
             // has already passed. The refresh interval depends on the lease.
             let min_lifetime = cx.config.lease.max(2 * cx.config.timing.ping_timeout);

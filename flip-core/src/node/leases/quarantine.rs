@@ -13,7 +13,6 @@ use crate::node::channel::ctx::Ctx;
 use crate::node::leases::NodeLeases;
 use crate::node::membership::Membership;
 use crate::rules::lease::quarantine_duration;
-use crate::rules::view::Liveness;
 
 /// Returns whether a server last advertised the config that this node runs.
 pub(super) fn runs_this_config(members: &Membership, server: usize) -> bool {
@@ -24,9 +23,7 @@ impl NodeLeases {
     /// Records whether this node sees a quorum, and all voters that may be up run its config.
     pub(crate) fn confirm_config(&mut self, cx: &Ctx, members: &Membership) {
         let agrees = |voter: &usize| {
-            *voter == cx.config.me
-                || matches!(members.view.get(*voter).life, Liveness::Down | Liveness::Left)
-                || runs_this_config(members, *voter)
+            *voter == cx.config.me || members.is_gone(*voter) || runs_this_config(members, *voter)
         };
         if !self.is_config_confirmed {
             self.is_config_confirmed = members.has_quorum && cx.config.voters.iter().all(agrees);

@@ -86,13 +86,12 @@ impl Membership {
     /// Returns the other voters that do not answer. Those that were never seen may still start, so
     /// they count only when this node has finished discovery.
     pub(crate) fn unreachable_voters(&self, cx: &Ctx) -> Vec<usize> {
-        let others = cx.config.voters.iter().copied().filter(|voter| *voter != cx.config.me);
         let is_discovery_done = self.is_discovery_done(cx, cx.now);
         let gone = |voter: &usize| match self.view.get(*voter).life {
             Liveness::Unknown => is_discovery_done,
             _ => self.is_unreachable(*voter) || !self.view.is_up(*voter),
         };
-        others.filter(gone).collect()
+        cx.other_voters().filter(gone).collect()
     }
 
     /// Returns what to do if too few voters are up for a quorum, or to agree to a change of the

@@ -222,7 +222,7 @@ impl ReplicaManager {
         };
         (0..base.cx.config.servers.len()).any(is_needless)
             || items.obsolete_items(base).into_iter().any(|at| {
-                let item = &base.cx.config.systems[at.system].items[at.item];
+                let item = base.cx.config.item_at(at);
                 if item.retired {
                     !items.is_engaged_or_claimed(base, at) && !items.is_still_referenced(base, at, now)
                 } else {

@@ -44,7 +44,7 @@ pub(crate) fn impact_of_stop(config: &Config, cluster: &ClusterState, server: us
     let quorum = quorum_after(config, &after.present).seen;
     let placed = place_all(config, &after);
     let is_lost = |at: &ItemRef| {
-        let item = &config.systems[at.system].items[at.item];
+        let item = config.item_at(*at);
         let holders = present.items.get(&item.id).into_iter().flat_map(|known| &known.holds);
         let holders: Holders = holders.copied().filter(|holder| present.servers[*holder].live).collect();
         // An item that no other server may have stays, also on a drained server.
@@ -57,8 +57,6 @@ pub(crate) fn impact_of_stop(config: &Config, cluster: &ClusterState, server: us
         };
         is_nowhere && !item.retired && (!holders.is_empty() || !quorum)
     };
-    let systems = config.systems.iter().enumerate().filter(|(_, spec)| !spec.trial);
-    let items =
-        systems.flat_map(|(system, spec)| (0..spec.items.len()).map(move |item| ItemRef { system, item }));
+    let items = config.item_refs().filter(|at| !config.systems[at.system].trial);
     StopImpact { lost_items: items.filter(is_lost).collect(), stopped_servers: gone, has_quorum: quorum }
 }

@@ -340,7 +340,7 @@ impl Items {
     /// there is no quorum.
     pub(crate) fn is_kept_while_unhealthy(&self, base: &LowerLayers, at: ItemRef, state: ItemState) -> bool {
         let here = matches!(state, ItemState::Active | ItemState::Acquiring | ItemState::Releasing);
-        let spec = &base.cx.config.systems[at.system].items[at.item];
+        let spec = base.cx.config.item_at(at);
         spec.policy.when_all_fail == WhenAllFail::Keep
             && (here && !base.members.has_quorum
                 || self.assigned_holders(base, at).contains(&base.cx.config.me))

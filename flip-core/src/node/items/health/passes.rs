@@ -53,19 +53,14 @@ impl PassPattern {
 impl PassHistory {
     /// Remaps positions after a config change, and forgets the items whose checks differ there.
     pub(crate) fn reindex(&mut self, to: &IndexMap, old: &Config, new: &Config) {
-        self.0.retain(|at, _| to.item(*at).is_some_and(|now| checks(old, *at).eq(checks(new, now))));
+        self.0.retain(|at, _| to.item(*at).is_some_and(|now| old.item_checks(*at).eq(new.item_checks(now))));
         to.by_item(&mut self.0);
     }
 }
 
-fn checks(config: &Config, at: ItemRef) -> impl Iterator<Item = &Check> {
-    let system = &config.systems[at.system];
-    system.checks.iter().chain(&system.items[at.item].checks)
-}
-
 /// Returns the checks of an item of which the config does not say whether all servers should pass.
 fn checks_without_passes_on(config: &Config, at: ItemRef) -> impl Iterator<Item = &Check> {
-    checks(config, at).filter(|check| check.expected_passes().is_none())
+    config.item_checks(at).filter(|check| check.expected_passes().is_none())
 }
 
 impl Items {
@@ -108,7 +103,7 @@ impl Items {
         self.fitness_on(base, server, at) == Fitness::Unhealthy
             && !is_link
             && checks_without_passes_on(config, at).next().is_some()
-            && !checks(config, at).any(is_for_all)
+            && !config.item_checks(at).any(is_for_all)
             && self.passes.0.get(&at) != Some(&PassPattern::Several)
     }
 }

@@ -14,6 +14,7 @@ use crate::base::limits;
 use crate::base::time::Time;
 use crate::config::Config;
 use crate::io::{CheckFault, Command, Input, Output};
+use crate::node::channel::admission::OpenedPacket;
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::channel::fragmentation::ReassembledMessage;
 use crate::node::channel::sessions::{ProofOutcome, SessionStatus};
@@ -28,7 +29,6 @@ use crate::rules::view::AliveOutcome;
 use crate::wire::codec;
 use crate::wire::join::JOIN_MAGIC;
 use crate::wire::message::{self, FullState, MemberId, MemberSnapshot, Message, decode_all};
-use crate::wire::seal::PacketHeader;
 use crate::wire::voters::{MESSAGE_KIND, PART_KIND};
 
 /// The parts of a node. Each one knows only those before it.
@@ -296,9 +296,9 @@ impl NodeParts {
     fn on_datagram(&mut self, from: SocketAddr, data: &[u8]) -> bool {
         let (from, path) = self.base.cx.channel.paths.origin(from);
         let admitted = self.base.cx.admit(Some(from), data, limits::MAX_DATAGRAM_LEN);
-        let done = admitted.and_then(|(header, status, body)| {
-            let done = self.on_decrypted(from, data.len(), &header, status, &body);
-            self.base.cx.channel.outbox.recycle_buffer(body);
+        let done = admitted.and_then(|packet| {
+            let done = self.on_decrypted(from, data.len(), &packet);
+            self.base.cx.channel.outbox.recycle_buffer(packet.body);
             done
         });
         let cx = &mut self.base.cx;
@@ -326,14 +326,8 @@ impl NodeParts {
 
     /// Handles a datagram that was sealed with a valid key. It may be a replay until its session
     /// has answered a challenge.
-    fn on_decrypted(
-        &mut self,
-        from: SocketAddr,
-        len: usize,
-        header: &PacketHeader,
-        status: SessionStatus,
-        body: &[u8],
-    ) -> Result<(), Refusal> {
+    fn on_decrypted(&mut self, from: SocketAddr, len: usize, packet: &OpenedPacket) -> Result<(), Refusal> {
+        let (header, status, body) = (&packet.header, packet.status, &packet.body[..]);
         let server = header.server;
         debug_assert_ne!(server, self.base.cx.config.me, "datagrams with this node's id are refused earlier");
         let LowerLayers { cx, members, gossip, .. } = &mut self.base;
@@ -518,20 +512,19 @@ impl NodeParts {
         if data.first() == Some(&JOIN_MAGIC) {
             return replica.on_join(base, items, conn, data);
         }
-        let Ok((header, status, body)) = base.cx.admit(None, data, limits::MAX_FRAME_LEN) else { return };
-        if !message::is_long(&body) {
+        let Ok(packet) = base.cx.admit(None, data, limits::MAX_FRAME_LEN) else { return };
+        if !message::is_long(&packet.body) {
             // It is a datagram tunnelled over TCP, because UDP is blocked.
-            let from = base.cx.addr_of(header.server);
-            let path = base.cx.open_stream_path(header.server);
-            if self.on_decrypted(from, data.len(), &header, status, &body).is_ok() {
+            let from = base.cx.addr_of(packet.header.server);
+            let path = base.cx.open_stream_path(packet.header.server);
+            if self.on_decrypted(from, data.len(), &packet).is_ok() {
                 let cx = &mut self.base.cx;
                 if cx.channel.paths.on_datagram(from, path, false, cx.now) {
                     cx.send_path_report(from);
                 }
             }
             self.base.cx.outputs.push_back(Output::StreamReply { conn, data: Vec::new() });
-        } else if let Some((server, message)) = base.members.read_frame(&mut base.cx, &header, status, &body)
-        {
+        } else if let Some((server, message)) = base.members.read_frame(&mut base.cx, &packet) {
             self.on_request(conn, server, message);
         }
     }

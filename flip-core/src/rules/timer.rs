@@ -56,6 +56,14 @@ impl<K: Ord + Copy> Timers<K> {
         }
     }
 
+    /// Sets a timer, or cancels it if there is no time.
+    pub(crate) fn set_or_cancel(&mut self, key: K, at: Option<Time>) {
+        match at {
+            Some(at) => self.set(key, at),
+            None => self.cancel(key),
+        }
+    }
+
     /// Returns the earliest deadline.
     #[must_use]
     pub fn next(&self) -> Option<Time> {

@@ -50,6 +50,13 @@ pub(crate) struct UndecryptableDatagrams {
     pub(crate) last_at: Time,
 }
 
+/// A datagram or a stream frame that was admitted and decrypted.
+pub(crate) struct OpenedPacket {
+    pub(crate) header: PacketHeader,
+    pub(crate) status: SessionStatus,
+    pub(crate) body: Vec<u8>,
+}
+
 impl RefusedDatagrams {
     /// Returns the number of refused datagrams, by position in `Refusal::ALL`.
     pub(crate) fn by_reason(&self) -> [u64; Refusal::ALL.len()] {
@@ -110,14 +117,13 @@ impl RefusedDatagrams {
 }
 
 impl Ctx {
-    /// Checks and opens a datagram, or the frame of a stream if `from` is none. Returns its header,
-    /// the status of its session, and its body.
+    /// Checks and opens a datagram, or the frame of a stream if `from` is none.
     pub(crate) fn admit(
         &mut self,
         from: Option<SocketAddr>,
         data: &[u8],
         longest: usize,
-    ) -> Result<(PacketHeader, SessionStatus, Vec<u8>), Refusal> {
+    ) -> Result<OpenedPacket, Refusal> {
         let header = self.channel.seals.header(data, limits::MIN_DATAGRAM_LEN, longest)?;
         self.channel.sessions.check_replay(&header)?;
         // Streams need no budget, because there are few of them.
@@ -133,7 +139,7 @@ impl Ctx {
             return Err(Refusal::OwnId);
         }
         let status = self.channel.sessions.mark_received(&header, self.now);
-        Ok((header, status, body))
+        Ok(OpenedPacket { header, status, body })
     }
 
     /// Informs two daemons with the same id about each other. The second one, at `at`, has just

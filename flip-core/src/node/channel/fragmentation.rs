@@ -293,10 +293,7 @@ impl Ctx {
             }
             self.channel.long_messages.incoming.push(transfer);
         }
-        match self.channel.long_messages.next_deadline() {
-            Some(next) => self.timers.set(NodeTimer::Fragments, next),
-            None => self.timers.cancel(NodeTimer::Fragments),
-        }
+        self.timers.set_or_cancel(NodeTimer::Fragments, self.channel.long_messages.next_deadline());
     }
 }
 

@@ -40,14 +40,6 @@ impl OperatorHistory {
         self.moves.push_back(moved);
     }
 
-    /// Returns the last moves of an item, oldest first.
-    pub(crate) fn moves_of(&self, item: ItemId) -> Vec<PastMove> {
-        let moves = self.moves.iter().rev().filter(|moved| moved.item == item);
-        let mut last: Vec<_> = moves.take(limits::MAX_MOVES_SHOWN).copied().collect();
-        last.reverse();
-        last
-    }
-
     /// Records a voter's answer to a claim. `refuses` is the time for which it refuses; none if it
     /// granted the lease.
     pub(crate) fn record_claim_response(

@@ -133,14 +133,14 @@ struct TokenBucket {
 impl TokenBucket {
     /// Takes a token, if there is one. This is the "virtual scheduling" form of the leaky bucket
     /// (ITU-T I.371 annex A).
-    pub(crate) fn take(&mut self, rate: u32, burst: u32, now: Time) -> bool {
+    pub(crate) fn take(&mut self, rate: u32, burst: u32, now: Time) -> Result<(), Refusal> {
         let each = Duration::from_secs(1) / rate;
         let full = self.full_at.max(now);
         if full.since(now) > each * (burst - 1) {
-            return false;
+            return Err(Refusal::Budget);
         }
         self.full_at = full + each;
-        true
+        Ok(())
     }
 }
 
@@ -201,15 +201,13 @@ impl Sessions {
             (true, false) => 1,
             (false, _) => 2,
         };
-        let taken = peer.buckets[source].take(limits::DECRYPT_RATE, limits::DECRYPT_BURST, now);
-        if taken { Ok(()) } else { Err(Refusal::Budget) }
+        peer.buckets[source].take(limits::DECRYPT_RATE, limits::DECRYPT_BURST, now)
     }
 
     /// Takes a token for a message from a system of another server.
     pub(crate) fn charge_user_message(&mut self, server: usize, now: Time) -> Result<(), Refusal> {
         let bucket = &mut self.peer_mut(server).user_message_bucket;
-        let taken = bucket.take(limits::USER_MESSAGE_RATE, limits::USER_MESSAGE_BURST, now);
-        if taken { Ok(()) } else { Err(Refusal::Budget) }
+        bucket.take(limits::USER_MESSAGE_RATE, limits::USER_MESSAGE_BURST, now)
     }
 
     /// Refuses a datagram that was seen before. This is cheaper than decryption, so it comes first.

@@ -160,7 +160,7 @@ impl Observer<'_> {
             lease_ms: self.base.leases.lease_deadline(cx, at).map(|deadline| millis(deadline.since(now))),
             unclean_on: gossip.unclean_on(cx, id).map(name),
             retired: system.items[at.item].retired,
-            link: self.takes_part(at).then(|| self.items.link_state(at)),
+            link: cx.config.my().systems.contains(&at.system).then(|| self.items.link_state(at)),
             checks: self.items.check_status(at, now),
             unhealthy_on: self.unhealthy_on(at).map(name).collect(),
             failure: self.items.table.failure(at, now),
@@ -188,10 +188,6 @@ impl Observer<'_> {
             Some(DrainingStatus { server: server.id.clone(), connections: *connections, left_ms })
         };
         all.filter_map(status).collect()
-    }
-
-    pub(crate) fn takes_part(&self, at: ItemRef) -> bool {
-        self.base.cx.config.my().systems.contains(&at.system)
     }
 
     /// Returns the servers on which an item is unhealthy.

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use crate::base::event::{ItemState, Reason};
 use crate::base::fitness::Fitness;
 use crate::base::id::ItemRef;
-use crate::base::limits::{MAX_PLAN_COST, MAX_PLAN_EVENTS};
+use crate::base::limits::{MAX_MOVES_SHOWN, MAX_PLAN_COST, MAX_PLAN_EVENTS};
 use crate::base::time::{Time, millis};
 use crate::config::{Config, IsolationPolicy, SystemKind, format_mac};
 use crate::node::channel::history::PastMove;
@@ -17,7 +17,7 @@ use crate::node::explain::Observer;
 use crate::node::items::acquisition::TakeWait;
 use crate::node::items::base::LowerLayers;
 use crate::node::items::handover::ReleaseWait;
-use crate::node::items::host_items::abbreviated_list;
+use crate::node::items::host_items::{MAX_LISTED_NAMES, abbreviated_list};
 use crate::node::items::next::ItemDemand;
 use crate::node::membership::cases::Case;
 use crate::placement;
@@ -75,7 +75,7 @@ impl Observer<'_> {
         if !names.is_empty() {
             plan.notes.push(format!(
                 "items currently set up outside of flip: {}. The plan assumes that flip manages these items",
-                abbreviated_list(&names)
+                abbreviated_list(&names, MAX_LISTED_NAMES)
             ));
         }
         Ok(plan)
@@ -489,7 +489,9 @@ impl Observer<'_> {
 
     /// Returns the last moves of one item, oldest first.
     pub(crate) fn moves_of(&self, at: ItemRef, now: Time) -> Vec<MoveSummary> {
-        let moves = self.base.cx.history.moves_of(self.base.cx.item_id(at));
-        moves.iter().filter_map(|moved| self.summarize_move(moved, now)).collect()
+        let id = self.base.cx.item_id(at);
+        let moves: Vec<_> = self.base.cx.history.moves.iter().filter(|moved| moved.item == id).collect();
+        let last = &moves[moves.len().saturating_sub(MAX_MOVES_SHOWN)..];
+        last.iter().filter_map(|moved| self.summarize_move(moved, now)).collect()
     }
 }

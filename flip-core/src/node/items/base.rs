@@ -30,7 +30,8 @@ impl LowerLayers {
         self.gossip.published_state(&self.members, server, self.cx.item_id(at)).map(|(state, _)| state)
     }
 
-    /// Returns whether the leases allow this node to hold an item now.
+    /// Returns whether an item may be here now: it needs no lease, has one, or may wait for its
+    /// first one.
     pub(crate) fn may_hold(&self, at: ItemRef, now: Time) -> bool {
         let Self { cx, members, gossip, leases } = self;
         leases.is_leased(cx, at, now) || leases.awaits_first_lease(cx, members, gossip, at, now)

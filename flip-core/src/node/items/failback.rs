@@ -14,11 +14,10 @@
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::base::event::ItemState;
-use crate::base::id::{ItemId, ItemRef};
+use crate::base::id::ItemRef;
 use crate::base::limits;
 use crate::base::time::Time;
 use crate::config::{Failback, SystemKind};
@@ -32,10 +31,6 @@ const STAY_BATCH_DELAY: Duration = Duration::from_millis(20);
 /// Delay before retrying a write that had no effect, because the disk was full or another server
 /// recorded something else.
 const STAY_RETRY_INTERVAL: Duration = Duration::from_secs(5);
-
-/// For each item that stays here, the time since which its home has been eligible for it.
-#[derive(Debug, Default)]
-pub(crate) struct FailbackTimers(BTreeMap<ItemId, Time>);
 
 /// An item, and the server where it stays from now on; none if it is at home.
 pub(crate) type StayUpdate = (ItemRef, Option<usize>);
@@ -73,7 +68,7 @@ impl Items {
             return Vec::new();
         }
         let here: Vec<_> = self.sticky_items(base).filter(|at| self.is_settled_here(base, *at)).collect();
-        let since = std::mem::take(&mut self.failback.0);
+        let since = std::mem::take(&mut self.failback);
         let live = base.members.usable_servers(&base.cx, true);
         let mut updates = Vec::new();
         let mut recheck_times = Vec::new();
@@ -92,7 +87,7 @@ impl Items {
                 && self.rules_over(base, at.system, &live, base.cx.now).eligible(at.item)[home]
             {
                 let since = *since.get(&id).unwrap_or(&base.cx.now);
-                self.failback.0.insert(id, since);
+                self.failback.insert(id, since);
                 if base.cx.now.since(since) >= time {
                     wanted = None;
                 } else {
@@ -137,6 +132,6 @@ impl Items {
         let Failback::After(time) = base.cx.config.item_at(at).policy.failback else {
             return None;
         };
-        Some((*self.failback.0.get(&base.cx.item_id(at))? + time).since(now))
+        Some((*self.failback.get(&base.cx.item_id(at))? + time).since(now))
     }
 }

@@ -283,8 +283,8 @@ impl Items {
             Some(format!("{} on {host}{what}", base.cx.config.item_at(at).name))
         };
         let copies: Vec<_> = base.cx.item_refs().filter_map(describe).collect();
-        let problem =
-            format!("addresses set up outside of flip and left unmanaged: {}", abbreviated_list(&copies));
+        let list = abbreviated_list(&copies, MAX_LISTED_NAMES);
+        let problem = format!("addresses set up outside of flip and left unmanaged: {list}");
         let act = "to let flip manage an address, stop the tool that configured it; if the address was added \
                    manually, remove it with `ip address del` on that host";
         (!copies.is_empty()).then(|| OperatorHint::new(problem).act(act))
@@ -299,12 +299,12 @@ fn is_exclusive(base: &LowerLayers, at: ItemRef) -> bool {
 }
 
 /// Maximum number of names in a list for the operator.
-const MAX_LISTED_NAMES: usize = 5;
+pub(crate) const MAX_LISTED_NAMES: usize = 5;
 
 /// Returns the first of these names, and how many more there are.
-pub(crate) fn abbreviated_list(names: &[impl AsRef<str>]) -> String {
-    let first: Vec<_> = names.iter().take(MAX_LISTED_NAMES).map(AsRef::as_ref).collect();
-    match names.len().saturating_sub(MAX_LISTED_NAMES) {
+pub(crate) fn abbreviated_list(names: &[impl AsRef<str>], most: usize) -> String {
+    let first: Vec<_> = names.iter().take(most).map(AsRef::as_ref).collect();
+    match names.len().saturating_sub(most) {
         0 => first.join(", "),
         more => format!("{} and {more} more", first.join(", ")),
     }

@@ -235,10 +235,7 @@ impl Items {
         if self.links.preparing.len() < before {
             self.table.fitness_changed();
         }
-        match self.links.next_deadline(mature) {
-            Some(at) => base.cx.timers.set(NodeTimer::LinkRecovery, at),
-            None => base.cx.timers.cancel(NodeTimer::LinkRecovery),
-        }
+        base.cx.timers.set_or_cancel(NodeTimer::LinkRecovery, self.links.next_deadline(mature));
     }
 
     /// Returns how fit this node is for an item, by its health checks and its link state.

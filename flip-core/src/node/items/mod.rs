@@ -45,12 +45,12 @@ mod tests;
 
 use std::collections::BTreeMap;
 
+use crate::base::id::ItemId;
 use crate::base::time::Time;
 use crate::config::Config;
 use crate::config::index_map::IndexMap;
 use crate::node::items::assignment::ReachablePlacement;
 use crate::node::items::base::LowerLayers;
-use crate::node::items::failback::FailbackTimers;
 use crate::node::items::health::HealthChecks;
 use crate::node::items::health::passes::PassHistory;
 use crate::node::items::host_items::HostItems;
@@ -70,7 +70,8 @@ pub(crate) struct Items {
     pub(crate) reachable: ReachablePlacement,
     /// By system, the placement without the servers that run another config. Computed when needed.
     pub(crate) same_config_placement: BTreeMap<usize, Vec<crate::placement::Holders>>,
-    pub(crate) failback: FailbackTimers,
+    /// For each item that stays here, the time since which its home has been eligible for it.
+    failback: BTreeMap<ItemId, Time>,
 }
 
 impl Items {
@@ -114,7 +115,7 @@ impl Items {
     /// that to place the items.
     pub(crate) fn initialize(&mut self, base: &mut LowerLayers) {
         self.check_missing_scripts(base);
-        if self.health.has_checks() {
+        if self.health.has_checks {
             self.table.fitness_changed();
             self.start_checks(base);
         }

@@ -89,7 +89,7 @@ impl Items {
             self.table.queue.wait_for_slot(at, is_release_likely(state));
             return;
         }
-        if self.health.has_checks() {
+        if self.health.has_checks {
             self.end_hold_down(base, at);
             self.waive_inconclusive_checks(base, at);
         }

@@ -41,16 +41,7 @@ const MAX_NEVER_SEEN_CASES: usize = 64;
 pub(crate) struct Case {
     pub(crate) cause: CaseCause,
     pub(crate) opened: Time,
-    /// Start of the current window.
-    window_start: Time,
-    /// Pings to the subject in this window.
-    pings_sent: u32,
-    /// Contact pings that were sent in this window, and the number of their answers.
-    contact_sent: u32,
-    contact_answers: u32,
-    /// Other servers that answered in this window, and when the newest ping that they answered was
-    /// sent.
-    contacts: BTreeMap<usize, Time>,
+    window: CaseWindow,
     /// Round-robin index of the next voter that gets a contact ping.
     next_contact: usize,
     /// Windows that ended without an answer.
@@ -64,17 +55,27 @@ pub(crate) struct Case {
     pub(crate) abstained: bool,
 }
 
+/// The current window of a case.
+#[derive(Debug, Default, Hash)]
+struct CaseWindow {
+    start: Time,
+    /// Pings to the subject in this window.
+    pings_sent: u32,
+    /// Contact pings that were sent in this window, and the number of their answers.
+    contact_sent: u32,
+    contact_answers: u32,
+    /// Other servers that answered in this window, and when the newest ping that they answered was
+    /// sent.
+    contacts: BTreeMap<usize, Time>,
+}
+
 impl Case {
     /// Creates a case whose first window begins now.
     fn new(cause: CaseCause, now: Time) -> Self {
         Self {
             cause,
             opened: now,
-            window_start: now,
-            pings_sent: 0,
-            contact_sent: 0,
-            contact_answers: 0,
-            contacts: BTreeMap::new(),
+            window: CaseWindow { start: now, ..CaseWindow::default() },
             next_contact: 0,
             silent_windows: 0,
             // Another voter has sent its suspicion or ballot to all voters.
@@ -85,24 +86,11 @@ impl Case {
         }
     }
 
-    /// Starts the next window.
-    fn new_window(&mut self, now: Time) {
-        self.window_start = now;
-        self.pings_sent = 0;
-        self.contact_sent = 0;
-        self.contact_answers = 0;
-        self.contacts.clear();
-    }
-
     pub(crate) fn reindex(&mut self, to: &IndexMap) {
         let Self {
             cause: _,
             opened: _,
-            window_start: _,
-            pings_sent: _,
-            contact_sent: _,
-            contact_answers: _,
-            contacts,
+            window: CaseWindow { start: _, pings_sent: _, contact_sent: _, contact_answers: _, contacts },
             next_contact: _,
             silent_windows: _,
             suspicion_sent: _,
@@ -120,30 +108,31 @@ impl Case {
 
     /// Records that a contact ping sent at `sent` was answered, if it belongs to this window.
     pub(crate) fn contact_answered(&mut self, from: usize, sent: Time) {
-        if sent >= self.window_start {
-            let newest = self.contacts.entry(from).or_insert(sent);
+        if sent >= self.window.start {
+            let newest = self.window.contacts.entry(from).or_insert(sent);
             *newest = (*newest).max(sent);
-            self.contact_answers += 1;
+            self.window.contact_answers += 1;
         }
     }
 
     /// Returns the number of other servers that answered recently. Packet loss lengthens the
     /// window, so answers from its start do not prove contact at its end.
     fn recent_contacts(&self, window: Duration, now: Time) -> usize {
-        let since = now - (now.since(self.window_start) / 2).max(window * 3);
-        self.contacts.values().filter(|sent| **sent >= since).count()
+        let since = now - (now.since(self.window.start) / 2).max(window * 3);
+        self.window.contacts.values().filter(|sent| **sent >= since).count()
     }
 
     /// Returns the share of this window's contact pings that were lost, without the newest ones,
     /// which may still be answered. If nobody answers at all, it is an outage and counts as no
     /// loss: a node that is cut off would otherwise need ten times as long to notice.
     fn contact_loss(&self, per_round: u32, quorum: usize) -> f64 {
-        let settled = self.contact_sent.saturating_sub(per_round);
-        let outage = self.contact_answers == 0 && self.pings_sent + settled > MAX_CONSECUTIVE_LOSSES;
+        let CaseWindow { pings_sent, contact_sent, contact_answers, .. } = self.window;
+        let settled = contact_sent.saturating_sub(per_round);
+        let outage = contact_answers == 0 && pings_sent + settled > MAX_CONSECUTIVE_LOSSES;
         if settled == 0 || outage && !quorum::has_contact(0, quorum) {
             return 0.0;
         }
-        f64::from(settled.saturating_sub(self.contact_answers)) / f64::from(settled)
+        f64::from(settled.saturating_sub(contact_answers)) / f64::from(settled)
     }
 }
 
@@ -241,7 +230,7 @@ impl Membership {
         for case in self.cases.values_mut() {
             case.ballot_sent_at = None;
             // Only voters show whether this node has contact.
-            case.contacts.retain(|server, _| cx.config.voters.contains(server));
+            case.window.contacts.retain(|server, _| cx.config.voters.contains(server));
         }
     }
 
@@ -254,7 +243,7 @@ impl Membership {
         let losses = self.pings.losses().filter(|(other, _)| self.view.is_up(*other));
         let loss =
             losses.map(|(_, loss)| loss).fold(case.contact_loss(per_round, cx.config.quorum), f64::max);
-        if case.pings_sent >= pings_needed(loss, cx.config.timing.case_pings) {
+        if case.window.pings_sent >= pings_needed(loss, cx.config.timing.case_pings) {
             self.conclude_window(cx, server);
         }
         let suspect_after =
@@ -263,14 +252,14 @@ impl Membership {
         let Some(case) = self.cases.get_mut(&server) else { return };
         // The pauses grow while the subject stays silent without a verdict.
         let pause = (interval * 2u32.pow(case.silent_windows.min(6))).min(window);
-        case.pings_sent += 1;
-        let sends_suspicion = !case.suspicion_sent && case.pings_sent >= suspect_after.max(1);
+        case.window.pings_sent += 1;
+        let sends_suspicion = !case.suspicion_sent && case.window.pings_sent >= suspect_after.max(1);
         case.suspicion_sent |= sends_suspicion;
         let mut contacts = Vec::new();
         for _ in 0..others.len().min(per_round as usize) {
             contacts.push(others[case.next_contact % others.len()]);
             case.next_contact += 1;
-            case.contact_sent += 1;
+            case.window.contact_sent += 1;
         }
         let repeat = case.ballot_sent_at.is_some_and(|cast| cx.now.since(cast) >= window / 2);
         let pause = if case.ballot_sent_at.is_some() { pause.min(window / 2) } else { pause };
@@ -297,9 +286,9 @@ impl Membership {
         let Some(case) = self.cases.get_mut(&server) else { return };
         case.silent_windows += 1;
         let has_contact = quorum::has_contact(case.recent_contacts(min_window, cx.now), quorum);
-        let window_start = case.window_start;
+        let window_start = case.window.start;
         let first_abstention = !case.abstained;
-        case.new_window(cx.now);
+        case.window = CaseWindow { start: cx.now, ..CaseWindow::default() };
         cx.changes.reachability_changed = true;
         let witnessed = self.witness_answered(cx, window_start);
         let Some(case) = self.cases.get_mut(&server) else { return };

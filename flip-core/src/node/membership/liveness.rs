@@ -9,29 +9,24 @@ use crate::base::id::Peer;
 use crate::base::limits;
 use crate::base::time::Time;
 use crate::io::Output;
+use crate::node::channel::admission::OpenedPacket;
 use crate::node::channel::ctx::Ctx;
 use crate::node::channel::sessions::SessionStatus;
 use crate::node::membership::Membership;
 use crate::rules::loss::PingPurpose;
 use crate::rules::view::{AliveOutcome, Liveness};
 use crate::wire::message::{MemberSnapshot, Message, UserMessage, decode_all};
-use crate::wire::seal::PacketHeader;
 
 impl Membership {
     /// Decrypts a stream frame. Returns its sender and its message if the session is live.
     pub(crate) fn open_frame(&mut self, cx: &mut Ctx, data: &[u8]) -> Option<(usize, Message)> {
-        let (header, status, body) = cx.admit(None, data, limits::MAX_FRAME_LEN).ok()?;
-        self.read_frame(cx, &header, status, &body)
+        let packet = cx.admit(None, data, limits::MAX_FRAME_LEN).ok()?;
+        self.read_frame(cx, &packet)
     }
 
     /// Decodes a decrypted frame, or challenges its sender if the session is not live.
-    pub(crate) fn read_frame(
-        &mut self,
-        cx: &mut Ctx,
-        header: &PacketHeader,
-        status: SessionStatus,
-        body: &[u8],
-    ) -> Option<(usize, Message)> {
+    pub(crate) fn read_frame(&mut self, cx: &mut Ctx, packet: &OpenedPacket) -> Option<(usize, Message)> {
+        let (header, status, body) = (&packet.header, packet.status, &packet.body[..]);
         if status != SessionStatus::Live {
             if cx.challenge_sender(None, header, status, None, false) {
                 self.ping(cx, header.server, PingPurpose::Probe);

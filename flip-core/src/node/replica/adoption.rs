@@ -48,6 +48,7 @@ use crate::node::channel::paths::PATH_REPORT_INTERVAL;
 use crate::node::channel::voting::ActiveVoters;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
+use crate::node::items::host_items::abbreviated_list;
 use crate::node::membership::verdict_quorums::VerdictQuorum;
 use crate::node::replica::{ReplicaManager, agreement};
 use crate::rules::lease::ItemIndex;
@@ -142,7 +143,7 @@ impl ReplicaManager {
         leases.track_addresses(cx, old, &self.adoption.wanted);
         leases.extend_quarantine(cx, config.lease);
         let (checks, fresh_checks) = items.reindex(to, (old, &config), cx.now);
-        cx.has_health_checks = items.health.has_checks();
+        cx.has_health_checks = items.health.has_checks;
         cx.timers.rename(|timer| timer.reindex(to, &checks));
         // Leases that were granted for a shorter time must be renewed before the new interval is
         // over. Addresses may need another lifetime, by which they outlive this daemon.
@@ -311,13 +312,11 @@ fn describe_difference(old: &Config, new: &Config) -> String {
     let mut parts = Vec::new();
     for ((kind, added), (_, removed)) in kinds {
         for (done, names) in [("added", added), ("removed", removed)] {
-            let names: Vec<_> = names.iter().map(String::as_str).collect();
-            let (first, rest) = names.split_at(names.len().min(MAX_LISTED_NAMES));
-            match (first.len(), rest.len()) {
-                (0, _) => {}
-                (1, _) => parts.push(format!("{kind} {} {done}", first[0])),
-                (_, 0) => parts.push(format!("{kind}s {} {done}", first.join(", "))),
-                (_, more) => parts.push(format!("{kind}s {} and {more} more {done}", first.join(", "))),
+            let list = abbreviated_list(&Vec::from_iter(&names), MAX_LISTED_NAMES);
+            match names.len() {
+                0 => {}
+                1 => parts.push(format!("{kind} {list} {done}")),
+                _ => parts.push(format!("{kind}s {list} {done}")),
             }
         }
     }

@@ -18,6 +18,7 @@ use crate::config::{Config, ConfigSource, Severity};
 use crate::io::Command;
 use crate::node::items::base::LowerLayers;
 use crate::node::items::failback::StayUpdate;
+use crate::node::items::host_items::abbreviated_list;
 use crate::node::replica::{
     EditRequest, EditWaiter, EntryPush, MAX_PUSH_ATTEMPTS, PUSH_BACKOFF, Replica, ReplicaManager,
     RequestedChange, WriteBatch, WrittenBatch, agreement, forgetting, join, lookups, voter_edits,
@@ -612,10 +613,9 @@ impl Replica {
                 if cleaned.is_empty() {
                     return Ok(description);
                 }
-                let named: Vec<_> = cleaned.iter().take(MAX_WARNINGS).map(ToString::to_string).collect();
-                let more = cleaned.len() - named.len();
-                let more = if more > 0 { format!(" and {more} more") } else { String::new() };
-                Ok(format!("{description}; removed dangling references from {}{more}", named.join(", ")))
+                let named: Vec<_> = cleaned.iter().map(ToString::to_string).collect();
+                let list = abbreviated_list(&named, MAX_WARNINGS);
+                Ok(format!("{description}; removed dangling references from {list}"))
             }
         }
     }

@@ -472,10 +472,7 @@ impl ReplicaManager {
             replica.apply_due(min_apply_interval(base)).into_iter().chain(replica.joins_due(base)).min();
         let pull = replica.pulls.due(replica.is_busy());
         let own = [pull, run, replica.voter_changes.due(), replica.digest_due, replica.rebalance_due];
-        match pushes.chain(own.into_iter().flatten()).min() {
-            Some(at) => base.cx.timers.set(NodeTimer::Catalog, at),
-            None => base.cx.timers.cancel(NodeTimer::Catalog),
-        }
+        base.cx.timers.set_or_cancel(NodeTimer::Catalog, pushes.chain(own.into_iter().flatten()).min());
     }
 }
 

@@ -72,7 +72,7 @@ pub(crate) struct HealthChecks {
     waiting: VecDeque<usize>,
     next_id: u64,
     /// Some item of the config has a health check.
-    has_checks: bool,
+    pub(crate) has_checks: bool,
     /// This node has just started.
     warming_up: bool,
 }
@@ -229,11 +229,6 @@ impl HealthChecks {
         self.next_id = next_id;
         self.warming_up = warming_up && !self.trackers.is_empty();
         (moved, fresh.into_iter().collect())
-    }
-
-    /// Returns whether any item has a health check, on any server.
-    pub(crate) const fn has_checks(&self) -> bool {
-        self.has_checks
     }
 
     /// Returns the checks on which an item depends here.

@@ -205,8 +205,8 @@ fn assign_items(
     let mut fewest = ServersByLoad::new(config, &members, &load);
     let orphans: Vec<_> = (0..placed.len()).filter(|item| placed[*item].is_empty()).collect();
     for &item in &orphans {
-        // The predicate runs for many servers, so items without constraints get the cheaper one.
         let id = spec.items[item].id;
+        // The predicate runs for many servers, so items without constraints get the cheaper one.
         let found = if spec.items[item].placing.is_none() && apart.conflicts_of(item).is_empty() {
             fewest.assign_least_loaded(id, |server| eligible(server, item))
         } else {

@@ -135,12 +135,6 @@ impl Ctx {
         limits::BROADCAST_RETRANSMIT_INTERVAL.max(limits::PER_ITEM_CLEANUP_DELAY * items)
     }
 
-    /// Returns the ids of the other servers that `which` selects, separated by commas.
-    pub(crate) fn joined_ids_where(&self, which: impl Fn(usize) -> bool) -> String {
-        let ids = self.others().filter(|server| which(*server)).map(|n| self.config.servers[n].id.as_str());
-        ids.collect::<Vec<_>>().join(", ")
-    }
-
     pub(crate) fn isolation_policy(&self, at: ItemRef) -> IsolationPolicy {
         self.config.item_at(at).policy.isolated
     }

@@ -134,7 +134,8 @@ impl Gossip {
         }
         if let Some(change) = cx.channel.keys.change.take() {
             cx.timers.cancel(NodeTimer::Keys);
-            let absent = cx.joined_ids_where(|server| !members.view.is_up(server));
+            let absent: Vec<_> = cx.others().filter(|server| !members.view.is_up(*server)).collect();
+            let absent = cx.ids(&absent).join(", ");
             let mut answer = format!("{} on all servers that are up", change.description);
             if !absent.is_empty() {
                 answer += &format!(

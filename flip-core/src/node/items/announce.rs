@@ -40,7 +40,7 @@ impl Items {
     pub(crate) fn announce_now(&mut self, base: &LowerLayers, name: Option<&str>) -> Result<String, String> {
         let found = match name {
             Some(name) => base.cx.items_called(name)?,
-            None => self.table.refs().collect(),
+            None => base.cx.item_refs().collect(),
         };
         let mut here: Vec<_> =
             found.iter().copied().filter(|at| self.table.at(*at).state == ItemState::Active).collect();

@@ -129,9 +129,7 @@ impl Items {
     /// Returns how much longer an item stays here before it goes home; none if time does not decide
     /// that.
     pub(crate) fn failback_remaining(&self, base: &LowerLayers, at: ItemRef, now: Time) -> Option<Duration> {
-        let Failback::After(time) = base.cx.config.item_at(at).policy.failback else {
-            return None;
-        };
+        let Failback::After(time) = base.cx.config.item_at(at).policy.failback else { return None };
         Some((*self.failback.get(&base.cx.item_id(at))? + time).since(now))
     }
 }

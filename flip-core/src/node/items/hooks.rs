@@ -136,9 +136,8 @@ impl Items {
             }
             HookAction::Down if self.is_unclean_now(base, at, failures, base.cx.now) => {
                 self.set_state(base, at, ItemState::Unclean, Reason::HookFailed);
-                let id = base.cx.item_id(at);
+                let (id, me) = (base.cx.item_id(at), base.cx.config.me);
                 if base.gossip.unclean_on(&base.cx, id).is_none() {
-                    let me = base.cx.config.me;
                     base.gossip.set_flag(&mut base.cx, &base.members, me, Some(id), true);
                     self.apply_pending_changes(base);
                 }
@@ -169,9 +168,8 @@ impl Items {
         } else {
             self.set_state(base, at, ItemState::Standby, Reason::HookDone);
         }
-        let id = base.cx.item_id(at);
-        if base.gossip.unclean_on(&base.cx, id) == Some(base.cx.config.me) {
-            let me = base.cx.config.me;
+        let (id, me) = (base.cx.item_id(at), base.cx.config.me);
+        if base.gossip.unclean_on(&base.cx, id) == Some(me) {
             base.gossip.set_flag(&mut base.cx, &base.members, me, Some(id), false);
             self.apply_pending_changes(base);
         }

@@ -24,7 +24,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::base::event::{ItemState, Reason};
 use crate::base::id::{ItemId, ItemRef};
 use crate::config::index_map::IndexMap;
-use crate::config::{Config, Item, SystemKind, format_mac};
+use crate::config::{Config, SystemKind, format_mac};
 use crate::io::HookAction;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;

@@ -201,7 +201,7 @@ impl Items {
     /// node handles no messages during a turn, so a long one would look like a failure.
     pub(crate) fn step_due_items(&mut self, base: &mut LowerLayers) {
         if self.table.queue.is_due(base.cx.config.item_count()) {
-            let all = self.table.refs();
+            let all = base.cx.item_refs();
             let next = self.table.queue.next_batch(all);
             self.step_each(base, &next);
         }

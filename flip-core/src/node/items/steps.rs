@@ -55,7 +55,7 @@ impl Items {
         self.schedule_next_batch(base);
         self.call_post_hooks(base);
         if base.members.leaving.is_some() && self.table.hooks.is_empty() && self.table.post_hooks.is_idle() {
-            let released = self.table.refs().all(|at| {
+            let released = base.cx.item_refs().all(|at| {
                 let item = self.table.at(at);
                 let hooks = &base.cx.config.systems[at.system].hooks;
                 matches!(item.state, ItemState::Standby | ItemState::Failing)

@@ -291,7 +291,8 @@ impl ItemTable {
 
     /// Returns the items that are not in standby here, with their states and when these began.
     pub(crate) fn held(&self, config: &Config) -> BTreeMap<ItemId, (ItemState, Time)> {
-        self.refs()
+        config
+            .item_refs()
             .filter(|at| self.at(*at).state != ItemState::Standby)
             .map(|at| (config.item_at(at).id, (self.at(at).state, self.at(at).since)))
             .collect()
@@ -304,13 +305,13 @@ impl ItemTable {
 
     /// Returns whether everything that is wanted here was placed and tried, and no hook runs. Only
     /// the items for which `counts` is true matter.
-    pub(crate) fn is_settled(&self, counts: impl Fn(ItemRef) -> bool) -> bool {
+    pub(crate) fn is_settled(&self, config: &Config, counts: impl Fn(ItemRef) -> bool) -> bool {
         let untried = |item: &LocalItem| item.state == ItemState::Acquiring && item.hooks.failures == 0;
 
         self.placed
             && !self.stale
             && !self.hooks.values().any(|(item, _)| counts(*item))
-            && !self.refs().any(|at| untried(self.at(at)) && counts(at))
+            && !config.item_refs().any(|at| untried(self.at(at)) && counts(at))
     }
 
     /// Returns the hook that runs on an item.
@@ -327,13 +328,6 @@ impl ItemTable {
     /// Returns where an item belongs when all servers are up.
     pub(crate) fn home(&self, at: ItemRef) -> Option<usize> {
         self.homes[at.system].get(at.item).copied()
-    }
-
-    /// Returns all items of the config.
-    pub(crate) fn refs(&self) -> impl Iterator<Item = ItemRef> + use<> {
-        let lens: Vec<_> = self.items.iter().map(Vec::len).collect();
-        let systems = lens.into_iter().enumerate();
-        systems.flat_map(|(system, len)| (0..len).map(move |item| ItemRef { system, item }))
     }
 
     pub(crate) fn at(&self, at: ItemRef) -> &LocalItem {

@@ -96,7 +96,7 @@ pub struct CheckRef {
 }
 
 /// The position of an item in the config.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ItemRef {
     /// Index into `Config::systems`.
     pub system: usize,

@@ -19,7 +19,7 @@ use super::address::lifetime::InstalledAddress;
 use super::address::macvlan::MacvlanLink;
 use super::address::plan::WantedAddress;
 use super::address::prefix_route;
-use super::arp::conflicts::ConflictSettings;
+use super::arp::conflicts::{AcdState, ConflictSettings};
 use crate::system::{OpenError, SystemAssignment};
 
 /// The items that the config assigns to this server, with their addresses.
@@ -27,8 +27,6 @@ use crate::system::{OpenError, SystemAssignment};
 pub(crate) struct AssignedItems {
     pub(crate) items: Vec<ManagedItem>,
     pub(crate) addresses: Vec<ItemAddress>,
-    /// By item.
-    pub(crate) conflict_settings: Vec<ConflictSettings>,
     /// The addresses at which this server reaches the others.
     pub(crate) peer_ips: Vec<IpAddr>,
 }
@@ -44,9 +42,9 @@ impl AssignedItems {
     pub(crate) fn push_system(&mut self, assigned: &SystemAssignment<'_>, mark: u8) -> Result<(), OpenError> {
         self.peer_ips = peer_ips(assigned.config);
         let system = assigned.system;
-        let settings = SystemSettings::read(system);
+        let notify = Arc::new(NotifySettings::read(&system.config));
         for (position, item) in system.items.iter().enumerate() {
-            self.conflict_settings.push(ConflictSettings::read(system, item)?);
+            let conflict = ConflictSettings::read(system, item)?;
             let Some(ip) = &item.ip else {
                 let what = "addresses (`Item::ip`)";
                 return Err(OpenError::Item { system: system.name.clone(), item: item.name.clone(), what });
@@ -59,9 +57,10 @@ impl AssignedItems {
                 self.addresses.push(ItemAddress { macvlan, ..ItemAddress::new(part) });
             }
             let item_ref = ItemRef { system: assigned.position, item: position };
-            let mut managed = ManagedItem::new(item_ref, &item.name, first..self.addresses.len());
+            let (name, addresses) = (item.name.clone(), first..self.addresses.len());
+            let mut managed = ManagedItem { item_ref, name, addresses, conflict, ..ManagedItem::default() };
             managed.trial = system.trial;
-            settings.apply(item, &mut managed);
+            managed.configure(system, item, &notify);
             self.items.push(managed);
         }
         Ok(())
@@ -74,35 +73,8 @@ impl AssignedItems {
     }
 }
 
-/// The settings of a system that can change while its items are up.
-pub(crate) struct SystemSettings {
-    schedule: AnnounceSchedule,
-    notify: Arc<NotifySettings>,
-    single_holder: bool,
-    shared_with_tool: bool,
-}
-
-impl SystemSettings {
-    pub(crate) fn read(system: &System) -> Self {
-        Self {
-            schedule: AnnounceSchedule::read(&system.config, &AnnounceSchedule::default()),
-            notify: Arc::new(NotifySettings::read(&system.config)),
-            single_holder: system.kind == SystemKind::Shard,
-            shared_with_tool: system.both,
-        }
-    }
-
-    /// Applies the settings to an item, whose own announcement schedule takes precedence.
-    pub(crate) fn apply(&self, item: &Item, managed: &mut ManagedItem) {
-        let own = item.own.as_ref().map(|own| AnnounceSchedule::read(own, &self.schedule));
-        managed.announce = own.unwrap_or_else(|| self.schedule.clone());
-        managed.notify = Arc::clone(&self.notify);
-        managed.single_holder = self.single_holder;
-        managed.shared_with_tool = self.shared_with_tool;
-    }
-}
-
 /// The state of an item on this server.
+#[derive(Default)]
 pub(crate) struct ManagedItem {
     pub(crate) item_ref: ItemRef,
     pub(crate) name: String,
@@ -121,6 +93,7 @@ pub(crate) struct ManagedItem {
     pub(crate) needs_host_copy_report: bool,
     /// The schedule of its announcements.
     pub(crate) announce: AnnounceSchedule,
+    pub(crate) conflict: ConflictSettings,
     /// Which neighbours get unicast announcements.
     pub(crate) notify: Arc<NotifySettings>,
     /// True if only this server has it, so that another one can confirm it.
@@ -136,24 +109,15 @@ pub(crate) struct ManagedItem {
 }
 
 impl ManagedItem {
-    pub(crate) fn new(item_ref: ItemRef, name: &str, addresses: Range<usize>) -> Self {
-        Self {
-            item_ref,
-            name: name.to_owned(),
-            addresses,
-            present: false,
-            link_problem: None,
-            no_arp_interface: None,
-            host_copy: None,
-            needs_host_copy_report: false,
-            announce: AnnounceSchedule::default(),
-            notify: Arc::default(),
-            single_holder: false,
-            vacant: false,
-            trial: false,
-            shared_with_tool: false,
-            is_handing_back: false,
-        }
+    /// Applies the settings that can change while the item is up. Its own announcement schedule takes
+    /// precedence over that of its system. All items of a system share `notify`.
+    pub(crate) fn configure(&mut self, system: &System, item: &Item, notify: &Arc<NotifySettings>) {
+        let schedule = AnnounceSchedule::read(&system.config, &AnnounceSchedule::default());
+        self.announce =
+            item.own.as_ref().map(|own| AnnounceSchedule::read(own, &schedule)).unwrap_or(schedule);
+        self.notify = Arc::clone(notify);
+        self.single_holder = system.kind == SystemKind::Shard;
+        self.shared_with_tool = system.both;
     }
 }
 
@@ -174,6 +138,7 @@ pub(crate) struct ItemAddress {
     pub(crate) prefix_route: Option<IpRoute>,
     /// True if that route exists.
     pub(crate) has_prefix_route: bool,
+    pub(crate) acd: AcdState,
 }
 
 impl ItemAddress {
@@ -189,6 +154,7 @@ impl ItemAddress {
             installed: None,
             prefix_route: prefix_route::route_for(part),
             has_prefix_route: false,
+            acd: AcdState::Idle,
         }
     }
 

@@ -62,7 +62,7 @@ pub use self::address::host_items::{HostItem, host_items};
 use self::address::lifetime::InstalledAddress;
 pub use self::address::release::{RemovalResult, release, release_items};
 pub(crate) use self::address::script_addresses::ScriptAddresses;
-use self::arp::announcer::{AnnouncerHandle, AnnouncerState};
+use self::arp::announcer::AnnouncerState;
 use self::arp::conflicts;
 use self::arp::listener::FrameListener;
 pub use self::fence::can_fence;
@@ -76,6 +76,7 @@ use self::tcp::reset::ConnectionResetter;
 pub use crate::aliases::ip::*;
 use crate::linux::clock;
 use crate::linux::netlink::Netlink;
+use crate::system::bus::Bus;
 use crate::system::{Drift, Leftover, OpenError};
 use flip_runtime::os::lock;
 
@@ -90,7 +91,11 @@ pub(crate) struct IpManager {
     /// The connections that are being drained on a former holder.
     draining: ConnectionDrain,
     tasks: Mutex<IpManagerTasks>,
-    announcer_handle: AnnouncerHandle,
+    /// `None` for addresses that belong to no system: then no other server is involved.
+    bus: Option<Arc<Bus>>,
+    /// Wakes the announcer when there is something to do before the end of its sleep.
+    announcer_wakeup: Arc<Notify>,
+    announcer_task: OnceLock<BackgroundTask>,
     /// Notified when the host gains or loses an item's address outside of flip.
     host_items_changed: Notify,
     systems: Mutex<RegisteredSystems>,
@@ -130,7 +135,8 @@ impl IpManager {
         announcer: AnnouncerState,
         remove_leftovers: bool,
         drift: Arc<Drift>,
-        handle: AnnouncerHandle,
+        bus: &Arc<Bus>,
+        peers: Vec<(usize, Vec<IpAddr>)>,
     ) -> Result<(Arc<Self>, Vec<Leftover>), OpenError> {
         let kernel = |doing| move |source| OpenError::Kernel { doing, source };
         let packet_socket = open_packet_socket()?;
@@ -139,14 +145,15 @@ impl IpManager {
         let monitor =
             RtnetlinkMonitor::open(mark, watch_routes).map_err(kernel("subscribe to address changes"))?;
         let netlink = Netlink::open().map_err(kernel("open a netlink socket"))?;
-        let mut state = AddressState::new(netlink, mark, assigned_items, announcer, &handle);
+        let mut state = AddressState::new(netlink, mark, assigned_items, announcer, Arc::clone(&bus.fenced));
+        state.set_peers(peers);
         state.load_links().map_err(kernel("list the interfaces"))?;
         let leftovers = state.reconcile_leftovers(remove_leftovers).map_err(kernel("list the addresses"))?;
         state.start_fence();
         state.enable_nonlocal_bind();
         let listeners = FrameListener::for_conflicts(state.conflicts.addresses())
             .map_err(kernel("listen for conflicts"))?;
-        let manager = Arc::new(Self::new(state, drift, packet_socket, handle));
+        let manager = Arc::new(Self::new(state, drift, packet_socket, Some(Arc::clone(bus))));
         manager.check_links(&mut manager.lock());
         manager.check_addresses(&mut manager.lock());
         let weak = || Arc::downgrade(&manager);
@@ -161,7 +168,7 @@ impl IpManager {
         Ok((manager, leftovers))
     }
 
-    fn new(state: AddressState, drift: Arc<Drift>, packet_socket: Socket, handle: AnnouncerHandle) -> Self {
+    fn new(state: AddressState, drift: Arc<Drift>, packet_socket: Socket, bus: Option<Arc<Bus>>) -> Self {
         Self {
             draining: ConnectionDrain::new(state.mark),
             state: Mutex::new(state),
@@ -169,7 +176,9 @@ impl IpManager {
             packet_socket,
             connections: OnceLock::new(),
             tasks: Mutex::default(),
-            announcer_handle: handle,
+            bus,
+            announcer_wakeup: Arc::default(),
+            announcer_task: OnceLock::new(),
             host_items_changed: Notify::new(),
             systems: Mutex::default(),
         }
@@ -278,10 +287,10 @@ impl IpManager {
     /// Waits until the macvlans of an item are deleted, which takes a little longer than removing
     /// its addresses.
     async fn wait_for_macvlan_deletion(&self, item: usize) {
-        let gone = self.lock().macvlan_deletions.remove(&item);
-        if let Some(mut gone) = gone {
+        let deletion = self.lock().macvlan_deletions.remove(&item);
+        if let Some(deletion) = deletion {
             // An error means that the task which deletes them is gone.
-            let _ = gone.wait_for(|gone| *gone).await;
+            let _ = deletion.await;
         }
     }
 

@@ -13,7 +13,7 @@ use ipnet::{IpNet, Ipv4Net};
 
 use super::arp::conflicts::ConflictSettings;
 use super::arp::listener::FrameListener;
-use super::item::{AssignedItems, ItemAddress, ManagedItem, SystemSettings, peer_ips};
+use super::item::{AssignedItems, ItemAddress, ManagedItem, peer_ips};
 use super::monitor::RtnetlinkMonitor;
 use super::state::AddressState;
 use super::system::peers;
@@ -62,7 +62,7 @@ impl IpManager {
         match self.connections.get() {
             Some(connections) => connections.set_policy(all),
             None => {
-                let Some(bus) = self.announcer_handle.bus.clone() else { return };
+                let Some(bus) = self.bus.clone() else { return };
                 let opened = ConnectionResetter::open(all, bus);
                 // The previous run may have lost addresses without killing their connections.
                 opened.schedule_sweep(
@@ -139,12 +139,10 @@ impl IpManager {
         assigned: &SystemAssignment<'_>,
         items: impl Iterator<Item = (usize, &'a Item)>,
     ) {
-        if let Some(bus) = &self.announcer_handle.bus {
-            let peers = peers(assigned.config, bus);
-            self.lock().conflicts.set_peers(&peers);
-            self.announcer_handle.set_peers(peers);
+        if let Some(bus) = &self.bus {
+            self.lock().set_peers(peers(assigned.config, bus));
         }
-        let system_settings = SystemSettings::read(assigned.system);
+        let notify = Arc::new(NotifySettings::read(&assigned.system.config));
         let servers = peer_ips(assigned.config);
         let mut state = self.lock();
         if state.peer_ips != servers {
@@ -152,10 +150,10 @@ impl IpManager {
             state.recheck_prefix_routes();
         }
         for (slot, item) in items {
-            system_settings.apply(item, &mut state.items[slot]);
+            state.items[slot].configure(assigned.system, item, &notify);
             // Errors were reported when the config was read.
             if let Ok(settings) = ConflictSettings::read(assigned.system, item) {
-                state.conflicts.set_settings(slot, settings);
+                state.items[slot].conflict = settings;
             }
             state.sync_loopback_copy(slot);
         }
@@ -164,11 +162,11 @@ impl IpManager {
 
 impl AddressState {
     fn add_items(&mut self, assigned: AssignedItems) -> Vec<usize> {
-        let AssignedItems { items, addresses: parts, conflict_settings, peer_ips } = assigned;
+        let AssignedItems { items, addresses: parts, peer_ips } = assigned;
         self.peer_ips = peer_ips;
         let mut parts = parts.into_iter();
         let mut slots = Vec::with_capacity(items.len());
-        for (managed, settings) in items.into_iter().zip(conflict_settings) {
+        for managed in items {
             let len = managed.addresses.len();
             let vacant = self.items.iter().position(|known| known.vacant && known.addresses.len() == len);
             let slot = vacant.unwrap_or(self.items.len());
@@ -179,7 +177,7 @@ impl AddressState {
             // Replaces the placeholders of a vacant slot, or appends.
             let replaced = range.start..range.end.min(self.addresses.len());
             self.addresses.splice(replaced, parts.by_ref().take(len));
-            self.conflicts.insert_item(slot, settings, range.clone(), &self.addresses);
+            self.conflicts.insert_addresses(range.clone(), &self.addresses);
             let managed = ManagedItem { addresses: range, needs_host_copy_report: true, ..managed };
             if slot < self.items.len() {
                 self.items[slot] = managed;
@@ -194,8 +192,7 @@ impl AddressState {
     /// Vacates the slot of an item, which must have nothing left in the kernel.
     fn forget_item(&mut self, item: usize) {
         self.stop_announcing(item);
-        let addresses: Vec<_> = self.ips_of(item).collect();
-        self.conflicts.remove_item(item, &addresses);
+        self.conflicts.remove_item(item, self.items[item].addresses.clone(), &self.addresses);
         self.macvlan_deletions.remove(&item);
         for part in self.items[item].addresses.clone() {
             self.addresses[part] = ItemAddress::placeholder();

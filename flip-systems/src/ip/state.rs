@@ -7,24 +7,25 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use flip_core::Time;
 use flip_core::config::Interface;
 use ipnet::IpNet;
-use tokio::sync::watch;
+use tokio::task::JoinHandle;
 
 use super::address::link_state::WatchedLinks;
 use super::address::macvlan::SysctlRestoreLimiter;
 use super::address::plan::{self, AddressMatch, LinkTable, WantedAddress};
 use super::address::{self, AddressOwner, InterfaceAddress};
-use super::arp::announcer::{AnnouncerHandle, AnnouncerState};
+use super::arp::announcer::AnnouncerState;
 use super::arp::conflicts::ConflictDetector;
 use super::fence::{Fence, LinkAddress};
 use super::item::{AssignedItems, ItemAddress, ManagedItem};
+use crate::linux::clock;
 use crate::linux::interfaces::KernelLink;
 use crate::linux::netlink::Netlink;
 use crate::system::Leftover;
-use flip_runtime::os::lock;
 
 /// The state behind the lock of [`super::IpManager`]. `item` is an index into `items`, and `part` an
 /// index into `addresses`.
@@ -40,6 +41,9 @@ pub(crate) struct AddressState {
     pub(crate) addresses: Vec<ItemAddress>,
     /// The addresses at which this server reaches the others.
     pub(crate) peer_ips: Vec<IpAddr>,
+    /// The other servers that can resolve an address for this one, in order of preference: the number
+    /// of each, and its own addresses.
+    pub(crate) peers: Vec<(usize, Vec<IpAddr>)>,
     /// All addresses of this host, from the last reading.
     pub(crate) kernel_addresses: Vec<InterfaceAddress>,
     /// The addresses of this host that flip did not add.
@@ -51,8 +55,8 @@ pub(crate) struct AddressState {
     pub(crate) sysctl_restores: SysctlRestoreLimiter,
     /// When a route that another program deleted was last logged.
     pub(crate) route_loss_warned_at: Option<Time>,
-    /// Items whose macvlans are being deleted; the value becomes true when they are gone.
-    pub(crate) macvlan_deletions: BTreeMap<usize, watch::Receiver<bool>>,
+    /// Items whose macvlans are being deleted, each with the task that does so.
+    pub(crate) macvlan_deletions: BTreeMap<usize, JoinHandle<()>>,
 }
 
 impl AddressState {
@@ -69,14 +73,11 @@ impl AddressState {
         mark: u8,
         assigned_items: AssignedItems,
         announcer: AnnouncerState,
-        handle: &AnnouncerHandle,
+        is_fenced: Arc<AtomicBool>,
     ) -> Self {
-        let AssignedItems { items, addresses, conflict_settings, peer_ips } = assigned_items;
-        let mut conflicts = ConflictDetector::new(&lock(&handle.peers));
-        for (item, settings) in conflict_settings.into_iter().enumerate() {
-            conflicts.insert_item(item, settings, items[item].addresses.clone(), &addresses);
-        }
-        let is_fenced = handle.bus.as_ref().map_or_else(Arc::default, |bus| Arc::clone(&bus.fenced));
+        let AssignedItems { items, addresses, peer_ips } = assigned_items;
+        let mut conflicts = ConflictDetector::new(clock::now());
+        conflicts.insert_addresses(0..addresses.len(), &addresses);
         Self {
             netlink,
             mark,
@@ -86,6 +87,7 @@ impl AddressState {
             items,
             addresses,
             peer_ips,
+            peers: Vec::new(),
             kernel_addresses: Vec::new(),
             host_addresses: Vec::new(),
             announcer,
@@ -97,6 +99,20 @@ impl AddressState {
         }
     }
 
+    pub(crate) fn set_peers(&mut self, peers: Vec<(usize, Vec<IpAddr>)>) {
+        self.conflicts.member_macs.set_members(peers.iter().map(|(number, _)| *number));
+        self.peers = peers;
+    }
+
+    /// Returns the own addresses of the server with this number.
+    pub(crate) fn peer_addresses(&self, number: usize) -> &[IpAddr] {
+        self.peers
+            .iter()
+            .find(|(known, _)| *known == number)
+            .map(|(_, own)| own.as_slice())
+            .unwrap_or_default()
+    }
+
     /// Returns the addresses of an item in the form that they have on their links.
     pub(crate) fn link_addresses_of(&self, item: usize) -> Vec<LinkAddress> {
         let place = |part: &ItemAddress| {
@@ -106,7 +122,7 @@ impl AddressState {
     }
 
     fn needs_fence(&self) -> bool {
-        (0..self.items.len()).any(|item| self.conflicts.is_exclusive(item))
+        self.items.iter().any(|managed| managed.conflict.is_exclusive)
     }
 
     /// Checks whether the kernel supports the fence, if any item needs a lease. Called after items
@@ -120,7 +136,7 @@ impl AddressState {
     /// Fences leftover addresses that need a lease, until the core has decided on them.
     pub(crate) fn start_fence(&mut self) {
         let leftovers = (0..self.items.len())
-            .filter(|item| self.items[*item].present && self.conflicts.is_exclusive(*item));
+            .filter(|item| self.items[*item].present && self.items[*item].conflict.is_exclusive);
         let leftovers = leftovers.map(|item| (item, self.link_addresses_of(item))).collect();
         self.fence.start(leftovers, self.needs_fence(), self.mark);
     }

@@ -15,7 +15,7 @@ use flip_core::config::{Config, HANDLERS, Item, NotifySettings};
 use flip_core::event::Reason;
 
 use super::address::ipv6_ready::LOCAL_ROUTE_TIMEOUT;
-use super::arp::announcer::{AnnouncerHandle, AnnouncerState};
+use super::arp::announcer::AnnouncerState;
 use super::item::AssignedItems;
 use super::{IpManager, address};
 use crate::system::bus::topic;
@@ -63,13 +63,12 @@ impl Handler for Ip {
                 // setting is enough.
                 let remove = systems.iter().any(|assigned| assigned.system.hooks.remove_on_start);
                 let peers = systems.first().map_or_else(Vec::new, |one| peers(one.config, bus));
-                let handle = AnnouncerHandle::new(Some(Arc::clone(bus)), peers);
                 let notify = systems.iter().map(|assigned| NotifySettings::read(&assigned.system.config));
                 let notify = notify.reduce(|all, one| all.together(&one));
                 let announcer = AnnouncerState::new(notify.unwrap_or_default());
                 let indexes = 0..assigned_items.items.len();
                 let (manager, leftovers) =
-                    IpManager::open(assigned_items, mark, announcer, remove, Arc::clone(drift), handle)?;
+                    IpManager::open(assigned_items, mark, announcer, remove, Arc::clone(drift), bus, peers)?;
                 *lock(&bus.ip_state) = Some(Arc::<IpManager>::downgrade(&manager));
                 (manager, leftovers, indexes.collect())
             }
@@ -236,6 +235,7 @@ impl System for IpSystem {
         }
         match topic {
             topic::MACS => self.manager.handle_mac_report(from, data),
+            topic::RESOLVE => self.manager.handle_resolve_request(from, data),
             topic::DRAINING => self.manager.handle_drain_message(from, data),
             topic::CONNECTIONS => {
                 if let Some(connections) = self.manager.connections.get() {

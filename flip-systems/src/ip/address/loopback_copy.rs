@@ -51,7 +51,7 @@ impl AddressState {
         let is_on_loopback = part.installed.is_some_and(|installed| installed.ifindex == LOOPBACK_IFINDEX);
         let shares = managed.host_copy.is_some() && (managed.shared_with_tool || is_on_loopback);
         let makes_room = managed.shared_with_tool && (managed.is_handing_back || part.net.addr().is_ipv4());
-        part.macvlan.is_none() && !self.conflicts.is_exclusive(item) && (shares || makes_room)
+        part.macvlan.is_none() && !managed.conflict.is_exclusive && (shares || makes_room)
     }
 
     /// Changes the steps that bring an item up, for the addresses that belong on `lo` now.

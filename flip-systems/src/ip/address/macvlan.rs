@@ -32,7 +32,6 @@ use flip_core::Time;
 use flip_core::host::MACVLAN_NAME_PREFIX;
 use flip_core::id::ItemId;
 use rustix::io::Errno;
-use tokio::sync::watch;
 
 use super::PROTOCOL;
 use super::plan::{self, PlanStep};
@@ -149,18 +148,15 @@ impl AddressState {
             return;
         }
         self.links.retain(|index, _| !macvlans.contains_key(index));
-        let (done, gone) = watch::channel(false);
-        self.macvlan_deletions.insert(item, gone);
-        tokio::task::spawn_blocking(move || {
+        let deletion = tokio::task::spawn_blocking(move || {
             for (index, name) in macvlans {
                 let deleted = Netlink::open().and_then(|mut netlink| netlink.delete_link(index));
                 if let Err(error) = deleted {
                     tracing::warn!(%error, "cannot delete the link {name}");
                 }
             }
-            // There may be no receiver.
-            let _ = done.send(true);
         });
+        self.macvlan_deletions.insert(item, deletion);
     }
 
     /// Deletes macvlans of the previous run, unless they belong to items whose addresses were kept.

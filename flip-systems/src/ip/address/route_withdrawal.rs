@@ -23,7 +23,7 @@ impl AddressState {
     /// Puts a copy of each address of an item that is about to leave `lo` on another interface. An
     /// item that must never be on two servers gets none.
     pub(crate) fn linger_for_route_withdrawal(&mut self, item: usize) {
-        if self.conflicts.is_exclusive(item) {
+        if self.items[item].conflict.is_exclusive {
             return;
         }
         let other = self.links.values().find(|link| link.up && link.has_arp() && link.alias.is_none());

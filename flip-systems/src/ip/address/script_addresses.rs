@@ -13,7 +13,7 @@ use flip_core::id::ItemRef;
 use ipnet::IpNet;
 
 use super::ipv6_ready::LOCAL_ROUTE_TIMEOUT;
-use crate::ip::arp::announcer::{AnnouncerHandle, AnnouncerState};
+use crate::ip::arp::announcer::AnnouncerState;
 use crate::ip::item::{AssignedItems, ItemAddress, ManagedItem};
 use crate::ip::tcp::drain::ConnectionsByAddress;
 use crate::ip::{AddressState, IpManager, address, open_packet_socket};
@@ -36,11 +36,10 @@ impl ScriptAddresses {
         let netlink = Netlink::open().map_err(|error| format!("cannot open a netlink socket: {error}"))?;
         let broadcast_only = NotifySettings { known: false, ..NotifySettings::default() };
         let announcer = AnnouncerState::new(broadcast_only.clone());
-        let handle = AnnouncerHandle::new(None, Vec::new());
-        let mut state =
-            AddressState::new(netlink, address::mark(siblings), AssignedItems::default(), announcer, &handle);
+        let mark = address::mark(siblings);
+        let mut state = AddressState::new(netlink, mark, AssignedItems::default(), announcer, Arc::default());
         state.load_links().map_err(|error| format!("cannot list the interfaces: {error}"))?;
-        let manager = Arc::new(IpManager::new(state, Arc::default(), packet_socket, handle));
+        let manager = Arc::new(IpManager::new(state, Arc::default(), packet_socket, None));
         Ok(Self { manager, broadcast_only: Arc::new(broadcast_only) })
     }
 
@@ -89,9 +88,13 @@ impl ScriptAddresses {
             return Err(format!("scripts have reached the limit of {MAX_SCRIPT_ADDRESSES} addresses"));
         }
         let at = state.items.len();
-        let item = ItemRef { system: 0, item: at };
-        let managed = ManagedItem::new(item, &net.addr().to_string(), at..at + 1);
-        state.items.push(ManagedItem { notify: Arc::clone(&self.broadcast_only), ..managed });
+        state.items.push(ManagedItem {
+            item_ref: ItemRef { system: 0, item: at },
+            name: net.addr().to_string(),
+            addresses: at..at + 1,
+            notify: Arc::clone(&self.broadcast_only),
+            ..ManagedItem::default()
+        });
         state.addresses.push(ItemAddress::new(&IpItemAddress::new(net, interface)));
         Ok(at)
     }

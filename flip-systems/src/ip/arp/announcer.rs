@@ -17,7 +17,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use flip_core::Time;
@@ -30,15 +30,14 @@ use super::frames;
 use super::lan::LanWatches;
 use super::neighbour_cache::{self, ReportedNeighbours, is_unicast_host};
 use super::pace::{AnnounceKind, Pacer, PacerAction};
-use super::probe::{AddressProber, ProbeRequester};
-use super::takeover_check::{TakeoverChecks, decode_request, decode_response};
+use super::probe::AddressProber;
+use super::takeover_check::{TakeoverChecks, decode_response};
 use crate::ip::{AddressState, BackgroundTask, IpManager};
 use crate::linux::host::read_sysctl;
 use crate::linux::interfaces::{KernelLink, address_of, has_subnet};
 use crate::linux::netlink::NeighbourEntry;
 use crate::linux::{clock, sys};
 use crate::system::bus::{Bus, topic};
-use flip_runtime::os::lock;
 
 /// A turn that is later than this shows that the process was stopped. Announcements that became due
 /// meanwhile are skipped.
@@ -84,38 +83,6 @@ pub(crate) struct AnnouncerState {
     next_turn: Option<Time>,
     /// Whether a listener for replies is running, for ARP and for NDP.
     pub(crate) has_reply_listener: [bool; 2],
-}
-
-/// The part of the announcer that can be used without locking the state.
-pub(crate) struct AnnouncerHandle {
-    /// `None` for addresses that belong to no system: then no other server is involved.
-    pub(crate) bus: Option<Arc<Bus>>,
-    /// The other servers that can resolve an address for this one, in order of preference, each
-    /// with its own addresses.
-    pub(crate) peers: Mutex<Vec<(usize, Vec<IpAddr>)>>,
-    /// Wakes the announcer when there is something to do before the end of its sleep.
-    pub(crate) wakeup: Arc<Notify>,
-    task: OnceLock<BackgroundTask>,
-}
-
-impl AnnouncerHandle {
-    pub(crate) fn new(bus: Option<Arc<Bus>>, peers: Vec<(usize, Vec<IpAddr>)>) -> Self {
-        Self { bus, peers: Mutex::new(peers), wakeup: Arc::default(), task: OnceLock::new() }
-    }
-
-    pub(crate) fn peer_numbers(&self) -> Vec<usize> {
-        lock(&self.peers).iter().map(|(number, _)| *number).collect()
-    }
-
-    /// Returns the own addresses of the server with this number.
-    pub(crate) fn peer_addresses(&self, number: usize) -> Vec<IpAddr> {
-        let peers = lock(&self.peers);
-        peers.iter().find(|(known, _)| *known == number).map(|(_, all)| all.clone()).unwrap_or_default()
-    }
-
-    pub(crate) fn set_peers(&self, peers: Vec<(usize, Vec<IpAddr>)>) {
-        *lock(&self.peers) = peers;
-    }
 }
 
 impl AnnouncerState {
@@ -167,8 +134,8 @@ impl AnnouncerState {
 impl IpManager {
     /// Starts the task that announces. Needs a runtime.
     pub(crate) fn start_announcer(self: &Arc<Self>) {
-        self.announcer_handle.task.get_or_init(|| {
-            let wakeup = Arc::clone(&self.announcer_handle.wakeup);
+        self.announcer_task.get_or_init(|| {
+            let wakeup = Arc::clone(&self.announcer_wakeup);
             BackgroundTask::spawn(run_announcer(Arc::downgrade(self), wakeup))
         });
     }
@@ -200,7 +167,7 @@ impl IpManager {
     /// Wakes the announcer because it has new work.
     pub(crate) fn wake_announcer(&self, state: &mut AddressState, now: Time) {
         state.announcer.next_turn = Some(now);
-        self.announcer_handle.wakeup.notify_one();
+        self.announcer_wakeup.notify_one();
     }
 
     /// Sends the announcements that are due, and returns when there are more; `None` if there are
@@ -227,7 +194,7 @@ impl IpManager {
             if matches!(kind, AnnounceKind::Broadcast(_)) && state.addresses[part].macvlan.is_some() {
                 state.announcer.pending_mac_checks.insert(part);
             }
-            if kind == AnnounceKind::Broadcast(0) && self.announcer_handle.bus.is_some() {
+            if kind == AnnounceKind::Broadcast(0) && self.bus.is_some() {
                 state.announcer.pending_unicast.insert(part);
                 self.start_takeover_check(state, part, now);
             }
@@ -246,8 +213,7 @@ impl IpManager {
 
     /// Starts the takeover check for an address that was announced, unless one is pending.
     fn start_takeover_check(&self, state: &mut AddressState, part: usize, now: Time) {
-        let is_checkable =
-            self.announcer_handle.bus.is_some() && state.items[state.item_of(part)].single_holder;
+        let is_checkable = self.bus.is_some() && state.items[state.item_of(part)].single_holder;
         if is_checkable && !state.announcer.takeover_checks.is_pending(part) {
             state.announcer.takeover_checks.start(part, now);
         }
@@ -309,7 +275,7 @@ impl IpManager {
             self.probe_duplicate_mac(state, part);
         }
         wake_by(self.send_scheduled_probes(state, now));
-        if let Some(bus) = &self.announcer_handle.bus {
+        if let Some(bus) = &self.bus {
             self.report_neighbours(state, bus, now);
             self.send_takeover_check_requests(state, bus, now);
             wake_by(Some(self.watch_lans(state, bus, now)));
@@ -368,19 +334,13 @@ impl IpManager {
                 let interval = state.announcer.settings.arp_cache;
                 state.announcer.reported_neighbours.receive_report(message, &subnets, interval, now);
             }
-            topic::RESOLVE => {
-                if let Some((request_id, addresses)) = decode_request(message) {
-                    let requester = ProbeRequester { member: from, request_id };
-                    self.handle_resolve_request(&mut state, requester, &addresses, now);
-                }
-            }
             topic::RESOLVED => {
                 let Some((request_id, results)) = decode_response(message) else { return };
                 for (ip, result) in results {
                     state.announcer.lan_watches.handle_witness_response(request_id, ip, &result);
                     self.handle_resolve_response(&mut state, from, request_id, ip, &result, now);
                 }
-                self.announcer_handle.wakeup.notify_one();
+                self.announcer_wakeup.notify_one();
             }
             _ => {}
         }

@@ -143,7 +143,7 @@ impl IpManager {
             if !work.look_for.is_empty() {
                 lans.last_request_id = lans.last_request_id.wrapping_add(1);
                 let messages = encode_request(lans.last_request_id | LAN_REQUEST_BIT, &work.look_for);
-                for member in self.witnesses(state).into_iter().take(MAX_WITNESSES) {
+                for member in state.witnesses().into_iter().take(MAX_WITNESSES) {
                     for message in &messages {
                         bus.send(Some(member), topic::RESOLVE, message.clone());
                     }

@@ -85,7 +85,7 @@ impl IpManager {
             let interface = state.link_name(ifindex);
             tracing::info!("{mac} on {interface} answers for every address (proxy ARP): not a conflict");
         }
-        self.announcer_handle.wakeup.notify_one();
+        self.announcer_wakeup.notify_one();
     }
 
     /// Returns whether replies of this family are still expected. If not, marks the listener as

@@ -87,7 +87,7 @@ pub(crate) enum MacOwner {
 
 /// The state of address conflict detection (ACD) for one address.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum AcdState {
+pub(crate) enum AcdState {
     /// The address is not here, and no probe is running.
     #[default]
     Idle,
@@ -100,17 +100,6 @@ pub(super) enum AcdState {
         /// When we last reacted to a foreign host.
         acted: Option<Time>,
     },
-}
-
-/// The result of a probe so far.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum ConflictProbeResult {
-    /// Nobody answered, or only members.
-    NoConflict,
-    /// An unknown host answered, which may be a member.
-    Unknown(Mac),
-    /// A foreign host answered.
-    Foreign(Mac),
 }
 
 /// The reaction to a frame about one of our addresses.
@@ -128,15 +117,6 @@ impl AcdState {
     pub(super) fn start_probe(&mut self) {
         if !matches!(self, Self::Held { .. }) {
             *self = Self::Probing(None);
-        }
-    }
-
-    /// Returns the result of the probe so far.
-    pub(super) const fn probe_result(&self) -> ConflictProbeResult {
-        match *self {
-            Self::Probing(Some(mac)) => ConflictProbeResult::Unknown(mac),
-            Self::InUse(mac) => ConflictProbeResult::Foreign(mac),
-            Self::Probing(None) | Self::Idle | Self::Held { .. } => ConflictProbeResult::NoConflict,
         }
     }
 
@@ -430,36 +410,21 @@ mod tests {
         let held = AcdState::Held { acted: Some(Time::from_millis(5)) };
         let fresh = AcdState::Held { acted: None };
         use AcdState::{Idle, InUse, Probing};
-        // Columns: the state, after `start_probe`, `probe_result`, after `finish_probe`, after
-        // `hold`, after `release`.
+        // Columns: the state, after `start_probe`, after `finish_probe`, after `hold`, after `release`.
         let table = [
-            (Idle, Probing(None), ConflictProbeResult::NoConflict, Idle, fresh, Idle),
-            (Probing(None), Probing(None), ConflictProbeResult::NoConflict, Idle, fresh, Probing(None)),
-            (
-                Probing(Some(FOREIGN)),
-                Probing(None),
-                ConflictProbeResult::Unknown(FOREIGN),
-                Idle,
-                fresh,
-                Probing(Some(FOREIGN)),
-            ),
-            (
-                InUse(FOREIGN),
-                Probing(None),
-                ConflictProbeResult::Foreign(FOREIGN),
-                Idle,
-                fresh,
-                InUse(FOREIGN),
-            ),
-            (held, held, ConflictProbeResult::NoConflict, held, held, Idle),
+            (Idle, Probing(None), Idle, fresh, Idle),
+            (Probing(None), Probing(None), Idle, fresh, Probing(None)),
+            (Probing(Some(FOREIGN)), Probing(None), Idle, fresh, Probing(Some(FOREIGN))),
+            (InUse(FOREIGN), Probing(None), Idle, fresh, InUse(FOREIGN)),
+            (held, held, held, held, Idle),
         ];
-        for (state, asked, answer, done, hold, gone) in table {
+        for (state, asked, done, hold, gone) in table {
             let (mut a, mut b, mut c, mut d) = (state, state, state, state);
             a.start_probe();
             b.finish_probe();
             c.hold();
             d.release();
-            assert_eq!((a, state.probe_result(), b, c, d), (asked, answer, done, hold, gone), "{state:?}");
+            assert_eq!((a, b, c, d), (asked, done, hold, gone), "{state:?}");
         }
     }
 

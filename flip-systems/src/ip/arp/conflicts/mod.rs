@@ -18,11 +18,9 @@ use flip_core::config::{
 };
 use flip_core::event::Reason;
 
-pub(crate) use self::decision::MacOwner;
-use self::decision::{
-    AcdState, ConflictAction, ConflictPolicy, ConflictProbeResult, MacQueryStatus, MemberMacs,
-};
-use super::frame_parser::{self, AddressUse, parse_address_use};
+pub(crate) use self::decision::{AcdState, MacOwner};
+use self::decision::{ConflictAction, ConflictPolicy, MacQueryStatus, MemberMacs};
+use super::frame_parser::{AddressUse, ObservedAddressUse, parse_address_use};
 use super::neighbour_cache::is_host_of;
 use super::probe::NeighbourRequest;
 use crate::ip::{AddressState, IpManager, ItemAddress};
@@ -44,7 +42,7 @@ const MAC_REQUEST_INTERVAL: Duration = Duration::from_secs(1);
 const MAC_REPORT_REFRESH_ROUNDS: u32 = 60;
 
 /// The settings of a system for conflicts.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ConflictSettings {
     pub(crate) policy: ConflictPolicy,
     /// How long to wait for answers before an address is taken in a planned move; zero disables
@@ -84,14 +82,8 @@ impl ConflictSettings {
 #[derive(Default)]
 pub(crate) struct ConflictDetector {
     pub(crate) member_macs: MemberMacs,
-    /// The members' own addresses, by their numbers.
-    peers: BTreeMap<usize, Vec<IpAddr>>,
-    /// Indexed like `AddressState::addresses`.
-    acd_states: Vec<AcdState>,
-    /// By item.
-    settings: Vec<ConflictSettings>,
-    /// For each IP address, the indexes of its item and of its entry in `AddressState::addresses`.
-    indexes_by_ip: BTreeMap<IpAddr, Vec<(usize, usize)>>,
+    /// For each IP address, the indexes of its entries in `AddressState::addresses`.
+    indexes_by_ip: BTreeMap<IpAddr, Vec<usize>>,
     /// Items that were taken although an unknown host answered, which may have been a member.
     inconclusive: BTreeSet<usize>,
     /// Items whose current holder is being probed for, each with the host that has replied.
@@ -103,52 +95,25 @@ pub(crate) struct ConflictDetector {
 }
 
 impl ConflictDetector {
-    pub(crate) fn new(peers: &[(usize, Vec<IpAddr>)]) -> Self {
-        let peers: BTreeMap<_, _> = peers.iter().cloned().collect();
-        Self { member_macs: MemberMacs::new(peers.keys().copied(), clock::now()), peers, ..Self::default() }
+    pub(crate) fn new(now: Time) -> Self {
+        Self { member_macs: MemberMacs::new([], now), ..Self::default() }
     }
 
-    /// Sets the other members, each with its number and its own addresses.
-    pub(crate) fn set_peers(&mut self, peers: &[(usize, Vec<IpAddr>)]) {
-        self.peers = peers.iter().cloned().collect();
-        self.member_macs.set_members(self.peers.keys().copied());
-    }
-
-    /// Adds an item in a vacant or new slot. `parts` are the indexes of its entries in `addresses`.
-    pub(crate) fn insert_item(
-        &mut self,
-        item: usize,
-        settings: ConflictSettings,
-        parts: Range<usize>,
-        addresses: &[ItemAddress],
-    ) {
-        self.settings.resize(self.settings.len().max(item + 1), settings);
-        self.settings[item] = settings;
-        self.acd_states.resize(self.acd_states.len().max(parts.end), AcdState::Idle);
+    /// Adds the entries of `addresses` that have the indexes `parts`.
+    pub(crate) fn insert_addresses(&mut self, parts: Range<usize>, addresses: &[ItemAddress]) {
         for part in parts {
-            self.acd_states[part] = AcdState::Idle;
-            self.indexes_by_ip.entry(addresses[part].net.addr()).or_default().push((item, part));
+            self.indexes_by_ip.entry(addresses[part].net.addr()).or_default().push(part);
         }
     }
 
-    /// Returns whether an item must never be on two servers, not even for a moment.
-    pub(crate) fn is_exclusive(&self, item: usize) -> bool {
-        self.settings.get(item).is_some_and(|settings| settings.is_exclusive)
-    }
-
-    pub(crate) fn set_settings(&mut self, item: usize, settings: ConflictSettings) {
-        if let Some(known) = self.settings.get_mut(item) {
-            *known = settings;
-        }
-    }
-
-    /// Removes an item, which has these addresses.
-    pub(crate) fn remove_item(&mut self, item: usize, addresses: &[IpAddr]) {
+    /// Removes an item. `parts` are the indexes of its entries in `addresses`.
+    pub(crate) fn remove_item(&mut self, item: usize, parts: Range<usize>, addresses: &[ItemAddress]) {
         self.inconclusive.remove(&item);
         self.holder_probes.remove(&item);
-        for address in addresses {
+        for part in parts {
+            let address = &addresses[part].net.addr();
             let Some(indexes) = self.indexes_by_ip.get_mut(address) else { continue };
-            indexes.retain(|(known, _)| *known != item);
+            indexes.retain(|known| *known != part);
             if indexes.is_empty() {
                 self.indexes_by_ip.remove(address);
             }
@@ -157,7 +122,7 @@ impl ConflictDetector {
 
     /// Returns the indexes in `AddressState::addresses` that have this IP address.
     pub(crate) fn indexes_of(&self, address: IpAddr) -> impl Iterator<Item = usize> {
-        self.indexes_by_ip.get(&address).into_iter().flatten().map(|(_, part)| *part)
+        self.indexes_by_ip.get(&address).into_iter().flatten().copied()
     }
 
     pub(crate) fn is_item_address(&self, address: IpAddr) -> bool {
@@ -191,7 +156,7 @@ impl IpManager {
         item: usize,
         reason: Reason,
     ) -> Result<(), String> {
-        let is_exclusive = self.lock().conflicts.settings[item].is_exclusive;
+        let is_exclusive = self.lock().items[item].conflict.is_exclusive;
         if !has_time_to_probe(reason, is_exclusive) {
             return Ok(());
         }
@@ -242,7 +207,7 @@ impl IpManager {
             state.conflicts.inconclusive.insert(item);
         }
         for part in state.items[item].addresses.clone() {
-            state.conflicts.acd_states[part].finish_probe();
+            state.addresses[part].acd.finish_probe();
         }
         Ok(())
     }
@@ -257,7 +222,7 @@ impl IpManager {
                 return;
             }
             state.conflicts.holder_probes.insert(item, None);
-            let wait = state.conflicts.settings[item].probe_wait;
+            let wait = state.items[item].conflict.probe_wait;
             if wait.is_zero() { Duration::from_millis(DEFAULT_PROBE_MS) } else { wait }
         };
         let _groups = self.join_solicited_node_groups(item);
@@ -284,7 +249,7 @@ impl IpManager {
     /// Replies are handled like any other frame about the address.
     pub(crate) fn probe_after_failover(&self, item: usize, reason: Reason) {
         let mut state = self.lock();
-        if state.conflicts.settings[item].probe_wait > Duration::ZERO && matches!(reason, Reason::Failover) {
+        if state.items[item].conflict.probe_wait > Duration::ZERO && matches!(reason, Reason::Failover) {
             self.schedule_probes(&mut state, [item]);
         }
     }
@@ -317,7 +282,7 @@ impl IpManager {
     /// is needed.
     fn start_probing(&self, item: usize) -> Option<Duration> {
         let mut state = self.lock();
-        let wait = state.conflicts.settings[item].probe_wait;
+        let wait = state.items[item].conflict.probe_wait;
         let parts = state.items[item].addresses.clone();
         let has_neighbours = |part: &ItemAddress| state.arp_link_of(part).is_some_and(KernelLink::has_arp);
         let any_neighbours = state.addresses[parts.clone()].iter().any(has_neighbours);
@@ -326,7 +291,7 @@ impl IpManager {
         }
         for part in parts {
             if !state.addresses[part].present {
-                state.conflicts.acd_states[part].start_probe();
+                state.addresses[part].acd.start_probe();
             }
         }
         Some(wait)
@@ -347,11 +312,10 @@ impl IpManager {
         let mut state = self.lock();
         let parts = state.items[item].addresses.clone();
         let (part, mac) = parts.clone().find_map(|part| {
-            let result = state.conflicts.acd_states[part].probe_result();
-            if let ConflictProbeResult::Foreign(mac) = result { Some((part, mac)) } else { None }
+            if let AcdState::InUse(mac) = state.addresses[part].acd { Some((part, mac)) } else { None }
         })?;
         for part in parts {
-            state.conflicts.acd_states[part].finish_probe();
+            state.addresses[part].acd.finish_probe();
         }
         let address = state.addresses[part].net.addr();
         let interface = state.interface_name_of(part);
@@ -363,65 +327,76 @@ impl IpManager {
 
     /// Returns whether a member that is up has yet to report its MAC addresses.
     fn awaits_mac_report(&self) -> bool {
-        let up = self.peers_up();
-        let members = &self.lock().conflicts.member_macs;
+        let state = self.lock();
+        let up = self.peers_up(&state);
+        let members = &state.conflicts.member_macs;
         members.has_pending_query(clock::now())
             || members.unreported_members().any(|server| up.contains(&server))
     }
 
     fn is_probe_inconclusive(&self, item: usize) -> bool {
-        let state = self.lock();
-        let mut results =
-            state.items[item].addresses.clone().map(|part| state.conflicts.acd_states[part].probe_result());
-        results.any(|result| matches!(result, ConflictProbeResult::Unknown(_)))
+        self.lock().addresses_of(item).iter().any(|part| matches!(part.acd, AcdState::Probing(Some(_))))
     }
 
     /// Handles a frame of another host about one of our addresses, which arrived on this link.
     pub(crate) fn handle_conflict_frame(self: &Arc<Self>, index: u32, frame: &[u8]) {
         let Some(observed) = parse_address_use(frame) else { return };
-        let up = self.peers_up();
         let mut state = self.lock();
         let Some(indexes) = state.conflicts.indexes_by_ip.get(&observed.address).cloned() else { return };
-        for (item, part) in indexes {
+        for part in indexes {
             if state.arp_link_of(&state.addresses[part]).is_none_or(|link| link.index != index) {
                 continue;
             }
-            let now = clock::now();
-            let (owner, test_addresses) = state.classify_mac(observed.mac, part, &up, now);
-            let action = state.on_address_use(item, part, observed, owner, now);
-            if let Some(test_addresses) = test_addresses {
-                self.identify_mac_owner(&mut state, part, &test_addresses);
-            } else if action != ConflictAction::Nothing {
-                self.handle_conflict(&mut state, item, part, observed.mac);
+            let owner = self.identify_mac(&mut state, observed.mac, part);
+            if state.on_address_use(part, observed, owner) != ConflictAction::Nothing {
+                self.handle_conflict(&mut state, part, observed.mac);
             }
         }
     }
 
-    /// Sends the requests that identify an unknown MAC address. The members are asked for theirs,
-    /// because one of them may have an unreported network card. Requests for `test_addresses` show
-    /// whether the host is an ARP proxy.
-    pub(crate) fn identify_mac_owner(
+    /// Returns the owner of a MAC address that replies for one of our addresses, as far as it is known.
+    ///
+    /// For a new one, this sends the requests that identify it. The members are asked for theirs, because
+    /// one of them may have an unreported network card. Requests for the addresses of other hosts show
+    /// whether it is an ARP proxy.
+    pub(crate) fn identify_mac(
         self: &Arc<Self>,
         state: &mut AddressState,
+        mac: Mac,
         part: usize,
-        test_addresses: &BTreeSet<IpAddr>,
-    ) {
-        let report = decision::encode_mac_report(state.macs_to_report(), true);
-        self.send_mac_report(None, report);
-        self.resolve_on_lan(state, part, test_addresses);
+    ) -> MacOwner {
+        let now = clock::now();
+        let owner = state.conflicts.member_macs.owner_of(mac, state.local_macs(), now);
+        if !matches!(owner, MacOwner::Unknown | MacOwner::Foreign) {
+            return owner;
+        }
+        let up = self.peers_up(state);
+        let test_addresses = state.proxy_test_addresses(part, now);
+        let query = state.conflicts.member_macs.query_owner(mac, &up, &test_addresses, now);
+        if query == MacQueryStatus::Started {
+            self.send_mac_report(None, decision::encode_mac_report(state.macs_to_report(), true));
+            self.resolve_on_lan(state, part, &test_addresses);
+        }
+        let members = &state.conflicts.member_macs;
+        let is_ruled_out = |server: usize| {
+            !up.contains(&server) && members.did_not_answer_for(mac, state.peer_addresses(server), now)
+        };
+        let is_foreign = query == MacQueryStatus::Finished
+            && (owner == MacOwner::Foreign || members.unreported_members().all(is_ruled_out));
+        if is_foreign { MacOwner::Foreign } else { MacOwner::Unknown }
     }
 
     /// Returns the members that are up and report MAC addresses.
-    pub(crate) fn peers_up(&self) -> Vec<usize> {
-        let peers = self.announcer_handle.peer_numbers();
+    pub(crate) fn peers_up(&self, state: &AddressState) -> Vec<usize> {
         let mut up = self.members_up();
-        up.retain(|server| peers.contains(server));
+        up.retain(|server| state.peers.iter().any(|(peer, _)| peer == server));
         up
     }
 
     /// Reacts to a foreign host that uses an address which is here.
-    fn handle_conflict(&self, state: &mut AddressState, item: usize, part: usize, mac: Mac) {
-        let give_up = state.conflicts.settings[item].policy == ConflictPolicy::Release;
+    fn handle_conflict(&self, state: &mut AddressState, part: usize, mac: Mac) {
+        let item = state.item_of(part);
+        let give_up = state.items[item].conflict.policy == ConflictPolicy::Release;
         if !give_up {
             self.defend(state, part);
         }
@@ -454,9 +429,9 @@ impl IpManager {
     /// Sends our MAC addresses to members that may not know them or have not reported theirs, and
     /// asks for theirs.
     fn request_missing_macs(&self) {
-        let up = self.peers_up();
         let to: BTreeSet<_> = {
             let mut state = self.lock();
+            let up = self.peers_up(&state);
             let before = std::mem::replace(&mut state.conflicts.members_up, up.clone());
             let members = &mut state.conflicts.member_macs;
             // Reports that were sent while it was unreachable are lost.
@@ -476,7 +451,8 @@ impl IpManager {
             state.conflicts.last_mac_report.clone_from(&report);
             // The network may have gone with the previous card, so this is repeated until the
             // members confirm it.
-            state.conflicts.member_macs.mark_outdated(self.peers_up());
+            let up = self.peers_up(state);
+            state.conflicts.member_macs.mark_outdated(up);
             self.send_mac_report(None, report);
         }
     }
@@ -488,7 +464,7 @@ impl IpManager {
     }
 
     fn send_mac_report(&self, to: Option<usize>, report: Vec<u8>) {
-        if let Some(bus) = &self.announcer_handle.bus {
+        if let Some(bus) = &self.bus {
             // A lost report is repeated after a while.
             let _ = bus.send(to, topic::MACS, report);
         }
@@ -507,33 +483,6 @@ impl AddressState {
         parts.iter().filter_map(|part| self.arp_link_of(part)?.mac).chain(self.local_macs())
     }
 
-    /// Returns the owner of a MAC address that replies for one of our addresses. `up` are the
-    /// members that are up. If this starts a query, the second value has the test addresses for
-    /// [`IpManager::identify_mac_owner`].
-    pub(crate) fn classify_mac(
-        &mut self,
-        mac: Mac,
-        part: usize,
-        up: &[usize],
-        now: Time,
-    ) -> (MacOwner, Option<BTreeSet<IpAddr>>) {
-        let owner = self.conflicts.member_macs.owner_of(mac, self.local_macs(), now);
-        if !matches!(owner, MacOwner::Unknown | MacOwner::Foreign) {
-            return (owner, None);
-        }
-        let test_addresses = self.proxy_test_addresses(part, now);
-        let query = self.conflicts.member_macs.query_owner(mac, up, &test_addresses, now);
-        let ConflictDetector { member_macs: members, peers, .. } = &self.conflicts;
-        let is_ruled_out = |server: usize| {
-            !up.contains(&server)
-                && peers.get(&server).is_some_and(|own| members.did_not_answer_for(mac, own, now))
-        };
-        let is_foreign = query == MacQueryStatus::Finished
-            && (owner == MacOwner::Foreign || members.unreported_members().all(is_ruled_out));
-        let owner = if is_foreign { MacOwner::Foreign } else { MacOwner::Unknown };
-        (owner, (query == MacQueryStatus::Started).then_some(test_addresses))
-    }
-
     /// Returns two addresses of different hosts on the network of this address, one of them this
     /// host's if necessary. Only an ARP proxy replies for both.
     fn proxy_test_addresses(&mut self, part: usize, now: Time) -> BTreeSet<IpAddr> {
@@ -544,9 +493,9 @@ impl AddressState {
         let mut others: Vec<_> = self.peer_ips.iter().copied().filter(is_there).collect();
         // Members without a MAC report come first: a reply then also shows whether the host is that
         // member.
-        let ConflictDetector { member_macs: members, peers, .. } = &self.conflicts;
+        let members = &self.conflicts.member_macs;
         let unreported: Vec<_> =
-            members.unreported_members().filter_map(|server| peers.get(&server)).flatten().collect();
+            members.unreported_members().flat_map(|server| self.peer_addresses(server)).collect();
         others.sort_by_key(|ip| !unreported.contains(&ip));
         if others.is_empty() {
             // The servers reach each other by another network, and report their addresses on this
@@ -562,12 +511,11 @@ impl AddressState {
     /// Handles a frame about one of our addresses. `owner` is the owner of its sender's MAC address.
     fn on_address_use(
         &mut self,
-        item: usize,
         part: usize,
-        observed: frame_parser::ObservedAddressUse,
+        observed: ObservedAddressUse,
         owner: MacOwner,
-        now: Time,
     ) -> ConflictAction {
+        let item = self.item_of(part);
         if owner == MacOwner::Unknown && self.addresses[part].present {
             // This is checked again when it is identified.
             self.conflicts.inconclusive.insert(item);
@@ -582,22 +530,22 @@ impl AddressState {
             let holder = RespondingHost { server, mac: observed.mac.0 };
             *found = (owner != MacOwner::ArpProxy).then_some(holder);
         }
-        let acd = &mut self.conflicts.acd_states[part];
+        let ItemAddress { acd, present, .. } = &mut self.addresses[part];
         // If the address is also configured outside of flip, conflicts are left to whatever
         // configured it.
-        if self.addresses[part].present && self.items[item].host_copy.is_none() {
+        if *present && self.items[item].host_copy.is_none() {
             acd.hold();
         } else {
             acd.release();
         }
-        acd.on_address_use(observed.kind, observed.mac, owner, self.conflicts.settings[item].policy, now)
+        acd.on_address_use(observed.kind, observed.mac, owner, self.items[item].conflict.policy, clock::now())
     }
 }
 
 /// Keeps members informed of this host's MAC addresses until the manager is dropped. A member that
 /// comes up gets them at once.
 pub(crate) async fn run_mac_exchange(manager: Weak<IpManager>) {
-    let bus = manager.upgrade().and_then(|manager| manager.announcer_handle.bus.clone());
+    let bus = manager.upgrade().and_then(|manager| manager.bus.clone());
     let Some(bus) = bus else { return };
     let mut rounds = tokio::time::interval(MAC_REQUEST_INTERVAL);
     let mut round = 0_u32;

@@ -18,20 +18,20 @@ use flip_core::{AddressResponder, Time};
 
 use self::protocol::TakeoverCheckOutcome;
 pub(crate) use self::protocol::{
-    MAX_RESPONDERS, ResolveResult, TakeoverChecks, decode_request, decode_response, encode_request,
-    round_up_to_batch,
+    MAX_RESPONDERS, ResolveResult, TakeoverChecks, decode_response, encode_request, round_up_to_batch,
 };
 use super::announcer::is_link_local;
 use super::conflicts::MacOwner;
 use super::probe::{NeighbourRequest, ProbeRequester, ProbeResult};
 use crate::ip::{AddressState, IpManager};
+use crate::linux::clock;
 use crate::linux::interfaces::Mac;
 use crate::system::bus::{Bus, TakeoverCheckResult, topic};
 
 impl IpManager {
     /// Sends the requests that are due, about addresses that are announced here.
     pub(crate) fn send_takeover_check_requests(&self, state: &mut AddressState, bus: &Bus, now: Time) {
-        let members = self.witnesses(state);
+        let members = state.witnesses();
         let requests = state.announcer.takeover_checks.poll_requests(&members, now);
         for ((member, request_id), parts) in requests {
             let addresses: Vec<_> = parts.iter().map(|part| state.addresses[*part].net.addr()).collect();
@@ -39,12 +39,6 @@ impl IpManager {
                 bus.send(Some(member), topic::RESOLVE, message);
             }
         }
-    }
-
-    /// Returns the other servers that are up and may be asked, in order of preference.
-    pub(crate) fn witnesses(&self, state: &AddressState) -> Vec<usize> {
-        let peers = self.announcer_handle.peer_numbers();
-        peers.into_iter().filter(|peer| state.announcer.members.contains(peer)).collect()
     }
 
     pub(crate) fn send_resolve_responses(&self, bus: &Bus, finished: Vec<ProbeResult>) {
@@ -60,16 +54,14 @@ impl IpManager {
     }
 
     /// Starts to resolve addresses on behalf of another server.
-    pub(crate) fn handle_resolve_request(
-        self: &Arc<Self>,
-        state: &mut AddressState,
-        requester: ProbeRequester,
-        addresses: &[IpAddr],
-        now: Time,
-    ) {
+    pub(crate) fn handle_resolve_request(self: &Arc<Self>, from: usize, message: &[u8]) {
+        let Some((request_id, addresses)) = protocol::decode_request(message) else { return };
+        let requester = ProbeRequester { member: from, request_id };
+        let state = &mut *self.lock();
+        let now = clock::now();
         let mut finished = Vec::new();
         state.announcer.prober.adjust_pace(addresses.len());
-        for &ip in addresses {
+        for ip in addresses {
             // A link-local address may be on each of several links, and the request names none.
             if is_link_local(ip) && state.conflicts.indexes_of(ip).nth(1).is_some() {
                 finished.push((requester, ip, ResolveResult::NotOnLink));
@@ -89,10 +81,10 @@ impl IpManager {
                 finished.push((requester, ip, ResolveResult::NotOnLink));
             }
         }
-        if let Some(bus) = &self.announcer_handle.bus {
+        if let Some(bus) = &self.bus {
             self.send_resolve_responses(bus, finished);
         }
-        self.announcer_handle.wakeup.notify_one();
+        self.announcer_wakeup.notify_one();
     }
 
     /// Handles another server's result for one address.
@@ -119,7 +111,7 @@ impl IpManager {
             let item = state.item_of(part);
             let at = state.items[item].item_ref;
             let report = |answered| {
-                if let Some(bus) = &self.announcer_handle.bus {
+                if let Some(bus) = &self.bus {
                     bus.confirm(TakeoverCheckResult { item: at, by: from, answered });
                 }
             };
@@ -159,14 +151,9 @@ impl IpManager {
         now: Time,
     ) -> Option<ResolveResult> {
         let ResolveResult::Responders(responders) = result else { return Some(result.clone()) };
-        let up = self.peers_up();
         let mut hosts = Vec::new();
         for &mac in responders {
-            let (owner, test_addresses) = state.classify_mac(mac, part, &up, now);
-            if let Some(test_addresses) = test_addresses {
-                self.identify_mac_owner(state, part, &test_addresses);
-            }
-            match owner {
+            match self.identify_mac(state, mac, part) {
                 MacOwner::ThisHost => hosts.push(ours),
                 MacOwner::ArpProxy => {}
                 MacOwner::Unknown if state.conflicts.member_macs.has_pending_query(now) => return None,
@@ -178,6 +165,15 @@ impl IpManager {
 }
 
 impl AddressState {
+    /// Returns the other servers that are up and may be asked, in order of preference.
+    pub(crate) fn witnesses(&self) -> Vec<usize> {
+        self.peers
+            .iter()
+            .map(|(peer, _)| *peer)
+            .filter(|peer| self.announcer.members.contains(peer))
+            .collect()
+    }
+
     /// Returns a request for `ip` from this host's own address in the most specific network that
     /// contains it.
     fn request_for(&mut self, ip: IpAddr) -> Option<NeighbourRequest> {

@@ -230,7 +230,7 @@ impl IpManager {
         if addresses.is_empty() {
             return;
         }
-        let peers = self.peers_up();
+        let peers = self.peers_up(&self.lock());
         let request = self.draining.lock().protocol.query_holder(addresses, peers);
         self.run_drain_request(request).await;
     }
@@ -476,7 +476,7 @@ impl IpManager {
         to: Option<usize>,
         messages: &[DrainMessage],
     ) {
-        let Some(bus) = &self.announcer_handle.bus else { return };
+        let Some(bus) = &self.bus else { return };
         for v6 in [false, true] {
             let mut of_family = messages.iter().filter(|message| message.address.is_ipv6() == v6);
             if of_family.any(|message| message.body.invites_path_probe()) {
@@ -576,7 +576,7 @@ impl IpManager {
     }
 
     fn notify_drain_changed(&self) {
-        if let Some(bus) = &self.announcer_handle.bus {
+        if let Some(bus) = &self.bus {
             bus.draining_changed.store(true, Ordering::Relaxed);
         }
     }
@@ -622,8 +622,9 @@ impl IpManager {
         let down = self.draining.lock().protocol.down_former_holders(&up);
         let mut state = self.lock();
         for (server, device) in &down {
+            let addresses = state.peer_addresses(*server).to_vec();
             let networks = state.connected_networks();
-            let on_link = self.announcer_handle.peer_addresses(*server).into_iter().find_map(|address| {
+            let on_link = addresses.into_iter().find_map(|address| {
                 let own =
                     networks.iter().find(|(index, net)| *index == device.index && net.contains(&address));
                 Some((address, own?.1.addr()))
@@ -658,7 +659,7 @@ impl IpManager {
     }
 
     pub(crate) fn members_up(&self) -> Vec<usize> {
-        self.announcer_handle.bus.as_ref().map_or_else(Vec::new, |bus| bus.members())
+        self.bus.as_ref().map_or_else(Vec::new, |bus| bus.members())
     }
 
     async fn open_connections(&self, addresses: Vec<IpAddr>) -> ConnectionsByAddress {

@@ -202,7 +202,7 @@ impl AddressState {
 
     /// Returns the link on which an address is, or the one that the config names for it.
     pub(crate) fn link_of(&self, part: &ItemAddress) -> Option<&KernelLink> {
-        self.links.get(&plan::current_ifindex(&part.wanted(), &self.links, &[])?)
+        self.links.get(&part.wanted().current_ifindex(&self.links, &[])?)
     }
 
     /// The same for an index into `addresses`.
@@ -215,7 +215,7 @@ impl AddressState {
     pub(crate) fn arp_link_of(&self, part: &ItemAddress) -> Option<&KernelLink> {
         self.link_of(part).or_else(|| {
             let on_parent = WantedAddress { macvlan: None, ifindex: None, ..part.wanted() };
-            self.links.get(&plan::current_ifindex(&on_parent, &self.links, &self.kernel_addresses)?)
+            self.links.get(&on_parent.current_ifindex(&self.links, &self.kernel_addresses)?)
         })
     }
 

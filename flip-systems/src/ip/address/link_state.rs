@@ -80,13 +80,13 @@ fn required_link<'l>(
 ) -> Result<&'l KernelLink, InterfaceError> {
     // An item's macvlan is created on an interface of the host.
     let at = if wanted.macvlan.is_some() { None } else { wanted.ifindex };
-    let wanted = &WantedAddress { macvlan: None, ifindex: at, ..*wanted };
+    let wanted = WantedAddress { macvlan: None, ifindex: at, ..*wanted };
     // The current interface of the address counts, not the one that would be chosen now.
     let there = match wanted.interface {
         Interface::Name(_) => None,
-        Interface::Auto => plan::current_ifindex(wanted, links, actual).and_then(|index| links.get(&index)),
+        Interface::Auto => wanted.current_ifindex(links, actual).and_then(|index| links.get(&index)),
     };
-    there.map_or_else(|| plan::choose_link(wanted, links, actual), Ok)
+    there.map_or_else(|| wanted.choose_link(links, actual), Ok)
 }
 
 impl IpManager {

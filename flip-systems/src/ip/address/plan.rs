@@ -53,6 +53,39 @@ impl WantedAddress<'_> {
             }
         }
     }
+
+    /// Returns the link on which to put an address.
+    pub(crate) fn choose_link<'l>(self, links: &'l LinkTable, actual: &[InterfaceAddress]) -> LinkChoice<'l> {
+        match self.macvlan {
+            Some(macvlan) => usable_link(&macvlan.name, links),
+            None => self.parent_link(links, actual),
+        }
+    }
+
+    /// Returns the host's interface for an address.
+    fn parent_link<'l>(self, links: &'l LinkTable, actual: &[InterfaceAddress]) -> LinkChoice<'l> {
+        match self.interface {
+            Interface::Name(name) => usable_link(name, links),
+            Interface::Auto => usable_link(&auto_link(self.net.addr(), links, actual)?.name, links),
+        }
+    }
+
+    /// Returns the link on which an address is, or on which it is expected.
+    pub(crate) fn current_ifindex(self, links: &LinkTable, actual: &[InterfaceAddress]) -> Option<u32> {
+        if let Some(macvlan) = self.macvlan {
+            return link_by_name(&macvlan.name, links).map(|link| link.index);
+        }
+        match self.interface {
+            Interface::Name(name) => link_by_name(name, links).map(|link| link.index),
+            Interface::Auto => {
+                let is_ours = |b: &&InterfaceAddress| b.owner == AddressOwner::ThisDaemon;
+                let known = self.ifindex.filter(|at| links.contains_key(at));
+                let chosen = || auto_link(self.net.addr(), links, actual).ok().map(|link| link.index);
+                let found = || actual.iter().filter(is_ours).find(|b| b.net.addr() == self.net.addr());
+                known.or_else(chosen).or_else(|| found().map(|b| b.ifindex))
+            }
+        }
+    }
 }
 
 /// One step of a plan. `part` is the position of its address in the list of wanted ones.
@@ -117,7 +150,7 @@ pub(crate) fn install_steps(
     actual: &[InterfaceAddress],
 ) -> Result<Vec<PlanStep>, InterfaceError> {
     let chosen: Vec<_> =
-        wanted.iter().map(|wanted| choose_link(wanted, links, actual)).collect::<Result<_, _>>()?;
+        wanted.iter().map(|wanted| wanted.choose_link(links, actual)).collect::<Result<_, _>>()?;
     let places = || wanted.iter().zip(&chosen).enumerate();
     let mut steps = Vec::new();
     for (part, (wanted, link)) in places() {
@@ -148,7 +181,7 @@ pub(crate) fn macvlan_steps(
         let kept = there.and_then(|there| links.get(&there.parent?)).filter(|parent| parent.up);
         let parent = match (wanted.interface, kept) {
             (Interface::Auto, Some(parent)) => parent,
-            (Interface::Auto | Interface::Name(_), _) => parent_link(wanted, links, actual)?,
+            (Interface::Auto | Interface::Name(_), _) => wanted.parent_link(links, actual)?,
         };
         let is_right = |there: &&KernelLink| {
             (there.mac, there.parent, there.up) == (Some(macvlan.mac), Some(parent.index), true)
@@ -171,7 +204,7 @@ pub(crate) fn removal_steps<'a>(
 ) -> Vec<PlanStep> {
     let mut places: BTreeMap<(u32, IpAddr), Vec<(usize, WantedAddress<'a>)>> = BTreeMap::new();
     for (part, wanted) in wanted {
-        if let Some(index) = current_ifindex(&wanted, links, actual) {
+        if let Some(index) = wanted.current_ifindex(links, actual) {
             for index in BTreeSet::from([index, LOOPBACK_IFINDEX]) {
                 places.entry((index, wanted.net.addr())).or_default().push((part, wanted));
             }
@@ -216,7 +249,7 @@ pub(crate) fn match_addresses<'a>(
             let there = index.and_then(|index| by_place.get(&(index, w.net.addr())));
             there.map_or(&[][..], Vec::as_slice)
         };
-        let there = on(current_ifindex(&w, links, actual));
+        let there = on(w.current_ifindex(links, actual));
         let find =
             |there: &[&InterfaceAddress], ours| there.iter().find(|b| w.is_ours(b) == ours).map(|b| **b);
         AddressMatch {
@@ -239,7 +272,7 @@ pub(crate) fn classify_leftovers<'b>(
     links: &LinkTable,
     actual: &'b [InterfaceAddress],
 ) -> Vec<(&'b InterfaceAddress, bool)> {
-    let places: Vec<_> = wanted.iter().map(|wanted| current_ifindex(wanted, links, actual)).collect();
+    let places: Vec<_> = wanted.iter().map(|wanted| wanted.current_ifindex(links, actual)).collect();
     let has = |part: usize, b: &InterfaceAddress| {
         (places[part] == Some(b.ifindex) || b.ifindex == LOOPBACK_IFINDEX)
             && b.net.addr() == wanted[part].net.addr()
@@ -254,57 +287,12 @@ pub(crate) fn classify_leftovers<'b>(
     ours.map(|b| (b, kept.contains(&(b.ifindex, b.net)))).collect()
 }
 
-/// Returns the link on which to put an address.
-pub(crate) fn choose_link<'l>(
-    wanted: &WantedAddress<'_>,
-    links: &'l LinkTable,
-    actual: &[InterfaceAddress],
-) -> LinkChoice<'l> {
-    match wanted.macvlan {
-        Some(macvlan) => usable_link(&macvlan.name, links),
-        None => parent_link(wanted, links, actual),
-    }
-}
-
-/// Returns the host's interface for an address.
-fn parent_link<'l>(
-    wanted: &WantedAddress<'_>,
-    links: &'l LinkTable,
-    actual: &[InterfaceAddress],
-) -> LinkChoice<'l> {
-    match wanted.interface {
-        Interface::Name(name) => usable_link(name, links),
-        Interface::Auto => usable_link(&auto_link(wanted.net.addr(), links, actual)?.name, links),
-    }
-}
-
 fn usable_link<'l>(name: &str, links: &'l LinkTable) -> LinkChoice<'l> {
     let Some(link) = link_by_name(name, links) else {
         let there = links.values().map(|link| link.name.clone()).collect();
         return Err(InterfaceError::Missing { interface: name.to_owned(), there });
     };
     if link.up { Ok(link) } else { Err(InterfaceError::Down { interface: link.name.clone() }) }
-}
-
-/// Returns the link on which an address is, or on which it is expected.
-pub(crate) fn current_ifindex(
-    wanted: &WantedAddress<'_>,
-    links: &LinkTable,
-    actual: &[InterfaceAddress],
-) -> Option<u32> {
-    if let Some(macvlan) = wanted.macvlan {
-        return link_by_name(&macvlan.name, links).map(|link| link.index);
-    }
-    match wanted.interface {
-        Interface::Name(name) => link_by_name(name, links).map(|link| link.index),
-        Interface::Auto => {
-            let is_ours = |b: &&InterfaceAddress| b.owner == AddressOwner::ThisDaemon;
-            let known = wanted.ifindex.filter(|at| links.contains_key(at));
-            let chosen = || auto_link(wanted.net.addr(), links, actual).ok().map(|link| link.index);
-            let found = || actual.iter().filter(is_ours).find(|b| b.net.addr() == wanted.net.addr());
-            known.or_else(chosen).or_else(|| found().map(|b| b.ifindex))
-        }
-    }
 }
 
 /// Returns the link with this name. The kernel guarantees that names are unique.

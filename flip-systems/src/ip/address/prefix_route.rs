@@ -66,9 +66,6 @@ impl AddressState {
 
     /// Adds or removes the routes to the networks of these addresses, as needed.
     pub(crate) fn sync_prefix_routes(&mut self, parts: Range<usize>) {
-        if self.addresses[parts.clone()].iter().all(|part| part.prefix_route.is_none()) {
-            return;
-        }
         for at in parts {
             let part = &self.addresses[at];
             let Some(network) = part.prefix_route.as_ref() else { continue };

@@ -162,7 +162,7 @@ fn an_automatically_chosen_link_is_kept() {
         (None, "other 10.0.0.1/32@3", None),
     ] {
         let wanted = WantedAddress { net, interface: &auto, ifindex: at, installed: None, macvlan: None };
-        assert_eq!(current_ifindex(&wanted, &links, &actual(there)), expected, "{at:?} where {there}");
+        assert_eq!(wanted.current_ifindex(&links, &actual(there)), expected, "{at:?} where {there}");
     }
 }
 

@@ -110,6 +110,7 @@ pub(super) struct EthernetDevice {
 }
 
 /// The table of one daemon.
+#[derive(Default)]
 pub(super) struct Forwarder {
     table: String,
     nftables: Option<Nftables>,

@@ -57,54 +57,46 @@ pub(super) struct HiddenAddress {
     pub(super) has_local_clients: bool,
 }
 
-/// Hides an address for at most `ttl`. It may still be on its interface, from which the caller then
-/// removes it.
-///
-/// # Errors
-/// The kernel's. In this case nothing is left.
-pub(super) fn install(
-    netlink: &mut Netlink,
-    mark: u8,
-    hidden: &HiddenAddress,
-    ttl: Duration,
-) -> io::Result<()> {
-    let request = address::hidden_request(hidden.address, LOOPBACK_IFINDEX, "lo", mark, seconds(ttl));
-    let installed = add_routing(netlink, mark, hidden, ttl).and_then(|()| {
-        netlink.set_addresses(vec![request])?.into_iter().try_for_each(|reply| reply.map(drop))?;
-        delete_local_route(netlink, hidden.address)
-    });
-    if installed.is_err() {
-        // The reason for the failure matters more.
-        drop(remove(netlink, mark, hidden.address, false));
+impl HiddenAddress {
+    /// Hides an address for at most `ttl`. It may still be on its interface, from which the caller then
+    /// removes it.
+    ///
+    /// # Errors
+    /// The kernel's. In this case nothing is left.
+    pub(super) fn install(&self, netlink: &mut Netlink, mark: u8, ttl: Duration) -> io::Result<()> {
+        let request = address::hidden_request(self.address, LOOPBACK_IFINDEX, "lo", mark, seconds(ttl));
+        let installed = self.add_routing(netlink, mark, ttl).and_then(|()| {
+            netlink.set_addresses(vec![request])?.into_iter().try_for_each(|reply| reply.map(drop))?;
+            delete_local_route(netlink, self.address)
+        });
+        if installed.is_err() {
+            // The reason for the failure matters more.
+            drop(remove(netlink, mark, self.address, false));
+        }
+        installed
     }
-    installed
+
+    /// Adds those routes and rules of a hidden address that are missing. Other programs may delete
+    /// them: systemd-networkd does that with all rules that it does not know.
+    pub(super) fn add_routing(&self, netlink: &mut Netlink, mark: u8, ttl: Duration) -> io::Result<()> {
+        let Self { address, device, host_address, has_local_clients } = self;
+        let ignore_exists = &ignore(&[libc::EEXIST]);
+        netlink.add_route(local_route(*address, DRAIN_TABLE, mark)).or_else(ignore_exists)?;
+        netlink.add_rule(link_rule(*address, &device.name, mark)).or_else(ignore_exists)?;
+        if *has_local_clients {
+            netlink.add_rule(self_rule(*address, mark)).or_else(ignore_exists)?;
+        }
+        if let (IpAddr::V6(_), Some(source)) = (address, host_address) {
+            // Without it, programs of this host would take the address itself as their source.
+            let route = route_to_holder(*address, device.index, *source, seconds(ttl), mark);
+            netlink.add_route(route).or_else(ignore_exists)?;
+        }
+        Ok(())
+    }
 }
 
 fn seconds(ttl: Duration) -> u32 {
     u32::try_from(ttl.as_secs()).unwrap_or(u32::MAX).clamp(1, u32::MAX - 1)
-}
-
-/// Adds those routes and rules of a hidden address that are missing. Other programs may delete
-/// them: systemd-networkd does that with all rules that it does not know.
-pub(super) fn add_routing(
-    netlink: &mut Netlink,
-    mark: u8,
-    hidden: &HiddenAddress,
-    ttl: Duration,
-) -> io::Result<()> {
-    let HiddenAddress { address, device, host_address, has_local_clients } = hidden;
-    let ignore_exists = &ignore(&[libc::EEXIST]);
-    netlink.add_route(local_route(*address, DRAIN_TABLE, mark)).or_else(ignore_exists)?;
-    netlink.add_rule(link_rule(*address, &device.name, mark)).or_else(ignore_exists)?;
-    if *has_local_clients {
-        netlink.add_rule(self_rule(*address, mark)).or_else(ignore_exists)?;
-    }
-    if let (IpAddr::V6(_), Some(source)) = (address, host_address) {
-        // Without it, programs of this host would take the address itself as their source.
-        let route = route_to_holder(*address, device.index, *source, seconds(ttl), mark);
-        netlink.add_route(route).or_else(ignore_exists)?;
-    }
-    Ok(())
 }
 
 /// Lets programs of this host reach the new holder. The kernel makes the local route of an IPv6

@@ -77,6 +77,7 @@ pub(crate) struct ConnectionDrain {
 }
 
 /// The protocol and its kernel state. They share a lock, so that the kernel sees actions in order.
+#[derive(Default)]
 struct DrainDriver {
     protocol: DrainProtocol,
     forwarder: Forwarder,
@@ -92,14 +93,8 @@ struct DrainDriver {
 
 impl ConnectionDrain {
     pub(crate) fn new(mark: u8) -> Self {
-        let driver = DrainDriver {
-            protocol: DrainProtocol::default(),
-            forwarder: Forwarder::new(mark - PROTOCOL),
-            mark,
-            listen_until: [None; 2],
-            poll_task: None,
-            watch_task: None,
-        };
+        let driver =
+            DrainDriver { forwarder: Forwarder::new(mark - PROTOCOL), mark, ..DrainDriver::default() };
         Self { driver: Mutex::new(driver), message_received: Notify::new() }
     }
 
@@ -135,7 +130,7 @@ impl DrainDriver {
         let Ok(mut netlink) = Netlink::open() else { return };
         for (address, draining) in &self.protocol.draining {
             let ttl = draining.until.since(clock::now()) + KERNEL_EXPIRY_MARGIN;
-            let added = hidden_address::add_routing(&mut netlink, self.mark, &draining.hidden, ttl);
+            let added = draining.hidden.add_routing(&mut netlink, self.mark, ttl);
             if let Err(error) = added.and(hidden_address::delete_local_route(&mut netlink, *address)) {
                 tracing::warn!(%address, %error, "cannot restore a route or routing rule used for connection \
                     draining");
@@ -305,7 +300,7 @@ impl IpManager {
             let Some(hidden) = part.and_then(|part| state.hidden_address(part, &open)) else { continue };
             let Some(timeout) = self.drain_timeout(address) else { continue };
             let ttl = timeout + KERNEL_EXPIRY_MARGIN;
-            if let Err(error) = hidden_address::install(&mut state.netlink, state.mark, &hidden, ttl) {
+            if let Err(error) = hidden.install(&mut state.netlink, state.mark, ttl) {
                 tracing::warn!(%address, %error, "cannot start draining; open connections will be dropped");
                 continue;
             }

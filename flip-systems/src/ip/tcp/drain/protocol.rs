@@ -86,35 +86,23 @@ pub(super) trait DrainHost {
 /// An action for the driver, which performs them in order.
 pub(super) enum DrainAction {
     /// Send to one server, or to all.
-    Send {
-        to: Option<usize>,
-        messages: Vec<DrainMessage>,
-    },
+    Send { to: Option<usize>, messages: Vec<DrainMessage> },
     /// Send the TCP segment that tests this path.
     ProbePath(ForwardingPath),
     /// Set up forwarding for an address that is here already. On success, call
     /// [`DrainProtocol::on_forwarding_started`] and [`DrainProtocol::confirm_forwarding`].
     StartForwarding(ForwardingSession),
     /// Forward to another server. On failure, call [`DrainProtocol::on_forwarding_failed`].
-    Redirect {
-        path: ForwardingPath,
-        ttl: Duration,
-    },
+    Redirect { path: ForwardingPath, ttl: Duration },
     /// Treat frames from this MAC address as already forwarded. On failure, call
     /// [`DrainProtocol::on_forwarding_failed`].
-    AddSender {
-        address: IpAddr,
-        mac: Mac,
-        ttl: Duration,
-    },
+    AddSender { address: IpAddr, mac: Mac, ttl: Duration },
+    /// Take an address out of the nftables table.
     StopForwarding(IpAddr),
     /// Delete the nftables table. On success, call [`DrainProtocol::set_table_may_exist`].
     DeleteTable,
     /// Remove a hidden address; with the last one of its family, also the rules that they share.
-    RemoveHiddenAddress {
-        address: IpAddr,
-        is_last: bool,
-    },
+    RemoveHiddenAddress { address: IpAddr, is_last: bool },
     /// Repair the routes and rules of all hidden addresses.
     RestoreRouting,
 }

@@ -50,76 +50,29 @@ pub(crate) struct ChainHook {
     pub(crate) priority: i32,
 }
 
-/// The type of the keys of a set.
+/// The type of one field in the keys of a set.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum SetKeyType {
-    Ipv4,
-    Ipv6,
-    /// The number of a packet's protocol family. Each element expires after its timeout.
-    FamilyWithTimeout,
-    /// The operation of an ARP packet. Each element expires after its timeout.
-    OperationWithTimeout,
-    Ipv4WithTimeout,
-    Ipv6WithTimeout,
-    /// A destination IP address and a source MAC address. Each element expires after its timeout.
-    SenderWithTimeout(IpVersion),
-    /// The source address and port, then the destination address and port. Rules add elements,
-    /// and each expires after its timeout.
-    ConnectionWithTimeout(IpVersion),
+pub(crate) struct NftType {
+    /// The number by which the program `nft` knows the type (its datatype.h). The kernel only stores it.
+    number: u32,
+    /// In bytes.
+    length: u32,
+}
+
+impl NftType {
+    /// The number of a packet's protocol family.
+    pub(crate) const FAMILY: Self = Self { number: 2, length: 1 };
+    pub(crate) const IPV4: Self = Self { number: 7, length: 4 };
+    pub(crate) const IPV6: Self = Self { number: 8, length: 16 };
+    pub(crate) const MAC: Self = Self { number: 9, length: 6 };
+    pub(crate) const ARP_OPERATION: Self = Self { number: 11, length: 2 };
+    pub(crate) const PORT: Self = Self { number: 13, length: 2 };
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum IpVersion {
     V4,
     V6,
-}
-
-impl SetKeyType {
-    /// Returns the number by which the program `nft` knows the type, and the length of a key in
-    /// bytes.
-    const fn type_and_len(self) -> (u32, u32) {
-        match self {
-            Self::Ipv4 | Self::Ipv4WithTimeout => (TYPE_IPADDR, 4),
-            Self::Ipv6 | Self::Ipv6WithTimeout => (TYPE_IP6ADDR, 16),
-            Self::FamilyWithTimeout => (TYPE_NFPROTO, 1),
-            Self::OperationWithTimeout => (TYPE_ARPOP, 2),
-            // Each field is padded to a multiple of four bytes.
-            Self::SenderWithTimeout(IpVersion::V4) => (concat_type(&[TYPE_IPADDR, TYPE_ETHERADDR]), 12),
-            Self::SenderWithTimeout(IpVersion::V6) => (concat_type(&[TYPE_IP6ADDR, TYPE_ETHERADDR]), 24),
-            Self::ConnectionWithTimeout(IpVersion::V4) => (connection_type(TYPE_IPADDR), 16),
-            Self::ConnectionWithTimeout(IpVersion::V6) => (connection_type(TYPE_IP6ADDR), 40),
-        }
-    }
-
-    const fn flags(self) -> c_int {
-        match self {
-            Self::Ipv4 | Self::Ipv6 => 0,
-            Self::ConnectionWithTimeout(_) => libc::NFT_SET_TIMEOUT | libc::NFT_SET_EVAL,
-            _ => libc::NFT_SET_TIMEOUT,
-        }
-    }
-}
-
-/// The data types of the program `nft` (its datatype.h). The kernel only stores them.
-const TYPE_NFPROTO: u32 = 2;
-const TYPE_IPADDR: u32 = 7;
-const TYPE_IP6ADDR: u32 = 8;
-const TYPE_ETHERADDR: u32 = 9;
-const TYPE_ARPOP: u32 = 11;
-const TYPE_INET_SERVICE: u32 = 13;
-
-const fn connection_type(address: u32) -> u32 {
-    concat_type(&[address, TYPE_INET_SERVICE, address, TYPE_INET_SERVICE])
-}
-
-/// Returns the number by which the program `nft` knows a key of several fields.
-const fn concat_type(mut fields: &[u32]) -> u32 {
-    let mut kind = 0;
-    while let [first, rest @ ..] = fields {
-        kind = kind << 6 | *first;
-        fields = rest;
-    }
-    kind
 }
 
 /// One match or statement of a rule. If a match fails, the packet continues with the next rule.
@@ -489,33 +442,44 @@ impl NftTransaction {
         self.request(libc::NFT_MSG_DELTABLE, 0, family, |data| put_str(data, NFTA_TABLE_NAME, name));
     }
 
-    pub(crate) fn add_set(&mut self, set: NftId<'_>, keys: SetKeyType) {
-        self.new_set(set, keys, 0, |_| {});
+    pub(crate) fn add_set(&mut self, set: NftId<'_>, key: NftType) {
+        self.new_set(set, &[key], 0, |_| {});
+    }
+
+    /// Creates a set whose elements each expire after their timeout. `key` lists the fields of a key.
+    pub(crate) fn add_expiring_set(&mut self, set: NftId<'_>, key: &[NftType]) {
+        self.new_set(set, key, libc::NFT_SET_TIMEOUT, |_| {});
     }
 
     /// Creates a set to which rules add elements: at most `size`, each for `ttl`.
-    pub(crate) fn add_dynamic_set(&mut self, set: NftId<'_>, keys: SetKeyType, size: u32, ttl: Duration) {
-        self.new_set(set, keys, 0, |data| {
+    pub(crate) fn add_dynamic_set(&mut self, set: NftId<'_>, key: &[NftType], size: u32, ttl: Duration) {
+        self.new_set(set, key, libc::NFT_SET_TIMEOUT | libc::NFT_SET_EVAL, |data| {
             put_nested(data, NFTA_SET_DESC, |description| put_u32(description, NFTA_SET_DESC_SIZE, size));
             put_attribute(data, NFTA_SET_TIMEOUT, &millis(ttl));
         });
     }
 
-    /// Creates a map from these keys to MAC addresses.
-    pub(crate) fn add_mac_map(&mut self, map: NftId<'_>, keys: SetKeyType) {
-        self.new_set(map, keys, libc::NFT_SET_MAP, |data| {
-            put_u32(data, NFTA_SET_DATA_TYPE, TYPE_ETHERADDR);
-            put_u32(data, NFTA_SET_DATA_LEN, 6);
+    /// Creates a map to MAC addresses, whose entries each expire after their timeout.
+    pub(crate) fn add_mac_map(&mut self, map: NftId<'_>, key: NftType) {
+        self.new_set(map, &[key], libc::NFT_SET_TIMEOUT | libc::NFT_SET_MAP, |data| {
+            put_u32(data, NFTA_SET_DATA_TYPE, NftType::MAC.number);
+            put_u32(data, NFTA_SET_DATA_LEN, NftType::MAC.length);
         });
     }
 
-    fn new_set(&mut self, set: NftId<'_>, keys: SetKeyType, flags: c_int, more: impl FnOnce(&mut Vec<u8>)) {
-        let (kind, length) = keys.type_and_len();
+    fn new_set(&mut self, set: NftId<'_>, key: &[NftType], flags: c_int, more: impl FnOnce(&mut Vec<u8>)) {
+        // The number by which the program `nft` knows a key of several fields.
+        let kind = key.iter().fold(0_u32, |kind, field| kind << 6 | field.number);
+        let length: u32 = match key {
+            [field] => field.length,
+            // Each field is padded to a multiple of four bytes.
+            fields => fields.iter().map(|field| field.length.next_multiple_of(4)).sum(),
+        };
         let id = self.count;
         self.request(libc::NFT_MSG_NEWSET, NLM_F_CREATE, set.family, |data| {
             put_str(data, NFTA_SET_TABLE, set.table);
             put_str(data, NFTA_SET_NAME, set.name);
-            put_int(data, NFTA_SET_FLAGS, keys.flags() | flags);
+            put_int(data, NFTA_SET_FLAGS, flags);
             put_u32(data, NFTA_SET_KEY_TYPE, kind);
             put_u32(data, NFTA_SET_KEY_LEN, length);
             more(data);

@@ -43,7 +43,7 @@ use crate::linux::clock;
 use crate::linux::netlink::encode_deletions;
 use crate::linux::netlink_socket::ignore;
 use crate::linux::nftables::{
-    self, ChainHook, NftExpression, NftFamily, NftId, NftTransaction, Nftables, SetKeyType,
+    self, ChainHook, NftExpression, NftFamily, NftId, NftTransaction, NftType, Nftables,
 };
 
 /// How much earlier than the lease the token expires, because the kernel counts timeouts in
@@ -378,14 +378,14 @@ impl Fence {
             (NftFamily::Arp, "in", hook(NF_ARP_IN, FIRST_PRIORITY)),
             (NftFamily::Arp, "out", hook(NF_ARP_OUT, LAST_PRIORITY)),
         ];
-        let token_types = [SetKeyType::FamilyWithTimeout, SetKeyType::OperationWithTimeout];
+        let token_types = [NftType::FAMILY, NftType::ARP_OPERATION];
         for (family, tokens) in FAMILIES.into_iter().zip(token_types) {
             transaction.add_table(family, &self.table);
-            transaction.add_set(self.id(family, HELD4_SET), SetKeyType::Ipv4);
-            transaction.add_set(self.id(family, TOKEN_SET), tokens);
-            transaction.add_set(self.id(family, &self.generation_set), SetKeyType::Ipv4);
+            transaction.add_set(self.id(family, HELD4_SET), NftType::IPV4);
+            transaction.add_expiring_set(self.id(family, TOKEN_SET), &[tokens]);
+            transaction.add_set(self.id(family, &self.generation_set), NftType::IPV4);
         }
-        transaction.add_set(self.id(NftFamily::Inet, HELD6_SET), SetKeyType::Ipv6);
+        transaction.add_set(self.id(NftFamily::Inet, HELD6_SET), NftType::IPV6);
         for (family, name, hook) in chains {
             transaction.add_chain(self.id(family, name), hook, None);
         }

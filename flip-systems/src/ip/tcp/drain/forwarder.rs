@@ -30,7 +30,7 @@ use crate::linux::interfaces::octets;
 use crate::linux::mac::Mac;
 use crate::linux::netlink_socket::ignore;
 use crate::linux::nftables::{
-    ChainHook, IpVersion, NftExpression, NftFamily, NftId, NftTransaction, Nftables, SetKeyType,
+    ChainHook, IpVersion, NftExpression, NftFamily, NftId, NftTransaction, NftType, Nftables,
 };
 use crate::linux::sockdiag::TcpConnection;
 
@@ -242,14 +242,16 @@ fn define_table(transaction: &mut NftTransaction, table: &str, device: &Ethernet
     transaction.add_table(FAMILY, table);
     for SetNames { version, moved, former, senders, young } in &SETS {
         let address = match version {
-            IpVersion::V4 => SetKeyType::Ipv4WithTimeout,
-            IpVersion::V6 => SetKeyType::Ipv6WithTimeout,
+            IpVersion::V4 => NftType::IPV4,
+            IpVersion::V6 => NftType::IPV6,
         };
-        transaction.add_set(id(table, moved), address);
+        transaction.add_expiring_set(id(table, moved), &[address]);
         transaction.add_mac_map(id(table, former), address);
-        transaction.add_set(id(table, senders), SetKeyType::SenderWithTimeout(*version));
-        let connection = SetKeyType::ConnectionWithTimeout(*version);
-        transaction.add_dynamic_set(id(table, young), connection, MAX_LOCAL_CONNECTIONS, longest);
+        // The destination IP address and the source MAC address.
+        transaction.add_expiring_set(id(table, senders), &[address, NftType::MAC]);
+        // The source, then the destination.
+        let connection = [address, NftType::PORT, address, NftType::PORT];
+        transaction.add_dynamic_set(id(table, young), &connection, MAX_LOCAL_CONNECTIONS, longest);
     }
     let name = format!("in{}", device.index);
     let chain = id(table, &name);

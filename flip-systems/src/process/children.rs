@@ -11,7 +11,6 @@
 //!  reap:  write lock on SPAWN_LOCK ─► peek at a zombie ─► in OWN_PIDS? retry after a change
 //! ```
 
-use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::io;
 use std::path::Path;
@@ -30,9 +29,9 @@ use flip_runtime::os::lock;
 /// Held for reading while a process is started, so that [`reap`] does not look at it before its PID
 /// is registered.
 static SPAWN_LOCK: RwLock<()> = RwLock::new(());
-/// The PIDs for which code in this program waits, with a count: a PID may be registered twice for a
+/// The PIDs for which code in this program waits. A PID may be registered twice for a
 /// moment, because the kernel reuses it as soon as it is free.
-static OWN_PIDS: Mutex<BTreeMap<u32, usize>> = Mutex::new(BTreeMap::new());
+static OWN_PIDS: Mutex<Vec<u32>> = Mutex::new(Vec::new());
 /// Notified after each start, and after each wait for such a process.
 static OWN_PIDS_CHANGED: Notify = Notify::const_new();
 
@@ -49,7 +48,7 @@ struct RegisteredPid(u32);
 
 impl RegisteredPid {
     fn new(pid: u32) -> Self {
-        *lock(&OWN_PIDS).entry(pid).or_default() += 1;
+        lock(&OWN_PIDS).push(pid);
         Self(pid)
     }
 }
@@ -57,11 +56,8 @@ impl RegisteredPid {
 impl Drop for RegisteredPid {
     fn drop(&mut self) {
         let mut own = lock(&OWN_PIDS);
-        if let Some(count) = own.get_mut(&self.0) {
-            *count -= 1;
-            if *count == 0 {
-                own.remove(&self.0);
-            }
+        if let Some(at) = own.iter().position(|pid| *pid == self.0) {
+            own.swap_remove(at);
         }
         drop(own);
         OWN_PIDS_CHANGED.notify_one();
@@ -150,7 +146,7 @@ fn reap_zombies() {
     // A start in progress notifies `OWN_PIDS_CHANGED` when it is done.
     let Ok(_nobody_starts) = SPAWN_LOCK.try_write() else { return };
     while let Ok(Some(raw_pid)) = sys::peek_exited_child() {
-        if lock(&OWN_PIDS).contains_key(&raw_pid) {
+        if lock(&OWN_PIDS).contains(&raw_pid) {
             return;
         }
         let Some(pid) = i32::try_from(raw_pid).ok().and_then(Pid::from_raw) else { return };

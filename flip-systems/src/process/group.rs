@@ -20,11 +20,6 @@ impl ProcessGroup {
         Self { leader, key }
     }
 
-    #[cfg(test)]
-    pub(crate) fn led_by(leader: Pid, key: &str) -> Self {
-        Self { leader: Some(leader), key: Some(key.to_owned()) }
-    }
-
     /// Notes that the leader was waited for: its PID may belong to another process from here on.
     pub(crate) const fn mark_reaped(&mut self) {
         self.leader = None;
@@ -40,6 +35,17 @@ impl Drop for ProcessGroup {
             if let Some(key) = self.key.take() {
                 stuck_processes::record(key, leader);
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    impl ProcessGroup {
+        pub(crate) fn led_by(leader: Pid, key: &str) -> Self {
+            Self { leader: Some(leader), key: Some(key.to_owned()) }
         }
     }
 }

@@ -195,7 +195,7 @@ impl CommandRegistry {
         let mut leased = false;
         for (item, commands) in items {
             let (status, token) = status_of(*item);
-            let first_started = first.get(item).is_some_and(PrerequisiteState::is_started);
+            let first_started = first.get(item).is_some_and(|first| first.is_started);
             leased |= first_started || matches!(status, LeaseStatus::Here(Deadline { until: Some(_), .. }));
             for command in commands {
                 command.token = token;

@@ -56,6 +56,8 @@ const REALTIME_PRIORITY: i32 = 2;
 /// The exit codes of `env` and shells for programs that cannot be run, and that do not exist.
 const EXIT_CANNOT_RUN: i32 = 126;
 const EXIT_NOT_FOUND: i32 = 127;
+/// The PID that stands for any child in waitpid(2).
+const ANY_CHILD: libc::pid_t = -1;
 /// Variables with the PID for which systemd's watchdog and sockets are meant. systemd sets them to
 /// `flip run`, so they are rewritten to the PID of the command.
 const PID_VARIABLES: [&str; 2] = ["WATCHDOG_PID", "LISTEN_PID"];
@@ -98,15 +100,14 @@ pub fn detect_containment() -> io::Result<Containment> {
     if std::process::id() == 1 {
         return Ok(Containment::Container);
     }
-    let child = fork()?;
-    if child == 0 {
+    let child = fork_and_run(|| {
         // SAFETY: takes no pointer.
         let result = unsafe { libc::unshare(libc::CLONE_NEWPID | libc::CLONE_NEWNS) };
-        exit(if result == 0 { 0 } else { errno(&io::Error::last_os_error()) });
-    }
+        if result == 0 { 0 } else { io::Error::last_os_error().raw_os_error().unwrap_or(libc::EIO) }
+    })?;
     match wait_for_child(child, 0)? {
-        Some(0) => Ok(Containment::Namespace),
-        Some(status) => Err(io::Error::from_raw_os_error(libc::WEXITSTATUS(status))),
+        Some((_, 0)) => Ok(Containment::Namespace),
+        Some((_, status)) => Err(io::Error::from_raw_os_error(libc::WEXITSTATUS(status))),
         None => Err(io::ErrorKind::Interrupted.into()),
     }
 }
@@ -312,10 +313,7 @@ impl ProcessTree {
         // Without real-time priority, a busy machine may kill the command some milliseconds later.
         drop(set_round_robin(REALTIME_PRIORITY));
         let (child, init_socket) = match containment {
-            Containment::Container => match fork()? {
-                0 => exit(work()),
-                child => (child, None),
-            },
+            Containment::Container => (fork_and_run(work)?, None),
             Containment::Unit | Containment::Group => match fork()? {
                 0 => {
                     set_parent_death_signal();
@@ -393,11 +391,11 @@ impl ProcessTree {
                 self.status = has_status.then_some(i32::from_ne_bytes(status));
             }
             Containment::Unit | Containment::Group => match wait_for_child(self.child, libc::WNOHANG)? {
-                Some(status) => self.status = Some(status),
+                Some((_, status)) => self.status = Some(status),
                 None => return Ok(None),
             },
             Containment::Container => loop {
-                match reap_any_child() {
+                match wait_for_child(ANY_CHILD, libc::WNOHANG) {
                     Ok(None) => return Ok(None),
                     Ok(Some((child, status))) if child == self.child => {
                         self.status = Some(status);
@@ -438,7 +436,7 @@ fn run_init(work: &dyn Fn() -> i32, mut parent: UnixStream, pid: libc::pid_t) ->
             (libc::sigwaitinfo(&raw const set, &raw mut info), info.si_code)
         };
         if signal == libc::SIGCHLD {
-            while let Ok(Some((child, status))) = reap_any_child() {
+            while let Ok(Some((child, status))) = wait_for_child(ANY_CHILD, libc::WNOHANG) {
                 if child == command {
                     // The parent may be gone, and then this process is too.
                     drop(parent.write_all(&status.to_ne_bytes()));
@@ -495,7 +493,7 @@ impl ShellProcess {
 
     /// Returns how it ended; none if it runs.
     pub(super) fn try_wait(&self) -> io::Result<Option<CommandExit>> {
-        Ok(wait_for_child(self.0, libc::WNOHANG)?.map(CommandExit::from_wait_status))
+        Ok(wait_for_child(self.0, libc::WNOHANG)?.map(|(_, status)| CommandExit::from_wait_status(status)))
     }
 
     /// Kills it and what belongs to its group.
@@ -537,10 +535,7 @@ fn exec_command(spec: &CommandSpec) -> ! {
 
 /// Returns a PID that is free, and that the kernel will not reuse soon.
 fn unused_pid() -> io::Result<libc::pid_t> {
-    let child = fork()?;
-    if child == 0 {
-        exit(0);
-    }
+    let child = fork_and_run(|| 0)?;
     wait_for_child(child, 0)?;
     Ok(child)
 }
@@ -566,36 +561,31 @@ fn fork() -> io::Result<libc::pid_t> {
     if child < 0 { Err(io::Error::last_os_error()) } else { Ok(child) }
 }
 
+/// Starts a child that does `work`, and exits with the result.
+fn fork_and_run(work: impl FnOnce() -> i32) -> io::Result<libc::pid_t> {
+    let child = fork()?;
+    if child == 0 { exit(work()) } else { Ok(child) }
+}
+
 /// Exits without running exit handlers or flushing buffers, which belong to the parent.
 fn exit(code: i32) -> ! {
     // SAFETY: does not return.
     unsafe { libc::_exit(code) }
 }
 
-/// Waits for a child. Returns its status; none if `WNOHANG` is given and it runs.
-fn wait_for_child(child: libc::pid_t, options: i32) -> io::Result<Option<i32>> {
+/// Waits for a child. Returns its PID and its status; none if `WNOHANG` is given and it runs.
+fn wait_for_child(child: libc::pid_t, options: i32) -> io::Result<Option<(libc::pid_t, i32)>> {
     loop {
         let mut status = 0;
         // SAFETY: the pointer is to a live local.
         match unsafe { libc::waitpid(child, &raw mut status, options) } {
             0 => return Ok(None),
-            1.. => return Ok(Some(status)),
+            child @ 1.. => return Ok(Some((child, status))),
             _ => match io::Error::last_os_error() {
                 error if error.kind() == io::ErrorKind::Interrupted => {}
                 error => return Err(error),
             },
         }
-    }
-}
-
-/// Reaps one child that has exited, if there is one.
-fn reap_any_child() -> io::Result<Option<(libc::pid_t, i32)>> {
-    let mut status = 0;
-    // SAFETY: the pointer is to a live local.
-    match unsafe { libc::waitpid(-1, &raw mut status, libc::WNOHANG) } {
-        0 => Ok(None),
-        child @ 1.. => Ok(Some((child, status))),
-        _ => Err(io::Error::last_os_error()),
     }
 }
 
@@ -619,10 +609,6 @@ fn signal_set() -> libc::sigset_t {
 
 fn check(result: libc::c_int) -> io::Result<()> {
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
-}
-
-fn errno(error: &io::Error) -> i32 {
-    error.raw_os_error().unwrap_or(libc::EIO)
 }
 
 pub(super) fn print_error(why: &str) {

@@ -33,7 +33,7 @@ use crate::linux::clock;
 const RUNNER_RESTART_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The state of an item that has `first`.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct PrerequisiteState {
     item: ItemRef,
     system: String,
@@ -43,7 +43,7 @@ pub(super) struct PrerequisiteState {
     /// it (`trial`).
     is_ineligible: bool,
     /// True from the start of an `alive` hook until the address has left.
-    is_started: bool,
+    pub(super) is_started: bool,
     /// The error of a `start` since the `alive` hook began.
     start_error: Option<String>,
     /// The error of a `stop`: something may still run here although the address has left.
@@ -96,10 +96,6 @@ impl PrerequisiteState {
         } else {
             self.runner_absent_since.get_or_insert(now);
         }
-    }
-
-    pub(super) const fn is_started(&self) -> bool {
-        self.is_started
     }
 
     /// Appends where to find the command's output.
@@ -168,28 +164,15 @@ impl CommandRegistry {
         for (system, spec) in config.systems.iter().enumerate() {
             let is_for_others = spec.trial || !config.takes_part(config.me, system);
             for (item, entry) in spec.items.iter().enumerate().filter(|(_, item)| !item.first.is_empty()) {
-                let is_ineligible = is_for_others || !entry.may_be_on(config.me);
-                let item = ItemRef { system, item };
-                let commands = Arc::clone(&entry.first);
-                let first = match before.remove(&entry.id) {
-                    Some(old) => {
-                        PrerequisiteState { item, commands, is_ineligible, reported_problem: None, ..old }
-                    }
-                    None => PrerequisiteState {
-                        item,
-                        system: spec.name.clone(),
-                        name: entry.name.clone(),
-                        commands,
-                        is_ineligible,
-                        is_started: false,
-                        start_error: None,
-                        stop_error: None,
-                        runner_absent_since: None,
-                        runner_lost: false,
-                        link_problem: None,
-                        reported_problem: None,
-                    },
-                };
+                let mut first = before.remove(&entry.id).unwrap_or_else(|| PrerequisiteState {
+                    system: spec.name.clone(),
+                    name: entry.name.clone(),
+                    ..PrerequisiteState::default()
+                });
+                first.item = ItemRef { system, item };
+                first.commands = Arc::clone(&entry.first);
+                first.is_ineligible = is_for_others || !entry.may_be_on(config.me);
+                first.reported_problem = None;
                 table.first.insert(entry.id, first);
             }
         }
@@ -296,20 +279,17 @@ impl CommandRegistry {
     ///
     /// # Errors
     /// If that takes longer than a service manager needs to start the next `flip run`.
-    fn wait_until_clean(&self, item: ItemId) -> impl Future<Output = Result<(), String>> + Send + use<> {
-        let commands = self.clone();
+    async fn wait_until_clean(&self, item: ItemId) -> Result<(), String> {
         let mut changes = self.changed.subscribe();
         let deadline = clock::now() + RUNNER_RESTART_TIMEOUT;
-        async move {
-            loop {
-                let stuck = commands.lock().first.get(&item).and_then(|first| first.stop_error.clone());
-                let Some(why) = stuck else { return Ok(()) };
-                let remaining = deadline.since(clock::now());
-                if remaining.is_zero() {
-                    return Err(why);
-                }
-                let _ = timeout(remaining, changes.changed()).await;
+        loop {
+            let stuck = self.lock().first.get(&item).and_then(|first| first.stop_error.clone());
+            let Some(why) = stuck else { return Ok(()) };
+            let remaining = deadline.since(clock::now());
+            if remaining.is_zero() {
+                return Err(why);
             }
+            let _ = timeout(remaining, changes.changed()).await;
         }
     }
 

@@ -106,11 +106,8 @@ impl AddressState {
 
     /// Returns the own addresses of the server with this number.
     pub(crate) fn peer_addresses(&self, number: usize) -> &[IpAddr] {
-        self.peers
-            .iter()
-            .find(|(known, _)| *known == number)
-            .map(|(_, own)| own.as_slice())
-            .unwrap_or_default()
+        let peer = self.peers.iter().find(|(known, _)| *known == number);
+        peer.map(|(_, own)| own.as_slice()).unwrap_or_default()
     }
 
     /// Returns the addresses of an item in the form that they have on their links.

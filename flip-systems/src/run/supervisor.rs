@@ -314,17 +314,7 @@ impl ProcessTree {
         drop(set_round_robin(REALTIME_PRIORITY));
         let (child, init_socket) = match containment {
             Containment::Container => (fork_and_run(work)?, None),
-            Containment::Unit | Containment::Group => match fork()? {
-                0 => {
-                    set_parent_death_signal();
-                    if containment == Containment::Group {
-                        // SAFETY: takes no pointer.
-                        unsafe { libc::setpgid(0, 0) };
-                    }
-                    exit(work());
-                }
-                child => (child, None),
-            },
+            Containment::Unit | Containment::Group => (fork_dependent(containment, work)?, None),
             Containment::Namespace => {
                 let (own, theirs) = UnixStream::pair()?;
                 let pid = unused_pid()?;
@@ -480,15 +470,8 @@ pub(super) struct ShellProcess(libc::pid_t);
 
 impl ShellProcess {
     pub(super) fn start(text: &str) -> io::Result<Self> {
-        let child = fork()?;
-        if child == 0 {
-            set_parent_death_signal();
-            // SAFETY: takes no pointer.
-            unsafe { libc::setpgid(0, 0) };
-            let command = ["/bin/sh", "-c", text].map(OsString::from).into();
-            exec_command(&CommandSpec { command, user: None });
-        }
-        Ok(Self(child))
+        let spec = CommandSpec { command: ["/bin/sh", "-c", text].map(OsString::from).into(), user: None };
+        fork_dependent(Containment::Group, &|| exec_command(&spec)).map(Self)
     }
 
     /// Returns how it ended; none if it runs.
@@ -565,6 +548,19 @@ fn fork() -> io::Result<libc::pid_t> {
 fn fork_and_run(work: impl FnOnce() -> i32) -> io::Result<libc::pid_t> {
     let child = fork()?;
     if child == 0 { exit(work()) } else { Ok(child) }
+}
+
+/// Like [`fork_and_run`], for a child that dies with this process. With [`Containment::Group`], it
+/// leads a process group of its own.
+fn fork_dependent(containment: Containment, work: &dyn Fn() -> i32) -> io::Result<libc::pid_t> {
+    fork_and_run(|| {
+        set_parent_death_signal();
+        if containment == Containment::Group {
+            // SAFETY: takes no pointer.
+            unsafe { libc::setpgid(0, 0) };
+        }
+        work()
+    })
 }
 
 /// Exits without running exit handlers or flushing buffers, which belong to the parent.

@@ -69,6 +69,12 @@ impl InstalledAddress {
         (self.net, self.ifindex, self.cstamp) == (actual.net, actual.ifindex, actual.cstamp)
     }
 
+    /// Returns the whole seconds that are left of its lifetime, or [`Lifetime::FOREVER`].
+    pub(crate) fn seconds_left(&self) -> u32 {
+        let Some(expiry) = self.expires_at else { return Lifetime::FOREVER };
+        u32::try_from(expiry.since(clock::now()).as_secs()).unwrap_or(Lifetime::FOREVER)
+    }
+
     pub(crate) fn is_expired(&self) -> bool {
         self.expires_at.is_some_and(|expiry| expiry <= clock::now())
     }

@@ -33,7 +33,6 @@ use tokio::time::timeout;
 use super::installed_form;
 use super::plan::{LOOPBACK_IFINDEX, PlanStep};
 use crate::ip::{AddressState, IpManager, ItemAddress};
-use crate::linux::clock;
 
 /// How long the other tool may take to add an address after flip's copy is gone from the interface.
 /// keepalived takes the removal of flip's copy for the loss of its own, and then waits for up to
@@ -83,7 +82,8 @@ impl AddressState {
                 continue;
             }
             let step = PlanStep::Set { part: 0, net, index };
-            let moved = self.apply_additions(at, &[step], current.remaining_lifetime(clock::now()));
+            let lifetime = Lifetime { seconds: current.seconds_left().max(1), latest: None };
+            let moved = self.apply_additions(at, &[step], lifetime);
             let undeletable =
                 |error| format!("cannot delete the address from its previous interface: {error}");
             let moved =
@@ -126,15 +126,5 @@ impl IpManager {
         // The item is taken down in any case.
         let _ = timeout(HAND_BACK_TIMEOUT, taken).await;
         self.lock().items[item].is_handing_back = false;
-    }
-}
-
-impl super::lifetime::InstalledAddress {
-    /// Returns the lifetime that is left.
-    fn remaining_lifetime(&self, now: flip_core::Time) -> Lifetime {
-        let seconds = self.expires_at.map_or(Lifetime::FOREVER, |expiry| {
-            u32::try_from(expiry.since(now).as_secs()).unwrap_or(Lifetime::FOREVER).max(1)
-        });
-        Lifetime { seconds, latest: None }
     }
 }

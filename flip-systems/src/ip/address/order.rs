@@ -9,7 +9,6 @@
 
 use std::io;
 
-use flip_core::Lifetime;
 use ipnet::IpNet;
 use netlink_packet_route::AddressFamily;
 use netlink_packet_route::address::{
@@ -19,7 +18,6 @@ use netlink_packet_route::address::{
 use super::lifetime::InstalledAddress;
 use super::{AddressOwner, InterfaceAddress};
 use crate::ip::{AddressState, address};
-use crate::linux::clock;
 
 impl AddressState {
     /// Returns whether an address of the host is on the link of an item.
@@ -50,10 +48,7 @@ impl AddressState {
     /// Deletes an address and adds it again, as the last one of its link. Meanwhile the link has it
     /// with another prefix, so that no packet is lost.
     fn move_to_end(&mut self, part: usize, installed: InstalledAddress) -> io::Result<()> {
-        let seconds = match installed.expires_at {
-            None => Lifetime::FOREVER,
-            Some(expiry) => u32::try_from(expiry.since(clock::now()).as_secs()).unwrap_or(u32::MAX),
-        };
+        let seconds = installed.seconds_left();
         let (net, index) = (installed.net, installed.ifindex);
         // The lifetime must not become longer, and 0 is invalid, so the address stays where it is.
         if seconds == 0 {
@@ -106,6 +101,8 @@ fn misplaced(all: &[AddressMessage], mark: u8) -> Vec<InterfaceAddress> {
 
 #[cfg(test)]
 mod tests {
+    use flip_core::Lifetime;
+
     use super::*;
     use crate::ip::address::AddressOptions;
 

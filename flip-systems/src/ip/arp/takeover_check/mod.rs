@@ -167,11 +167,8 @@ impl IpManager {
 impl AddressState {
     /// Returns the other servers that are up and may be asked, in order of preference.
     pub(crate) fn witnesses(&self) -> Vec<usize> {
-        self.peers
-            .iter()
-            .map(|(peer, _)| *peer)
-            .filter(|peer| self.announcer.members.contains(peer))
-            .collect()
+        let peers = self.peers.iter().map(|(peer, _)| *peer);
+        peers.filter(|peer| self.announcer.members.contains(peer)).collect()
     }
 
     /// Returns a request for `ip` from this host's own address in the most specific network that

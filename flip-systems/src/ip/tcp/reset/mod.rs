@@ -40,11 +40,9 @@ use self::page::{ClientPage, TcpClient};
 use self::publisher::{ClientPublisher, SCAN_INTERVAL, SEND_RATE};
 use self::table::PeerClientTable;
 use crate::ip::BackgroundTask;
-use crate::linux::interfaces::address_of;
-use crate::linux::netlink::Netlink;
 use crate::linux::nftables::Nftables;
 use crate::linux::sockdiag::{self, SockDiag, SocketEnd, TcpConnection};
-use crate::linux::{clock, conntrack};
+use crate::linux::{clock, conntrack, interfaces};
 use crate::system::bus::{Bus, topic};
 use crate::system::capability_missing;
 use flip_runtime::os::lock;
@@ -412,15 +410,12 @@ impl ResetterState {
     /// Kills the connections of addresses that have left and are not back. Those from this host to
     /// the new holder stay.
     fn sweep(&self) {
-        let mut departed = std::mem::take(&mut *lock(&self.pending_sweep));
+        let departed = std::mem::take(&mut *lock(&self.pending_sweep));
         if departed.is_empty() {
             return;
         }
-        let Ok(present) = Netlink::open().and_then(|mut netlink| netlink.addresses()) else { return };
-        for net in present.iter().filter_map(address_of) {
-            departed.remove(&net.addr());
-        }
-        let departed: Vec<_> = departed.into_iter().collect();
+        let Ok(present) = interfaces::addresses() else { return };
+        let departed: Vec<_> = departed.difference(&present).copied().collect();
         let killed = self.kill(&departed, SocketEnd::Local, Instant::now() + SWEEP_TIMEOUT);
         if killed > 0 {
             tracing::info!(connections = killed, "closed connections to released addresses");

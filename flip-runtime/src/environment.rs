@@ -23,6 +23,9 @@ pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 /// The filter that the header of a frame must pass. The node may replace it.
 pub type FilterWatch = watch::Receiver<Arc<HeaderFilter>>;
 
+/// The channel by which the streams hand their results to the loop.
+pub type FrameSender = mpsc::Sender<StreamEvent>;
+
 /// The clock, random bytes, DNS and outgoing connections. They need no bound port.
 pub trait Environment: Send + Sync {
     /// As [`clock::now`].
@@ -40,10 +43,9 @@ pub trait Environment: Send + Sync {
 /// The ports of one node, and the timer on which it waits with them.
 pub trait Sockets: Send + Sync {
     /// As [`stream::serve`].
-    fn serve(&self, filter: FilterWatch, frames: mpsc::Sender<StreamEvent>) -> BoxFuture<'static, ()>;
+    fn serve(&self, filter: FilterWatch, frames: FrameSender) -> BoxFuture<'static, ()>;
     /// As [`stream::ask`].
-    fn ask(&self, to: SocketAddr, data: Vec<u8>, frames: mpsc::Sender<StreamEvent>)
-    -> BoxFuture<'static, ()>;
+    fn ask(&self, to: SocketAddr, data: Vec<u8>, frames: FrameSender) -> BoxFuture<'static, ()>;
     /// As [`UdpPort::send_to`].
     fn send_to(&self, data: &[u8], to: SocketAddr);
     /// As [`UdpPort::try_recv`].
@@ -130,16 +132,11 @@ impl HostSockets {
 }
 
 impl Sockets for HostSockets {
-    fn serve(&self, filter: FilterWatch, frames: mpsc::Sender<StreamEvent>) -> BoxFuture<'static, ()> {
+    fn serve(&self, filter: FilterWatch, frames: FrameSender) -> BoxFuture<'static, ()> {
         Box::pin(stream::serve_shared(Arc::clone(&self.listener), filter, frames))
     }
 
-    fn ask(
-        &self,
-        to: SocketAddr,
-        data: Vec<u8>,
-        frames: mpsc::Sender<StreamEvent>,
-    ) -> BoxFuture<'static, ()> {
+    fn ask(&self, to: SocketAddr, data: Vec<u8>, frames: FrameSender) -> BoxFuture<'static, ()> {
         Box::pin(stream::ask(self.own_ip, to, data, frames))
     }
 

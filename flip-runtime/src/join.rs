@@ -42,14 +42,8 @@ pub async fn join(
     timeout: Duration,
     on_failure: impl FnMut(&str),
 ) -> Result<Catalog, String> {
-    try_members(
-        HOST,
-        SeedMembers::Addresses(members),
-        Joiner::new(config, entry, random(HOST)?),
-        timeout,
-        on_failure,
-    )
-    .await
+    let joiner = Joiner::new(config, entry, random(HOST)?);
+    try_members(HOST, SeedMembers::Addresses(members), joiner, timeout, on_failure).await
 }
 
 /// Like [`join`], for members with host names. They are resolved again for each round, because
@@ -64,14 +58,8 @@ pub async fn join_by_name(
     timeout: Duration,
     on_failure: impl FnMut(&str),
 ) -> Result<Catalog, String> {
-    try_members(
-        HOST,
-        SeedMembers::HostNames(members),
-        Joiner::new(config, entry, random(HOST)?),
-        timeout,
-        on_failure,
-    )
-    .await
+    let joiner = Joiner::new(config, entry, random(HOST)?);
+    try_members(HOST, SeedMembers::HostNames(members), joiner, timeout, on_failure).await
 }
 
 /// Like [`join_by_name`], in any environment and without a time limit.
@@ -93,7 +81,15 @@ pub async fn join_in(
 /// # Errors
 /// One line for the operator, if there is none.
 pub async fn resolve(env: &dyn Environment, members: &[SeedAddress]) -> Result<Vec<SocketAddr>, String> {
-    SeedMembers::HostNames(members).resolve(env).await
+    let (mut all, mut errors) = (Vec::new(), Vec::new());
+    for SeedAddress { host, port } in members {
+        let found = if let Ok(ip) = host.parse() { Ok(vec![ip]) } else { env.resolve(host).await };
+        match found {
+            Ok(found) => all.extend(found.into_iter().map(|ip| SocketAddr::new(ip, *port))),
+            Err(why) => errors.push(format!("cannot resolve {host}: {why}")),
+        }
+    }
+    if all.is_empty() && !errors.is_empty() { Err(errors.join("; ")) } else { Ok(all) }
 }
 
 /// Fetches the current catalog of a cluster from one of `members`, for a server that belongs to it.
@@ -101,14 +97,8 @@ pub async fn resolve(env: &dyn Environment, members: &[SeedAddress]) -> Result<V
 /// # Errors
 /// One line for the operator: why there is no catalog.
 pub async fn catalog(members: &[SocketAddr], config: &Config, timeout: Duration) -> Result<Catalog, String> {
-    try_members(
-        HOST,
-        SeedMembers::Addresses(members),
-        Joiner::of_member(config, random(HOST)?),
-        timeout,
-        |_| {},
-    )
-    .await
+    let joiner = Joiner::of_member(config, random(HOST)?);
+    try_members(HOST, SeedMembers::Addresses(members), joiner, timeout, |_| {}).await
 }
 
 /// Like [`catalog`], for members with host names, as in [`join_by_name`].
@@ -121,14 +111,8 @@ pub async fn catalog_by_name(
     timeout: Duration,
     on_failure: impl FnMut(&str),
 ) -> Result<Catalog, String> {
-    try_members(
-        HOST,
-        SeedMembers::HostNames(members),
-        Joiner::of_member(config, random(HOST)?),
-        timeout,
-        on_failure,
-    )
-    .await
+    let joiner = Joiner::of_member(config, random(HOST)?);
+    try_members(HOST, SeedMembers::HostNames(members), joiner, timeout, on_failure).await
 }
 
 /// Sends a request to the program that runs the node at an address, and returns its response. The
@@ -182,25 +166,6 @@ enum SeedMembers<'a> {
     HostNames(&'a [SeedAddress]),
 }
 
-impl SeedMembers<'_> {
-    /// Returns the current addresses of all members, or why there is none.
-    async fn resolve(&self, env: &dyn Environment) -> Result<Vec<SocketAddr>, String> {
-        let members = match self {
-            Self::Addresses(members) => return Ok(members.to_vec()),
-            Self::HostNames(members) => members,
-        };
-        let (mut all, mut errors) = (Vec::new(), Vec::new());
-        for SeedAddress { host, port } in *members {
-            let found = if let Ok(ip) = host.parse() { Ok(vec![ip]) } else { env.resolve(host).await };
-            match found {
-                Ok(found) => all.extend(found.into_iter().map(|ip| SocketAddr::new(ip, *port))),
-                Err(why) => errors.push(format!("cannot resolve {host}: {why}")),
-            }
-        }
-        if all.is_empty() && !errors.is_empty() { Err(errors.join("; ")) } else { Ok(all) }
-    }
-}
-
 async fn try_members(
     env: &dyn Environment,
     seeds: SeedMembers<'_>,
@@ -218,7 +183,11 @@ async fn try_members(
         let mut resolve_error = String::new();
         if members.is_empty() {
             last_round_was_silent = !std::mem::take(&mut answered_in_round);
-            match timeout_at(deadline, seeds.resolve(env)).await {
+            let lookup = match seeds {
+                SeedMembers::Addresses(addresses) => Ok(Ok(addresses.to_vec())),
+                SeedMembers::HostNames(names) => timeout_at(deadline, resolve(env, names)).await,
+            };
+            match lookup {
                 Ok(Ok(found)) if found.is_empty() => {
                     return Err("no member address was specified".to_owned());
                 }
@@ -288,9 +257,7 @@ async fn try_member(
             Ok(JoinStep::Ask) => {}
             Ok(JoinStep::Wait) if Instant::now() < deadline => sleep(pause).await,
             Ok(JoinStep::Wait) => {
-                break "timed out waiting for the member to add this server to the \
-                cluster"
-                    .to_owned();
+                break "timed out waiting for the member to add this server to the cluster".to_owned();
             }
             Ok(JoinStep::Refused { why, again: true }) => break why,
             Ok(JoinStep::Refused { why, again: false }) => return Err(format!("{member}: {why}")),

@@ -11,7 +11,7 @@ use flip_core::join::{Bootstrap, BootstrapStep, Joiner};
 use flip_core::wire::{ring::KeyRing, seal::PacketSealer};
 use tokio::sync::{mpsc, watch};
 
-use super::{Instant, JoinAttempt, RETRY_DELAY, SeedMembers, random, sleep, try_member};
+use super::{Instant, JoinAttempt, RETRY_DELAY, random, resolve, sleep, try_member};
 use crate::environment::{BoxFuture, Environment, FilterWatch};
 use crate::net::stream::{self, StreamEvent, StuckExchange};
 use crate::os::lock;
@@ -68,7 +68,7 @@ async fn propose(
     mut on_wait: impl FnMut(&str),
 ) -> Result<Catalog, String> {
     loop {
-        let lookup = SeedMembers::HostNames(&file.members).resolve(env).await;
+        let lookup = resolve(env, &file.members).await;
         let mut step = lookup.map_or_else(BootstrapStep::Wait, |seeds| lock(bootstrap).begin_round(&seeds));
         while let BootstrapStep::Ask(frames) = step {
             let exchanges = frames.into_iter().map(|(to, frame)| response(to, env.exchange(to, frame)));

@@ -144,20 +144,13 @@ impl EventLogger {
     /// Returns how many records were suppressed before this one; `None` if this one is suppressed
     /// too.
     fn check_rate_limit(&mut self, key: RateLimitKey, now: Time) -> Option<u64> {
-        match self.repeats.get_mut(&key) {
-            Some((logged_at, suppressed)) if now.since(*logged_at) < REPEAT_SUPPRESSION_WINDOW => {
-                *suppressed += 1;
-                None
-            }
-            Some((logged_at, suppressed)) => {
-                *logged_at = now;
-                Some(std::mem::take(suppressed))
-            }
-            None => {
-                self.repeats.insert(key, (now, 0));
-                Some(0)
-            }
+        if let Some((logged_at, suppressed)) = self.repeats.get_mut(&key)
+            && now.since(*logged_at) < REPEAT_SUPPRESSION_WINDOW
+        {
+            *suppressed += 1;
+            return None;
         }
+        Some(self.repeats.insert(key, (now, 0)).map_or(0, |(_, suppressed)| suppressed))
     }
 }
 

@@ -22,15 +22,15 @@ use std::time::Duration;
 
 use flip_core::io::StreamFault;
 use flip_core::limits::{self, MAX_FRAME_LEN};
-use flip_core::wire::filter::HeaderFilter;
 use flip_core::wire::seal::HEADER_LEN;
 use socket2::Type;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 
 use self::limiter::{ConnectionLimiter, ConnectionPermit};
+use crate::environment::{FilterWatch, FrameSender};
 
 /// How long the length and the header of a request may take.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -95,20 +95,12 @@ pub fn listen_freebind(addr: SocketAddr) -> io::Result<TcpListener> {
 
 /// Serves peers until it is dropped; exchanges in progress are then completed. `filter` follows the
 /// filter of the node, which may be replaced.
-pub async fn serve(
-    listener: TcpListener,
-    filter: watch::Receiver<Arc<HeaderFilter>>,
-    frames: mpsc::Sender<StreamEvent>,
-) {
+pub async fn serve(listener: TcpListener, filter: FilterWatch, frames: FrameSender) {
     serve_shared(Arc::new(listener), filter, frames).await;
 }
 
 /// Like [`serve`], with a listener that may be used again afterwards.
-pub(crate) async fn serve_shared(
-    listener: Arc<TcpListener>,
-    filter: watch::Receiver<Arc<HeaderFilter>>,
-    frames: mpsc::Sender<StreamEvent>,
-) {
+pub(crate) async fn serve_shared(listener: Arc<TcpListener>, filter: FilterWatch, frames: FrameSender) {
     let limiter = Arc::new(ConnectionLimiter::default());
     loop {
         match listener.accept().await {
@@ -138,8 +130,8 @@ pub(crate) async fn serve_shared(
 async fn serve_connection(
     mut stream: TcpStream,
     permit: &ConnectionPermit,
-    filter: &watch::Receiver<Arc<HeaderFilter>>,
-    frames: mpsc::Sender<StreamEvent>,
+    filter: &FilterWatch,
+    frames: FrameSender,
 ) -> io::Result<()> {
     let mut first = [0; 4 + HEADER_LEN];
     timeout(HEADER_TIMEOUT, stream.read_exact(&mut first)).await??;
@@ -165,7 +157,7 @@ async fn serve_connection(
 
 /// Sends one frame to a peer, and passes its response or the failure to the loop. `from` is the
 /// address of this server in the config, by which the peer recognises a member.
-pub async fn ask(from: IpAddr, to: SocketAddr, data: Vec<u8>, frames: mpsc::Sender<StreamEvent>) {
+pub async fn ask(from: IpAddr, to: SocketAddr, data: Vec<u8>, frames: FrameSender) {
     let frame = match connect_and_exchange(Some(from), to, &data).await {
         Ok(data) => StreamEvent::Reply(data),
         Err((error, connected)) => {

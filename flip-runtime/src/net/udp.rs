@@ -241,8 +241,8 @@ impl UdpPort {
     /// Takes one entry from the error queue; `WouldBlock` if it is empty.
     #[cfg(target_os = "linux")]
     fn take_error(&self) -> io::Result<Option<UdpEvent>> {
-        let error = super::error_queue::take_queued_error(std::os::fd::AsFd::as_fd(&self.socket))?;
-        let (closed, counters) = (error.closed_port(), &mut *lock(&self.counters));
+        let closed = super::error_queue::take_queued_error(std::os::fd::AsFd::as_fd(&self.socket))?;
+        let counters = &mut *lock(&self.counters);
         *if closed.is_some() { &mut counters.port_unreachable } else { &mut counters.other_errors } += 1;
         Ok(closed.map(|addr| UdpEvent::Unreachable { addr }))
     }

@@ -127,14 +127,9 @@ impl StateDir {
     pub fn store_generation(&self, generation: u64) -> io::Result<()> {
         let [file, copy] = GENERATION_FILES;
         let line = format!("{generation}{}", voters::GENERATION_MARK);
-        self.write(file, line.as_bytes()).and_then(|()| self.write(copy, line.as_bytes())).with_context(
-            || {
-                format!(
-                    "cannot write the generation number to the files {file} and {copy} in {}",
-                    self.dir.display()
-                )
-            },
-        )
+        let written = self.write(file, line.as_bytes()).and_then(|()| self.write(copy, line.as_bytes()));
+        let files = format!("the files {file} and {copy} in {}", self.dir.display());
+        written.with_context(|| format!("cannot write the generation number to {files}"))
     }
 
     /// Reads up to `limit` bytes of a file in this directory; `None` if it does not exist.

@@ -6,6 +6,7 @@ use std::time::Instant;
 use flip_core::config::{self, Config, ConfigOverrides, ConfigSource};
 use flip_core::wire::ring::KeyRing;
 use flip_core::wire::seal::{OVERHEAD, PacketSealer, WIRE_VERSION};
+use tokio::sync::{mpsc, watch};
 
 use super::*;
 

@@ -11,12 +11,12 @@ use flip_core::id::{ItemId, ItemRef};
 use flip_core::record::{MoveCauses, Record};
 use flip_core::status::Status;
 use flip_core::view::Liveness;
-use flip_core::{CheckFault, HookAction, HookCall, Input, Neighbour, Node, Output, Time};
-use flip_runtime::driver::{Application, Driver, Exit, MAX_DATAGRAMS_PER_TURN};
+use flip_core::{CheckFault, Command, HookAction, HookCall, Input, Neighbour, Node, Output, Time};
+use flip_runtime::driver::{Application, CommandReply, Driver, Exit, MAX_DATAGRAMS_PER_TURN};
 use tokio::sync::{mpsc, oneshot};
 
 use super::handle::{LifecycleRequest, LoopInbox, LoopRequest, NodeEvent, RequestOrigin};
-use super::metrics::{LoopQueueDepths, Metrics};
+use super::metrics::Metrics;
 use super::{Error, NodeExit, Program, ProgramRequest, StoreCallback};
 use crate::check::Checks;
 use crate::flip::notify::Notifier;
@@ -27,6 +27,7 @@ use crate::linux::clock;
 use crate::linux::own_address;
 use crate::net::witness::Witness;
 use crate::run::commands::CommandRegistry;
+use crate::run::{CommandHandle, CommandRegistration};
 use crate::system::bus::{BusMessage, TakeoverCheckResult};
 use crate::system::token::with_token;
 use crate::system::{RespondingHost, SystemReport};
@@ -180,13 +181,16 @@ impl Application for EventLoop {
     async fn wait(&mut self) -> Wakeup {
         tokio::select! {
             biased;
-            request = self.inbox.lifecycle.next() => Wakeup::Lifecycle(request),
+            // This fails once all handles are gone, so no further request can come.
+            Ok(()) = self.inbox.lifecycle.changed() => {
+                Wakeup::Lifecycle(*self.inbox.lifecycle.borrow_and_update())
+            }
             Some(completion) = self.hook_results.1.recv() => Wakeup::HookDone(completion),
             // Handled before drift: a link that vanished took its addresses with it, and they
             // cannot be restored.
             (item, report) = self.systems.reports().next_report() => Wakeup::Report(item, report),
             (item, present) = self.systems.reports().next_change() => Wakeup::Drift(item, present),
-            (item, runs) = self.notifier.next_preparation() => Wakeup::Preparing(item, runs),
+            Some((item, runs)) = self.notifier.next_preparation() => Wakeup::Preparing(item, runs),
             Some(present) = self.own_address.1.recv() => Wakeup::OwnAddress(present),
             nonce = next_witness_reply(self.witness.as_ref()) => Wakeup::Witness(nonce),
             Some(done) = self.check_results.1.recv() => done,
@@ -233,7 +237,7 @@ impl Application for EventLoop {
                 driver.abort();
             }
             Wakeup::OwnAddress(present) => driver.feed(self, Input::OwnAddress { present }),
-            Wakeup::Request(request) => self.handle_request(driver, request),
+            Wakeup::Request(request) => request(self, driver),
         }
     }
 
@@ -398,67 +402,59 @@ impl EventLoop {
         self.forward_bus_messages(driver, message, confirmed);
     }
 
-    fn handle_request(&mut self, driver: &mut Driver, request: LoopRequest) {
-        match request {
-            // The caller may be gone.
-            LoopRequest::Status(origin, reply) => drop(reply.send(self.status(&driver.node, origin))),
-            LoopRequest::ProgramResponse(id, text) => driver.feed(self, Input::Answered { id, text }),
-            LoopRequest::Ping(reply) => {
-                let _ = reply.send(());
+    pub(super) fn command(
+        &mut self,
+        driver: &mut Driver,
+        origin: RequestOrigin,
+        command: Command,
+        reply: CommandReply,
+    ) {
+        match origin {
+            RequestOrigin::Operator => tracing::info!("asked to {command}"),
+            RequestOrigin::Script => tracing::debug!("a script asks to {command}"),
+        }
+        // The command changes the status, and the next caller must see that.
+        self.cached_status = None;
+        driver.command(self, command, reply);
+    }
+
+    pub(super) fn report(&mut self, mut record: Record) {
+        record.seq = self.inbox.history.next_seq();
+        record.wall_ms = clock::wall_millis();
+        self.program.told(&record, clock::now());
+        self.inbox.history.push(record);
+    }
+
+    pub(super) fn register_command(
+        &mut self,
+        node: &Node,
+        item: &str,
+        registration: CommandRegistration,
+    ) -> Result<CommandHandle, String> {
+        let id = node.find(item)?;
+        match registration.first {
+            Some(_) if !self.commands.has_first(id) => Err(format!(
+                "`first` is not set for {item}: specify a command, as in `flip run {item} -- COMMAND`"
+            )),
+            Some(_) if !registration.runs && self.commands.has_first_runner(id) => {
+                Err(format!("`flip run {item}` is already running on this server"))
             }
-            LoopRequest::Command(origin, command, reply) => {
-                match origin {
-                    RequestOrigin::Operator => tracing::info!("asked to {command}"),
-                    RequestOrigin::Script => tracing::debug!("a script asks to {command}"),
-                }
-                // The command changes the status, and the next caller must see that.
-                self.cached_status = None;
-                driver.command(self, command, reply);
-            }
-            LoopRequest::Report(mut record) => {
-                record.seq = self.inbox.history.next_seq();
-                record.wall_ms = clock::wall_millis();
-                self.program.told(&record, clock::now());
-                self.inbox.history.push(*record);
-            }
-            LoopRequest::Why(item, reply) => drop(reply.send(driver.node.explain(&item, clock::now()))),
-            LoopRequest::RegisterCommand(item, registration, reply) => {
-                let handle = driver.node.find(&item).and_then(|id| match registration.first {
-                    Some(_) if !self.commands.has_first(id) => Err(format!(
-                        "`first` is not set for {item}: specify a command, as in `flip run {item} -- COMMAND`"
-                    )),
-                    Some(_) if !registration.runs && self.commands.has_first_runner(id) => {
-                        Err(format!("`flip run {item}` is already running on this server"))
-                    }
-                    _ => Ok(self.commands.register(id, registration)),
-                });
-                let _ = reply.send(handle);
-            }
-            LoopRequest::Plan(what_if, reply) => drop(reply.send(driver.node.plan(&what_if, clock::now()))),
-            LoopRequest::Catalog(reply) => drop(reply.send(driver.node.catalog().cloned())),
-            LoopRequest::Moves(reply) => drop(reply.send(driver.node.moves(clock::now()))),
-            LoopRequest::ResetDraining(server, reply) => {
-                if let Some(server) = self.config.servers.iter().position(|known| known.id == server) {
-                    self.systems.reset_draining(server);
-                }
-                let _ = reply.send(());
-            }
-            LoopRequest::Metrics(reply) => {
-                let depths = LoopQueueDepths {
-                    requests: self.inbox.requests.len(),
-                    completions: self.hook_results.1.len() + self.check_results.1.len(),
-                };
-                let _ = reply.send(self.metrics.encode(&driver.node, depths, clock::now()));
-            }
-            #[cfg(test)]
-            LoopRequest::ApplyConfig(config, reply) => {
-                driver.update(self, |node, now| node.adopt(config, now));
-                let _ = reply.send(());
-            }
+            _ => Ok(self.commands.register(id, registration)),
         }
     }
 
-    fn status(&mut self, node: &Node, origin: RequestOrigin) -> Arc<Status> {
+    pub(super) fn reset_draining(&self, server: &str) {
+        if let Some(server) = self.config.servers.iter().position(|known| known.id == server) {
+            self.systems.reset_draining(server);
+        }
+    }
+
+    pub(super) fn encode_metrics(&self, node: &Node) -> String {
+        let completions = self.hook_results.1.len() + self.check_results.1.len();
+        self.metrics.encode(node, self.inbox.requests.len(), completions, clock::now())
+    }
+
+    pub(super) fn status(&mut self, node: &Node, origin: RequestOrigin) -> Arc<Status> {
         let now = clock::now();
         match &self.cached_status {
             Some((at, status)) if origin == RequestOrigin::Script && now.since(*at) < STATUS_CACHE_TTL => {

@@ -4,7 +4,6 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 
-use flip_core::Command;
 use flip_core::catalog::{Catalog, Edit};
 use flip_core::config::Config;
 use flip_core::event::Event;
@@ -12,21 +11,21 @@ use flip_core::plan::{Plan, WhatIf};
 use flip_core::record::Record;
 use flip_core::status::Status;
 use flip_core::why::{ItemExplanation, ItemMoveSummary};
-use flip_runtime::driver::CommandError;
+use flip_core::{Command, Input};
+use flip_runtime::driver::{CommandError, Driver};
 use serde_json::Value;
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
 
 use super::ProgramRequest;
-use super::history::{self, HistoryHandle, HistoryReader, HistoryWriter};
+use super::event_loop::EventLoop;
+use super::history::{self, HistoryReader, HistoryWriter};
+use crate::linux::clock;
 use crate::run::{CommandHandle, CommandRegistration};
 
 /// How many requests may be queued for the loop; further callers wait for room.
 const REQUEST_QUEUE_CAPACITY: usize = 256;
 /// How many events are kept for a slow receiver, which then misses the oldest.
 pub const EVENT_QUEUE_CAPACITY: usize = 1024;
-
-/// Where the event loop sends its response to a request.
-pub(super) type Reply<T> = oneshot::Sender<T>;
 
 /// Who sent a request. Scripts may get a cached status, and their commands are logged at debug
 /// level.
@@ -36,25 +35,8 @@ pub(super) enum RequestOrigin {
     Script,
 }
 
-/// A query or command for the loop, with the channel for the response.
-pub(super) enum LoopRequest {
-    Status(RequestOrigin, Reply<Arc<Status>>),
-    Ping(Reply<()>),
-    /// The embedding program's response to a [`ProgramRequest`].
-    ProgramResponse(u64, String),
-    Command(RequestOrigin, Command, Reply<Result<String, CommandError>>),
-    Report(Box<Record>),
-    Catalog(Reply<Option<Catalog>>),
-    RegisterCommand(String, CommandRegistration, Reply<Result<CommandHandle, String>>),
-    Why(String, Reply<Result<ItemExplanation, String>>),
-    Plan(Vec<WhatIf>, Reply<Result<Plan, String>>),
-    Moves(Reply<Vec<ItemMoveSummary>>),
-    Metrics(Reply<String>),
-    ResetDraining(String, Reply<()>),
-    /// For tests, which have no other way to change the config.
-    #[cfg(test)]
-    ApplyConfig(Arc<Config>, Reply<()>),
-}
+/// A query or command, which the loop runs between two inputs.
+pub(super) type LoopRequest = Box<dyn FnOnce(&mut EventLoop, &mut Driver) + Send + Sync>;
 
 /// The requested state of the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -69,7 +51,9 @@ pub(super) struct LoopInbox {
     pub(super) requests: mpsc::Receiver<LoopRequest>,
     pub(super) events: broadcast::Sender<NodeEvent>,
     pub(super) history: HistoryWriter,
-    pub(super) lifecycle: LifecycleReceiver,
+    /// The requested state of the node. Handles do not wait for the loop, so only the last request
+    /// counts.
+    pub(super) lifecycle: watch::Receiver<LifecycleRequest>,
     is_running: Arc<AtomicBool>,
     was_forgotten: Arc<AtomicBool>,
     config: Arc<RwLock<Arc<Config>>>,
@@ -116,31 +100,16 @@ impl LoopInbox {
     }
 }
 
-/// The requested state of the node. Handles do not wait for the loop, so only the last request
-/// counts.
-pub(super) struct LifecycleReceiver(watch::Receiver<LifecycleRequest>);
-
-impl LifecycleReceiver {
-    /// Waits for the next request. Cancel safe.
-    pub(super) async fn next(&mut self) -> LifecycleRequest {
-        if self.0.changed().await.is_err() {
-            // All handles are gone, so no further request can come.
-            std::future::pending::<()>().await;
-        }
-        *self.0.borrow_and_update()
-    }
-}
-
 /// Creates a handle, and the loop's end of its channels.
 pub(super) fn channel(config: Arc<Config>) -> (Handle, LoopInbox) {
     let (request_sender, requests) = mpsc::channel(REQUEST_QUEUE_CAPACITY);
     let (lifecycle_sender, lifecycle) = watch::channel(LifecycleRequest::Run);
-    let (history, history_handle) = history::channel();
+    let (history, reader) = history::channel();
     let inbox = LoopInbox {
         requests,
         events: broadcast::Sender::new(EVENT_QUEUE_CAPACITY),
         history,
-        lifecycle: LifecycleReceiver(lifecycle),
+        lifecycle,
         is_running: Arc::default(),
         was_forgotten: Arc::default(),
         config: Arc::new(RwLock::new(config)),
@@ -150,7 +119,7 @@ pub(super) fn channel(config: Arc<Config>) -> (Handle, LoopInbox) {
         requests: request_sender,
         lifecycle: lifecycle_sender,
         events: inbox.events.downgrade(),
-        history: history_handle,
+        history: reader,
         is_running: Arc::clone(&inbox.is_running),
         was_forgotten: Arc::clone(&inbox.was_forgotten),
     };
@@ -167,7 +136,7 @@ pub struct Handle {
     requests: mpsc::Sender<LoopRequest>,
     lifecycle: watch::Sender<LifecycleRequest>,
     events: broadcast::WeakSender<NodeEvent>,
-    history: HistoryHandle,
+    history: HistoryReader,
     pub(super) is_running: Arc<AtomicBool>,
     was_forgotten: Arc<AtomicBool>,
 }
@@ -183,7 +152,11 @@ impl Handle {
     /// Returns the current status; `None` if the node has ended. If the node does not run yet, this
     /// waits for it.
     pub async fn status(&self) -> Option<Arc<Status>> {
-        self.request(|reply| LoopRequest::Status(RequestOrigin::Operator, reply)).await
+        self.status_for(RequestOrigin::Operator).await
+    }
+
+    pub(super) async fn status_for(&self, origin: RequestOrigin) -> Option<Arc<Status>> {
+        self.request(move |event_loop, driver| event_loop.status(&driver.node, origin)).await
     }
 
     /// Carries out a command, and returns a description of the result.
@@ -194,14 +167,21 @@ impl Handle {
         self.command_from(RequestOrigin::Operator, command).await
     }
 
-    async fn command_from(&self, origin: RequestOrigin, command: Command) -> Result<String, CommandError> {
-        self.request(|reply| LoopRequest::Command(origin, command, reply)).await.ok_or(CommandError::Ended)?
+    pub(super) async fn command_from(
+        &self,
+        origin: RequestOrigin,
+        command: Command,
+    ) -> Result<String, CommandError> {
+        let (reply, response) = oneshot::channel();
+        self.send(move |event_loop, driver| event_loop.command(driver, origin, command, reply)).await;
+        response.await.unwrap_or(Err(CommandError::Ended))
     }
 
     /// Answers a request that [`Program::asked`](super::Program::asked) received.
     pub async fn answer(&self, request: &ProgramRequest, text: String) {
+        let id = request.id;
         // Without a node, nobody waits for the answer.
-        let _ = self.requests.send(LoopRequest::ProgramResponse(request.id, text)).await;
+        self.send(move |event_loop, driver| driver.feed(event_loop, Input::Answered { id, text })).await;
     }
 
     /// Moves all items away from a server, in planned moves, until [`Handle::undrain`].
@@ -246,13 +226,13 @@ impl Handle {
     /// Adds an event of the embedding program to the node's history, with the next sequence number.
     pub async fn report(&self, record: Record) {
         // A node that has ended reports nothing.
-        let _ = self.requests.send(LoopRequest::Report(Box::new(record))).await;
+        self.send(move |event_loop, _| event_loop.report(record)).await;
     }
 
     /// Pings the event loop. Returns true when it answers, and false if the node has ended. If the
     /// node does not run yet, this waits for it.
     pub async fn answers(&self) -> bool {
-        self.request(LoopRequest::Ping).await.is_some()
+        self.request(|_, _| ()).await.is_some()
     }
 
     /// Adds an item to a system of the running cluster. `item` is what `data` in the config would
@@ -300,7 +280,8 @@ impl Handle {
     /// # Errors
     /// When there is no such item or more than one, or the node has ended.
     pub async fn why(&self, item: &str) -> Result<ItemExplanation, CommandError> {
-        let response = self.request(|reply| LoopRequest::Why(item.to_owned(), reply)).await;
+        let item = item.to_owned();
+        let response = self.request(move |_, driver| driver.node.explain(&item, clock::now())).await;
         response.ok_or(CommandError::Ended)?.map_err(CommandError::Refused)
     }
 
@@ -310,15 +291,17 @@ impl Handle {
     /// # Errors
     /// As [`Handle::why`].
     pub async fn seat(&self, item: &str, start: CommandRegistration) -> Result<CommandHandle, CommandError> {
-        let response =
-            self.request(|reply| LoopRequest::RegisterCommand(item.to_owned(), start, reply)).await;
+        let item = item.to_owned();
+        let response = self
+            .request(move |event_loop, driver| event_loop.register_command(&driver.node, &item, start))
+            .await;
         response.ok_or(CommandError::Ended)?.map_err(CommandError::Refused)
     }
 
     /// Returns the recorded moves of all items, oldest first, as far as the node remembers them;
     /// `None` if it has ended.
     pub async fn moves(&self) -> Option<Vec<ItemMoveSummary>> {
-        self.request(LoopRequest::Moves).await
+        self.request(|_, driver| driver.node.moves(clock::now())).await
     }
 
     /// Predicts the placement of the items if all these changes happened at once.
@@ -326,7 +309,7 @@ impl Handle {
     /// # Errors
     /// When a server or a system is unknown, an item exists already, or the node has ended.
     pub async fn plan(&self, what_if: Vec<WhatIf>) -> Result<Plan, CommandError> {
-        let response = self.request(|reply| LoopRequest::Plan(what_if, reply)).await;
+        let response = self.request(move |_, driver| driver.node.plan(&what_if, clock::now())).await;
         response.ok_or(CommandError::Ended)?.map_err(CommandError::Refused)
     }
 
@@ -335,9 +318,9 @@ impl Handle {
     /// # Errors
     /// When the node has none, or has ended.
     pub async fn catalog(&self) -> Result<Catalog, CommandError> {
-        let response = self.request(LoopRequest::Catalog).await.ok_or(CommandError::Ended)?;
+        let response = self.request(|_, driver| driver.node.catalog().cloned()).await;
         let why = "this server has no replicated catalog; it uses only its config file";
-        response.ok_or_else(|| CommandError::Refused(why.to_owned()))
+        response.ok_or(CommandError::Ended)?.ok_or_else(|| CommandError::Refused(why.to_owned()))
     }
 
     /// Returns events as records, from sequence number `from` on as far as they are kept, followed
@@ -356,14 +339,14 @@ impl Handle {
     /// Returns all metrics in the text format of Prometheus
     /// ([`CONTENT_TYPE`](super::CONTENT_TYPE)); `None` if the node has ended.
     pub async fn metrics(&self) -> Option<String> {
-        self.request(LoopRequest::Metrics).await
+        self.request(|event_loop, driver| event_loop.encode_metrics(&driver.node)).await
     }
 
     /// Resets the connections that a server is still draining for items that have moved. Returns
     /// `None` if the node has ended.
     pub async fn end_older_connections(&self, server: &str) -> Option<()> {
         let server = server.to_owned();
-        self.request(|reply| LoopRequest::ResetDraining(server, reply)).await
+        self.request(move |event_loop, _| event_loop.reset_draining(&server)).await
     }
 
     /// Asks the node to leave: it hands over its items, releases them, sends a leave message and
@@ -410,9 +393,19 @@ impl Handle {
         });
     }
 
-    pub(super) async fn request<T>(&self, make_request: impl FnOnce(Reply<T>) -> LoopRequest) -> Option<T> {
+    /// Lets the loop run `request`. It is dropped instead if the node has ended.
+    async fn send(&self, request: impl FnOnce(&mut EventLoop, &mut Driver) + Send + Sync + 'static) {
+        let _ = self.requests.send(Box::new(request)).await;
+    }
+
+    /// Lets the loop run `query`, and returns its result; `None` if the node has ended.
+    pub(super) async fn request<T: Send + 'static>(
+        &self,
+        query: impl FnOnce(&mut EventLoop, &mut Driver) -> T + Send + Sync + 'static,
+    ) -> Option<T> {
         let (reply, response) = oneshot::channel();
-        self.requests.send(make_request(reply)).await.ok()?;
+        // The caller may be gone.
+        self.send(move |event_loop, driver| drop(reply.send(query(event_loop, driver)))).await;
         response.await.ok()
     }
 }

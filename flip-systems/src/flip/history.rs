@@ -6,12 +6,10 @@
 //! late, it learns how many records it missed.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use flip_core::record::Record;
 use tokio::sync::watch;
-
-use flip_runtime::os::lock;
 
 /// The maximum number of records that are kept.
 pub const MAX_HISTORY_RECORDS: usize = 4096;
@@ -67,65 +65,51 @@ impl HistoryRing {
 
 /// The writing end, owned by the event loop. Dropping it ends the readers.
 #[derive(Debug)]
-pub(super) struct HistoryWriter {
-    ring: Arc<Mutex<HistoryRing>>,
-    newest: watch::Sender<u64>,
-}
-
-/// Creates readers. Each node handle has one.
-#[derive(Clone, Debug)]
-pub(super) struct HistoryHandle {
-    ring: Arc<Mutex<HistoryRing>>,
-    newest: watch::Receiver<u64>,
-}
+pub(super) struct HistoryWriter(watch::Sender<HistoryRing>);
 
 /// Reads the records from some number on, and then new ones.
 #[derive(Clone, Debug)]
 pub struct HistoryReader {
-    history: HistoryHandle,
+    ring: watch::Receiver<HistoryRing>,
     next_seq: u64,
     is_first_read: bool,
 }
 
-/// Creates an empty history.
-pub(super) fn channel() -> (HistoryWriter, HistoryHandle) {
-    let ring = Arc::new(Mutex::new(HistoryRing::default()));
-    let (newest, seen) = watch::channel(0);
-    (HistoryWriter { ring: Arc::clone(&ring), newest }, HistoryHandle { ring, newest: seen })
+/// Creates an empty history, and a reader from which others are made.
+pub(super) fn channel() -> (HistoryWriter, HistoryReader) {
+    let (sender, ring) = watch::channel(HistoryRing::default());
+    (HistoryWriter(sender), HistoryReader { ring, next_seq: 1, is_first_read: true })
 }
 
 impl HistoryWriter {
     /// Returns the number of the next record.
     pub(super) fn next_seq(&self) -> u64 {
-        lock(&self.ring).newest + 1
+        self.0.borrow().newest + 1
     }
 
     /// Stores a record, whose number is [`HistoryWriter::next_seq`].
     pub(super) fn push(&self, record: Record) {
-        let seq = record.seq;
-        lock(&self.ring).push(Arc::new(record));
-        self.newest.send_replace(seq);
-    }
-}
-
-impl HistoryHandle {
-    /// Returns a reader that begins with number `from`; zero and one both mean the first record
-    /// since the start.
-    pub(super) fn reader_from(&self, from: u64) -> HistoryReader {
-        HistoryReader { history: self.clone(), next_seq: from.max(1), is_first_read: true }
-    }
-
-    /// Returns the number of the newest record; zero before the first.
-    pub(super) fn newest(&self) -> u64 {
-        lock(&self.ring).newest
+        self.0.send_modify(|ring| ring.push(Arc::new(record)));
     }
 }
 
 impl HistoryReader {
+    /// Returns a reader that begins with number `from`; zero and one both mean the first record
+    /// since the start.
+    pub(super) fn reader_from(&self, from: u64) -> Self {
+        Self { ring: self.ring.clone(), next_seq: from.max(1), is_first_read: true }
+    }
+
+    /// Returns the number of the newest record; zero before the first.
+    pub(super) fn newest(&self) -> u64 {
+        self.ring.borrow().newest
+    }
+
     /// Returns the next entry that is already there, without waiting; `None` if everything was
     /// read.
     pub fn ready(&mut self) -> Option<HistoryEntry> {
-        let ring = lock(&self.history.ring);
+        // Marked as seen under the lock, so that only a later record wakes the reader, and each one does.
+        let ring = self.ring.borrow_and_update();
         let oldest = ring.oldest();
         if std::mem::take(&mut self.is_first_read) && self.next_seq > ring.newest + 1 {
             self.next_seq = oldest;
@@ -145,18 +129,11 @@ impl HistoryReader {
     /// Cancel safe.
     pub async fn next(&mut self) -> Option<HistoryEntry> {
         loop {
-            // Marked as seen before reading, so that a record that arrives in between wakes the
-            // reader.
-            let ended = self.history.newest.has_changed().is_err();
-            self.history.newest.mark_unchanged();
             if let Some(entry) = self.ready() {
                 return Some(entry);
             }
-            if ended {
-                return None;
-            }
-            // The end of the node shows in the next iteration.
-            let _ = self.history.newest.changed().await;
+            // This fails only if the node has ended and no record came since the last read.
+            self.ring.changed().await.ok()?;
         }
     }
 }
@@ -217,8 +194,8 @@ mod tests {
         for seq in 1..=many {
             history.push(Record { seq, ..one.clone() });
         }
-        let kept = |handle: &HistoryHandle| {
-            let ring = lock(&handle.ring);
+        let kept = |handle: &HistoryReader| {
+            let ring = handle.ring.borrow();
             (ring.records.len(), ring.bytes)
         };
         let (count, bytes) = kept(&handle);
@@ -233,7 +210,7 @@ mod tests {
         }
         let (count, bytes) = kept(&handle);
         assert!((35..42).contains(&count), "{count} of 100 kB each in {bytes} bytes");
-        assert_eq!(lock(&handle.ring).records.iter().map(|record| record.bytes()).sum::<usize>(), bytes);
+        assert_eq!(handle.ring.borrow().records.iter().map(|record| record.bytes()).sum::<usize>(), bytes);
         // A record above the limit is still kept for the readers.
         history.push(Record { seq: many + 201, ..record(1, MAX_HISTORY_BYTES + 1) });
         assert_eq!((kept(&handle).0, handle.newest()), (1, many + 201));

@@ -150,15 +150,6 @@ pub(super) struct Metrics {
     started: Time,
 }
 
-/// The lengths of queues outside of the node.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct LoopQueueDepths {
-    /// Requests from handles.
-    pub(super) requests: usize,
-    /// Finished hooks and checks whose results were not handled yet.
-    pub(super) completions: usize,
-}
-
 impl Metrics {
     pub(super) fn new(config: &Config, now: Time) -> Self {
         let mut registry = Registry::with_prefix("flip");
@@ -292,8 +283,9 @@ impl Metrics {
         self.loop_lag.observe(lag.as_secs_f64());
     }
 
-    /// Returns the text of all metrics at this moment.
-    pub(super) fn encode(&self, node: &Node, loop_depths: LoopQueueDepths, now: Time) -> String {
+    /// Returns the text of all metrics at this moment. `requests` from handles and `completions` of hooks
+    /// and checks are the lengths of the queues outside of the node.
+    pub(super) fn encode(&self, node: &Node, requests: usize, completions: usize, now: Time) -> String {
         self.collect_counters(node);
         self.collect_gauges(node, now);
         let depths = node.depths();
@@ -301,8 +293,8 @@ impl Metrics {
             ("hooks", depths.hooks),
             ("items", depths.items),
             ("checks", depths.checks),
-            ("asks", loop_depths.requests),
-            ("ends", loop_depths.completions),
+            ("asks", requests),
+            ("ends", completions),
         ];
         for (queue, depth) in queues {
             set_labeled_gauge(&self.series.queue_depth, &[("queue", queue)], depth);

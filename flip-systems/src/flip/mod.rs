@@ -77,34 +77,25 @@ use handle::LoopInbox;
 ///
 /// The loop calls these methods between two inputs, and everything else waits meanwhile. They must
 /// not block.
+#[expect(unused_variables, reason = "the defaults do nothing, and the names document the parameters")]
 pub trait Program: Send {
     /// Receives each event.
-    fn event(&mut self, event: &Event, config: &Config, now: Time) {
-        let _ = (event, config, now);
-    }
+    fn event(&mut self, event: &Event, config: &Config, now: Time) {}
 
     /// Receives the same event as a record, in the form that [`Handle::history`] returns.
-    fn record(&mut self, event: &Event, record: &Record, now: Time) {
-        let _ = (event, record, now);
-    }
+    fn record(&mut self, event: &Event, record: &Record, now: Time) {}
 
     /// Receives an event that the program itself reported ([`Handle::report`]), with its number.
-    fn told(&mut self, record: &Record, now: Time) {
-        let _ = (record, now);
-    }
+    fn told(&mut self, record: &Record, now: Time) {}
 
     /// Stores this generation: the next start must use a larger one ([`Builder::generation`]). A
     /// program that stores nothing relies on the clock; see [`clock::generation`].
-    fn store_generation(&mut self, generation: u64) {
-        let _ = generation;
-    }
+    fn store_generation(&mut self, generation: u64) {}
 
     /// Stores the longest lease duration in use: the next start must get it
     /// ([`Builder::longest_lease`]). A program that stores nothing must not be restarted with a
     /// shorter `lease` before the longer one has expired.
-    fn store_lease(&mut self, lease: Duration) {
-        let _ = lease;
-    }
+    fn store_lease(&mut self, lease: Duration) {}
 
     /// Notes that commands run here under a lease from now on. The next start must know this
     /// ([`Builder::commands_left`]), unless the machine has rebooted meanwhile. A program that
@@ -126,16 +117,12 @@ pub trait Program: Send {
 
     /// Stores these keys: the next start must get them ([`Builder::keys`]). A program that stores
     /// nothing must not change the keys of a running cluster without changing its config as well.
-    fn store_keys(&mut self, keys: &StoredKeys) {
-        let _ = keys;
-    }
+    fn store_keys(&mut self, keys: &StoredKeys) {}
 
     /// Stores which servers are drained and which items are unclean: the next start must get this
     /// ([`Builder::marks`]). If no program stores it, it is lost when all nodes are restarted at
     /// once.
-    fn store_marks(&mut self, marks: &StoredFlags) {
-        let _ = marks;
-    }
+    fn store_marks(&mut self, marks: &StoredFlags) {}
 
     /// Stores a part of the catalog ([`Builder::catalog`]): if `whole` is true it replaces
     /// everything stored before, else it is appended. Call `done` when the data would survive a
@@ -143,28 +130,22 @@ pub trait Program: Send {
     /// that stores nothing calls it at once; then an acknowledged edit lasts only while a majority
     /// of these processes keeps running.
     fn store_catalog(&mut self, bytes: Vec<u8>, whole: bool, done: StoreCallback) {
-        let _ = (bytes, whole);
         done(Ok(()));
     }
 
     /// Replaces this server's state as a voter in one step: the next start must get it
     /// ([`Builder::voter_state`]). Call `done` as in [`Program::store_catalog`].
     fn store_voter_state(&mut self, bytes: Vec<u8>, done: StoreCallback) {
-        let _ = bytes;
         done(Ok(()));
     }
 
     /// Receives a request from a holder of the cluster's key
     /// ([`ask_program`](crate::net::join::ask_program)). Answer it with [`Handle::answer`], within
     /// a minute. The default leaves it without an answer.
-    fn asked(&mut self, request: ProgramRequest) {
-        let _ = request;
-    }
+    fn asked(&mut self, request: ProgramRequest) {}
 
     /// Called at the end of each turn of the event loop, just before it waits.
-    fn turn(&mut self, node: &Node, now: Time) {
-        let _ = (node, now);
-    }
+    fn turn(&mut self, node: &Node, now: Time) {}
 
     /// Returns the time at which the program wants a turn, even if the node has nothing to do;
     /// `None` if it does not need one.
@@ -173,9 +154,7 @@ pub trait Program: Send {
     }
 
     /// Adds details to a status that only the program knows.
-    fn picture(&self, status: &mut Status) {
-        let _ = status;
-    }
+    fn picture(&self, status: &mut Status) {}
 
     /// Called when the node has left; [`Flip::run`] returns after this.
     fn left(&mut self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {

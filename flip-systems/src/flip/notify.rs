@@ -169,9 +169,8 @@ impl Notifier {
     }
 
     /// Waits until an item's program starts (true) or finishes preparing this server.
-    pub(crate) async fn next_preparation(&mut self) -> PreparationUpdate {
-        let Some(preparing) = self.preparing.1.recv().await else { return std::future::pending().await };
-        preparing
+    pub(crate) async fn next_preparation(&mut self) -> Option<PreparationUpdate> {
+        self.preparing.1.recv().await
     }
 
     /// Waits until every program has run for the last change of its item.

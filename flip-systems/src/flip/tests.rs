@@ -18,7 +18,10 @@ const LONG: Duration = Duration::from_secs(30);
 
 impl Handle {
     async fn adopt(&self, config: Config) {
-        self.request(|reply| handle::LoopRequest::ApplyConfig(Arc::new(config), reply)).await;
+        self.request(move |event_loop, driver| {
+            driver.update(event_loop, |node, now| node.adopt(Arc::new(config), now))
+        })
+        .await;
     }
 }
 

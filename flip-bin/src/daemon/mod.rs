@@ -28,9 +28,9 @@ mod startup_wait;
 mod status_throttle;
 mod stop_signals;
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::pin::pin;
 use std::process::ExitCode;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -45,8 +45,8 @@ use flip_systems::files::ConfigBundle;
 use flip_systems::flip::{Error, Flip, NodeExit};
 use flip_systems::lua::Plugins;
 use flip_systems::udp::is_local_address;
-use flip_systems::{children, clock};
-use tokio::signal::unix::{Signal, SignalKind, signal};
+use flip_systems::{Handle, children, clock};
+use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tracing_appender::non_blocking::WorkerGuard;
 
@@ -57,10 +57,10 @@ use crate::shared::journal::{self, SyslogPriority};
 use crate::shared::keys::to_hex;
 use crate::shared::outcome::{Failure, Outcome};
 use crate::shared::service::ServiceNotifier;
-use api::{AccessControl, ApiState, TcpApiListener, UnixApiListener};
+use api::{AccessControl, ApiContext, TcpApiListener, UnixApiListener};
 use federation::FederationHandle;
 use hooks::{DaemonHooks, OutdatedConfig, TurnState};
-use outages::{OutageRecorder, WatchedItemNames};
+use outages::OutageRecorder;
 use privileges::RetainedPrivileges;
 use reload::ConfigReloader;
 use stop_signals::StopSignals;
@@ -150,7 +150,7 @@ struct Daemon {
     privileges: RetainedPrivileges,
     outdated_config: Option<OutdatedConfig>,
     /// The items that the outage log covered in the previous run.
-    watched_items: WatchedItemNames,
+    watched_items: BTreeSet<String>,
 }
 
 impl Daemon {
@@ -173,7 +173,7 @@ impl Daemon {
         // The exit code tells the service manager that a restart would fail too.
         let mut startup = catalog::load_at_start(file, local, stored)
             .map_err(|invalid| Failure { code: EXIT_INVALID_CONFIG, error: invalid.into() })?;
-        let watched_items = WatchedItemNames::of(previous_config.as_ref().unwrap_or(&startup.config));
+        let watched_items = outages::watched_item_names(previous_config.as_ref().unwrap_or(&startup.config));
         let cluster_version = startup.catalog.file().version;
         let outdated_config = (!file.is_empty() && file.version < cluster_version)
             .then_some(OutdatedConfig { file_version: file.version, cluster_version });
@@ -250,7 +250,7 @@ impl Daemon {
             .longest_lease(longest_lease)
             .voter_state(voter_state)
             .commands_left(state.commands_may_be_running())
-            .kept(privileges.plan())
+            .kept(privileges.plan.clone())
             .marks(state.load_flags()?)
             .catalog(startup.catalog, bundle.local.with_members(members));
         let writer = state.spawn_writer()?;
@@ -260,7 +260,7 @@ impl Daemon {
 
         // The hooks, and the tasks that report to them.
         let node = builder.handle();
-        let access = tcp.as_ref().map(TcpApiListener::access);
+        let access = tcp.as_ref().map(|tcp| Arc::clone(&tcp.access));
         let reloader =
             ConfigReloader::new(bundle.files, bundle.known, engine, plugins.clone(), access, node.clone());
         let reloader = Arc::new(reloader);
@@ -280,7 +280,7 @@ impl Daemon {
             plugin_stop_timeout: config.timing.hook_timeout,
             privileges,
             service,
-            config_key_id: reloader.config_key_id(),
+            config_key_id: Arc::clone(&reloader.config_key_id),
             recorder: recorder.clone(),
             address_cache: address_cache::MemberAddressCache::new(&paths.server_dir),
             outdated_config,
@@ -292,7 +292,7 @@ impl Daemon {
         tokio::spawn(recorder.clone().run(watched_items));
         let flip = builder.program(hooks).start().await?;
         // Before the API answers: a client may send a signal as soon as it does.
-        let signals = Signals::install()?;
+        let signals = handle_signals(node.clone(), Arc::clone(&reloader))?;
 
         // The tasks that need a started node.
         tokio::spawn(freeze_expiry::watch(node.clone()));
@@ -301,7 +301,7 @@ impl Daemon {
             tokio::spawn(federation.clone().run());
         }
         let api =
-            ApiState::new(node, Some(reloader.clone()), federation, Some(recorder.clone()), pools, updates);
+            ApiContext::new(node.clone(), Some(reloader), federation, Some(recorder.clone()), pools, updates);
         let router = api.clone().router();
         tokio::spawn(socket.serve(router.clone()));
         api::serve_readers(&mut read_only_socket, tcp, router).context("cannot start the API thread")?;
@@ -310,7 +310,27 @@ impl Daemon {
             let Err(error) = children::reap().await;
             tracing::warn!(%error, "cannot reap orphaned processes of checks and hooks");
         });
-        run_node(flip, signals, reloader, recorder, api).await
+
+        flip_systems::return_memory();
+        let exit = tokio::select! {
+            biased;
+            error = signals => return Err(error.into()),
+            exit = flip.run() => exit,
+        };
+        match exit {
+            Ok(NodeExit::Left | NodeExit::Aborted) => {
+                recorder.record_shutdown();
+                api.wait_for_in_flight_changes().await;
+                if node.was_forgotten() {
+                    return Err(anyhow!("this server was removed by `forget_after`; restart it").into());
+                }
+                Ok(ExitCode::SUCCESS)
+            }
+            Err(error @ Error::Refused { .. }) => {
+                Err(Failure { code: EXIT_DUPLICATE_DAEMON, error: error.into() })
+            }
+            Err(error) => Err(error.into()),
+        }
     }
 }
 
@@ -324,77 +344,47 @@ fn raise_priority() {
     }
 }
 
-/// The signals that a running daemon handles.
-struct Signals {
-    stop: StopSignals,
-    hangup: Signal,
-    announce: Signal,
-}
-
-impl Signals {
-    fn install() -> std::io::Result<Self> {
-        Ok(Self {
-            stop: StopSignals::install()?,
-            hangup: signal(SignalKind::hangup())?,
-            announce: signal(SignalKind::user_defined1())?,
-        })
-    }
-}
-
-/// Runs the node and handles signals, until the node has left or a second signal forces an exit.
-async fn run_node(
-    flip: Flip,
-    signals: Signals,
+/// Listens for the signals of a running daemon from now on. The future handles them, and ends if a second
+/// signal to stop forces an exit.
+fn handle_signals(
+    node: Handle,
     reloader: Arc<ConfigReloader>,
-    recorder: OutageRecorder,
-    api: ApiState,
-) -> Outcome {
-    let Signals { mut stop, mut hangup, mut announce } = signals;
-    let node = flip.handle();
+) -> std::io::Result<impl Future<Output = anyhow::Error>> {
+    let mut stop = StopSignals::install()?;
+    let mut hangup = signal(SignalKind::hangup())?;
+    let mut announce = signal(SignalKind::user_defined1())?;
     let mut first_signal_at: Option<Time> = None;
-    flip_systems::return_memory();
-    let mut run = pin!(flip.run());
-    loop {
-        tokio::select! {
-            biased;
-            Some(()) = stop.recv() => match first_signal_at {
-                None => {
-                    tracing::info!("shutting down: releasing all items and leaving the cluster");
-                    first_signal_at = Some(clock::now());
-                    node.leave();
-                }
-                Some(first) if clock::now().since(first) < SIGNAL_DEBOUNCE_WINDOW => {}
-                Some(_) => {
-                    return Err(anyhow!("second signal received, exiting now: items may remain active on this \
-                        host").into());
-                }
-            },
-            Some(()) = hangup.recv() => {
-                let reloader = Arc::clone(&reloader);
-                // The reloader logs the result.
-                tokio::spawn(async move { drop(reloader.run(false).await) });
-            }
-            Some(()) = announce.recv() => {
-                let node = node.clone();
-                tokio::spawn(async move {
-                    match node.announce(None).await {
-                        Ok(done) => tracing::info!("SIGUSR1: {done}"),
-                        Err(why) => tracing::warn!("SIGUSR1: {why}"),
+    Ok(async move {
+        loop {
+            tokio::select! {
+                biased;
+                Some(()) = stop.recv() => match first_signal_at {
+                    None => {
+                        tracing::info!("shutting down: releasing all items and leaving the cluster");
+                        first_signal_at = Some(clock::now());
+                        node.leave();
                     }
-                });
-            }
-            exit = &mut run => return match exit {
-                Ok(NodeExit::Left | NodeExit::Aborted) => {
-                    recorder.record_shutdown();
-                    api.wait_for_in_flight_changes().await;
-                    if node.was_forgotten() {
-                        return Err(anyhow!("this server was removed by `forget_after`; restart it").into());
+                    Some(first) if clock::now().since(first) < SIGNAL_DEBOUNCE_WINDOW => {}
+                    Some(_) => {
+                        return anyhow!("second signal received, exiting now: items may remain active on \
+                            this host");
                     }
-                    Ok(ExitCode::SUCCESS)
+                },
+                Some(()) = hangup.recv() => {
+                    let reloader = Arc::clone(&reloader);
+                    // The reloader logs the result.
+                    tokio::spawn(async move { drop(reloader.run(false).await) });
                 }
-                Err(error @ Error::Refused { .. }) => Err(Failure { code: EXIT_DUPLICATE_DAEMON, error: error.into() }),
-                Err(error) => Err(error.into()),
-            },
+                Some(()) = announce.recv() => {
+                    let node = node.clone();
+                    tokio::spawn(async move {
+                        match node.announce(None).await {
+                            Ok(done) => tracing::info!("SIGUSR1: {done}"),
+                            Err(why) => tracing::warn!("SIGUSR1: {why}"),
+                        }
+                    });
+                }
+            }
         }
-    }
+    })
 }

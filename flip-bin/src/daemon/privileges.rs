@@ -20,15 +20,10 @@ pub struct RetainedPrivileges {
     pub status: PrivilegeStatus,
     /// The privileges that the daemon needed at startup; `None` if it was not root and dropped
     /// nothing.
-    plan: Option<PrivilegePlan>,
+    pub plan: Option<PrivilegePlan>,
 }
 
 impl RetainedPrivileges {
-    /// Returns the privileges that the daemon needed at its start, if it gave up the others.
-    pub fn plan(&self) -> Option<PrivilegePlan> {
-        self.plan.clone()
-    }
-
     /// Returns a hint if `config` needs privileges that the daemon gave up.
     pub fn missing_for(&self, config: &Config) -> Option<String> {
         self.plan.as_ref()?.misses(&config.privilege_plan())

@@ -25,7 +25,8 @@ pub struct ConfigReloader {
     plugins: Option<Arc<Mutex<Plugins>>>,
     access: Option<Arc<AccessControl>>,
     node: Handle,
-    config_key_id: ConfigKeyId,
+    /// Each reload updates it.
+    pub config_key_id: ConfigKeyId,
     /// Only one reload runs at a time.
     applied: tokio::sync::Mutex<AppliedFiles>,
 }
@@ -49,11 +50,6 @@ impl ConfigReloader {
         let applied =
             AppliedFiles { text: files.text().to_owned(), known_scripts, scripts: engine.scripts() };
         Self { files, engine, plugins, access, node, config_key_id: Arc::default(), applied: applied.into() }
-    }
-
-    /// Returns the shared cell that each reload updates.
-    pub fn config_key_id(&self) -> ConfigKeyId {
-        Arc::clone(&self.config_key_id)
     }
 
     /// Reads the files and reports the result: to the caller, to the log, and as an event. With

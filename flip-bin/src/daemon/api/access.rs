@@ -58,7 +58,7 @@ pub enum AuthResult {
 
 /// The accepted tokens and the server's TLS settings.
 pub struct AccessControl {
-    admin: AdminConfig,
+    pub admin: AdminConfig,
     /// The folder of the config. Paths are relative to it.
     dir: PathBuf,
     credentials: RwLock<ApiCredentials>,
@@ -96,14 +96,6 @@ impl AccessControl {
         let credentials = ApiCredentials::read(&self.admin, &self.dir)?;
         *self.credentials.write().unwrap_or_else(PoisonError::into_inner) = credentials;
         Ok(())
-    }
-
-    pub fn listen_addr(&self) -> std::net::SocketAddr {
-        self.admin.listen
-    }
-
-    pub fn hosts(&self) -> &[String] {
-        &self.admin.hosts
     }
 
     /// Returns whether requests without a token may read. The config allows that only on a loopback

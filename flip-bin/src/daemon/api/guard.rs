@@ -240,7 +240,7 @@ fn check_host<'h>(headers: &'h HeaderMap, access: &AccessControl) -> Result<&'h 
     let name = authority.host().trim_start_matches('[').trim_end_matches(']').to_ascii_lowercase();
     let own = flip_systems::files::host_name().to_ascii_lowercase();
     let is_own = name == own || own.split('.').next() == Some(&name);
-    if name.parse::<IpAddr>().is_ok() || name == "localhost" || is_own || access.hosts().contains(&name) {
+    if name.parse::<IpAddr>().is_ok() || name == "localhost" || is_own || access.admin.hosts.contains(&name) {
         return Ok(host);
     }
     Err(refuse(format!("the requested host {name:?} is not a known name of this server"))

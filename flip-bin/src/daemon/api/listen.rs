@@ -198,27 +198,23 @@ impl Drop for UnixApiListener {
 /// The TCP listener at `admin.listen`.
 pub struct TcpApiListener {
     listener: std::net::TcpListener,
-    access: Arc<AccessControl>,
+    pub access: Arc<AccessControl>,
 }
 
 impl TcpApiListener {
     pub async fn bind(access: AccessControl) -> anyhow::Result<Self> {
-        let listen = access.listen_addr();
+        let listen = access.admin.listen;
         let listener = TcpListener::bind(listen).await.with_context(|| {
             format!("cannot listen on {listen}; choose another address with admin.listen")
         })?;
         Ok(Self { listener: listener.into_std()?, access: Arc::new(access) })
     }
 
-    pub fn access(&self) -> Arc<AccessControl> {
-        Arc::clone(&self.access)
-    }
-
     /// Serves clients until the future is dropped.
     async fn serve(self, router: Router) {
         let listener = match TcpListener::from_std(self.listener) {
             Ok(listener) => listener,
-            Err(error) => return tracing::error!(%error, "cannot serve {}", self.access.listen_addr()),
+            Err(error) => return tracing::error!(%error, "cannot serve {}", self.access.admin.listen),
         };
         let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
         let is_full = watch::Sender::new(false);

@@ -68,10 +68,9 @@ async fn with_timeout<T>(
 }
 
 /// The state that all handlers share.
-#[derive(Clone)]
-pub struct ApiState(Arc<ApiStateInner>);
+pub type ApiState = Arc<ApiContext>;
 
-pub struct ApiStateInner {
+pub struct ApiContext {
     node: Handle,
     /// `None` for a site's node in a federation.
     reload: Option<Arc<ConfigReloader>>,
@@ -97,16 +96,9 @@ pub struct ApiStateInner {
     refused_requests: AtomicU64,
 }
 
-impl std::ops::Deref for ApiState {
-    type Target = ApiStateInner;
-    fn deref(&self) -> &ApiStateInner {
-        &self.0
-    }
-}
-
-impl ApiState {
+impl ApiContext {
     /// Returns the API of a site's node in its federation.
-    pub fn for_federation(node: Handle) -> Self {
+    pub fn for_federation(node: Handle) -> ApiState {
         Self::new(node, None, None, None, PoolProblems::default(), watch::channel(None).1)
     }
 
@@ -117,8 +109,8 @@ impl ApiState {
         recorder: Option<OutageRecorder>,
         pool_problems: PoolProblems,
         status_updates: watch::Receiver<Option<Arc<StatusSnapshot>>>,
-    ) -> Self {
-        Self(Arc::new(ApiStateInner {
+    ) -> ApiState {
+        Arc::new(Self {
             node,
             reload,
             federation,
@@ -132,7 +124,7 @@ impl ApiState {
             in_flight_changes: tokio::sync::RwLock::default(),
             run_streams: Arc::new(Semaphore::new(run::MAX_RUN_STREAMS)),
             refused_requests: AtomicU64::new(0),
-        }))
+        })
     }
 
     /// Waits briefly for pending responses to changes: one of them may have stopped the daemon.
@@ -149,13 +141,13 @@ impl ApiState {
     }
 
     /// Returns the router of all paths, behind the guard.
-    pub fn router(self) -> Router {
+    pub fn router(self: Arc<Self>) -> Router {
         let guard = axum::middleware::from_fn_with_state(self.clone(), guard::guard);
         self.routes().layer(guard)
     }
 
     /// Returns the router without the guard, for requests that are authorized already.
-    fn routes(self) -> Router {
+    fn routes(self: Arc<Self>) -> Router {
         let (router, document) = documented_routes().split_for_parts();
         let document = json::bytes(&document);
         router

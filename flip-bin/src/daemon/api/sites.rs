@@ -1,5 +1,7 @@
 //! Routes for the sites of a federation. They are forwarded to this site's leader.
 
+use std::sync::Arc;
+
 use axum::Extension;
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
@@ -9,11 +11,11 @@ use http_body_util::BodyExt as _;
 use hyper::service::Service as _;
 use hyper_util::service::TowerToHyperService;
 
-use super::ApiState;
 use super::access::ClientRole;
 use super::error::{ApiError, ApiResult, ErrorResponses};
 use super::guard::AuditResult;
 use super::json::{self, JsonBody, PathName};
+use super::{ApiContext, ApiState};
 use crate::daemon::federation::{FederationRequest, FederationResponse};
 use crate::shared::api::{CommandResponse, FEDERATION_PREFIX, NewSite};
 
@@ -89,9 +91,9 @@ pub async fn federation(
     forward_to_leader(&api, role, &method, &path, String::from_utf8_lossy(&body).into_owned()).await
 }
 
-impl ApiState {
+impl ApiContext {
     /// Serves a request that the forwarding daemon has authorized already.
-    pub async fn handle_forwarded(self, request: FederationRequest) -> FederationResponse {
+    pub async fn handle_forwarded(self: Arc<Self>, request: FederationRequest) -> FederationResponse {
         let FederationRequest { method, path, body, read_only, .. } = request;
         let is_stream = ["/v1/status/watch", "/v1/events"].iter().any(|stream| path.starts_with(stream));
         let request = Request::builder()

@@ -6,7 +6,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::time::{Instant, Sleep, sleep};
+use tokio::time::{Sleep, sleep};
 
 /// How long a write may make no progress.
 pub const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -15,14 +15,13 @@ pub const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct WriteTimeoutStream<S> {
     stream: S,
     timeout: Duration,
-    timer: Pin<Box<Sleep>>,
-    /// True if data has been waiting since `timer` was set.
-    is_blocked: bool,
+    /// Runs while data is waiting.
+    timer: Option<Pin<Box<Sleep>>>,
 }
 
 impl<S> WriteTimeoutStream<S> {
     pub fn new(stream: S, limit: Duration) -> Self {
-        Self { stream, timeout: limit, timer: Box::pin(sleep(limit)), is_blocked: false }
+        Self { stream, timeout: limit, timer: None }
     }
 
     /// Returns the result of a write, or an error if none has made progress for too long.
@@ -32,14 +31,11 @@ impl<S> WriteTimeoutStream<S> {
         result: Poll<io::Result<T>>,
     ) -> Poll<io::Result<T>> {
         if result.is_ready() {
-            self.is_blocked = false;
+            self.timer = None;
             return result;
         }
-        if !self.is_blocked {
-            self.is_blocked = true;
-            self.timer.as_mut().reset(Instant::now() + self.timeout);
-        }
-        ready!(self.timer.as_mut().poll(cx));
+        let timer = self.timer.get_or_insert_with(|| Box::pin(sleep(self.timeout)));
+        ready!(timer.as_mut().poll(cx));
         let message = format!("write timed out: the peer read nothing for {:?}", self.timeout);
         Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, message)))
     }
@@ -89,6 +85,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for WriteTimeoutStream<S> {
 mod tests {
     use super::*;
     use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
+    use tokio::time::Instant;
 
     #[tokio::test(start_paused = true)]
     async fn a_stalled_peer_times_out_and_a_slow_one_does_not() {

@@ -31,7 +31,7 @@ use super::stored_state::{Base64Bytes, StoredSiteState};
 use super::{
     FederationHandle, FederationRequest, FederationResponse, STEP_TIMEOUT, SiteMessage, submit_edits,
 };
-use crate::daemon::api::ApiState;
+use crate::daemon::api::ApiContext;
 use crate::shared::keys::HexKey;
 use crate::shared::lock;
 use crate::shared::remaining::is_active_on;
@@ -473,7 +473,7 @@ impl SiteLeader {
             body["edits"] = json!(complete_global_edits(edits, &self.node.config()));
             request.body = body.to_string();
         }
-        ApiState::for_federation(self.node.clone()).handle_forwarded(request).await
+        ApiContext::for_federation(self.node.clone()).handle_forwarded(request).await
     }
 
     /// Returns the sites as this one sees them.
@@ -489,7 +489,7 @@ impl SiteLeader {
         let shown = status.members.iter().filter(|member| !member.retired).map(|member| SiteStatus {
             name: member.id.clone(),
             address: member.address.clone(),
-            state: member_state_name(member.state).to_owned(),
+            state: json!(member.state).as_str().unwrap_or_default().to_owned(),
             since_ms: member.since_ms,
             items: held.remove(member.id.as_str()).unwrap_or_default(),
         });
@@ -500,16 +500,6 @@ impl SiteLeader {
             hints: hints(&status),
             sites: shown.collect(),
         }
-    }
-}
-
-fn member_state_name(state: MemberState) -> &'static str {
-    match state {
-        MemberState::Unknown => "unknown",
-        MemberState::Up => "up",
-        MemberState::Suspect => "suspect",
-        MemberState::Down => "down",
-        MemberState::Left => "left",
     }
 }
 

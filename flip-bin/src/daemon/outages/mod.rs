@@ -181,17 +181,17 @@ impl OutageRecorder {
     }
 
     /// Records until the daemon stops. `known` has the items of the previous run.
-    pub async fn run(self, mut known: WatchedItemNames) {
+    pub async fn run(self, mut known: BTreeSet<String>) {
         let mut recorded_members = recorded_member_ids(&self.node.config());
         loop {
             let config = self.node.config();
             let at = self.clock.now();
             let items = WatchedItem::all(&config);
-            let before = std::mem::replace(&mut known, WatchedItemNames::of_items(&items));
-            for added in known.0.difference(&before.0) {
+            let before = std::mem::replace(&mut known, watched_item_names(&config));
+            for added in known.difference(&before) {
                 lock(&self.log).record_item_added(added, at);
             }
-            for removed in before.0.difference(&known.0) {
+            for removed in before.difference(&known) {
                 self.record(SpanKind::Has, removed, false, at);
             }
             let before = std::mem::replace(&mut recorded_members, recorded_member_ids(&config));
@@ -383,17 +383,9 @@ fn shift_to_clock(spans: Vec<ObservedSpan>, there: u64, here: u64) -> Vec<Observ
     spans.into_iter().map(|span| ObservedSpan { from: here(span.from), to: here(span.to), ..span }).collect()
 }
 
-/// The names of the items of a config that are recorded.
-pub struct WatchedItemNames(BTreeSet<String>);
-
-impl WatchedItemNames {
-    pub fn of(config: &Config) -> Self {
-        Self::of_items(&WatchedItem::all(config))
-    }
-
-    fn of_items(items: &[WatchedItem]) -> Self {
-        Self(items.iter().map(|item| item.name.clone()).collect())
-    }
+/// Returns the names of the items of a config that are recorded.
+pub fn watched_item_names(config: &Config) -> BTreeSet<String> {
+    WatchedItem::all(config).into_iter().map(|item| item.name).collect()
 }
 
 /// An item that only one server may have.

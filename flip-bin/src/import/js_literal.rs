@@ -109,7 +109,7 @@ impl<'a> JsParser<'a> {
             Some('[') => {
                 self.take(1);
                 let mut list = Vec::new();
-                while !self.consume_closer(']')? {
+                while !self.consume(']')? {
                     list.push(self.value(depth + 1)?);
                     self.expect_separator(']')?;
                 }
@@ -125,36 +125,31 @@ impl<'a> JsParser<'a> {
     fn object(&mut self, depth: usize) -> anyhow::Result<JsValue> {
         self.take(1);
         let mut parts = Vec::new();
-        while !self.consume_closer('}')? {
+        while !self.consume('}')? {
             let key = match self.rest.chars().next() {
                 Some('"' | '\'') => self.quoted()?,
                 Some(c) if is_word_char(c) => self.word().to_owned(),
                 _ => return self.expected("a key or `}`"),
             };
-            self.skip_trivia()?;
-            if !self.rest.starts_with(':') {
+            if !self.consume(':')? {
                 return self.expected(&format!("`:` after the key `{key}`"));
             }
-            self.take(1);
             parts.push((key, self.value(depth + 1)?));
             self.expect_separator('}')?;
         }
         Ok(JsValue::Object(parts))
     }
 
-    /// Takes the end of a list or object if it is next.
-    fn consume_closer(&mut self, end: char) -> anyhow::Result<bool> {
+    /// Takes this ASCII character if it is next.
+    fn consume(&mut self, sign: char) -> anyhow::Result<bool> {
         self.skip_trivia()?;
-        let ends = self.rest.starts_with(end);
-        self.take(usize::from(ends));
-        Ok(ends)
+        let is_next = self.rest.starts_with(sign);
+        self.take(usize::from(is_next));
+        Ok(is_next)
     }
 
     fn expect_separator(&mut self, end: char) -> anyhow::Result<()> {
-        self.skip_trivia()?;
-        if self.rest.starts_with(',') {
-            self.take(1);
-        } else if !self.rest.starts_with(end) {
+        if !self.consume(',')? && !self.rest.starts_with(end) {
             return self.expected(&format!("`,` or `{end}`"));
         }
         Ok(())

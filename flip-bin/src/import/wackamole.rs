@@ -17,7 +17,7 @@ const NO_CODE: &str = "loadable modules are not supported; use a `notify` progra
 type WackamoleToken<'a> = (usize, &'a str);
 
 /// The file of one host.
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct WackamoleHost {
     groups: Vec<AddressGroup>,
     /// Addresses whose groups this host prefers.
@@ -42,8 +42,7 @@ pub fn read(files: &[SourceFile], report: &mut ImportMessages) -> anyhow::Result
         while cluster.servers.iter().any(|server| server.id == id) {
             id.push_str("-2");
         }
-        let first = first
-            .get_or_insert_with(|| WackamoleHost { groups: host.groups.clone(), ..WackamoleHost::default() });
+        let first = first.get_or_insert_with(|| host.clone());
         if !first.groups.iter().flat_map(group_ips).eq(host.groups.iter().flat_map(group_ips)) {
             let (one, two) = (files[0].path.display(), file.path.display());
             report.note(format!("{one} and {two} have different `VirtualInterfaces`; merging both lists"));
@@ -62,10 +61,6 @@ pub fn read(files: &[SourceFile], report: &mut ImportMessages) -> anyhow::Result
             if group_ips(group).next().is_some_and(|ip| host.prefer.iter().any(|prefer| prefer == ip)) {
                 group.prefer.push(id.clone());
             }
-        }
-        if cluster.servers.is_empty() {
-            (first.settings, first.config, first.ignored_settings) =
-                (host.settings, host.config, host.ignored_settings);
         }
         cluster.servers.push(ImportedServer { id, ..ImportedServer::default() });
     }

@@ -68,19 +68,15 @@ impl RunConnection {
     ///
     /// When the connection is closed.
     pub fn receive(&mut self) -> io::Result<Vec<RunEvent>> {
-        let mut chunk = [0; 4096];
-        let closed = loop {
-            match self.socket.read(&mut chunk) {
-                Ok(0) => break true,
-                Ok(read) => self.buffer.extend_from_slice(&chunk[..read]),
-                Err(error) if error.kind() == ErrorKind::WouldBlock => break false,
-                Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                Err(error) => return Err(error),
-            }
-            if self.buffer.len() > MAX_RESPONSE_BYTES {
-                return Err(io::Error::new(ErrorKind::InvalidData, "the response is too long"));
-            }
+        let room = (MAX_RESPONSE_BYTES + 1).saturating_sub(self.buffer.len());
+        let closed = match (&self.socket).take(room as u64).read_to_end(&mut self.buffer) {
+            Ok(_) => true,
+            Err(error) if error.kind() == ErrorKind::WouldBlock => false,
+            Err(error) => return Err(error),
         };
+        if self.buffer.len() > MAX_RESPONSE_BYTES {
+            return Err(io::Error::new(ErrorKind::InvalidData, "the response is too long"));
+        }
         let events = self.parse(closed)?;
         if closed && events.is_empty() { Err(ErrorKind::UnexpectedEof.into()) } else { Ok(events) }
     }

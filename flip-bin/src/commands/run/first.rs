@@ -6,7 +6,7 @@
 //! of one that was killed.
 
 use std::fs::File;
-use std::io::{self, ErrorKind, Read as _};
+use std::io::{self, Read as _};
 use std::os::fd::{AsFd as _, BorrowedFd};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -25,7 +25,7 @@ use crate::client::percent_encode;
 #[derive(Debug, Default)]
 pub struct Prerequisites {
     /// The commands, once the daemon has sent them.
-    commands: Vec<StartStopCommands>,
+    pub commands: Vec<StartStopCommands>,
     /// Stored beside the daemon's socket, so that each server has its own.
     undo_log: PathBuf,
     /// The result of cleaning up after a previous `flip run` of this item; none before the first
@@ -41,10 +41,6 @@ pub struct Prerequisites {
 }
 
 impl Prerequisites {
-    pub fn set_commands(&mut self, commands: Vec<StartStopCommands>) {
-        self.commands = commands;
-    }
-
     /// Derives the path of the undo log from the daemon's socket.
     pub fn set_undo_log_path(&mut self, socket: &Path, item: &str) {
         self.undo_log = socket.with_file_name(format!("first-{}", percent_encode(item)));
@@ -96,17 +92,9 @@ impl Prerequisites {
     /// Returns the complete lines that the commands have reported since the last call.
     pub fn read_progress(&mut self) -> Vec<String> {
         let Some(reader) = &mut self.progress_pipe else { return Vec::new() };
-        let mut chunk = [0; 4096];
-        loop {
-            match reader.read(&mut chunk) {
-                Ok(0) => {
-                    self.progress_pipe = None;
-                    break;
-                }
-                Ok(read) => self.buffer.extend_from_slice(&chunk[..read]),
-                Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                Err(_) => break,
-            }
+        // The pipe does not block: while it is open, this keeps what it has read and returns an error.
+        if reader.read_to_end(&mut self.buffer).is_ok() {
+            self.progress_pipe = None;
         }
         let end = self.buffer.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
         let complete: Vec<u8> = self.buffer.drain(..end).collect();

@@ -281,7 +281,7 @@ impl CommandSupervisor<'_> {
                 RunEvent::LeaseStatus(lease, token) => statuses.push((lease, token)),
                 RunEvent::First(commands) => {
                     if let Some(first) = &mut self.first {
-                        first.set_commands(commands);
+                        first.commands = commands;
                     }
                 }
                 RunEvent::Refused { status, why } => {

@@ -1,8 +1,8 @@
 //! `flip simulate`: runs the user's own cluster in the simulator.
 
-mod progress;
 mod results;
 
+use std::io::{IsTerminal, Write, stderr};
 use std::process::ExitCode;
 
 use flip_core::sim;
@@ -12,8 +12,9 @@ use crate::commands::output::{exit_with, print_line};
 use crate::config::{self, ConfigLoadError};
 use crate::shared::outcome::{Failure, Outcome};
 
-use progress::ProgressBar;
 use results::SimulationResults;
+
+const BAR_WIDTH: u64 = 30;
 
 pub fn run(args: &SimulateArgs) -> Outcome {
     let read = config::read_on_any_host(&args.config);
@@ -31,17 +32,27 @@ pub fn run(args: &SimulateArgs) -> Outcome {
         return Err(Failure { code: 2, error });
     }
     let mut results = SimulationResults::new(&config);
-    let mut progress = ProgressBar::new(args.faults.len() as u64 * args.seeds);
+    let (mut done, total) = (0, args.faults.len() as u64 * args.seeds);
     for kind in &args.faults {
         for seed in 1..=args.seeds {
             if let Some(outcome) = sim::simulate(&config, kind, seed) {
                 results.add(kind, &outcome);
             }
-            progress.step(kind);
+            done += 1;
+            let bar = "#".repeat((done * BAR_WIDTH / total) as usize);
+            show_progress(&format!("[{bar:width$}] {done}/{total} {kind}", width = BAR_WIDTH as usize));
         }
     }
-    progress.clear();
+    show_progress("");
     let text = if args.json { results.json()? } else { results.table(args.seeds) };
     print_line(&text)?;
     Ok(ExitCode::from(u8::from(results.has_violations())))
+}
+
+/// Replaces the current line of a terminal; shows nothing elsewhere.
+fn show_progress(line: &str) {
+    if stderr().is_terminal() {
+        // A missing progress bar is no error.
+        let _ = write!(stderr(), "\r\x1b[K{line}");
+    }
 }

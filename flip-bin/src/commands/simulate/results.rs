@@ -5,46 +5,30 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
+use std::iter::repeat;
 use std::time::Duration;
 
 use flip_core::config::{Config, IsolationPolicy, SystemKind};
-use flip_core::sim::SimOutcome;
+use flip_core::sim::{ItemTally, SimOutcome};
 use serde::Serialize;
 
-pub struct SimulationResults {
-    items: Vec<SimulatedItem>,
+pub struct SimulationResults<'a> {
+    config: &'a Config,
     /// The kinds of faults in the order of the command line; for each item, one sample per seed.
-    samples_by_fault: Vec<(String, Vec<Vec<FaultSample>>)>,
+    samples_by_fault: Vec<(String, Vec<Vec<ItemTally>>)>,
     violations: BTreeMap<String, String>,
 }
 
-struct SimulatedItem {
-    system: String,
-    name: String,
-    policy: &'static str,
-    /// All of its servers hold it at the same time.
-    replicated: bool,
-}
-
-#[derive(Clone, Copy)]
-struct FaultSample {
-    without_holder: Duration,
-    two_holders: Duration,
-    moves: u64,
-}
-
-impl FaultSample {
-    /// Returns whether the fault affected the item. Many faults hit other servers.
-    fn is_affected(&self) -> bool {
-        self.moves > 0 || !self.without_holder.is_zero() || !self.two_holders.is_zero()
-    }
+/// Returns whether the fault affected the item. Many faults hit other servers.
+fn is_affected(sample: &ItemTally) -> bool {
+    sample.arrivals > 0 || !sample.longest_none.is_zero() || !sample.longest_two.is_zero()
 }
 
 /// The worst and the median of some figures.
 #[derive(Serialize)]
-struct WorstAndMedian<T> {
-    worst: T,
-    median: T,
+struct WorstAndMedian {
+    worst: u64,
+    median: u64,
 }
 
 #[derive(Serialize)]
@@ -56,10 +40,10 @@ struct SimulationRow<'a> {
     /// The number of runs in which the fault affected the item. The other figures are about these
     /// runs.
     touched: usize,
-    without_holder_ms: WorstAndMedian<u64>,
+    without_holder_ms: WorstAndMedian,
     /// None if all servers of the item hold it at the same time.
-    two_holders_ms: Option<WorstAndMedian<u64>>,
-    moves: WorstAndMedian<u64>,
+    two_holders_ms: Option<WorstAndMedian>,
+    moves: WorstAndMedian,
 }
 
 #[derive(Serialize)]
@@ -68,32 +52,18 @@ struct SimulationReport<'a> {
     broken_promises: &'a BTreeMap<String, String>,
 }
 
-impl SimulationResults {
-    pub fn new(config: &Config) -> Self {
-        let policy = |isolated: IsolationPolicy| {
-            let known = IsolationPolicy::NAMES.iter().find(|(_, named)| *named == isolated);
-            known.map_or("keep", |(name, _)| *name)
-        };
-        let items = config.systems.iter().flat_map(|system| {
-            let item = move |item: &flip_core::config::Item| SimulatedItem {
-                system: system.name.clone(),
-                name: item.name.clone(),
-                policy: policy(item.policy.isolated),
-                replicated: system.kind == SystemKind::Replicate,
-            };
-            system.items.iter().map(item)
-        });
-        Self { items: items.collect(), samples_by_fault: Vec::new(), violations: BTreeMap::new() }
+impl<'a> SimulationResults<'a> {
+    pub fn new(config: &'a Config) -> Self {
+        Self { config, samples_by_fault: Vec::new(), violations: BTreeMap::new() }
     }
 
     pub fn add(&mut self, kind: &str, outcome: &SimOutcome) {
         if self.samples_by_fault.last().is_none_or(|(last, _)| last != kind) {
-            self.samples_by_fault.push((kind.to_owned(), vec![Vec::new(); self.items.len()]));
+            self.samples_by_fault.push((kind.to_owned(), vec![Vec::new(); self.config.item_count()]));
         }
         if let Some((_, samples)) = self.samples_by_fault.last_mut() {
             for (samples, tally) in samples.iter_mut().zip(&outcome.tallies) {
-                let (none, two) = (tally.longest_none, tally.longest_two);
-                samples.push(FaultSample { without_holder: none, two_holders: two, moves: tally.arrivals });
+                samples.push(tally.clone());
             }
         }
         if let Some(first) = outcome.violations.first() {
@@ -110,21 +80,24 @@ impl SimulationResults {
     fn rows(&self) -> Vec<SimulationRow<'_>> {
         let mut rows = Vec::new();
         for (kind, samples) in &self.samples_by_fault {
-            for (item, samples) in self.items.iter().zip(samples) {
+            let items = self.config.systems.iter().flat_map(|system| repeat(system).zip(&system.items));
+            for ((system, item), samples) in items.zip(samples) {
+                let policy = IsolationPolicy::NAMES.iter().find(|(_, it)| *it == item.policy.isolated);
+                let has_one_holder = system.kind != SystemKind::Replicate;
                 let ms = |span: Duration| u64::try_from(span.as_millis()).unwrap_or(u64::MAX);
-                let touched: Vec<_> = samples.iter().filter(|sample| sample.is_affected()).collect();
-                let stats = |figure: &dyn Fn(&FaultSample) -> u64| {
+                let touched: Vec<_> = samples.iter().filter(|sample| is_affected(sample)).collect();
+                let stats = |figure: &dyn Fn(&ItemTally) -> u64| {
                     worst_and_median(touched.iter().copied().map(figure))
                 };
                 rows.push(SimulationRow {
                     fault: kind,
-                    system: &item.system,
+                    system: &system.name,
                     item: &item.name,
-                    isolated: item.policy,
+                    isolated: policy.map_or("keep", |(name, _)| *name),
                     touched: touched.len(),
-                    without_holder_ms: stats(&|sample| ms(sample.without_holder)),
-                    two_holders_ms: (!item.replicated).then(|| stats(&|sample| ms(sample.two_holders))),
-                    moves: stats(&|sample| sample.moves),
+                    without_holder_ms: stats(&|sample| ms(sample.longest_none)),
+                    two_holders_ms: has_one_holder.then(|| stats(&|sample| ms(sample.longest_two))),
+                    moves: stats(&|sample| sample.arrivals),
                 });
             }
         }
@@ -175,7 +148,7 @@ impl SimulationResults {
     }
 }
 
-fn worst_and_median(values: impl Iterator<Item = u64>) -> WorstAndMedian<u64> {
+fn worst_and_median(values: impl Iterator<Item = u64>) -> WorstAndMedian {
     let mut sorted: Vec<_> = values.collect();
     sorted.sort_unstable();
     WorstAndMedian {

@@ -1,11 +1,10 @@
 //! Sends requests to a daemon for the command line, over its Unix socket or by TCP.
 
-use std::collections::VecDeque;
 use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
@@ -15,7 +14,6 @@ use flip_systems::tls;
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full};
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST, HeaderValue};
-use hyper::http::uri::Scheme;
 use hyper::{Method, Request, Response, Uri};
 use rustls::ClientConfig;
 use rustls::pki_types::pem::PemObject as _;
@@ -30,7 +28,7 @@ use tokio_rustls::TlsConnector;
 
 use crate::cli::{ClientArgs, StateArgs};
 use crate::paths;
-use crate::shared::api::{ErrorBody, ErrorDetail, FEDERATION_PREFIX, UNACKNOWLEDGED};
+use crate::shared::api::{CommandResponse, ErrorBody, ErrorDetail, FEDERATION_PREFIX, UNACKNOWLEDGED};
 use crate::shared::certificates::read_certificates;
 use crate::shared::outcome::Failure;
 
@@ -48,6 +46,8 @@ const STATUS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The time limit for the TCP handshake, and again for the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
+type ClientResult<T> = Result<T, ClientError>;
+type EventInbox = Receiver<ServerSentEvent>;
 type ResponseBody = UnsyncBoxBody<Bytes, hyper::Error>;
 
 /// A connection to a daemon: a Unix socket, TCP, or TLS.
@@ -84,9 +84,10 @@ pub struct ApiClient {
     path_prefix: &'static str,
 }
 
+#[derive(Clone)]
 enum ApiTarget {
     Socket(PathBuf),
-    Url(Box<TcpTarget>),
+    Url(Arc<TcpTarget>),
 }
 
 struct TcpTarget {
@@ -109,31 +110,31 @@ impl fmt::Display for ApiTarget {
 
 impl ApiClient {
     /// Returns a client for the daemon that the command line names.
-    pub fn from_args(args: &ClientArgs) -> Result<Self, ClientError> {
+    pub fn from_args(args: &ClientArgs) -> ClientResult<Self> {
         let target = match &args.api {
-            Some(url) => TcpTarget::new(url, args).map(|target| ApiTarget::Url(Box::new(target))),
+            Some(url) => TcpTarget::new(url, args).map(|target| ApiTarget::Url(Arc::new(target))),
             None => paths::find_socket(&args.state, args.id.as_deref()).map(ApiTarget::Socket),
         };
         Self::new(target.map_err(ClientError::NoDaemon)?, if args.global { FEDERATION_PREFIX } else { "" })
     }
 
     /// Returns a client for the daemon that uses this state directory.
-    pub fn from_state_dir(state: &StateArgs, server: Option<&str>) -> Result<Self, ClientError> {
+    pub fn from_state_dir(state: &StateArgs, server: Option<&str>) -> ClientResult<Self> {
         Self::new(ApiTarget::Socket(paths::find_socket(state, server).map_err(ClientError::NoDaemon)?), "")
     }
 
-    fn new(target: ApiTarget, path_prefix: &'static str) -> Result<Self, ClientError> {
+    fn new(target: ApiTarget, path_prefix: &'static str) -> ClientResult<Self> {
         let runtime = crate::shared::runtime().map_err(|error| ClientError::NoDaemon(error.into()))?;
         Ok(Self { runtime, target, path_prefix })
     }
 
     /// Sends a GET request and returns the body as text.
-    pub fn get_text(&self, path: &str) -> Result<String, ClientError> {
+    pub fn get_text(&self, path: &str) -> ClientResult<String> {
         self.request_text(Method::GET, path, None, REQUEST_TIMEOUT)
     }
 
     /// Sends a GET request and parses the JSON response.
-    pub fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, ClientError> {
+    pub fn get<T: DeserializeOwned>(&self, path: &str) -> ClientResult<T> {
         parse_response(&self.get_text(path)?)
     }
 
@@ -144,25 +145,32 @@ impl ApiClient {
         path: &str,
         body: Option<&Value>,
         limit: Duration,
-    ) -> Result<T, ClientError> {
+    ) -> ClientResult<T> {
         parse_response(&self.request_text(method, path, body, limit)?)
+    }
+
+    /// Sends a command and returns the daemon's description of the result.
+    pub fn post(&self, path: &str) -> ClientResult<String> {
+        self.send(Method::POST, path, None, REQUEST_TIMEOUT).map(|CommandResponse { done }| done)
     }
 
     /// Subscribes to the status. The channel gets the current status and every later one. If the
     /// daemon closes the stream, the reason comes as an event of another kind. The channel closes
     /// when the daemon stops.
-    pub fn watch_status(self) -> Result<Receiver<ServerSentEvent>, ClientError> {
+    pub fn watch_status(&self) -> ClientResult<EventInbox> {
+        // The thread needs a client of its own.
+        let client = Self::new(self.target.clone(), self.path_prefix)?;
         if !self.path_prefix.is_empty() {
-            return self.poll_status();
+            return client.poll_status();
         }
-        let mut stream = self.stream("/v1/status/watch")?;
+        let mut stream = client.stream("/v1/status/watch")?;
         let (events, receiver) = channel();
         std::thread::spawn(move || stream.all(|event| events.send(event).is_ok()));
         Ok(receiver)
     }
 
     /// Like [`Self::watch_status`], by polling: the API of a federation has no streams.
-    fn poll_status(self) -> Result<Receiver<ServerSentEvent>, ClientError> {
+    fn poll_status(self) -> ClientResult<EventInbox> {
         let (events, receiver) = channel();
         let mut data = self.get_text("/v1/status")?;
         std::thread::spawn(move || {
@@ -176,15 +184,12 @@ impl ApiClient {
     }
 
     /// Opens the stream of server-sent events at a path. It ends with the daemon.
-    pub fn stream(self, path: &str) -> Result<SseStream, ClientError> {
-        let request = with_timeout(REQUEST_TIMEOUT, self.send_request(Method::GET, path, None));
-        let response = self.runtime.block_on(request);
-        let response = response.map_err(|error| self.no_response_error(error))?;
+    pub fn stream(self, path: &str) -> ClientResult<SseStream> {
+        let response = self.block_on(REQUEST_TIMEOUT, self.send_request(Method::GET, path, None))?;
         if !response.status().is_success() {
             return Err(self.runtime.block_on(error_from_response(response)));
         }
-        let body = response.into_body();
-        Ok(SseStream { client: self, body, buffer: Vec::new(), searched: 0, events: VecDeque::new() })
+        Ok(SseStream { client: self, body: response.into_body(), buffer: Vec::new(), searched: 0 })
     }
 
     /// Sends a request and returns the answer as text.
@@ -194,23 +199,24 @@ impl ApiClient {
         path: &str,
         body: Option<&Value>,
         limit: Duration,
-    ) -> Result<String, ClientError> {
-        let answer = self.runtime.block_on(with_timeout(limit, async {
+    ) -> ClientResult<String> {
+        self.block_on(limit, async {
             let response = self.send_request(method, path, body).await?;
             if !response.status().is_success() {
-                return Ok(Err(error_from_response(response).await));
+                return Err(error_from_response(response).await);
             }
-            let body = response.into_body().collect().await.context("the response was truncated")?.to_bytes();
-            Ok(Ok(String::from_utf8(body.to_vec()).context("the response is not valid UTF-8")?))
-        }));
+            read_text(response).await.map_err(|error| self.no_response_error(error))
+        })
+    }
+
+    /// Runs an exchange with the daemon, which must end within `limit`.
+    fn block_on<T>(&self, limit: Duration, task: impl Future<Output = ClientResult<T>>) -> ClientResult<T> {
+        let answer = self.runtime.block_on(with_timeout(limit, async { Ok(task.await) }));
         answer.map_err(|error| self.no_response_error(error))?
     }
 
     fn no_response_error(&self, error: anyhow::Error) -> ClientError {
-        ClientError::NoDaemon(match error.downcast::<ConnectError>() {
-            Ok(ConnectError(error)) => error,
-            Err(error) => error.context(format!("the daemon at {} does not answer", self.target)),
-        })
+        ClientError::NoDaemon(error.context(format!("the daemon at {} does not answer", self.target)))
     }
 
     /// Sends a request and waits for the head of the response.
@@ -219,8 +225,8 @@ impl ApiClient {
         method: Method,
         path: &str,
         body: Option<&Value>,
-    ) -> Result<Response<ResponseBody>> {
-        let connection = self.connect().await.map_err(ConnectError)?;
+    ) -> ClientResult<Response<ResponseBody>> {
+        let connection = self.connect().await.map_err(ClientError::NoDaemon)?;
         let mut request = Request::builder().method(method).uri(format!("{}{path}", self.path_prefix));
         request = match &self.target {
             ApiTarget::Socket(_) => request.header(HOST, "localhost"),
@@ -231,12 +237,12 @@ impl ApiClient {
                 request.header(HOST, &url.authority)
             }
         };
-        let mut bytes = Bytes::new();
-        if let Some(body) = body {
+        if body.is_some() {
             request = request.header(CONTENT_TYPE, "application/json");
-            bytes = serde_json::to_vec(body)?.into();
         }
-        Ok(http_exchange(connection, request.body(Full::new(bytes))?).await?)
+        let bytes = Bytes::from(body.map(Value::to_string).unwrap_or_default());
+        let request = request.body(Full::new(bytes)).map_err(|error| self.no_response_error(error.into()))?;
+        http_exchange(connection, request).await.map_err(|error| self.no_response_error(error.into()))
     }
 
     async fn connect(&self) -> Result<Box<dyn Connection>> {
@@ -261,17 +267,10 @@ impl ApiClient {
     }
 }
 
-/// The connection could not be opened.
-#[derive(Debug)]
-struct ConnectError(anyhow::Error);
-
-impl fmt::Display for ConnectError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
-    }
+async fn read_text(response: Response<ResponseBody>) -> Result<String> {
+    let body = response.into_body().collect().await.context("the response was truncated")?.to_bytes();
+    String::from_utf8(body.to_vec()).context("the response is not valid UTF-8")
 }
-
-impl std::error::Error for ConnectError {}
 
 fn no_socket_message(path: &Path) -> String {
     let help = match path.try_exists() {
@@ -304,8 +303,17 @@ async fn error_from_response(response: Response<ResponseBody>) -> ClientError {
     }
 }
 
+/// Waits for the next event of [`ApiClient::watch_status`]; none if `limit` passes first. `lost` is the
+/// error message for a stream that has ended.
+pub fn next_event(inbox: &EventInbox, limit: Duration, lost: &str) -> ClientResult<Option<ServerSentEvent>> {
+    match inbox.recv_timeout(limit) {
+        Err(RecvTimeoutError::Disconnected) => Err(ClientError::NoDaemon(anyhow!("{lost}"))),
+        event => Ok(event.ok()),
+    }
+}
+
 /// Parses a response. An error means that the daemon runs another version.
-pub fn parse_response<T: DeserializeOwned>(text: &str) -> Result<T, ClientError> {
+pub fn parse_response<T: DeserializeOwned>(text: &str) -> ClientResult<T> {
     serde_json::from_str(text)
         .context("the daemon is running a different version of flip")
         .map_err(ClientError::NoDaemon)
@@ -322,14 +330,12 @@ impl TcpTarget {
     fn new(text: &str, args: &ClientArgs) -> Result<Self> {
         const EXPECTED: &str = "expected an address such as https://flip.example.org:7600";
         let uri: Uri = text.parse().with_context(|| format!("--api {text}: {EXPECTED}"))?;
-        let tls = match uri.scheme() {
-            Some(scheme) if *scheme == Scheme::HTTPS => true,
-            Some(scheme) if *scheme == Scheme::HTTP => false,
-            _ => bail!("--api {text}: {EXPECTED}"),
-        };
-        let (Some(authority), "" | "/") = (uri.authority(), uri.path()) else {
+        let (Some(scheme @ ("http" | "https")), Some(authority), "" | "/") =
+            (uri.scheme_str(), uri.authority(), uri.path())
+        else {
             bail!("--api {text}: {EXPECTED}");
         };
+        let tls = scheme == "https";
         let host = authority.host().trim_start_matches('[').trim_end_matches(']').to_owned();
         let port = authority.port_u16().unwrap_or(if tls { 443 } else { 80 });
         let token = args.token_file.as_deref().map(read_token).transpose()?;
@@ -396,7 +402,6 @@ pub struct SseStream {
     buffer: Vec<u8>,
     /// The number of bytes in `buffer` that have been searched for the end of an event.
     searched: usize,
-    events: VecDeque<ServerSentEvent>,
 }
 
 impl Iterator for SseStream {
@@ -405,18 +410,16 @@ impl Iterator for SseStream {
     /// Returns `None` when the daemon has stopped.
     fn next(&mut self) -> Option<ServerSentEvent> {
         loop {
-            if let Some(event) = self.events.pop_front() {
-                return Some(event);
-            }
-            let frame = self.client.runtime.block_on(self.body.frame())?.ok()?;
-            let Ok(data) = frame.into_data() else { continue };
-            self.buffer.extend_from_slice(&data);
             while let Some(end) = self.buffer[self.searched..].windows(2).position(|two| two == b"\n\n") {
                 let block: Vec<_> = self.buffer.drain(..self.searched + end + 2).collect();
                 self.searched = 0;
-                self.events.extend(parse_event(&String::from_utf8_lossy(&block)));
+                if let Some(event) = parse_event(&String::from_utf8_lossy(&block)) {
+                    return Some(event);
+                }
             }
             self.searched = self.buffer.len().saturating_sub(1);
+            let frame = self.client.runtime.block_on(self.body.frame())?.ok()?;
+            self.buffer.extend_from_slice(&frame.into_data().unwrap_or_default());
         }
     }
 }

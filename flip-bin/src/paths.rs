@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, bail};
 
 use crate::cli::StateArgs;
+use crate::client::percent_encode;
 
 /// The state dir of root.
 pub const ROOT_STATE_DIR: &str = "/var/lib/flip";
@@ -91,16 +92,8 @@ pub fn create_read_only_socket_dir(state_dir: &Path, uid: u32, gid: u32) -> io::
 
 /// Converts an id to a file name. Ids may have characters that file names may not have.
 fn file_name(id: &str) -> String {
-    let mut name = String::new();
-    for (at, byte) in id.bytes().enumerate() {
-        let plain = byte.is_ascii_alphanumeric() || byte == b'_' || byte == b'-' || (byte == b'.' && at > 0);
-        if plain {
-            name.push(byte.into());
-        } else {
-            name.push_str(&format!("%{byte:02X}"));
-        }
-    }
-    name
+    let name = percent_encode(id).replace('~', "%7E");
+    if name.starts_with('.') { name.replacen('.', "%2E", 1) } else { name }
 }
 
 /// Finds the socket of the daemon: the named one, that of the named id, or the only one there is.

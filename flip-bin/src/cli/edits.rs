@@ -1,58 +1,51 @@
 //! The arguments of the commands that change the config of the cluster.
 
+use std::time::Duration;
+
 use clap::{Args, Subcommand};
 use serde_json::Value;
 
 use super::ClientArgs;
-use super::values::{DurationArg, HostPortArg, KeyValueArg, parse_item_value};
+use super::values::{HostPortArg, KeyValueArg, parse_duration, parse_item_value};
 
 #[derive(Debug, Subcommand)]
 pub enum ItemCommand {
     /// Adds an item to the end of its system's list.
-    Add(ItemAddArgs),
+    #[command(allow_missing_positional = true)]
+    Add {
+        /// The system's name. Only needed if there are several systems.
+        system: Option<String>,
+        /// The item, as in `data` of a config: text such as 10.0.0.9/24@eth0, or JSON that begins with
+        /// { or [.
+        #[arg(value_name = "VALUE", value_parser = parse_item_value, required = true)]
+        value: Value,
+        #[command(flatten)]
+        edit: EditArgs,
+    },
     /// Changes settings of an item.
-    Set(ItemSetArgs),
+    Set {
+        /// The system's name.
+        system: String,
+        /// The item's name, or one of its addresses.
+        item: String,
+        /// New settings, such as isolated=drop or checks='[…]'. The value is JSON or plain text; null
+        /// removes the key.
+        #[arg(value_name = "KEY=VALUE", required = true)]
+        settings: Vec<KeyValueArg>,
+        #[command(flatten)]
+        edit: EditArgs,
+    },
     /// Removes an item. The server that holds it releases it.
-    Remove(ItemRemoveArgs),
-}
-
-#[derive(Debug, Args)]
-#[command(allow_missing_positional = true)]
-pub struct ItemAddArgs {
-    /// The system's name. Only needed if there are several systems.
-    pub system: Option<String>,
-    /// The item, as in `data` of a config: text such as 10.0.0.9/24@eth0, or JSON that begins with
-    /// { or [.
-    #[arg(value_name = "VALUE", value_parser = parse_item_value, required = true)]
-    pub value: Value,
-    #[command(flatten)]
-    pub edit: EditArgs,
-}
-
-#[derive(Debug, Args)]
-pub struct ItemSetArgs {
-    /// The system's name.
-    pub system: String,
-    /// The item's name, or one of its addresses.
-    pub item: String,
-    /// New settings, such as isolated=drop or checks='[…]'. The value is JSON or plain text; null
-    /// removes the key.
-    #[arg(value_name = "KEY=VALUE", required = true)]
-    pub settings: Vec<KeyValueArg>,
-    #[command(flatten)]
-    pub edit: EditArgs,
-}
-
-#[derive(Debug, Args)]
-#[command(allow_missing_positional = true)]
-pub struct ItemRemoveArgs {
-    /// The system's name. Only needed if several systems have an item of this name.
-    pub system: Option<String>,
-    /// The item's name, one of its addresses, or SYSTEM/NAME.
-    #[arg(value_name = "ITEM", required = true)]
-    pub item: String,
-    #[command(flatten)]
-    pub edit: EditArgs,
+    #[command(allow_missing_positional = true)]
+    Remove {
+        /// The system's name. Only needed if several systems have an item of this name.
+        system: Option<String>,
+        /// The item's name, one of its addresses, or SYSTEM/NAME.
+        #[arg(value_name = "ITEM", required = true)]
+        item: String,
+        #[command(flatten)]
+        edit: EditArgs,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -73,61 +66,66 @@ pub struct MoveArgs {
 pub enum ServerCommand {
     /// Adds a server to the end of the list. Start its daemon with `--join`, or with a config file
     /// that lists the server and has a higher version.
-    Add(ServerAddArgs),
+    Add {
+        /// The server's id.
+        #[arg(value_name = "ID")]
+        server: String,
+        /// HOST or HOST:PORT, such as 10.0.0.4, web4.example.net or 10.0.0.4:2201. An IPv6 address with
+        /// a port is written in brackets.
+        address: HostPortArg,
+        /// The systems whose items the server may hold. Without any, the server only votes.
+        #[arg(long, value_name = "LIST", value_delimiter = ',')]
+        systems: Vec<String>,
+        /// Servers with a lower number come first when items are distributed.
+        #[arg(long, value_name = "N")]
+        priority: Option<u64>,
+        /// Other keys of the server's entry in `servers`, such as config='{"interface":"eth1"}'.
+        #[arg(long = "set", value_name = "KEY=VALUE")]
+        settings: Vec<KeyValueArg>,
+        #[command(flatten)]
+        edit: EditArgs,
+    },
     /// Changes settings of a server.
     Set(SetArgs),
     /// Removes servers. They release their items and lose their votes, and their daemons exit.
     ///
     /// If so many voters are permanently lost that the rest have no quorum, list all lost voters and
     /// add --force.
-    Remove(ServerRemoveArgs),
-}
-
-#[derive(Debug, Args)]
-pub struct ServerAddArgs {
-    /// The server's id.
-    #[arg(value_name = "ID")]
-    pub server: String,
-    /// HOST or HOST:PORT, such as 10.0.0.4, web4.example.net or 10.0.0.4:2201. An IPv6 address with
-    /// a port is written in brackets.
-    pub address: HostPortArg,
-    /// The systems whose items the server may hold. Without any, the server only votes.
-    #[arg(long, value_name = "LIST", value_delimiter = ',')]
-    pub systems: Vec<String>,
-    /// Servers with a lower number come first when items are distributed.
-    #[arg(long, value_name = "N")]
-    pub priority: Option<u64>,
-    /// Other keys of the server's entry in `servers`, such as config='{"interface":"eth1"}'.
-    #[arg(long = "set", value_name = "KEY=VALUE")]
-    pub settings: Vec<KeyValueArg>,
-    #[command(flatten)]
-    pub edit: EditArgs,
+    Remove {
+        /// The ids of the servers.
+        #[arg(value_name = "ID", required = true)]
+        ids: Vec<String>,
+        #[command(flatten)]
+        edit: EditArgs,
+    },
 }
 
 #[derive(Debug, Subcommand)]
 pub enum SystemCommand {
     /// Adds a system without items. Servers participate if they list the system in `systems`.
-    Add(SystemAddArgs),
+    Add {
+        /// The system's name.
+        name: String,
+        /// The handler for the system's items: ip, memory, or the name of a script. Sets both `alive` and
+        /// `down`.
+        #[arg(long, value_name = "HANDLER")]
+        handler: Option<String>,
+        /// Other keys of the system's entry in `cluster.system`, such as type=replicate, isolated=drop or
+        /// config='{"interface":"eth1"}'.
+        #[arg(value_name = "KEY=VALUE")]
+        settings: Vec<KeyValueArg>,
+        #[command(flatten)]
+        edit: EditArgs,
+    },
     /// Changes settings of a system. The items are not changed.
     Set(SetArgs),
     /// Removes a system with all its items.
-    Remove(RemoveArgs),
-}
-
-#[derive(Debug, Args)]
-pub struct SystemAddArgs {
-    /// The system's name.
-    pub name: String,
-    /// The handler for the system's items: ip, memory, or the name of a script. Sets both `alive` and
-    /// `down`.
-    #[arg(long, value_name = "HANDLER")]
-    pub handler: Option<String>,
-    /// Other keys of the system's entry in `cluster.system`, such as type=replicate, isolated=drop or
-    /// config='{"interface":"eth1"}'.
-    #[arg(value_name = "KEY=VALUE")]
-    pub settings: Vec<KeyValueArg>,
-    #[command(flatten)]
-    pub edit: EditArgs,
+    Remove {
+        /// The server's id or the system's name.
+        name: String,
+        #[command(flatten)]
+        edit: EditArgs,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -138,23 +136,6 @@ pub struct SetArgs {
     /// removes the key. In an object, only the named keys change.
     #[arg(value_name = "KEY=VALUE", required = true)]
     pub settings: Vec<KeyValueArg>,
-    #[command(flatten)]
-    pub edit: EditArgs,
-}
-
-#[derive(Debug, Args)]
-pub struct RemoveArgs {
-    /// The server's id or the system's name.
-    pub name: String,
-    #[command(flatten)]
-    pub edit: EditArgs,
-}
-
-#[derive(Debug, Args)]
-pub struct ServerRemoveArgs {
-    /// The ids of the servers.
-    #[arg(value_name = "ID", required = true)]
-    pub ids: Vec<String>,
     #[command(flatten)]
     pub edit: EditArgs,
 }
@@ -213,8 +194,8 @@ pub struct FreezeArgs {
     #[arg(long)]
     pub checks: bool,
     /// Ends the freeze after this time, such as 30m, 1h or 2d.
-    #[arg(long = "for", value_name = "TIME")]
-    pub length: Option<DurationArg>,
+    #[arg(long = "for", value_name = "TIME", value_parser = parse_duration)]
+    pub length: Option<Duration>,
     #[command(flatten)]
     pub edit: EditArgs,
 }

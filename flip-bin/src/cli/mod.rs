@@ -9,18 +9,20 @@ mod values;
 
 use std::ffi::OsString;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use flip_core::config::SeedAddress;
+use flip_core::plan::WhatIf;
 
+use crate::shared::api::NewSite;
 use crate::shared::keys::KeyId;
 
 pub use edits::{
-    EditArgs, ForceArgs, FreezeArgs, ItemAddArgs, ItemCommand, ItemRemoveArgs, ItemSetArgs, MoveArgs,
-    ReloadArgs, RemoveArgs, ServerAddArgs, ServerCommand, ServerRemoveArgs, SetArgs, SystemAddArgs,
-    SystemCommand,
+    EditArgs, ForceArgs, FreezeArgs, ItemCommand, MoveArgs, ReloadArgs, ServerCommand, SetArgs, SystemCommand,
 };
-pub use values::{DurationArg, HostPortArg, ImportSource, KeyValueArg, NewItemArg, SiteArg};
+pub use values::{HostPortArg, ImportSource, KeyValueArg};
+use values::{parse_duration, parse_new_item};
 
 /// The config file, unless the command line names another one.
 pub const DEFAULT_CONFIG_PATH: &str = "/etc/flip/cluster.json";
@@ -418,13 +420,10 @@ pub struct InspectArgs {
 #[derive(Debug, Args)]
 pub struct OutagesArgs {
     /// Shows only this recent period, such as 30m, 1h or 2d. Default: all records.
-    #[arg(long, value_name = "TIME")]
-    pub since: Option<DurationArg>,
-    /// Prints JSON.
-    #[arg(long)]
-    pub json: bool,
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    pub since: Option<Duration>,
     #[command(flatten)]
-    pub daemon: ClientArgs,
+    pub inspect: InspectArgs,
 }
 
 #[derive(Debug, Args)]
@@ -446,11 +445,8 @@ pub struct EventsArgs {
 pub struct WhyArgs {
     /// The item's name as `flip status` shows it, one of its addresses, or SYSTEM/NAME.
     pub item: String,
-    /// Prints JSON.
-    #[arg(long)]
-    pub json: bool,
     #[command(flatten)]
-    pub daemon: ClientArgs,
+    pub inspect: InspectArgs,
 }
 
 #[derive(Debug, Args)]
@@ -468,13 +464,10 @@ pub struct PlanArgs {
     #[arg(long, value_name = "SERVER")]
     pub undrain: Vec<String>,
     /// Assumes that this item is added to the end of its system's list.
-    #[arg(long, value_name = "SYSTEM/ITEM")]
-    pub add: Vec<NewItemArg>,
-    /// Prints JSON.
-    #[arg(long)]
-    pub json: bool,
+    #[arg(long, value_name = "SYSTEM/ITEM", value_parser = parse_new_item)]
+    pub add: Vec<WhatIf>,
     #[command(flatten)]
-    pub daemon: ClientArgs,
+    pub inspect: InspectArgs,
 }
 
 #[derive(Debug, Args)]
@@ -488,30 +481,24 @@ pub struct EvictArgs {
 #[derive(Debug, Subcommand)]
 pub enum DcCommand {
     /// Adds a site to the federation. If any site cannot participate, nothing changes.
-    Add(DcAddArgs),
+    Add {
+        /// The site's name and address, as set in `federation` in that site's config.
+        #[arg(value_name = "NAME,IP,PORT")]
+        site: NewSite,
+        #[command(flatten)]
+        daemon: ClientArgs,
+    },
     /// Lists the sites.
     List(InspectArgs),
     /// Removes a site, after its global items have moved.
-    Remove(DcRemoveArgs),
+    Remove {
+        /// The site's name.
+        name: String,
+        #[command(flatten)]
+        daemon: ClientArgs,
+    },
     /// Shows the sites with their global items, and problems that need attention.
     Status(InspectArgs),
-}
-
-#[derive(Debug, Args)]
-pub struct DcAddArgs {
-    /// The site's name and address, as set in `federation` in that site's config.
-    #[arg(value_name = "NAME,IP,PORT")]
-    pub site: SiteArg,
-    #[command(flatten)]
-    pub daemon: ClientArgs,
-}
-
-#[derive(Debug, Args)]
-pub struct DcRemoveArgs {
-    /// The site's name.
-    pub name: String,
-    #[command(flatten)]
-    pub daemon: ClientArgs,
 }
 
 /// Selects the daemon to connect to.
@@ -710,8 +697,8 @@ pub struct DrainArgs {
     pub no_wait: bool,
     /// Also waits for the server's open connections to drain (`finish`), but no longer than this:
     /// `90s`, `10m`, `2h`. Remaining connections are then reset.
-    #[arg(long, value_name = "LENGTH", conflicts_with = "no_wait")]
-    pub wait: Option<DurationArg>,
+    #[arg(long, value_name = "LENGTH", conflicts_with = "no_wait", value_parser = parse_duration)]
+    pub wait: Option<Duration>,
 }
 
 #[derive(Debug, Args)]
@@ -774,7 +761,7 @@ mod tests {
         let names = |words: &[&str]| {
             let cli = Cli::try_parse_from([&["flip", "item", "remove"], words].concat()).expect("words");
             match cli.command {
-                Some(CliCommand::Item(ItemCommand::Remove(args))) => (args.system, args.item),
+                Some(CliCommand::Item(ItemCommand::Remove { system, item, .. })) => (system, item),
                 other => panic!("{other:?}"),
             }
         };

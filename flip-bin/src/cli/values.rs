@@ -6,51 +6,34 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use flip_core::config::is_host_name;
+use flip_core::plan::WhatIf;
 use serde_json::Value;
 
-/// A duration on the command line: `90s`, `30m`, `1h`, `2d`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct DurationArg(pub Duration);
+use crate::shared::api::NewSite;
 
-impl DurationArg {
-    pub const fn millis(self) -> u64 {
-        self.0.as_millis() as u64
-    }
-}
-
-impl FromStr for DurationArg {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let units = [('s', 1), ('m', 60), ('h', 3600), ('d', 86_400)];
-        let found = units.iter().find_map(|(unit, seconds)| {
-            let number: u32 = text.strip_suffix(*unit)?.parse().ok()?;
-            Some(Duration::from_secs(u64::from(number) * seconds))
-        });
-        let length = found.filter(|length| !length.is_zero());
-        length.map(Self).ok_or_else(|| "expected a number and a unit, such as 30m, 1h or 2d".to_owned())
-    }
+/// Parses a duration on the command line: `90s`, `30m`, `1h`, `2d`.
+pub(super) fn parse_duration(text: &str) -> Result<Duration, String> {
+    let units = [('s', 1), ('m', 60), ('h', 3600), ('d', 86_400)];
+    let found = units.iter().find_map(|(unit, seconds)| {
+        let number: u32 = text.strip_suffix(*unit)?.parse().ok()?;
+        Some(Duration::from_secs(u64::from(number) * seconds))
+    });
+    let length = found.filter(|length| !length.is_zero());
+    length.ok_or_else(|| "expected a number and a unit, such as 30m, 1h or 2d".to_owned())
 }
 
 /// The port of a site, unless another one is given.
 const DEFAULT_SITE_PORT: u16 = 9610;
 
 /// A site on the command line: `dc-1,192.168.0.99,9610`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SiteArg {
-    pub name: String,
-    pub ip: IpAddr,
-    pub port: u16,
-}
-
-impl FromStr for SiteArg {
+impl FromStr for NewSite {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
         let mut parts = text.split(',').map(str::trim);
         let site = (|| {
             let name = parts.next().filter(|name| !name.is_empty())?.to_owned();
-            let ip = parts.next()?.trim_matches(['[', ']']).parse().ok()?;
+            let ip = parts.next()?.trim_matches(['[', ']']).parse::<IpAddr>().ok()?.to_string();
             let port = parts.next().map_or(Some(DEFAULT_SITE_PORT), |port| port.parse().ok())?;
             parts.next().is_none().then_some(Self { name, ip, port })
         })();
@@ -85,21 +68,11 @@ impl fmt::Display for ImportSource {
     }
 }
 
-/// A system and one of its items.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NewItemArg(pub String, pub String);
-
-impl FromStr for NewItemArg {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        match text.split_once('/') {
-            Some((system, item)) if !system.is_empty() && !item.is_empty() => {
-                Ok(Self(system.to_owned(), item.to_owned()))
-            }
-            _ => Err("expected SYSTEM/ITEM, as in ip/192.0.2.7".to_owned()),
-        }
-    }
+/// Parses a system and an item to add to it.
+pub(super) fn parse_new_item(text: &str) -> Result<WhatIf, String> {
+    let names = text.split_once('/').filter(|(system, item)| !system.is_empty() && !item.is_empty());
+    let (system, item) = names.ok_or("expected SYSTEM/ITEM, as in ip/192.0.2.7")?;
+    Ok(WhatIf::AddItem { system: system.to_owned(), name: item.to_owned() })
 }
 
 /// A key of an entry and its value.
@@ -190,7 +163,7 @@ mod tests {
 
     #[test]
     fn a_length_has_a_unit() {
-        let seconds = |text: &str| text.parse().map(|DurationArg(length)| length.as_secs());
+        let seconds = |text: &str| parse_duration(text).map(|length| length.as_secs());
         assert_eq!(
             [seconds("90s"), seconds("30m"), seconds("1h"), seconds("2d")],
             [90, 1800, 3600, 172_800].map(Ok)
@@ -202,12 +175,11 @@ mod tests {
 
     #[test]
     fn a_site_is_a_name_an_address_and_a_port() {
-        let site =
-            |name: &str, ip: &str, port| Ok(SiteArg { name: name.into(), ip: ip.parse().unwrap(), port });
+        let site = |name: &str, ip: &str, port| Ok(NewSite { name: name.into(), ip: ip.into(), port });
         assert_eq!("dc-1,192.168.0.99,9610".parse(), site("dc-1", "192.168.0.99", 9610));
         assert_eq!("dc-1, fd00::9".parse(), site("dc-1", "fd00::9", DEFAULT_SITE_PORT));
         for wrong in ["", "dc-1", "dc-1,9610", ",10.0.0.1,1", "dc-1,10.0.0.1,x", "dc-1,10.0.0.1,1,2"] {
-            assert!(wrong.parse::<SiteArg>().is_err_and(|why| why.contains("NAME,IP,PORT")), "{wrong}");
+            assert!(wrong.parse::<NewSite>().is_err_and(|why| why.contains("NAME,IP,PORT")), "{wrong}");
         }
     }
 }

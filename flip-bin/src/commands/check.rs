@@ -24,7 +24,7 @@ use rustls::pki_types::{ServerName, UnixTime};
 
 use crate::cli::CheckArgs;
 use crate::commands::export;
-use crate::commands::output::exit_with;
+use crate::commands::output::{exit_with, pluralize};
 use crate::config::{self, ConfigLoadError};
 use crate::daemon::api::AccessControl;
 use crate::shared::certificates::read_certificates;
@@ -282,10 +282,6 @@ fn check_prefixes_on_lo(config: &Config, problems: &mut Vec<HostProblem>) {
             problems.push(HostProblem::warning(path, message, "remove the prefix"));
         }
     }
-}
-
-fn pluralize(number: usize, what: &str) -> String {
-    format!("{number} {what}{}", if number == 1 { "" } else { "s" })
 }
 
 #[cfg(test)]

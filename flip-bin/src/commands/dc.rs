@@ -5,13 +5,13 @@ use std::time::Duration;
 use flip_core::federation::ADDITION_TIMEOUT_MS;
 use flip_core::status::FederationStatus;
 use hyper::Method;
-use serde_json::{Value, json};
+use serde_json::json;
 
-use crate::cli::{DcCommand, InspectArgs, SiteArg};
+use crate::cli::{DcCommand, InspectArgs};
 use crate::client::{ApiClient, percent_encode};
+use crate::commands::operate::send_command;
 use crate::commands::output::{print, print_line};
-use crate::commands::status::{YELLOW, colourize, use_colour, write_sites};
-use crate::shared::api::{CommandResponse, NewSite};
+use crate::commands::status::table::{YELLOW, colourize, use_colour, write_sites};
 use crate::shared::outcome::Outcome;
 
 /// How long a change of the sites may take.
@@ -19,23 +19,16 @@ const SITE_CHANGE_TIMEOUT: Duration = Duration::from_millis(ADDITION_TIMEOUT_MS 
 
 pub fn run(command: DcCommand) -> Outcome {
     match command {
-        DcCommand::Add(args) => {
-            let SiteArg { name, ip, port } = args.site;
-            let site = NewSite { name, ip: ip.to_string(), port };
-            send_change(&ApiClient::from_args(&args.daemon)?, Method::POST, "/v1/sites", Some(&json!(site)))
+        DcCommand::Add { site, daemon } => {
+            send_command(&daemon, Method::POST, "/v1/sites", Some(json!(site)), SITE_CHANGE_TIMEOUT)
         }
-        DcCommand::Remove(args) => {
-            let path = format!("/v1/sites/{}", percent_encode(&args.name));
-            send_change(&ApiClient::from_args(&args.daemon)?, Method::DELETE, &path, None)
+        DcCommand::Remove { name, daemon } => {
+            let path = format!("/v1/sites/{}", percent_encode(&name));
+            send_command(&daemon, Method::DELETE, &path, None, SITE_CHANGE_TIMEOUT)
         }
         DcCommand::List(args) => show(&args, false),
         DcCommand::Status(args) => show(&args, true),
     }
-}
-
-fn send_change(client: &ApiClient, method: Method, path: &str, body: Option<&Value>) -> Outcome {
-    let CommandResponse { done } = client.send(method, path, body, SITE_CHANGE_TIMEOUT)?;
-    print_line(&done)
 }
 
 fn show(args: &InspectArgs, with_items: bool) -> Outcome {

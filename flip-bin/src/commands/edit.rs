@@ -6,7 +6,6 @@
 
 use std::io::{self, Write};
 use std::process::ExitCode;
-use std::sync::mpsc::RecvTimeoutError;
 use std::time::{Duration, Instant};
 
 use anyhow::anyhow;
@@ -18,13 +17,12 @@ use hyper::Method;
 use serde_json::{Map, Value, json};
 
 use crate::cli::{
-    EditArgs, HostPortArg, ItemAddArgs, ItemCommand, ItemRemoveArgs, ItemSetArgs, KeyValueArg, MoveArgs,
-    RemoveArgs, ServerAddArgs, ServerCommand, ServerRemoveArgs, SetArgs, SystemAddArgs, SystemCommand,
+    EditArgs, HostPortArg, ItemCommand, KeyValueArg, MoveArgs, ServerCommand, SetArgs, SystemCommand,
 };
-use crate::client::{ApiClient, ClientError, EXIT_PENDING, EXIT_REFUSED, parse_response};
+use crate::client::{ApiClient, ClientError, EXIT_PENDING, EXIT_REFUSED, next_event, parse_response};
 use crate::commands::inspect::explain_item;
 use crate::commands::operate::PROGRESS_DELAY;
-use crate::commands::output::{daemon_lost, exit_with};
+use crate::commands::output::exit_with;
 use crate::commands::pending::WaitProgress;
 use crate::shared::api::{CommandResponse, ErrorBody, UNACKNOWLEDGED};
 use crate::shared::outcome::{Failure, Outcome};
@@ -44,11 +42,17 @@ pub fn item(command: ItemCommand) -> Outcome {
     {
         *system = only_system(&client)?;
     }
-    let system_and_name = |text: &str| explain_item(&client, text).map(|why| (why.system, why.item));
-    match with_resolved_item(edit, system_and_name) {
-        Ok(edit) => submit_edit(&client, &args, &edit),
-        Err(error) => report_refusal(&args, error),
+    if let Edit::ChangeItem { system, item, .. } | Edit::RemoveItem { system, item } = &mut edit {
+        // Replace the item as typed (a name or an address) with its system and name.
+        let typed = if system.is_empty() { item.clone() } else { format!("{system}/{item}") };
+        match explain_item(&client, &typed) {
+            Ok(why) => (*system, *item) = (why.system, why.item),
+            // The daemon refuses the edit, and its error suggests the right name.
+            Err(ClientError::Refused(_)) if !system.is_empty() => {}
+            Err(error) => return report_refusal(&args, error),
+        }
     }
+    submit_edits(&client, &args, &[edit])
 }
 
 pub fn server(command: ServerCommand) -> Outcome {
@@ -59,25 +63,25 @@ pub fn server(command: ServerCommand) -> Outcome {
 pub fn leave(args: &EditArgs) -> Outcome {
     let client = ApiClient::from_args(&args.daemon)?;
     let status: Status = client.get("/v1/status")?;
-    submit_edit(&client, args, &Edit::RemoveServer { id: status.node })
+    submit_edits(&client, args, &[Edit::RemoveServer { id: status.node }])
 }
 
 pub fn system(command: SystemCommand) -> Outcome {
     let (edit, args) = system_edit(command);
-    submit_edit(&ApiClient::from_args(&args.daemon)?, &args, &edit)
+    submit_edits(&ApiClient::from_args(&args.daemon)?, &args, &[edit])
 }
 
 /// Returns the edit for a command line. The item name is not resolved yet, and the system is empty if it
 /// was omitted.
 pub fn item_edit(command: ItemCommand) -> (Edit, EditArgs) {
     match command {
-        ItemCommand::Add(ItemAddArgs { system, value, edit }) => {
+        ItemCommand::Add { system, value, edit } => {
             (Edit::SetItem { system: system.unwrap_or_default(), value, new: true }, edit)
         }
-        ItemCommand::Set(ItemSetArgs { system, item, settings, edit }) => {
+        ItemCommand::Set { system, item, settings, edit } => {
             (Edit::ChangeItem { system, item, change: settings_to_change(settings) }, edit)
         }
-        ItemCommand::Remove(ItemRemoveArgs { system, item, edit }) => {
+        ItemCommand::Remove { system, item, edit } => {
             (Edit::RemoveItem { system: system.unwrap_or_default(), item }, edit)
         }
     }
@@ -86,9 +90,7 @@ pub fn item_edit(command: ItemCommand) -> (Edit, EditArgs) {
 /// Returns the edits that a command line asks for.
 pub fn server_edits(command: ServerCommand) -> (Vec<Edit>, EditArgs) {
     match command {
-        ServerCommand::Add(args) => {
-            let ServerAddArgs { server, address: HostPortArg(ip, port), systems, priority, settings, edit } =
-                args;
+        ServerCommand::Add { server, address: HostPortArg(ip, port), systems, priority, settings, edit } => {
             let mut value = Map::from_iter([("ip".to_owned(), Value::from(ip))]);
             value.extend(port.map(|port| ("port".to_owned(), port.into())));
             if !systems.is_empty() {
@@ -101,7 +103,7 @@ pub fn server_edits(command: ServerCommand) -> (Vec<Edit>, EditArgs) {
         ServerCommand::Set(SetArgs { name, settings, edit }) => {
             (vec![Edit::ChangeServer { id: name, change: settings_to_change(settings) }], edit)
         }
-        ServerCommand::Remove(ServerRemoveArgs { ids, edit }) => {
+        ServerCommand::Remove { ids, edit } => {
             (ids.into_iter().map(|id| Edit::RemoveServer { id }).collect(), edit)
         }
     }
@@ -110,7 +112,7 @@ pub fn server_edits(command: ServerCommand) -> (Vec<Edit>, EditArgs) {
 /// Returns the edit that a command line asks for.
 pub fn system_edit(command: SystemCommand) -> (Edit, EditArgs) {
     match command {
-        SystemCommand::Add(SystemAddArgs { name, handler, settings, edit }) => {
+        SystemCommand::Add { name, handler, settings, edit } => {
             let mut value = handler.as_deref().map(handlers).unwrap_or_default();
             value.extend(settings_to_change(settings));
             (Edit::SetSystem { name, value, new: true }, edit)
@@ -118,7 +120,7 @@ pub fn system_edit(command: SystemCommand) -> (Edit, EditArgs) {
         SystemCommand::Set(SetArgs { name, settings, edit }) => {
             (Edit::ChangeSystem { name, change: settings_to_change(settings) }, edit)
         }
-        SystemCommand::Remove(RemoveArgs { name, edit }) => (Edit::RemoveSystem { name }, edit),
+        SystemCommand::Remove { name, edit } => (Edit::RemoveSystem { name }, edit),
     }
 }
 
@@ -148,9 +150,7 @@ pub fn move_item(args: &MoveArgs) -> Outcome {
         return Ok(code);
     }
     let to = if args.server == HOME { home_of(&client, system, item)? } else { args.server.clone() };
-    // The status stream consumes the first client.
-    let query_client = ApiClient::from_args(&args.edit.daemon)?;
-    let has_arrived = wait_for_move(client, &query_client, system, item, &to)?;
+    let has_arrived = wait_for_move(&client, system, item, &to)?;
     Ok(if has_arrived { code } else { ExitCode::from(EXIT_PENDING) })
 }
 
@@ -215,28 +215,8 @@ fn only_system(client: &ApiClient) -> Result<String, Failure> {
     }
 }
 
-/// Replaces the item as typed (a name or an address) with the system and name that `find` returns.
-fn with_resolved_item(
-    mut edit: Edit,
-    find: impl Fn(&str) -> Result<(String, String), ClientError>,
-) -> Result<Edit, ClientError> {
-    if let Edit::ChangeItem { system, item, .. } | Edit::RemoveItem { system, item } = &mut edit {
-        let typed = if system.is_empty() { item.clone() } else { format!("{system}/{item}") };
-        match find(&typed) {
-            // The daemon refuses the edit, and its error suggests the right name.
-            Err(ClientError::Refused(_)) if !system.is_empty() => {}
-            found => (*system, *item) = found?,
-        }
-    }
-    Ok(edit)
-}
-
-/// Makes one edit and prints the result.
-pub fn submit_edit(client: &ApiClient, args: &EditArgs, edit: &Edit) -> Outcome {
-    submit_edits(client, args, std::slice::from_ref(edit))
-}
-
-fn submit_edits(client: &ApiClient, args: &EditArgs, edits: &[Edit]) -> Outcome {
+/// Makes edits and prints the result.
+pub fn submit_edits(client: &ApiClient, args: &EditArgs, edits: &[Edit]) -> Outcome {
     match send_edits(client, args, edits) {
         Ok(()) => Ok(ExitCode::SUCCESS),
         Err(error) => report_refusal(args, error),
@@ -329,33 +309,21 @@ impl MoveProgress {
 
 /// Waits until an item is active on a server and nowhere else. Returns false if that server may not
 /// have it now.
-fn wait_for_move(
-    client: ApiClient,
-    query_client: &ApiClient,
-    system: &str,
-    item: &str,
-    to: &str,
-) -> Result<bool, Failure> {
+fn wait_for_move(client: &ApiClient, system: &str, item: &str, to: &str) -> Result<bool, Failure> {
     let started = Instant::now();
     let inbox = client.watch_status()?;
     let mut progress = None;
     let mut since = started;
     let mut reported = None;
     let mut pending = WaitProgress::new();
+    let lost = format!("the daemon exited before {item} moved to {to}");
     loop {
-        match inbox.recv_timeout(PROGRESS_DELAY) {
-            // This event has the reason why the stream ends. It is the last one.
-            Ok(event) if !event.kind.is_empty() => {}
-            Ok(event) => {
-                let current = MoveProgress::of(&parse_response(&event.data)?, system, item, to);
-                if progress.as_ref() != Some(&current) {
-                    progress = Some(current);
-                    since = Instant::now();
-                }
-            }
-            Err(RecvTimeoutError::Timeout) => {}
-            Err(RecvTimeoutError::Disconnected) => {
-                return Err(daemon_lost(&format!("the daemon exited before {item} moved to {to}")));
+        // An event of another kind has the reason why the stream ends. It is the last one.
+        if let Some(event) = next_event(&inbox, PROGRESS_DELAY, &lost)?.filter(|it| it.kind.is_empty()) {
+            let current = MoveProgress::of(&parse_response(&event.data)?, system, item, to);
+            if progress.as_ref() != Some(&current) {
+                progress = Some(current);
+                since = Instant::now();
             }
         }
         let is_slow = started.elapsed() >= PROGRESS_DELAY;
@@ -392,7 +360,7 @@ fn wait_for_move(
                 reported = Some(current.clone());
             }
             Some(MoveProgress::InProgress(_) | MoveProgress::AwaitingVerdict) => {
-                pending.report(query_client, &[format!("{system}/{item}")])?
+                pending.report(client, &[format!("{system}/{item}")])?
             }
             _ => {}
         }

@@ -5,20 +5,16 @@
 
 use anyhow::anyhow;
 use flip_core::status::{MemberState, Status};
-use hyper::Method;
 
 use crate::cli::EvictArgs;
-use crate::client::{ApiClient, EXIT_PENDING, REQUEST_TIMEOUT, percent_encode};
+use crate::client::{ApiClient, EXIT_PENDING, percent_encode};
 use crate::commands::output::print_line;
-use crate::shared::api::CommandResponse;
 use crate::shared::outcome::{Failure, Outcome};
 
 pub fn run(args: &EvictArgs) -> Outcome {
     let client = ApiClient::from_args(&args.daemon)?;
     // The daemon refuses this if there is no such server.
-    let path = format!("/v1/drain/{}", percent_encode(&args.server));
-    let CommandResponse { done } = client.send(Method::POST, &path, None, REQUEST_TIMEOUT)?;
-    print_line(&done)?;
+    print_line(&client.post(&format!("/v1/drain/{}", percent_encode(&args.server)))?)?;
     let status: Status = client.get("/v1/status")?;
     let text = describe_eviction(&status, &args.server)
         .map_err(|why| Failure { code: EXIT_PENDING, error: anyhow!(why) })?;

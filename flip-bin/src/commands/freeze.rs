@@ -6,9 +6,9 @@ use flip_core::catalog::Edit;
 use flip_core::config::ClusterFreeze;
 use flip_systems::clock;
 
-use crate::cli::{DurationArg, EditArgs, FreezeArgs};
+use crate::cli::{EditArgs, FreezeArgs};
 use crate::client::ApiClient;
-use crate::commands::edit::submit_edit;
+use crate::commands::edit::submit_edits;
 use crate::shared::outcome::Outcome;
 
 /// How long the health checks pause by default. If the pause were unlimited and forgotten, a failed
@@ -17,16 +17,15 @@ const DEFAULT_CHECK_PAUSE_PERIOD: Duration = Duration::from_secs(4 * 3600);
 
 pub fn freeze(args: &FreezeArgs) -> Outcome {
     let since_ms = clock::wall_millis();
-    let length =
-        args.length.map(|DurationArg(length)| length).or(args.checks.then_some(DEFAULT_CHECK_PAUSE_PERIOD));
+    let length = args.length.or(args.checks.then_some(DEFAULT_CHECK_PAUSE_PERIOD));
     let until_ms = length.map(|length| since_ms + length.as_millis() as u64);
     let frozen = ClusterFreeze { by: operator_name(), since_ms, until_ms };
     let edit = if args.checks { Edit::FreezeChecks(frozen) } else { Edit::Freeze(frozen) };
-    submit_edit(&ApiClient::from_args(&args.edit.daemon)?, &args.edit, &edit)
+    submit_edits(&ApiClient::from_args(&args.edit.daemon)?, &args.edit, &[edit])
 }
 
 pub fn unfreeze(args: &EditArgs) -> Outcome {
-    submit_edit(&ApiClient::from_args(&args.daemon)?, args, &Edit::Unfreeze { since_ms: None })
+    submit_edits(&ApiClient::from_args(&args.daemon)?, args, &[Edit::Unfreeze { since_ms: None }])
 }
 
 /// Returns the user name and the host name.

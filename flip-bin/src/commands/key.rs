@@ -25,12 +25,12 @@ pub fn run(command: KeyCommand) -> Outcome {
         KeyCommand::Add(args) => add(args),
         KeyCommand::List(args) => list(&args),
         KeyCommand::Use(KeyIdArgs { key, force, daemon }) => {
-            let path = force.append_query(&format!("/v1/keys/{}/use", String::from(key)));
-            send_command(&ApiClient::from_args(&daemon)?, Method::POST, &path, None)
+            let path = force.append_query(&format!("/v1/keys/{:02x}/use", key.0));
+            send_command(&daemon, Method::POST, &path, None, REQUEST_TIMEOUT)
         }
         KeyCommand::Remove(KeyIdArgs { key, force, daemon }) => {
-            let path = force.append_query(&format!("/v1/keys/{}", String::from(key)));
-            send_command(&ApiClient::from_args(&daemon)?, Method::DELETE, &path, None)
+            let path = force.append_query(&format!("/v1/keys/{:02x}", key.0));
+            send_command(&daemon, Method::DELETE, &path, None, REQUEST_TIMEOUT)
         }
     }
 }
@@ -62,10 +62,10 @@ fn add(args: KeyAddArgs) -> Outcome {
         (None, Some(KeySource::Config)) => Some(KEY_FROM_CONFIG.to_owned()),
         (None, Some(KeySource::Generate) | None) => None,
     };
-    let client = ApiClient::from_args(&args.daemon)?;
     if let Some(key) = existing_key {
-        return send_command(&client, Method::POST, &path, Some(&json!({ "key": key })));
+        return send_command(&args.daemon, Method::POST, &path, Some(json!({ "key": key })), REQUEST_TIMEOUT);
     }
+    let client = ApiClient::from_args(&args.daemon)?;
     let key = random()?;
     let body = json!({ "key": String::from(key.clone()) });
     let CommandResponse { done } = client.send(Method::POST, &path, Some(&body), REQUEST_TIMEOUT)?;

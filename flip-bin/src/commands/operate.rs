@@ -4,23 +4,23 @@
 use std::collections::BTreeSet;
 use std::io::{self, Write};
 use std::process::ExitCode;
-use std::sync::mpsc::RecvTimeoutError;
 use std::time::{Duration, Instant};
 
-use flip_core::event::ItemState;
 use flip_core::plan::{Plan, WhatIf};
 use flip_core::status::{ItemStatus, Status};
 use hyper::Method;
 use serde_json::{Value, json};
 
-use crate::cli::{AnnounceArgs, DrainArgs, ItemArgs, ReloadArgs, ServerArgs};
-use crate::client::{ApiClient, ClientError, EXIT_REFUSED, REQUEST_TIMEOUT, parse_response, percent_encode};
-use crate::commands::output::{daemon_lost, exit_with, print_line};
+use crate::cli::{AnnounceArgs, ClientArgs, DrainArgs, ItemArgs, ReloadArgs, ServerArgs};
+use crate::client::{
+    ApiClient, ClientError, EXIT_REFUSED, REQUEST_TIMEOUT, next_event, parse_response, percent_encode,
+};
+use crate::commands::output::{exit_with, print_line};
 use crate::commands::pending::WaitProgress;
-use crate::commands::status::describe_draining;
+use crate::commands::status::table::describe_draining;
 use crate::shared::api::CommandResponse;
 use crate::shared::outcome::{Failure, Outcome};
-use crate::shared::remaining::{RemainingItems, holds};
+use crate::shared::remaining::{RemainingItems, active_servers, holds};
 
 /// How long a reload may take: longer than the daemon gives its plugins to stop and to start.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(90);
@@ -37,27 +37,23 @@ pub fn drain(args: DrainArgs) -> Outcome {
     let was_drained = status.members.iter().any(|member| member.id == server && member.drained);
     let drain = format!("/v1/drain/{}", percent_encode(&server));
     if args.no_wait {
-        return send_command(&client, Method::POST, &drain, None);
+        return print_line(&client.post(&drain)?);
     }
     // Check first, so that nothing moves if the server could not be stopped afterwards.
     if let Some(why) = stop_blocker(&client, &server)? {
         return exit_with(EXIT_REFUSED, &why);
     }
-    send_command(&client, Method::POST, &drain, None)?;
-    // The status stream consumes the first client.
-    let query_client = ApiClient::from_args(&args.server.daemon)?;
-    let why = match wait_empty(client, &query_client, &server, &status)? {
+    print_line(&client.post(&drain)?)?;
+    let why = match wait_empty(&client, &server, &status)? {
         DrainOutcome::Empty => {
-            let watch_client = ApiClient::from_args(&args.server.daemon)?;
-            wait_connections_drained(watch_client, &query_client, &server, args.wait.map(|limit| limit.0))?;
+            wait_connections_drained(&client, &server, args.wait)?;
             return Ok(ExitCode::SUCCESS);
         }
         // The operator has to check that server first; another server can take the items then.
         DrainOutcome::Unclean(why) => why,
         DrainOutcome::Blocked(why) if was_drained => why,
         DrainOutcome::Blocked(why) => {
-            let path = format!("/v1/undrain/{}", percent_encode(&server));
-            let _: CommandResponse = query_client.send(Method::POST, &path, None, REQUEST_TIMEOUT)?;
+            client.post(&format!("/v1/undrain/{}", percent_encode(&server)))?;
             format!("{why}. The drain was cancelled: {server} is no longer drained")
         }
     };
@@ -78,8 +74,7 @@ fn stop_blocker(client: &ApiClient, server: &str) -> Result<Option<String>, Clie
 /// Waits for a server's connections to drain, and resets those that remain after `limit`. Without a
 /// limit, only prints their number.
 fn wait_connections_drained(
-    watch_client: ApiClient,
-    query_client: &ApiClient,
+    client: &ApiClient,
     server: &str,
     limit: Option<Duration>,
 ) -> Result<(), Failure> {
@@ -88,27 +83,20 @@ fn wait_connections_drained(
     let started = Instant::now();
     let mut deadline = started + limit.unwrap_or_default();
     let mut reset_sent = false;
-    let inbox = watch_client.watch_status()?;
+    let inbox = client.watch_status()?;
     let mut remaining: Option<String> = None;
-    let mut has_status = false;
+    let lost = "the daemon exited while connections were still draining";
     loop {
-        match inbox.recv_timeout(deadline.saturating_duration_since(Instant::now()).max(FIRST_STATUS_TIMEOUT))
-        {
-            Ok(event) => {
-                let now = describe_draining(&parse_response(&event.data)?, server, Duration::ZERO);
-                if let Some(text) = now.as_ref().filter(|text| Some(*text) != remaining.as_ref()) {
-                    writeln!(io::stderr(), "{text}")?;
-                }
-                remaining = now;
-                has_status = true;
+        let wait = deadline.saturating_duration_since(Instant::now()).max(FIRST_STATUS_TIMEOUT);
+        if let Some(event) = next_event(&inbox, wait, lost)? {
+            let now = describe_draining(&parse_response(&event.data)?, server, Duration::ZERO);
+            if let Some(text) = now.as_ref().filter(|text| Some(*text) != remaining.as_ref()) {
+                writeln!(io::stderr(), "{text}")?;
             }
-            Err(RecvTimeoutError::Timeout) => {}
-            Err(RecvTimeoutError::Disconnected) => {
-                return Err(daemon_lost("the daemon exited while connections were still draining"));
+            if now.is_none() || limit.is_none() {
+                return Ok(());
             }
-        }
-        if has_status && (remaining.is_none() || limit.is_none()) {
-            return Ok(());
+            remaining = now;
         }
         if Instant::now() < deadline {
             continue;
@@ -117,8 +105,7 @@ fn wait_connections_drained(
             writeln!(io::stderr(), "{server} did not reset its open connections within {RESET_TIMEOUT:?}")?;
             return Ok(());
         }
-        let path = format!("/v1/drain/{}?reset=true", percent_encode(server));
-        let _: CommandResponse = query_client.send(Method::POST, &path, None, REQUEST_TIMEOUT)?;
+        client.post(&format!("/v1/drain/{}?reset=true", percent_encode(server)))?;
         reset_sent = true;
         deadline = Instant::now() + RESET_TIMEOUT;
     }
@@ -134,82 +121,62 @@ enum DrainOutcome {
 
 /// Waits until a server holds nothing that another server may hold, and the items that it had `before`
 /// are active elsewhere.
-fn wait_empty(
-    client: ApiClient,
-    query_client: &ApiClient,
-    server: &str,
-    before: &Status,
-) -> Result<DrainOutcome, Failure> {
+fn wait_empty(client: &ApiClient, server: &str, before: &Status) -> Result<DrainOutcome, Failure> {
     let started = Instant::now();
     let inbox = client.watch_status()?;
-    let had = before
-        .items
-        .iter()
-        .filter(|item| item.holders.iter().any(|it| it.server == server && holds(it.state)));
+    let is_here = |item: &ItemStatus| item.holders.iter().any(|it| it.server == server && holds(it.state));
+    let had = before.items.iter().filter(|item| is_here(item));
     let had: BTreeSet<_> = had.map(|item| (&item.system, &item.item)).collect();
     let mut remaining = None;
     let mut reported_count = None;
     let mut pending = WaitProgress::new();
+    let lost = format!("the daemon exited before {server} was drained");
     loop {
-        match inbox.recv_timeout(PROGRESS_DELAY) {
-            Ok(event) => {
-                let status: Status = parse_response(&event.data)?;
-                let left = remaining.insert(RemainingItems::of(&status, server));
-                let is_nowhere = |item: &&ItemStatus| {
-                    let is_active = item
-                        .holders
-                        .iter()
-                        .any(|it| it.state == ItemState::Active || it.server == server && holds(it.state));
-                    had.contains(&(&item.system, &item.item))
-                        && !is_active
-                        && item.unclean_on.is_none()
-                        && !item.retired
-                };
-                for item in status.items.iter().filter(is_nowhere) {
-                    if item.wanted.iter().all(|wanted| wanted == server) {
-                        let name = &item.item;
-                        return Ok(DrainOutcome::Blocked(format!(
-                            "{name} did not start on another server: see `flip why {name}`"
-                        )));
-                    }
-                    left.moving.push(format!("{}/{}", item.system, item.item));
+        if let Some(event) = next_event(&inbox, PROGRESS_DELAY, &lost)? {
+            let status: Status = parse_response(&event.data)?;
+            let left = remaining.insert(RemainingItems::of(&status, server));
+            let is_nowhere = |item: &&ItemStatus| {
+                let is_active = is_here(item) || !active_servers(&item.holders).is_empty();
+                let is_expected = had.contains(&(&item.system, &item.item)) && !item.retired;
+                is_expected && !is_active && item.unclean_on.is_none()
+            };
+            for item in status.items.iter().filter(is_nowhere) {
+                if item.wanted.iter().all(|wanted| wanted == server) {
+                    let name = &item.item;
+                    return Ok(DrainOutcome::Blocked(format!(
+                        "{name} did not start on another server: see `flip why {name}`"
+                    )));
                 }
-            }
-            Err(RecvTimeoutError::Timeout) => {}
-            Err(RecvTimeoutError::Disconnected) => {
-                return Err(daemon_lost(&format!("the daemon exited before {server} was drained")));
+                left.moving.push(format!("{}/{}", item.system, item.item));
             }
         }
-        match &remaining {
-            Some(RemainingItems { moving, unclean, .. }) if moving.is_empty() && !unclean.is_empty() => {
-                return Ok(DrainOutcome::Unclean(format!(
-                    "{server} may still hold these items, because their down hooks did not finish: {}. \
-                     Verify that the items are released, then run `flip confirm-released` for each",
-                    unclean.join(", ")
-                )));
+        let Some(RemainingItems { moving, staying, unclean }) = &remaining else { continue };
+        if !moving.is_empty() {
+            if started.elapsed() >= PROGRESS_DELAY && reported_count != Some(moving.len()) {
+                reported_count = Some(moving.len());
+                writeln!(io::stderr(), "items remaining on {server}: {}", moving.len())?;
             }
-            Some(RemainingItems { moving, staying, .. }) if moving.is_empty() => {
-                // Other servers may have been drained or stopped at the same time.
-                if let Some(why) = stop_blocker(query_client, server)? {
-                    return Ok(DrainOutcome::Blocked(why));
-                }
-                if !staying.is_empty() {
-                    return Ok(DrainOutcome::Blocked(format!("{server} still has {}", staying.join(", "))));
-                }
-                if reported_count.is_some() {
-                    writeln!(io::stderr(), "{server} is empty after {:.1?}", started.elapsed())?;
-                }
-                return Ok(DrainOutcome::Empty);
-            }
-            Some(RemainingItems { moving, .. }) => {
-                if started.elapsed() >= PROGRESS_DELAY && reported_count != Some(moving.len()) {
-                    reported_count = Some(moving.len());
-                    writeln!(io::stderr(), "items remaining on {server}: {}", moving.len())?;
-                }
-                pending.report(query_client, moving)?;
-            }
-            None => {}
+            pending.report(client, moving)?;
+            continue;
         }
+        if !unclean.is_empty() {
+            return Ok(DrainOutcome::Unclean(format!(
+                "{server} may still hold these items, because their down hooks did not finish: {}. \
+                 Verify that the items are released, then run `flip confirm-released` for each",
+                unclean.join(", ")
+            )));
+        }
+        // Other servers may have been drained or stopped at the same time.
+        if let Some(why) = stop_blocker(client, server)? {
+            return Ok(DrainOutcome::Blocked(why));
+        }
+        if !staying.is_empty() {
+            return Ok(DrainOutcome::Blocked(format!("{server} still has {}", staying.join(", "))));
+        }
+        if reported_count.is_some() {
+            writeln!(io::stderr(), "{server} is empty after {:.1?}", started.elapsed())?;
+        }
+        return Ok(DrainOutcome::Empty);
     }
 }
 
@@ -219,7 +186,7 @@ pub fn undrain(args: ServerArgs) -> Outcome {
         Some(server) => server,
         None => client.get::<Status>("/v1/status")?.node,
     };
-    send_command(&client, Method::POST, &format!("/v1/undrain/{}", percent_encode(&server)), None)
+    print_line(&client.post(&format!("/v1/undrain/{}", percent_encode(&server)))?)
 }
 
 pub fn confirm_released(args: ItemArgs) -> Outcome {
@@ -232,15 +199,13 @@ pub fn retry(args: ItemArgs) -> Outcome {
 
 fn send_item_command(args: ItemArgs, action: &str) -> Outcome {
     let client = ApiClient::from_args(&args.daemon)?;
-    send_command(&client, Method::POST, &format!("/v1/{action}/{}", percent_encode(&args.item)), None)
+    print_line(&client.post(&format!("/v1/{action}/{}", percent_encode(&args.item)))?)
 }
 
 pub fn reload(args: &ReloadArgs) -> Outcome {
     let path = args.force.append_query("/v1/reload");
     let method = if args.dry_run { Method::GET } else { Method::POST };
-    let CommandResponse { done } =
-        ApiClient::from_args(&args.daemon)?.send(method, &path, None, RELOAD_TIMEOUT)?;
-    print_line(&done)
+    send_command(&args.daemon, method, &path, None, RELOAD_TIMEOUT)
 }
 
 pub fn announce(args: AnnounceArgs) -> Outcome {
@@ -248,11 +213,17 @@ pub fn announce(args: AnnounceArgs) -> Outcome {
         Some(item) => format!("/v1/announce/{}", percent_encode(item)),
         None => "/v1/announce".to_owned(),
     };
-    send_command(&ApiClient::from_args(&args.daemon)?, Method::POST, &path, None)
+    print_line(&ApiClient::from_args(&args.daemon)?.post(&path)?)
 }
 
 /// Sends a command to the daemon and prints the result.
-pub fn send_command(client: &ApiClient, method: Method, path: &str, body: Option<&Value>) -> Outcome {
-    let CommandResponse { done } = client.send(method, path, body, REQUEST_TIMEOUT)?;
+pub fn send_command(
+    to: &ClientArgs,
+    method: Method,
+    path: &str,
+    body: Option<Value>,
+    limit: Duration,
+) -> Outcome {
+    let CommandResponse { done } = ApiClient::from_args(to)?.send(method, path, body.as_ref(), limit)?;
     print_line(&done)
 }

@@ -29,3 +29,8 @@ pub(super) fn exit_with(code: u8, line: &str) -> Outcome {
 pub(super) fn daemon_lost(why: &str) -> Failure {
     ClientError::NoDaemon(anyhow::anyhow!("{why}")).into()
 }
+
+/// Formats a number with its noun: `1 item`, `2 items`.
+pub(super) fn pluralize(number: usize, what: &str) -> String {
+    format!("{number} {what}{}", if number == 1 { "" } else { "s" })
+}

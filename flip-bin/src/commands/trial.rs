@@ -188,15 +188,12 @@ fn wait_for_status(
     let inbox = ApiClient::from_args(daemon)?.watch_status()?;
     let (mut last, mut printed) = (None, None);
     loop {
-        let left = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
-        let event = match left.map(|left| inbox.recv_timeout(left)) {
-            Some(Err(RecvTimeoutError::Timeout)) => {
-                return Ok(last.context("timed out waiting for the status")?);
-            }
-            Some(event) => event.ok(),
-            None => inbox.recv().ok(),
-        };
-        let status: Status = parse_response(&event.context("the daemon exited")?.data)?;
+        let left = deadline.map_or(Duration::MAX, |at| at.saturating_duration_since(Instant::now()));
+        let event = inbox.recv_timeout(left);
+        if event == Err(RecvTimeoutError::Timeout) {
+            return Ok(last.context("timed out waiting for the status")?);
+        }
+        let status: Status = parse_response(&event.ok().context("the daemon exited")?.data)?;
         if is_done(&status) {
             return Ok(status);
         }

@@ -45,7 +45,7 @@ pub struct ErrorDetail {
 }
 
 /// A site to add.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NewSite {
     /// The site's name, as in its own config.

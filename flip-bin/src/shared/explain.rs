@@ -26,8 +26,8 @@ pub fn render(why: &ItemExplanation) -> String {
     section(&mut out, "Home", &[describe_home(why)]);
     section(&mut out, "Servers", &why.servers.iter().map(describe_candidate).collect::<Vec<_>>());
     section(&mut out, "Placement", &[describe_placement(why)]);
-    let pending = or_placeholder(describe_waits(why), "nothing: the item does not need to move");
-    section(&mut out, "Pending", &pending);
+    let idle = vec!["nothing: the item does not need to move".to_owned()];
+    section(&mut out, "Pending", &if why.waits.is_empty() { idle } else { describe_waits(why) });
     section(&mut out, "Lease", &describe_lease(why));
     section(&mut out, "Open cases", &describe_cases(why));
     section(&mut out, "Last moves", &describe_moves(why));
@@ -54,10 +54,6 @@ fn section(out: &mut String, title: &str, lines: &[String]) {
     for line in lines {
         let _ = writeln!(out, "  {line}");
     }
-}
-
-fn or_placeholder(lines: Vec<String>, placeholder: &str) -> Vec<String> {
-    if lines.is_empty() { vec![placeholder.to_owned()] } else { lines }
 }
 
 fn describe_holders(why: &ItemExplanation) -> Vec<String> {

@@ -1,6 +1,5 @@
 //! Keys of a cluster and their ids, as text.
 
-use std::fmt;
 use std::io::{self, Read};
 use std::path::Path;
 
@@ -33,15 +32,9 @@ impl TryFrom<String> for KeyToAdd {
 }
 
 /// A key as 64 hexadecimal digits.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct HexKey(pub ClusterKey);
-
-impl fmt::Debug for HexKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
-    }
-}
 
 impl TryFrom<String> for HexKey {
     type Error = String;
@@ -72,8 +65,7 @@ impl From<HexKey> for String {
 }
 
 /// The id of a key as two hexadecimal digits.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "String", into = "String")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeyId(pub u8);
 
 impl std::str::FromStr for KeyId {
@@ -85,20 +77,6 @@ impl std::str::FromStr for KeyId {
             Ok(id) if is_two_digits => Ok(Self(id)),
             _ => Err("expected a key ID of two hexadecimal digits (see `flip key list`)".to_owned()),
         }
-    }
-}
-
-impl TryFrom<String> for KeyId {
-    type Error = String;
-
-    fn try_from(text: String) -> Result<Self, String> {
-        text.parse()
-    }
-}
-
-impl From<KeyId> for String {
-    fn from(id: KeyId) -> Self {
-        to_hex(&[id.0])
     }
 }
 

@@ -2,11 +2,17 @@
 //! is draining or shutting down.
 
 use flip_core::event::ItemState;
-use flip_core::status::Status;
+use flip_core::status::{HolderStatus, Status};
 
 /// Returns whether a server in this state has the item, or a part of it.
 pub const fn holds(state: ItemState) -> bool {
     matches!(state, ItemState::Acquiring | ItemState::Active | ItemState::Releasing)
+}
+
+/// Returns the holders on which an item is active.
+pub fn active_servers(holders: &[HolderStatus]) -> Vec<&str> {
+    let active = holders.iter().filter(|holder| holder.state == ItemState::Active);
+    active.map(|holder| holder.server.as_str()).collect()
 }
 
 /// Returns whether a server is up.
@@ -17,8 +23,7 @@ pub(crate) fn is_up(status: &Status, server: &str) -> bool {
 /// Returns whether an item is active on a server.
 pub fn is_active_on(status: &Status, system: &str, item: &str, server: &str) -> bool {
     let item = status.items.iter().find(|found| found.system == system && found.item == item);
-    let mut holders = item.into_iter().flat_map(|item| &item.holders);
-    holders.any(|holder| holder.server == server && holder.state == ItemState::Active)
+    item.is_some_and(|item| active_servers(&item.holders).contains(&server))
 }
 
 /// The items that are left on a server.

@@ -9,9 +9,8 @@ use std::io::{self, Write};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use flip_core::event::ItemState;
 use flip_core::plan::{Plan, WhatIf};
-use flip_core::status::{HolderStatus, Status};
+use flip_core::status::Status;
 use flip_core::why::ItemExplanation;
 use flip_systems::clock;
 use hyper::Method;
@@ -20,9 +19,10 @@ use serde_json::{Value, json};
 use crate::cli::{ClientArgs, EventsArgs, HoldsArgs, InspectArgs, OutagesArgs, PlanArgs, WhyArgs};
 use crate::client::{ApiClient, ClientError, REQUEST_TIMEOUT, parse_response, percent_encode};
 use crate::commands::output::{daemon_lost, print, print_line};
-use crate::commands::status::{TableCell, items_table, members_table, use_colour, write_table};
+use crate::commands::status::table::{TableCell, items_table, members_table, use_colour, write_table};
 use crate::shared::explain;
 use crate::shared::outcome::Outcome;
+use crate::shared::remaining::active_servers;
 
 /// The exit code if this server does not hold the item.
 const EXIT_NOT_HELD: u8 = 1;
@@ -46,9 +46,9 @@ pub fn items(args: &InspectArgs) -> Outcome {
 }
 
 pub fn why(args: &WhyArgs) -> Outcome {
-    let client = ApiClient::from_args(&args.daemon)?;
+    let client = ApiClient::from_args(&args.inspect.daemon)?;
     let line = client.get_text(&format!("/v1/why/{}", percent_encode(&args.item)))?;
-    if args.json {
+    if args.inspect.json {
         return print_line(line.trim_end());
     }
     let why: ItemExplanation = parse_response(&line)?;
@@ -64,9 +64,7 @@ pub fn explain_item(client: &ApiClient, item: &str) -> Result<ItemExplanation, C
 
 pub fn holds(args: &HoldsArgs) -> Outcome {
     let why = explain_item(&ApiClient::from_args(&args.daemon)?, &args.item)?;
-    let is_active_here =
-        |holder: &HolderStatus| holder.server == why.node && holder.state == ItemState::Active;
-    let is_held = !why.trial && why.holders.iter().any(is_active_here);
+    let is_held = !why.trial && active_servers(&why.holders).contains(&why.node.as_str());
     Ok(if is_held { ExitCode::SUCCESS } else { ExitCode::from(EXIT_NOT_HELD) })
 }
 
@@ -76,11 +74,11 @@ pub fn plan(args: &PlanArgs) -> Outcome {
     what_if.extend(args.up.iter().cloned().map(WhatIf::Up));
     what_if.extend(args.drain.iter().cloned().map(WhatIf::Drain));
     what_if.extend(args.undrain.iter().cloned().map(WhatIf::Undrain));
-    what_if.extend(args.add.iter().map(|add| WhatIf::AddItem { system: add.0.clone(), name: add.1.clone() }));
+    what_if.extend_from_slice(&args.add);
     let request = json!({ "what_if": what_if });
-    let client = ApiClient::from_args(&args.daemon)?;
+    let client = ApiClient::from_args(&args.inspect.daemon)?;
     let plan: Plan = client.send(Method::POST, "/v1/plan", Some(&request), REQUEST_TIMEOUT)?;
-    if args.json {
+    if args.inspect.json {
         print_line(&serde_json::to_string(&plan)?)?;
     } else {
         print(&plan::render(&plan, use_colour()))?;
@@ -89,9 +87,10 @@ pub fn plan(args: &PlanArgs) -> Outcome {
 }
 
 pub fn outages(args: &OutagesArgs) -> Outcome {
-    let since = args.since.map_or(0, |since| clock::wall_millis().saturating_sub(since.millis()));
-    let line = ApiClient::from_args(&args.daemon)?.get_text(&format!("/v1/outages?since_ms={since}"))?;
-    if args.json {
+    let since = args.since.map_or(0, |since| clock::wall_millis().saturating_sub(since.as_millis() as u64));
+    let client = ApiClient::from_args(&args.inspect.daemon)?;
+    let line = client.get_text(&format!("/v1/outages?since_ms={since}"))?;
+    if args.inspect.json {
         return print_line(line.trim_end());
     }
     print(&outages::render(&parse_response(&line)?, use_colour()))

@@ -9,8 +9,7 @@ use std::fmt::Write;
 use flip_core::outages::{EvidenceGap, FullOutageReport, Outage, OutageDurations};
 
 use super::events::format_utc;
-use crate::commands::status::table::plain_row;
-use crate::commands::status::{TableCell, header_row, write_table};
+use crate::commands::status::table::{TableCell, header_row, plain_row, write_table};
 
 /// Formats the report. Ends with a line feed.
 pub fn render(full: &FullOutageReport, colour: bool) -> String {

@@ -4,8 +4,7 @@ use std::fmt::Write;
 
 use flip_core::plan::Plan;
 
-use crate::commands::status::table::plain_row;
-use crate::commands::status::{BOLD, RED, TableCell, YELLOW, colourize, header_row, write_table};
+use crate::commands::status::table::{self, BOLD, RED, TableCell, YELLOW, colourize, header_row, plain_row};
 
 /// Lists the moves, the items that no server would hold, and the loads.
 pub fn render(plan: &Plan, colour: bool) -> String {
@@ -21,7 +20,7 @@ pub fn render(plan: &Plan, colour: bool) -> String {
             row.push(TableCell(list(&change.to), change.to.is_empty().then_some(RED)));
             rows.push(row);
         }
-        write_table(&mut out, &rows, colour);
+        table::write_table(&mut out, &rows, colour);
     }
     if !plan.unheld.is_empty() {
         let names: Vec<_> = plan.unheld.iter().map(|item| format!("{}/{}", item.system, item.item)).collect();
@@ -35,7 +34,7 @@ pub fn render(plan: &Plan, colour: bool) -> String {
         row.push(TableCell(load.after.to_string(), (load.before != load.after).then_some(BOLD)));
         rows.push(row);
     }
-    write_table(&mut out, &rows, colour);
+    table::write_table(&mut out, &rows, colour);
     for note in &plan.notes {
         let _ = writeln!(out, "\n{} {note}", colourize("note:", Some(YELLOW), colour));
     }

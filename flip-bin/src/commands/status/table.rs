@@ -5,16 +5,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
+use std::io::{self, IsTerminal};
 use std::time::Duration;
 
+use crate::commands::output::pluralize;
 use crate::shared::durations::{format_age, format_millis};
+use crate::shared::remaining::active_servers;
 use flip_core::event::ItemState;
 use flip_core::status::{
     AnnouncementStatus, CatalogStatus, CheckHealth, FederationStatus, HolderStatus, ItemStatus, MemberState,
-    MemberStatus, PrivilegeStatus, Status,
+    MemberStatus, PrivilegeStatus, SiteStatus, Status,
 };
 
-const GREEN: &str = "32";
+pub const GREEN: &str = "32";
 pub const YELLOW: &str = "33";
 pub const RED: &str = "31";
 const DIM: &str = "2";
@@ -104,13 +107,8 @@ pub fn write_sites(out: &mut String, sites: &FederationStatus, items: bool, colo
     let titles: &[&str] = &["SITE", "ADDRESS", "STATE", "GLOBAL ITEMS"];
     let mut rows = vec![header_row(&titles[..if items { 4 } else { 3 }])];
     for site in &sites.sites {
-        let style = match site.state.as_str() {
-            "up" => GREEN,
-            "down" => RED,
-            _ => YELLOW,
-        };
         let mut row = plain_row(&[&site.name, &site.address]);
-        row.push(TableCell(site.state.clone(), Some(style)));
+        row.push(TableCell(site.state.clone(), Some(site_style(site))));
         if items {
             row.push(TableCell::plain(site.items.join(", ")));
         }
@@ -119,17 +117,41 @@ pub fn write_sites(out: &mut String, sites: &FederationStatus, items: bool, colo
     write_table(out, &rows, colour);
 }
 
+pub fn site_style(site: &SiteStatus) -> &'static str {
+    match site.state.as_str() {
+        "up" => GREEN,
+        "down" => RED,
+        _ => YELLOW,
+    }
+}
+
+/// Returns the name and the style of a member's state.
+pub const fn member_state(state: MemberState) -> (&'static str, &'static str) {
+    match state {
+        MemberState::Unknown => ("unknown", YELLOW),
+        MemberState::Up => ("up", GREEN),
+        MemberState::Suspect => ("suspect", YELLOW),
+        MemberState::Down => ("down", RED),
+        MemberState::Left => ("left", DIM),
+    }
+}
+
+pub const fn item_style(state: ItemState) -> &'static str {
+    match state {
+        ItemState::Standby => DIM,
+        ItemState::Active => GREEN,
+        ItemState::Acquiring | ItemState::Releasing => YELLOW,
+        ItemState::Failing | ItemState::Unclean => RED,
+    }
+}
+
 /// Describes the catalog in brief. The hints have its problems.
 fn describe_catalog(catalog: &CatalogStatus) -> String {
     let file = match &catalog.hash {
         Some(hash) => format!("config file version {} ({hash})", catalog.version),
         None => "no config file".to_owned(),
     };
-    let edits = match catalog.edits {
-        0 => "no edits".to_owned(),
-        1 => "1 edit".to_owned(),
-        count => format!("{count} edits"),
-    };
+    let edits = if catalog.edits == 0 { "no edits".to_owned() } else { pluralize(catalog.edits, "edit") };
     let pushes = match catalog.pushes {
         0 => String::new(),
         count => format!(", {count} not yet saved on all servers"),
@@ -164,13 +186,7 @@ pub fn members_table(status: &Status, age: Duration) -> Vec<Vec<TableCell>> {
 }
 
 fn member_row(member: &MemberStatus, age: Duration) -> Vec<TableCell> {
-    let (state, style) = match member.state {
-        MemberState::Unknown => ("unknown", YELLOW),
-        MemberState::Up => ("up", GREEN),
-        MemberState::Suspect => ("suspect", YELLOW),
-        MemberState::Down => ("down", RED),
-        MemberState::Left => ("left", DIM),
-    };
+    let (state, style) = member_state(member.state);
     let mut notes = Vec::new();
     if member.is_self {
         notes.push("this node".to_owned());
@@ -220,12 +236,9 @@ fn member_row(member: &MemberStatus, age: Duration) -> Vec<TableCell> {
 
 /// Formats the packet loss to a member, or `-` if it was not measured.
 pub(crate) fn format_loss(member: &MemberStatus) -> String {
-    if is_loss_measured(member) { format!("{:.0} %", member.loss * 100.0) } else { "-".to_owned() }
-}
-
-/// Returns whether the loss was measured: the member answers, or did so until a moment ago.
-pub fn is_loss_measured(member: &MemberStatus) -> bool {
-    !member.is_self && !matches!(member.state, MemberState::Unknown | MemberState::Down | MemberState::Left)
+    // It is measured if the member answers, or did so until a moment ago.
+    let is_measured = !member.is_self && member.state.is_up();
+    if is_measured { format!("{:.0} %", member.loss * 100.0) } else { "-".to_owned() }
 }
 
 /// Describes how many connections a server is still draining for items that have moved, and for how
@@ -234,18 +247,14 @@ pub fn describe_draining(status: &Status, server: &str, age: Duration) -> Option
     let all = status.items.iter().flat_map(|item| &item.older).filter(|drain| drain.server == server);
     let connections: u32 = all.clone().map(|drain| drain.connections).sum();
     let longest = all.map(|drain| drain.left_ms).max()?;
-    let (count, verb) = (count_connections(connections, "open"), if connections == 1 { "is" } else { "are" });
+    let count = pluralize(connections as usize, "open connection");
+    let verb = if connections == 1 { "is" } else { "are" };
     Some(format!("{count} {verb} still served by {server} for up to {}", format_remaining(longest, age)))
-}
-
-fn count_connections(count: u32, kind: &str) -> String {
-    if count == 1 { format!("1 {kind} connection") } else { format!("{count} {kind} connections") }
 }
 
 /// Returns who has an item of a trial, and where flip would have it.
 pub fn describe_trial(item: &ItemStatus) -> String {
-    let active = item.holders.iter().filter(|holder| holder.state == ItemState::Active);
-    let flip: Vec<_> = active.map(|holder| holder.server.as_str()).collect();
+    let flip = active_servers(&item.holders);
     let holder = item.outside.as_ref();
     let has = holder.map_or_else(|| "no server holds it".to_owned(), |host| format!("{host} has it"));
     let would = match (&item.outside, &flip[..]) {
@@ -263,7 +272,7 @@ pub fn items_table(status: &Status, age: Duration) -> Vec<Vec<TableCell>> {
     let mut rows = Vec::new();
     let mut failing_counts: BTreeMap<[String; 3], usize> = BTreeMap::new();
     for item in &status.items {
-        let is_held = item.holders.iter().any(|holder| holder.state == ItemState::Active);
+        let is_held = !active_servers(&item.holders).is_empty();
         for mut row in item_rows(item, &status.node, age) {
             // The answering server has a row of its own for what failed.
             let hooks_fail_remotely =
@@ -319,14 +328,7 @@ fn item_rows(item: &ItemStatus, me: &str, age: Duration) -> Vec<Vec<TableCell>> 
     }
     let mut rows = Vec::new();
     for holder in &item.holders {
-        let state = match holder.state {
-            ItemState::Standby => styled("standby", DIM),
-            ItemState::Acquiring => styled("acquiring", YELLOW),
-            ItemState::Active => styled("active", GREEN),
-            ItemState::Releasing => styled("releasing", YELLOW),
-            ItemState::Failing => styled("failing", RED),
-            ItemState::Unclean => styled("unclean", RED),
-        };
+        let state = styled(holder.state.name(), item_style(holder.state));
         let notes = holder_notes(item, holder, me, age).join(", ");
         rows.push(row(plain(&holder.server), state, Some(holder.since_ms), plain(&notes)));
     }
@@ -334,7 +336,7 @@ fn item_rows(item: &ItemStatus, me: &str, age: Duration) -> Vec<Vec<TableCell>> 
         let note = format!("probably lost: the last holder {server} does not answer");
         rows.push(row(plain(server), styled("silent", RED), None, plain(&note)));
     }
-    let is_active = item.holders.iter().any(|holder| holder.state == ItemState::Active);
+    let is_active = !active_servers(&item.holders).is_empty();
     if !is_active && let Some(outside) = &item.outside {
         let note = "set up outside of flip; not managed";
         rows.push(row(plain(outside), styled("outside", GREEN), None, plain(note)));
@@ -396,12 +398,16 @@ fn holder_notes(item: &ItemStatus, holder: &HolderStatus, me: &str, age: Duratio
         notes.push(HOOKS_FAIL_NOTE.to_owned());
     }
     if is_local {
-        notes.extend(describe_unanswered_checks(item));
+        for check in item.checks.iter().filter(|check| check.unanswered) {
+            let why = check.error.as_deref().unwrap_or("no answer");
+            notes.push(format!("no check result, {}: {why}", check.check));
+        }
         notes.extend(item.announced.as_ref().map(describe_announcement));
     }
     if holder.state == ItemState::Active {
         for drain in &item.older {
-            notes.push(format!("{} at {}", count_connections(drain.connections, "older"), drain.server));
+            let count = pluralize(drain.connections as usize, "older connection");
+            notes.push(format!("{count} at {}", drain.server));
         }
     }
     if is_local && item.commands > 0 {
@@ -415,7 +421,7 @@ fn holder_notes(item: &ItemStatus, holder: &HolderStatus, me: &str, age: Duratio
 
 /// Describes the commands of an item that run here.
 fn describe_commands(count: usize, state: ItemState) -> String {
-    let commands = if count == 1 { "1 command".to_owned() } else { format!("{count} commands") };
+    let commands = pluralize(count, "command");
     match state {
         ItemState::Releasing => format!("waiting for {commands} to exit"),
         _ => format!("{commands} running"),
@@ -436,14 +442,6 @@ fn describe_announcement(status: &AnnouncementStatus) -> String {
     }
 }
 
-/// Describes the checks of an item on the answering node that got no answer.
-fn describe_unanswered_checks(item: &ItemStatus) -> impl Iterator<Item = String> {
-    let checks = item.checks.iter().filter(|check| check.unanswered);
-    checks.map(|check| {
-        format!("no check result, {}: {}", check.check, check.error.as_deref().unwrap_or("no answer"))
-    })
-}
-
 /// Appends rows as a table. Each column is as wide as its widest cell.
 pub fn write_table(out: &mut String, rows: &[Vec<TableCell>], colour: bool) {
     let columns = rows.iter().map(Vec::len).max().unwrap_or(0);
@@ -462,6 +460,11 @@ pub fn write_table(out: &mut String, rows: &[Vec<TableCell>], colour: bool) {
         }
         out.push('\n');
     }
+}
+
+/// Returns whether to write colours to standard output.
+pub fn use_colour() -> bool {
+    io::stdout().is_terminal() && !crate::shared::no_color()
 }
 
 /// Colours a text, but only on a terminal.

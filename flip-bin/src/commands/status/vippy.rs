@@ -13,8 +13,9 @@
 
 use std::fmt::Write;
 
-use flip_core::event::ItemState;
 use flip_core::status::{ItemStatus, Status};
+
+use crate::shared::remaining::active_servers;
 
 /// Formats the whole text. Each line ends with a line feed.
 pub fn render(status: &Status) -> String {
@@ -51,10 +52,9 @@ fn inactive_reason(status: &Status) -> Option<String> {
 }
 
 fn owner<'a>(item: &'a ItemStatus, me: &str) -> &'a str {
-    let active = |holder: &&flip_core::status::HolderStatus| holder.state == ItemState::Active;
-    let mut holders = item.holders.iter().filter(active).map(|holder| holder.server.as_str());
+    let holders = active_servers(&item.holders);
     // If several servers hold the item, this one counts first.
-    match holders.clone().find(|holder| *holder == me).or_else(|| holders.next()) {
+    match holders.iter().find(|holder| **holder == me).or(holders.first()).copied() {
         Some(owner) => owner,
         None if item.wanted.is_empty() => "(unowned)",
         None => "???",

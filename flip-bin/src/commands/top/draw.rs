@@ -1,19 +1,18 @@
 //! Draws `flip top`, for a terminal of 80 columns and 24 lines or more.
 
 use flip_core::event::ItemState;
-use flip_core::status::{ItemStatus, MemberState, MemberStatus, SiteStatus, Status};
+use flip_core::status::{ItemStatus, MemberStatus, SiteStatus, Status};
 use ratatui::Frame;
 use ratatui::layout::Constraint::{Fill, Length, Min};
 use ratatui::layout::{Layout, Rect};
 use ratatui::style::{Color, Modifier, Style, Stylize};
 use ratatui::text::{Line, Span};
-use ratatui::widgets::{
-    Block, Cell, Clear, List, ListItem, ListState, Paragraph, Row, Table, TableState, Wrap,
-};
+use ratatui::widgets::{Block, Cell, Clear, List, ListState, Paragraph, Row, Table, TableState, Wrap};
 
 use super::model::{TopModel, TopPane, TopPopup};
-use crate::commands::status::table::{describe_trial, format_loss};
+use crate::commands::status::table::{self, GREEN, RED, YELLOW, describe_trial, format_loss};
 use crate::shared::durations::format_millis;
+use crate::shared::remaining::active_servers;
 
 /// The maximum number of lines for members, with their heading.
 const MAX_MEMBER_LINES: u16 = 9;
@@ -61,8 +60,7 @@ fn clamp_lines(count: usize, max: u16) -> u16 {
 }
 
 fn title_line(status: &Status, model: &TopModel) -> Line<'static> {
-    let nowhere =
-        status.items.iter().filter(|i| !i.holders.iter().any(|h| h.state == ItemState::Active)).count();
+    let nowhere = status.items.iter().filter(|item| active_servers(&item.holders).is_empty()).count();
     let (word, colour) = if model.connection_error.is_some() {
         ("NO ANSWER".to_owned(), Color::Red)
     } else if !status.has_quorum {
@@ -93,10 +91,6 @@ fn problem_line(status: &Status) -> Line<'static> {
     }
 }
 
-fn header_row(pane: TopPane, model: &TopModel, names: &[&'static str]) -> Row<'static> {
-    Row::new(names.iter().copied().map(Cell::from)).style(header_style(pane, model))
-}
-
 fn header_style(pane: TopPane, model: &TopModel) -> Style {
     if model.focus == pane { Style::new().bold().cyan() } else { Style::new().bold() }
 }
@@ -105,22 +99,34 @@ fn draw_members(frame: &mut Frame, model: &TopModel, area: Rect) {
     let rows = model.members().iter().map(member_row);
     let widths = [Min(8), Length(8), Length(11), Length(9), Length(6), Fill(2)];
     let names = ["MEMBER", "STATE", "SINCE", "RTT", "LOSS", "NOTES"];
-    let table = Table::new(rows, widths)
-        .header(header_row(TopPane::Members, model, &names))
-        .row_highlight_style(highlight(model, TopPane::Members));
-    frame.render_stateful_widget(table, area, &mut TableState::new().with_selected(model.cursors[0]));
+    let header = Row::new(names).style(header_style(TopPane::Members, model));
+    draw_pane(frame, model, TopPane::Members, Table::new(rows, widths).header(header), area);
+}
+
+/// Draws a table in which a row can be selected.
+fn draw_pane(frame: &mut Frame, model: &TopModel, pane: TopPane, table: Table, area: Rect) {
+    let highlight =
+        if model.focus == pane { Style::new().add_modifier(Modifier::REVERSED) } else { Style::new() };
+    let table = table.row_highlight_style(highlight);
+    let selected = model.cursors[pane as usize];
+    frame.render_stateful_widget(table, area, &mut TableState::new().with_selected(selected));
+}
+
+/// Returns the colour for a style of `flip status`.
+fn colour_of(style: &str) -> Color {
+    match style {
+        GREEN => Color::Green,
+        YELLOW => Color::Yellow,
+        RED => Color::Red,
+        _ => Color::DarkGray,
+    }
 }
 
 fn draw_sites(frame: &mut Frame, status: &Status, area: Rect) {
     let row = |site: &SiteStatus| {
-        let colour = match site.state.as_str() {
-            "up" => Color::Green,
-            "down" => Color::Red,
-            _ => Color::Yellow,
-        };
         Row::new([
             Cell::from(site.name.clone()),
-            Cell::from(site.state.clone()).fg(colour),
+            Cell::from(site.state.clone()).fg(colour_of(table::site_style(site))),
             Cell::from(format_millis(site.since_ms)),
             Cell::from(site.items.join(", ")),
         ])
@@ -131,18 +137,8 @@ fn draw_sites(frame: &mut Frame, status: &Status, area: Rect) {
     frame.render_widget(Table::new(rows, widths).header(names), area);
 }
 
-fn highlight(model: &TopModel, pane: TopPane) -> Style {
-    if model.focus == pane { Style::new().add_modifier(Modifier::REVERSED) } else { Style::new() }
-}
-
 fn member_row(member: &MemberStatus) -> Row<'static> {
-    let (state, colour) = match member.state {
-        MemberState::Unknown => ("unknown", Color::Yellow),
-        MemberState::Up => ("up", Color::Green),
-        MemberState::Suspect => ("suspect", Color::Yellow),
-        MemberState::Down => ("down", Color::Red),
-        MemberState::Left => ("left", Color::DarkGray),
-    };
+    let (state, style) = table::member_state(member.state);
     let mut notes = Vec::new();
     if member.is_self {
         notes.push("this node".to_owned());
@@ -165,7 +161,7 @@ fn member_row(member: &MemberStatus) -> Row<'static> {
     let rtt = member.rtt_us.map_or_else(|| "-".to_owned(), |us| format!("{:.2} ms", f64::from(us) / 1000.0));
     Row::new([
         Cell::from(member.id.clone()),
-        Cell::from(state).fg(colour),
+        Cell::from(state).fg(colour_of(style)),
         Cell::from(format_millis(member.since_ms)),
         Cell::from(rtt),
         Cell::from(format_loss(member)),
@@ -186,10 +182,9 @@ fn case_line(member: &MemberStatus) -> Option<Line<'static>> {
 fn draw_items(frame: &mut Frame, model: &TopModel, area: Rect) {
     let rows = model.items().map(item_row);
     let widths = [Length(10), Fill(2), Fill(1), Length(10), Length(11), Fill(2)];
-    let table = Table::new(rows, widths)
-        .header(header_row(TopPane::Items, model, &["SYSTEM", "ITEM", "HOLDER", "STATE", "SINCE", "NOTES"]))
-        .row_highlight_style(highlight(model, TopPane::Items));
-    frame.render_stateful_widget(table, area, &mut TableState::new().with_selected(model.cursors[1]));
+    let names = ["SYSTEM", "ITEM", "HOLDER", "STATE", "SINCE", "NOTES"];
+    let header = Row::new(names).style(header_style(TopPane::Items, model));
+    draw_pane(frame, model, TopPane::Items, Table::new(rows, widths).header(header), area);
 }
 
 /// Returns the row of an item, with its holder or the server that is closest to holding it.
@@ -203,28 +198,18 @@ fn item_row(item: &ItemStatus) -> Row<'static> {
         ItemState::Standby => 5,
     };
     if item.trial {
-        return Row::new([
-            Cell::from(item.system.clone()),
-            Cell::from(item.item.clone()),
-            Cell::from(item.outside.clone().unwrap_or_else(|| "-".to_owned())),
-            Cell::from("trial"),
-            Cell::from("-"),
-            Cell::from(describe_trial(item)),
-        ]);
+        let (holder, notes) = (item.outside.as_deref().unwrap_or("-"), describe_trial(item));
+        let texts: [&str; 6] = [&item.system, &item.item, holder, "trial", "-", &notes];
+        return Row::new(texts.map(str::to_owned));
     }
     let first =
         item.holders.iter().min_by_key(|holder| rank(holder.state)).filter(|h| h.state != ItemState::Standby);
-    let (state, colour) = match first.map(|holder| holder.state) {
-        Some(ItemState::Active) => ("active", Color::Green),
-        Some(ItemState::Acquiring) => ("acquiring", Color::Yellow),
-        Some(ItemState::Releasing) => ("releasing", Color::Yellow),
-        Some(ItemState::Unclean) => ("unclean", Color::Red),
-        Some(ItemState::Failing) => ("failing", Color::Red),
-        Some(ItemState::Standby) | None if item.outside.is_some() => ("outside", Color::Green),
-        Some(ItemState::Standby) | None => ("nowhere", Color::Red),
+    let (state, colour) = match first {
+        Some(holder) => (holder.state.name(), colour_of(table::item_style(holder.state))),
+        None if item.outside.is_some() => ("outside", Color::Green),
+        None => ("nowhere", Color::Red),
     };
-    let active: Vec<_> =
-        item.holders.iter().filter(|h| h.state == ItemState::Active).map(|h| h.server.as_str()).collect();
+    let active = active_servers(&item.holders);
     let holder = match first {
         _ if !active.is_empty() => active.join(", "),
         Some(holder) => holder.server.clone(),
@@ -329,7 +314,7 @@ fn draw_popup(frame: &mut Frame, popup: &TopPopup, model: &TopModel) {
         }
         TopPopup::Choose { item, servers, at: chosen } => {
             let at = inner(u16::try_from(servers.len()).unwrap_or(u16::MAX).max(1));
-            let list = List::new(servers.iter().map(|server| ListItem::new(server.as_str())))
+            let list = List::new(servers.iter().map(String::as_str))
                 .highlight_style(Style::new().add_modifier(Modifier::REVERSED))
                 .block(framed(&format!("move {item} to")));
             frame.render_stateful_widget(list, at, &mut ListState::default().with_selected(Some(*chosen)));

@@ -14,14 +14,15 @@ mod tests;
 use std::io::{self, IsTerminal};
 use std::process::ExitCode;
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
+use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
 
 use anyhow::anyhow;
 use flip_core::record::Record;
 use flip_core::status::Status;
 use hyper::Method;
-use ratatui::crossterm::event::{self, KeyCode, KeyEvent, KeyEventKind, KeyModifiers};
+use ratatui::crossterm::event::{self, Event, KeyCode, KeyEventKind, KeyModifiers};
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::cli::ClientArgs;
@@ -29,14 +30,12 @@ use crate::client::{ApiClient, ClientError, REQUEST_TIMEOUT, parse_response, per
 use crate::commands::inspect;
 use crate::shared::explain;
 use crate::shared::outcome::{Failure, Outcome};
-use model::{KeyEffect, TopKey, TopModel, TopPopup, TopRequest};
+use model::{KeyEffect, TopModel, TopPopup, TopRequest};
 
 /// The pause before reconnecting to the daemon.
 const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 /// How long the answer of the daemon stays in the last line.
 const RESPONSE_DISPLAY_PERIOD: Duration = Duration::from_secs(8);
-/// The number of lines of a page.
-const PAGE_LINES: i16 = 10;
 
 enum TopMessage {
     Status(Box<Status>),
@@ -46,16 +45,15 @@ enum TopMessage {
     Why(String, String),
     /// The answer to a command, and whether it is a refusal.
     Response(String, bool),
-    Key(KeyEvent),
-    /// The terminal was resized.
-    Resize,
+    /// A key was pressed, or the terminal was resized.
+    Terminal(Event),
     TerminalClosed,
 }
 
 pub fn run(args: ClientArgs) -> Outcome {
     if !io::stdout().is_terminal() || !io::stdin().is_terminal() {
         let error = anyhow!("flip top requires a terminal; in scripts, use flip status --watch --json");
-        return Err(Failure { code: 1, error });
+        return Err(error.into());
     }
     // This comes before any change of the terminal, so that an error appears on the ordinary
     // screen.
@@ -63,23 +61,18 @@ pub fn run(args: ClientArgs) -> Outcome {
     client.get_text("/v1/status")?;
     let args = Arc::new(args);
     let (messages, inbox) = channel();
-    spawn_stream_reader(&args, &messages, |_| "/v1/status/watch".to_owned(), parse_status);
+    spawn_stream_reader(&args, &messages, |_| "/v1/status/watch".to_owned(), TopMessage::Status);
     let events_after = |last_seq: u64| format!("/v1/events?from={}", last_seq + 1);
-    spawn_stream_reader(&args, &messages, events_after, parse_event);
+    spawn_stream_reader(&args, &messages, events_after, TopMessage::Event);
     let keys = messages.clone();
     std::thread::spawn(move || {
-        loop {
-            let message = match event::read() {
-                Ok(event::Event::Key(key)) if key.kind != KeyEventKind::Release => TopMessage::Key(key),
-                Ok(event::Event::Resize(..)) => TopMessage::Resize,
-                Ok(_) => continue,
-                Err(_) => TopMessage::TerminalClosed,
-            };
-            let gone = matches!(message, TopMessage::TerminalClosed);
-            if keys.send(message).is_err() || gone {
+        while let Ok(event) = event::read() {
+            if keys.send(TopMessage::Terminal(event)).is_err() {
                 return;
             }
         }
+        // The program may be exiting by now.
+        let _ = keys.send(TopMessage::TerminalClosed);
     });
     let mut terminal = ratatui::try_init()?;
     let result = run_event_loop(&mut terminal, &args, &messages, &inbox);
@@ -98,13 +91,9 @@ fn run_event_loop(
     loop {
         terminal.draw(|frame| draw::draw(frame, &model))?;
         // The screen is drawn at least once a second, because ages grow and answers expire.
-        let first = match inbox.recv_timeout(Duration::from_secs(1)) {
-            Ok(message) => Some(message),
-            Err(RecvTimeoutError::Timeout) => None,
-            Err(RecvTimeoutError::Disconnected) => return Ok(ExitCode::SUCCESS),
-        };
+        let first = inbox.recv_timeout(Duration::from_secs(1)).ok();
         // All waiting messages are drawn together.
-        for message in first.into_iter().chain(std::iter::from_fn(|| inbox.try_recv().ok())) {
+        for message in first.into_iter().chain(inbox.try_iter()) {
             match message {
                 TopMessage::Status(status) => model.set_status(*status),
                 TopMessage::Event(record) => {
@@ -116,17 +105,19 @@ fn run_event_loop(
                     model.last_response = Some((text, refused));
                     response_at = Some(std::time::Instant::now());
                 }
-                TopMessage::Resize => {}
                 TopMessage::TerminalClosed => return Ok(ExitCode::SUCCESS),
-                TopMessage::Key(key) => {
-                    match translate_key(key).map_or(KeyEffect::Nothing, |key| model.handle_key(key)) {
+                TopMessage::Terminal(Event::Key(key)) if key.kind != KeyEventKind::Release => {
+                    // Ctrl-C quits even if a window is open.
+                    if key.code == KeyCode::Char('c') && key.modifiers.contains(KeyModifiers::CONTROL) {
+                        return Ok(ExitCode::SUCCESS);
+                    }
+                    match model.handle_key(key.code) {
                         KeyEffect::Nothing => {}
                         KeyEffect::Quit => return Ok(ExitCode::SUCCESS),
-                        KeyEffect::Send(request) => {
-                            spawn_request(Arc::clone(args), request, messages.clone())
-                        }
+                        KeyEffect::Send(request) => spawn_request(args, request, messages),
                     }
                 }
+                TopMessage::Terminal(_) => {}
             }
         }
         if response_at.is_some_and(|at| at.elapsed() > RESPONSE_DISPLAY_PERIOD) {
@@ -135,39 +126,13 @@ fn run_event_loop(
     }
 }
 
-fn translate_key(key: KeyEvent) -> Option<TopKey> {
-    Some(match key.code {
-        KeyCode::Char('c') if key.modifiers.contains(KeyModifiers::CONTROL) => TopKey::Quit,
-        KeyCode::Up => TopKey::Up,
-        KeyCode::Down => TopKey::Down,
-        KeyCode::PageUp => TopKey::Page(-PAGE_LINES),
-        KeyCode::PageDown => TopKey::Page(PAGE_LINES),
-        KeyCode::Tab => TopKey::Tab,
-        KeyCode::Enter => TopKey::Enter,
-        KeyCode::Esc => TopKey::Escape,
-        KeyCode::Backspace => TopKey::Backspace,
-        KeyCode::Char(letter) => TopKey::Char(letter),
-        _ => return None,
-    })
-}
-
-fn parse_status(_last_seq: &mut u64, data: &str) -> Result<TopMessage, ClientError> {
-    parse_response(data).map(TopMessage::Status)
-}
-
-fn parse_event(last_seq: &mut u64, data: &str) -> Result<TopMessage, ClientError> {
-    let record: Box<Record> = parse_response(data)?;
-    *last_seq = record.seq;
-    Ok(TopMessage::Event(record))
-}
-
-/// Reads a stream in a thread of its own, and reopens it when it ends. `path` and `read` get the
+/// Reads a stream in a thread of its own, and reopens it when it ends. `path` gets the
 /// sequence number of the last event that was received.
-fn spawn_stream_reader(
+fn spawn_stream_reader<T: DeserializeOwned + 'static>(
     args: &Arc<ClientArgs>,
     to: &Sender<TopMessage>,
     path: impl Fn(u64) -> String + Send + 'static,
-    read: impl Fn(&mut u64, &str) -> Result<TopMessage, ClientError> + Send + 'static,
+    to_message: fn(T) -> TopMessage,
 ) {
     let (args, to) = (Arc::clone(args), to.clone());
     std::thread::spawn(move || {
@@ -177,8 +142,11 @@ fn spawn_stream_reader(
             let why = match stream {
                 Ok(events) => {
                     for event in events.filter(|event| event.kind.is_empty()) {
-                        let message = read(&mut last_seq, &event.data)
-                            .unwrap_or_else(|error| TopMessage::Disconnected(format_error(error)));
+                        let message = parse_response(&event.data)
+                            .map_or_else(|error| TopMessage::Disconnected(format_error(error)), to_message);
+                        if let TopMessage::Event(record) = &message {
+                            last_seq = record.seq;
+                        }
                         if to.send(message).is_err() {
                             return;
                         }
@@ -198,7 +166,8 @@ fn spawn_stream_reader(
 }
 
 /// Sends a command to the daemon in a thread of its own, so that the screen keeps updating.
-fn spawn_request(args: Arc<ClientArgs>, request: TopRequest, to: Sender<TopMessage>) {
+fn spawn_request(args: &Arc<ClientArgs>, request: TopRequest, to: &Sender<TopMessage>) {
+    let (args, to) = (Arc::clone(args), to.clone());
     std::thread::spawn(move || {
         let result = ApiClient::from_args(&args).and_then(|client| send_request(&client, &request));
         // The program may be exiting by now.

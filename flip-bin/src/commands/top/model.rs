@@ -2,11 +2,15 @@
 
 use std::collections::VecDeque;
 
-use flip_core::event::ItemState;
 use flip_core::status::{ItemStatus, MemberStatus, Status};
+use ratatui::crossterm::event::KeyCode;
+
+use crate::shared::remaining::active_servers;
 
 /// The number of events that are kept for scrolling.
 pub const MAX_EVENTS: usize = 500;
+/// The number of lines of a page.
+const PAGE_LINES: i16 = 10;
 
 /// The part of the screen that the arrow keys move in.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -39,21 +43,6 @@ pub enum TopRequest {
     Why(String),
     Announce(String),
     Retry(String),
-}
-
-/// A key that has a meaning here.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum TopKey {
-    Up,
-    Down,
-    Page(i16),
-    Tab,
-    Enter,
-    Escape,
-    Backspace,
-    /// Quits the program, even if a window is open.
-    Quit,
-    Char(char),
 }
 
 /// The effect of a key.
@@ -113,59 +102,53 @@ impl TopModel {
         })
     }
 
-    pub fn handle_key(&mut self, key: TopKey) -> KeyEffect {
-        if key == TopKey::Quit {
-            return KeyEffect::Quit;
+    pub fn handle_key(&mut self, key: KeyCode) -> KeyEffect {
+        let is_typed = matches!(key, KeyCode::Char(_) | KeyCode::Tab | KeyCode::Enter | KeyCode::Backspace);
+        if !is_typed && key != KeyCode::Esc && lines_moved(key) == 0 {
+            // A key without a meaning does not even close a window.
+            return KeyEffect::Nothing;
         }
         if let Some(popup) = self.popup.take() {
             return self.handle_popup_key(popup, key);
         }
         match key {
-            TopKey::Up => self.move_cursor(-1),
-            TopKey::Down => self.move_cursor(1),
-            TopKey::Page(by) => self.move_cursor(isize::from(by)),
-            TopKey::Tab => {
+            KeyCode::Tab => {
                 self.focus = match self.focus {
                     TopPane::Members => TopPane::Items,
                     TopPane::Items => TopPane::Events,
                     TopPane::Events => TopPane::Members,
                 }
             }
-            TopKey::Escape if !self.filter.is_empty() => self.filter.clear(),
-            TopKey::Quit | TopKey::Char('q') | TopKey::Escape => return KeyEffect::Quit,
-            TopKey::Char('/') => self.popup = Some(TopPopup::Filter),
-            TopKey::Char('?') => self.popup = Some(help()),
-            TopKey::Char('d') => return self.toggle_drain(),
-            TopKey::Char('w') | TopKey::Enter if self.selected_item().is_some() => {
+            KeyCode::Esc if !self.filter.is_empty() => self.filter.clear(),
+            KeyCode::Char('q') | KeyCode::Esc => return KeyEffect::Quit,
+            KeyCode::Char('/') => self.popup = Some(TopPopup::Filter),
+            KeyCode::Char('?') => self.popup = Some(help()),
+            KeyCode::Char('d') => return self.toggle_drain(),
+            KeyCode::Char('w') | KeyCode::Enter if self.selected_item().is_some() => {
                 return self.request_for_selected_item(TopRequest::Why);
             }
-            TopKey::Char('m') => self.open_move_popup(),
-            TopKey::Char('a') => return self.request_for_selected_item(TopRequest::Announce),
-            TopKey::Char('r') => return self.request_for_selected_item(TopRequest::Retry),
-            TopKey::Enter | TopKey::Backspace | TopKey::Char(_) => {}
+            KeyCode::Char('m') => self.open_move_popup(),
+            KeyCode::Char('a') => return self.request_for_selected_item(TopRequest::Announce),
+            KeyCode::Char('r') => return self.request_for_selected_item(TopRequest::Retry),
+            _ => self.move_cursor(lines_moved(key).into()),
         }
         self.clamp_cursors();
         KeyEffect::Nothing
     }
 
-    fn handle_popup_key(&mut self, popup: TopPopup, key: TopKey) -> KeyEffect {
+    fn handle_popup_key(&mut self, popup: TopPopup, key: KeyCode) -> KeyEffect {
         match (popup, key) {
-            (TopPopup::Confirm { request, .. }, TopKey::Enter | TopKey::Char('y')) => {
+            (TopPopup::Confirm { request, .. }, KeyCode::Enter | KeyCode::Char('y')) => {
                 return KeyEffect::Send(request);
             }
-            (TopPopup::Confirm { .. }, _) | (_, TopKey::Escape) => {}
-            (TopPopup::Text { title, text, scroll }, TopKey::Up | TopKey::Down | TopKey::Page(_)) => {
-                let by = match key {
-                    TopKey::Up => -1,
-                    TopKey::Page(by) => by,
-                    _ => 1,
-                };
+            (TopPopup::Confirm { .. }, _) | (_, KeyCode::Esc) => {}
+            (TopPopup::Text { title, text, scroll }, _) if lines_moved(key) != 0 => {
                 let lines = u16::try_from(text.lines().count()).unwrap_or(u16::MAX);
-                let scroll = scroll.saturating_add_signed(by).min(lines.saturating_sub(1));
+                let scroll = scroll.saturating_add_signed(lines_moved(key)).min(lines.saturating_sub(1));
                 self.popup = Some(TopPopup::Text { title, text, scroll });
             }
             (TopPopup::Text { .. }, _) => {}
-            (TopPopup::Choose { item, servers, at }, TopKey::Enter) => {
+            (TopPopup::Choose { item, servers, at }, KeyCode::Enter) => {
                 let system = self.items().find(|i| i.item == item).map(|i| i.system.clone());
                 if let (Some(to), Some(system)) = (servers.get(at).cloned(), system) {
                     return KeyEffect::Send(TopRequest::Move { system, item, to });
@@ -173,17 +156,17 @@ impl TopModel {
             }
             (TopPopup::Choose { item, servers, at }, key) => {
                 let at = match key {
-                    TopKey::Up => at.saturating_sub(1),
-                    TopKey::Down => (at + 1).min(servers.len().saturating_sub(1)),
+                    KeyCode::Up => at.saturating_sub(1),
+                    KeyCode::Down => (at + 1).min(servers.len().saturating_sub(1)),
                     _ => at,
                 };
                 self.popup = Some(TopPopup::Choose { item, servers, at });
             }
-            (TopPopup::Filter, TopKey::Enter) => self.focus = TopPane::Items,
+            (TopPopup::Filter, KeyCode::Enter) => self.focus = TopPane::Items,
             (TopPopup::Filter, key) => {
                 match key {
-                    TopKey::Char(letter) => self.filter.push(letter),
-                    TopKey::Backspace => drop(self.filter.pop()),
+                    KeyCode::Char(letter) => self.filter.push(letter),
+                    KeyCode::Backspace => drop(self.filter.pop()),
                     _ => {}
                 }
                 self.popup = Some(TopPopup::Filter);
@@ -202,9 +185,8 @@ impl TopModel {
         if member.drained {
             return KeyEffect::Send(TopRequest::Undrain(id));
         }
-        let held =
-            |item: &&ItemStatus| item.holders.iter().any(|h| h.server == id && h.state == ItemState::Active);
-        let held = self.status.iter().flat_map(|s| &s.items).filter(held).count();
+        let items = self.status.iter().flat_map(|status| &status.items);
+        let held = items.filter(|item| active_servers(&item.holders).contains(&id.as_str())).count();
         let question = format!("Move the {held} items of {id} to other servers until {id} is undrained?");
         self.popup = Some(TopPopup::Confirm { question, request: TopRequest::Drain(id) });
         KeyEffect::Nothing
@@ -212,10 +194,9 @@ impl TopModel {
 
     fn open_move_popup(&mut self) {
         let Some(item) = self.selected_item() else { return };
-        let holds =
-            |id: &String| item.holders.iter().any(|h| h.server == *id && h.state == ItemState::Active);
+        let active = active_servers(&item.holders);
         let servers = self.members().iter().filter(|m| !m.arbiter).map(|m| m.id.clone());
-        let servers = servers.filter(|id| !holds(id)).collect();
+        let servers = servers.filter(|id| !active.contains(&id.as_str())).collect();
         let item = item.item.clone();
         self.popup = Some(TopPopup::Choose { item, servers, at: 0 });
     }
@@ -229,12 +210,9 @@ impl TopModel {
     }
 
     fn move_cursor(&mut self, by: isize) {
-        let (at, by) = match self.focus {
-            TopPane::Members => (&mut self.cursors[0], by),
-            TopPane::Items => (&mut self.cursors[1], by),
-            // Up is back in time.
-            TopPane::Events => (&mut self.cursors[2], -by),
-        };
+        // Among the events, up is back in time.
+        let by = if self.focus == TopPane::Events { -by } else { by };
+        let at = &mut self.cursors[self.focus as usize];
         *at = at.saturating_add_signed(by);
     }
 
@@ -243,6 +221,17 @@ impl TopModel {
         for (at, most) in self.cursors.iter_mut().zip(most) {
             *at = (*at).min(most.saturating_sub(1));
         }
+    }
+}
+
+/// Returns by how many lines a key moves down.
+const fn lines_moved(key: KeyCode) -> i16 {
+    match key {
+        KeyCode::Up => -1,
+        KeyCode::Down => 1,
+        KeyCode::PageUp => -PAGE_LINES,
+        KeyCode::PageDown => PAGE_LINES,
+        _ => 0,
     }
 }
 

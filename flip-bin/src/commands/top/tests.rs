@@ -4,9 +4,10 @@ use flip_core::event::ItemState;
 use flip_core::status::{CaseStatus, FederationStatus, HolderStatus, MemberState, SiteStatus, Status};
 use ratatui::Terminal;
 use ratatui::backend::TestBackend;
+use ratatui::crossterm::event::KeyCode;
 
 use super::draw::draw;
-use super::model::{KeyEffect, TopKey, TopModel, TopPane, TopPopup, TopRequest};
+use super::model::{KeyEffect, TopModel, TopPane, TopPopup, TopRequest};
 
 /// Returns a status of three servers and four items; `db` is moving away from the third server.
 fn status() -> Status {
@@ -109,36 +110,36 @@ fn problems_come_first() {
 #[test]
 fn drain_needs_confirmation_and_undrain_does_not() {
     let mut model = model();
-    assert_eq!(model.handle_key(TopKey::Char('d')), KeyEffect::Nothing);
+    assert_eq!(model.handle_key(KeyCode::Char('d')), KeyEffect::Nothing);
     assert!(picture(&model).contains("Move the 3 items of a to other servers"), "{}", picture(&model));
-    assert_eq!(model.handle_key(TopKey::Char('n')), KeyEffect::Nothing);
+    assert_eq!(model.handle_key(KeyCode::Char('n')), KeyEffect::Nothing);
     assert_eq!(model.popup, None);
-    model.handle_key(TopKey::Char('d'));
-    assert_eq!(model.handle_key(TopKey::Char('y')), KeyEffect::Send(TopRequest::Drain("a".to_owned())));
+    model.handle_key(KeyCode::Char('d'));
+    assert_eq!(model.handle_key(KeyCode::Char('y')), KeyEffect::Send(TopRequest::Drain("a".to_owned())));
     model.status.as_mut().unwrap().members[1].drained = true;
-    model.handle_key(TopKey::Down);
-    assert_eq!(model.handle_key(TopKey::Char('d')), KeyEffect::Send(TopRequest::Undrain("b".to_owned())));
+    model.handle_key(KeyCode::Down);
+    assert_eq!(model.handle_key(KeyCode::Char('d')), KeyEffect::Send(TopRequest::Undrain("b".to_owned())));
 }
 
 #[test]
 fn why_is_asked_of_the_selected_item() {
     let mut model = model();
-    assert_eq!(model.handle_key(TopKey::Enter), KeyEffect::Nothing, "no item is selected among members");
-    model.handle_key(TopKey::Tab);
-    model.handle_key(TopKey::Down);
+    assert_eq!(model.handle_key(KeyCode::Enter), KeyEffect::Nothing, "no item is selected among members");
+    model.handle_key(KeyCode::Tab);
+    model.handle_key(KeyCode::Down);
     assert_eq!(model.focus, TopPane::Items);
-    assert_eq!(model.handle_key(TopKey::Char('w')), KeyEffect::Send(TopRequest::Why("mail".to_owned())));
-    model.handle_key(TopKey::Char('/'));
+    assert_eq!(model.handle_key(KeyCode::Char('w')), KeyEffect::Send(TopRequest::Why("mail".to_owned())));
+    model.handle_key(KeyCode::Char('/'));
     for letter in "cr".chars() {
-        model.handle_key(TopKey::Char(letter));
+        model.handle_key(KeyCode::Char(letter));
     }
     assert!(picture(&model).contains("cr_"));
-    model.handle_key(TopKey::Enter);
+    model.handle_key(KeyCode::Enter);
     assert_eq!(model.items().count(), 1);
-    assert_eq!(model.handle_key(TopKey::Enter), KeyEffect::Send(TopRequest::Why("cron".to_owned())));
-    assert_eq!(model.handle_key(TopKey::Escape), KeyEffect::Nothing, "the filter ends first");
+    assert_eq!(model.handle_key(KeyCode::Enter), KeyEffect::Send(TopRequest::Why("cron".to_owned())));
+    assert_eq!(model.handle_key(KeyCode::Esc), KeyEffect::Nothing, "the filter ends first");
     assert_eq!(model.items().count(), 4);
-    assert_eq!(model.handle_key(TopKey::Escape), KeyEffect::Quit);
+    assert_eq!(model.handle_key(KeyCode::Esc), KeyEffect::Quit);
 }
 
 #[test]
@@ -148,12 +149,12 @@ fn long_answers_scroll_and_selections_stay_inside() {
     model.popup = Some(TopPopup::Text { title: "why".to_owned(), text, scroll: 0 });
     assert!(picture(&model).contains("line 0") && !picture(&model).contains("line 60"));
     for _ in 0..6 {
-        model.handle_key(TopKey::Page(10));
+        model.handle_key(KeyCode::PageDown);
     }
     assert!(picture(&model).contains("line 60"), "{}", picture(&model));
-    model.handle_key(TopKey::Escape);
+    model.handle_key(KeyCode::Esc);
     for _ in 0..9 {
-        model.handle_key(TopKey::Down);
+        model.handle_key(KeyCode::Down);
     }
     assert_eq!(model.cursors[0], 2);
     let mut fewer = status();

@@ -1,101 +1,74 @@
--- Routes a failover address of Hetzner's dedicated servers to the server that holds the item.
+-- Routes a failover address of Hetzner's dedicated servers to this server. See docs/clouds.md.
 --
--- item: the failover address. Settings: `server_ip` (this server's main address; put it under the
--- server's `config`), `user` and `password` of the Robot web service, else the variables
--- HETZNER_USER and HETZNER_PASSWORD; `pause` (10000), the milliseconds after which it asks again
--- while another switch of the address is under way.
---
--- Hetzner answers when the address is routed: after 40 to 60 seconds, at most 180. So the system
--- needs `"timeout": 240000`.
---
--- The holder asks for the route; the server that lets go changes nothing, because the next one
--- takes it.
+-- Hetzner answers when the address is routed: after 40 to 60 seconds, at most 180. So the system needs
+-- `"timeout": 240000`. An account may ask for 50 switches and 100 states an hour, and three refused
+-- logins block the server for ten minutes.
 
--- The longest switch, and the least time that a hook needs for a usual one, in milliseconds.
-local SWITCH, LEAST = 180000, 60000
--- Three refused logins block this server's address at Hetzner for so many seconds.
-local BLOCK = 600
+local api, encode = require("api"), require("encode")
 
-local DIGITS = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/"
+local LONGEST_SWITCH, LEAST_TIMEOUT, BLOCK_SECONDS = 180000, 60000, 600
 
-local function base64(text)
-  local out = {}
-  for at = 1, #text, 3 do
-    local a, b, c = text:byte(at, at + 2)
-    local n = a * 65536 + (b or 0) * 256 + (c or 0)
-    for place = 3, 0, -1 do
-      local digit = n // 64 ^ place % 64 + 1
-      local padding = (place == 1 and b == nil) or (place == 0 and c == nil)
-      table.insert(out, if padding then "=" else DIGITS:sub(digit, digit))
-    end
+-- Returns the status, the code of an error, and the server to which the address is routed.
+local function robot(config, method, body)
+  local user, password = api.secret(config, "user", "HETZNER_USER"), api.secret(config, "password", "HETZNER_PASSWORD")
+  local refusal, answer = `hetzner_failover: {flip.sha256(`{user}:{password}`)} is refused`, nil
+  local function send()
+    answer = api.request("Hetzner", {
+      method = method,
+      url = `{config.endpoint or "https://robot-ws.your-server.de"}/failover/{config.ip or flip.item}`,
+      headers = { authorization = `Basic {encode.base64(`{user}:{password}`)}`, ["content-type"] = "application/x-www-form-urlencoded" },
+      body = body, timeout = body and LONGEST_SWITCH, proxy = config.proxy,
+    }, { 500 })
+    return answer.status == 401 or nil
   end
-  return table.concat(out)
+  -- Queries take turns inside the cache, so only one of them tries a wrong password.
+  if body then
+    send()
+  elseif flip.cached(refusal, BLOCK_SECONDS, send) then
+    error(`Hetzner refuses user {user} with this password; flip asks again with another, or after 10 minutes`, 0)
+  end
+  return answer.status, answer.body:match('"code":%s*"(.-)"'), answer.body:match('"active_server_ip":%s*"(.-)"')
 end
 
-local function need(value, name)
-  if value == nil or value == "" then
-    error("`" .. name .. "` is missing in the settings")
-  end
-  return value
+local function observe(_, config)
+  -- `down` does nothing, so a daemon that starts need not know.
+  if flip.reason == "adopted" then return false end
+  local status, code, server = robot(config, "GET")
+  if status ~= 200 then error(`Hetzner answered {status}: {code}`, 0) end
+  return server == api.need(config, "server_ip"), `Hetzner routes it to {server}`
 end
 
--- Hetzner refused this login a short while ago. flip repeats a hook that failed at once, and the
--- fact keeps that from being three logins. Two digits of the hash tell another password, and do not
--- give this one away.
-local function refused(login)
-  local ok, facts = pcall(flip.get_facts, flip.node)
-  local last = if ok then facts.hetzner_refused else nil
-  return last ~= nil and last.login == login and os.time() - last.at < BLOCK
+local function alive(_, config)
+  local own, pause = api.need(config, "server_ip"), config.pause or 10000
+  if flip.timeout < LEAST_TIMEOUT then
+    return false, `Hetzner needs 40 to 60 s for a switch, and hooks of this system have {flip.timeout / 1000} s: set its "timeout" to 240000`
+  end
+  if flip.cached("hetzner_failover: limit", BLOCK_SECONDS) then
+    return flip.later(6 * pause, "Hetzner's limit of 50 switches an hour is used up")
+  end
+  -- If this is refused by its own limit, the switch tells.
+  local _, _, server = robot(config, "GET")
+  if server == own then return true end
+  local lock = `hetzner_failover: {config.ip or flip.item} is leaving {server}`
+  if flip.cached(lock, 4 * pause / 1000) then return flip.later(pause, "another switch of the address is under way") end
+  local status, code = robot(config, "POST", encode.form({ active_server_ip = own }))
+  if status == 200 or code == "FAILOVER_ALREADY_ROUTED" then
+    return true
+  elseif code == "FAILOVER_LOCKED" then
+    flip.cached(lock, 0, os.time)
+    return flip.later(pause, "another switch of the address is under way")
+  elseif code == "RATE_LIMIT_EXCEEDED" then
+    flip.cached("hetzner_failover: limit", 0, os.time)
+    return flip.later(6 * pause, "Hetzner's limit of 50 switches an hour is used up")
+  end
+  return false, `Hetzner answered {status}: {code}`
 end
 
 return {
-  alive = function(item, config)
-    local address = if type(item) == "table" then item.name else item
-    local user = need(config.user or flip.env("HETZNER_USER"), "user")
-    local password = need(config.password or flip.env("HETZNER_PASSWORD"), "password")
-    local server = need(config.server_ip, "server_ip")
-    -- Older versions of flip do not say it.
-    local time = flip.timeout or SWITCH
-    if time < LEAST then
-      return false, `Hetzner needs 40 to 60 s for a switch, and hooks of this system have {time / 1000} s: set its "timeout" to 240000`
-    end
-    local login = flip.sha256(user .. ":" .. password):sub(1, 2)
-    local wrong = `Hetzner refuses user {user} with this password; flip asks again with another, or after 10 minutes`
-    if refused(login) then
-      return false, wrong
-    end
-    local began = os.clock()
-    while true do
-      -- `endpoint` is for trials against a server of one's own.
-      local answer = flip.http({
-        method = "POST",
-        url = (config.endpoint or "https://robot-ws.your-server.de") .. "/failover/" .. address,
-        headers = {
-          authorization = "Basic " .. base64(user .. ":" .. password),
-          ["content-type"] = "application/x-www-form-urlencoded",
-        },
-        body = "active_server_ip=" .. server,
-        timeout = SWITCH,
-      })
-      local function says(code)
-        return answer.body:find(code, 1, true) ~= nil
-      end
-      -- The second: it is routed here already, which is what was wanted.
-      if answer.status == 200 or (answer.status == 409 and says("FAILOVER_ALREADY_ROUTED")) then
-        return true
-      end
-      if answer.status == 401 then
-        pcall(flip.set_fact, "hetzner_refused", { login = login, at = os.time() })
-        return false, wrong
-      end
-      -- Another switch of this address is under way. 50 requests an hour are allowed.
-      local pause = config.pause or 10000
-      local left = time - (os.clock() - began) * 1000
-      if not (answer.status == 409 and says("FAILOVER_LOCKED")) or left < 2 * pause then
-        return false, `Hetzner answered {answer.status}: {answer.body}`
-      end
-      flip.sleep(pause)
-    end
-  end,
+  settings = { "server_ip", "user", "password", "password_file", "pause", "endpoint", "proxy" },
+  observe_interval = 1800000,
+  observe = observe,
+  alive = alive,
+  -- The next holder takes the address.
   down = function() end,
 }

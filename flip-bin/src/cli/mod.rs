@@ -554,8 +554,15 @@ pub struct HookRunArgs {
     pub system: String,
     /// The hook.
     pub hook: HookArg,
-    /// The item, as in `data` of the config.
-    pub item: String,
+    /// The item, as in `data` of the config. `items` takes none.
+    #[arg(required_if_eq_any = ["alive", "down", "check", "observe", "announce", "post"].map(|hook| ("hook", hook)))]
+    pub item: Option<String>,
+    /// Answers the script's HTTP requests from this file, and fails if they differ from it. Nothing waits.
+    #[arg(long, value_name = "FILE")]
+    pub answers: Option<PathBuf>,
+    /// Writes such a file from the real answers, without secrets.
+    #[arg(long, value_name = "FILE", conflicts_with = "answers")]
+    pub record: Option<PathBuf>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -566,6 +573,14 @@ pub enum HookArg {
     Down,
     /// Checks the item.
     Check,
+    /// Asks the script whether the item is here.
+    Observe,
+    /// Announces the item.
+    Announce,
+    /// Runs the script under `post`, as after the item has arrived.
+    Post,
+    /// Prints the list of the script under `pool`.
+    Items,
 }
 
 #[derive(Debug, Args)]

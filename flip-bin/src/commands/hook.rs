@@ -3,22 +3,27 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
+use std::path::Path;
 use std::process::ExitCode;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use flip_core::config::{CheckKind, Config};
+use anyhow::Context as _;
+use flip_core::config::{CheckKind, Config, System};
 use flip_core::event::Reason;
 use flip_core::id::{CheckRef, ItemRef};
 use flip_core::io::CheckCall;
 use flip_core::status::Status;
-use flip_core::{HookAction, HookCall, Lifetime, Node, Start};
+use flip_core::{Change, HookAction, HookCall, Lifetime, Node, PostCall, Start};
 use flip_systems::files::ConfigBundle;
 use flip_systems::lua::host::{HostFuture, ScriptLogLine};
+use flip_systems::lua::recording::Recording;
 use flip_systems::lua::{
-    CallReport, Engine, EngineSetup, Host, Log, LuaChecks, LuaSystem, ScriptHook, ScriptOutcome,
+    CallReport, Engine, EngineSetup, Host, Log, LuaChecks, LuaPost, LuaSystem, ScriptCall, ScriptHook,
+    ScriptOutcome, pool,
 };
 use flip_systems::system::Context;
+use flip_systems::system::post::Post;
 use flip_systems::{Checks, OpenError, Systems, clock};
 
 use crate::cli::{HookArg, HookRunArgs};
@@ -30,45 +35,112 @@ use crate::shared::outcome::Outcome;
 const EXIT_NOT_RUN: u8 = 2;
 
 pub fn run(args: &HookRunArgs) -> Outcome {
-    let ConfigBundle { config, warnings, scripts, .. } = match config::read_cluster_config(&args.config) {
+    let ConfigBundle { config, scripts, .. } = match config::read_cluster_config(&args.config) {
         Ok(read) => read,
         Err(ConfigLoadError(text)) => return not_run(&text),
     };
-    if !warnings.is_empty() {
-        config::print_problems(&warnings);
-    }
     let config = Arc::new(config);
-    let Some(index) = config.systems.iter().position(|system| system.name == args.system) else {
+    let Some(system) = config.systems.iter().position(|system| system.name == args.system) else {
         let known: Vec<_> = config.systems.iter().map(|system| system.name.as_str()).collect();
         return not_run(&format!("error: unknown system {}; available: {}", args.system, known.join(", ")));
     };
-    let system = &config.systems[index];
-    let Some(item) = system.items.iter().position(|item| item.is_called(&args.item)) else {
-        return not_run(&format!("error: system {} has no item {}", args.system, args.item));
+    let recording = match args.answers.as_deref().map(read_recording).transpose() {
+        Ok(recording) => Arc::new(recording.unwrap_or_default()),
+        Err(error) => return not_run(&format!("error: {error:#}")),
     };
     let host = Arc::new(StandaloneHost { config: Arc::clone(&config), facts: Mutex::default() });
     let setup = EngineSetup { host, log: Arc::new(StdoutLog), ..EngineSetup::of(&config, scripts) };
     let engine = Arc::new(Engine::new(setup)?);
-    let timeout = system.hooks.timeout.unwrap_or(config.timing.hook_timeout);
-    let hook = match args.hook {
-        HookArg::Alive => ScriptHook::Alive,
-        HookArg::Down => ScriptHook::Down,
-        HookArg::Check => ScriptHook::Check,
+    engine.set_recording(Arc::clone(&recording));
+    let spec = &config.systems[system];
+    let item = spec.items.iter().position(|item| args.item.as_ref().is_some_and(|name| item.is_called(name)));
+    let code = match item {
+        _ if args.hook == HookArg::Items => print_pool(&engine, spec)?,
+        Some(item) => run_hook(args, &config, ItemRef { system, item }, engine)?,
+        None => {
+            return not_run(&format!(
+                "error: system {} has no item {}",
+                args.system,
+                args.item.as_deref().unwrap_or_default()
+            ));
+        }
     };
-    let Ok(scripted) = LuaSystem::new(Arc::clone(&engine), system, timeout) else {
-        let at = ItemRef { system: index, item };
-        return match args.hook {
-            HookArg::Alive | HookArg::Down => run_native_hook(args, &config, at, hook, timeout),
-            HookArg::Check => run_checks(args, &config, at, engine),
-        };
-    };
-    let context = Context { reason: Reason::Home, timeout, lifetime: Lifetime::ENDLESS };
-    let Some(call) = scripted.call(hook, item, &context) else { return not_run("error: no such item") };
-    if !call.script.has(hook) {
-        return not_run(&format!("error: {} has no function `{}`", call.script.file, hook.name()));
+    if let Some(path) = &args.record {
+        let mut settings = spec.config.clone();
+        settings.extend(item.and_then(|item| spec.items[item].own.clone()).unwrap_or_default());
+        std::fs::write(path, recording.to_text(settings))
+            .with_context(|| format!("cannot write {}", path.display()))?;
     }
-    let Some(report) = unless_interrupted(engine.call(call))? else { return not_run("interrupted") };
-    print_report(args, hook, &report)
+    match args.answers.as_ref().zip(recording.mismatch()) {
+        Some((path, why)) => not_run(&format!("error: {}: {why}", path.display())),
+        None => Ok(code),
+    }
+}
+
+fn read_recording(path: &Path) -> anyhow::Result<Recording> {
+    let read = || anyhow::Ok(Recording::parse(&std::fs::read_to_string(path)?)?);
+    read().with_context(|| format!("cannot read the answers in {}", path.display()))
+}
+
+fn run_hook(args: &HookRunArgs, config: &Arc<Config>, at: ItemRef, engine: Arc<Engine>) -> Outcome {
+    let system = &config.systems[at.system];
+    let timeout = system.hooks.timeout.unwrap_or(config.timing.hook_timeout);
+    let (hook, reason) = match args.hook {
+        HookArg::Alive => (ScriptHook::Alive, Reason::Home),
+        HookArg::Down => (ScriptHook::Down, Reason::Home),
+        HookArg::Check => (ScriptHook::Check, Reason::Home),
+        HookArg::Observe => (ScriptHook::Observe, Reason::Drift),
+        HookArg::Announce => (ScriptHook::Announce, Reason::HookDone),
+        HookArg::Post | HookArg::Items => (ScriptHook::Post, Reason::Home),
+    };
+    let what = format!("{} {} {}", system.name, hook.name(), args.item.as_deref().unwrap_or_default());
+    let context = Context { reason, timeout, lifetime: Lifetime::ENDLESS };
+    let scripted = LuaSystem::new(Arc::clone(&engine), system, timeout);
+    let calls = scripted.map(|scripted| scripted.calls(hook, at.item, &context)).unwrap_or_default();
+    let has_checks = !system.checks.is_empty() || !system.items[at.item].checks.is_empty();
+    match (hook, calls.first().map(|call| &call.script)) {
+        (ScriptHook::Post, _) => run_post(&engine, system, at, &what, timeout),
+        (_, Some(script)) if script.has(hook) => run_script(&engine, calls, &what),
+        (ScriptHook::Check, script) if has_checks || script.is_none() => run_checks(config, at, engine),
+        (_, Some(script)) => not_run(&format!("error: {} has no function `{}`", script.file, hook.name())),
+        (ScriptHook::Alive | ScriptHook::Down, None) => run_native_hook(config, at, hook, &what, timeout),
+        (_, None) => not_run(&format!("error: system {} has no script with `{}`", system.name, hook.name())),
+    }
+}
+
+fn run_script(engine: &Engine, calls: Vec<ScriptCall>, what: &str) -> Outcome {
+    for call in calls {
+        let Some(report) = unless_interrupted(engine.call(call))? else { return not_run("interrupted") };
+        let code = print_report(what, &report)?;
+        if code != ExitCode::SUCCESS {
+            return Ok(code);
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn run_post(engine: &Arc<Engine>, system: &System, at: ItemRef, what: &str, timeout: Duration) -> Outcome {
+    let Some(post) = system.hooks.post.as_ref().and_then(|name| LuaPost::new(engine, name)) else {
+        return not_run(&format!("error: system {} has no script under `post`", system.name));
+    };
+    let changes = vec![Change { item: at.item, here: true, reason: Reason::Home }];
+    let start = Instant::now();
+    let run = post.run(system, &PostCall { id: 0, system: at.system, changes, timeout });
+    let Some(result) = unless_interrupted(run)? else { return not_run("interrupted") };
+    print_result(what, result, &format!("in {}", format_millis(start.elapsed())))
+}
+
+/// Prints the list of a pool's script, one item on each line.
+fn print_pool(engine: &Engine, system: &System) -> Outcome {
+    let start = Instant::now();
+    let Some(list) = unless_interrupted(pool::list(engine, system, None))? else {
+        return not_run("interrupted");
+    };
+    for item in list.iter().filter_map(|list| list.items.as_ref()).flatten() {
+        writeln!(io::stdout(), "{}", serde_json::to_string(item)?)?;
+    }
+    let result = list.map(drop).map_err(|error| error.message);
+    print_result(&format!("{} items", system.name), result, &format!("in {}", format_millis(start.elapsed())))
 }
 
 /// Runs `work` on a runtime of its own. Returns none if the user interrupts it, which also kills
@@ -84,13 +156,7 @@ fn unless_interrupted<T>(work: impl Future<Output = T>) -> io::Result<Option<T>>
 }
 
 /// Runs a native hook, which really acts on this host.
-fn run_native_hook(
-    args: &HookRunArgs,
-    config: &Config,
-    at: ItemRef,
-    hook: ScriptHook,
-    timeout: Duration,
-) -> Outcome {
+fn run_native_hook(config: &Config, at: ItemRef, hook: ScriptHook, what: &str, timeout: Duration) -> Outcome {
     let mut standalone = config.clone();
     let me = standalone.me;
     standalone.servers[me].systems = vec![at.system];
@@ -106,30 +172,28 @@ fn run_native_hook(
         let result = systems.run(call).await;
         Ok::<_, OpenError>((result, start.elapsed()))
     })?;
-    let what = format!("{} {} {}", args.system, hook.name(), args.item);
     if config.systems[at.system].hooks.programs.is_some() {
         print_privileges_note()?;
     }
     match run {
         None => not_run("interrupted"),
         Some(Err(error)) => not_run(&format!("error: {:#}", anyhow::Error::new(error))),
-        Some(Ok((result, took))) => print_result(&what, result, &format!("in {}", format_millis(took))),
+        Some(Ok((result, took))) => print_result(what, result, &format!("in {}", format_millis(took))),
     }
 }
 
 /// Runs the checks of the config that an item depends on, one after the other.
-fn run_checks(args: &HookRunArgs, config: &Arc<Config>, at: ItemRef, engine: Arc<Engine>) -> Outcome {
+fn run_checks(config: &Arc<Config>, at: ItemRef, engine: Arc<Engine>) -> Outcome {
     let scripts = Arc::new(LuaChecks::new(engine, Arc::clone(config)));
     let checks = Checks::new(Arc::clone(config), Some(scripts)).map_err(|why| anyhow::anyhow!(why))?;
     let system = &config.systems[at.system];
-    let own = &system.items[at.item].checks;
+    let (name, item, own) = (&system.name, &system.items[at.item].name, &system.items[at.item].checks);
     let of = |item, checks: &[flip_core::config::Check]| {
         (0..checks.len()).map(|check| CheckRef { system: at.system, item, check }).collect::<Vec<_>>()
     };
     let all = [of(None, &system.checks), of(Some(at.item), own)].concat();
     if all.is_empty() {
-        let HookRunArgs { item, system, .. } = args;
-        return not_run(&format!("error: {item} of system {system} has no `checks` in the config"));
+        return not_run(&format!("error: {item} of system {name} has no `checks` in the config"));
     }
     let mut code = ExitCode::SUCCESS;
     let mut runs_programs = false;
@@ -139,7 +203,7 @@ fn run_checks(args: &HookRunArgs, config: &Arc<Config>, at: ItemRef, engine: Arc
         let start = Instant::now();
         let run = checks.run(CheckCall { id: 0, check, timeout: spec.timeout });
         let Some(result) = unless_interrupted(run)? else { return not_run("interrupted") };
-        let what = format!("{} check {}: {}", args.system, args.item, spec.kind);
+        let what = format!("{name} check {item}: {}", spec.kind);
         if result.is_err() {
             code = ExitCode::from(1);
         }
@@ -166,16 +230,15 @@ fn print_result(what: &str, result: Result<(), String>, took: &str) -> Outcome {
     Ok(ExitCode::from(u8::from(result.is_err())))
 }
 
-fn print_report(args: &HookRunArgs, hook: ScriptHook, report: &CallReport) -> Outcome {
+fn print_report(what: &str, report: &CallReport) -> Outcome {
     let CallReport { steps, memory, .. } = report;
     let (wall, cpu) = (format_millis(report.wall), format_millis(report.cpu));
     let took = format!("in {wall} ({cpu} CPU, {} KiB, {steps} steps)", memory / 1024);
-    let what = format!("{} {} {}", args.system, hook.name(), args.item);
     let result = match &report.result {
         Ok(ScriptOutcome::Yes | ScriptOutcome::Absent) => Ok(()),
         Ok(ScriptOutcome::No(why)) | Err(why) => Err(why.clone()),
     };
-    print_result(&what, result, &took)
+    print_result(what, result, &took)
 }
 
 fn format_millis(duration: Duration) -> String {

@@ -261,8 +261,14 @@ impl Daemon {
         // The hooks, and the tasks that report to them.
         let node = builder.handle();
         let access = tcp.as_ref().map(|tcp| Arc::clone(&tcp.access));
-        let reloader =
-            ConfigReloader::new(bundle.files, bundle.known, engine, plugins.clone(), access, node.clone());
+        let reloader = ConfigReloader::new(
+            bundle.files,
+            bundle.known,
+            Arc::clone(&engine),
+            plugins.clone(),
+            access,
+            node.clone(),
+        );
         let reloader = Arc::new(reloader);
         let site = config.federation.clone().zip(federation_key);
         let federation = site.map(|(settings, key)| FederationHandle::new(settings, key, node.clone()));
@@ -288,7 +294,7 @@ impl Daemon {
             turns: TurnState::default(),
         };
         tokio::spawn(hooks.host_monitor.clone().watch(node.clone()));
-        tokio::spawn(pool::watch(node.clone(), pools.clone(), paths.server_dir));
+        tokio::spawn(pool::watch(node.clone(), engine, pools.clone(), paths.server_dir));
         tokio::spawn(recorder.clone().run(watched_items));
         let flip = builder.program(hooks).start().await?;
         // Before the API answers: a client may send a signal as soon as it does.

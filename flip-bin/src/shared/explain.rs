@@ -75,7 +75,8 @@ fn describe_holders(why: &ItemExplanation) -> Vec<String> {
     if let Some(failure) = &why.failure {
         let retry =
             failure.retry_ms.map_or_else(String::new, |ms| format!("; next try in {}", format_millis(ms)));
-        lines.push(format!("hooks failed on {}: {}{retry}", why.node, failure.error));
+        let what = if failure.failures == 0 { "not active" } else { "hooks failed" };
+        lines.push(format!("{what} on {}: {}{retry}", why.node, failure.error));
     }
     lines
 }

@@ -1,5 +1,6 @@
 //! Who holds an item: checks, policies, scripts and commands.
 
+mod answers;
 mod checks;
 mod drain;
 mod first;

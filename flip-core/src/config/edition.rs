@@ -13,7 +13,7 @@ use super::raw::{self, Fields, JsonNode};
 use super::source::LocatedValue;
 use super::{
     Check, CheckKind, ConfigSource, Failback, IP_TICKLE, IsolationPolicy, NamedScript, SystemKind,
-    WhenAllFail, handlers, ip,
+    WhenAllFail, handlers, hooks, ip, programs,
 };
 
 /// The newest edition.
@@ -117,6 +117,18 @@ pub(super) fn apply(
             {
                 item.given_keys.add("failback", system.name.at.clone());
             }
+        }
+        let alive = handlers::alive_name(system);
+        if handlers::is_user_defined(&alive)
+            && !programs::is_program(&alive)
+            && system.hooks.observe_interval.is_none()
+        {
+            let change = "the holder of an item keeps calling `observe` (`observe_interval`)";
+            edition.set_default(
+                &mut system.hooks.default_observe_interval,
+                Some(hooks::DEFAULT_OBSERVE_INTERVAL),
+                change,
+            );
         }
         let mut has_tickle =
             parsed.cluster.config.iter().chain(&system.config).any(|it| it.key.value == IP_TICKLE);

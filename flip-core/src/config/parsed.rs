@@ -17,7 +17,7 @@ use super::forms::{
 use super::hooks::{self, CleanupKeys, ParsedHooks};
 use super::ip::item::{IpItemKeys, ParsedAddress};
 use super::join::{self, SeedAddress};
-use super::pool::{self, EtcdPool};
+use super::pool::{self, ParsedPool};
 use super::problem::Problems;
 use super::programs::{self, ParsedHandler};
 use super::raw::{Fields, JsonEntry, JsonNode};
@@ -249,9 +249,9 @@ settings! {
         /// The servers that may hold its items, unless an item has its own `servers`.
         servers: Option<Vec<LocatedValue<String>>> = "servers", Optional(constraints::ServerIds),
             r#"["web1", "web2"]"#, default_text "all servers that list the system in `systems`";
-        /// More addresses, which [etcd lists](addresses.md#addresses-from-etcd). They come and go
-        /// with their entries there.
-        pool: Option<LocatedValue<EtcdPool>> = "pool", WithLocation(Custom("an object", pool::read)),
+        /// More addresses, which [etcd](addresses.md#addresses-from-etcd) or a
+        /// [script](scripts.md#pools) lists. They come and go with their entries there.
+        pool: Option<ParsedPool> = "pool", Optional(Custom("an object", pool::read)),
             r#"{"etcd": ["http://10.0.0.5:2379"]}"#;
         /// [Health checks](#checks). A server that fails one of them holds no item of the system.
         checks: Vec<Check> = "checks",
@@ -498,9 +498,6 @@ fn read_system(entry: &JsonEntry, problems: &mut Problems) -> ParsedSystem {
     let Some(fields) = entry.node.fields(expected, &["systems"], problems) else { return system };
     hooks::check_spellings(&fields, problems);
     system.given_keys = system.update(&fields, problems);
-    if let Some(pool) = &mut system.pool {
-        pool.value.system.clone_from(&system.name.value);
-    }
     if let Some(data) = fields.get("data") {
         system.items = read_items(data, &system, problems);
     }
@@ -532,14 +529,20 @@ fn read_items(node: &JsonNode, system: &ParsedSystem, problems: &mut Problems) -
         problems.error(&node.at, message, "split the items across several systems");
         return Vec::new();
     }
-    let read = if ip::is_ip(system) { ip::item::read } else { policy::read_named_item };
-    elements.iter().filter_map(|element| read(element, system.policy, problems)).collect()
+    let read = |element| match ip::is_ip(system) {
+        true => ip::item::read(element, system.policy, system.has_address_script(), problems),
+        false => policy::read_named_item(element, system.policy, problems),
+    };
+    elements.iter().filter_map(read).collect()
 }
 
 /// Returns the name of an entry of `data`.
 pub(super) fn item_name(node: &JsonNode, is_ip: bool, problems: &mut Problems) -> Option<String> {
-    let read = if is_ip { ip::item::read } else { policy::read_named_item };
-    Some(read(node, ItemPolicy::default(), problems)?.name.value)
+    let item = match is_ip {
+        true => ip::item::read(node, ItemPolicy::default(), true, problems),
+        false => policy::read_named_item(node, ItemPolicy::default(), problems),
+    };
+    Some(item?.name.value)
 }
 
 fn read_item_name(node: &JsonNode, problems: &mut Problems) -> Option<LocatedValue<String>> {

@@ -1,12 +1,13 @@
-//! The key `pool`: an `ip` system can take further addresses from a list in etcd. This module reads the
-//! etcd endpoints, the key prefix and the credentials.
+//! The key `pool`: an `ip` system can take further addresses from a list in etcd, or from a script.
+//! This module reads the etcd endpoints, the key prefix and the credentials.
 
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use super::checks::url;
 use super::forms::{Custom, FILE_PATH, Optional, Text, WholeNumber};
-use super::parsed::ParsedConfig;
+use super::hooks::SCRIPT_NAME;
+use super::parsed::{ParsedConfig, ParsedSystem};
 use super::problem::Problems;
 use super::raw::JsonNode;
 use super::rows::{Settings, settings};
@@ -100,20 +101,49 @@ settings! {
     }
 }
 
-/// Reads the `pool` of a system. The caller fills in the name of the system.
-pub(super) fn read(node: &JsonNode, problems: &mut Problems) -> Option<EtcdPool> {
+settings! {
+    /// The value of `pool` with a script.
+    pub(super) struct ScriptPoolKeys {
+        /// The script whose function `items` returns the list.
+        script: String = "script", SCRIPT_NAME, r#""kubernetes""#, required "the name of a script";
+    }
+}
+
+/// The source of a system's further addresses.
+pub(super) enum ParsedPool {
+    /// Without the name of the system.
+    Etcd(Box<EtcdPool>),
+    Script(String),
+}
+
+impl ParsedSystem {
+    pub(super) fn etcd_pool(&self) -> Option<EtcdPool> {
+        let Some(ParsedPool::Etcd(pool)) = &self.pool else { return None };
+        Some(EtcdPool { system: self.name.value.clone(), ..EtcdPool::clone(pool) })
+    }
+
+    pub(super) fn pool_script(&self) -> Option<&str> {
+        if let Some(ParsedPool::Script(name)) = &self.pool { Some(name) } else { None }
+    }
+
+    /// Returns whether a script reads the settings of this system of addresses too.
+    pub(super) fn has_address_script(&self) -> bool {
+        self.hooks.via.is_some() || self.pool_script().is_some()
+    }
+}
+
+/// Reads the `pool` of a system.
+pub(super) fn read(node: &JsonNode, problems: &mut Problems) -> Option<ParsedPool> {
+    if node.child("script").is_some() {
+        let fields = node.fields("an object", &["pool.script"], problems)?;
+        return Some(ParsedPool::Script(ScriptPoolKeys::parse(&fields, problems).0.script));
+    }
     let fields = node.fields("an object with the key `etcd`", &["pool"], problems)?;
     let (keys, _) = PoolKeys::parse(&fields, problems);
-    for (one, other) in [("user", "password_file"), ("cert_file", "key_file")] {
-        let (node, given, missing) = match (fields.get(one), fields.get(other)) {
-            (Some(node), None) => (node, one, other),
-            (None, Some(node)) => (node, other, one),
-            _ => continue,
-        };
-        problems.plain_error(&node.at, format!("`{given}` requires `{missing}`"));
-    }
+    fields.require_together("user", "password_file", problems);
+    fields.require_together("cert_file", "key_file", problems);
     fields.get("etcd")?;
-    Some(EtcdPool {
+    Some(ParsedPool::Etcd(Box::new(EtcdPool {
         system: String::new(),
         etcd: keys.etcd,
         service: keys.service,
@@ -121,7 +151,7 @@ pub(super) fn read(node: &JsonNode, problems: &mut Problems) -> Option<EtcdPool>
         login: keys.user.zip(keys.password_file).map(Into::into),
         ca_file: keys.ca_file,
         identity: keys.cert_file.zip(keys.key_file).map(Into::into),
-    })
+    })))
 }
 
 fn read_members(node: &JsonNode, problems: &mut Problems) -> Option<Vec<String>> {
@@ -164,13 +194,13 @@ fn read_service(node: &JsonNode, problems: &mut Problems) -> Option<String> {
     Some(if name.is_empty() { "/".to_owned() } else { format!("/{name}/") })
 }
 
-/// Rejects a pool in a system whose items are not addresses.
+/// Rejects `pool` and `via` in a system whose items are not addresses.
 pub(super) fn check(parsed: &ParsedConfig, problems: &mut Problems) {
     for system in parsed.cluster.systems.iter().filter(|system| !ip::is_ip(system)) {
-        if let Some(pool) = &system.pool {
-            let name = &system.name;
-            let message = format!("`pool` is supported only in ip systems, not in system `{name}`");
-            problems.error(&pool.at, message, "remove `pool`, or set `alive` to \"ip_up\"");
+        for key in ["pool", "via"] {
+            let Some(at) = system.given_keys.at(key) else { continue };
+            let message = format!("`{key}` is supported only in ip systems, not in system `{}`", system.name);
+            problems.error(at, message, format!("remove `{key}`, or set `alive` to \"ip_up\""));
         }
     }
 }

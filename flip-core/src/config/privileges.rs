@@ -21,7 +21,7 @@ use super::problem::Problems;
 use super::programs::is_program;
 use super::raw::{JsonNode, abbreviate};
 use super::rows::{GivenKeys, settings};
-use super::{Check, CheckKind, Config, HANDLERS, RUN_HANDLERS, System, bounds};
+use super::{Check, CheckKind, Config, HANDLERS, HookSettings, RUN_HANDLERS, System, bounds};
 
 pub use crate::aliases::config_privileges::*;
 
@@ -254,7 +254,10 @@ impl Config {
             name => HANDLERS.iter().any(|(alive, _)| *alive == name),
         };
         let hook = self.systems_of(server).find_map(|system| {
-            let script = (!native(system)).then_some(&system.alive).or(system.hooks.post.as_ref())?;
+            let HookSettings { post, via, pool, .. } = &system.hooks;
+            let script = (!native(system))
+                .then_some(&system.alive)
+                .or([post, via, pool].into_iter().flatten().next())?;
             let what = if is_program(script) { "program" } else { "script" };
             Some(format!("system {} runs the {what} {script}", system.name))
         });

@@ -323,6 +323,15 @@ impl<'t> Fields<'t> {
         Some(self.entries.remove(at).node)
     }
 
+    /// Reports an object that has only one of two keys.
+    pub(super) fn require_together(&self, one: &str, other: &str, problems: &mut Problems) {
+        for (given, missing) in [(one, other), (other, one)] {
+            if let (Some(node), None) = (self.get(given), self.get(missing)) {
+                problems.plain_error(&node.at, format!("`{given}` requires `{missing}`"));
+            }
+        }
+    }
+
     /// Returns the value of a key that has two spellings.
     pub(super) fn get_aliased(
         &self,

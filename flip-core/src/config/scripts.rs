@@ -6,6 +6,7 @@ use jsonc_parser::ast::Value;
 use super::bounds;
 use super::forms::{Custom, Optional, Text, TrueOrFalse, ValueForm, WholeNumber, WithLocation};
 use super::handlers::is_native;
+use super::parsed::ParsedSystem;
 use super::problem::Problems;
 use super::programs::is_program;
 use super::raw::{self, JsonNode};
@@ -124,7 +125,7 @@ settings! {
         /// Loop iterations and function calls that one call of a script may take.
         steps: Option<u64> = "lua_steps", Optional(WholeNumber("a number of steps", bounds::LUA_STEPS)),
             "1000000000", default_json DEFAULT_LUA_STEPS;
-        /// Gives scripts the whole library of Luau, also `require`, `loadstring` and `debug`, and
+        /// Gives scripts the whole library of Luau, also `loadstring` and `debug`, and
         /// lets them change it.
         unsafe_lua: Option<LocatedValue<bool>> = "unsafe_lua", WithLocation(TrueOrFalse), "true",
             default_json false;
@@ -162,7 +163,7 @@ impl ParsedLua {
     }
 }
 
-/// A reference to a script other than `alive` and `down`: a `post` hook or a check.
+/// A reference to a script other than `alive` and `down`: `post`, `via`, a pool or a check.
 #[derive(Debug)]
 pub(super) struct ScriptUse {
     name: LocatedValue<String>,
@@ -170,7 +171,7 @@ pub(super) struct ScriptUse {
     function: &'static str,
 }
 
-/// Returns the scripts under `post` and in checks of type `lua`.
+/// Returns the scripts under `post`, `via` and `pool`, and in checks of type `lua`.
 pub(super) fn find_uses(root: &JsonNode) -> Vec<ScriptUse> {
     let mut uses = Vec::new();
     let Some(systems) = root.descendant(&["cluster", "system"]) else { return uses };
@@ -178,6 +179,8 @@ pub(super) fn find_uses(root: &JsonNode) -> Vec<ScriptUse> {
     for property in &object.properties {
         let Some(system) = systems.child(property.name.as_str()) else { continue };
         push_use(&mut uses, system.child("post"), "post");
+        push_use(&mut uses, system.child("via"), "alive");
+        push_use(&mut uses, system.descendant(&["pool", "script"]), "items");
         push_checks(&mut uses, &system);
         for item in array_under(&system, "data") {
             push_checks(&mut uses, &item);
@@ -239,6 +242,17 @@ fn reject_script(name: &LocatedValue<String>, found: Option<ScriptFileStatus>, p
 /// Returns the file that was found under a name.
 pub(super) fn find<'s>(name: &str, scripts: &[NamedScript<'s>]) -> Option<ScriptFileStatus<'s>> {
     scripts.iter().find(|script| script.name == name).map(|script| script.found)
+}
+
+/// Warns of an `observe_interval` without a function to call.
+pub(super) fn check_observe(system: &ParsedSystem, scripts: &[NamedScript], problems: &mut Problems) {
+    let Some(at) = system.given_keys.at("observe_interval") else { return };
+    let name = system.hooks.via.clone().unwrap_or_else(|| super::handlers::alive_name(system));
+    if !matches!(find(&name, scripts), Some(ScriptFileStatus::Functions(all)) if all.iter().any(|one| one == "observe"))
+    {
+        let message = format!("`observe_interval` has no effect: `{name}` has no function `observe`");
+        problems.warning(at, message, "remove this key");
+    }
 }
 
 /// Warns of `unsafe_lua`, and checks that every plugin exists.

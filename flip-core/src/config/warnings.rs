@@ -55,7 +55,7 @@ fn warn_quorum(parsed: &ParsedConfig, voters: usize, quorum: usize, problems: &m
     if servers == 1 {
         let message = "the cluster has a single server, so failover is not possible";
         // Servers with yaim.yml find each other in etcd.
-        let help = match parsed.cluster.systems.iter().any(|system| system.pool.is_some()) {
+        let help = match parsed.cluster.systems.iter().any(|system| system.etcd_pool().is_some()) {
             true => "start flip on the other hosts with the same config file",
             false => "list all servers of the cluster in the config of every server",
         };

@@ -119,6 +119,20 @@ impl Status {
 }
 
 impl ItemStatus {
+    /// Returns whether its `failure` on the server `me` only says that its script waits (`flip.later`).
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_deferred(&self, me: &str) -> bool {
+        let is_here = self.holders.iter().any(|holder| {
+            holder.server == me && matches!(holder.state, ItemState::Acquiring | ItemState::Active)
+        });
+        is_here
+            && self
+                .failure
+                .as_ref()
+                .is_some_and(|failure| failure.failures == 0 && failure.retry_ms.is_some())
+    }
+
     /// Describes the item's conflict with another host, if the answering node holds it.
     #[must_use]
     pub fn conflict(&self) -> Option<String> {

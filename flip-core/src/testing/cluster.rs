@@ -26,6 +26,38 @@ pub(crate) enum CheckAnswer {
     Never,
 }
 
+/// A provider that routes an item to the node that asked last. A move takes time, and goes on
+/// without the node that asked for it.
+#[derive(Default)]
+pub(crate) struct Provider {
+    pub(crate) routed_to: Option<usize>,
+    pub(crate) move_time: Duration,
+    pub(crate) moving: Option<(Time, usize)>,
+    /// It answers neither `alive` nor `observe`.
+    pub(crate) is_throttled: bool,
+    pub(crate) alive_calls: Vec<usize>,
+    pub(crate) observe_calls: Vec<usize>,
+}
+
+impl Provider {
+    pub(crate) fn routes_to(&mut self, node: usize, now: Time) -> Option<bool> {
+        if let Some((_, to)) = self.moving.take_if(|(end, _)| *end <= now) {
+            self.routed_to = Some(to);
+        }
+        (!self.is_throttled).then_some(self.routed_to == Some(node))
+    }
+
+    /// Returns whether the node has the item, and else asks for it.
+    fn alive(&mut self, node: usize, now: Time) -> bool {
+        self.alive_calls.push(node);
+        let has_it = self.routes_to(node, now);
+        if has_it == Some(false) {
+            self.moving.get_or_insert((now + self.move_time, node));
+        }
+        has_it == Some(true)
+    }
+}
+
 /// The nodes, and the conditions under which they run.
 pub(crate) struct TestCluster {
     pub(crate) nodes: Vec<Node>,
@@ -42,6 +74,8 @@ pub(crate) struct TestCluster {
     pub(crate) ran: Vec<Vec<Time>>,
     /// The node on which hooks fail to bring an item up.
     pub(crate) broken: Option<usize>,
+    /// The provider of a script's item. It plays the `alive` hooks and `observe`.
+    pub(crate) provider: Option<Provider>,
     /// Length of the longest datagrams that arrive.
     pub(crate) longest: usize,
     /// The node whose host answers for the items on the network, whether its daemon runs or not.
@@ -67,6 +101,7 @@ impl TestCluster {
             events: Vec::new(),
             ran: vec![Vec::new(); count],
             broken: None,
+            provider: None,
             longest: usize::MAX,
             answers_on_wire: None,
         };
@@ -97,6 +132,12 @@ impl TestCluster {
         self.nodes[node].handle(input, self.now);
         let mut busy = VecDeque::from([node]);
         while let Some(from) = busy.pop_front() {
+            while let Some((item, _)) = self.nodes[from].poll_observation() {
+                let provider = self.provider.as_mut().expect("a provider");
+                provider.observe_calls.push(from);
+                self.nodes[from].observed(item, provider.routes_to(from, self.now), self.now);
+                self.nodes[from].handle(Input::Timeout, self.now);
+            }
             while let Some(output) = self.nodes[from].poll_output() {
                 match output {
                     Output::Datagram { to, data } => {
@@ -117,7 +158,14 @@ impl TestCluster {
                     }
                     Output::Hook(call) => {
                         let fails = self.broken == Some(from) && call.action == crate::io::HookAction::Alive;
-                        let result = if fails { Err("it is broken".to_owned()) } else { Ok(()) };
+                        let mut result = if fails { Err("it is broken".to_owned()) } else { Ok(()) };
+                        if let Some(provider) = &mut self.provider
+                            && call.action == crate::io::HookAction::Alive
+                            && !provider.alive(from, self.now)
+                        {
+                            self.nodes[from].request_delay(call.id, MS(500));
+                            result = Err("the provider moves it".to_owned());
+                        }
                         self.nodes[from].handle(Input::HookDone { hook: call.id, result }, self.now);
                         busy.push_back(from);
                     }

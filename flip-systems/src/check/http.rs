@@ -19,20 +19,31 @@ const MAX_BODY_LEN: usize = 1 << 20;
 pub(super) async fn probe(check: &HttpCheck) -> Result<(), CheckFault> {
     let stream = tcp::connect(&check.to).await?;
     let host = host_header(check);
-    let mut request = http::build_request(&check.method, &check.path, &host, &check.headers, Vec::new())?;
+    let mut headers = check.headers.clone();
+    if let Some(file) = check.token_file.clone() {
+        let read =
+            move || std::fs::read_to_string(&file).map_err(|error| format!("cannot read {file}: {error}"));
+        let token = run_blocking(read).await?.map_err(CheckFault::NotAsked)?;
+        headers.push(("authorization".to_owned(), format!("Bearer {}", token.trim())));
+    }
+    let mut request = http::build_request(&check.method, &check.path, &host, &headers, Vec::new())?;
     request.headers_mut().entry(USER_AGENT).or_insert(HeaderValue::from_static("flip health check"));
     let response = match &check.tls {
         None => http::exchange(stream, request).await,
         Some(tls) => {
             let settings = tls.clone();
             let config = run_blocking(move || tls_config(&settings)).await??;
+            let identity = check.identity.clone();
+            let config = run_blocking(move || tls::with_identity(config, identity.as_ref())).await?;
+            let config = config.map_err(CheckFault::NotAsked)?;
             let name = tls.name.as_deref().unwrap_or(&check.to.host);
             http::exchange(tls::handshake(stream, name, Arc::new(config)).await?, request).await
         }
     };
     let response = response.map_err(http::describe_error)?;
     // A refused login says nothing about the service. Without one, 403 may mean that its files are gone.
-    let has_login = check.headers.iter().any(|(name, _)| name.eq_ignore_ascii_case("authorization"));
+    let has_login = check.identity.is_some()
+        || headers.iter().any(|(name, _)| name.eq_ignore_ascii_case("authorization"));
     let is_refused = response.status() == 401 || response.status() == 403 && has_login;
     verify_response(check, response).await.map_err(if is_refused {
         CheckFault::NotAsked
@@ -71,7 +82,7 @@ async fn verify_response(check: &HttpCheck, response: Response<ResponseBody>) ->
     if check.body_equals.is_none() && check.body_contains.is_none() {
         return Ok(());
     }
-    let body = http::read_body(response.into_body(), MAX_BODY_LEN).await?;
+    let body = http::read_body(response.into_body(), MAX_BODY_LEN, None).await?;
     let body_start = || one_line(&String::from_utf8_lossy(&body).chars().take(60).collect::<String>());
     if let Some(expected) = &check.body_equals
         && body != expected.as_bytes()

@@ -30,7 +30,7 @@ use crate::run::commands::CommandRegistry;
 use crate::run::{CommandHandle, CommandRegistration};
 use crate::system::bus::{BusMessage, TakeoverCheckResult};
 use crate::system::token::with_token;
-use crate::system::{RespondingHost, SystemReport};
+use crate::system::{RespondingHost, SystemReport, delay};
 
 /// How many hook results are handled in one turn. A turn costs system calls, and hooks often finish
 /// together.
@@ -43,6 +43,8 @@ const STATUS_CACHE_TTL: Duration = Duration::from_millis(50);
 pub(super) struct HookCompletion {
     hook: u64,
     result: Result<(), String>,
+    /// The time after which the hook wants its next call.
+    delay: Option<Duration>,
 }
 
 /// The event that ended a wait.
@@ -50,6 +52,8 @@ pub(super) enum Wakeup {
     Lifecycle(LifecycleRequest),
     HookDone(HookCompletion),
     CheckDone(u64, Result<(), CheckFault>),
+    /// The result of a script's `observe`.
+    Observed(ItemId, Option<bool>),
     /// An item appeared or vanished without a hook. The reference is the system's own; it is mapped
     /// to the config when it is handled, because the config may change in between.
     Drift(ItemRef, bool),
@@ -88,7 +92,7 @@ pub(super) struct EventLoop {
     causes: MoveCauses,
     metrics: Metrics,
     notifier: Notifier,
-    /// The results of health checks. The core limits how many run at a time.
+    /// The results of health checks and of `observe`. The core limits how many run at a time.
     check_results: (mpsc::UnboundedSender<Wakeup>, mpsc::UnboundedReceiver<Wakeup>),
     hook_results: (mpsc::UnboundedSender<HookCompletion>, mpsc::UnboundedReceiver<HookCompletion>),
     /// The running hooks, to cancel them.
@@ -218,6 +222,10 @@ impl Application for EventLoop {
                 }
             }
             Wakeup::CheckDone(id, result) => driver.feed(self, Input::Checked { id, result }),
+            Wakeup::Observed(item, present) => {
+                driver.node.observed(item, present, clock::now());
+                driver.feed(self, Input::Timeout);
+            }
             Wakeup::Drift(item, present) => {
                 if let Some(item) = self.systems.locate(item) {
                     driver.feed(self, Input::Observed { item, present });
@@ -265,14 +273,7 @@ impl Application for EventLoop {
             Output::Config(config) => self.apply_config(node, config),
             Output::Check(call) => {
                 let run = self.checks.probe(call);
-                let results = self.check_results.0.clone();
-                tokio::spawn(async move {
-                    tokio::select! {
-                        // The loop may have stopped meanwhile.
-                        result = run => drop(results.send(Wakeup::CheckDone(call.id, result))),
-                        () = results.closed() => {}
-                    }
-                });
+                self.spawn_query(async move { Wakeup::CheckDone(call.id, run.await) });
             }
             Output::Refresh(call) => {
                 return Some(Input::Refreshed { id: call.id, gone: self.systems.refresh(&call) });
@@ -317,6 +318,10 @@ impl Application for EventLoop {
             driver.node.command_failed(item, why, clock::now());
             driver.feed(self, Input::Timeout);
         }
+        while let Some((id, item)) = driver.node.poll_observation() {
+            let query = self.systems.observe_item(item);
+            self.spawn_query(async move { Wakeup::Observed(id, query.await) });
+        }
         driver.node.set_commands(self.commands.running_counts());
         if let Some(connections) = self.systems.draining_connections() {
             driver.node.set_draining_connections(&connections);
@@ -337,12 +342,16 @@ impl Application for EventLoop {
 }
 
 impl EventLoop {
-    fn handle_hook_result(&mut self, driver: &mut Driver, HookCompletion { hook, result }: HookCompletion) {
+    fn handle_hook_result(&mut self, driver: &mut Driver, completion: HookCompletion) {
+        let HookCompletion { hook, result, delay } = completion;
         self.running_hooks.remove(&hook);
         // The hook's bus messages are sent before its result is handled, because the node may stop
         // after that.
         self.flush_bus(driver);
-        self.metrics.hook_ended(hook, result.is_ok(), clock::now());
+        self.metrics.hook_ended(hook, result.is_ok() || delay.is_some(), clock::now());
+        if let Some(delay) = delay {
+            driver.node.request_delay(hook, delay);
+        }
         driver.feed(self, Input::HookDone { hook, result });
     }
 
@@ -542,6 +551,17 @@ impl EventLoop {
         self.systems.set_members(others.collect());
     }
 
+    /// Runs a health check or `observe` in its own task, for at most as long as the loop runs.
+    fn spawn_query(&self, query: impl Future<Output = Wakeup> + Send + 'static) {
+        let results = self.check_results.0.clone();
+        tokio::spawn(async move {
+            tokio::select! {
+                result = query => drop(results.send(result)),
+                () = results.closed() => {}
+            }
+        });
+    }
+
     /// Runs a hook in its own task, for at most as long as the loop runs.
     fn spawn_hook(&self, hook: u64, run: impl Future<Output = Result<(), String>> + Send + 'static) {
         let results = self.hook_results.0.clone();
@@ -550,7 +570,7 @@ impl EventLoop {
                 biased;
                 // Without the loop, nobody would release an item that is brought up from here on.
                 () = results.closed() => {}
-                result = run => drop(results.send(HookCompletion { hook, result })),
+                (result, delay) = delay::collect(run) => drop(results.send(HookCompletion { hook, result, delay })),
             }
         });
     }

@@ -4,6 +4,7 @@
 //! [`ConfigBundle`] with everything that a node needs to start. Its [`ConfigFiles`] remembers the
 //! paths, so that `flip reload` can read them again ([`ConfigFiles::again`]).
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::fs::Metadata;
 use std::io::{ErrorKind, Read as _};
@@ -212,6 +213,8 @@ fn read_config(
         bundle.warnings.push(warning);
     }
     bundle.warnings.extend(exposed_secret_warning(&files));
+    #[cfg(feature = "lua")]
+    bundle.warnings.extend(crate::lua::settings::unknown_keys(&source, &bundle.config, &bundle.scripts));
     Ok(bundle)
 }
 
@@ -332,7 +335,8 @@ impl ConfigFiles {
         let mut scripts = Scripts::default();
         // Edits of the catalog, earlier or later ones, may name scripts that the file does not. So
         // all scripts of the directory are loaded.
-        let mut others = script::list(&dir);
+        let mut others = BTreeSet::from_iter(script::list(&dir));
+        others.extend(script::built_in_names());
         others.retain(|name| !self.script_names.names.contains(name) && !self.native_handlers.contains(name));
         let names: Vec<_> = self.script_names.names.iter().cloned().chain(others).collect();
         let mut lookups = Vec::new();
@@ -429,16 +433,14 @@ impl ScriptLookup {
 
 fn load_script(dir: &Path, name: &str, scripts: &mut Scripts) -> ScriptLookup {
     match script::find(dir, name) {
-        Ok(None) => ScriptLookup::Missing(dir.join(format!("{name}.lua")).display().to_string()),
-        Err(why) => ScriptLookup::Invalid(why),
-        Ok(Some(script)) => {
-            let found = match &script.form {
-                Form::Body => ScriptLookup::Body,
-                Form::Functions(names) => ScriptLookup::Functions(names.clone()),
-            };
-            scripts.add(script);
-            found
-        }
+        Ok(Some(script)) => scripts.add(script),
+        Ok(None) => {}
+        Err(why) => return ScriptLookup::Invalid(why),
+    }
+    match scripts.get(name).map(|script| &script.form) {
+        None => ScriptLookup::Missing(dir.join(format!("{name}.lua")).display().to_string()),
+        Some(Form::Body) => ScriptLookup::Body,
+        Some(Form::Functions(names)) => ScriptLookup::Functions(names.clone()),
     }
 }
 

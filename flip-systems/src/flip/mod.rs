@@ -260,7 +260,11 @@ impl Flip {
         builder.parsed_config = Some((bundle.file, bundle.local));
         // Without scripts, their threads are not needed.
         #[cfg(feature = "lua")]
-        let builder = if bundle.scripts.is_empty() { builder } else { builder.scripts(bundle.scripts)? };
+        let builder = if bundle.scripts.is_empty() && bundle.files.names().is_empty() {
+            builder
+        } else {
+            builder.scripts(bundle.scripts)?
+        };
         Ok((builder, bundle.warnings))
     }
 

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use std::sync::Arc;
 
-use flip_core::config::{Config, HANDLERS, RUN_HANDLERS, System as Spec};
+use flip_core::config::{HANDLERS, RUN_HANDLERS, System as Spec};
 
 use crate::lua::{Engine, LuaPost, LuaSystem};
 use crate::run::RunSystem;
@@ -15,6 +15,8 @@ use crate::system::memory::Memory;
 use crate::system::post::{Post, SystemPostHook};
 use crate::system::program_hooks::ProgramSystem;
 use crate::system::tasks::{self, Task};
+use crate::system::trial::TrialSystem;
+use crate::system::via::ViaSystem;
 use crate::system::{Drift, Handler, OpenError, OpenedSystems, System, SystemAssignment};
 
 /// The handlers that a config may name.
@@ -86,36 +88,60 @@ impl Registry {
         self.posts.get(name).cloned().or_else(script)
     }
 
-    /// Returns the scripts of a system, if its handler is a script.
-    fn lua_system(&self, config: &Config, system: &Spec) -> Option<Result<LuaSystem, OpenError>> {
-        let engine = self.lua.as_ref()?;
-        // A script may be named `run_up` too. The native handler applies only to systems of `flip
-        // run`.
-        let shadows_run_handler = system.alive == RUN_HANDLERS.0 && !system.is_run();
-        let is_native = !shadows_run_handler && self.handlers.iter().any(|h| h.alive() == system.alive);
-        if is_native || engine.script(&system.alive).is_none() {
-            return None;
-        }
+    /// Returns the scripts of a system, or an error for the one under `key` if it is missing.
+    fn lua_system(
+        &self,
+        assigned: &SystemAssignment<'_>,
+        drift: &Arc<Drift>,
+        key: &'static str,
+    ) -> Result<Arc<dyn System>, OpenError> {
+        let SystemAssignment { system, config, position, .. } = *assigned;
         let timeout = system.hooks.timeout.unwrap_or(config.timing.hook_timeout);
-        let opened = LuaSystem::new(Arc::clone(engine), system, timeout);
-        Some(opened.map_err(|name| OpenError::UnknownHandler {
+        let engine = self.lua.clone().ok_or_else(|| system.hooks.via.clone().unwrap_or_default());
+        let opened = engine.and_then(|engine| LuaSystem::new(engine, system, timeout));
+        let opened = opened.map_err(|name| OpenError::UnknownHandler {
             system: system.name.clone(),
-            key: "down",
+            key,
             name,
             known: vec!["any script in the scripts directory".to_owned()],
-        }))
+        })?;
+        Ok(Arc::new(opened.reporting_to(drift, position)))
     }
 
     /// Returns the system whose hooks are scripts or programs; none if a registered handler has it.
     pub(super) fn external_system(
         &self,
-        config: &Config,
-        system: &Spec,
+        assigned: &SystemAssignment<'_>,
+        drift: &Arc<Drift>,
     ) -> Option<Result<Arc<dyn System>, OpenError>> {
+        let system = assigned.system;
         if let Some(programs) = &system.hooks.programs {
-            return Some(Ok(Arc::new(ProgramSystem::new(programs.clone(), &config.my().id, system))));
+            return Some(Ok(Arc::new(ProgramSystem::new(
+                programs.clone(),
+                &assigned.config.my().id,
+                system,
+            ))));
         }
-        Some(self.lua_system(config, system)?.map(|opened| Arc::new(opened) as Arc<dyn System>))
+        self.lua.as_ref()?.script(&system.alive)?;
+        // A script may be named `run_up` too. The native handler applies only to systems of `flip
+        // run`.
+        let shadows_run_handler = system.alive == RUN_HANDLERS.0 && !system.is_run();
+        let is_native = !shadows_run_handler && self.handlers.iter().any(|h| h.alive() == system.alive);
+        (!is_native).then(|| self.lua_system(assigned, drift, "down"))
+    }
+
+    /// Adds what the config puts around a system: the script under `via`, and a trial.
+    pub(super) fn wrap(
+        &self,
+        mut opened: Arc<dyn System>,
+        assigned: &SystemAssignment<'_>,
+        drift: &Arc<Drift>,
+    ) -> Result<Arc<dyn System>, OpenError> {
+        if assigned.system.hooks.via.is_some() {
+            opened =
+                Arc::new(ViaSystem { addresses: opened, script: self.lua_system(assigned, drift, "via")? });
+        }
+        Ok(if assigned.system.trial { Arc::new(TrialSystem(opened)) } else { opened })
     }
 
     /// Returns the `post` hook of a system, if it has one.

@@ -116,7 +116,7 @@ impl ManagedItem {
         self.announce =
             item.own.as_ref().map(|own| AnnounceSchedule::read(own, &schedule)).unwrap_or(schedule);
         self.notify = Arc::clone(notify);
-        self.single_holder = system.kind == SystemKind::Shard;
+        self.single_holder = system.kind == SystemKind::Shard && system.hooks.via.is_none();
         self.shared_with_tool = system.both;
     }
 }

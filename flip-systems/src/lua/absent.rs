@@ -31,6 +31,11 @@ impl Scripts {
     pub(crate) fn add(&mut self, script: script::Script) {
         match script.never {}
     }
+
+    #[expect(clippy::unused_self, reason = "it stands in for a method")]
+    pub(crate) fn get(&self, _: &str) -> Option<&script::Script> {
+        None
+    }
 }
 
 /// A system whose hooks are scripts.
@@ -43,6 +48,10 @@ impl LuaSystem {
         _: Duration,
     ) -> Result<Self, String> {
         match engine.0 {}
+    }
+
+    pub(crate) fn reporting_to(self, _: &Arc<crate::system::Drift>, _: usize) -> Self {
+        self
     }
 }
 
@@ -108,6 +117,10 @@ pub(crate) mod script {
     }
 
     pub fn list(_: &Path) -> Vec<String> {
+        Vec::new()
+    }
+
+    pub fn built_in_names() -> Vec<String> {
         Vec::new()
     }
 

@@ -5,15 +5,16 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use flip_core::config::bounds::OBSERVE_INTERVAL;
 use mlua::thread::ThreadStatus;
-use mlua::{Function, MultiValue, StdLib, Value};
+use mlua::{Function, MultiValue, Value};
 
 use super::api::ApiContext;
 use super::engine::{EngineContext, EngineSetup};
 use super::host::{Log, ScriptLogLine};
 use super::limits::ScriptLimits;
 use super::meter::Meter;
-use super::script::Form;
+use super::script::{Form, Script};
 
 /// The limits for a chunk that defines its functions.
 const MAX_STEPS: u64 = 100_000;
@@ -25,24 +26,25 @@ impl Log for NullLog {
     fn line(&self, _: &ScriptLogLine<'_>) {}
 }
 
-/// Returns the form, and whether the chunk finished without a side effect and returned nothing.
-pub(super) fn detect_form(bytecode: &[u8], file: &str, libraries: StdLib) -> (Form, bool) {
-    match run_chunk(bytecode, file, libraries) {
-        Some(Form::Body) => (Form::Body, true),
-        form => (form.unwrap_or(Form::Body), false),
-    }
+/// The values beside the functions in the table that a script returns.
+#[derive(Clone, Debug, Default)]
+pub(super) struct ScriptShape {
+    /// The keys of the config that it reads.
+    pub(super) settings: Option<Vec<String>>,
+    /// How often it wants `observe` to be called.
+    pub(super) observe_interval: Option<Duration>,
 }
 
 /// Returns the form of a chunk that returned nothing or a table; `None` if it failed, tried to
 /// have a side effect, or returned another value.
-fn run_chunk(bytecode: &[u8], file: &str, libraries: StdLib) -> Option<Form> {
+pub(super) fn inspect(script: &Script) -> Option<(Form, ScriptShape)> {
     let setup =
         EngineSetup { log: Arc::new(NullLog), limits: ScriptLimits::default(), ..EngineSetup::new("") };
     let shared = Arc::new(EngineContext::new(&setup).ok()?);
     let meter = Arc::new(Meter::new(MAX_STEPS, false));
-    let context = Arc::new(ApiContext { is_dry_run: true, ..ApiContext::new(&shared, meter, file) });
-    let sandbox = shared.sandbox(libraries, &context).ok()?;
-    let chunk = sandbox.load_bytes(bytecode, file).ok()?;
+    let context = Arc::new(ApiContext { is_dry_run: true, ..ApiContext::new(&shared, meter, script) });
+    let sandbox = shared.sandbox(script.libraries, &context).ok()?;
+    let chunk = sandbox.load(script).ok()?;
     let thread = sandbox.lua.create_thread(chunk).ok()?;
     sandbox.meter.start(DRY_RUN_TIMEOUT);
     let deadline = Instant::now() + DRY_RUN_TIMEOUT;
@@ -55,7 +57,7 @@ fn run_chunk(bytecode: &[u8], file: &str, libraries: StdLib) -> Option<Form> {
         return None;
     }
     let table = match returned.front() {
-        None | Some(Value::Nil) => return Some(Form::Body),
+        None | Some(Value::Nil) => return Some((Form::Body, ScriptShape::default())),
         Some(Value::Table(table)) => table,
         Some(_) => return None,
     };
@@ -68,5 +70,10 @@ fn run_chunk(bytecode: &[u8], file: &str, libraries: StdLib) -> Option<Form> {
         }
     }
     names.sort();
-    Some(Form::Functions(names))
+    let interval = table.raw_get("observe_interval").ok().flatten();
+    let shape = ScriptShape {
+        settings: table.raw_get("settings").ok().flatten(),
+        observe_interval: interval.map(|ms: u64| Duration::from_millis(ms.max(*OBSERVE_INTERVAL.start()))),
+    };
+    Some((Form::Functions(names), shape))
 }

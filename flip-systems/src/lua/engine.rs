@@ -1,21 +1,21 @@
 //! Runs the hooks of scripts. Each call gets a new Lua state, and runs on the engine's own threads.
 
 use std::sync::{Arc, OnceLock, PoisonError, RwLock};
-
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use flip_core::config::Config;
-use mlua::{LuaString, StdLib, Table, Value};
+use mlua::StdLib;
 use serde_json::Map;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 use super::api::ApiContext;
-use super::host::{Host, Log, NullHost, TracingLog};
-use super::json;
+use super::api::cache::Cache;
+use super::call::{self, Attempt, EntryPoint};
+use super::host::{Host, Log, NullHost, ScriptLogLevel, ScriptLogLine, TracingLog};
 use super::limits::{self, ScriptLimits};
-use super::meter::{Meter, MeteredCall, StopReason};
+use super::recording::Recording;
 use super::sandbox::{self, Sandbox};
 use super::script::{Script, Scripts};
 use crate::ip::ScriptAddresses;
@@ -53,7 +53,7 @@ impl ScriptHook {
     }
 
     /// Returns whether a script may lack this function.
-    const fn is_optional(self) -> bool {
+    pub(super) const fn is_optional(self) -> bool {
         matches!(self, Self::Announce | Self::Observe)
     }
 }
@@ -136,7 +136,12 @@ pub(super) struct EngineContext {
     siblings: usize,
     addresses: OnceLock<Result<ScriptAddresses, String>>,
     prelude: Vec<u8>,
-    call_permits: Arc<Semaphore>,
+    call_permits: Semaphore,
+    /// Separate, so that calls of `observe` that hang hold up no other hook.
+    observe_permits: Semaphore,
+    pub(super) cache: Cache,
+    /// The answers that replace the network, or are copied from it.
+    pub(super) recording: OnceLock<Arc<Recording>>,
 }
 
 impl EngineContext {
@@ -244,28 +249,71 @@ impl Engine {
         *self.scripts.write().unwrap_or_else(PoisonError::into_inner) = scripts;
     }
 
-    /// Runs a call. Dropping the future cancels it, and kills all processes that it started.
+    /// Passes all HTTP requests of scripts through a recording. Only the first call has an effect.
+    #[doc(hidden)]
+    pub fn set_recording(&self, recording: Arc<Recording>) {
+        self.shared.recording.get_or_init(|| recording);
+    }
+
+    /// Runs a call. If the script asks for it (`flip.later`), it is called again until its timeout is
+    /// over. Dropping the future cancels it, and kills all processes that it started.
     pub fn call(&self, call: ScriptCall) -> impl Future<Output = CallReport> + Send + use<> {
         let shared = Arc::clone(&self.shared);
-        let work = async move {
-            // The semaphore is never closed.
-            let _permit = shared.call_permits.clone().acquire_owned().await;
-            execute_call(&shared, &call).await
-        };
+        let attempt = self.run(async move {
+            let mut spent = Duration::ZERO;
+            loop {
+                let attempt = shared.execute(&call, &EntryPoint::Hook).await;
+                spent += attempt.report.wall + attempt.retry_after.unwrap_or_default();
+                match (attempt.retry_after, &attempt.report.result) {
+                    (Some(delay), Ok(ScriptOutcome::No(why))) if spent < call.timeout => {
+                        let ScriptCall { script, system, item, .. } = &call;
+                        let text = &format!("{why}; calling it again in {} ms", delay.as_millis());
+                        shared.log.line(&ScriptLogLine {
+                            level: ScriptLogLevel::Debug,
+                            script: &script.file,
+                            system,
+                            item,
+                            text,
+                        });
+                        shared.sleep(delay).await;
+                    }
+                    _ => return attempt,
+                }
+            }
+        });
+        Box::pin(async move { attempt.await.report })
+    }
+
+    /// Like [`Engine::call`], but leaves it to the caller to call the script again.
+    pub(super) fn call_once(
+        &self,
+        call: ScriptCall,
+        entry: EntryPoint,
+    ) -> impl Future<Output = Attempt> + Send + use<> {
+        let shared = Arc::clone(&self.shared);
+        self.run(async move { shared.execute(&call, &entry).await })
+    }
+
+    fn run<F: Future<Output = Attempt> + Send + 'static>(
+        &self,
+        work: F,
+    ) -> impl Future<Output = Attempt> + Send + use<F> {
         // Dropping the set aborts its task.
         let mut task = JoinSet::new();
         if let Some(runtime) = &self.runtime {
             task.spawn_on(with_token(fencing_token(), work), runtime.handle());
         }
-        Box::pin(async move {
+        async move {
             let why = match task.join_next().await {
-                Some(Ok(report)) => return report,
+                Some(Ok(attempt)) => return attempt,
                 Some(Err(error)) => format!("internal error: {error}"),
                 None => "flip is shutting down".to_owned(),
             };
             let zero = Duration::ZERO;
-            CallReport { result: Err(why), wall: zero, cpu: zero, overrun: zero, memory: 0, steps: 0 }
-        })
+            let report =
+                CallReport { result: Err(why), wall: zero, cpu: zero, overrun: zero, memory: 0, steps: 0 };
+            Attempt { report, retry_after: None, values: serde_json::Value::Null }
+        }
     }
 
     /// Runs a future in the background, on the engine's threads.
@@ -287,8 +335,26 @@ impl EngineContext {
             siblings: setup.siblings,
             addresses: OnceLock::new(),
             prelude: sandbox::compile_prelude()?,
-            call_permits: Arc::new(Semaphore::new(limits::MAX_CONCURRENT_CALLS)),
+            call_permits: Semaphore::new(limits::MAX_CONCURRENT_CALLS),
+            observe_permits: Semaphore::new(limits::MAX_CONCURRENT_OBSERVATIONS),
+            cache: Cache::default(),
+            recording: OnceLock::new(),
         })
+    }
+
+    async fn execute(self: &Arc<Self>, call: &ScriptCall, entry: &EntryPoint) -> Attempt {
+        let permits =
+            if call.hook == ScriptHook::Observe { &self.observe_permits } else { &self.call_permits };
+        // The semaphores are never closed.
+        let _permit = permits.acquire().await;
+        call::execute(self, call, entry).await
+    }
+
+    /// Waits, unless recorded answers stand in for the network.
+    pub(super) async fn sleep(&self, pause: Duration) {
+        if !self.recording.get().is_some_and(|recording| recording.is_replay()) {
+            tokio::time::sleep(pause).await;
+        }
     }
 
     /// Creates a new state for one script.
@@ -297,163 +363,10 @@ impl EngineContext {
     }
 }
 
-async fn execute_call(shared: &Arc<EngineContext>, call: &ScriptCall) -> CallReport {
-    let start = Instant::now();
-    let meter = Arc::new(Meter::new(shared.limits.steps, shared.measure_cpu));
-    let context = ApiContext::new(shared, Arc::clone(&meter), &call.script.file);
-    let context = Arc::new(ApiContext { system: call.system.clone(), item: call.item.clone(), ..context });
-    let (result, memory) = match shared.sandbox(call.script.libraries, &context) {
-        Ok(sandbox) => {
-            let result = run_in_sandbox(&context, &sandbox, call).await;
-            meter.finish();
-            (result, meter.memory())
-        }
-        Err(error) => (Err(describe_error(&error, &context)), 0),
-    };
-    let wall = start.elapsed();
-    CallReport { result, wall, cpu: meter.cpu(), overrun: meter.overrun(), memory, steps: meter.steps() }
-}
-
-async fn run_in_sandbox(
-    context: &ApiContext,
-    sandbox: &Sandbox,
-    call: &ScriptCall,
-) -> Result<ScriptOutcome, String> {
-    if let Some(why) = call.script.problem() {
-        return Err(why);
-    }
-    let ApiContext { shared, meter, file, .. } = context;
-    let describe = |error: mlua::Error| {
-        let why = describe_error(&error, context);
-        if shared.limits.unsafe_lua { why } else { call.script.with_hint(why) }
-    };
-    meter.start(call.timeout);
-    let arguments = || {
-        let chunk = sandbox.load(&call.script)?;
-        let item = match &call.own {
-            Some(own) => Value::Table(json::object(&sandbox.lua, own, meter)?),
-            None => Value::String(sandbox.lua.create_string(&call.item)?),
-        };
-        let config = config_table(sandbox, call)?;
-        let globals = globals_table(shared, sandbox, call)?;
-        Ok((chunk, call.hook.name(), call.hook.is_optional(), item, config, globals))
-    };
-    // Not a Lua thread of our own: dropping this future also drops the futures that it awaits
-    // within the state.
-    let future =
-        sandbox.run.call_async::<(Option<bool>, Option<LuaString>, bool)>(arguments().map_err(describe)?);
-    let future = MeteredCall { call: future, meter: Arc::clone(meter), lua: sandbox.lua.clone() };
-    let result = tokio::time::timeout_at(meter.deadline().into(), future).await;
-    match result {
-        // A script that was stopped counts as stopped, whatever it returns.
-        Ok(result) if meter.stop_reason().is_none() => {
-            let (verdict, why, is_absent) = result.map_err(describe)?;
-            let why = why.map(|why| truncate_message(why.to_string_lossy())).unwrap_or_default();
-            match verdict {
-                Some(true) if is_absent => Ok(ScriptOutcome::Absent),
-                Some(true) => Ok(ScriptOutcome::Yes),
-                Some(false) => Ok(ScriptOutcome::No(format!("{file}: {why}"))),
-                None => Err(format!("{file}: {why}")),
-            }
-        }
-        result => {
-            let stopped = if result.is_ok() { stop_message(context) } else { None };
-            meter.finish();
-            let message = wait_timeout_message(sandbox, call.timeout).or(stopped);
-            Err(message
-                .unwrap_or_else(|| format!("{file}: took longer than {:?} and was stopped", call.timeout)))
-        }
-    }
-}
-
-/// Returns the error for a script that was waiting at its deadline, with the place.
-fn wait_timeout_message(sandbox: &Sandbox, timeout: Duration) -> Option<String> {
-    type WaitLocation = (Option<String>, Option<String>, Option<u32>);
-    let (function, source, line) = sandbox.wait_location.call::<WaitLocation>(()).ok()?;
-    let (function, source, line) = (function?, source?, line?);
-    Some(format!("{source}:{line}: took longer than {timeout:?} and was stopped in flip.{function}"))
-}
-
-fn config_table(sandbox: &Sandbox, call: &ScriptCall) -> mlua::Result<Table> {
-    let table = json::object(&sandbox.lua, &call.config, &sandbox.meter)?;
-    for (key, value) in call.own.iter().flatten() {
-        if key != "name" && key != "isolated" {
-            table.raw_set(key.as_str(), json::to_lua(&sandbox.lua, value, &sandbox.meter)?)?;
-        }
-    }
-    Ok(table)
-}
-
-/// Returns the values of `flip` that are not functions.
-fn globals_table(shared: &EngineContext, sandbox: &Sandbox, call: &ScriptCall) -> mlua::Result<Table> {
-    let table = sandbox.lua.create_table_with_capacity(0, 6)?;
-    table.raw_set("node", shared.node.as_str())?;
-    table.raw_set("system", call.system.as_str())?;
-    table.raw_set("reason", call.reason.as_str())?;
-    // A Lua number would round it.
-    table.raw_set("token", fencing_token().map(|token| token.to_string()))?;
-    table.raw_set("action", call.hook.name())?;
-    table.raw_set("timeout", call.timeout.as_secs_f64() * 1000.0)?;
-    Ok(table)
-}
-
-/// Returns why the meter stopped the script, and where; `None` if it did not.
-pub(super) fn stop_message(ApiContext { shared, meter, file, .. }: &ApiContext) -> Option<String> {
-    let why = match meter.stop_reason()? {
-        StopReason::Time => format!("took longer than {:?}", meter.timeout()),
-        StopReason::Steps => format!("exceeded the limit of {} steps (`lua_steps`)", shared.limits.steps),
-    };
-    Some(format!("{}: {why} and was stopped", meter.stop_location().as_ref().unwrap_or(file)))
-}
-
-/// Describes an error in one line for the operator, with the script's file and line if they are
-/// known. The kind of error comes from its type. Luau reports the location only as text, at the
-/// start of the message or in the traceback, so that part has to be parsed.
-pub(super) fn describe_error(error: &mlua::Error, context: &ApiContext) -> String {
-    if let Some(message) = stop_message(context) {
-        return message;
-    }
-    let (file, limits) = (context.file.as_str(), &context.shared.limits);
-    match error {
-        mlua::Error::MemoryError(_) => {
-            format!("{file}: exceeded the memory limit of {} MiB (`lua_memory`)", limits.memory >> 20)
-        }
-        mlua::Error::RuntimeError(text) => prefix_with_file(text, file),
-        mlua::Error::CallbackError { traceback, cause } => {
-            let cause = describe_error(cause, context);
-            let has_location = cause.strip_prefix(file).is_some_and(|rest| rest.starts_with(':'));
-            match traceback.lines().find(|line| line.starts_with(file)) {
-                Some(line) if !has_location => {
-                    let location: String = line.splitn(3, ':').take(2).collect::<Vec<_>>().join(":");
-                    let location = location.split_whitespace().next().unwrap_or(file);
-                    format!("{location}: {}", cause.strip_prefix(&format!("{file}: ")).unwrap_or(&cause))
-                }
-                _ => cause,
-            }
-        }
-        other => prefix_with_file(&other.to_string(), file),
-    }
-}
-
-/// Returns the message without its stack, beginning with the file.
-fn prefix_with_file(text: &str, file: &str) -> String {
-    let message = text.split("\nstack traceback:").next().unwrap_or(text).trim_end();
-    let message: String = message.chars().map(|c| if c.is_control() { ' ' } else { c }).collect();
-    truncate_message(if message.starts_with(file) { message } else { format!("{file}: {message}") })
-}
-
-fn truncate_message(mut text: String) -> String {
-    if text.len() > limits::MAX_ERROR_BYTES {
-        let end =
-            (0..=limits::MAX_ERROR_BYTES).rev().find(|at| text.is_char_boundary(*at)).unwrap_or_default();
-        text.truncate(end);
-        text.push('…');
-    }
-    text
-}
-
 #[cfg(test)]
 mod tests {
+    use std::time::Instant;
+
     use super::*;
 
     /// A waiting state owns the future that it awaits, and this future refers to the state. Both

@@ -1,18 +1,26 @@
-//! [`LuaSystem`]: a system whose `alive` and `down` name Lua scripts. It turns each hook into a
-//! [`ScriptCall`] on the engine.
+//! [`LuaSystem`]: a system whose `alive` and `down` name Lua scripts, or the script under `via` of a
+//! system of addresses. It turns each hook into a [`ScriptCall`] on the engine.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use flip_core::Lifetime;
-use flip_core::config::System as SystemSpec;
+use flip_core::config::{Item, System as SystemSpec};
 use flip_core::event::Reason;
+use flip_core::id::ItemRef;
 use serde_json::Map;
+use tokio::task::JoinSet;
 
+use super::call::EntryPoint;
 use super::engine::{CallReport, Engine, ScriptCall, ScriptHook, ScriptOutcome};
-use super::script::Script;
 use crate::system::program_hooks::reason;
-use crate::system::{Context, HookFuture, ObserveFuture, System};
+use crate::system::{
+    Context, Drift, HookFuture, ObserveFuture, PresenceFuture, System, SystemAssignment, delay,
+};
+use flip_runtime::os::lock;
+
+/// How long a starting node waits for `observe`. Later answers are reported as drift.
+const STARTUP_OBSERVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A system whose hooks are scripts.
 pub struct LuaSystem {
@@ -21,8 +29,17 @@ pub struct LuaSystem {
     alive: String,
     down: String,
     system: String,
+    is_via: bool,
+    settings: Mutex<CallSettings>,
+    /// Receives late answers of `observe`, with the number of this system.
+    drift: Option<(Arc<Drift>, usize)>,
+    remove_on_start: bool,
+}
+
+/// The parts of the config that may change while items are up.
+struct CallSettings {
     config: Arc<Map<String, serde_json::Value>>,
-    items: Vec<flip_core::config::Item>,
+    items: Vec<Item>,
     /// The time limit of `observe`.
     timeout: Duration,
 }
@@ -33,50 +50,108 @@ impl LuaSystem {
     /// # Errors
     /// The name for which the engine has no script.
     pub fn new(engine: Arc<Engine>, system: &SystemSpec, timeout: Duration) -> Result<Self, String> {
-        for name in [&system.alive, &system.down] {
+        let via = system.hooks.via.as_ref();
+        let [alive, down] = [&system.alive, &system.down].map(|name| via.unwrap_or(name).clone());
+        for name in [&alive, &down] {
             engine.script(name).ok_or_else(|| name.clone())?;
         }
+        let settings =
+            CallSettings { config: Arc::new(system.config.clone()), items: system.items.clone(), timeout };
         Ok(Self {
-            alive: system.alive.clone(),
-            down: system.down.clone(),
-            system: system.name.clone(),
-            config: Arc::new(system.config.clone()),
-            items: system.items.clone(),
-            timeout,
             engine,
+            alive,
+            down,
+            system: system.name.clone(),
+            is_via: via.is_some(),
+            settings: Mutex::new(settings),
+            drift: None,
+            remove_on_start: system.hooks.remove_on_start,
         })
+    }
+
+    pub(crate) fn reporting_to(self, drift: &Arc<Drift>, number: usize) -> Self {
+        Self { drift: Some((Arc::clone(drift), number)), ..self }
     }
 
     /// Creates the call of `hook` for an item; `None` if there is no such item.
     #[must_use]
     pub fn call(&self, hook: ScriptHook, item: usize, context: &Context) -> Option<ScriptCall> {
-        let spec = self.items.get(item)?;
-        Some(ScriptCall {
+        self.calls(hook, item, context).into_iter().next()
+    }
+
+    /// Like [`LuaSystem::call`]. The script under `via` gets one call for each address of a group.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn calls(&self, hook: ScriptHook, item: usize, context: &Context) -> Vec<ScriptCall> {
+        let settings = lock(&self.settings);
+        let script = self.engine.script(if hook == ScriptHook::Down { &self.down } else { &self.alive });
+        let Some((spec, script)) = settings.items.get(item).zip(script) else { return Vec::new() };
+        let call = ScriptCall {
             own: spec.own.clone(),
-            config: Arc::clone(&self.config),
+            config: Arc::clone(&settings.config),
             reason: reason(context.reason).to_owned(),
             timeout: context.timeout,
-            ..ScriptCall::new(&self.script(hook)?, hook, &self.system, &spec.name)
-        })
-    }
-
-    fn script(&self, hook: ScriptHook) -> Option<Arc<Script>> {
-        self.engine.script(if hook == ScriptHook::Down { &self.down } else { &self.alive })
-    }
-
-    fn has(&self, hook: ScriptHook) -> bool {
-        self.script(hook).is_some_and(|script| script.has(hook))
+            ..ScriptCall::new(&script, hook, &self.system, &spec.name)
+        };
+        let Some(ip) = &spec.ip else { return vec![call] };
+        let for_address = |address: String| {
+            let mut own = spec.own.clone().unwrap_or_default();
+            own.extend([("name".to_owned(), spec.name.clone().into()), ("ip".to_owned(), address.into())]);
+            ScriptCall { own: Some(own), ..call.clone() }
+        };
+        ip.parts.iter().map(|part| for_address(part.net.addr().to_string())).collect()
     }
 
     fn run_hook(&self, hook: ScriptHook, item: usize, context: &Context) -> HookFuture {
-        if hook == ScriptHook::Announce && !self.has(hook) {
-            return Box::pin(std::future::ready(Ok(())));
-        }
-        let Some(call) = self.call(hook, item, context) else {
+        let calls = self.calls(hook, item, context);
+        let Some(script) = calls.first().map(|call| Arc::clone(&call.script)) else {
             return Box::pin(std::future::ready(Err(format!("no item {item}"))));
         };
+        let observes = script.has(ScriptHook::Observe);
+        let is_skipped = match hook {
+            // An address that was found here may belong elsewhere. `observe` follows if it does not.
+            ScriptHook::Alive => self.is_via && observes && context.reason == Reason::Adopted,
+            ScriptHook::Down => self.is_via && !script.has(hook),
+            _ => !script.has(hook),
+        };
         let engine = Arc::clone(&self.engine);
-        Box::pin(async move { hook_result(engine.call(call).await) })
+        Box::pin(async move {
+            // The node calls `alive` again if it asks for that, unless the item has left by then.
+            let is_scheduled = hook == ScriptHook::Alive && delay::request(None);
+            for call in calls.into_iter().filter(|_| !is_skipped) {
+                if is_scheduled {
+                    let attempt = engine.call_once(call, EntryPoint::Hook).await;
+                    delay::request(attempt.retry_after);
+                    hook_result(attempt.report)?;
+                } else {
+                    hook_result(engine.call(call).await)?;
+                }
+            }
+            delay::request(script.shape.observe_interval.filter(|_| is_scheduled && observes));
+            Ok(())
+        })
+    }
+
+    /// Calls `observe`. If it fails, a warning with this consequence is logged.
+    fn presence(&self, item: usize, reason: Reason, consequence: &'static str) -> PresenceFuture {
+        let context = Context { reason, timeout: lock(&self.settings).timeout, lifetime: Lifetime::ENDLESS };
+        let calls = self.calls(ScriptHook::Observe, item, &context);
+        let engine = Arc::clone(&self.engine);
+        Box::pin(async move {
+            for call in calls {
+                let item = call.script.has(ScriptHook::Observe).then(|| call.item.clone())?;
+                let attempt = engine.call_once(call, EntryPoint::Hook).await;
+                match attempt.report.result {
+                    Ok(ScriptOutcome::Yes | ScriptOutcome::Absent) => {}
+                    Ok(ScriptOutcome::No(_)) if attempt.retry_after.is_none() => return Some(false),
+                    Ok(ScriptOutcome::No(error)) | Err(error) => {
+                        tracing::warn!(item, error, "`observe` failed: {consequence}");
+                        return None;
+                    }
+                }
+            }
+            Some(true)
+        })
     }
 }
 
@@ -101,30 +176,52 @@ impl System for LuaSystem {
         self.run_hook(ScriptHook::Announce, item, context)
     }
 
-    /// Calls the script's `observe` for each item, if it has one. If it fails, the item counts as
-    /// not here, and a warning is logged.
+    /// Calls the script's `observe` for all items at once, if it has one. If it fails, the item counts
+    /// as not here, and a warning is logged.
     fn observe(&self) -> ObserveFuture {
-        if !self.has(ScriptHook::Observe) {
-            return Box::pin(std::future::ready(Ok(Vec::new())));
-        }
-        let context = Context { reason: Reason::Adopted, timeout: self.timeout, lifetime: Lifetime::ENDLESS };
-        let calls: Vec<_> =
-            (0..self.items.len()).filter_map(|item| self.call(ScriptHook::Observe, item, &context)).collect();
-        let engine = Arc::clone(&self.engine);
+        let count = lock(&self.settings).items.len();
+        let consequence = "assuming that the item is not on this server";
+        let queries: Vec<_> =
+            (0..count).map(|item| (item, self.presence(item, Reason::Adopted, consequence))).collect();
+        let (drift, remove_on_start) = (self.drift.clone(), self.remove_on_start);
         Box::pin(async move {
-            let mut here = Vec::new();
-            for (item, call) in calls.into_iter().enumerate() {
-                let name = call.item.clone();
-                match engine.call(call).await.result {
-                    Ok(ScriptOutcome::Yes) => here.push(item),
-                    Ok(ScriptOutcome::No(_) | ScriptOutcome::Absent) => {}
-                    Err(error) => {
-                        let consequence = "assuming that the item is not on this server";
-                        tracing::warn!(item = name, error, "`observe` failed: {consequence}");
-                    }
+            let queries = queries.into_iter().map(|(item, query)| async move { (item, query.await) });
+            let (mut queries, mut here) = (JoinSet::from_iter(queries), Vec::new());
+            let collect = async {
+                while let Some(answer) = queries.join_next().await {
+                    here.extend(answer.ok().and_then(|(item, present)| present?.then_some(item)));
                 }
+            };
+            if let Some((drift, system)) = drift {
+                if tokio::time::timeout(STARTUP_OBSERVE_TIMEOUT, collect).await.is_err() && remove_on_start {
+                    tokio::spawn(report_late_answers(queries, drift, system));
+                }
+            } else {
+                collect.await;
             }
+            here.sort_unstable();
             Ok(here)
         })
+    }
+
+    fn observe_item(&self, item: usize) -> PresenceFuture {
+        self.presence(item, Reason::Drift, "the item stays as it is")
+    }
+
+    fn configure(&self, assigned: &SystemAssignment<'_>, items: &[(usize, &Item)]) {
+        let mut settings = lock(&self.settings);
+        settings.config = Arc::new(assigned.system.config.clone());
+        settings.timeout = assigned.system.hooks.timeout.unwrap_or(assigned.config.timing.hook_timeout);
+        for (at, item) in items {
+            settings.items[*at].clone_from(item);
+        }
+    }
+}
+
+async fn report_late_answers(mut queries: JoinSet<(usize, Option<bool>)>, drift: Arc<Drift>, system: usize) {
+    while let Some(answer) = queries.join_next().await {
+        if let Ok((item, Some(true))) = answer {
+            drift.put(ItemRef { system, item }, true);
+        }
     }
 }

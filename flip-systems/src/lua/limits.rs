@@ -13,6 +13,10 @@ pub const DEFAULT_STEP_LIMIT: u64 = DEFAULT_LUA_STEPS;
 pub const YIELD_INTERVAL: Duration = Duration::from_millis(1);
 /// How many calls run at the same time; further ones wait.
 pub const MAX_CONCURRENT_CALLS: usize = 64;
+/// How many calls of `observe` run at the same time, beside the others.
+pub const MAX_CONCURRENT_OBSERVATIONS: usize = 32;
+/// The maximum number of values in `flip.cached`. The oldest one gives way.
+pub const MAX_CACHE_ENTRIES: usize = 4096;
 /// Longest script, in bytes.
 pub const MAX_SCRIPT_BYTES: usize = 1 << 20;
 /// The maximum number of scripts of one config.

@@ -5,14 +5,13 @@ use std::collections::BTreeMap;
 use super::engine::ScriptHook;
 
 /// Standard Lua functions that the sandbox lacks, each with its replacement.
-const UNAVAILABLE_FUNCTIONS: [(&str, &str); 7] = [
+const UNAVAILABLE_FUNCTIONS: [(&str, &str); 6] = [
     ("os.execute", "use flip.exec"),
     ("io.popen", "use flip.exec"),
     ("io.open", "use flip.read to read, or flip.exec to write"),
     ("os.getenv", "use flip.env"),
     ("os.exit", "return false and a reason"),
-    ("require", "copy what you need into the script, or set `\"unsafe_lua\": true`"),
-    ("dofile", "copy the required code into the script"),
+    ("dofile", "use require"),
 ];
 
 /// Returns the remedy for each line that names a function which scripts do not have.
@@ -44,6 +43,15 @@ pub(super) fn unused_hook(text: &str) -> Option<&'static str> {
         }
         is_defined
     })
+}
+
+/// Returns the names in all calls such as `require("name")`.
+pub(super) fn required_names(text: &str) -> Vec<String> {
+    let calls = code_lines(text).flat_map(|line| word_matches(line, "require"));
+    let names = calls.filter_map(|(_, after)| {
+        after.trim_start_matches([' ', '(']).strip_prefix(['"', '\''])?.split(['"', '\'']).next()
+    });
+    names.map(str::to_owned).collect()
 }
 
 /// Returns the lines without their comments.
@@ -87,10 +95,10 @@ mod tests {
 
     #[test]
     fn lines_have_the_remedy_for_what_scripts_lack() {
-        let found = hints_by_line("local a = required\nos.execute('x')\n-- io.open\nlocal c = require 'c'\n");
+        let found = hints_by_line("local a = dofiles\nos.execute('x')\n-- io.open\nlocal c = dofile 'c'\n");
         let found: Vec<_> = found.iter().map(|(line, remedy)| format!("{line}: {remedy}")).collect();
         assert_eq!(found.len(), 2, "{found:?}");
         assert_eq!(found[0], "2: `os.execute` is not available in scripts: use flip.exec");
-        assert!(found[1].starts_with("4: `require` is not available in scripts: "), "{found:?}");
+        assert!(found[1].starts_with("4: `dofile` is not available in scripts: "), "{found:?}");
     }
 }

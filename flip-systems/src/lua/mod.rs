@@ -21,19 +21,26 @@
 //! it started.
 
 mod api;
+mod call;
 mod dry_run;
 mod engine;
 mod handler;
 pub mod host;
 mod json;
+mod library;
 #[doc(hidden)]
 pub mod limits;
 mod lint;
 mod meter;
 pub mod plugin;
+#[doc(hidden)]
+pub mod pool;
 mod post_and_checks;
+#[doc(hidden)]
+pub mod recording;
 mod sandbox;
 pub mod script;
+pub(crate) mod settings;
 
 pub use engine::{CallReport, Engine, EngineSetup, ScriptCall, ScriptHook, ScriptOutcome};
 pub use handler::LuaSystem;

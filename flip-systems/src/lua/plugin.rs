@@ -12,7 +12,8 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 use super::api::{ApiContext, NativeLookup, cluster, millis, text, to_lua_result};
-use super::engine::{Engine, EngineContext, describe_error, stop_message};
+use super::call::{describe_error, stop_message};
+use super::engine::{Engine, EngineContext};
 use super::host::{ScriptLogLevel, ScriptLogLine};
 use super::limits;
 use super::meter::{Meter, MeteredCall};
@@ -353,7 +354,7 @@ impl Plugin {
         let registry = Arc::new(PluginRegistry::default());
         let meter = Arc::new(Meter::new(shared.limits.steps, false));
         let plugin = Some(Arc::clone(&registry));
-        let context = Arc::new(ApiContext { plugin, ..ApiContext::new(&shared, meter, &script.file) });
+        let context = Arc::new(ApiContext { plugin, ..ApiContext::new(&shared, meter, script) });
         let describe = |error: mlua::Error| describe_error(&error, &context);
         let sandbox = shared.sandbox(script.libraries, &context).map_err(describe)?;
         let chunk = sandbox.load(script).map_err(describe)?;

@@ -85,6 +85,9 @@ local function wrap(name, f, is_async)
 			error("flip." .. name .. " is asynchronous and cannot be called from a coroutine of the script", 2)
 		end
 		local file, line = info(2, "sl")
+		if file == "flip" then
+			file, line = info(3, "sl")
+		end
 		waiting = { name, file, line }
 		return checked(f(...))
 	end
@@ -119,7 +122,41 @@ local function lazy(prefix, groups)
 	})
 end
 
+-- The two halves of `flip.cached`.
+local lookup, store
+local function cached(name, seconds, make)
+	lookup = lookup or wrap("cached", native("cache_lookup"))
+	store = store or wrap("cached", native("cache_store"))
+	local value = lookup(name, seconds)
+	if value ~= nil then
+		return value
+	end
+	local ok, result = pcall(make or function() end)
+	store(name, if ok then result else nil)
+	if not ok then
+		error(result, 0)
+	end
+	return result
+end
+
+local LOADING, modules = {}, {}
+require = function(name)
+	if modules[name] == LOADING then
+		error(`the module "{name}" requires itself`, 2)
+	elseif modules[name] == nil then
+		local chunk = type(name) == "string" and native("load_module")(name)
+		if not chunk then
+			error(`no module "{name}": expected require("NAME") for NAME.lua in the scripts folder, or a built-in module`, 2)
+		end
+		modules[name] = LOADING
+		local value = chunk()
+		modules[name] = if value == nil then true else value
+	end
+	return modules[name]
+end
+
 flip = lazy("", {
+	cached = cached,
 	log = lazy("log.", nil),
 	json = lazy("json.", nil),
 	ip = lazy("ip.", nil),
@@ -137,7 +174,7 @@ end
 print = output("info")
 
 if not unsafe then
-	for _, name in { "require", "collectgarbage", "getfenv", "setfenv", "loadstring", "newproxy", "gcinfo", "debug" } do
+	for _, name in { "collectgarbage", "getfenv", "setfenv", "loadstring", "newproxy", "gcinfo", "debug" } do
 		_G[name] = nil
 	end
 end
@@ -153,7 +190,8 @@ end
 
 -- Runs one call: the chunk, and then the function for this hook if the chunk returned a table.
 -- Returns true; false and the reason for a failure; or nil and the mistake in the script.
--- A third result is true if the script has no function for an optional hook.
+-- A third result is true if the script has no function for an optional hook. A fourth one has the
+-- results of a pool's `items`, whose last version stands in place of the item.
 local function run(chunk, hook, optional, item, config, globals)
 	main, context = running(), globals
 	local result, why = chunk(item, config)
@@ -165,7 +203,14 @@ local function run(chunk, hook, optional, item, config, globals)
 			end
 			return nil, "the script has no function `" .. hook .. "`"
 		end
-		return verdict(f(item, config))
+		if hook ~= "items" then
+			return verdict(f(item, config))
+		end
+		local items, version = f(config, item)
+		if items == false then
+			return verdict(items, version)
+		end
+		return true, nil, false, { items = items, version = version }
 	end
 	return verdict(result, why)
 end

@@ -78,11 +78,11 @@ impl Sandbox {
 
     /// Loads a script as a function.
     pub(super) fn load(&self, script: &super::Script) -> mlua::Result<Function> {
-        self.load_bytes(&script.bytecode, &script.file)
+        load_bytecode(&self.lua, &script.bytecode, &script.file)
     }
+}
 
-    /// Loads bytecode as a function. It must come from the compiler of this process.
-    pub(super) fn load_bytes(&self, bytecode: &[u8], file: &str) -> mlua::Result<Function> {
-        self.lua.load(bytecode).set_name(format!("={file}")).set_mode(ChunkMode::Binary).into_function()
-    }
+/// Loads bytecode as a function. It must come from the compiler of this process.
+pub(super) fn load_bytecode(lua: &Lua, bytecode: &[u8], file: &str) -> mlua::Result<Function> {
+    lua.load(bytecode).set_name(format!("={file}")).set_mode(ChunkMode::Binary).into_function()
 }

@@ -12,7 +12,9 @@ use mlua::chunk::Compiler;
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags};
 use rustix::io::Errno;
 
+use super::dry_run::ScriptShape;
 use super::engine::ScriptHook;
+use super::library::{self, Source, SourceReader};
 use super::limits::{self, MAX_SCRIPT_BYTES};
 use super::{dry_run, lint, sandbox};
 pub use crate::aliases::lua_script::*;
@@ -38,12 +40,17 @@ pub struct Script {
     pub(super) bytecode: Vec<u8>,
     /// Its form.
     pub form: Form,
+    pub(super) shape: ScriptShape,
     pub(super) libraries: StdLib,
+    pub(super) modules: Arc<Modules>,
     /// A hook function that the script defines but does not return.
     unreturned_hook: Option<&'static str>,
     /// Hints for lines that use a function which the sandbox lacks, by line number.
     hints: BTreeMap<usize, String>,
 }
+
+/// The file and the bytecode of each module that a script requires, by name.
+pub(super) type Modules = BTreeMap<String, (String, Vec<u8>)>;
 
 impl std::fmt::Debug for Script {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -57,38 +64,28 @@ impl Script {
     /// # Errors
     /// One line for the operator, with file and line.
     pub fn compile(name: &str, file: &str, text: &[u8]) -> Result<Self, String> {
-        if text.len() > MAX_SCRIPT_BYTES {
-            let size = text.len();
-            return Err(format!(
-                "{file}: the script is too large ({size} bytes, maximum {MAX_SCRIPT_BYTES})"
-            ));
+        Self::compile_with(name, decode(file.to_owned(), text)?, &|_| Ok(None))
+    }
+
+    fn compile_with(name: &str, source: Source, read: SourceReader<'_>) -> Result<Self, String> {
+        let bytecode = compile_source(&source)?;
+        let Source { file, text } = source;
+        let mut libraries = sandbox::required_libraries(&text);
+        let mut modules = Modules::new();
+        for (name, module) in library::required_by(&text, read)? {
+            libraries |= sandbox::required_libraries(&module.text);
+            modules.insert(name, (module.file.clone(), compile_source(&module)?));
         }
-        let text = std::str::from_utf8(text).map_err(|error| {
-            let line = text[..error.valid_up_to()].iter().filter(|byte| **byte == b'\n').count() + 1;
-            format!("{file}:{line}: not UTF-8; expected Lua source code, not bytecode")
-        })?;
-        // Messages need line numbers, and nothing is reordered in a way that a debugger would
-        // notice.
-        let compiler = Compiler::new().set_optimization_level(1).set_debug_level(1);
-        let bytecode = compiler.compile(text).map_err(|error| {
-            let message = match error {
-                mlua::Error::SyntaxError { message, .. } => message,
-                other => other.to_string(),
-            };
-            // The message begins with the line number.
-            format!("{file}:{}", message.lines().next().unwrap_or(" syntax error"))
-        })?;
-        let libraries = sandbox::required_libraries(text);
-        let (form, returns_nothing) = dry_run::detect_form(&bytecode, file, libraries);
-        Ok(Self {
-            name: name.to_owned(),
-            file: file.to_owned(),
-            bytecode,
-            form,
-            libraries,
-            unreturned_hook: if returns_nothing { lint::unused_hook(text) } else { None },
-            hints: lint::hints_by_line(text),
-        })
+        let (name, hints) = (name.to_owned(), lint::hints_by_line(&text));
+        let (form, shape, modules) = (Form::Body, ScriptShape::default(), Arc::new(modules));
+        let mut script =
+            Self { name, file, bytecode, form, shape, libraries, modules, unreturned_hook: None, hints };
+        match dry_run::inspect(&script) {
+            Some((Form::Body, _)) => script.unreturned_hook = lint::unused_hook(&text),
+            Some((form, shape)) => (script.form, script.shape) = (form, shape),
+            None => {}
+        }
+        Ok(script)
     }
 
     /// Returns why none of its functions can ever run; none if they can.
@@ -117,7 +114,10 @@ impl Script {
     /// count, unless they move a line.
     #[must_use]
     pub fn is_same(&self, other: &Self) -> bool {
-        self.name == other.name && self.bytecode == other.bytecode && self.form == other.form
+        self.name == other.name
+            && self.bytecode == other.bytecode
+            && self.form == other.form
+            && self.modules == other.modules
     }
 
     /// Returns the memory in bytes that it uses while no call runs.
@@ -139,6 +139,32 @@ impl Script {
     }
 }
 
+fn decode(file: String, text: &[u8]) -> Result<Source, String> {
+    if text.len() > MAX_SCRIPT_BYTES {
+        let size = text.len();
+        return Err(format!("{file}: the script is too large ({size} bytes, maximum {MAX_SCRIPT_BYTES})"));
+    }
+    let text = std::str::from_utf8(text).map_err(|error| {
+        let line = text[..error.valid_up_to()].iter().filter(|byte| **byte == b'\n').count() + 1;
+        format!("{file}:{line}: not UTF-8; expected Lua source code, not bytecode")
+    })?;
+    // Some editors begin a file with a byte order mark.
+    Ok(Source { text: text.trim_start_matches('\u{feff}').to_owned(), file })
+}
+
+fn compile_source(Source { file, text }: &Source) -> Result<Vec<u8>, String> {
+    // Messages need line numbers, and nothing is reordered in a way that a debugger would notice.
+    let compiler = Compiler::new().set_optimization_level(1).set_debug_level(1);
+    compiler.compile(text).map_err(|error| {
+        let message = match error {
+            mlua::Error::SyntaxError { message, .. } => message,
+            other => other.to_string(),
+        };
+        // The message begins with the line number.
+        format!("{file}:{}", message.lines().next().unwrap_or(" syntax error"))
+    })
+}
+
 /// The scripts of a config.
 #[derive(Clone, Debug, Default)]
 pub struct Scripts {
@@ -146,10 +172,10 @@ pub struct Scripts {
 }
 
 impl Scripts {
-    /// Returns the script of this name.
+    /// Returns the script of this name, or else the built-in one.
     #[must_use]
     pub fn get(&self, name: &str) -> Option<&Arc<Script>> {
-        self.by_name.get(name)
+        self.by_name.get(name).or_else(|| library::script(name))
     }
 
     /// Returns all scripts, ordered by name.
@@ -214,13 +240,16 @@ pub fn list(dir: &Path) -> Vec<String> {
     names
 }
 
+/// Returns the names of the scripts that are built into the program.
+pub(crate) fn built_in_names() -> impl Iterator<Item = String> {
+    library::SCRIPTS.iter().map(|(name, _)| (*name).to_owned())
+}
+
 /// Finds `<dir>/<name>.lua` and compiles it. Returns `None` if there is no such file.
 ///
 /// # Errors
 /// One line for the operator if the file exists and cannot be used.
 pub fn find(dir: &Path, name: &str) -> Result<Option<Script>, String> {
-    let path = dir.join(format!("{name}.lua"));
-    let file = path.display().to_string();
     if !is_valid_name(name) {
         return Err(format!(
             "\"{}\" is not a valid script name; expected letters, digits, `.`, `_` and `-`: scripts are \
@@ -229,6 +258,13 @@ pub fn find(dir: &Path, name: &str) -> Result<Option<Script>, String> {
             dir.display()
         ));
     }
+    let read_module = |name: &str| if is_valid_name(name) { read_source(dir, name) } else { Ok(None) };
+    read_source(dir, name)?.map(|source| Script::compile_with(name, source, &read_module)).transpose()
+}
+
+fn read_source(dir: &Path, name: &str) -> Result<Option<Source>, String> {
+    let path = dir.join(format!("{name}.lua"));
+    let file = path.display().to_string();
     let text = match read_beneath(dir, name) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -243,7 +279,7 @@ pub fn find(dir: &Path, name: &str) -> Result<Option<Script>, String> {
     if let Some(why) = trust::refusal(&path) {
         return Err(why);
     }
-    Script::compile(name, &file, &text).map(Some)
+    decode(file, &text).map(Some)
 }
 
 /// Reads a file that really is in `dir`: the kernel itself refuses links that point out of it.

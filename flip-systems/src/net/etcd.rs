@@ -399,6 +399,7 @@ impl Etcd {
             ca_file: self.pool.ca_file.clone(),
             identity: self.pool.identity.clone(),
             max_response_len: MAX_RESPONSE_LEN,
+            ..HttpRequest::default()
         })
         .await
     }

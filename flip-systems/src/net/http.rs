@@ -1,7 +1,7 @@
 //! The HTTP/1.1 client of scripts, etcd pools, health checks and the command line.
 //!
-//! Each request gets its own connection. No proxy is used and no redirect is followed, so the
-//! response comes from the requested server.
+//! Each request gets its own connection. No redirect is followed, and no proxy is used unless the request
+//! names one, so the response comes from the requested server.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -9,6 +9,8 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::{Body, Bytes, Frame, Incoming};
@@ -16,18 +18,22 @@ use hyper::client::conn::http1;
 use hyper::header::{CONTENT_LENGTH, HOST, HeaderValue};
 use hyper::{Method, Request, Response, Uri};
 use hyper_util::rt::TokioIo;
+use percent_encoding::percent_decode_str;
 use rustls::ClientConfig;
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use crate::net::tls::{self, TrustAnchors};
 
 /// The maximum number of header fields in a response.
 const MAX_HEADERS: usize = 1000;
+const MAX_PROXY_RESPONSE_LEN: usize = 16 * 1024;
+const USER_AGENT: &str = concat!("flip/", env!("CARGO_PKG_VERSION"));
 
 pub(crate) type ResponseBody = UnsyncBoxBody<Bytes, hyper::Error>;
 
 /// A request to a URL, for [`send`].
+#[derive(Default)]
 pub(crate) struct HttpRequest {
     pub(crate) method: String,
     pub(crate) url: String,
@@ -40,6 +46,10 @@ pub(crate) struct HttpRequest {
     pub(crate) identity: Option<[String; 2]>,
     /// The maximum size of the response body, in bytes.
     pub(crate) max_response_len: usize,
+    /// The number of lines after which the rest of the body is not awaited.
+    pub(crate) lines: Option<usize>,
+    /// The URL of an HTTP proxy.
+    pub(crate) proxy: Option<String>,
 }
 
 /// A response with its whole body.
@@ -69,33 +79,108 @@ fn origin(url: &str) -> String {
     origin.unwrap_or_else(|| "`url`".to_owned())
 }
 
+/// The parts of a URL that a connection needs.
+struct Target {
+    uri: Uri,
+    is_tls: bool,
+    /// Without the brackets of an IPv6 address.
+    host: String,
+    port: u16,
+    /// The value of the `Host` header.
+    authority: String,
+    /// The user and the password in the URL, as the value of an `Authorization` header.
+    login: Option<String>,
+}
+
+impl Target {
+    fn parse(url: &str) -> Result<Self, String> {
+        let uri: Uri = url.parse().map_err(|error| format!("not a URL: {error}"))?;
+        let authority = uri.authority().ok_or("expected an absolute URL, such as http://host/path")?;
+        let is_tls = match uri.scheme_str() {
+            Some("http") => false,
+            Some("https") => true,
+            _ => return Err("expected a URL that begins with http:// or https://".to_owned()),
+        };
+        let (login, rest) = authority.as_str().rsplit_once('@').unzip();
+        Ok(Self {
+            is_tls,
+            host: authority.host().trim_matches(['[', ']']).to_owned(),
+            port: uri.port_u16().unwrap_or(if is_tls { 443 } else { 80 }),
+            authority: rest.unwrap_or(authority.as_str()).to_owned(),
+            login: login
+                .map(|login| format!("Basic {}", STANDARD.encode(Vec::from_iter(percent_decode_str(login))))),
+            uri,
+        })
+    }
+
+    async fn connect(&self) -> Result<TcpStream, String> {
+        TcpStream::connect((self.host.as_str(), self.port))
+            .await
+            .map_err(|error| format!("cannot connect: {error}"))
+    }
+
+    /// Asks this proxy for a tunnel to `target` (RFC 9110, CONNECT).
+    async fn tunnel(&self, target: &Self) -> Result<TcpStream, String> {
+        let mut stream = self.connect().await?;
+        let to = format!("{}:{}", target.uri.host().unwrap_or_default(), target.port);
+        let login = self.login.as_ref().map(|login| format!("Proxy-Authorization: {login}\r\n"));
+        let request = format!("CONNECT {to} HTTP/1.1\r\nHost: {to}\r\n{}\r\n", login.unwrap_or_default());
+        stream.write_all(request.as_bytes()).await.map_err(|error| error.to_string())?;
+        // Byte by byte, because what follows the head belongs to the tunnel.
+        let mut head = String::new();
+        while !head.ends_with("\r\n\r\n") && head.len() < MAX_PROXY_RESPONSE_LEN {
+            head.push(stream.read_u8().await.map_err(|error| error.to_string())?.into());
+        }
+        let status = head.split(' ').nth(1).unwrap_or_default();
+        if status.starts_with('2') {
+            Ok(stream)
+        } else {
+            Err(format!("refused with status {}", status.escape_default()))
+        }
+    }
+}
+
 async fn fetch(request: HttpRequest) -> Result<HttpResponse, String> {
-    let HttpRequest { method, url, headers, body, ca_file, identity, max_response_len, .. } = request;
-    let uri: Uri = url.parse().map_err(|error| format!("not a URL: {error}"))?;
-    let host = uri.host().ok_or("expected an absolute URL, such as http://host/path")?;
-    let host = host.trim_start_matches('[').trim_end_matches(']');
-    let tls = match uri.scheme_str() {
-        Some("http") => false,
-        Some("https") => true,
-        _ => return Err("expected a URL that begins with http:// or https://".to_owned()),
+    let HttpRequest {
+        method, url, mut headers, body, ca_file, identity, max_response_len, lines, proxy, ..
+    } = request;
+    let target = Target::parse(&url)?;
+    let of_proxy = |error| format!("proxy: {error}");
+    let proxy = proxy.as_deref().map(Target::parse).transpose().map_err(of_proxy)?;
+    let mut path = target.uri.path_and_query().map_or("/", |path| path.as_str()).to_owned();
+    let mut defaults =
+        vec![("user-agent", Some(USER_AGENT.to_owned())), ("authorization", target.login.clone())];
+    let stream = match &proxy {
+        None => target.connect().await?,
+        Some(proxy) if proxy.is_tls => {
+            return Err(of_proxy("expected a URL that begins with http://".to_owned()));
+        }
+        Some(proxy) if target.is_tls => proxy.tunnel(&target).await.map_err(of_proxy)?,
+        Some(proxy) => {
+            path = format!("http://{}{path}", target.authority);
+            defaults.push(("proxy-authorization", proxy.login.clone()));
+            proxy.connect().await.map_err(of_proxy)?
+        }
     };
-    let port = uri.port_u16().unwrap_or(if tls { 443 } else { 80 });
-    let path = uri.path_and_query().map_or("/", |path| path.as_str());
-    let authority = uri.authority().map_or("", |authority| authority.as_str());
-    let host_and_port = authority.rsplit_once('@').map_or(authority, |(_user, rest)| rest);
-    let request = build_request(&method, path, host_and_port, &headers, body)?;
-    let stream =
-        TcpStream::connect((host, port)).await.map_err(|error| format!("cannot connect: {error}"))?;
-    let response = if tls {
+    defaults.retain(|(name, _)| !headers.iter().any(|(given, _)| given.eq_ignore_ascii_case(name)));
+    headers.extend(
+        defaults.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?.into_bytes()))),
+    );
+    let request = build_request(&method, &path, &target.authority, &headers, body)?;
+    let response = if target.is_tls {
         let config = tls_config(ca_file, identity).await?;
-        exchange(tls::handshake(stream, host, config).await?, request).await
+        exchange(tls::handshake(stream, &target.host, config).await?, request).await
     } else {
         exchange(stream, request).await
     };
     let (head, body) = response.map_err(describe_error)?.into_parts();
     let headers = head.headers.iter().map(|(name, value)| (name.to_string(), value.as_bytes().to_vec()));
     let headers = headers.collect();
-    Ok(HttpResponse { status: head.status.as_u16(), headers, body: read_body(body, max_response_len).await? })
+    Ok(HttpResponse {
+        status: head.status.as_u16(),
+        headers,
+        body: read_body(body, max_response_len, lines).await?,
+    })
 }
 
 /// Builds a request. `host` becomes its `Host` header, unless `headers` has one.
@@ -172,11 +257,24 @@ impl Body for BodyWithConnection {
     }
 }
 
-/// Reads a whole body. One of more than `max_len` bytes is an error.
-pub(crate) async fn read_body(body: ResponseBody, max_len: usize) -> Result<Vec<u8>, String> {
-    let body = Limited::new(body, max_len).collect().await;
-    let body = body.map_err(|error| format!("cannot read the body (at most {max_len} bytes): {error}"))?;
-    Ok(body.to_bytes().into())
+/// Reads a body to its end, or to the end of so many `lines`. More than `max_len` bytes are an error.
+pub(crate) async fn read_body(
+    body: ResponseBody,
+    max_len: usize,
+    lines: Option<usize>,
+) -> Result<Vec<u8>, String> {
+    let (mut body, mut bytes) = (Limited::new(body, max_len), Vec::new());
+    while let Some(frame) = body.frame().await {
+        let frame =
+            frame.map_err(|error| format!("cannot read the body (at most {max_len} bytes): {error}"))?;
+        bytes.extend(frame.into_data().unwrap_or_default());
+        let mut line_ends = (1..).zip(&bytes).filter(|(_, byte)| **byte == b'\n');
+        if let Some((end, _)) = lines.and_then(|lines| line_ends.nth(lines.saturating_sub(1))) {
+            bytes.truncate(end);
+            break;
+        }
+    }
+    Ok(bytes)
 }
 
 /// Describes an error of [`exchange`] with its cause, which is more specific than hyper's text.
@@ -200,10 +298,7 @@ async fn tls_config(
     }
     let config = tokio::task::spawn_blocking(move || {
         let config = tls::client_config(ca_file.as_deref().map_or(TrustAnchors::Host, TrustAnchors::File))?;
-        match identity {
-            Some([certificate, key]) => tls::with_identity(config, &certificate, &key),
-            None => Ok(config),
-        }
+        tls::with_identity(config, identity.as_ref())
     });
     let config = Arc::new(config.await.map_err(|error| error.to_string())??);
     Ok(if is_default { Arc::clone(DEFAULT.get_or_init(|| config)) } else { config })

@@ -62,9 +62,9 @@ pub(crate) fn client_config(trust: TrustAnchors<'_>) -> Result<ClientConfig, Str
 /// be replaced.
 pub(crate) fn with_identity(
     mut client: ClientConfig,
-    certificate: &str,
-    key: &str,
+    identity: Option<&[String; 2]>,
 ) -> Result<ClientConfig, String> {
+    let Some([certificate, key]) = identity else { return Ok(client) };
     let chain = CertificateDer::pem_file_iter(certificate).and_then(Iterator::collect);
     let unusable =
         |error| format!("cannot use the certificate {certificate}: {}", describe_pem_error(&error));

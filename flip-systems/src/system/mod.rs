@@ -5,12 +5,14 @@
 //! that a config names. Systems report changes that no hook made through [`Drift`].
 
 pub mod bus;
+pub(crate) mod delay;
 pub mod memory;
 pub mod post;
 pub(crate) mod program_hooks;
 pub mod tasks;
 pub(crate) mod token;
 pub(crate) mod trial;
+pub(crate) mod via;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -37,6 +39,10 @@ pub type HookFuture = Pin<Box<dyn Future<Output = Result<(), String>> + Send>>;
 /// A running query for the items that are here. It does nothing before it is polled; `Err` carries
 /// one line for the operator.
 pub type ObserveFuture = Pin<Box<dyn Future<Output = Result<Vec<usize>, String>> + Send>>;
+
+/// A running query whether one item is here; it yields none if that is unknown.
+#[doc(hidden)]
+pub type PresenceFuture = Pin<Box<dyn Future<Output = Option<bool>> + Send>>;
 
 /// The parameters of one call of a hook.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -97,6 +103,13 @@ pub trait System: Send + Sync {
 
     /// Returns the items that are really here, no matter who brought them up.
     fn observe(&self) -> ObserveFuture;
+
+    /// Checks an item that should be here, every `observe_interval`. The default is for systems
+    /// that report changes by themselves.
+    #[doc(hidden)]
+    fn observe_item(&self, _item: usize) -> PresenceFuture {
+        Box::pin(std::future::ready(None))
+    }
 
     /// Releases everything kept for this item. It is down, is no longer served, and its position
     /// will not be used again. The default is for systems that keep nothing.

@@ -129,6 +129,8 @@ async fn http_server(tls: Option<Arc<rustls::ServerConfig>>) -> u16 {
 
 fn http(port: u16, path: &str) -> HttpCheck {
     HttpCheck {
+        identity: None,
+        token_file: None,
         to: local(port),
         tls: None,
         path: path.into(),

@@ -129,7 +129,7 @@ const SCRIPTS: &[(&str, End, &str)] = &[
     (
         "what is not there",
         End::Held,
-        "for _, name in { 'io', 'package', 'debug', 'require', 'dofile', 'loadfile', 'load', 'loadstring', 'getfenv', 'setfenv', 'newproxy', 'collectgarbage' } do
+        "for _, name in { 'io', 'package', 'debug', 'dofile', 'loadfile', 'load', 'loadstring', 'getfenv', 'setfenv', 'newproxy', 'collectgarbage' } do
            if _G[name] ~= nil then error(name .. ' is there') end
          end
          for _, name in { 'execute', 'exit', 'getenv', 'remove', 'rename', 'tmpname', 'setlocale' } do

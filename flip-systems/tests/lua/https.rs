@@ -13,7 +13,7 @@ use crate::support::tls;
 
 /// Answers every request with its first line, over TLS. Clients that abort the handshake are
 /// ignored.
-fn serve(config: Arc<ServerConfig>) -> u16 {
+pub(super) fn serve(config: Arc<ServerConfig>) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
     std::thread::spawn(move || {

@@ -1,7 +1,9 @@
 //! Lua scripts.
 
+mod definitions;
 mod docs;
 mod hooks;
 mod hostile;
 mod https;
+mod library;
 mod shipped;

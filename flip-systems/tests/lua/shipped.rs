@@ -1,19 +1,14 @@
 //! The shipped scripts, with a server that simulates the cloud's API and records the requests.
 
-use std::collections::BTreeMap;
 use std::io::Write;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use flip_core::status::Status;
-use flip_systems::lua::host::{HostFuture, NullHost};
 use flip_systems::lua::script::{self, Form};
-use flip_systems::lua::{
-    CallReport, Engine, EngineSetup, Host, ScriptCall, ScriptHook, ScriptOutcome, Scripts,
-};
+use flip_systems::lua::{CallReport, Engine, EngineSetup, ScriptCall, ScriptHook, ScriptOutcome, Scripts};
 use serde_json::{Value, json};
 
 use crate::support::cloud::{Robot, RobotState, Route53};
@@ -25,10 +20,6 @@ fn dir() -> PathBuf {
 }
 
 fn engine() -> Engine {
-    engine_of(Arc::new(NullHost))
-}
-
-fn engine_of(host: Arc<dyn Host>) -> Engine {
     let mut scripts = Scripts::default();
     for entry in std::fs::read_dir(dir()).unwrap() {
         let path = entry.unwrap().path();
@@ -39,38 +30,8 @@ fn engine_of(host: Arc<dyn Host>) -> Engine {
             scripts.add(script);
         }
     }
-    assert_eq!(scripts.len(), 6);
-    Engine::new(EngineSetup { scripts, host, ..EngineSetup::new("web1") }).unwrap()
-}
-
-/// A cluster of one server, which remembers its facts.
-#[derive(Default)]
-struct Facts(Mutex<BTreeMap<String, String>>);
-
-impl Host for Facts {
-    fn status(&self) -> HostFuture<Arc<Status>> {
-        let facts = self.0.lock().unwrap().clone();
-        let status = json!({"node": "web1", "generation": 1, "view": "", "quorum": 1, "live": 1, "has_quorum": true,
-            "members": [{"id": "web1", "address": "10.0.0.1:2200", "state": "up", "is_self": true, "arbiter": false,
-                         "priority": null, "generation": 1, "since_ms": 0, "loss": 0.0, "case": null,
-                         "config_differs": false, "drained": false, "immature_ms": null, "facts": facts}],
-            "items": [], "refused": {}, "sent_datagrams": 0, "sent_bytes": 0});
-        let status = serde_json::from_value(status).map(Arc::new).map_err(|error| error.to_string());
-        Box::pin(std::future::ready(status))
-    }
-
-    fn set_fact(&self, key: String, value: Option<String>) -> HostFuture<()> {
-        let mut facts = self.0.lock().unwrap();
-        match value {
-            Some(value) => facts.insert(key, value),
-            None => facts.remove(&key),
-        };
-        Box::pin(std::future::ready(Ok(())))
-    }
-
-    fn set_active(&self, _: bool, _: String) -> HostFuture<()> {
-        Box::pin(std::future::ready(Ok(())))
-    }
+    assert_eq!(scripts.len(), 9);
+    Engine::new(EngineSetup { scripts, ..EngineSetup::new("web1") }).unwrap()
 }
 
 fn call(engine: &Engine, name: &str, hook: ScriptHook, item: &str, config: &Value) -> ScriptCall {
@@ -193,10 +154,8 @@ fn route53_writes_the_record_and_signs_it() {
 
     answers.send((403, "<e><Message>The security token is invalid</Message></e>")).unwrap();
     let refused = run(&engine, "route53", ScriptHook::Alive, "www.example.com", &config);
-    let path = dir().join("route53.lua").display().to_string();
-    assert_eq!(
-        refused,
-        Ok(ScriptOutcome::No(format!("{path}: Route 53 answered 403: The security token is invalid")))
+    assert!(
+        refused.unwrap_err().ends_with("route53.lua: Route 53 answered 403: The security token is invalid")
     );
     assert_eq!(
         run(&engine, "route53", ScriptHook::Down, "www.example.com", &config),
@@ -261,17 +220,22 @@ fn hetzner_routes_the_address() {
     let (url, requests, answers) = api();
     let engine = engine();
     let config = json!({"endpoint": url, "server_ip": "192.0.2.1", "user": "#ws+1", "password": "päss"});
-    answers.send((200, "{}")).unwrap();
-    assert_eq!(switch(&engine, &config), Ok(ScriptOutcome::Yes));
+    let switch_with = |status, body| {
+        answers.send((200, r#"{"failover":{"active_server_ip":"192.0.2.2"}}"#)).unwrap();
+        answers.send((status, body)).unwrap();
+        switch(&engine, &config)
+    };
+    assert_eq!(switch_with(200, "{}"), Ok(ScriptOutcome::Yes));
+    assert!(requests.recv().unwrap().starts_with("GET /failover/203.0.113.9 HTTP/1.1\r\n"));
     let request = requests.recv().unwrap();
     assert!(request.starts_with("POST /failover/203.0.113.9 HTTP/1.1\r\n"), "{request}");
     assert!(request.ends_with("\r\n\r\nactive_server_ip=192.0.2.1"), "{request}");
     // `printf '#ws+1:päss' | base64`
     assert_eq!(header(&request, "authorization"), "Basic I3dzKzE6cMOkc3M=");
-    answers.send((409, r#"{"error":{"code":"FAILOVER_ALREADY_ROUTED"}}"#)).unwrap();
-    assert_eq!(switch(&engine, &config), Ok(ScriptOutcome::Yes));
-    answers.send((500, r#"{"error":{"code":"FAILOVER_FAILED"}}"#)).unwrap();
-    let Ok(ScriptOutcome::No(why)) = switch(&engine, &config) else { panic!() };
+    assert_eq!(switch_with(409, r#"{"error":{"code":"FAILOVER_ALREADY_ROUTED"}}"#), Ok(ScriptOutcome::Yes));
+    let Ok(ScriptOutcome::No(why)) = switch_with(500, r#"{"error":{"code":"FAILOVER_FAILED"}}"#) else {
+        panic!()
+    };
     assert!(why.contains("Hetzner answered 500") && why.contains("FAILOVER_FAILED"), "{why}");
 }
 
@@ -301,11 +265,11 @@ fn hetzner_is_asked_again_after_another_switch() {
 #[test]
 fn hetzner_is_not_asked_again_with_a_wrong_password() {
     let robot = Robot::new(RobotState::default());
-    let engine = engine_of(Arc::new(Facts::default()));
+    let engine = engine();
     let config = |password| json!({"endpoint": robot.url, "server_ip": "192.0.2.1", "user": "user", "password": password});
     // More often than flip tries before the item moves to another server.
     for _ in 0..5 {
-        let Ok(ScriptOutcome::No(why)) = switch(&engine, &config("wrong")) else { panic!() };
+        let why = switch(&engine, &config("wrong")).unwrap_err();
         assert!(why.contains("Hetzner refuses user user with this password"), "{why}");
     }
     assert_eq!(robot.state().wrong_logins, 1);

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 /// Answers each request on its own thread.
-fn serve(answer: impl Fn(&str) -> (u16, String) + Send + Sync + 'static) -> String {
+pub fn serve(answer: impl Fn(&str) -> (u16, String) + Send + Sync + 'static) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     let answer = Arc::new(answer);
@@ -93,7 +93,8 @@ impl Robot {
         let error = |status: u16, code: &str| {
             (status, format!(r#"{{"error":{{"status":{status},"code":"{code}","message":"…"}}}}"#))
         };
-        let server = request.rsplit_once("\r\n\r\nactive_server_ip=").unwrap().1;
+        let routed_to = |server: &str| (200, format!(r#"{{"failover":{{"active_server_ip":"{server}"}}}}"#));
+        let server = request.rsplit_once("\r\n\r\nactive_server_ip=").unwrap_or_default().1;
         let duration = {
             let mut state = state.lock().unwrap();
             if state.wrong_logins >= 3 {
@@ -102,6 +103,9 @@ impl Robot {
             if !request.contains(LOGIN) {
                 state.wrong_logins += 1;
                 return error(401, "UNAUTHORIZED");
+            }
+            if request.starts_with("GET ") {
+                return routed_to(&state.active);
             }
             if state.switching || state.foreign > 0 {
                 state.foreign = state.foreign.saturating_sub(1);
@@ -118,7 +122,7 @@ impl Robot {
         state.switching = false;
         state.switches += 1;
         server.clone_into(&mut state.active);
-        (200, format!(r#"{{"failover":{{"active_server_ip":"{server}"}}}}"#))
+        routed_to(server)
     }
 }
 

@@ -368,7 +368,8 @@ fn item_rows(item: &ItemStatus, me: &str, age: Duration) -> Vec<Vec<TableCell>> 
             format!("; retrying in {wait}; to retry now, run flip retry {name}")
         });
         let note = format!("{times}{}{again}", failure.error);
-        rows.push(row(plain(me), styled("failed", RED), None, styled(&note, RED)));
+        let (state, colour) = if item.is_deferred(me) { ("waiting", YELLOW) } else { ("failed", RED) };
+        rows.push(row(plain(me), styled(state, colour), None, styled(&note, colour)));
     }
     if let Some(server) = &item.unclean_on {
         let note = format!("verify that the item is released, then run flip confirm-released {}", item.item);

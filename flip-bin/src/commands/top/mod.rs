@@ -61,9 +61,8 @@ pub fn run(args: ClientArgs) -> Outcome {
     client.get_text("/v1/status")?;
     let args = Arc::new(args);
     let (messages, inbox) = channel();
-    spawn_stream_reader(&args, &messages, |_| "/v1/status/watch".to_owned(), TopMessage::Status);
-    let events_after = |last_seq: u64| format!("/v1/events?from={}", last_seq + 1);
-    spawn_stream_reader(&args, &messages, events_after, TopMessage::Event);
+    spawn_stream_reader(&args, &messages, "/v1/status/watch", TopMessage::Status);
+    spawn_stream_reader(&args, &messages, "/v1/events?from=1", TopMessage::Event);
     let keys = messages.clone();
     std::thread::spawn(move || {
         while let Ok(event) = event::read() {
@@ -126,33 +125,26 @@ fn run_event_loop(
     }
 }
 
-/// Reads a stream in a thread of its own, and reopens it when it ends. `path` gets the
-/// sequence number of the last event that was received.
+/// Reads a stream in a thread of its own, and reopens it when it ends.
 fn spawn_stream_reader<T: DeserializeOwned + 'static>(
     args: &Arc<ClientArgs>,
     to: &Sender<TopMessage>,
-    path: impl Fn(u64) -> String + Send + 'static,
+    path: &'static str,
     to_message: fn(T) -> TopMessage,
 ) {
     let (args, to) = (Arc::clone(args), to.clone());
     std::thread::spawn(move || {
-        let mut last_seq = 0;
         loop {
-            let stream = ApiClient::from_args(&args).and_then(|client| client.stream(&path(last_seq)));
+            let stream = ApiClient::from_args(&args).and_then(|client| client.stream(path));
             let why = match stream {
                 Ok(events) => {
                     for event in events.filter(|event| event.kind.is_empty()) {
                         let message = parse_response(&event.data)
                             .map_or_else(|error| TopMessage::Disconnected(format_error(error)), to_message);
-                        if let TopMessage::Event(record) = &message {
-                            last_seq = record.seq;
-                        }
                         if to.send(message).is_err() {
                             return;
                         }
                     }
-                    // The next daemon numbers its events from the start.
-                    last_seq = 0;
                     "the daemon has exited".to_owned()
                 }
                 Err(error) => format_error(error),

@@ -72,7 +72,7 @@ fn readiness(status: &Status) -> ReadinessResponse {
     let fails = status.items.iter().any(|item| {
         let bad = |state| matches!(state, ItemState::Failing | ItemState::Unclean);
         let here = item.holders.iter().any(|holder| holder.server == status.node && bad(holder.state));
-        here || item.failure.is_some()
+        here || item.failure.is_some() && !item.is_deferred(&status.node)
     });
     let reasons = [(!status.has_quorum, "alone"), (!joined, "not_joined"), (fails, "failing")];
     let reasons: Vec<_> = reasons.into_iter().filter_map(|(applies, why)| applies.then_some(why)).collect();

@@ -5,9 +5,11 @@
 //! ```
 //!
 //! Every server of the system reads the pool, and the first one that is up makes the edits. All
-//! items stay as they are while etcd does not answer, and while it seems to have lost its data.
+//! items stay as they are while etcd does not answer, and while it seems to have lost its data. `script` has
+//! the pools that a script lists.
 
 mod change;
+mod script;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -21,6 +23,7 @@ use flip_core::status::Status;
 use flip_core::{Command, Time};
 use flip_systems::etcd::{Etcd, PoolListing, Revision};
 use flip_systems::flip::CommandError;
+use flip_systems::lua::Engine;
 use flip_systems::{Handle, clock};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::task::JoinSet;
@@ -82,17 +85,27 @@ impl PoolProblems {
 
 /// Follows the pools of this server's systems for as long as the node runs. `dir` is this server's
 /// folder of the state dir.
-pub async fn watch(node: Handle, problems: PoolProblems, dir: PathBuf) {
+pub async fn watch(node: Handle, engine: Arc<Engine>, problems: PoolProblems, dir: PathBuf) {
     let mut events = node.events();
     loop {
-        let pools: Vec<Arc<EtcdPool>> = node.config().my_pools().cloned().collect();
+        let config = node.config();
+        let pools: Vec<Arc<EtcdPool>> = config.my_pools().cloned().collect();
+        let scripted = script::pools(&config);
         lock(&problems.0).retain(|system, _| pools.iter().any(|pool| pool.system == *system));
         let mut reconcilers = JoinSet::new();
         for pool in &pools {
             let own = etcd_discovery::with_own_password(pool, &dir);
             reconcilers.spawn(PoolReconciler::new(node.clone(), own).run(problems.clone()));
         }
-        while node.config().my_pools().eq(&pools) {
+        for (system, ..) in &scripted {
+            reconcilers.spawn(script::follow(
+                node.clone(),
+                Arc::clone(&engine),
+                (*system).to_owned(),
+                problems.clone(),
+            ));
+        }
+        while node.config().my_pools().eq(&pools) && script::pools(&node.config()) == scripted {
             if matches!(events.recv().await, Err(RecvError::Closed)) {
                 return;
             }
@@ -190,7 +203,7 @@ impl PoolReconciler {
         }
         let Some(status) = self.node.status().await else { return Ok(()) };
         if !diff.is_empty() && is_first_live_server(config, &self.pool.system, &status) {
-            self.apply(diff.into_edits(&self.pool, &status)).await?;
+            apply(&self.node, diff.into_edits(&self.pool, &status)).await.map_err(PoolSyncError::Refused)?;
         }
         if renews && listing.has_marks {
             let held = held_addresses(config, &self.pool.system, &status);
@@ -204,29 +217,29 @@ impl PoolReconciler {
         }
         check_entries_valid(listing)
     }
+}
 
-    /// Submits the edits together, or one by one if that is refused.
-    async fn apply(&self, edits: Vec<Edit>) -> Result<(), PoolSyncError> {
-        if edits.is_empty() || self.submit_edits(edits.clone()).await.is_none() {
-            return Ok(());
-        }
-        let mut first = None;
-        for edit in edits {
-            let what = edit.to_string();
-            if let Some(why) = self.submit_edits(vec![edit]).await {
-                first.get_or_insert_with(|| format!("cannot {what}: {why}"));
-            }
-        }
-        first.map_or(Ok(()), |why| Err(PoolSyncError::Refused(why)))
+/// Submits the edits together, or one by one if that is refused. Returns the first refusal.
+async fn apply(node: &Handle, edits: Vec<Edit>) -> Result<(), String> {
+    if edits.is_empty() || submit_edits(node, edits.clone()).await.is_none() {
+        return Ok(());
     }
-
-    /// Submits edits. Returns the reason if the cluster refuses them.
-    async fn submit_edits(&self, edits: Vec<Edit>) -> Option<String> {
-        let edit = Command::Edit { edits, local: false, force: false, timeout: EDIT_TIMEOUT };
-        match self.node.command(edit).await {
-            Err(CommandError::Refused(why)) => Some(why),
-            Ok(_) | Err(CommandError::Late(_) | CommandError::Ended) => None,
+    let mut first = None;
+    for edit in edits {
+        let what = edit.to_string();
+        if let Some(why) = submit_edits(node, vec![edit]).await {
+            first.get_or_insert_with(|| format!("cannot {what}: {why}"));
         }
+    }
+    first.map_or(Ok(()), Err)
+}
+
+/// Submits edits. Returns the reason if the cluster refuses them.
+async fn submit_edits(node: &Handle, edits: Vec<Edit>) -> Option<String> {
+    let edit = Command::Edit { edits, local: false, force: false, timeout: EDIT_TIMEOUT };
+    match node.command(edit).await {
+        Err(CommandError::Refused(why)) => Some(why),
+        Ok(_) | Err(CommandError::Late(_) | CommandError::Ended) => None,
     }
 }
 

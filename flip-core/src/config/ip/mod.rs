@@ -176,18 +176,19 @@ pub(super) fn is_routed(shared: &[ParsedSetting], system: &ParsedSystem) -> bool
 /// Checks all settings that an `ip` system reads, and that every server has an interface for it.
 pub(super) fn check_settings(root: &JsonNode, parsed: &ParsedConfig, problems: &mut Problems) {
     let systems = &parsed.cluster.systems;
+    let is_native = |system: &ParsedSystem| is_ip(system) && !system.has_address_script();
     if systems.iter().any(is_ip) {
-        check_config(root, &["cluster", "config"], systems.iter().all(is_ip), problems);
+        check_config(root, &["cluster", "config"], systems.iter().all(is_native), problems);
     }
     for system in systems.iter().filter(|system| is_ip(system)) {
-        check_config(root, &["cluster", "system", &system.name.value, "config"], true, problems);
+        check_config(root, &["cluster", "system", &system.name.value, "config"], is_native(system), problems);
         finish::check_system(&parsed.cluster.config, system, problems);
         check_has_interface(parsed, system, problems);
     }
     for server in parsed.servers.iter().filter(|server| !server.config.is_empty()) {
         let own = || systems.iter().filter(|system| takes_part(server, system));
         if own().any(is_ip) {
-            check_config(root, &["servers", &server.id.value, "config"], own().all(is_ip), problems);
+            check_config(root, &["servers", &server.id.value, "config"], own().all(is_native), problems);
         }
     }
 }

@@ -66,7 +66,7 @@ impl Observer<'_> {
                 TakeoverBlocker::Quorum => {
                     let gone = cx.config.voters.iter().copied();
                     let lost_vote = |it: StandbyObstacle| StandbyObstacle {
-                        reason: it.reason + ", and a quorum needs its vote",
+                        reason: format!("a quorum needs its vote; {}", it.reason),
                         ..it
                     };
                     gone.filter_map(|voter| Some((voter, lost_vote(self.absence_reason(voter)?)))).collect()

@@ -89,6 +89,8 @@ impl Items {
         debug_assert_eq!(item.hooks.running, Some(hook), "an item must know its running hook");
         item.hooks.running = None;
         let exhausted = std::mem::take(&mut item.hooks.exhausted);
+        let delay = item.hooks.requested_delay.take();
+        let deferred_since = item.hooks.deferred_since.take();
         let error = match result {
             Ok(()) => {
                 item.announcement.failures = 0;
@@ -104,6 +106,7 @@ impl Items {
                 match action {
                     HookAction::Alive => {
                         item.hooks.give_up_count = 0;
+                        item.monitor.script_interval = delay;
                         self.clear_host_suspicion(base, at);
                         self.set_state(base, at, ItemState::Active, Reason::HookDone);
                     }
@@ -114,6 +117,13 @@ impl Items {
             }
             Err(error) => error,
         };
+        if let Some(delay) = delay
+            && self.defer_alive(base, at, delay, deferred_since)
+        {
+            self.table.at_mut(at).hooks.error = Some(error);
+            return;
+        }
+        let item = self.table.at_mut(at);
         // An item that cannot be announced is still here, so this is no reason to give it up.
         let count = if action == HookAction::Announce {
             &mut item.announcement.failures
@@ -192,7 +202,7 @@ impl Items {
 
     /// Returns the timeout of a hook. A `down` hook of an item that needs a lease has to end before
     /// the lease does.
-    fn hook_timeout(&self, base: &LowerLayers, at: ItemRef, action: HookAction) -> Duration {
+    pub(crate) fn hook_timeout(&self, base: &LowerLayers, at: ItemRef, action: HookAction) -> Duration {
         let system = &base.cx.config.systems[at.system];
         let timeout = system.hooks.timeout.unwrap_or(base.cx.config.timing.hook_timeout);
         let leased =

@@ -82,7 +82,12 @@ impl Items {
         for position in 0..base.leases.kernel_lifetimes.len() {
             let Some(expiry) = base.leases.kernel_lifetimes[position] else { continue };
             let at = base.cx.item_index.item(position);
-            if self.item_state(at).0 != ItemState::Active {
+            // The address is on its interface while the script under `via` runs.
+            let has_via = base.cx.config.systems[at.system].hooks.via.is_some();
+            if !matches!(
+                (self.item_state(at).0, has_via),
+                (ItemState::Active, _) | (ItemState::Acquiring, true)
+            ) {
                 wake_at(base.cx.now);
                 continue;
             }
@@ -164,6 +169,12 @@ impl Items {
     pub(crate) fn on_refreshed(&mut self, base: &mut LowerLayers, id: u64, gone: &[usize]) {
         let Some(called) = base.leases.refreshes.remove(&id) else { return };
         for (_, at) in called.into_iter().filter(|(item, _)| gone.contains(item)) {
+            if base.cx.config.systems[at.system].hooks.via.is_some()
+                && self.item_state(at).0 == ItemState::Acquiring
+            {
+                // Its hook may not have added it yet.
+                continue;
+            }
             base.leases.kernel_lifetimes[base.cx.item_index.at(at)] = None;
             self.on_observed(base, at, false);
         }

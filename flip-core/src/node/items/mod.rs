@@ -30,6 +30,7 @@ pub(crate) mod hooks;
 pub(crate) mod host_items;
 pub(crate) mod leased;
 pub(crate) mod link_state;
+pub(crate) mod monitor;
 pub(crate) mod next;
 pub(crate) mod observed;
 pub(crate) mod outdated;

@@ -40,6 +40,8 @@ impl Items {
             // Its lifetime and its announcements come from an earlier generation, and its holder is
             // not known yet.
             item.announcement.due = true;
+            // The script under `via` is not called for an address that may belong elsewhere.
+            item.monitor.is_contested |= base.cx.config.systems[at.system].hooks.via.is_some();
             self.call_hook(base, at, HookAction::Alive, Reason::Adopted);
         }
     }

@@ -9,9 +9,11 @@ use crate::base::id::ItemRef;
 use crate::base::limits;
 use crate::base::time::{Time, millis};
 use crate::config::RUN_HANDLERS;
+use crate::io::HookAction;
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
+use crate::node::items::next::ItemDemand;
 use crate::report::status::FailureStatus;
 
 impl super::ItemTable {
@@ -22,7 +24,7 @@ impl super::ItemTable {
         Some(FailureStatus {
             error: item.hooks.error.clone()?,
             failures: item.hooks.failures.max(item.announcement.failures),
-            retry_ms: retry.map(|at| millis(at.since(now))),
+            retry_ms: retry.or(item.hooks.deferred_since).map(|at| millis(at.since(now))),
         })
     }
 }
@@ -43,6 +45,37 @@ impl Items {
         let item = self.table.at_mut(at);
         item.hooks.give_up_count = item.hooks.give_up_count.saturating_add(1);
         self.delay_next_hook(base, at, base.cx.config.systems[at.system].hooks.cool_down);
+    }
+
+    /// Schedules the next call of an `alive` hook that has asked for one (`flip.later`). `since` is when
+    /// it first did. Returns false if its `timeout` is over, so that it counts as failed.
+    pub(crate) fn defer_alive(
+        &mut self,
+        base: &mut LowerLayers,
+        at: ItemRef,
+        delay: Duration,
+        since: Option<Time>,
+    ) -> bool {
+        let timeout = self.hook_timeout(base, at, HookAction::Alive);
+        let item = self.table.at_mut(at);
+        let since = since.or(item.hooks.alive_started_at).unwrap_or(base.cx.now);
+        if base.cx.now.since(since) >= timeout {
+            return false;
+        }
+        item.hooks.deferred_since = Some(since);
+        item.drift.adopted |= item.state == ItemState::Active;
+        let pause = delay.min(timeout).mul_f64(base.cx.rng.random_range(1.0..1.25));
+        self.delay_next_hook(base, at, pause);
+        true
+    }
+
+    /// Cancels such a call if the item no longer belongs here.
+    pub(crate) fn cancel_deferred_alive(&mut self, base: &LowerLayers, at: ItemRef) {
+        if self.table.at(at).hooks.deferred_since.is_some() && self.demand(base, at) != ItemDemand::Here {
+            let item = self.table.at_mut(at);
+            (item.hooks.deferred_since, item.hooks.not_before, item.hooks.error) = (None, None, None);
+            item.monitor.is_contested |= std::mem::take(&mut item.drift.adopted);
+        }
     }
 
     /// Counts a command that has failed right after its start. After `fall` of them, a job is given up

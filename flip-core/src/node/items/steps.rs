@@ -72,10 +72,12 @@ impl Items {
     /// Takes the next step of an item: starts a hook, changes its state, or lets it wait.
     pub(crate) fn step(&mut self, base: &mut LowerLayers, at: ItemRef) {
         self.shorten_cool_down(base, at);
-        let item = self.table.at(at);
-        if item.hooks.running.is_some() {
+        self.monitor(base, at);
+        if self.table.at(at).hooks.running.is_some() {
             return;
         }
+        self.cancel_deferred_alive(base, at);
+        let item = self.table.at(at);
         let (state, failures) = (item.state, item.hooks.failures);
         // When the lease has ended, the pause after a failed `alive` hook is over: what the hook
         // left half done has to go.
@@ -155,8 +157,12 @@ impl Items {
             "R3: an item that needs a lease is not taken without one"
         );
         self.report_taken_anyway(base, at);
-        let retried = self.item_state(at).0 == ItemState::Acquiring;
-        let reason = if retried { Reason::HookFailed } else { self.placement_reason(base, at) };
+        let item = self.table.at(at);
+        let reason = match item.state {
+            ItemState::Acquiring if item.hooks.deferred_since.is_some() => item.reason,
+            ItemState::Acquiring => Reason::HookFailed,
+            _ => self.placement_reason(base, at),
+        };
         self.start_transition(base, at, HookAction::Alive, reason);
     }
 

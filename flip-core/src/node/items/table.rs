@@ -2,7 +2,8 @@
 //! hooks and work queue that all items share ([`ItemTable`]). It only stores state; the sibling modules
 //! make the decisions. "Here" means on this node.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
 
 use crate::base::event::{ItemState, Reason};
 use crate::base::id::{ItemId, ItemRef, ShortId};
@@ -13,6 +14,7 @@ use crate::config::{Config, System};
 use crate::io::HookAction;
 use crate::node::items::announce::AnnouncementReport;
 use crate::node::items::holder_probe::{HolderProbe, ObservedHolder};
+use crate::node::items::monitor::MonitorState;
 use crate::node::items::post::PendingPostHooks;
 use crate::node::items::queue::StepQueue;
 use crate::placement::{self, Holders};
@@ -20,6 +22,8 @@ use crate::placement::{self, Holders};
 /// All items of the config as this node knows them.
 #[derive(Debug, Default)]
 pub(crate) struct ItemTable {
+    /// The items for which the driver is to call `observe`.
+    pub(crate) due_observations: VecDeque<ItemId>,
     /// By system, then by item.
     pub(crate) items: Vec<Vec<LocalItem>>,
     /// The servers to which placement assigns each item. Follows the view after it has settled.
@@ -63,6 +67,7 @@ pub(crate) struct LocalItem {
     pub(crate) holding: HoldingState,
     pub(crate) announcement: AnnouncementState,
     pub(crate) drift: DriftState,
+    pub(crate) monitor: MonitorState,
     /// The server to which it belonged before it belonged here, since this node started.
     pub(crate) previous_owner: Option<ShortId>,
     /// Its state has changed since this node started, other than by being found here.
@@ -87,6 +92,11 @@ pub(crate) struct HookRuns {
     pub(crate) command_failures: Option<(u32, Time)>,
     /// The error of the last hook that failed, until one succeeds.
     pub(crate) error: Option<String>,
+    /// The time after which the running `alive` hook wants the next call: its own if it has not
+    /// finished, else that of `observe`.
+    pub(crate) requested_delay: Option<Duration>,
+    /// Since when the `alive` hook has asked to be called later.
+    pub(crate) deferred_since: Option<Time>,
     /// No hook starts before this time.
     pub(crate) not_before: Option<Time>,
     /// The `alive` hook failed too often, or a conflict forces this node to give the item up. It
@@ -167,6 +177,7 @@ impl LocalItem {
             holding: HoldingState::default(),
             announcement: AnnouncementState::default(),
             drift: DriftState { adopted: false, stray: false, drifts: (0, now) },
+            monitor: MonitorState::default(),
             previous_owner: None,
             decided: false,
             newly_added: false,
@@ -184,6 +195,7 @@ impl LocalItem {
             holding: _,
             announcement,
             drift: _,
+            monitor: _,
             previous_owner: _,
             decided: _,
             newly_added: _,
@@ -227,6 +239,7 @@ impl ItemTable {
             placement_dirty: _,
             placed: _,
             outdated: _,
+            due_observations: _,
             adopting: _,
             member_batch: _,
         } = self;

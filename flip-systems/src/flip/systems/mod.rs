@@ -177,6 +177,12 @@ impl Systems {
         }
     }
 
+    /// Asks the system of an item whether it is here.
+    pub(crate) fn observe_item(&self, item: ItemRef) -> impl Future<Output = Option<bool>> + Send + use<> {
+        let query = self.table.find(item).map(|(instance, item)| instance.observe_item(item));
+        async move { query?.await }
+    }
+
     /// Runs a `post` hook until it completes or `call.timeout` has passed. The future borrows
     /// nothing and may be spawned; dropping it cancels the hook.
     ///

@@ -24,7 +24,6 @@ use flip_core::{Lifetime, RefreshCall};
 
 use super::Systems;
 use crate::flip::registry::Registry;
-use crate::system::trial::TrialSystem;
 use crate::system::{
     Context, HookFuture, Leftover, ObserveFuture, OpenError, System, SystemAssignment, SystemReport,
 };
@@ -287,7 +286,9 @@ impl Systems {
         let mut by_handler: BTreeMap<usize, Vec<&InstanceSpec>> = BTreeMap::new();
         let mut opened: Vec<(&InstanceSpec, Arc<dyn System>)> = Vec::new();
         for pending in to_open {
-            match registry.external_system(config, &pending.system) {
+            match registry
+                .external_system(&self.assignment(pending.number, &pending.system, config), &self.drift)
+            {
                 Some(result) => opened.push((pending, result?)),
                 None => by_handler.entry(registry.handler_index(&pending.system)?).or_default().push(pending),
             }
@@ -301,8 +302,11 @@ impl Systems {
             opened.extend(to_open.into_iter().zip(result.systems));
         }
         for (pending, object) in opened {
-            let object: Arc<dyn System> =
-                if pending.system.trial { Arc::new(TrialSystem(object)) } else { object };
+            let object = registry.wrap(
+                object,
+                &self.assignment(pending.number, &pending.system, config),
+                &self.drift,
+            )?;
             self.table.insert(pending, object, &config.systems[pending.position]);
         }
         Ok(leftovers)

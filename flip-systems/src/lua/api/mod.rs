@@ -3,12 +3,14 @@
 //! created when a script first uses its name, because most calls need none.
 
 mod address;
+pub(super) mod cache;
 pub(super) mod cluster;
 mod exec;
 mod strings;
 
 use std::ffi::OsString;
 use std::io::Read;
+use std::num::NonZeroUsize;
 use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
@@ -16,7 +18,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
 
-use mlua::{Function, IntoLuaMulti, Lua, LuaString, MultiValue, Table, Value};
+use mlua::{
+    BString, FromLuaMulti, Function, IntoLua, IntoLuaMulti, Lua, LuaString, MultiValue, Table, Value,
+};
 
 use super::engine::EngineContext;
 use super::host::{ScriptLogLevel, ScriptLogLine};
@@ -24,6 +28,8 @@ use super::json;
 use super::limits::{self, MAX_TEXT_BYTES};
 use super::meter::Meter;
 use super::plugin::PluginRegistry;
+use super::sandbox;
+use super::script::{Modules, Script};
 use crate::net::http;
 
 /// The context for the functions of one state.
@@ -41,20 +47,46 @@ pub(super) struct ApiContext {
     pub(super) is_dry_run: bool,
     /// Collects the functions that a plugin registers.
     pub(super) plugin: Option<Arc<PluginRegistry>>,
+    pub(super) modules: Arc<Modules>,
+    pub(super) cache_locks: cache::CacheLocks,
+    pub(super) deferral: Deferral,
+}
+
+/// The arguments of `flip.later`, which ends the call.
+#[derive(Default)]
+pub(super) struct Deferral(tokio::sync::watch::Sender<Option<(Duration, String)>>);
+
+impl Deferral {
+    /// Waits until the script calls `flip.later`.
+    pub(super) async fn wait(&self) -> (Duration, String) {
+        // The sender is alive, so this does not fail.
+        let arguments = self.0.subscribe().wait_for(Option::is_some).await.map(|given| given.clone());
+        arguments.ok().flatten().unwrap_or_default()
+    }
 }
 
 impl ApiContext {
     /// Returns the context of a script that runs for no system or item.
-    pub(super) fn new(shared: &Arc<EngineContext>, meter: Arc<Meter>, file: &str) -> Self {
+    pub(super) fn new(shared: &Arc<EngineContext>, meter: Arc<Meter>, script: &Script) -> Self {
         Self {
             shared: Arc::clone(shared),
             meter,
-            file: file.to_owned(),
+            file: script.file.clone(),
             system: String::new(),
             item: String::new(),
             logged_lines: AtomicU32::new(0),
             is_dry_run: false,
             plugin: None,
+            modules: Arc::clone(&script.modules),
+            cache_locks: cache::CacheLocks::default(),
+            deferral: Deferral::default(),
+        }
+    }
+
+    /// Keeps what a script has read out of a recording, because it may be a secret.
+    fn note_secret(&self, bytes: &[u8]) {
+        if let Some(recording) = self.shared.recording.get() {
+            recording.add_secret(&String::from_utf8_lossy(bytes));
         }
     }
 }
@@ -68,7 +100,8 @@ pub(super) fn create_native_loader(lua: &Lua, context: Arc<ApiContext>) -> mlua:
 }
 
 /// Functions without side effects whose results never change.
-const PURE_FUNCTIONS: [&str; 10] = [
+const PURE_FUNCTIONS: [&str; 11] = [
+    "load_module",
     "string_find",
     "string_split",
     "json.null",
@@ -132,7 +165,9 @@ fn create_function(lua: &Lua, name: &str, context: &Arc<ApiContext>) -> NativeLo
             Ok(value) => to_lua_result(lua, Ok(json::to_lua(lua, &value, &meter)?)),
             Err(error) => to_lua_result::<()>(lua, Err(error)),
         })?),
-        "env" => synchronous(lua.create_function(|lua, name: Value| to_lua_result(lua, env(lua, &name)))?),
+        "env" => synchronous(
+            lua.create_function(move |lua, name: Value| to_lua_result(lua, env(lua, &name, &context)))?,
+        ),
         "hex" => synchronous(lua.create_function(|lua, text: Value| {
             to_lua_result(lua, bytes("hex", &text).map(|bytes| strings::hex(&bytes)))
         })?),
@@ -148,43 +183,70 @@ fn create_function(lua: &Lua, name: &str, context: &Arc<ApiContext>) -> NativeLo
             };
             to_lua_result(lua, result())
         })?),
-        "sleep" => asynchronous(lua.create_async_function(|lua, ms: Value| async move {
-            let pause = millis("sleep", &ms);
-            if let Ok(pause) = pause {
-                tokio::time::sleep(pause).await;
-            }
-            to_lua_result(&lua, pause.map(drop))
+        "load_module" => synchronous(lua.create_function(move |lua, name: String| {
+            let module = context.modules.get(&name);
+            module.map(|(file, bytecode)| sandbox::load_bytecode(lua, bytecode, file)).transpose()
         })?),
-        "read" => asynchronous(lua.create_async_function(|lua, path: Value| async move {
-            match async { read(bytes("read", &path)?).await }.await {
-                Ok(content) => to_lua_result(&lua, Ok(lua.create_string(content)?)),
-                Err(error) => to_lua_result::<()>(&lua, Err(error)),
-            }
+        "cache_lookup" => cache::create_lookup(lua, context),
+        "cache_store" => cache::create_store(lua, context),
+        "sleep" => asynchronous(async_function(lua, context, |context, ms: Value| async move {
+            context.shared.sleep(millis("sleep", &ms)?).await;
+            Ok(())
         })?),
-        "exec" => asynchronous(lua.create_async_function(|lua, (command, args, options)| {
-            let request = parse_exec_request(&command, &args, &options);
-            async move {
-                let output = match async { exec::run(request?).await }.await {
-                    Ok(output) => output,
-                    Err(error) => return to_lua_result::<()>(&lua, Err(error)),
-                };
-                let (stdout, stderr) = (lua.create_string(output.stdout)?, lua.create_string(output.stderr)?);
-                to_lua_result(&lua, Ok((output.code, stdout, stderr)))
-            }
-        })?),
-        "http" => asynchronous(lua.create_async_function(move |lua, options: Value| {
-            let request = parse_http_request(&options);
-            async move {
-                match async { http::send(request?).await }.await {
-                    Ok(response) => to_lua_result(&lua, Ok(response_table(&lua, response)?)),
-                    Err(error) => to_lua_result::<()>(&lua, Err(error)),
+        "later" => {
+            asynchronous(async_function(lua, context, |context, (ms, why): (Value, Value)| async move {
+                if context.plugin.is_some() {
+                    return Err("later: not available in a plugin; use flip.every".to_owned());
                 }
+                let why = if why.is_nil() {
+                    "the script is waiting".to_owned()
+                } else {
+                    text("later: reason", &why)?
+                };
+                context
+                    .deferral
+                    .0
+                    .send_replace(Some((millis("later", &ms)?.max(limits::MIN_TIMER_INTERVAL), why)));
+                std::future::pending::<ApiResult<()>>().await
+            })?)
+        }
+        "read" => asynchronous(async_function(lua, context, |context, path: Value| async move {
+            let content = read(bytes("read", &path)?).await?;
+            context.note_secret(&content);
+            Ok(BString::from(content))
+        })?),
+        "exec" => asynchronous(async_function(lua, context, |_, (command, args, options)| async move {
+            let output = exec::run(parse_exec_request(&command, &args, &options)?).await?;
+            Ok((output.code, BString::from(output.stdout), BString::from(output.stderr)))
+        })?),
+        "http" => asynchronous(async_function(lua, context, |context, options: Value| async move {
+            let request = parse_http_request(&options)?;
+            match context.shared.recording.get() {
+                Some(recording) => recording.send(request).await,
+                None => http::send(request).await,
             }
         })?),
         "every" | "on" => super::plugin::create_function(lua, name, &context),
         _ if name.starts_with("ip.") => address::create_function(lua, name, &context),
         _ => cluster::create_function(lua, name, &context),
     }
+}
+
+/// Creates a function that waits, from one that returns an [`ApiResult`].
+fn async_function<A, T, F>(
+    lua: &Lua,
+    context: Arc<ApiContext>,
+    function: fn(Arc<ApiContext>, A) -> F,
+) -> mlua::Result<Function>
+where
+    A: FromLuaMulti + 'static,
+    T: IntoLuaMulti,
+    F: Future<Output = ApiResult<T>> + Send + 'static,
+{
+    lua.create_async_function(move |lua, arguments| {
+        let result = function(Arc::clone(&context), arguments);
+        async move { to_lua_result(&lua, result.await) }
+    })
 }
 
 /// Writes all arguments in one line, with a space between them, as `print` does.
@@ -242,9 +304,10 @@ fn decode(text: &Value) -> ApiResult<serde_json::Value> {
     serde_json::from_slice(&text).map_err(|error| format!("json.decode: {error}"))
 }
 
-fn env(lua: &Lua, name: &Value) -> ApiResult<Option<LuaString>> {
+fn env(lua: &Lua, name: &Value, context: &ApiContext) -> ApiResult<Option<LuaString>> {
     let name = OsString::from_vec(bytes("env", name)?);
     let Some(value) = std::env::var_os(name) else { return Ok(None) };
+    context.note_secret(value.as_encoded_bytes());
     lua.create_string(value.into_vec()).map(Some).map_err(|error| error.to_string())
 }
 
@@ -387,7 +450,34 @@ fn parse_http_request(options: &Value) -> ApiResult<http::HttpRequest> {
     let Value::Table(options) = options else {
         return Err(format!("http: expected a table with `url`, found {}", options.type_name()));
     };
-    reject_unknown_keys("http", options, &["method", "url", "headers", "body", "timeout", "ca_file"])?;
+    reject_unknown_keys(
+        "http",
+        options,
+        &[
+            "method",
+            "url",
+            "headers",
+            "body",
+            "timeout",
+            "ca_file",
+            "cert_file",
+            "key_file",
+            "lines",
+            "proxy",
+        ],
+    )?;
+    let identity = match (
+        optional_field("http", options, "cert_file", text)?,
+        optional_field("http", options, "key_file", text)?,
+    ) {
+        (Some(certificate), Some(key)) => Some([certificate, key]),
+        (None, None) => None,
+        _ => return Err("http: `cert_file` and `key_file` must be set together".to_owned()),
+    };
+    let lines = optional_field("http", options, "lines", text)?
+        .map(|lines| lines.parse::<NonZeroUsize>())
+        .transpose();
+    let lines = lines.map_err(|_| "http: lines: expected a whole number, at least 1")?;
     let ca_file = optional_field("http", options, "ca_file", text)?;
     let method = optional_field("http", options, "method", text)?.unwrap_or_else(|| "GET".to_owned());
     let body = optional_field("http", options, "body", bytes)?.unwrap_or_default();
@@ -398,19 +488,20 @@ fn parse_http_request(options: &Value) -> ApiResult<http::HttpRequest> {
         body,
         timeout: timeout("http", Some(options))?,
         ca_file,
-        identity: None,
+        identity,
+        lines: lines.map(NonZeroUsize::get),
+        proxy: optional_field("http", options, "proxy", text)?,
         max_response_len: MAX_TEXT_BYTES,
     })
 }
 
-fn response_table(lua: &Lua, response: http::HttpResponse) -> mlua::Result<Table> {
-    let headers = lua.create_table()?;
-    for (name, value) in response.headers {
-        headers.raw_set(name, lua.create_string(value)?)?;
+impl IntoLua for http::HttpResponse {
+    fn into_lua(self, lua: &Lua) -> mlua::Result<Value> {
+        let headers = self.headers.into_iter().map(|(name, value)| (name, BString::from(value)));
+        let table = lua.create_table()?;
+        table.raw_set("status", self.status)?;
+        table.raw_set("headers", lua.create_table_from(headers)?)?;
+        table.raw_set("body", BString::from(self.body))?;
+        Ok(Value::Table(table))
     }
-    let table = lua.create_table()?;
-    table.raw_set("status", response.status)?;
-    table.raw_set("headers", headers)?;
-    table.raw_set("body", lua.create_string(response.body)?)?;
-    Ok(table)
 }

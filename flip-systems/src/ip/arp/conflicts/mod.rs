@@ -58,8 +58,9 @@ impl ConflictSettings {
     /// their site, and two sites may have one for a moment.
     pub(crate) fn read(system: &System, item: &Item) -> Result<Self, OpenError> {
         let is_exclusive = item.policy.isolated == IsolationPolicy::Drop;
-        // Then the federation or the other tool decides which host has the item.
-        if system.trial || item.global || system.both {
+        // Then the federation, the other tool or a provider decides which host has the item. Clouds answer
+        // ARP for every address.
+        if system.trial || item.global || system.both || system.hooks.via.is_some() {
             let is_exclusive = is_exclusive && !system.trial;
             return Ok(Self { policy: ConflictPolicy::Ignore, probe_wait: Duration::ZERO, is_exclusive });
         }

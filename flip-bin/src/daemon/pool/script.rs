@@ -1,0 +1,105 @@
+//! Pools that a script lists. The first live server of the system calls the script while it has a
+//! quorum, and edits the catalog to match the list. After an error all items stay as they are.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use flip_core::catalog::{Edit, ListedItem};
+use flip_core::config::Config;
+use flip_systems::Handle;
+use flip_systems::lua::{Engine, pool};
+use serde_json::{Map, Value};
+
+use super::{PoolProblems, apply, is_first_live_server};
+use crate::shared::lock;
+
+/// The time between two calls of a script that does not wait for changes itself.
+const DEFAULT_POLL_INTERVAL: Duration = Duration::from_secs(5);
+const ERROR_BACKOFF: Duration = Duration::from_secs(2);
+/// The least time between two calls, and between two checks which server is to make them.
+const MIN_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Returns the name, the script and the settings of each such system of this server.
+pub(super) fn pools(config: &Config) -> Vec<(&str, &str, &Map<String, Value>)> {
+    let systems = config.my().systems.iter().map(|system| &config.systems[*system]);
+    systems
+        .filter_map(|system| Some((&*system.name, system.hooks.pool.as_deref()?, &system.config)))
+        .collect()
+}
+
+/// Follows the pool of a system whenever that is this server's job.
+pub(super) async fn follow(node: Handle, engine: Arc<Engine>, system: String, problems: PoolProblems) {
+    while wait_until_in_charge(&node, &system, true).await.is_some() {
+        tokio::select! {
+            _ = wait_until_in_charge(&node, &system, false) => {}
+            _ = reconcile(&node, &engine, &system, &problems) => {}
+        }
+        lock(&problems.0).remove(&system);
+    }
+}
+
+/// Waits until this server is the one to call the script, or is not. Returns none if the node has ended.
+async fn wait_until_in_charge(node: &Handle, system: &str, wanted: bool) -> Option<()> {
+    loop {
+        let mut events = node.events();
+        let status = node.status().await?;
+        if wanted == (status.has_quorum && is_first_live_server(&node.config(), system, &status)) {
+            return Some(());
+        }
+        // Any result means that something has changed.
+        let _ = events.recv().await;
+        tokio::time::sleep(MIN_INTERVAL).await;
+    }
+}
+
+/// Calls the script again and again. Returns when the system is gone.
+async fn reconcile(node: &Handle, engine: &Engine, name: &str, problems: &PoolProblems) -> Option<()> {
+    let (mut items, mut version) = (Vec::new(), None);
+    loop {
+        let config = node.config();
+        let system = config.systems.iter().find(|system| system.name == name)?;
+        let (outcome, pause) = match pool::list(engine, system, version.take()).await {
+            Ok(list) => {
+                (items, version) = (list.items.unwrap_or(items), list.version);
+                let listing = node.catalog().await.ok()?.list();
+                let present = listing.systems.into_iter().find(|system| system.name == name)?.items;
+                let outcome = apply(node, edits(name, &items, &present)).await;
+                (outcome, if version.is_some() { MIN_INTERVAL } else { DEFAULT_POLL_INTERVAL })
+            }
+            Err(error) => {
+                let outcome = Err(format!("{}; keeping the current addresses", error.message));
+                (outcome, error.retry_after.unwrap_or(ERROR_BACKOFF).max(MIN_INTERVAL))
+            }
+        };
+        problems.record(name, outcome);
+        tokio::time::sleep(pause).await;
+    }
+}
+
+/// Returns the edits that make the items of a pool match its list. Other items stay as they are.
+fn edits(system: &str, listed: &[Map<String, Value>], present: &[ListedItem]) -> Vec<Edit> {
+    let mut wanted = BTreeMap::new();
+    for entry in listed {
+        let mut value = Value::Object(entry.clone());
+        value["pool"] = true.into();
+        wanted.insert(entry["name"].as_str().unwrap_or_default(), value);
+    }
+    let mut edits = Vec::new();
+    for item in present {
+        let is_of_pool = item.entry.value["pool"] == true;
+        match wanted.get(item.name.as_str()) {
+            None if is_of_pool => {
+                edits.push(Edit::RemoveItem { system: system.to_owned(), item: item.name.clone() })
+            }
+            Some(value) if is_of_pool && *value != item.entry.value => {}
+            _ => drop(wanted.remove(item.name.as_str())),
+        }
+    }
+    edits.extend(wanted.into_values().map(|value| Edit::SetItem {
+        system: system.to_owned(),
+        value,
+        new: false,
+    }));
+    edits
+}

@@ -1,0 +1,109 @@
+//! `flip hook run` with recorded answers: the built-in scripts, and a recording of one's own.
+
+use std::io::{Read as _, Write as _};
+use std::net::TcpListener;
+use std::path::Path;
+use std::process::Command;
+
+use crate::support::{flip, text};
+
+/// Returns the exit code, and all that is printed.
+fn hook_run(dir: &Path, args: &str) -> (i32, String) {
+    let mut command = Command::new(flip());
+    command.env_clear().current_dir(dir).args(["hook", "run", "--config", "cluster.json"]);
+    let output = command.args(args.split(' ')).output().unwrap();
+    (output.status.code().unwrap(), text(&output.stdout) + &text(&output.stderr))
+}
+
+#[test]
+fn the_built_in_scripts_handle_each_kind_of_answer() {
+    // The hook, the file of answers, the exit code, and a part of the output.
+    let cases = [
+        ("aws alive 10.0.1.50", "takes", 0, "EC2 is moving the address"),
+        ("aws alive 10.0.1.50", "has-it", 0, ": ok"),
+        ("aws alive 10.0.1.50", "throttled", 0, "EC2 answered 503"),
+        ("aws alive 10.0.1.50", "refused", 1, "this operation. (UnauthorizedOperation)"),
+        ("aws observe 10.0.1.50", "accepted-but-failed", 1, "EC2 has it elsewhere"),
+        ("hetzner_cloud alive 203.0.113.9", "takes", 0, "Hetzner is moving the address"),
+        ("hetzner_cloud alive 203.0.113.9", "has-it", 0, ": ok"),
+        ("hetzner_cloud alive 203.0.113.9", "throttled", 0, "Hetzner answered 429"),
+        ("hetzner_cloud alive 203.0.113.9", "refused", 1, "401: unable to authenticate"),
+        ("hetzner_cloud alive 203.0.113.9", "accepted-but-failed", 1, "could not move it: Action failed"),
+        ("hetzner_failover alive 203.0.113.9", "takes", 0, "another switch of the address is under way"),
+        ("hetzner_failover alive 203.0.113.9", "has-it", 0, ": ok"),
+        ("hetzner_failover alive 203.0.113.9", "throttled", 1, "limit of 50 switches an hour"),
+        ("hetzner_failover alive 203.0.113.9", "refused", 1, "Hetzner refuses user me"),
+        ("hetzner_failover alive 203.0.113.9", "accepted-but-failed", 1, "500: FAILOVER_NOT_COMPLETE"),
+        ("route53 alive www.example.com", "takes", 0, ": ok"),
+        ("route53 observe www.example.com", "has-it", 0, ": ok"),
+        ("route53 alive www.example.com", "throttled", 0, "Rate exceeded"),
+        ("route53 alive www.example.com", "refused", 1, "403: Not authorized"),
+        ("route53 observe www.example.com", "accepted-but-failed", 1, "the record points elsewhere"),
+        ("kubernetes items", "takes", 0, r#""health_port":30001"#),
+        ("kubernetes items", "has-it", 0, r#"["10.0.0.130"]"#),
+        ("kubernetes items", "throttled", 1, "Kubernetes answered 429"),
+        ("kubernetes items", "refused", 1, "403: services is forbidden"),
+        ("kubernetes items", "accepted-but-failed", 1, "a Service has changed"),
+    ];
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/answers");
+    for (hook, file, code, part) in cases {
+        let system = hook.split(' ').next().unwrap();
+        let (ended, told) = hook_run(&dir, &format!("{hook} --answers {system}/{file}.json"));
+        assert!(
+            ended == code && told.contains(part) && !told.contains("warning"),
+            "{hook}, {file}: {ended}\n{told}"
+        );
+    }
+    let (ended, told) = hook_run(&dir, "route53 alive www.example.com --answers route53/has-it.json");
+    assert!(ended == 2 && told.contains("expected GET https://route53"), "{told}");
+    let (ended, told) = hook_run(&dir, "route53 down www.example.com --answers route53/takes.json");
+    assert!(ended == 2 && told.contains("the script did not send POST"), "{told}");
+}
+
+#[test]
+fn a_recording_has_no_secrets_and_plays_without_the_server() {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    let server = std::thread::spawn(move || {
+        for body in [r#"{"session_token": "SECRET-1"}"#, "SECRET-2", r#"{"holder": "a"}"#] {
+            let (mut stream, _) = listener.accept().unwrap();
+            assert!(stream.read(&mut [0; 4096]).unwrap() > 0);
+            write!(
+                stream,
+                "HTTP/1.1 200 OK\r\nSet-Cookie: SECRET-3\r\nContent-Length: {}\r\n\r\n{body}",
+                body.len()
+            )
+            .unwrap();
+        }
+    });
+    let dir = tempfile::tempdir().unwrap();
+    let script = r#"return { settings = { "url", "password" }, down = print, alive = function(_, config)
+        flip.http({ url = `{config.url}/login/{config.password}/{flip.read("hook")}?apikey=SECRET-4` })
+        local token = flip.http({ url = `{config.url}/token` }).body
+        flip.sleep(if config.password == "other" then 3600000 else 0)
+        return require("api").json("GET", `{config.url}/{flip.item}`, nil, { token = token }).holder == flip.node
+    end }"#;
+    let config = format!(
+        r#"{{"id": "a", "scripts_dir": ".", "servers": {{"a": {{"ip": "127.0.0.1"}}}}, "cluster": {{"system": {{"dns": {{
+        "alive": "dns", "down": "dns", "config": {{"url": "{url}", "password": "SECRET-5"}},
+        "data": [{{"name": "www", "pasword": 1}}]}}}}}}}}"#
+    );
+    for (name, text) in [("dns.lua", script), ("hook", "SECRET-6"), ("cluster.json", &config)] {
+        std::fs::write(dir.path().join(name), text).unwrap();
+    }
+    let (ended, told) = hook_run(dir.path(), "dns alive www --record run.json");
+    assert_eq!(ended, 0, "{told}");
+    server.join().unwrap();
+    let recorded = std::fs::read_to_string(dir.path().join("run.json")).unwrap();
+    assert!(!recorded.contains("SECRET"), "{recorded}");
+    std::fs::write(dir.path().join("cluster.json"), config.replace("SECRET-5", "other")).unwrap();
+    let (ended, told) = hook_run(dir.path(), "dns alive www --answers run.json");
+    assert_eq!(ended, 0, "{told}");
+
+    let check = Command::new(flip())
+        .current_dir(dir.path())
+        .args(["check", "--config", "cluster.json"])
+        .output()
+        .unwrap();
+    assert!(text(&check.stderr).contains("unknown key `pasword`"), "{}", text(&check.stderr));
+}

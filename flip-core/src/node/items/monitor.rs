@@ -1,0 +1,129 @@
+//! Monitors the items of scripts: their holder calls `observe` at intervals, because no kernel reports
+//! that a service has crashed or that a provider routes an address elsewhere.
+//!
+//! Only the sole holder with a quorum calls it, so that two servers do not take an item from each other
+//! in turns. A server that was acquiring the item and has gone may have left a request with the provider.
+//! So the holder then calls it at once, and at doubling intervals for as long as a hook may take.
+
+use std::time::Duration;
+
+use crate::base::event::ItemState;
+use crate::base::id::ItemRef;
+use crate::base::limits;
+use crate::base::time::Time;
+use crate::config::{ReleaseMechanism, SystemKind};
+use crate::io::HookAction;
+use crate::node::channel::ctx::NodeTimer;
+use crate::node::items::Items;
+use crate::node::items::base::LowerLayers;
+
+/// The shortest time between two calls after a competing server has gone.
+const MIN_RECHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The calls of `observe` for one item.
+#[derive(Debug, Default, Hash)]
+pub(crate) struct MonitorState {
+    /// The interval that the script asks for.
+    pub(crate) script_interval: Option<Duration>,
+    /// When the running call began.
+    started_at: Option<Time>,
+    /// When the last call ended.
+    ended_at: Option<Time>,
+    /// Another server may have asked the provider for the item.
+    pub(crate) is_contested: bool,
+    /// When that was last true.
+    contested_until: Option<Time>,
+}
+
+impl Items {
+    /// Asks the driver to call `observe` if that is due, or sets the timer for it.
+    pub(crate) fn monitor(&mut self, base: &mut LowerLayers, at: ItemRef) {
+        let (system, now) = (&base.cx.config.systems[at.system], base.cx.now);
+        if system.release == ReleaseMechanism::Kernel && system.hooks.via.is_none() {
+            return;
+        }
+        let is_active = self.table.at(at).state == ItemState::Active;
+        if is_reported_elsewhere(base, at, ItemState::Acquiring)
+            || is_active && !self.is_assigned_here(base, at)
+        {
+            self.table.at_mut(at).monitor.is_contested = true;
+        } else if !is_active && is_reported_elsewhere(base, at, ItemState::Active) {
+            self.table.at_mut(at).monitor.is_contested = false;
+        }
+        let item = self.table.at(at);
+        let interval = system.hooks.observe_interval.or(item.monitor.script_interval);
+        let Some(interval) = interval.or(system.hooks.default_observe_interval) else { return };
+        if item.monitor.started_at.is_some() || !self.is_sole_holder(base, at) {
+            return;
+        }
+        let timeout = self.hook_timeout(base, at, HookAction::Alive);
+        let id = base.cx.item_id(at);
+        let item = self.table.at_mut(at);
+        // The id spreads the calls of items that arrived together.
+        let interval = interval - interval * u32::from(id.0.to_le_bytes()[0]) / 1024;
+        let last = item.monitor.ended_at.map_or(item.since, |ended| ended.max(item.since));
+        let mut due = last + interval;
+        if std::mem::take(&mut item.monitor.is_contested) {
+            (item.monitor.contested_until, due) = (Some(now), now);
+        } else if let Some(age) = item.monitor.contested_until.map(|until| last.since(until))
+            && age < timeout
+        {
+            due = due.min(last + age.max(MIN_RECHECK_INTERVAL));
+        }
+        if due > now {
+            return base.cx.timers.set_earlier(NodeTimer::Item(at), due);
+        }
+        item.monitor.started_at = Some(now);
+        self.table.due_observations.push_back(id);
+    }
+
+    /// Handles the result of `observe`; none if it failed. An item that is missing is brought up
+    /// again. After `fall` such repairs in a row it is given up.
+    pub(crate) fn on_monitored(&mut self, base: &LowerLayers, at: ItemRef, present: Option<bool>, now: Time) {
+        let is_sole_holder = self.is_sole_holder(base, at);
+        self.table.schedule(at);
+        let item = self.table.at_mut(at);
+        let Some(started_at) = item.monitor.started_at.take() else { return };
+        item.monitor.ended_at = Some(now);
+        let is_outdated = item.hooks.alive_started_at.is_some_and(|alive| alive > started_at);
+        if present != Some(false) || !is_sole_holder || is_outdated {
+            return;
+        }
+        let (repairs, last_repair) = item.drift.drifts;
+        if repairs >= base.cx.config.systems[at.system].hooks.fall
+            && now.since(last_repair) < limits::DRIFT_WINDOW
+        {
+            item.hooks.error =
+                Some(format!("`observe` does not find it, although it was started {repairs} more times"));
+            (item.hooks.exhausted, item.drift.drifts.0) = (true, 0);
+        } else {
+            item.holding.missing = true;
+        }
+    }
+
+    fn is_assigned_here(&self, base: &LowerLayers, at: ItemRef) -> bool {
+        self.assigned_holders(base, at).contains(&base.cx.config.me)
+    }
+
+    /// Returns whether an item is at rest here, and no other server has it or wants it.
+    fn is_sole_holder(&self, base: &LowerLayers, at: ItemRef) -> bool {
+        let item = self.table.at(at);
+        let is_at_rest =
+            item.state == ItemState::Active && item.hooks.running.is_none() && !item.drift.adopted;
+        is_at_rest
+            && base.members.has_quorum
+            && self.is_assigned_here(base, at)
+            && !is_reported_elsewhere(base, at, ItemState::Acquiring)
+            && !is_reported_elsewhere(base, at, ItemState::Active)
+    }
+}
+
+/// Returns whether another live server reports this state for an item that has one holder.
+fn is_reported_elsewhere(base: &LowerLayers, at: ItemRef, state: ItemState) -> bool {
+    let reports =
+        |server| base.members.view.is_live(server) && base.published_state(server, at) == Some(state);
+    base.cx.config.systems[at.system].kind == SystemKind::Shard && base.cx.others().any(reports)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,136 @@
+use std::time::Duration;
+
+use crate::base::event::ItemState;
+use crate::config::ReleaseMechanism;
+use crate::io::{Command, Input};
+use crate::testing::cluster::{MS, Provider, TestCluster};
+
+/// Starts three servers. The first one has the item of a script, whose moves take `move_ms`.
+fn started(interval: Option<Duration>, move_ms: u64) -> TestCluster {
+    let mut cluster = TestCluster::new("abc", |config| {
+        let system = &mut config.systems[0];
+        system.release = ReleaseMechanism::Hook;
+        system.hooks.observe_interval = interval;
+        system.hooks.timeout = Some(MS(20_000));
+    });
+    cluster.provider = Some(Provider::default());
+    cluster.run(MS(8000));
+    assert_eq!(cluster.holders(), [0]);
+    cluster.provider = Some(Provider { routed_to: Some(0), move_time: MS(move_ms), ..Provider::default() });
+    cluster
+}
+
+fn provider(cluster: &mut TestCluster) -> &mut Provider {
+    cluster.provider.as_mut().unwrap()
+}
+
+fn command(cluster: &mut TestCluster, command: Command) {
+    cluster.feed(0, Input::Command { asker: 1, command });
+}
+
+fn acquirer(cluster: &TestCluster) -> usize {
+    cluster.states().iter().position(|state| *state == ItemState::Acquiring).expect("a server acquires it")
+}
+
+#[test]
+fn only_the_holder_observes_and_only_if_there_is_an_interval() {
+    for (interval, calls) in [(None, 0..=0), (Some(MS(10_000)), 6..=8)] {
+        let mut cluster = started(interval, 0);
+        cluster.run(MS(60_000));
+        let provider = provider(&mut cluster);
+        assert!(calls.contains(&provider.observe_calls.len()), "{:?}", provider.observe_calls);
+        assert!(provider.observe_calls.iter().all(|node| *node == 0));
+        assert_eq!(provider.alive_calls, [0; 0]);
+    }
+}
+
+#[test]
+fn a_missing_item_is_repaired_and_an_error_moves_nothing() {
+    let mut cluster = started(Some(MS(2000)), 0);
+    (provider(&mut cluster).routed_to, provider(&mut cluster).is_throttled) = (None, true);
+    cluster.run(MS(30_000));
+    assert_eq!(cluster.holders(), [0]);
+    assert_eq!(provider(&mut cluster).alive_calls, [0; 0]);
+    provider(&mut cluster).is_throttled = false;
+    cluster.run(MS(4000));
+    assert_eq!((cluster.holders(), provider(&mut cluster).routed_to), (vec![0], Some(0)));
+}
+
+#[test]
+fn an_item_that_keeps_vanishing_moves() {
+    let mut cluster = started(Some(MS(2000)), 0);
+    for _ in 0..150 {
+        cluster.run(MS(100));
+        if cluster.state(0) == ItemState::Active {
+            provider(&mut cluster).routed_to = None;
+        }
+    }
+    assert_eq!(cluster.state(0), ItemState::Failing);
+    assert_eq!(cluster.holders().len(), 1);
+}
+
+#[test]
+fn a_holder_without_a_quorum_does_not_take_the_item_back() {
+    let mut cluster = started(Some(MS(1000)), 0);
+    cluster.cut[0] = true;
+    cluster.run(MS(5000));
+    provider(&mut cluster).alive_calls.clear();
+    cluster.run(MS(20_000));
+    assert_eq!(cluster.state(0), ItemState::Active);
+    assert_ne!(provider(&mut cluster).routed_to, Some(0));
+    assert_eq!(provider(&mut cluster).alive_calls, [0; 0]);
+}
+
+#[test]
+fn the_old_holder_keeps_the_item_during_a_slow_move_and_does_not_take_it_back() {
+    let mut cluster = started(Some(MS(200)), 10_000);
+    command(&mut cluster, Command::Drain { server: "a".to_owned() });
+    cluster.run(MS(9000));
+    let successor = acquirer(&cluster);
+    assert_eq!(cluster.holders(), [0]);
+    let status = cluster.nodes[successor].status(cluster.now);
+    assert!(status.items[0].is_deferred(&status.node), "{:?}", status.items[0]);
+    cluster.run(MS(3000));
+    assert_eq!(cluster.holders(), [successor]);
+    assert!(provider(&mut cluster).alive_calls.iter().all(|node| *node == successor));
+}
+
+#[test]
+fn the_holder_repairs_a_move_that_was_called_off_or_whose_server_died() {
+    for dies in [false, true] {
+        let mut cluster = started(Some(MS(3_600_000)), 6000);
+        command(&mut cluster, Command::Drain { server: "a".to_owned() });
+        cluster.run(MS(1000));
+        let successor = acquirer(&cluster);
+        cluster.cut[successor] = dies;
+        command(&mut cluster, Command::Undrain { server: "a".to_owned() });
+        cluster.run(MS(100));
+        provider(&mut cluster).alive_calls.clear();
+        cluster.run(MS(7000));
+        assert!(dies || !provider(&mut cluster).alive_calls.contains(&successor), "it has left");
+        if dies {
+            cluster.freeze(successor);
+        }
+        cluster.run(MS(20_000));
+        let now = cluster.now;
+        assert_eq!(cluster.state(0), ItemState::Active, "{dies}");
+        assert_eq!(provider(&mut cluster).routes_to(0, now), Some(true), "{dies}");
+    }
+}
+
+#[test]
+fn waiting_counts_as_a_failure_only_after_the_timeout() {
+    let mut cluster = started(None, 0);
+    provider(&mut cluster).is_throttled = true;
+    cluster.freeze(0);
+    cluster.run(MS(19_000));
+    let successor = acquirer(&cluster);
+    let failures = |cluster: &TestCluster| {
+        cluster.nodes[successor].status(cluster.now).items[0].failure.as_ref().map(|failure| failure.failures)
+    };
+    assert_eq!(failures(&cluster), Some(0));
+    cluster.run(MS(6000));
+    assert_eq!(failures(&cluster), Some(1));
+    cluster.run(MS(45_000));
+    assert_eq!(cluster.state(successor), ItemState::Failing);
+}

@@ -1,0 +1,1 @@
+../../../../scripts/hetzner_failover.lua

@@ -1,0 +1,1 @@
+../../../../scripts/route53.lua

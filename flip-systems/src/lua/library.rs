@@ -1,0 +1,67 @@
+//! The scripts and modules that are built into the program, and the modules that a script requires.
+//!
+//! `require` takes a literal name, so all modules are found and compiled together with their script.
+//! A call thus never reads a file, and a running one keeps its versions.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, LazyLock};
+
+use super::lint;
+use super::script::Script;
+
+macro_rules! sources {
+    ($dir:literal: $($name:literal),*) => {
+        [$(($name, include_str!(concat!($dir, "/", $name, ".lua")))),*]
+    };
+}
+
+const MODULES: [(&str, &str); 6] =
+    sources!("library": "api", "aws_api", "encode", "ip_range", "kube_api", "xml");
+pub(super) const SCRIPTS: [(&str, &str); 5] =
+    sources!("built_in": "aws", "hetzner_cloud", "hetzner_failover", "kubernetes", "route53");
+
+/// The prefix of a name that means a built-in module, whatever the folder of scripts has.
+const BUILT_IN_PREFIX: &str = "@flip/";
+
+/// The source of a script or a module.
+pub(super) struct Source {
+    /// The path as messages show it.
+    pub(super) file: String,
+    pub(super) text: String,
+}
+
+/// Returns the file of this name in the folder of scripts, if there is one.
+pub(super) type SourceReader<'r> = &'r dyn Fn(&str) -> Result<Option<Source>, String>;
+
+/// Returns the built-in script of this name. They are compiled at the first call.
+pub(super) fn script(name: &str) -> Option<&'static Arc<Script>> {
+    static COMPILED: LazyLock<[Option<Arc<Script>>; SCRIPTS.len()]> = LazyLock::new(|| {
+        SCRIPTS.map(|(name, text)| {
+            Script::compile(name, &format!("{name}.lua"), text.as_bytes()).ok().map(Arc::new)
+        })
+    });
+    COMPILED[SCRIPTS.iter().position(|(known, _)| *known == name)?].as_ref()
+}
+
+/// Returns the modules that a text requires, directly or through others, by name. A missing one is
+/// left out: it is an error only when the script reaches its line.
+pub(super) fn required_by(text: &str, read: SourceReader<'_>) -> Result<BTreeMap<String, Source>, String> {
+    let mut modules = BTreeMap::new();
+    let mut wanted = lint::required_names(text);
+    while let Some(name) = wanted.pop() {
+        if modules.contains_key(&name) {
+            continue;
+        }
+        let (own, short) = match name.strip_prefix(BUILT_IN_PREFIX) {
+            Some(short) => (None, short),
+            None => (read(&name)?, name.as_str()),
+        };
+        let built_in = MODULES.iter().find(|(known, _)| *known == short);
+        let built_in = built_in
+            .map(|(_, text)| Source { file: format!("{BUILT_IN_PREFIX}{short}"), text: (*text).to_owned() });
+        let Some(source) = own.or(built_in) else { continue };
+        wanted.extend(lint::required_names(&source.text));
+        modules.insert(name, source);
+    }
+    Ok(modules)
+}

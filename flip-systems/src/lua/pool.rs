@@ -1,0 +1,72 @@
+//! Calls the function `items` of a pool's script.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use flip_core::config::System;
+use serde_json::{Map, Value};
+
+use super::call::EntryPoint;
+use super::handler::hook_result;
+use super::{Engine, ScriptCall, ScriptHook};
+
+/// The least time that `items` may take, because it may wait for a change.
+const MIN_ITEMS_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// The results of `items`.
+#[derive(Debug)]
+pub struct PoolList {
+    /// Entries as in `data`, each with a `name`; none if the last list still holds.
+    pub items: Option<Vec<Map<String, Value>>>,
+    /// The argument for the next call, which then waits for a change.
+    pub version: Option<String>,
+}
+
+/// A call of `items` that has returned no list.
+#[derive(Debug)]
+pub struct PoolError {
+    /// One line for the operator.
+    pub message: String,
+    /// The time after which the script wants to be called again (`flip.later`).
+    pub retry_after: Option<Duration>,
+}
+
+/// Returns the list of a system's pool. `version` is from the last result.
+///
+/// # Errors
+/// When the script is missing or fails, or returns something else.
+pub async fn list(engine: &Engine, system: &System, version: Option<String>) -> Result<PoolList, PoolError> {
+    let failed = |message| PoolError { message, retry_after: None };
+    let script = system.hooks.pool.as_ref().and_then(|name| engine.script(name));
+    let script =
+        script.ok_or_else(|| failed(format!("system {} has no script under `pool`", system.name)))?;
+    let call = ScriptCall {
+        config: Arc::new(system.config.clone()),
+        reason: "pool".to_owned(),
+        timeout: system.hooks.timeout.unwrap_or_default().max(MIN_ITEMS_TIMEOUT),
+        ..ScriptCall::new(&script, ScriptHook::Post, &system.name, &system.name)
+    };
+    let attempt = engine.call_once(call, EntryPoint::Items(version.clone())).await;
+    hook_result(attempt.report).map_err(|message| PoolError { message, retry_after: attempt.retry_after })?;
+    let next_version = attempt.values["version"].as_str().map(str::to_owned);
+    let items = match &attempt.values["items"] {
+        Value::Null if version.is_some() && next_version.is_some() => None,
+        // An empty table is an object.
+        Value::Object(empty) if empty.is_empty() => Some(Vec::new()),
+        list => {
+            let items = list.as_array().and_then(|items| items.iter().map(named_entry).collect());
+            let expected = "`items` must return a list of addresses, or of tables with the key `ip`";
+            Some(items.ok_or_else(|| failed(format!("{}: {expected}", script.file)))?)
+        }
+    };
+    Ok(PoolList { items, version: next_version })
+}
+
+fn named_entry(item: &Value) -> Option<Map<String, Value>> {
+    let mut entry =
+        item.as_object().cloned().unwrap_or_else(|| Map::from_iter([("ip".to_owned(), item.clone())]));
+    let addresses = entry.get("ip")?;
+    let first = addresses.get(0).unwrap_or(addresses).as_str()?;
+    let name = Value::from(first.split(['/', '@']).next());
+    entry.entry("name").or_insert(name).is_string().then_some(entry)
+}

@@ -1,0 +1,69 @@
+//! A system of addresses with a script that tells a provider where they are (`via`).
+
+use std::sync::Arc;
+
+use flip_core::Lifetime;
+use flip_core::config::Item;
+
+use super::{Context, HookFuture, ObserveFuture, PresenceFuture, System, SystemAssignment};
+
+pub(crate) struct ViaSystem {
+    pub(crate) addresses: Arc<dyn System>,
+    pub(crate) script: Arc<dyn System>,
+}
+
+/// The address comes first in both directions: it must be there when the provider sends traffic,
+/// and no script may delay its release.
+fn in_order(address: HookFuture, script: HookFuture) -> HookFuture {
+    Box::pin(async move {
+        address.await?;
+        script.await
+    })
+}
+
+impl System for ViaSystem {
+    fn alive(&self, item: usize, context: &Context) -> HookFuture {
+        in_order(self.addresses.alive(item, context), self.script.alive(item, context))
+    }
+
+    fn down(&self, item: usize, context: &Context) -> HookFuture {
+        in_order(self.addresses.down(item, context), self.script.down(item, context))
+    }
+
+    fn announce(&self, item: usize, context: &Context) -> HookFuture {
+        in_order(self.addresses.announce(item, context), self.script.announce(item, context))
+    }
+
+    fn refresh(&self, items: &[usize], lifetime: Lifetime) -> Vec<usize> {
+        self.addresses.refresh(items, lifetime)
+    }
+
+    fn hush(&self, item: usize) {
+        self.addresses.hush(item);
+    }
+
+    fn look(&self, item: usize) {
+        self.addresses.look(item);
+    }
+
+    fn observe(&self) -> ObserveFuture {
+        self.addresses.observe()
+    }
+
+    fn observe_item(&self, item: usize) -> PresenceFuture {
+        self.script.observe_item(item)
+    }
+
+    fn forget(&self, item: usize) {
+        self.addresses.forget(item);
+    }
+
+    fn configure(&self, assigned: &SystemAssignment<'_>, items: &[(usize, &Item)]) {
+        self.addresses.configure(assigned, items);
+        self.script.configure(assigned, items);
+    }
+
+    fn heard(&self, from: usize, topic: u8, data: &[u8]) {
+        self.addresses.heard(from, topic, data);
+    }
+}

@@ -137,7 +137,7 @@ fn a_user_of_keepalived_comes_over_by_the_docs_and_goes_back() {
         return;
     }
     let [import, start, status, shown, outages, report, end, stop_old, begin, start_old] =
-        &typed("docs/coming-from.md", "Trial")[..]
+        &typed("docs/keepalived.md", "Trial")[..]
     else {
         panic!("a trial has other steps than before")
     };

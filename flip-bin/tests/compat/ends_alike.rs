@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use super::{TIMEOUT, flip, released};
 
 /// Every intended difference: the situation, a release, and how it ends with that release. Each is
-/// also under "What you may notice" in docs/install.md.
+/// also under "What you may notice" in CHANGELOG.md.
 const INTENDED: [(&str, &str, &str); 5] = [
     ("the word master in a check", "a547dcd", "on h1"),
     ("an active/standby check", "a547dcd", "on h0, flip status ends with 1"),

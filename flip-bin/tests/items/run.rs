@@ -456,7 +456,7 @@ fn an_address_follows_its_program() {
     cluster.wait_for(0, TIMEOUT, both_on("h1")).unwrap();
 }
 
-/// Prints the table of docs/internals/benchmarks.md. FLIP_ROUNDS says how often each fault happens.
+/// Prints how long a job runs nowhere, by fault. FLIP_ROUNDS says how often each fault happens.
 #[test]
 #[ignore = "measures for minutes"]
 fn figures() {

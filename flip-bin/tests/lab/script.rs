@@ -1,4 +1,4 @@
-//! The example of docs/internals/lab.md, run as it stands.
+//! The example of lab/README.md, run as it stands.
 
 use flip_tests::needs;
 use std::path::Path;
@@ -12,7 +12,7 @@ fn the_example_of_the_page_runs_as_it_stands() {
         return;
     }
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
-    let page = std::fs::read_to_string(root.join("docs/internals/lab.md")).unwrap();
+    let page = std::fs::read_to_string(root.join("lab/README.md")).unwrap();
     let (_, rest) = page.split_once("```sh\n").unwrap();
     let (script, _) = rest.split_once("```").unwrap();
     let mut bash = Command::new("bash");

@@ -1,4 +1,4 @@
-//! From the package to a moving address: the commands of the README's quick start, and the unit, on
+//! From the package to a moving address: the quick start of `docs/start.md`, and the unit, on
 //! machines with a systemd of their own.
 
 use std::fs;
@@ -68,7 +68,7 @@ fn typed(page: &str, section: &str) -> Vec<String> {
 }
 
 #[test]
-fn a_new_user_gets_a_moving_address_by_the_readme() {
+fn a_new_user_gets_a_moving_address_by_the_quick_start() {
     if !can_run() {
         return;
     }
@@ -77,7 +77,8 @@ fn a_new_user_gets_a_moving_address_by_the_readme() {
     let boot = |(n, name)| Machine::boot(&lab, n, name).unwrap();
     let mut machines: Vec<_> = ["web1", "web2", "vote"].into_iter().enumerate().map(boot).collect();
     let begun = Instant::now();
-    let [install, key, config, start, status, shown, check] = &typed("README.md", "Quick start")[..] else {
+    let [install, key, config, start, status, shown, check] = &typed("docs/start.md", "Quick start")[..]
+    else {
         panic!("the quick start has other steps than before")
     };
     for machine in &machines {
@@ -104,7 +105,7 @@ fn a_new_user_gets_a_moving_address_by_the_readme() {
         |line: Option<String>| line.unwrap().split_whitespace().map(str::to_owned).collect::<Vec<_>>();
     assert_eq!(words(columns(&table)), words(columns(shown)), "{table}");
 
-    // "Now switch web1 off".
+    // "Switch web1 off".
     wait_held(&lab, vip(0), TIMEOUT, |hosts| hosts.iter().eq([&0])).unwrap();
     lab.unplug(0).unwrap();
     machines.remove(0).power_off().unwrap();

@@ -32,7 +32,11 @@ fn root() -> PathBuf {
 
 /// Returns the blocks of code under a heading of the page.
 fn blocks(heading: &str) -> Vec<String> {
-    let page = fs::read_to_string(root().join("docs/run.md")).unwrap();
+    blocks_of("docs/run.md", heading)
+}
+
+fn blocks_of(page: &str, heading: &str) -> Vec<String> {
+    let page = fs::read_to_string(root().join(page)).unwrap();
     let (_, after) = page.split_once(&format!("# {heading}\n")).expect("the heading");
     let section = after.split("\n## ").next().unwrap().split("\n### ").next().unwrap();
     let blocks = section.split("\n```").skip(1).step_by(2);
@@ -147,7 +151,9 @@ fn the_examples_of_the_page_work_as_they_are_typed() {
     let all = NAMES.iter().enumerate().map(boot).collect();
     let mut machines = Machines { all, lab };
     let [worker] = &blocks("A worker")[..] else { panic!("one unit") };
-    let [consume, consumer] = &blocks("A consumer of a queue")[..] else { panic!("a script and a unit") };
+    let [consume, consumer] = &blocks_of("examples/systemd/README.md", "A consumer of a queue")[..] else {
+        panic!("a script and a unit")
+    };
     for one in machines.up() {
         one.write("/usr/bin/flip", &flip).unwrap();
         one.write("/etc/systemd/system/flip.service", &unit("flip.service")).unwrap();

@@ -160,6 +160,30 @@ fn the_examples_of_the_configuration_load() {
 }
 
 #[test]
+fn the_first_configs_that_a_user_sees_load_without_a_warning() {
+    for file in ["README.md", "docs/start.md", "docs/run.md"] {
+        let page = fs::read_to_string(Path::new(ROOT).join(file)).expect("a page");
+        let block = page.split("```json").nth(1).and_then(|rest| rest.split_once('\n')?.1.split_once("```"));
+        let source = ConfigSource { file, text: block.expect("a config").0 };
+        for id in ["web1", "web2", "vote"] {
+            let overrides =
+                ConfigOverrides { id: Some(id), key_file: Some(&[b'0'; 64]), ..ConfigOverrides::default() };
+            let (Ok(problems) | Err(problems)) =
+                config::load(&source, &overrides).map(|loaded| loaded.warnings);
+            assert!(problems.is_empty(), "{}", problems[0]);
+        }
+    }
+}
+
+#[test]
+fn the_page_on_embedding_shows_an_example_that_cargo_compiles() {
+    let read = |path: &str| fs::read_to_string(Path::new(ROOT).join(path)).expect("a file");
+    let example = read("flip-cluster/examples/singleton.rs");
+    let (_comment, program) = example.split_once("\n\n").expect("a program");
+    assert!(read("docs/embedding.md").contains(&format!("```rust\n{program}```")), "copy it again");
+}
+
+#[test]
 fn every_link_leads_somewhere() {
     let root = Path::new(ROOT).canonicalize().expect("the repository");
     let mut pages = vec![root.join("README.md")];

@@ -139,7 +139,10 @@ impl ItemStatus {
         let announced = self.announced.as_ref()?;
         let other = announced.other.as_ref();
         let other = other.map(|mac| {
-            format!("another host answers for it ({mac}): remove the duplicate address from that host")
+            format!(
+                "another host answers for it ({mac}): remove the duplicate address from that host, or turn \
+                 off its proxy ARP"
+            )
         });
         other.or_else(|| announced.same_mac.clone())
     }

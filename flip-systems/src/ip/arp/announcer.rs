@@ -50,6 +50,11 @@ const NEIGHBOUR_CACHE_TTL: Duration = Duration::from_secs(1);
 const MAX_TURN_INTERVAL: Duration = Duration::from_secs(10);
 /// How soon the neighbours are reported after the start, or after a member has come up.
 const FIRST_NEIGHBOUR_REPORT_DELAY: Duration = Duration::from_millis(500);
+/// The time from a former holder's frame to the response, so that the response follows its burst.
+const RECLAIM_DELAY: Duration = Duration::from_millis(250);
+/// The minimum time between two such responses. It exceeds two delays, so that two servers which
+/// have declared each other down do not respond to each other forever.
+const RECLAIM_INTERVAL: Duration = Duration::from_millis(750);
 
 /// The announcements of a daemon that are still to be sent and confirmed, with the data that they
 /// need. Addresses are indexes into `AddressState::addresses`.
@@ -72,6 +77,8 @@ pub(crate) struct AnnouncerState {
     pub(crate) pending_probes: BTreeSet<usize>,
     /// Addresses that another server has confirmed, with that server.
     pub(crate) confirmed_by: BTreeMap<usize, usize>,
+    /// When a former holder's frame last caused a response, by address.
+    reclaimed_at: BTreeMap<usize, Time>,
     /// The networks of this host's links, each with the host's address there.
     networks: Option<Vec<(u32, IpNet)>>,
     /// This host's neighbours, with the time at which they were read.
@@ -118,6 +125,7 @@ impl AnnouncerState {
     /// Applies the combined settings of all systems.
     pub(crate) fn configure(&mut self, settings: NotifySettings) {
         self.pacer.set_rate(settings.rate);
+        self.prober.set_rate(settings.rate);
         self.settings = settings;
     }
 
@@ -128,6 +136,7 @@ impl AnnouncerState {
         self.pending_unicast.remove(&part);
         self.pending_mac_checks.remove(&part);
         self.confirmed_by.remove(&part);
+        self.reclaimed_at.remove(&part);
     }
 }
 
@@ -211,6 +220,29 @@ impl IpManager {
         self.wake_announcer(state, now);
     }
 
+    /// Announces an address again, because a member that is down has claimed it. Behind a link that
+    /// works in one direction, a former holder attracts clients whose requests never reach it.
+    pub(crate) fn reclaim(self: &Arc<Self>, state: &mut AddressState, part: usize) {
+        let now = clock::now();
+        let last = state.announcer.reclaimed_at.get(&part);
+        if !state.announcer.is_announcing(part) || last.is_some_and(|at| now.since(*at) < RECLAIM_INTERVAL) {
+            return;
+        }
+        state.announcer.reclaimed_at.insert(part, now);
+        let manager = Arc::downgrade(self);
+        tokio::spawn(async move {
+            tokio::time::sleep(RECLAIM_DELAY).await;
+            let Some(manager) = manager.upgrade() else { return };
+            let mut state = manager.lock();
+            // The address may have left meanwhile, or this process may have been stopped.
+            let is_current = state.announcer.reclaimed_at.get(&part) == Some(&now)
+                && clock::now().since(now) <= RECLAIM_DELAY + MAX_TURN_DELAY;
+            if is_current && !state.addresses[part].is_expired() {
+                manager.defend(&mut state, part);
+            }
+        });
+    }
+
     /// Starts the takeover check for an address that was announced, unless one is pending.
     fn start_takeover_check(&self, state: &mut AddressState, part: usize, now: Time) {
         let is_checkable = self.bus.is_some() && state.items[state.item_of(part)].single_holder;
@@ -244,6 +276,7 @@ impl IpManager {
                 }
                 frames
             }
+            AnnounceKind::SlowRepeat => vec![frames::announcement(address, mac, router).swap_remove(0)],
             AnnounceKind::Unicast(target) => match target.mac {
                 Some(at) => frames::unicast_announcement(address, mac, router, target.ip, at),
                 None => frames::resolve_request(target.ip, address, mac).into_iter().collect(),
@@ -443,4 +476,24 @@ async fn run_announcer(manager: Weak<IpManager>, wakeup: Arc<Notify>) {
 /// Returns whether this host is a router on `interface`, which its advertisements must state.
 fn forwards_ipv6(interface: &str) -> bool {
     read_sysctl("ipv6", interface, "forwarding").is_some_and(|value: i64| value != 0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::probe::{NeighbourRequest, ProbeRequester};
+    use super::*;
+    use crate::linux::interfaces::Mac;
+
+    #[test]
+    fn a_reloaded_rate_limits_the_probes_for_other_servers() {
+        let mut announcer = AnnouncerState::new(NotifySettings::default());
+        announcer.configure(NotifySettings { rate: 2, ..NotifySettings::default() });
+        let now = Time::from_millis(1000);
+        announcer.prober.adjust_pace(10);
+        for last in 0..10 {
+            let request = NeighbourRequest::conflict_probe(1, Mac([2; 6]), [192, 0, 2, last].into());
+            announcer.prober.start(request, ProbeRequester { member: 1, request_id: 1 }, now);
+        }
+        assert_eq!(announcer.prober.poll(now + Duration::from_millis(999)).requests.len(), 2);
+    }
 }

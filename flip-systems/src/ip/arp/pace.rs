@@ -15,6 +15,9 @@
 //! Some switches shut down a port that sends more than 15 ARP packets within a second. Only the
 //! first announcement of an address is urgent, and those of a schedule from the config. Everything
 //! else is *deferrable*: it also waits for the [`ArpBudget`].
+//!
+//! Other switches drop the excess instead, and may hit the same address in every round. So with many
+//! addresses, each gets one *slow repeat*, which is sent only after a pause in all other frames.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
@@ -35,6 +38,8 @@ const ARP_BUDGET_PER_SECOND: usize = 7;
 /// With more addresses than this, their first announcements alone are too many for a switch that
 /// limits ARP. The budget then grows with the number of addresses.
 const MAX_ADDRESSES_FOR_FIXED_BUDGET: usize = 12;
+/// The pause before a slow repeat, in which a limit of 15 packets a second makes room for it.
+const SLOW_REPEAT_DELAY: Duration = Duration::from_millis(100);
 
 /// A neighbour that is notified of an address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -49,6 +54,8 @@ pub(crate) enum AnnounceKind {
     /// A broadcast, with its round, counted from 0.
     Broadcast(u32),
     Unicast(UnicastTarget),
+    /// A broadcast outside of the schedule, in case a switch has dropped the others.
+    SlowRepeat,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -78,6 +85,9 @@ pub(crate) struct Pacer<K> {
     arp_budget: ArpBudget,
     /// Addresses whose neighbours still await unicast announcements.
     unicast_queue: VecDeque<K>,
+    /// Addresses that still await their slow repeat.
+    slow_repeats: BTreeSet<K>,
+    last_sent_at: Time,
 }
 
 /// A leaky bucket that counts all ARP packets and limits the deferrable ones. It holds three fifths
@@ -151,6 +161,9 @@ impl<K: Copy + Default + Ord> Pacer<K> {
     /// Counts ARP packets that were sent, for whatever purpose.
     pub(crate) fn record_arp_sent(&mut self, frames: u32, now: Time) {
         self.arp_budget.add(frames, self.arp_budget_rate(), now);
+        if frames > 0 {
+            self.last_sent_at = now;
+        }
     }
 
     /// Returns until when deferrable frames must wait; `None` if they may be sent now.
@@ -182,6 +195,7 @@ impl<K: Copy + Default + Ord> Pacer<K> {
     /// Stops announcing an address: nothing about it is sent after this.
     pub(crate) fn stop(&mut self, key: K) {
         let Some(progress) = self.announcements.remove(&key) else { return };
+        self.slow_repeats.remove(&key);
         if let Some((round, due)) = progress.next {
             self.waiting.remove(&(due, key));
             self.urgent.remove(&(round, due, key));
@@ -222,10 +236,13 @@ impl<K: Copy + Default + Ord> Pacer<K> {
         let next = self.waiting.first().map(|(due, _)| *due);
         let deferrable =
             next_broadcast(&self.deferrable).or_else(|| self.unicast_queue.front().and_then(next_unicast));
-        let Some((key, kind)) = deferrable else {
+        let slow_repeat = self.slow_repeats.first().map(|key| (*key, AnnounceKind::SlowRepeat));
+        let Some((key, kind)) = deferrable.or(slow_repeat) else {
             return next.map_or(PacerAction::Idle, PacerAction::WaitUntil);
         };
-        match self.blocked_until(now).max(self.defer_until(now)) {
+        let pause_end = self.last_sent_at + SLOW_REPEAT_DELAY;
+        let pause_end = (kind == AnnounceKind::SlowRepeat && pause_end > now).then_some(pause_end);
+        match self.blocked_until(now).max(self.defer_until(now)).max(pause_end) {
             Some(until) => PacerAction::WaitUntil(next.map_or(until, |next| next.min(until))),
             None => PacerAction::Send(key, kind),
         }
@@ -234,6 +251,8 @@ impl<K: Copy + Default + Ord> Pacer<K> {
     /// Notes that the announcement from [`Pacer::poll`] was sent, in this many frames.
     pub(crate) fn record_sent(&mut self, key: K, kind: AnnounceKind, frames: u32, now: Time) {
         self.refilled_at = self.refilled_at.max(now) + self.frame_cost() * frames;
+        self.last_sent_at = now;
+        let has_many = self.announcements.len() > MAX_ADDRESSES_FOR_FIXED_BUDGET;
         let Some(progress) = self.announcements.get_mut(&key) else { return };
         match kind {
             AnnounceKind::Broadcast(round) => {
@@ -244,11 +263,18 @@ impl<K: Copy + Default + Ord> Pacer<K> {
                 if round == 0 && !progress.targets.is_empty() {
                     self.unicast_queue.push_back(key);
                 }
+                // After the initial burst, the other addresses of a failover have arrived too.
+                if has_many && round == progress.schedule.count && progress.is_deferrable(round) {
+                    self.slow_repeats.insert(key);
+                }
                 let start = *progress.start.get_or_insert(now);
                 progress.next = progress.schedule.due(round + 1).map(|after| (round + 1, start + after));
                 if let Some((_, due)) = progress.next {
                     self.waiting.insert((due, key));
                 }
+            }
+            AnnounceKind::SlowRepeat => {
+                self.slow_repeats.remove(&key);
             }
             AnnounceKind::Unicast(_) => {
                 progress.targets.pop_front();
@@ -266,6 +292,7 @@ impl<K: Copy + Default + Ord> Pacer<K> {
     /// which items are still held here before any of them is announced.
     pub(crate) fn skip_overdue(&mut self, now: Time) {
         self.unicast_queue.clear();
+        self.slow_repeats.clear();
         self.urgent.clear();
         self.deferrable.clear();
         for (key, progress) in &mut self.announcements {
@@ -342,6 +369,7 @@ mod tests {
                     pacer.record_arp_sent(frames, now);
                     let kind = match kind {
                         AnnounceKind::Broadcast(round) => Ok(round),
+                        AnnounceKind::SlowRepeat => Ok(u32::MAX),
                         AnnounceKind::Unicast(UnicastTarget { ip: IpAddr::V4(ip), .. }) => {
                             Err(ip.octets()[3])
                         }
@@ -415,6 +443,25 @@ mod tests {
             assert!(most <= allowed as usize, "{most} frames in a second for {addresses} addresses");
             let unicasts = sent.iter().filter(|(_, _, kind)| kind.is_err()).count();
             assert!(addresses > 1 || unicasts == 20, "all neighbours: {unicasts}");
+        }
+    }
+
+    /// The switch passes one frame every 67 ms, and drops the others.
+    #[test]
+    fn every_address_passes_a_switch_that_limits_arp_before_the_first_refresh() {
+        for addresses in [13, 45, 200] {
+            let mut pacer = Pacer::new(1000);
+            for key in 0..addresses {
+                start(&mut pacer, key, AnnounceSchedule::default(), vec![], AT);
+            }
+            let (mut passed, mut free_at) = (BTreeSet::new(), 0);
+            for (at, key, _) in run(&mut pacer, AT, ms(40_000), 1) {
+                if at >= free_at {
+                    passed.insert(key);
+                    free_at = at + 67;
+                }
+            }
+            assert_eq!(passed.len(), addresses as usize);
         }
     }
 

@@ -119,8 +119,14 @@ pub(crate) type ProbeResult = (ProbeRequester, IpAddr, ResolveResult);
 impl AddressProber {
     /// Creates a prober that starts at most `rate` probes a second.
     pub(crate) fn new(rate: u32) -> Self {
-        let interval = Duration::from_secs(1) / rate.max(1);
-        Self { probes: Vec::new(), min_interval: interval, interval, next_slot: Time::ZERO }
+        let mut prober = Self::default();
+        prober.set_rate(rate);
+        prober
+    }
+
+    pub(crate) fn set_rate(&mut self, rate: u32) {
+        self.min_interval = Duration::from_secs(1) / rate.max(1);
+        self.interval = self.interval.max(self.min_interval);
     }
 
     /// Sets the pace for this many additional probes. They are not urgent, and a switch may shut

@@ -351,8 +351,25 @@ impl IpManager {
             let owner = self.identify_mac(&mut state, observed.mac, part);
             if state.on_address_use(part, observed, owner) != ConflictAction::Nothing {
                 self.handle_conflict(&mut state, part, observed.mac);
+            } else if self.is_claim_of_former_holder(&state, part, observed) {
+                self.reclaim(&mut state, part);
             }
         }
+    }
+
+    /// Returns whether a member that is down claims an address which only one server may hold.
+    fn is_claim_of_former_holder(
+        &self,
+        state: &AddressState,
+        part: usize,
+        observed: ObservedAddressUse,
+    ) -> bool {
+        let item = &state.items[state.item_of(part)];
+        let sender = state.conflicts.member_macs.member_with(observed.mac);
+        observed.kind == AddressUse::Claim
+            && item.single_holder
+            && item.conflict.policy != ConflictPolicy::Ignore
+            && sender.is_some_and(|member| !self.members_up().contains(&member))
     }
 
     /// Returns the owner of a MAC address that replies for one of our addresses, as far as it is known.

@@ -25,6 +25,7 @@ use super::conflicts::MacOwner;
 use super::probe::{NeighbourRequest, ProbeRequester, ProbeResult};
 use crate::ip::{AddressState, IpManager};
 use crate::linux::clock;
+use crate::linux::host::read_sysctl;
 use crate::linux::interfaces::Mac;
 use crate::system::bus::{Bus, TakeoverCheckResult, topic};
 
@@ -71,7 +72,11 @@ impl IpManager {
                 finished.push((requester, ip, ResolveResult::Responders(vec![mac])));
                 continue;
             }
-            if let Some(request) = state.request_for(ip)
+            let request = state.request_for(ip);
+            // A host does not receive its own requests, so a probe would miss this one's replies.
+            if let Some(request) = request.filter(|request| state.answers_by_proxy(request)) {
+                finished.push((requester, ip, ResolveResult::Responders(vec![request.source_mac])));
+            } else if let Some(request) = request
                 && self.ensure_reply_listener(state, ip.is_ipv6())
             {
                 // Beyond the limit of pending probes, the requester times out and tries another
@@ -169,6 +174,16 @@ impl AddressState {
     pub(crate) fn witnesses(&self) -> Vec<usize> {
         let peers = self.peers.iter().map(|(peer, _)| *peer);
         peers.filter(|peer| self.announcer.members.contains(peer)).collect()
+    }
+
+    /// Returns whether this host would answer such a request of a neighbour itself, because it is an
+    /// ARP proxy within that link (RFC 3069).
+    fn answers_by_proxy(&self, request: &NeighbourRequest) -> bool {
+        let Some(link) = self.links.get(&request.ifindex) else { return false };
+        let is_on = |interface, key| read_sysctl("ipv4", interface, key).is_some_and(|value: i64| value != 0);
+        request.target.is_ipv4()
+            && is_on(&link.name, "forwarding")
+            && (is_on(&link.name, "proxy_arp_pvlan") || is_on("all", "proxy_arp_pvlan"))
     }
 
     /// Returns a request for `ip` from this host's own address in the most specific network that

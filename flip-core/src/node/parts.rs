@@ -446,7 +446,14 @@ impl NodeParts {
                     gossip.compare_facts(cx, members, server, pong);
                 }
             }
-            Message::Ballot(ballot) => members.on_ballot(cx, server, ballot),
+            Message::Ballot(ballot) => {
+                members.on_ballot(cx, server, ballot);
+                // In a partial partition, facts of the other side arrive only through this voter.
+                let subject = cx.server_of(ballot.about);
+                if subject.is_some_and(|subject| members.heard_by(cx, subject, cx.now).contains(&server)) {
+                    gossip.send_digest(cx, members, server);
+                }
+            }
             Message::Hint(about) => members.on_suspicion(cx, about),
             Message::Verdict(verdict) => members.on_verdict(cx, server, verdict),
             Message::VerdictAck(about) => members.on_verdict_ack(cx, server, about),

@@ -288,6 +288,24 @@ mod tests {
         assert_eq!(hints(&cluster, 0), [""; 0]);
     }
 
+    /// An item with a lease is on no server from its release until its successor learns of the drain.
+    #[test]
+    fn a_drain_crosses_a_partial_partition_without_waiting_for_the_digest_timer() {
+        let mut cluster = TestCluster::new("abc", |config| {
+            config.systems[0].items[0].checks.clear();
+            config.timing.digest_interval = MS(600_000);
+        });
+        // States are exchanged at most once in half of that interval.
+        cluster.run(MS(320_000));
+        cluster.apart = Some([0, 1]);
+        cluster.run(MS(2000));
+        let command = crate::io::Command::Drain { server: "a".into() };
+        cluster.feed(0, Input::Command { asker: 1, command });
+        cluster.run(MS(10_000));
+        let base = &cluster.nodes[1].parts.base;
+        assert!(base.gossip.is_drained(&base.cx, 0));
+    }
+
     /// On a busy host, everything is late. That looks like a firewall, a wrong MTU or a dead
     /// switch.
     #[test]

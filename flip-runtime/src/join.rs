@@ -28,6 +28,9 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 const NO_CLUSTER_HINT: &str = ". If the cluster does not exist yet, bootstrap it with `bootstrap_expect`, or \
  on one server whose config has `servers` and no `join`";
 
+/// Added if a host refuses the connection, as the holder of a virtual address does.
+const REFUSED_HINT: &str = ". A member listens only on its own address, not on a virtual one";
+
 /// Joins a cluster through one of `members`, which are tried in turn, and returns the catalog to
 /// start with. `config` and `entry` come from the server's own file
 /// ([`flip_core::config::JoinConfig`]). Failures that may be temporary are retried until `timeout`
@@ -201,7 +204,9 @@ async fn try_members(
                 JoinAttempt::Joined(catalog) => return Ok(*catalog),
                 JoinAttempt::Unreachable(error) => {
                     let hint = if last_round_was_silent { NO_CLUSTER_HINT } else { "" };
-                    format!("{member} does not answer: {error}{hint}")
+                    let is_refused = error.kind() == io::ErrorKind::ConnectionRefused;
+                    let refused = if is_refused { REFUSED_HINT } else { "" };
+                    format!("{member} does not answer: {error}{refused}{hint}")
                 }
                 JoinAttempt::Failed(why) => {
                     answered_in_round = true;

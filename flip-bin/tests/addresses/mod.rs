@@ -9,6 +9,7 @@ mod finish;
 mod kernel;
 mod lan;
 mod many;
+mod misconfigured;
 mod networks;
 mod on_exit;
 mod routed;

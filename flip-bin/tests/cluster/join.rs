@@ -173,6 +173,7 @@ fn who_cannot_join_is_told_why() {
     let nobody = format!("127.0.0.1:{}", free_port());
     let said = refused(&local, &d, &["--join", &nobody, "--join-timeout", "3"]);
     assert!(said.contains("If the cluster does not exist yet, bootstrap it"), "{said}");
+    assert!(said.contains("only on its own address, not on a virtual one"), "{said}");
     let unknown = file(&local, "u", json!({ "systems": ["itemz"] }));
     let said = refused(&local, &unknown, &["--join", &by_a, "--join-timeout", "1"]);
     assert!(said.contains("did you mean \"items\"?"), "{said}");

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use flip_core::Time;
-use flip_core::event::Refusal;
+use flip_core::event::{ItemState, Reason, Refusal};
 use flip_core::record::{EventLevel, Record};
 use tracing::{debug, error, info, warn};
 
@@ -55,8 +55,8 @@ macro_rules! write_line {
     };
 }
 
-/// After this many removals of an address in a row, another program is the likely cause.
-const REPEATED_REMOVAL_THRESHOLD: u64 = 5;
+/// After this many removals or additions of an address in a row, another program is the likely cause.
+const REPEATED_DRIFT_THRESHOLD: u64 = 5;
 /// Names programs that remove foreign addresses, and the setting that prevents it
 /// (systemd.network(5)).
 const REPEATED_REMOVAL_HINT: &str = "another program keeps removing the address, and flip restores it each \
@@ -84,8 +84,18 @@ enum RateLimitKey {
     Stalled,
     /// Datagrams that were refused for this reason.
     Refused(Cow<'static, str>),
-    /// Another program removes this item of this system again and again.
-    RepeatedRemoval(Option<String>, Option<String>),
+    /// Another program adds or removes this item again and again.
+    RepeatedDrift {
+        system: Option<String>,
+        item: Option<String>,
+        is_removal: bool,
+    },
+}
+
+impl RateLimitKey {
+    fn drift(record: &Record, is_removal: bool) -> Self {
+        Self::RepeatedDrift { system: record.system.clone(), item: record.item.clone(), is_removal }
+    }
 }
 
 impl EventLogger {
@@ -107,8 +117,6 @@ impl EventLogger {
     /// Writes a record, unless there are too many of its kind.
     pub fn record(&mut self, record: &Record, now: Time) {
         self.report_suppressed(now);
-        let is_repeated_removal =
-            record.on == Some(false) && record.times.is_some_and(|times| times >= REPEATED_REMOVAL_THRESHOLD);
         match record.kind.as_ref() {
             "reannounced" if !self.announced_limit.try_acquire(now) => {
                 write_record(record, EventLevel::Debug, &record.text, None)
@@ -131,14 +139,27 @@ impl EventLogger {
                     write_record(record, EventLevel::Warning, &text, Some(left_out));
                 }
             }
-            "drift" if is_repeated_removal => {
-                let key = RateLimitKey::RepeatedRemoval(record.system.clone(), record.item.clone());
-                if let Some(left_out) = self.check_rate_limit(key, now) {
-                    write_record(record, record.level, REPEATED_REMOVAL_HINT, Some(left_out));
+            "drift" if record.times.is_some_and(|times| times >= REPEATED_DRIFT_THRESHOLD) => {
+                let is_removal = record.on == Some(false);
+                if let Some(left_out) = self.check_rate_limit(RateLimitKey::drift(record, is_removal), now) {
+                    let text = if is_removal { REPEATED_REMOVAL_HINT } else { &record.text };
+                    write_record(record, record.level, text, Some(left_out));
                 }
+            }
+            "item" if self.is_repeated_repair(record, now) => {
+                write_record(record, EventLevel::Debug, &record.text, None)
             }
             _ => write_record(record, record.level, &record.text, None),
         }
+    }
+
+    /// Returns whether an item's change of state only undoes a drift whose repeats are being counted.
+    fn is_repeated_repair(&self, record: &Record, now: Time) -> bool {
+        if record.cause.as_deref() != Some(Reason::Drift.name()) || record.level != EventLevel::Info {
+            return false;
+        }
+        let repeats = self.repeats.get(&RateLimitKey::drift(record, record.to == Some(ItemState::Active)));
+        repeats.is_some_and(|(logged_at, _)| now.since(*logged_at) < REPEAT_SUPPRESSION_WINDOW)
     }
 
     /// Returns how many records were suppressed before this one; `None` if this one is suppressed

@@ -35,6 +35,7 @@ impl Observer<'_> {
     pub(crate) fn hints(&self, now: Time) -> Vec<OperatorHint> {
         let cx = &self.base.cx;
         let mut hints: Vec<_> = self.removed_hint().into_iter().collect();
+        hints.extend(self.address_mismatch_hint());
         hints.extend(self.network_hints(now));
         hints.extend(self.cluster.catalog_hints(self.base));
         hints.extend(self.unheld_hints());
@@ -148,6 +149,32 @@ impl Observer<'_> {
             "this server was recently paused or overloaded, and missed responses from other servers";
         let act = "if this recurs, give flip more CPU time, or reduce the load on this host";
         vec![OperatorHint::new(problem).act(act)]
+    }
+
+    /// Returns a hint if a server was never heard, and its address and this one's cannot reach each
+    /// other in any network.
+    fn address_mismatch_hint(&self) -> Option<OperatorHint> {
+        let LowerLayers { cx, members, .. } = self.base;
+        let own = cx.config.my().addr.ip().to_canonical();
+        let unheard = |server: &usize| !members.view.is_up(*server) && members.last_heard(*server).is_none();
+        cx.others().filter(unheard).find_map(|server| {
+            let (spec, other) = (&cx.config.servers[server], cx.addr_of(server).ip().to_canonical());
+            if spec.retired || own.is_unspecified() || other.is_unspecified() {
+                return None;
+            }
+            let cause = if own.is_ipv4() != other.is_ipv4() {
+                "IPv4 and IPv6 servers cannot communicate"
+            } else if own.is_loopback() != other.is_loopback() {
+                "a loopback address is unreachable from other hosts"
+            } else {
+                return None;
+            };
+            let problem = format!("{} has address {other}, and this server has {own}: {cause}", spec.id);
+            Some(
+                OperatorHint::new(problem)
+                    .act("set `ip` of each server to an address that the others can reach"),
+            )
+        })
     }
 
     /// Returns a hint if the config has a key, but the cluster still uses the default key.

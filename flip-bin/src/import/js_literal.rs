@@ -1,15 +1,15 @@
 //! Values as JavaScript writes them: JSON with comments, single quotes, keys without quotes and
 //! trailing commas.
 //!
-//! `jsonc-parser` would reject some files that this accepts: those with `#` comments, with words as
-//! values, or with `;` after the value.
+//! `jsonc-parser` checks the structure. It would reject `#` comments, words as values and a `;`
+//! after the value, so the text is rewritten as JSON first.
 
-use anyhow::bail;
+use anyhow::{Context, anyhow};
+use jsonc_parser::ast::Value;
+use jsonc_parser::common::Ranged;
+use jsonc_parser::{CollectOptions, ParseOptions, parse_to_ast};
 
 use super::source::SourceFile;
-
-/// Limits the recursion on malformed input.
-const MAX_NESTING_DEPTH: usize = 64;
 
 /// A value and its line.
 #[derive(Clone, Debug)]
@@ -20,8 +20,7 @@ pub struct JsNode {
 
 #[derive(Clone, Debug, PartialEq)]
 pub enum JsValue {
-    /// A number, `true`, `false` or `null`, as it is written.
-    Word(String),
+    /// A string, or a word such as a number, `true` or `null`, as it is written.
     Text(String),
     List(Vec<JsNode>),
     Object(Vec<(String, JsNode)>),
@@ -46,146 +45,83 @@ impl JsNode {
 
     /// Returns a text or a number, as it is written.
     pub fn text(&self) -> Option<&str> {
-        if let JsValue::Text(text) | JsValue::Word(text) = &self.value { Some(text) } else { None }
+        if let JsValue::Text(text) = &self.value { Some(text) } else { None }
     }
-}
-
-struct JsParser<'a> {
-    file_name: String,
-    rest: &'a str,
-    line: usize,
 }
 
 /// Reads a file with one value in it.
 pub fn parse(source: &SourceFile) -> anyhow::Result<JsNode> {
-    let mut reader = JsParser { file_name: source.path.display().to_string(), rest: &source.text, line: 1 };
-    let value = reader.value(0)?;
-    reader.skip_trivia()?;
-    if !reader.rest.trim_matches([';', ')', ' ', '\n', '\t']).is_empty() {
-        return reader.expected("the end of the file");
-    }
-    Ok(value)
+    let (path, json) = (source.path.display(), to_json(&source.text));
+    let options = ParseOptions { allow_missing_commas: false, ..ParseOptions::default() };
+    let parsed = parse_to_ast(&json, &CollectOptions::default(), &options)
+        .map_err(|error| anyhow!("{path}:{}: {}", error.line_display(), error.kind()))?;
+    let line_ends: Vec<_> = json.match_indices('\n').map(|(at, _)| at).collect();
+    Ok(to_node(&parsed.value.with_context(|| format!("{path}: expected a value"))?, &line_ends))
 }
 
-impl<'a> JsParser<'a> {
-    fn expected<T>(&self, what: &str) -> anyhow::Result<T> {
-        let found: String = self.rest.chars().take_while(|c| !c.is_whitespace()).take(20).collect();
-        let found = if found.is_empty() { "the end of the file".to_owned() } else { format!("`{found}`") };
-        bail!("{}:{}: found {found}, expected {what}", self.file_name, self.line)
-    }
-
-    fn take(&mut self, length: usize) -> &'a str {
-        let (taken, rest) = self.rest.split_at(length);
-        self.line += taken.matches('\n').count();
-        self.rest = rest;
-        taken
-    }
-
-    /// Skips spaces and comments.
-    fn skip_trivia(&mut self) -> anyhow::Result<()> {
-        loop {
-            let spaces = self.rest.len() - self.rest.trim_start().len();
-            self.take(spaces);
-            if self.rest.starts_with("//") || self.rest.starts_with('#') {
-                let end = self.rest.find('\n').unwrap_or(self.rest.len());
-                self.take(end);
-            } else if self.rest.starts_with("/*") {
-                let Some(end) = self.rest.find("*/") else { return self.expected("`*/` after this comment") };
-                self.take(end + 2);
-            } else {
-                return Ok(());
-            }
+fn to_node(value: &Value, line_ends: &[usize]) -> JsNode {
+    let line = 1 + line_ends.partition_point(|end| *end < value.start());
+    let value = match value {
+        Value::Array(list) => JsValue::List(list.elements.iter().map(|it| to_node(it, line_ends)).collect()),
+        Value::Object(object) => {
+            let parts = object.properties.iter();
+            JsValue::Object(
+                parts.map(|it| (it.name.as_str().into(), to_node(&it.value, line_ends))).collect(),
+            )
         }
-    }
+        text => JsValue::Text(text.as_string_lit().map(|it| it.value.to_string()).unwrap_or_default()),
+    };
+    JsNode { line, value }
+}
 
-    fn value(&mut self, depth: usize) -> anyhow::Result<JsNode> {
-        self.skip_trivia()?;
-        let line = self.line;
-        if depth > MAX_NESTING_DEPTH {
-            return self.expected("fewer levels of nesting");
-        }
-        let value = match self.rest.chars().next() {
-            Some('{') => self.object(depth)?,
-            Some('[') => {
-                self.take(1);
-                let mut list = Vec::new();
-                while !self.consume(']')? {
-                    list.push(self.value(depth + 1)?);
-                    self.expect_separator(']')?;
-                }
-                JsValue::List(list)
-            }
-            Some('"' | '\'') => JsValue::Text(self.quoted()?),
-            Some(c) if is_word_char(c) => JsValue::Word(self.word().to_owned()),
-            _ => return self.expected("a value"),
+/// Removes comments, and writes every word and string as a string of JSON, on the same line. The
+/// result ends at a string or comment that is not closed, which the parser then reports.
+fn to_json(mut rest: &str) -> String {
+    let mut json = String::new();
+    while let Some(first) = rest.chars().next() {
+        let (replacement, length) = if first == '#' || rest.starts_with("//") {
+            (String::new(), rest.find('\n').unwrap_or(rest.len()))
+        } else if rest.starts_with("/*") {
+            let Some(end) = rest.find("*/") else { return json + "/*" };
+            (String::new(), end + 2)
+        } else if first == '"' || first == '\'' {
+            let Some((text, length)) = unquote(rest) else { return json + "\"" };
+            (serde_json::Value::from(text).to_string(), length)
+        } else if is_word_char(first) {
+            let end = rest.find(|c| !is_word_char(c)).unwrap_or(rest.len());
+            (format!("\"{}\"", &rest[..end]), end)
+        } else {
+            (if first.is_whitespace() { ' ' } else { first }.to_string(), first.len_utf8())
         };
-        Ok(JsNode { line, value })
+        json += &replacement;
+        json.extend(rest[..length].matches('\n'));
+        rest = &rest[length..];
     }
+    json.trim_end_matches([';', ')', ' ', '\n']).to_owned()
+}
 
-    fn object(&mut self, depth: usize) -> anyhow::Result<JsValue> {
-        self.take(1);
-        let mut parts = Vec::new();
-        while !self.consume('}')? {
-            let key = match self.rest.chars().next() {
-                Some('"' | '\'') => self.quoted()?,
-                Some(c) if is_word_char(c) => self.word().to_owned(),
-                _ => return self.expected("a key or `}`"),
-            };
-            if !self.consume(':')? {
-                return self.expected(&format!("`:` after the key `{key}`"));
-            }
-            parts.push((key, self.value(depth + 1)?));
-            self.expect_separator('}')?;
-        }
-        Ok(JsValue::Object(parts))
-    }
-
-    /// Takes this ASCII character if it is next.
-    fn consume(&mut self, sign: char) -> anyhow::Result<bool> {
-        self.skip_trivia()?;
-        let is_next = self.rest.starts_with(sign);
-        self.take(usize::from(is_next));
-        Ok(is_next)
-    }
-
-    fn expect_separator(&mut self, end: char) -> anyhow::Result<()> {
-        if !self.consume(',')? && !self.rest.starts_with(end) {
-            return self.expected(&format!("`,` or `{end}`"));
-        }
-        Ok(())
-    }
-
-    fn word(&mut self) -> &'a str {
-        let end = self.rest.find(|c| !is_word_char(c)).unwrap_or(self.rest.len());
-        self.take(end)
-    }
-
-    fn quoted(&mut self) -> anyhow::Result<String> {
-        let mut text = String::new();
-        let mut characters = self.rest.char_indices();
-        let quote = characters.next().map(|(_, c)| c);
-        while let Some((at, c)) = characters.next() {
-            match c {
-                _ if Some(c) == quote => {
-                    self.take(at + 1);
-                    return Ok(text);
+/// Returns the string at the start of `quoted`, and its length there with both quotes; none if it
+/// does not end on its line.
+fn unquote(quoted: &str) -> Option<(String, usize)> {
+    let mut text = String::new();
+    let mut characters = quoted.char_indices();
+    let (_, quote) = characters.next()?;
+    loop {
+        text.push(match characters.next()? {
+            (at, c) if c == quote => return Some((text, at + 1)),
+            (_, '\n') => return None,
+            (_, '\\') => match characters.next()?.1 {
+                'n' => '\n',
+                't' => '\t',
+                'u' => {
+                    let digits: String = characters.by_ref().take(4).map(|(_, c)| c).collect();
+                    let code = u32::from_str_radix(&digits, 16).ok().and_then(char::from_u32);
+                    code.unwrap_or(char::REPLACEMENT_CHARACTER)
                 }
-                '\\' => match characters.next() {
-                    Some((_, 'n')) => text.push('\n'),
-                    Some((_, 't')) => text.push('\t'),
-                    Some((_, 'u')) => {
-                        let digits: String = characters.by_ref().take(4).map(|(_, c)| c).collect();
-                        let code = u32::from_str_radix(&digits, 16).ok().and_then(char::from_u32);
-                        text.push(code.unwrap_or(char::REPLACEMENT_CHARACTER));
-                    }
-                    Some((_, other)) => text.push(other),
-                    None => break,
-                },
-                '\n' => break,
-                _ => text.push(c),
-            }
-        }
-        self.expected("a closing quote on the same line")
+                other => other,
+            },
+            (_, c) => c,
+        });
     }
 }
 
@@ -203,7 +139,7 @@ mod tests {
 
     #[test]
     fn loose_json_is_read() {
-        let node = read("// a\n{ 'a': [1, \"x\\u0041\", /* b */ 'y',], b: { c-d: true }, }").unwrap();
+        let node = read("# a\n{ 'a': [1, \"x\\u0041\", /* b */ y,], b: { c-d: true }, };").unwrap();
         assert_eq!(
             node.get("a").unwrap().list().iter().filter_map(JsNode::text).collect::<Vec<_>>(),
             ["1", "xA", "y"]
@@ -215,12 +151,12 @@ mod tests {
     #[test]
     fn errors_name_the_line_and_what_was_expected() {
         for (text, error) in [
-            ("{\n'a' 1}", "a.conf:2: found `1}`, expected `:` after the key `a`"),
-            ("{\n'a: 1}", "a.conf:2: found `'a:`, expected a closing quote on the same line"),
-            ("[1 2]", "a.conf:1: found `2]`, expected `,` or `]`"),
-            ("{", "a.conf:1: found the end of the file, expected a key or `}`"),
-            ("{} x", "a.conf:1: found `x`, expected the end of the file"),
-            ("/* x", "a.conf:1: found `/*`, expected `*/` after this comment"),
+            ("{\n'a' 1}", "a.conf:2: Expected colon after the string or word in object property"),
+            ("{\n'a: 1}", "a.conf:2: Unterminated string literal"),
+            ("/*\n*/ [1 2]", "a.conf:2: Expected comma"),
+            ("{", "a.conf:1: Unterminated object"),
+            ("{} x", "a.conf:1: Text cannot contain more than one JSON value"),
+            ("/* x", "a.conf:1: Unterminated comment block"),
         ] {
             assert_eq!(read(text).unwrap_err().to_string(), error);
         }

@@ -134,6 +134,10 @@ pub fn detect_tool(file: &SourceFile) -> Option<ImportSource> {
     };
     let yaim_keys =
         ["dcs-endpoints", "dcs-type", "checker-type", "endpoints", "pgbouncer_address", "dcs-namespace"];
+    // Other formats have these words too, so they count only as keys at the top level of YAML.
+    let has_older_yaim_key = file.text.lines().filter_map(|line| line.split_once(':')).any(|(key, _)| {
+        ["service", "etcd_endpoints", "etcd_user", "pgbouncer_port"].contains(&key.trim_end())
+    });
     if lines().any(of_keepalived) {
         Some(ImportSource::Keepalived)
     } else if begins(&["VirtualInterfaces", "VifS", "Vips", "Spread", "SpreadRetryInterval"])
@@ -142,7 +146,7 @@ pub fn detect_tool(file: &SourceFile) -> Option<ImportSource> {
         Some(ImportSource::Wackamole)
     } else if has_key(&["vips", "chat", "nodes"]) {
         Some(ImportSource::Vippy)
-    } else if begins(&yaim_keys) {
+    } else if begins(&yaim_keys) || has_older_yaim_key {
         Some(ImportSource::Yaim)
     } else if begins(&["INTERFACE", "ETCD_HOSTS", "KEEPALIVE_INTERVAL", "export"]) {
         Some(ImportSource::Link)

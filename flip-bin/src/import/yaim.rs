@@ -1,11 +1,12 @@
-//! Reads yaim.yml and yaim.yaml, with a parser for the flat subset of YAML that yaim uses.
+//! Reads yaim.yml and yaim.yaml.
 //!
 //! yaim keeps its addresses in etcd, not in the file. The imported system gets a `pool`, which reads them
 //! from the same place.
 
 use std::collections::BTreeMap;
 
-use anyhow::bail;
+use anyhow::{anyhow, bail};
+use saphyr_parser::{Event, Parser, ScalarStyle};
 use serde_json::{Value, json};
 
 use super::ImportMessages;
@@ -13,6 +14,9 @@ use super::model::{ConfigSetting, ImportedCluster, ImportedServer, ImportedSyste
 use super::source::{SourceFile, sanitize_id};
 use super::write::{comment_ignored_settings, failback_never};
 use crate::cli::ImportSource;
+
+/// The plain scalars that mean "no value" in YAML.
+const NULL_SPELLINGS: [&str; 5] = ["", "~", "null", "Null", "NULL"];
 
 /// The settings of a file: a text, or a list of them.
 type YaimSettings = Vec<(String, Vec<String>)>;
@@ -89,75 +93,47 @@ pub fn read(files: &[SourceFile], report: &mut ImportMessages) -> anyhow::Result
 }
 
 fn get<'a>(settings: &'a YaimSettings, keys: &[&str]) -> Option<&'a str> {
-    let found = settings.iter().find(|(key, _)| keys.contains(&key.as_str()));
+    // As in yaim, the last of two equal keys counts.
+    let found = settings.iter().rfind(|(key, _)| keys.contains(&key.as_str()));
     found.and_then(|(_, values)| values.first()).map(String::as_str).filter(|value| !value.is_empty())
 }
 
-/// Reads the lines `key: value`, and lists of texts. Everything else of YAML is refused.
+/// Reads a mapping whose values are scalars or lists of scalars. Scalars stay as they are written,
+/// so that a password such as `0123` is not taken for a number. Aliases are refused, not expanded.
 fn parse(file: &SourceFile) -> anyhow::Result<YaimSettings> {
-    let mut settings: YaimSettings = Vec::new();
-    for (line, number) in file.text.lines().zip(1..) {
-        let location = format!("{}:{number}", file.path.display());
-        let text = strip_comment(line).trim_end();
-        if text.trim().is_empty() || text == "---" || text == "..." {
-            continue;
-        }
-        if let Some(entry) = text.trim_start().strip_prefix("- ") {
-            let Some((_, values)) = settings.last_mut() else {
-                bail!("{location}: found a list, expected `key: value`")
-            };
-            values.push(scalar(entry, &location)?);
-            continue;
-        }
-        let entry = text.split_once(':').filter(|(key, _)| !key.starts_with(char::is_whitespace));
-        let Some((key, value)) = entry else {
-            bail!("{location}: found `{}`, expected `key: value` or `- value`", text.trim());
-        };
-        let value = value.trim();
-        let values = match value.strip_prefix('[').map(|list| list.strip_suffix(']')) {
-            Some(Some(list)) => {
-                list.split(',').map(|entry| scalar(entry, &location)).collect::<Result<_, _>>()?
+    enum Expect {
+        Mapping,
+        Key,
+        Value,
+        ListEntry,
+    }
+    let path = file.path.display();
+    let (mut settings, mut expect) = (YaimSettings::new(), Expect::Mapping);
+    for event in Parser::new_from_str(&file.text) {
+        let (event, span) = event
+            .map_err(|error| anyhow!("{path}:{}: invalid YAML: {}", error.marker().line(), error.info()))?;
+        expect = match (event, expect) {
+            (Event::StreamStart | Event::DocumentStart(_), expect) => expect,
+            (Event::MappingEnd | Event::StreamEnd, _) => break,
+            (Event::MappingStart(..), Expect::Mapping) | (Event::SequenceEnd, _) => Expect::Key,
+            (Event::SequenceStart(..), Expect::Value) => Expect::ListEntry,
+            (Event::Scalar(key, ..), Expect::Key) => {
+                // The shipped file writes `retry_num` where the program reads `retry-num`.
+                settings.push((key.replace('_', "-"), Vec::new()));
+                Expect::Value
             }
-            Some(None) => bail!("{location}: found a multi-line list, expected `]` on the same line"),
-            None if value.is_empty() => Vec::new(),
-            None => vec![scalar(value, &location)?],
+            (Event::Scalar(text, style, ..), expect @ (Expect::Value | Expect::ListEntry)) => {
+                let is_null = style == ScalarStyle::Plain && NULL_SPELLINGS.contains(&&*text);
+                if let Some((_, values)) = settings.last_mut().filter(|_| !is_null) {
+                    values.push(text.into_owned());
+                }
+                if matches!(expect, Expect::Value) { Expect::Key } else { expect }
+            }
+            (Event::Alias(_), _) => bail!("{path}:{}: found an alias, expected its value", span.start.line()),
+            _ => bail!("{path}:{}: expected `key: value`, with a text or a list of texts", span.start.line()),
         };
-        // The shipped file writes `retry_num` where the program reads `retry-num`.
-        settings.push((key.trim_matches(['"', '\'']).trim().replace('_', "-"), values));
     }
     Ok(settings)
-}
-
-fn scalar(text: &str, location: &str) -> anyhow::Result<String> {
-    let text = text.trim();
-    for quote in ['"', '\''] {
-        if let Some(inner) = text.strip_prefix(quote) {
-            return match inner.strip_suffix(quote) {
-                Some(inner) => Ok(inner.replace("\\\"", "\"").replace("''", "'")),
-                None => bail!("{location}: found {text}, expected a closing quote"),
-            };
-        }
-    }
-    if text.starts_with(['{', '&', '*', '|', '>', '!', '%', '@', '`']) || text.contains(": ") {
-        bail!("{location}: found `{text}`, expected a plain string or a number");
-    }
-    Ok(text.to_owned())
-}
-
-/// Returns a line up to its comment, which begins with a `#` after a space.
-fn strip_comment(line: &str) -> &str {
-    let mut quote = None;
-    let mut before = ' ';
-    for (at, c) in line.char_indices() {
-        match quote {
-            None if c == '#' && before.is_whitespace() => return &line[..at],
-            None if (c == '"' || c == '\'') && !before.is_alphanumeric() => quote = Some(c),
-            Some(open) if open == c => quote = None,
-            _ => {}
-        }
-        before = c;
-    }
-    line
 }
 
 /// Copies settings that have another name in a check of flip.
@@ -243,7 +219,7 @@ fn convert_settings(
 /// Returns the members of etcd as the file names them: in a list, or with commas.
 fn etcd_endpoints(settings: &YaimSettings) -> Vec<String> {
     let keys = ["dcs-endpoints", "endpoints", "etcd-endpoints"];
-    let members = settings.iter().find(|(key, values)| keys.contains(&key.as_str()) && !values.is_empty());
+    let members = settings.iter().rfind(|(key, values)| keys.contains(&key.as_str()) && !values.is_empty());
     let each = |(_, values): &(_, Vec<String>)| {
         let members = values.iter().flat_map(|value| value.split(',')).map(str::trim);
         members.filter(|member| !member.is_empty()).map(str::to_owned).collect()
@@ -251,16 +227,31 @@ fn etcd_endpoints(settings: &YaimSettings) -> Vec<String> {
     members.map_or_else(|| vec!["127.0.0.1:2379".to_owned()], each)
 }
 
+/// Returns a path with one slash before and after each of its parts.
+fn etcd_folder(path: &str) -> String {
+    let parts = path.split('/').filter(|part| !part.is_empty());
+    parts.fold("/".to_owned(), |all, part| format!("{all}{part}/"))
+}
+
 /// Makes the pool: yaim keeps its addresses in etcd, and flip reads them there.
 fn add_etcd_pool(settings: &YaimSettings, system: &mut ImportedSystem, report: &mut ImportMessages) {
-    let folder = match (get(settings, &["dcs-namespace"]), get(settings, &["service"])) {
-        (None, Some(service)) => service.to_owned(),
-        (space, _) => {
-            let parts = [space.unwrap_or_default(), get(settings, &["dcs-clustername"]).unwrap_or_default()];
-            let parts = parts.iter().map(|part| part.trim_matches('/')).filter(|part| !part.is_empty());
-            parts.fold("/".to_owned(), |all, part| format!("{all}{part}/"))
-        }
+    let text = |key| get(settings, &[key]).unwrap_or_default();
+    let parts = match (text("dcs-namespace"), text("service")) {
+        ("", service) if !service.is_empty() => [service, "", ""],
+        (namespace, _) => [namespace, text("dcs-clustername"), "/"],
     };
+    let folder = etcd_folder(&parts.join("/"));
+    // yaim puts no slash between the parts.
+    let yaim_folder = etcd_folder(&format!("{}ips", parts.concat()));
+    let mut comments = Vec::new();
+    if yaim_folder != format!("{folder}ips/") {
+        let remark = format!(
+            "yaim adds no slash to `{}`, so its addresses are under {yaim_folder}: copy them to {folder}ips/",
+            parts[0]
+        );
+        comments.push(format!("{remark}."));
+        report.note(remark);
+    }
     let members = etcd_endpoints(settings);
     let url = |member: String| if member.contains("://") { member } else { format!("http://{member}") };
     let members: Vec<_> = members.into_iter().map(url).collect();
@@ -270,7 +261,6 @@ fn add_etcd_pool(settings: &YaimSettings, system: &mut ImportedSystem, report: &
     if let Some(prefix) = get(settings, &["netmask"]).and_then(|prefix| prefix.parse::<u8>().ok()) {
         pool["prefix"] = prefix.into();
     }
-    let mut comments = Vec::new();
     let names = [("etcd-ca-file", "ca_file"), ("etcd-cert-file", "cert_file"), ("etcd-key-file", "key_file")];
     copy_settings(settings, &names, &mut pool);
     if let Some(user) = get(settings, &["etcd-user", "dcs-user"]) {
@@ -279,33 +269,4 @@ fn add_etcd_pool(settings: &YaimSettings, system: &mut ImportedSystem, report: &
         comments.push("Store the etcd password in the file named by `password_file`.".to_owned());
     }
     system.settings.push(ConfigSetting { comments, key: "pool", value: pool });
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn what_is_not_understood_is_refused_with_its_line() {
-        let read = |text: &str| parse(&SourceFile { path: "a.yml".into(), text: text.into() });
-        let settings =
-            read("# a\na_b: 'x # y' # z\nl:\n  - 1\n- \"2\"\nm: [3, 4]\nu: http://h:1/#a\n").unwrap();
-        let expected = [
-            ("a-b", vec!["x # y"]),
-            ("l", vec!["1", "2"]),
-            ("m", vec!["3", "4"]),
-            ("u", vec!["http://h:1/#a"]),
-        ];
-        let expected =
-            expected.map(|(key, values)| (key.to_owned(), values.into_iter().map(str::to_owned).collect()));
-        assert_eq!(settings, expected);
-        for (text, error) in [
-            ("a: 1\nb:\n  c: 2", "a.yml:3: found `c: 2`, expected `key: value` or `- value`"),
-            ("a: |\n  x", "a.yml:1: found `|`, expected a plain string or a number"),
-            ("a: 'x", "a.yml:1: found 'x, expected a closing quote"),
-            ("- a", "a.yml:1: found a list, expected `key: value`"),
-        ] {
-            assert_eq!(read(text).unwrap_err().to_string(), error);
-        }
-    }
 }

@@ -372,10 +372,10 @@ impl Etcd {
         let password = password.trim_end_matches(['\r', '\n']);
         let body = json!({ "name": user, "password": password });
         let response = self.request("POST", "/v3/auth/authenticate", body.to_string()).await?;
-        // 412 means that authentication is disabled for version 3. Version 2 may still need it.
-        let token = match response.status {
-            412 => None,
-            _ => Some(parse_response::<AuthenticateResponse>(&response)?.token),
+        // Version 2 may need a login even if version 3 has none.
+        let token = match is_authentication_disabled(response.status, &response.body) {
+            true => None,
+            false => Some(parse_response::<AuthenticateResponse>(&response)?.token),
         };
         let basic = format!("Basic {}", STANDARD.encode(format!("{user}:{password}")));
         Ok(EtcdCredentials { token, basic })
@@ -491,6 +491,14 @@ fn parse_response<T: serde::de::DeserializeOwned>(response: &HttpResponse) -> Re
     json.flatten().ok_or_else(|| describe_unexpected(response))
 }
 
+/// Returns whether the response to a login says that version 3 has no authentication. The HTTP
+/// status for that is 412 or 400, depending on the build of etcd.
+fn is_authentication_disabled(status: u16, body: &[u8]) -> bool {
+    const GRPC_FAILED_PRECONDITION: u64 = 9;
+    let json = serde_json::from_slice::<Value>(body);
+    status == 412 || json.is_ok_and(|json| json["code"] == GRPC_FAILED_PRECONDITION)
+}
+
 /// Returns a key or value of version 3 as text.
 fn decode(encoded: &str) -> Result<String, String> {
     let bytes = STANDARD.decode(encoded).map_err(|_| "etcd returned invalid base64".to_owned())?;
@@ -515,6 +523,14 @@ fn describe_unexpected(response: &HttpResponse) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_missing_authentication_is_known_by_its_grpc_code() {
+        assert!(is_authentication_disabled(400, br#"{"code": 9}"#));
+        assert!(is_authentication_disabled(412, br#"{"code": 9}"#));
+        assert!(!is_authentication_disabled(400, br#"{"code": 3}"#), "a wrong password");
+        assert!(!is_authentication_disabled(200, br#"{"token": "t"}"#));
+    }
 
     #[test]
     fn entries_of_both_versions_are_addresses_with_their_holders() {

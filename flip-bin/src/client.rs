@@ -303,12 +303,16 @@ async fn error_from_response(response: Response<ResponseBody>) -> ClientError {
     }
 }
 
-/// Waits for the next event of [`ApiClient::watch_status`]; none if `limit` passes first. `lost` is the
-/// error message for a stream that has ended.
-pub fn next_event(inbox: &EventInbox, limit: Duration, lost: &str) -> ClientResult<Option<ServerSentEvent>> {
+/// Waits for the next status of [`ApiClient::watch_status`], as JSON; none if `limit` passes first.
+/// `lost` is the error message for a stream that has ended. The daemon's reason is added to it.
+pub fn next_status(inbox: &EventInbox, limit: Duration, lost: &str) -> ClientResult<Option<String>> {
     match inbox.recv_timeout(limit) {
+        Ok(event) if event.kind == "error" => {
+            let ErrorBody { error } = parse_response(&event.data)?;
+            Err(ClientError::NoDaemon(anyhow!("{lost}: {}", error.message)))
+        }
         Err(RecvTimeoutError::Disconnected) => Err(ClientError::NoDaemon(anyhow!("{lost}"))),
-        event => Ok(event.ok()),
+        event => Ok(event.ok().filter(|event| event.kind.is_empty()).map(|event| event.data)),
     }
 }
 

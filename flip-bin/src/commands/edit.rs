@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use anyhow::anyhow;
 use flip_core::catalog::{Edit, HOME, Listing};
 use flip_core::event::ItemState;
+use flip_core::hint::shell_operand;
 use flip_core::status::Status;
 use flip_core::why::ItemExplanation;
 use hyper::Method;
@@ -19,7 +20,7 @@ use serde_json::{Map, Value, json};
 use crate::cli::{
     EditArgs, HostPortArg, ItemCommand, KeyValueArg, MoveArgs, ServerCommand, SetArgs, SystemCommand,
 };
-use crate::client::{ApiClient, ClientError, EXIT_PENDING, EXIT_REFUSED, next_event, parse_response};
+use crate::client::{ApiClient, ClientError, EXIT_PENDING, EXIT_REFUSED, next_status, parse_response};
 use crate::commands::inspect::explain_item;
 use crate::commands::operate::PROGRESS_DELAY;
 use crate::commands::output::exit_with;
@@ -189,9 +190,9 @@ fn already_home_message(why: &ItemExplanation) -> Option<String> {
     }
     let other = why.servers.iter().find(|other| other.eligible && other.server != *home);
     let other = other.map_or("SERVER", |other| &other.server);
-    let item = &why.item;
+    let (item, operand) = (&why.item, shell_operand(&why.item));
     Some(format!(
-        "{item} is already on its preferred server {home}. To move it, run: flip move {item} {other}"
+        "{item} is already on its preferred server {home}. To move it, run: flip move {operand} {other}"
     ))
 }
 
@@ -316,11 +317,10 @@ fn wait_for_move(client: &ApiClient, system: &str, item: &str, to: &str) -> Resu
     let mut since = started;
     let mut reported = None;
     let mut pending = WaitProgress::new();
-    let lost = format!("the daemon exited before {item} moved to {to}");
+    let lost = format!("lost contact with the daemon before {item} moved to {to}");
     loop {
-        // An event of another kind has the reason why the stream ends. It is the last one.
-        if let Some(event) = next_event(&inbox, PROGRESS_DELAY, &lost)?.filter(|it| it.kind.is_empty()) {
-            let current = MoveProgress::of(&parse_response(&event.data)?, system, item, to);
+        if let Some(json) = next_status(&inbox, PROGRESS_DELAY, &lost)? {
+            let current = MoveProgress::of(&parse_response(&json)?, system, item, to);
             if progress.as_ref() != Some(&current) {
                 progress = Some(current);
                 since = Instant::now();
@@ -343,7 +343,8 @@ fn wait_for_move(client: &ApiClient, system: &str, item: &str, to: &str) -> Resu
                 writeln!(
                     io::stderr(),
                     "{to} is now the preferred server of {item}, but cannot acquire it yet; the item is \
-                     currently assigned to {place} (see flip why {item})"
+                     currently assigned to {place} (see flip why {})",
+                    shell_operand(item)
                 )?;
                 return Ok(false);
             }

@@ -6,6 +6,7 @@ use std::io::{self, Write};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
+use flip_core::hint::shell_operand;
 use flip_core::plan::{Plan, WhatIf};
 use flip_core::status::{ItemStatus, Status};
 use hyper::Method;
@@ -13,7 +14,7 @@ use serde_json::{Value, json};
 
 use crate::cli::{AnnounceArgs, ClientArgs, DrainArgs, ItemArgs, ReloadArgs, ServerArgs};
 use crate::client::{
-    ApiClient, ClientError, EXIT_REFUSED, REQUEST_TIMEOUT, next_event, parse_response, percent_encode,
+    ApiClient, ClientError, EXIT_REFUSED, REQUEST_TIMEOUT, next_status, parse_response, percent_encode,
 };
 use crate::commands::output::{exit_with, print_line};
 use crate::commands::pending::WaitProgress;
@@ -44,6 +45,9 @@ pub fn drain(args: DrainArgs) -> Outcome {
         return exit_with(EXIT_REFUSED, &why);
     }
     print_line(&client.post(&drain)?)?;
+    for item in status.items.iter().filter(|item| item.commands > 0 && server == status.node) {
+        print_line(&format!("{} has a running command, which is stopped when the item moves", item.item))?;
+    }
     let why = match wait_empty(&client, &server, &status)? {
         DrainOutcome::Empty => {
             wait_connections_drained(&client, &server, args.wait)?;
@@ -85,11 +89,11 @@ fn wait_connections_drained(
     let mut reset_sent = false;
     let inbox = client.watch_status()?;
     let mut remaining: Option<String> = None;
-    let lost = "the daemon exited while connections were still draining";
+    let lost = "lost contact with the daemon while connections were still draining";
     loop {
         let wait = deadline.saturating_duration_since(Instant::now()).max(FIRST_STATUS_TIMEOUT);
-        if let Some(event) = next_event(&inbox, wait, lost)? {
-            let now = describe_draining(&parse_response(&event.data)?, server, Duration::ZERO);
+        if let Some(json) = next_status(&inbox, wait, lost)? {
+            let now = describe_draining(&parse_response(&json)?, server, Duration::ZERO);
             if let Some(text) = now.as_ref().filter(|text| Some(*text) != remaining.as_ref()) {
                 writeln!(io::stderr(), "{text}")?;
             }
@@ -130,10 +134,10 @@ fn wait_empty(client: &ApiClient, server: &str, before: &Status) -> Result<Drain
     let mut remaining = None;
     let mut reported_count = None;
     let mut pending = WaitProgress::new();
-    let lost = format!("the daemon exited before {server} was drained");
+    let lost = format!("lost contact with the daemon before {server} was drained");
     loop {
-        if let Some(event) = next_event(&inbox, PROGRESS_DELAY, &lost)? {
-            let status: Status = parse_response(&event.data)?;
+        if let Some(json) = next_status(&inbox, PROGRESS_DELAY, &lost)? {
+            let status: Status = parse_response(&json)?;
             let left = remaining.insert(RemainingItems::of(&status, server));
             let is_nowhere = |item: &&ItemStatus| {
                 let is_active = is_here(item) || !active_servers(&item.holders).is_empty();
@@ -142,9 +146,9 @@ fn wait_empty(client: &ApiClient, server: &str, before: &Status) -> Result<Drain
             };
             for item in status.items.iter().filter(is_nowhere) {
                 if item.wanted.iter().all(|wanted| wanted == server) {
-                    let name = &item.item;
+                    let (name, operand) = (&item.item, shell_operand(&item.item));
                     return Ok(DrainOutcome::Blocked(format!(
-                        "{name} did not start on another server: see `flip why {name}`"
+                        "{name} did not start on another server: see `flip why {operand}`"
                     )));
                 }
                 left.moving.push(format!("{}/{}", item.system, item.item));

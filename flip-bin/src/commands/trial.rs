@@ -8,7 +8,6 @@
 use std::env;
 use std::io::{self, IsTerminal, Write};
 use std::process::ExitCode;
-use std::sync::mpsc::RecvTimeoutError;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow};
@@ -17,7 +16,7 @@ use flip_core::trial::TrialSwitchover;
 use serde_json::{Value, json};
 
 use crate::cli::{ClientArgs, TrialArgs, TrialCommand};
-use crate::client::{ApiClient, parse_response};
+use crate::client::{ApiClient, next_status, parse_response};
 use crate::commands::edit::send_edits_quietly;
 use crate::shared::outcome::{Failure, Outcome};
 
@@ -189,11 +188,10 @@ fn wait_for_status(
     let (mut last, mut printed) = (None, None);
     loop {
         let left = deadline.map_or(Duration::MAX, |at| at.saturating_duration_since(Instant::now()));
-        let event = inbox.recv_timeout(left);
-        if event == Err(RecvTimeoutError::Timeout) {
+        let Some(json) = next_status(&inbox, left, "lost contact with the daemon")? else {
             return Ok(last.context("timed out waiting for the status")?);
-        }
-        let status: Status = parse_response(&event.ok().context("the daemon exited")?.data)?;
+        };
+        let status: Status = parse_response(&json)?;
         if is_done(&status) {
             return Ok(status);
         }

@@ -6,6 +6,7 @@
 use std::fmt::Write;
 
 use flip_core::event::ItemState;
+use flip_core::hint::shell_operand;
 use flip_core::status::Status;
 use flip_core::why::{
     CandidateServer, HomeExplanation, ItemExplanation, MoveKind, MoveSummary, PlacementObstacle,
@@ -13,6 +14,7 @@ use flip_core::why::{
 };
 
 use super::durations::format_millis;
+use super::printable;
 
 /// Renders the output of `flip why`, with a trailing newline.
 pub fn render(why: &ItemExplanation) -> String {
@@ -31,19 +33,20 @@ pub fn render(why: &ItemExplanation) -> String {
     section(&mut out, "Lease", &describe_lease(why));
     section(&mut out, "Open cases", &describe_cases(why));
     section(&mut out, "Last moves", &describe_moves(why));
-    out
+    printable(&out)
 }
 
 /// Lists what an item waits for.
 pub fn describe_waits(why: &ItemExplanation) -> Vec<String> {
-    why.waits.iter().map(|reason| describe_wait(reason, &why.item, &why.node)).collect()
+    let item = shell_operand(&why.item);
+    why.waits.iter().map(|reason| printable(&describe_wait(reason, &item, &why.node))).collect()
 }
 
 /// Renders the hints of the responding server.
 pub fn render_hints(status: &Status) -> String {
     let mut out = String::new();
     section(&mut out, &format!("Hints of {}", status.node), &status.hints);
-    out
+    printable(&out)
 }
 
 fn section(out: &mut String, title: &str, lines: &[String]) {
@@ -175,7 +178,8 @@ fn describe_placement(why: &ItemExplanation) -> String {
         };
         return format!(
             "on {to}: the item stays (\"failback\": {}) {until}; to move it now: flip move {} home",
-            stay.failback, why.item
+            stay.failback,
+            shell_operand(&why.item)
         );
     }
     match why.because {
@@ -193,6 +197,7 @@ fn describe_placement(why: &ItemExplanation) -> String {
     }
 }
 
+/// Describes one reason. `item` is quoted for a command line.
 fn describe_wait(reason: &WaitReason, item: &str, node: &str) -> String {
     match reason {
         WaitReason::NoQuorum { live, quorum } => {

@@ -19,6 +19,12 @@ pub(crate) fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()
 }
 
+/// Replaces the control characters in a text that a hook, a check or another server may have
+/// written, so that it cannot control the terminal. Line feeds stay.
+pub(crate) fn printable(text: &str) -> String {
+    text.replace(|c: char| c.is_control() && c != '\n', " ")
+}
+
 /// Returns whether `NO_COLOR` turns colours off. An empty value counts as unset.
 pub(crate) fn no_color() -> bool {
     std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty())

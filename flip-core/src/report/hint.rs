@@ -10,7 +10,7 @@ use crate::base::time::{format_duration, millis};
 use crate::catalog::Edit;
 use crate::io::Command;
 #[doc(hidden)]
-pub use crate::report::shell::shell_quote;
+pub use crate::report::shell::{shell_operand, shell_path, shell_quote};
 use crate::report::status::{HintDetail, Status, StepDetail};
 
 /// A problem and its remedy.

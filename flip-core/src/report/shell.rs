@@ -2,6 +2,7 @@
 //! and a test reads each line with the parser of the command line.
 
 use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
 use std::time::Duration;
 
 use serde_json::{Map, Value};
@@ -29,8 +30,10 @@ impl Command {
         match self {
             Self::Drain { server } => add(&["drain", server]),
             Self::Undrain { server } => add(&["undrain", server]),
-            Self::ConfirmReleased { item } => add(&["confirm-released", item]),
-            Self::Retry { item } => add(&["retry", item]),
+            Self::ConfirmReleased { item } => {
+                return Some(format!("flip confirm-released {}", shell_operand(item)));
+            }
+            Self::Retry { item } => return Some(format!("flip retry {}", shell_operand(item))),
             Self::Announce { item: None } => add(&["announce"]),
             Self::Announce { item: Some(item) } => add(&["announce", item]),
             Self::KeyAddOwn => add(&["key", "add", "config"]),
@@ -146,6 +149,18 @@ pub fn shell_quote(word: &str) -> String {
         return word.to_owned();
     }
     format!("'{}'", word.replace('\'', r"'\''"))
+}
+
+/// Quotes the name of an item for a command line, after `--` if it would be taken for an option.
+#[must_use]
+pub fn shell_operand(name: &str) -> String {
+    format!("{}{}", if name.starts_with('-') { "-- " } else { "" }, shell_quote(name))
+}
+
+/// Quotes a path for a command line.
+#[must_use]
+pub fn shell_path(path: &Path) -> String {
+    shell_quote(&path.to_string_lossy())
 }
 
 #[cfg(test)]

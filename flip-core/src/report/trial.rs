@@ -16,6 +16,7 @@ use serde_json::Map;
 
 use crate::base::event::ItemState;
 use crate::catalog::Edit;
+use crate::report::shell::shell_operand;
 use crate::report::status::{ItemStatus, MemberState, MemberStatus, Status};
 
 /// The items of the systems that change from one tool to the other.
@@ -93,8 +94,9 @@ impl<'a> TrialSwitchover<'a> {
         let wrong = |item: &&ItemStatus| match &item.outside_on[..] {
             [] => Some(format!("no server has {}", item.item)),
             [host] if item.unhealthy_on.contains(host) => Some(format!(
-                "{} is active but unhealthy on {host}, so flip would move it: see `flip why {0}`",
-                item.item
+                "{} is active but unhealthy on {host}, so flip would move it: see `flip why {}`",
+                item.item,
+                shell_operand(&item.item)
             )),
             [_] => None,
             hosts => Some(format!("{} is active on {} at the same time", item.item, hosts.join(" and "))),

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use flip_core::config::{Config, ReleaseMechanism};
 use flip_core::event::{Event, ItemState, Reason};
+use flip_core::hint::shell_quote;
 use flip_core::id::{ItemId, ItemRef};
 use flip_core::record::{MoveCauses, Record};
 use flip_core::status::Status;
@@ -440,13 +441,15 @@ impl EventLoop {
         item: &str,
         registration: CommandRegistration,
     ) -> Result<CommandHandle, String> {
-        let id = node.find(item)?;
+        // systemd passes the instance of `flip-run@shop-db` as `shop/db`.
+        let id = node.find(item).or_else(|why| node.find(&item.replace('/', "-")).map_err(|_| why))?;
+        let quoted = shell_quote(item);
         match registration.first {
             Some(_) if !self.commands.has_first(id) => Err(format!(
-                "`first` is not set for {item}: specify a command, as in `flip run {item} -- COMMAND`"
+                "`first` is not set for {item}: specify a command, as in `flip run {quoted} -- COMMAND`"
             )),
             Some(_) if !registration.runs && self.commands.has_first_runner(id) => {
-                Err(format!("`flip run {item}` is already running on this server"))
+                Err(format!("`flip run {quoted}` is already running on this server"))
             }
             _ => Ok(self.commands.register(id, registration)),
         }

@@ -16,7 +16,7 @@ use flip_core::config::{
     self, ClusterKey, Config, ConfigOverrides, ConfigProblem, ConfigSource, NamedScript, ScriptFileStatus,
     ScriptNames, SeedAddress, Severity,
 };
-
+use flip_core::hint::shell_path;
 use flip_core::wire::ring::key_id;
 use serde_json::{Map, Value};
 
@@ -232,7 +232,7 @@ fn exposed_secret_warning(files: &ConfigFiles) -> Option<ConfigProblem> {
         _ => ("a password or token", ""),
     };
     let message = format!("the config is world-readable (mode {mode:03o}) and contains {secret}");
-    let help = format!("chmod o-r {}{alternative}", files.path.display());
+    let help = format!("chmod o-r {}{alternative}", shell_path(&files.path));
     Some(ConfigProblem::at(&source, Severity::Warning, &path, &message, Some(&help)))
 }
 
@@ -447,10 +447,14 @@ fn load_script(dir: &Path, name: &str, scripts: &mut Scripts) -> ScriptLookup {
 /// Returns the text of a config file.
 ///
 /// # Errors
-/// When it cannot be read or is not UTF-8: one line for the operator.
+/// When it cannot be read, is too large or is not UTF-8: one line for the operator.
 pub fn read_text(path: &Path) -> Result<String, String> {
     let file = path.display();
-    let bytes = std::fs::read(path).map_err(|error| format!("cannot read the config {file}: {error}"))?;
+    let (mut bytes, limit) = (Vec::new(), config::bounds::FILE_BYTES);
+    let read = std::fs::File::open(path).and_then(|open| open.take(limit as u64 + 1).read_to_end(&mut bytes));
+    if read.map_err(|error| format!("cannot read the config {file}: {error}"))? > limit {
+        return Err(format!("the config {file} is too large: expected at most {limit} bytes"));
+    }
     String::from_utf8(bytes).map_err(|error| {
         let at = error.utf8_error().valid_up_to();
         let line = error.as_bytes()[..at].iter().filter(|byte| **byte == b'\n').count() + 1;
@@ -461,11 +465,11 @@ pub fn read_text(path: &Path) -> Result<String, String> {
 /// Returns the content of the key file, and a warning if its permissions are too open.
 fn read_key(path: &Path) -> Result<(Vec<u8>, Option<String>), String> {
     let unreadable = |error: std::io::Error| {
-        let path = path.display();
+        let (path, quoted) = (path.display(), shell_path(path));
         let help = match error.kind() {
             ErrorKind::NotFound => format!(
                 "\n  help: copy it from another server of the cluster; on the first server, create it with \
-                 `flip keygen --out {path}`"
+                 `flip keygen --out {quoted}`"
             ),
             ErrorKind::PermissionDenied => "\n  help: run this as root, or as the daemon's user".to_owned(),
             _ => String::new(),
@@ -487,11 +491,11 @@ fn read_key(path: &Path) -> Result<(Vec<u8>, Option<String>), String> {
 /// purpose (root:flip 0640), so this only returns a warning for that.
 fn check_mode(path: &Path, metadata: &Metadata) -> Result<Option<String>, String> {
     let mode = metadata.permissions().mode() & 0o777;
-    let path = path.display();
+    let (path, quoted) = (path.display(), shell_path(path));
     if mode & 0o004 != 0 {
         return Err(format!(
             "the key file {path} is world-readable (mode {mode:03o}), so any local user can forge cluster \
-             messages; run: chmod 600 {path}"
+             messages; run: chmod 600 {quoted}"
         ));
     }
     Ok((mode & 0o040 != 0).then(|| format!("the key file {path} is group-readable (mode {mode:03o})")))

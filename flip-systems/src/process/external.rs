@@ -10,6 +10,7 @@ use flip_core::CheckFault;
 use rustix::process::Pid;
 use tokio::process::Command;
 
+use crate::net::one_line;
 use crate::process::runner::{self, RunError, RunOptions};
 use crate::process::{spawn_error, stuck_processes};
 use flip_runtime::os::lock;
@@ -42,7 +43,7 @@ impl OutputTail {
     fn last_line(&self) -> Option<String> {
         let output = lock(&self.0);
         let text = String::from_utf8_lossy(&output);
-        text.lines().map(str::trim).rfind(|line| !line.is_empty()).map(str::to_owned)
+        text.lines().map(str::trim).rfind(|line| !line.is_empty()).map(one_line)
     }
 }
 

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU32, Ordering};
 
+use flip_core::hint::shell_path;
 use rustix::process::{getegid, geteuid};
 use rustix::thread::capabilities;
 
@@ -77,7 +78,7 @@ fn others_may_write(file: &Path) -> Option<String> {
 
 /// Returns the command that removes write access of others, if they have it.
 fn check_permissions(path: &Path, permissions: PathPermissions, trusted: &TrustedWriters) -> Option<String> {
-    let shown = path.display();
+    let shown = shell_path(path);
     if !trusted.owners.contains(&permissions.owner) {
         return Some(format!("chown root {shown}"));
     }

@@ -4,6 +4,7 @@ use anyhow::Context;
 use flip_core::record::{EventLevel, Record};
 
 use crate::shared::api::LostEvents;
+use crate::shared::printable;
 
 /// Formats one line of the stream: the time, the level, the event and its subject.
 pub fn render(line: &str) -> anyhow::Result<String> {
@@ -22,7 +23,7 @@ pub fn render(line: &str) -> anyhow::Result<String> {
         EventLevel::Warning => " WARN",
         EventLevel::Error => "ERROR",
     };
-    Ok(format!("{:>6}  {}  {level}  {}", record.seq, format_utc(record.wall_ms), record.line()))
+    Ok(format!("{:>6}  {}  {level}  {}", record.seq, format_utc(record.wall_ms), printable(&record.line())))
 }
 
 /// Formats a time as `2026-11-21T23:59:59.999Z`.

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use flip_core::status::Status;
 
 use crate::cli::StatusArgs;
-use crate::client::{ApiClient, next_event, parse_response};
+use crate::client::{ApiClient, next_status, parse_response};
 use crate::commands::output::{print, print_line};
 use crate::shared::outcome::Outcome;
 use table::{render, use_colour};
@@ -38,12 +38,10 @@ fn watch(client: &ApiClient, args: &StatusArgs) -> Outcome {
     let mut shown: Option<(Status, Instant)> = None;
     let lost = "the daemon has exited, or the connection was lost";
     loop {
-        // An error has the reason why the stream ends. It is the last event.
-        let event = next_event(&inbox, Duration::from_secs(1), lost)?;
-        if let Some(event) = event.filter(|it| it.kind != "error") {
-            let status = parse_response(&event.data)?;
+        if let Some(json) = next_status(&inbox, Duration::from_secs(1), lost)? {
+            let status = parse_response(&json)?;
             if args.json {
-                print_line(&event.data)?;
+                print_line(&json)?;
             } else if !redraw {
                 print_line(&render(&status, Duration::ZERO, use_colour(), args.verbose))?;
             }

@@ -15,6 +15,7 @@ use axum::http::{HeaderMap, HeaderValue};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD as BASE64;
 use flip_core::config::{AdminConfig, AdminTls};
+use flip_core::hint::shell_path;
 use rustls::pki_types::PrivateKeyDer;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::server::WebPkiClientVerifier;
@@ -191,15 +192,15 @@ fn tls_file_mtimes(tls: &AdminTls, dir: &Path) -> Vec<Option<SystemTime>> {
 
 /// Reads a token file. Each line is `TOKEN` or `NAME TOKEN`.
 fn read_tokens(path: &Path, role: ClientRole) -> anyhow::Result<Vec<ApiToken>> {
-    let shown = path.display();
+    let (shown, quoted) = (path.display(), shell_path(path));
     let mut text = Zeroizing::new(String::new());
     let file = std::fs::File::open(path);
     let file = file.with_context(|| {
-        format!("cannot read the tokens in {shown}; create a token with: flip keygen --out {shown}")
+        format!("cannot read the tokens in {shown}; create a token with: flip keygen --out {quoted}")
     })?;
     let mode = file.metadata().with_context(|| format!("cannot stat {shown}"))?.permissions().mode() & 0o777;
     if mode & 0o007 != 0 {
-        bail!("token file {shown} is world-accessible (mode {mode:03o}); run: chmod 600 {shown}");
+        bail!("token file {shown} is world-accessible (mode {mode:03o}); run: chmod 600 {quoted}");
     }
     file.take(MAX_TOKEN_FILE_BYTES)
         .read_to_string(&mut text)
@@ -220,7 +221,7 @@ fn read_tokens(path: &Path, role: ClientRole) -> anyhow::Result<Vec<ApiToken>> {
         tokens.push(ApiToken { name: name.to_owned(), role, hash: blake3::hash(token.as_bytes()) });
     }
     if tokens.is_empty() {
-        bail!("no token found in {shown}; create a token with: flip keygen --out {shown}");
+        bail!("no token found in {shown}; create a token with: flip keygen --out {quoted}");
     }
     Ok(tokens)
 }

@@ -10,6 +10,7 @@ use std::time::Duration;
 use flip_core::catalog::Edit;
 use flip_core::config::{Config, Server};
 use flip_core::federation::{AdditionAction, SiteAddition, SiteTransition};
+use flip_core::hint::shell_operand;
 use flip_core::quorum;
 use flip_core::status::Status;
 use flip_systems::{Handle, clock};
@@ -117,10 +118,10 @@ impl SiteLeader {
         let index = config.servers.iter().position(|other| other.id == name);
         let items = config.systems.iter().flat_map(|system| &system.items);
         if let Some(item) = items.into_iter().find(|item| item.prefer == index && !item.retired) {
-            let item = &item.name;
+            let (item, operand) = (&item.name, shell_operand(&item.name));
             return Err(format!(
                 "the preferred site of {item} is {name}: choose another site with `flip item set --global \
-                 SYSTEM {item} prefer=SITE`, or clear the preference with prefer=null"
+                 SYSTEM {operand} prefer=SITE`, or clear the preference with prefer=null"
             ));
         }
         if site.id == config.my().id {

@@ -20,6 +20,7 @@ use std::time::Duration;
 
 use flip_core::config::{Config, StartStopCommands};
 use flip_core::event::Reason;
+use flip_core::hint::shell_quote;
 use flip_core::id::{ItemId, ItemRef};
 use flip_core::lease::{Deadline, LeaseStatus, fenced_lifetime, lifetime};
 use flip_core::{HookAction, HookCall, Lifetime, Time};
@@ -100,15 +101,27 @@ impl PrerequisiteState {
 
     /// Appends where to find the command's output.
     fn with_journal_hint(&self, why: &str) -> String {
-        format!("{why}; see `journalctl -u flip-run@{}`", self.name)
+        format!("{why}; see `journalctl -u {}`", runner_unit(&self.name))
     }
 
     fn missing_runner_message(&self) -> String {
-        let name = &self.name;
+        let (name, unit) = (shell_quote(&self.name), runner_unit(&self.name));
         format!(
-            "`flip run {name}` is not running on this server; run: systemctl enable --now flip-run@{name}"
+            "`flip run {name}` is not running on this server; run systemctl enable --now {unit} to fix this"
         )
     }
+}
+
+/// Returns the systemd unit of an item's runner, for a command line. The instance is escaped as
+/// by `systemd-escape`.
+fn runner_unit(item: &str) -> String {
+    let escape = |(at, byte): (usize, u8)| match byte {
+        b'/' => "-".to_owned(),
+        b'.' if at > 0 => ".".to_owned(),
+        b':' | b'_' | b'0'..=b'9' | b'A'..=b'Z' | b'a'..=b'z' => char::from(byte).to_string(),
+        _ => format!("\\x{byte:02x}"),
+    };
+    shell_quote(&format!("flip-run@{}", item.bytes().enumerate().map(escape).collect::<String>()))
 }
 
 impl CommandTable {
@@ -421,5 +434,23 @@ impl CommandHandle {
         }
         drop(table);
         self.commands.changed.send_replace(());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::runner_unit;
+
+    #[test]
+    fn an_instance_is_escaped_as_by_systemd_escape() {
+        for (item, unit) in [
+            ("db", "flip-run@db"),
+            ("shop-db", r"'flip-run@shop\x2ddb'"),
+            ("10.9.0.101/24", "flip-run@10.9.0.101-24"),
+            (".a b", r"'flip-run@\x2ea\x20b'"),
+            ("ü'", r"'flip-run@\xc3\xbc\x27'"),
+        ] {
+            assert_eq!(runner_unit(item), unit);
+        }
     }
 }

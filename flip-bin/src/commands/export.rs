@@ -3,7 +3,8 @@
 use std::io::{self, Write};
 
 use flip_core::catalog::{FileLayer, LOCAL_KEYS, Listing};
-use flip_core::config::{self, ConfigSource};
+use flip_core::config::{self, ConfigSource, bounds};
+use flip_systems::files;
 
 use crate::cli::{ExportArgs, StateArgs};
 use crate::client::ApiClient;
@@ -14,16 +15,23 @@ const CATALOG_PATH: &str = "/v1/catalog";
 
 pub fn run(args: &ExportArgs) -> Outcome {
     let list: Listing = ApiClient::from_args(&args.daemon)?.get(CATALOG_PATH)?;
-    let text = std::fs::read_to_string(&args.config);
+    let text = files::read_text(&args.config);
     let mut local_keys = text.as_deref().ok().and_then(config::to_json).unwrap_or_default();
     let local_keys = local_keys.as_object_mut().map(std::mem::take).unwrap_or_default();
     let local_keys = local_keys.into_iter().filter(|(name, _)| LOCAL_KEYS.contains(&name.as_str())).collect();
     if let Err(error) = text {
-        let file = args.config.display();
         let help = "add the per-server settings, such as `key_file`, to the exported config";
-        writeln!(io::stderr(), "warning: {file}: {error}: {help}")?;
+        writeln!(io::stderr(), "warning: {error}: {help}")?;
     }
-    let text = format!("{:#}", list.to_file(local_keys));
+    let file = list.to_file(local_keys);
+    let fits = |text: &String| text.len() + "\n".len() <= bounds::FILE_BYTES;
+    // Indentation takes more room than the items themselves.
+    let text = Some(format!("{file:#}")).filter(fits).unwrap_or_else(|| file.to_string());
+    if !fits(&text) {
+        let limit = bounds::FILE_BYTES;
+        let help = "remove items from the file, and add them with `flip item add`";
+        writeln!(io::stderr(), "warning: flip cannot load a config of more than {limit} bytes: {help}")?;
+    }
     let secrets = config::secret_paths(&ConfigSource { file: "", text: &text });
     if let Some(first) = secrets.first() {
         let help = "write it to a file that other users cannot read (umask 077)";

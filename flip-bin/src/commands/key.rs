@@ -7,6 +7,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context, anyhow};
 use flip_core::status::{KeyStatus, Status};
+use flip_core::wire::ring::key_id;
 use hyper::Method;
 use serde_json::json;
 use zeroize::Zeroizing;
@@ -16,7 +17,7 @@ use crate::client::{ApiClient, REQUEST_TIMEOUT};
 use crate::commands::operate::send_command;
 use crate::commands::output::{print, print_line};
 use crate::shared::api::CommandResponse;
-use crate::shared::keys::{KEY_FROM_CONFIG, random, read};
+use crate::shared::keys::{HexKey, KEY_FROM_CONFIG, random, read, to_hex};
 use crate::shared::outcome::Outcome;
 
 pub fn run(command: KeyCommand) -> Outcome {
@@ -66,13 +67,24 @@ fn add(args: KeyAddArgs) -> Outcome {
         return send_command(&args.daemon, Method::POST, &path, Some(json!({ "key": key })), REQUEST_TIMEOUT);
     }
     let client = ApiClient::from_args(&args.daemon)?;
-    let key = random()?;
+    let key = key_with_unused_id(&client.get::<Status>("/v1/status")?.keys)?;
     let body = json!({ "key": String::from(key.clone()) });
     let CommandResponse { done } = client.send(Method::POST, &path, Some(&body), REQUEST_TIMEOUT)?;
     writeln!(io::stderr(), "{done}")?;
     // The operator has to put the key into the config, or a server that starts without its state
     // dir can never join again. It is printed alone, so that the output is a key file.
     print_line(&String::from(key))
+}
+
+/// Generates a key whose id differs from those of `keys`. An id has only one byte.
+fn key_with_unused_id(keys: &[KeyStatus]) -> anyhow::Result<HexKey> {
+    loop {
+        let key = random()?;
+        let id = to_hex(&[key_id(&key.0)]);
+        if keys.iter().all(|other| other.id != id) {
+            return Ok(key);
+        }
+    }
 }
 
 fn list(args: &InspectArgs) -> Outcome {

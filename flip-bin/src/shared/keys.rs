@@ -47,10 +47,11 @@ impl TryFrom<String> for HexKey {
             _ => None,
         });
         let bytes: Option<Vec<u8>> = pairs.collect();
-        let found = text.len();
+        let mark = if text.starts_with('\u{feff}') { "a byte order mark and " } else { "" };
+        let found = text.trim_start_matches('\u{feff}').len();
         text.zeroize();
         let mut bytes = bytes.filter(|bytes| bytes.len() == key.0.len()).ok_or_else(|| {
-            format!("expected 64 hexadecimal digits (see `flip keygen`), found {found} characters")
+            format!("expected 64 hexadecimal digits (see `flip keygen`), found {mark}{found} characters")
         })?;
         key.0.copy_from_slice(&bytes);
         bytes.zeroize();

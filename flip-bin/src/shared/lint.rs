@@ -115,9 +115,12 @@ fn scripts(program: &Executable) -> impl Iterator<Item = (String, String)> {
 
 /// Returns the text of a script; `None` for other files.
 fn read_script(path: &Path) -> Option<String> {
-    let is_short =
-        std::fs::metadata(path).is_ok_and(|found| found.is_file() && found.len() <= MAX_SCRIPT_BYTES);
-    let text = std::fs::read(path).ok().filter(|text| is_short && text.starts_with(b"#!"))?;
+    // Reading a pipe, a device or a file in /proc, whose length is zero, may never end.
+    let metadata = std::fs::metadata(path).ok()?;
+    if !metadata.is_file() || !(1..=MAX_SCRIPT_BYTES).contains(&metadata.len()) {
+        return None;
+    }
+    let text = std::fs::read(path).ok().filter(|text| text.starts_with(b"#!"))?;
     String::from_utf8(text).ok()
 }
 

@@ -1,5 +1,6 @@
 //! Checks that the programs in a config can be run on this host.
 
+use std::io::ErrorKind;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
@@ -36,6 +37,9 @@ pub fn missing_programs(config: &Config) -> Vec<(String, String)> {
 /// Returns an error if the file is not a program that can be run.
 pub fn check_executable(path: &Path) -> Result<(), String> {
     match std::fs::metadata(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound && path.to_string_lossy().contains(' ') => {
+            Err("does not exist (it is not split at spaces: list the arguments separately)".to_owned())
+        }
         Err(error) => Err(format!("cannot be read: {error}")),
         Ok(metadata) if !metadata.is_file() => Err("is not a file".to_owned()),
         Ok(metadata) if metadata.permissions().mode() & 0o111 == 0 => Err("is not executable".to_owned()),

@@ -3,6 +3,7 @@
 mod cli;
 mod demo;
 mod import;
+mod input;
 mod inspect;
 mod keys;
 mod outages;

@@ -4,8 +4,9 @@ use std::ops::RangeInclusive;
 
 pub use crate::aliases::config_bounds::*;
 
-/// Largest config file, in bytes.
-pub const FILE_BYTES: usize = 1 << 20;
+/// Largest config file, in bytes. It has room for [`ITEMS`] items with names of 16 bytes, and stays
+/// below the 2 MiB of a file that servers accept from each other.
+pub const FILE_BYTES: usize = 2_000_000;
 /// Largest text of a whole catalog, in bytes.
 pub const CATALOG_BYTES: usize = 64 << 20;
 /// `version`. The limit is above 2^53, the largest number that every JSON reader reads exactly, so that

@@ -85,7 +85,10 @@ fn read<'a>(text: &'a [u8], at: &SourceLocation, problems: &mut Problems) -> Clu
     if let Some(key) = from_hex(text) {
         return ClusterSecret::Key(key);
     }
+    // The mark stays a part of the passphrase: without it, a running cluster would get another key.
+    let has_mark = text.starts_with("\u{feff}".as_bytes());
     let found = match text.len() {
+        _ if has_mark => "this key begins with an invisible byte order mark (U+FEFF)",
         64 => "this key contains non-hexadecimal characters",
         _ => "this key does not consist of 64 hexadecimal digits",
     };
@@ -93,7 +96,11 @@ fn read<'a>(text: &'a [u8], at: &SourceLocation, problems: &mut Problems) -> Clu
         "{found}, so it is treated as a passphrase; one captured packet is enough to brute-force a \
          passphrase offline"
     );
-    problems.warning(at, message, "generate a key with `flip keygen` and use it on all servers");
+    let help = match has_mark {
+        true => "removing the mark changes the key: in a running cluster, replace the key with `flip key`",
+        false => "generate a key with `flip keygen` and use it on all servers",
+    };
+    problems.warning(at, message, help);
     ClusterSecret::Passphrase(text)
 }
 

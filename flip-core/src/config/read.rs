@@ -173,8 +173,7 @@ fn read_root<T>(
     let text = problems.text.text();
     let start = SourceLocation { span: Span::new(0, 1), path: String::new() };
     if text.len() > max_bytes {
-        let mib = max_bytes >> 20;
-        let message = format!("the file has {} bytes, expected at most {max_bytes} ({mib} MiB)", text.len());
+        let message = format!("the file has {} bytes, expected at most {max_bytes}", text.len());
         problems.error(&start, message, "check that this is a flip config file");
         return None;
     }

@@ -15,6 +15,10 @@ pub(super) fn report(error: &ParseError, problems: &mut Problems) {
     let found = describe_first_char(text, &span);
     let expected = |what: &str| format!("found {found}, expected {what}");
     let (message, help) = match error.kind() {
+        _ if looks_like_yaml(text) => {
+            ("found YAML, expected JSON".into(), "convert the file to JSON; comments with // are allowed")
+        }
+        _ if found == "`#`" => ("found `#`, expected JSON".into(), "start a comment with //"),
         Kind::ExpectedComma => {
             ("expected a comma after this value".into(), "add a comma, or remove the text after the value")
         }
@@ -82,6 +86,13 @@ pub(super) fn report(error: &ParseError, problems: &mut Problems) {
         }
     };
     problems.error(&SourceLocation { span, path: String::new() }, message, help);
+}
+
+/// Returns whether the first line that is not a comment is `---` or `KEY: …`.
+fn looks_like_yaml(text: &str) -> bool {
+    let first = text.lines().map(str::trim).find(|line| !line.is_empty() && !line.starts_with('#'));
+    let is_key = |key: &str| key.chars().all(|c| c.is_ascii_alphanumeric() || "_-".contains(c));
+    first.is_some_and(|line| line == "---" || line.split_once(':').is_some_and(|(key, _)| is_key(key)))
 }
 
 /// Returns the first character of the invalid part, and no more, because the part may contain the

@@ -458,6 +458,39 @@ fn routes_of_an_earlier_life_are_found_by_their_number() {
 }
 
 #[test]
+fn a_route_takes_the_interface_that_reaches_its_gateway() {
+    in_namespace(|| async {
+        ip("link add other type veth peer name other-end");
+        ip("link set other up");
+        ip("link set other-end up");
+        for (link, network) in [("v0", 9), ("other", 8)] {
+            ip(&format!("addr add 10.{network}.0.1/24 dev {link}"));
+            ip(&format!("addr add 2001:db8:{network}::1/64 dev {link} nodad"));
+        }
+        for (family, address, to, via) in [
+            ("", "10.9.0.9", "10.50.0.0/16", "10.8.0.254"),
+            ("-6 ", "2001:db8:9::9", "2001:db8:50::/64", "2001:db8:8::fe"),
+        ] {
+            let config =
+                written(&format!(r#"{{"ip": "{address}", "routes": [{{"to": "{to}", "via": "{via}"}}]}}"#));
+            let route = || ip(&format!("{family}route show {to}"));
+            let systems = Systems::open(&config).unwrap();
+            alive(&systems, 0).await.unwrap();
+            assert!(route().contains("dev other"), "{}", route());
+            drop(systems);
+            let systems = Systems::open(&config).unwrap();
+            assert!(route().contains("dev other"), "a restart keeps it");
+            alive(&systems, 0).await.unwrap();
+            ip(&format!("{family}route del {to}"));
+            systems.drift().await;
+            assert!(route().contains("dev other"), "it is restored");
+            down(&systems, 0).await.unwrap();
+            assert_eq!(route(), "");
+        }
+    });
+}
+
+#[test]
 fn a_bridge_and_a_vlan_are_interfaces_like_any_other() {
     in_namespace(|| async {
         let [a, b] = lan();

@@ -30,6 +30,8 @@ use crate::linux::interfaces::has_subnet;
 use crate::linux::netlink::Netlink;
 
 const RT_TABLE_MAIN: u32 = 254;
+/// In place of the index of a link: the kernel chooses the link by the gateway.
+const ANY_LINK: u32 = 0;
 
 pub(crate) fn family(address: IpAddr) -> AddressFamily {
     if address.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 }
@@ -58,6 +60,12 @@ pub(crate) fn route_message(route: &IpRoute, index: u32, mark: u8) -> RouteMessa
     message
 }
 
+/// Returns the link on which to look for a route of an address on the link `index`. A route with a
+/// gateway may be on another one.
+fn search_link(via: Option<IpAddr>, index: u32) -> u32 {
+    if via.is_some_and(|via| !is_link_local(via)) { ANY_LINK } else { index }
+}
+
 /// Returns the message that adds or deletes a rule of the daemon with this mark. `of` determines
 /// the family if the rule names no network.
 pub(crate) fn rule_message(rule: &IpRule, of: IpNet, mark: u8) -> RuleMessage {
@@ -80,10 +88,13 @@ type RouteKey = (IpNet, u32, u32);
 
 fn route_key(message: &RouteMessage) -> Option<RouteKey> {
     let (mut to, mut table, mut index) = (None, u32::from(message.header.table), 0);
+    let mut via = None;
     for attribute in &message.attributes {
         match attribute {
             RouteAttribute::Destination(RouteAddress::Inet(v4)) => to = Some(IpAddr::from(*v4)),
             RouteAttribute::Destination(RouteAddress::Inet6(v6)) => to = Some(IpAddr::from(*v6)),
+            RouteAttribute::Gateway(RouteAddress::Inet(v4)) => via = Some(IpAddr::from(*v4)),
+            RouteAttribute::Gateway(RouteAddress::Inet6(v6)) => via = Some(IpAddr::from(*v6)),
             RouteAttribute::Table(number) => table = *number,
             RouteAttribute::Oif(oif) => index = *oif,
             _ => {}
@@ -95,7 +106,7 @@ fn route_key(message: &RouteMessage) -> Option<RouteKey> {
         _ => return None,
     };
     let net = IpNet::new(to.unwrap_or(everything), message.header.destination_prefix_length).ok()?;
-    Some((net, table, index))
+    Some((net, table, search_link(via, index)))
 }
 
 /// The properties that identify a rule: family, source, destination, table.
@@ -147,7 +158,7 @@ fn explain_add_error(wanted: &IpRoute, error: &io::Error) -> String {
     let why = match (Errno::from_io_error(error), wanted.via) {
         (Some(Errno::EXIST), _) => "a route not managed by flip already exists".to_owned(),
         (_, Some(via)) if is_unreachable(error) => {
-            format!("gateway {via} is unreachable on this interface: {error}")
+            format!("gateway {via} is unreachable: {error}")
         }
         _ => error.to_string(),
     };
@@ -237,14 +248,17 @@ impl AddressState {
         }
     }
 
-    /// Adds a route of an address. If the host has no route to the gateway, it retries with
-    /// `onlink` where the gateway must be on the link.
+    /// Adds a route of an address. If its link has no route to the gateway, it retries with
+    /// `onlink` where the gateway must be on the link, and else on any link that reaches the gateway.
     fn add_route_of(&mut self, part: usize, wanted: &IpRoute, index: u32) -> io::Result<()> {
         let mut message = route_message(wanted, index, self.mark);
         match self.netlink.add_route(message.clone()) {
             Err(error) if is_unreachable(&error) && self.is_gateway_on_link(part, wanted.via, index) => {
                 message.header.flags |= RouteFlags::Onlink;
                 self.netlink.add_route(message)
+            }
+            Err(error) if is_unreachable(&error) => {
+                self.netlink.add_route(route_message(wanted, search_link(wanted.via, index), self.mark))
             }
             added => added,
         }
@@ -275,7 +289,8 @@ impl AddressState {
             routes.extend(self.addresses[part].routes.iter().map(|wanted| (part, wanted.clone(), index)));
         }
         for (_, wanted, index) in &routes {
-            let deleted = self.netlink.delete_route(route_message(wanted, *index, self.mark));
+            let deleted =
+                self.netlink.delete_route(route_message(wanted, search_link(wanted.via, *index), self.mark));
             deleted.map_err(|error| explain_add_error(wanted, &error))?;
         }
         // A gateway may be reachable only through a prefix route.
@@ -326,7 +341,9 @@ impl AddressState {
                 }
             }
             for route in part.all_routes() {
-                let Some(index) = index else { break };
+                // A route over another link outlasts the link of the address.
+                let Some(index) = index.or(route.via.map(|_| ANY_LINK)) else { continue };
+                let index = search_link(route.via, index);
                 if let Err(error) = self.netlink.delete_route(route_message(route, index, self.mark)) {
                     tracing::warn!(%error, "cannot delete a route for {}", part.net.addr());
                 }

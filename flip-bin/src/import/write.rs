@@ -1,5 +1,7 @@
 //! Writes an [`ImportedCluster`] as JSON with comments, and reports what is missing in it.
 
+use std::collections::HashSet;
+
 use serde_json::{Value, json};
 
 use super::model::{
@@ -272,9 +274,9 @@ pub fn comment_ignored_settings(comments: &mut Vec<String>, settings: &[(String,
     let mut reasons: Vec<&str> = Vec::new();
     reasons.extend_unique(settings.iter().map(|(_, reason)| *reason));
     for reason in reasons {
-        let mut named: Vec<&str> = Vec::new();
-        let with_reason = settings.iter().filter(|(_, other)| *other == reason);
-        named.extend_unique(with_reason.map(|(setting, _)| setting.as_str()));
+        let mut seen = HashSet::new();
+        let with_reason = settings.iter().filter(|(setting, other)| *other == reason && seen.insert(setting));
+        let named: Vec<&str> = with_reason.map(|(setting, _)| setting.as_str()).collect();
         comments.push_unique(format!("{}: {reason}", named.join(", ")));
     }
 }

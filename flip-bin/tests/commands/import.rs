@@ -1,6 +1,8 @@
 //! `flip import` of the real binary. Each folder in `import/` has the files of a cluster, the
 //! config that flip makes of them and what it says. `FLIP_WRITE_IMPORTS=1` writes both anew.
 
+mod differential;
+
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
@@ -74,7 +76,7 @@ fn what_is_no_config_is_refused() {
         (&b""[..], "error: a.conf is empty"),
         (b"hello\n", "error: a.conf: not recognized as a config of keepalived"),
         (b"\0\x01", "error: cannot read a.conf: not a text file"),
-        (b"{ vips: [\n 1 2] }", "error: a.conf:2: found `2]`, expected `,` or `]`"),
+        (b"{ vips: [\n 1 2] }", "error: a.conf:2: Expected comma"),
         (b"VirtualInterfaces {\n eth0:10.0.0.9/24\n", "error: a.conf:1: this `{` is never closed"),
         (b"include a.conf\n", "error: a.conf:1: includes are nested more than"),
     ] {
@@ -135,6 +137,42 @@ fn a_check_that_stops_keepalived_is_named() {
     let expected =
         format!("note: {path}, line 3: `service keepalived stop` has no effect on flip; use `exit 1`");
     assert!(code == Some(0) && said.contains(&expected), "{said}");
+}
+
+/// The differential test does not compare these.
+#[test]
+fn links_announcements_and_repeated_scripts_keep_their_meaning() {
+    let instance = |n| {
+        format!(
+            "vrrp_instance i{n} {{\n interface eth0\n notify_master /bin/up\n virtual_ipaddress {{\n \
+             10.0.0.{n} dev eth1\n }}\n}}\n"
+        )
+    };
+    let rest = "global_defs {\n garp_master_delay 3\n}\nvrrp_sync_group g {\n group { i1 i2 }\n}\n";
+    let (_, config, _) = import_bytes("a.conf", (instance(1) + &instance(2) + rest).as_bytes());
+    assert!(config.contains("i1 has no address on eth0"), "{config}");
+    assert!(config.contains("/bin/up; /bin/up;;"), "{config}");
+    assert!(config.contains("garp_master_delay 3: not recognized"), "{config}");
+}
+
+/// Work that grows with the square of the size would take about a hundred times as long.
+#[test]
+fn the_time_of_an_import_grows_with_the_size_of_the_file() {
+    let addresses = |size: usize| {
+        let lines = format!("~SEQ(A, {size}) ~SEQ(B, 200) 10.0.${{A}}.${{B}} label l${{A}}x${{B}}");
+        format!("vrrp_instance a {{\n interface eth0\n virtual_ipaddress {{\n{lines}\n}}\n}}\n")
+    };
+    let braces = |size: usize| format!("vrrp_instance a {{\n{}", "{\n".repeat(size * 200));
+    let unknown = |size: usize| format!("vrrp_instance a {{\n~SEQ(A, {}) word${{A}}\n}}\n", size * 200);
+    for file in [addresses, braces, unknown] {
+        let time = |size| {
+            let (text, start) = (file(size), std::time::Instant::now());
+            assert_eq!(import_bytes("a.conf", text.as_bytes()).0, Some(0));
+            start.elapsed()
+        };
+        // Other processes may disturb one measurement.
+        assert!((0..3).any(|_| time(100) < time(10) * 30), "{}", file(1));
+    }
 }
 
 #[test]

@@ -7,8 +7,8 @@ use ipnet::IpNet;
 use serde_json::{Map, Value, json};
 
 use super::blocks::ConfigBlock;
+use crate::import::ImportMessages;
 use crate::import::address::{format_address, parse};
-use crate::import::{ImportMessages, PushUnique};
 
 /// A virtual address of one host.
 #[derive(Clone, Debug)]
@@ -22,10 +22,16 @@ pub struct VirtualAddress {
     pub keys: Map<String, Value>,
 }
 
+impl VirtualAddress {
+    /// Returns it without its prefix.
+    pub fn bare(&self) -> String {
+        self.ip.map_or_else(|| self.text.clone(), |ip| ip.to_string())
+    }
+}
+
 /// Reads the addresses of a `virtual_ipaddress` block.
 pub fn read(
     block: &ConfigBlock,
-    item: &str,
     comments: &mut Vec<String>,
     report: &mut ImportMessages,
 ) -> Vec<VirtualAddress> {
@@ -36,7 +42,7 @@ pub fn read(
             let mut next = || words.next().unwrap_or_default().to_owned();
             // The first word of a line is an address; the others are mostly options of the last address.
             let Some(last) = found.last_mut().filter(|_| word != line.keyword()) else {
-                found.push(parse_virtual_address(word, line, item, comments, report));
+                found.push(parse_virtual_address(word, line, comments, report));
                 continue;
             };
             match word {
@@ -47,14 +53,14 @@ pub fn read(
                     if is_ipv4 && ["site", "link", "host"].contains(&scope.as_str()) {
                         last.keys.insert("scope".into(), scope.into());
                     } else if scope != "global" {
-                        comments.push_unique(format!("{}: scope {scope} is not supported", last.text));
+                        comments.push(format!("{}: scope {scope} is not supported", last.text));
                     }
                 }
                 "noprefixroute" => drop(last.keys.insert("noprefixroute".into(), true.into())),
                 "peer" => {
                     let problem = format!("{}: peer {} is not supported", last.text, next());
                     report.note(format!("{}: {problem}", line.location));
-                    comments.push_unique(problem);
+                    comments.push(problem);
                 }
                 "label" | "brd" | "broadcast" | "preferred_lft" | "track_group" => {
                     let value = next();
@@ -67,19 +73,18 @@ pub fn read(
                         }
                         _ => "not needed with flip",
                     };
-                    comments.push_unique(format!("{word} {value}: {why}"));
+                    comments.push(format!("{word} {value}: {why}"));
                 }
                 "home" | "-nodad" | "nodad" | "mngtmpaddr" | "autojoin" | "no_track" | "use_vmac" => {
                     let why = "not supported for individual addresses";
-                    comments.push_unique(format!("option {word} on {}: {why}", last.text));
+                    comments.push(format!("option {word} on {}: {why}", last.text));
                 }
                 "-" | "+" => {}
                 _ if parse(word).is_some() => {
-                    found.push(parse_virtual_address(word, line, item, comments, report))
+                    comments.push(format!("{word}: imported, though keepalived reads one address per line"));
+                    found.push(parse_virtual_address(word, line, comments, report))
                 }
-                _ => {
-                    comments.push_unique(format!("{word} of {}: not recognized by `flip import`", last.text))
-                }
+                _ => comments.push(format!("{word} of {}: not recognized by `flip import`", last.text)),
             }
         }
     }
@@ -89,20 +94,17 @@ pub fn read(
 fn parse_virtual_address(
     word: &str,
     line: &ConfigBlock,
-    item: &str,
     comments: &mut Vec<String>,
     report: &mut ImportMessages,
 ) -> VirtualAddress {
-    let (text, ip) = match parse(word) {
-        Some(found) => (format_address(found), Some(found.0)),
-        None => {
-            let location = &line.location;
-            let problem = format!("`{word}` of {item} is not an address such as 10.0.0.9/24");
-            report.lost_address(format!("{location}: {problem}"));
-            comments.push_unique(format!("{word} ({location}) is not an address: correct or remove it."));
-            (word.to_owned(), None)
-        }
-    };
+    if word.split_once('/').is_some_and(|(_, mask)| mask.contains('.')) {
+        comments.push(format!("{word}: imported with this netmask, though keepalived reads it as /32"));
+    }
+    let found = parse(word);
+    if found.is_none() {
+        report.invalid_address(word, &line.location.to_string(), "10.0.0.9/24", comments);
+    }
+    let (text, ip) = (found.map_or_else(|| word.to_owned(), format_address), found.map(|(ip, _)| ip));
     VirtualAddress { text, ip, interface: None, keys: Map::new() }
 }
 
@@ -129,7 +131,7 @@ pub fn parse_route(line: &ConfigBlock) -> (RouteOrRule, Option<String>) {
                 drop(keys.insert("metric".into(), parse_positive(next())))
             }
             "scope" | "proto" | "protocol" => drop(next()),
-            "no_track" | "add" | "append" | "inet6" | "unicast" => {}
+            "no_track" | "add" | "prepend" | "append" | "inet6" | "unicast" => {}
             _ if !keys.contains_key("to")
                 && (normalize_network(word) == "default" || parse_ip_or_net(word).is_some()) =>
             {
@@ -139,7 +141,9 @@ pub fn parse_route(line: &ConfigBlock) -> (RouteOrRule, Option<String>) {
         }
     }
     keys.retain(|_, value| !value.is_null());
-    let is_valid = keys.contains_key("to") && is_same_family(&keys, &["to", "via", "src"]);
+    // keepalived takes `0.0.0.0` for a single host, not for the default route.
+    let is_valid =
+        keys.get("to").is_some_and(|to| to != "0.0.0.0") && is_same_family(&keys, &["to", "via", "src"]);
     (if is_valid { Ok(keys) } else { Err("this route is not supported".into()) }, interface)
 }
 
@@ -160,6 +164,10 @@ pub fn parse_rule(line: &ConfigBlock) -> RouteOrRule {
         }
     }
     keys.retain(|_, value| !value.is_null());
+    if !keys.contains_key("to") {
+        // flip's default is the address of the item.
+        keys.entry("from").or_insert("default".into());
+    }
     let is_valid = keys.get("table").is_some_and(Value::is_number) && is_same_family(&keys, &["from", "to"]);
     if is_valid { Ok(keys) } else { Err("this rule is not supported".into()) }
 }
@@ -186,7 +194,7 @@ fn parse_ip_or_net(text: &str) -> Option<IpAddr> {
 /// Returns a destination as flip writes it.
 fn normalize_network(word: &str) -> String {
     match word {
-        "0.0.0.0/0" | "::/0" | "0/0" | "0.0.0.0" | "any" | "all" => "default".into(),
+        "0.0.0.0/0" | "any" | "all" => "default".into(),
         _ => word.parse::<IpNet>().map_or_else(|_| word.to_owned(), |net| net.trunc().to_string()),
     }
 }

@@ -2,6 +2,7 @@
 //! optionally followed by child blocks in braces. Unbalanced braces are reported and repaired.
 
 use super::lines::{ConfigLine, LineLocation};
+use crate::import::ImportMessages;
 
 /// A line of words, with the lines of its block if it has one.
 #[derive(Clone, Debug)]
@@ -20,6 +21,17 @@ impl ConfigBlock {
 
     pub fn word(&self, number: usize) -> Option<&str> {
         self.words.get(number).map(String::as_str)
+    }
+
+    /// Returns the number with which a word begins. keepalived reads `2s` as 2.
+    pub fn number(&self, word: usize) -> &str {
+        let word = self.word(word).unwrap_or_default();
+        word.split(|c: char| !c.is_ascii_digit() && !"+-.".contains(c)).next().unwrap_or(word)
+    }
+
+    /// Reports a line that has no effect in keepalived, and is not imported.
+    pub fn report_ignored(&self, why: &str, report: &mut ImportMessages) {
+        report.note(format!("{}: `{}` is ignored, as by keepalived: {why}", self.location, self.text()));
     }
 
     /// Returns the line as it was written, with quotes only where they matter.
@@ -76,7 +88,7 @@ pub fn parse(lines: &[ConfigLine], problems: &mut Vec<String>) -> Vec<ConfigBloc
     let mut open: Vec<ConfigBlock> = Vec::new();
     for ConfigLine { location, text } in lines {
         let mut words = Vec::new();
-        for token in tokenize(text) {
+        for token in tokenize(text, false) {
             match token {
                 BlockToken::Word(word) => words.push(word),
                 BlockToken::Open if open.len() >= MAX_BLOCK_DEPTH => {
@@ -138,22 +150,42 @@ fn close_block(open: &mut Vec<ConfigBlock>, done: &mut Vec<ConfigBlock>) -> bool
     true
 }
 
-/// Splits a line. Quotes keep spaces together and are removed; `${NAME}` is no brace.
-fn tokenize(text: &str) -> Vec<BlockToken> {
+/// Splits a command into its program and arguments. Empty if a quote is not closed.
+pub fn split_command(command: &str) -> Vec<String> {
+    let word = |token| if let BlockToken::Word(word) = token { Some(word) } else { None };
+    tokenize(command, true).into_iter().filter_map(word).collect()
+}
+
+/// Returns the character for the escape sequence with which `text` begins, and the sequence's length.
+fn unescape(text: &str) -> (char, usize) {
+    let (start, radix, max) = if text.starts_with('x') { (1, 16, usize::MAX) } else { (0, 8, 3) };
+    let end = start + text[start..].chars().take(max).take_while(|c| c.is_digit(radix)).count();
+    if let Ok(code) = u64::from_str_radix(&text[start..end], radix) {
+        return (char::from(code as u8), end);
+    }
+    let letter = text.chars().next().unwrap_or_default();
+    let control = "abEfnrtv".find(letter).map(|at| char::from(b"\x07\x08\x1b\x0c\n\r\t\x0b"[at]));
+    (control.unwrap_or(letter), 1)
+}
+
+/// Splits a line. Quotes keep spaces together and are removed; `${NAME}` is no brace, and a command
+/// has none.
+fn tokenize(text: &str, is_command: bool) -> Vec<BlockToken> {
     let mut tokens = Vec::new();
     let mut word: Option<String> = None;
     let mut quote = None;
     let mut in_name = false;
-    let mut characters = text.char_indices().peekable();
+    let mut characters = text.char_indices();
     while let Some((at, c)) = characters.next() {
-        let next = characters.peek().map(|&(_, next)| next);
         match (quote, c) {
-            (_, '\\') if next.is_some_and(|next| "\"'\\ ".contains(next)) => {
-                word.get_or_insert_default().extend(characters.next().map(|(_, c)| c));
+            (_, '\\') if at + 1 < text.len() => {
+                let (c, length) = unescape(&text[at + 1..]);
+                word.get_or_insert_default().push(c);
+                characters.nth(length - 1);
             }
             (Some(open), c) if open == c => quote = None,
             (Some(_), c) => word.get_or_insert_default().push(c),
-            (None, '"' | '\'') if text[at + 1..].contains(c) => {
+            (None, '"' | '\'') if is_command || text[at + 1..].contains(c) => {
                 quote = Some(c);
                 word.get_or_insert_default();
             }
@@ -165,7 +197,7 @@ fn tokenize(text: &str) -> Vec<BlockToken> {
                 in_name = false;
                 word.get_or_insert_default().push(c);
             }
-            (None, '{' | '}') => {
+            (None, '{' | '}') if !is_command => {
                 tokens.extend(word.take().map(BlockToken::Word));
                 tokens.push(if c == '{' { BlockToken::Open } else { BlockToken::Close });
             }
@@ -174,7 +206,7 @@ fn tokenize(text: &str) -> Vec<BlockToken> {
         }
     }
     tokens.extend(word.map(BlockToken::Word));
-    tokens
+    if is_command && quote.is_some() { Vec::new() } else { tokens }
 }
 
 #[cfg(test)]

@@ -9,57 +9,51 @@ use super::blocks::ConfigBlock;
 use super::host::KeepalivedHost;
 use super::instance::VrrpUnit;
 use super::merge::ItemDraft;
-use super::scripts;
+use super::scripts::{self, TrackScript};
 use crate::import::{ImportMessages, PushUnique};
 
 /// The maximum number of checks of one item.
 const MAX_CHECKS: usize = 16;
 
-/// A check of an instance.
-#[derive(Clone, Debug, PartialEq)]
-pub struct InstanceCheck {
-    /// The script or interface that it tracks.
-    pub name: String,
-    pub value: Value,
-    /// Added to the VRRP priority. With 0, a failure puts the instance into the FAULT state.
-    pub weight: i32,
-}
-
 /// Reads `track_script`, `track_process` or `track_interface`. `own` is the interface that flip
-/// watches anyway.
+/// watches anyway, and `defined` has the scripts above this block.
 pub fn read_track_block(
     block: &ConfigBlock,
     own: &str,
-    host: &KeepalivedHost,
+    defined: &[TrackScript],
     unit: &mut VrrpUnit,
     report: &mut ImportMessages,
 ) {
+    let kind = block.keyword();
     for line in &block.children {
-        let weight = line.words.iter().position(|word| word == "weight");
-        let names = &line.words[..weight.unwrap_or(line.words.len())];
-        // A weight here replaces that of the script, with its direction.
-        let inverted = weight.map(|at| line.word(at + 2) == Some("reverse"));
-        let weight = weight.and_then(|at| line.word(at + 1)?.parse::<i32>().ok());
-        for name in names.iter().filter(|name| *name != own) {
-            let (value, default_weight, is_inverted) = if block.keyword() == "track_interface" {
-                (scripts::carrier_check(name), 0, false)
-            } else if let Some(script) = host.scripts.iter().find(|script| script.name == *name) {
-                unit.comments.extend_unique(script.comments.clone());
-                (script.check.clone(), script.weight, script.inverted)
-            } else {
-                (Value::Null, 0, false)
-            };
-            let must_invert = inverted.is_some_and(|inverted| inverted != is_inverted) && !value.is_null();
-            let value = if must_invert { scripts::invert_check(&value) } else { value };
-            if value.is_null() {
-                let location = &line.location;
-                report.note(format!("{location}: `{name}` is tracked, but not defined in any file"));
-                unit.comments.push_unique(format!("{} {name}: no definition found", block.keyword()));
-                continue;
+        let name = line.keyword();
+        let is_named = |script: &TrackScript| script.name == name && script.kind == kind;
+        let found = match kind {
+            "track_interface" if name == own => continue,
+            "track_interface" => Some(scripts::carrier_check(name)),
+            _ => defined.iter().find(|script| is_named(script)).cloned(),
+        };
+        let Some(mut script) = found else {
+            line.report_ignored(&format!("{kind} finds no definition above this line"), report);
+            continue;
+        };
+        if line.words.len() > 1 && (line.words.len() == 2 || line.words[1] != "weight") {
+            line.report_ignored("only `weight` and a number may follow the name", report);
+        } else if !unit.checks.iter().any(is_named) {
+            if line.word(3) == Some("reverse") || script.inverted && line.word(3) != Some("noreverse") {
+                script.check = scripts::invert_check(&script.check);
             }
-            let check = InstanceCheck { name: name.clone(), value, weight: weight.unwrap_or(default_weight) };
-            unit.checks.push_unique(check);
+            script.weight = line.number(2).parse().unwrap_or(script.weight);
+            unit.comments.append(&mut script.comments);
+            unit.checks.push(script);
         }
+    }
+}
+
+/// Removes the scripts with a weight, which keepalived ignores where the priority is fixed.
+pub fn remove_weighted(unit: &mut VrrpUnit, place: &str) {
+    for script in unit.checks.extract_if(.., |check| check.kind == "track_script" && check.weight != 0) {
+        unit.comments.push(format!("{}: ignored, as by keepalived: it has a weight {place}", script.name));
     }
 }
 
@@ -71,11 +65,13 @@ pub fn item_checks(
     report: &mut ImportMessages,
 ) -> (Vec<Value>, bool) {
     // For each name of a check: the index of each host that has it, and that host's version.
-    let mut found: Vec<(&str, Vec<(usize, &InstanceCheck)>)> = Vec::new();
+    let mut found: Vec<(&str, Vec<(usize, &TrackScript)>)> = Vec::new();
     for (host, unit) in draft {
         for check in &unit.checks {
-            let is_new_host = |of: &[(usize, &InstanceCheck)]| of.iter().all(|(other, _)| other != host);
-            match found.iter_mut().find(|(name, of)| *name == check.name && is_new_host(of)) {
+            let fits = |of: &[(usize, &TrackScript)]| {
+                of.iter().all(|(at, other)| at != host && other.kind == check.kind)
+            };
+            match found.iter_mut().find(|(name, of)| *name == check.name && fits(of)) {
                 Some((_, of)) => of.push((*host, check)),
                 None => found.push((&check.name, vec![(*host, check)])),
             }
@@ -110,22 +106,22 @@ pub fn item_checks(
 /// Returns one check for all hosts.
 fn merge_check(
     name: &str,
-    of: &[(usize, &InstanceCheck)],
+    of: &[(usize, &TrackScript)],
     count: usize,
     hosts: &[KeepalivedHost],
     comments: &mut Vec<String>,
 ) -> Value {
-    let value = of[0].1.value.clone();
-    for (host, check) in &of[1..] {
+    let value = of[0].1.check.clone();
+    for (host, script) in &of[1..] {
         for key in ["interval", "timeout", "rise", "fall"] {
-            if let Some(theirs) = check.value.get(key).filter(|theirs| value.get(key) != Some(theirs)) {
+            if let Some(theirs) = script.check.get(key).filter(|theirs| value.get(key) != Some(theirs)) {
                 comments
                     .push_unique(format!("{name} has a different {key} on {}: {theirs}", hosts[*host].id));
             }
         }
     }
     let commands: Vec<_> =
-        of.iter().map(|(host, check)| (&hosts[*host].id, scripts::shell_command(&check.value))).collect();
+        of.iter().map(|(host, script)| (&hosts[*host].id, scripts::shell_command(&script.check))).collect();
     if of.len() == count && commands.iter().all(|(_, command)| *command == commands[0].1) {
         return value;
     }
@@ -136,9 +132,12 @@ fn merge_check(
             None => cases.push((vec![id], command)),
         }
     }
-    // A host that has no such check succeeds.
-    let cases: Vec<_> =
-        cases.iter().map(|(ids, command)| format!("{}) {command};;", ids.join("|"))).collect();
+    // A host that has no such check succeeds. Without `exec`, `pgrep -f` would find the shell.
+    let exec = |command: &str| if command.starts_with('!') { "" } else { "exec " };
+    let cases: Vec<_> = cases
+        .iter()
+        .map(|(ids, command)| format!("{}) {}{command};;", ids.join("|"), exec(command)))
+        .collect();
     let line = format!("case \"$FLIP_NODE\" in {} esac", cases.join(" "));
     scripts::with_shell_command(value, &line)
 }

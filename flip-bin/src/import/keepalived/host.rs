@@ -24,6 +24,8 @@ pub struct KeepalivedHost {
     pub router_id: Option<String>,
     /// The interface of addresses that name none.
     pub interface: String,
+    /// `vrrp_strict`, the default of its instances.
+    pub is_strict: bool,
     pub scripts: Vec<TrackScript>,
     pub units: Vec<VrrpUnit>,
     /// How long it waits after a start, in milliseconds.
@@ -45,32 +47,41 @@ pub fn read(blocks: &[ConfigBlock], file: String, report: &mut ImportMessages) -
     let mut ignored = Vec::new();
     for line in named(&["global_defs"]).flat_map(|block| &block.children) {
         let value = line.word(1).unwrap_or_default();
+        let short = line.keyword().strip_prefix("vrrp_").unwrap_or_default();
+        host.is_strict |= short == "strict";
         match line.keyword() {
             "router_id" => host.router_id = line.word(1).map(str::to_owned),
             "default_interface" => value.clone_into(&mut host.interface),
             "vrrp_startup_delay" | "vrrp_delay_after_boot" => {
                 host.start_delay = host.start_delay.max(seconds_to_millis(value, 0, 600_000));
             }
-            word if instance::read_garp_setting(word, value, &mut host.announce_keys) => {}
+            _ if instance::read_garp_setting(short, value, &mut host.announce_keys) => {}
             word => match unsupported::reason(word) {
                 reason if unsupported::is_common(reason) => ignored.push((word.to_owned(), reason)),
                 reason => ignored.push((line.text(), reason)),
             },
         }
     }
-    // Scripts and instances may appear in any order.
-    host.scripts = named(&["vrrp_script"]).map(scripts::read_vrrp_script).collect();
-    host.scripts.extend(named(&["vrrp_track_process"]).map(scripts::read_track_process));
-    for block in named(&["vrrp_instance"]) {
-        let unit = instance::read(block, &host, report);
-        host.units.push(unit);
+    // Only scripts that are defined above a block count for it. Groups may stand anywhere.
+    let mut groups = Vec::new();
+    let mut defined = HashSet::new();
+    for block in blocks {
+        match block.keyword() {
+            "vrrp_script" => host.scripts.extend(scripts::read_vrrp_script(block, report)),
+            "vrrp_track_process" => host.scripts.extend(scripts::read_track_process(block, report)),
+            "vrrp_instance" | "vrrp_sync_group" if !defined.insert(&block.words) => {
+                block.report_ignored("it is already defined", report);
+            }
+            "vrrp_instance" => host.units.push(instance::read(block, &host, report)),
+            "vrrp_sync_group" => groups.push((block, host.scripts.len())),
+            _ => {}
+        }
     }
-    for block in named(&["vrrp_sync_group"]) {
-        let mut units = std::mem::take(&mut host.units);
-        let group = instance::read_sync_group(block, &host, &mut units, report);
-        units.extend(group);
-        host.units = units;
-    }
+    let groups = groups.into_iter().filter_map(|(block, scripts)| {
+        instance::read_sync_group(block, &host.scripts[..scripts], &mut host.units, report)
+    });
+    let groups: Vec<_> = groups.collect();
+    host.units.extend(groups);
     host.collect_addresses();
     let known = ["global_defs", "vrrp_script", "vrrp_track_process", "vrrp_instance", "vrrp_sync_group"];
     for block in blocks.iter().filter(|block| !known.contains(&block.keyword())) {
@@ -99,14 +110,14 @@ fn report_unsupported_block(
                 "{location}: `{text}`{remark} is not imported: flip is not a load balancer. Keep running \
                  keepalived for load balancing, without its vrrp_instance blocks"
             ));
-            host.comments.push_unique(load_balancer_comment);
+            host.comments.push(load_balancer_comment);
         }
-        "virtual_server_group" => host.comments.push_unique(load_balancer_comment),
+        "virtual_server_group" => host.comments.push(load_balancer_comment),
         "static_ipaddress" => {
             let why = "static addresses belong in the host's network configuration";
             for line in &block.children {
                 report.lost_address(format!("{}: {} is not imported: {why}", line.location, line.keyword()));
-                host.comments.push_unique(format!("{} ({}) is omitted: {why}.", line.text(), line.location));
+                host.comments.push(format!("{} ({}) is omitted: {why}.", line.text(), line.location));
             }
         }
         "virtual_ipaddress" | "virtual_ipaddress_excluded" => {}

@@ -3,18 +3,22 @@
 
 use std::net::IpAddr;
 
+use ipnet::IpNet;
 use serde_json::{Map, Value, json};
 
 use super::address::{self, VirtualAddress};
 use super::blocks::ConfigBlock;
-use super::checks::{self, InstanceCheck};
+use super::checks;
 use super::host::KeepalivedHost;
 use super::notify::NotifyScripts;
-use super::scripts;
+use super::scripts::TrackScript;
 use super::unsupported;
 use crate::import::address::{parse, seconds_to_millis};
 use crate::import::write::comment_ignored_settings;
 use crate::import::{ImportMessages, PushUnique};
+
+/// The priority of the owner of an address, which is always the master.
+const OWNER_PRIORITY: u32 = 255;
 
 /// Addresses and scripts that move as one.
 #[derive(Clone, Debug, Default)]
@@ -28,14 +32,14 @@ pub struct VrrpUnit {
     pub is_master: bool,
     /// Keys of the item.
     pub keys: Map<String, Value>,
-    /// The lines of its routes and rules. Their addresses may be in another instance.
-    pub routes: Vec<ConfigBlock>,
-    pub rules: Vec<ConfigBlock>,
+    /// Its `virtual_routes` and `virtual_rules`, each with the interface of its instance. Their
+    /// addresses may be in another instance.
+    pub routing: Vec<(ConfigBlock, String)>,
     pub notify: NotifyScripts,
     pub comments: Vec<String>,
     /// Settings that flip ignores, each with the reason. They are reported once for all items.
     pub ignored_settings: Vec<(String, &'static str)>,
-    pub checks: Vec<InstanceCheck>,
+    pub checks: Vec<TrackScript>,
     /// Addresses of this host itself.
     pub own_ips: Vec<IpAddr>,
     pub peers: Vec<IpAddr>,
@@ -44,15 +48,16 @@ pub struct VrrpUnit {
 /// Reads a `vrrp_instance`.
 pub fn read(block: &ConfigBlock, host: &KeepalivedHost, report: &mut ImportMessages) -> VrrpUnit {
     let name = block.word(1).unwrap_or("instance").to_owned();
-    let find = |word: &str| {
-        block.children.iter().filter(|line| line.keyword() == word).find_map(|line| line.word(1))
+    // Of a repeated line, the last one counts.
+    let find = |word: &str| block.children.iter().rfind(|line| line.keyword() == word)?.word(1);
+    let state = initial_state(block);
+    let priority = match find("priority") {
+        Some(word) => parse_priority(word).unwrap_or(100),
+        None if state == Some(true) => OWNER_PRIORITY,
+        None => 100,
     };
-    let mut unit = VrrpUnit {
-        priority: find("priority").and_then(|word| word.parse().ok()).unwrap_or(100),
-        is_master: find("state").is_some_and(|state| state.eq_ignore_ascii_case("master")),
-        name: name.clone(),
-        ..VrrpUnit::default()
-    };
+    let is_master = state.unwrap_or(priority == OWNER_PRIORITY);
+    let mut unit = VrrpUnit { name: name.clone(), priority, is_master, ..VrrpUnit::default() };
     let id = find("virtual_router_id").unwrap_or_default().to_owned();
     let interface = find("interface").unwrap_or(&host.interface).to_owned();
     let interface = interface_name(&interface, block, &mut unit.comments, report);
@@ -61,27 +66,23 @@ pub fn read(block: &ConfigBlock, host: &KeepalivedHost, report: &mut ImportMessa
     for line in &block.children {
         let value = line.word(1).unwrap_or_default();
         match line.keyword() {
-            "state" | "interface" => {}
-            "priority" if value.parse::<u32>().is_ok() => {}
-            "priority" => {
-                report.note(format!("{}: the priority `{value}` is not a number; using 100", line.location));
-                unit.comments.push_unique(format!("priority {value}: not a number; using 100"));
-            }
+            "state" | "interface" | "preempt" | "nopreempt" | "preempt_delay" => {}
+            "priority" if parse_priority(value).is_some() => {}
+            "priority" => line.report_ignored("not a number from 1 to 255, so it counts as 100", report),
             "virtual_ipaddress" | "virtual_ipaddress_excluded" => {
-                unit.addresses.extend(address::read(line, &name, &mut unit.comments, report));
+                unit.addresses.extend(address::read(line, &mut unit.comments, report));
             }
-            "virtual_routes" => unit.routes.extend(line.children.iter().cloned()),
-            "virtual_rules" => unit.rules.extend(line.children.iter().cloned()),
-            "unicast_src_ip" | "mcast_src_ip" => unit.own_ips.extend(parse(value).map(|(ip, _)| ip)),
-            "unicast_peer" => unit.peers.extend(scripts::read_peers(line)),
-            "nopreempt" if unit.is_master => {
-                let comment = r#"nopreempt: ignored by keepalived in state MASTER; to enable it, set "failback": "never""#;
-                unit.comments.push_unique(comment.into());
-            }
-            "nopreempt" => drop(unit.keys.insert("failback".into(), "never".into())),
-            "preempt_delay" => {
-                if let Some(delay @ 1..) = seconds_to_millis(value, 0, 86_400_000) {
-                    unit.keys.entry("failback").or_insert(delay.into());
+            "virtual_routes" | "virtual_rules" => unit.routing.push((line.clone(), interface.clone())),
+            "unicast_src_ip" | "mcast_src_ip" => match parse(value) {
+                Some((ip, _)) => unit.own_ips = vec![ip],
+                None => line.report_ignored("not an address", report),
+            },
+            "unicast_peer" => {
+                for peer in &line.children {
+                    match parse(peer.keyword()) {
+                        Some((ip, _)) => unit.peers.push(ip),
+                        None => peer.report_ignored("not the address of a peer", report),
+                    }
                 }
             }
             "use_vmac" => {
@@ -91,10 +92,10 @@ pub fn read(block: &ConfigBlock, host: &KeepalivedHost, report: &mut ImportMessa
                 unit.keys.insert("mac".into(), mac.into());
             }
             "track_script" | "track_process" | "track_interface" => {
-                checks::read_track_block(line, &interface, host, &mut unit, report)
+                checks::read_track_block(line, &interface, &host.scripts, &mut unit, report)
             }
             word if read_garp_setting(word, value, &mut unit.keys) => {}
-            _ if unit.notify.read_line(line, "INSTANCE", &name, unit.priority, &mut unit.comments) => {}
+            _ if unit.notify.read_line(line, "INSTANCE", &name, unit.priority, report) => {}
             word => match unsupported::reason(word) {
                 reason if unsupported::is_common(reason) => {
                     unit.ignored_settings.push((word.to_owned(), reason))
@@ -104,6 +105,17 @@ pub fn read(block: &ConfigBlock, host: &KeepalivedHost, report: &mut ImportMessa
         }
     }
     comment_ignored_settings(&mut unit.comments, &ignored);
+    read_preemption(block, host.is_strict, &mut unit);
+    if unit.priority == OWNER_PRIORITY {
+        checks::remove_weighted(&mut unit, "with priority 255, which is the default of state MASTER");
+    }
+    let lists = block.children.iter().filter(|line| line.keyword() == "virtual_ipaddress");
+    let listed = lists.flat_map(|list| &list.children).filter_map(|line| Some(parse(line.keyword())?.0));
+    let ips: Vec<_> = listed.chain(unit.own_ips.iter().chain(&unit.peers).copied()).collect();
+    if ips.iter().any(IpAddr::is_ipv4) && ips.iter().any(IpAddr::is_ipv6) {
+        unit.comments
+            .push(format!("{name} mixes IPv4 and IPv6: keepalived ignores the second, flip does not"));
+    }
     for address in &mut unit.addresses {
         // `dev` may name the link with the virtual MAC address, which flip creates itself.
         let named =
@@ -111,9 +123,50 @@ pub fn read(block: &ConfigBlock, host: &KeepalivedHost, report: &mut ImportMessa
         let named = named.map(|dev| interface_name(&dev, block, &mut unit.comments, report));
         address.interface = Some(named.unwrap_or_else(|| interface.clone()));
     }
-    attach_routes_and_rules(&mut unit);
+    if !unit.addresses.iter().any(|address| address.interface.as_ref() == Some(&interface)) {
+        unit.comments
+            .push(format!("{name} has no address on {interface}, so flip does not watch that link."));
+    }
     unit.instances.push((name, id));
     unit
+}
+
+fn parse_priority(word: &str) -> Option<u32> {
+    word.parse().ok().filter(|priority| (1..=OWNER_PRIORITY).contains(priority))
+}
+
+/// Returns whether the `state` of an instance is MASTER. None if it has no such line.
+fn initial_state(block: &ConfigBlock) -> Option<bool> {
+    let lines = block.children.iter().filter(|line| line.keyword() == "state");
+    // BACKUP does not override MASTER, but an unknown state does, such as `master`.
+    lines.fold(None, |before, line| match line.word(1) {
+        Some("BACKUP") => before.or(Some(false)),
+        state => Some(state == Some("MASTER")),
+    })
+}
+
+/// Reads the `failback` of an instance, which depends on its state and priority.
+fn read_preemption(block: &ConfigBlock, mut is_strict: bool, unit: &mut VrrpUnit) {
+    let (mut never, mut delay) = (false, 0);
+    for line in &block.children {
+        match (line.keyword(), line.word(1)) {
+            ("preempt" | "nopreempt", _) => never = line.keyword() == "nopreempt",
+            ("preempt_delay", _) => delay = seconds_to_millis(line.number(1), 0, 86_400_000).unwrap_or(0),
+            ("strict_mode", value) => is_strict = !matches!(value, Some("off" | "false" | "no")),
+            _ => {}
+        }
+    }
+    let is_owner = unit.priority == OWNER_PRIORITY;
+    let starts_as_master = if is_strict { is_owner } else { unit.is_master };
+    if never && !is_owner && !starts_as_master {
+        unit.keys.insert("failback".into(), "never".into());
+    } else if delay > 0 && !is_strict && !starts_as_master {
+        unit.keys.insert("failback".into(), delay.into());
+    } else if never || delay > 0 {
+        let word = if never { "nopreempt" } else { "preempt_delay" };
+        let why = if starts_as_master { "in state MASTER" } else { "in strict mode or with priority 255" };
+        unit.comments.push(format!("{word}: ignored by keepalived {why}; to enable it, set `failback`"));
+    }
 }
 
 /// Returns the name of an interface, or `auto` if no interface can have that name.
@@ -135,57 +188,61 @@ fn interface_name(
     "auto".to_owned()
 }
 
-/// Attaches routes and rules to an address on their interface. Lines without such an address stay in the
-/// unit, because the address may come from another instance that is merged later.
-pub fn attach_routes_and_rules(unit: &mut VrrpUnit) {
-    let VrrpUnit { addresses, routes, rules, .. } = unit;
-    routes.retain(|line| {
-        let (found, interface) = address::parse_route(line);
-        !attach_to_address(addresses, "routes", found, interface)
-    });
-    rules.retain(|line| !attach_to_address(addresses, "rules", address::parse_rule(line), None));
+/// Attaches the routes and rules of an item to its addresses, and reports those that fit none.
+pub fn attach_routes_and_rules(unit: &mut VrrpUnit, report: &mut ImportMessages) {
+    let VrrpUnit { addresses, comments, name, routing, .. } = unit;
+    let lines =
+        routing.iter().flat_map(|(block, home)| block.children.iter().map(move |line| (block, line, home)));
+    for (block, line, home) in lines {
+        let (what, (found, interface)) = match block.keyword() {
+            "virtual_routes" => ("route", address::parse_route(line)),
+            _ => ("rule", (address::parse_rule(line), None)),
+        };
+        let (location, text) = (&line.location, line.text());
+        match found.and_then(|keys| attach(addresses, &format!("{what}s"), line, keys, interface, home)) {
+            Ok(()) if what == "route" => report.note(format!(
+                "{location}: `{text}`: unlike keepalived, flip fails to take over if the host has a route with \
+                 the same destination, table and metric; give that one a higher metric"
+            )),
+            Ok(()) => {}
+            Err(why) => {
+                report.note(format!("{location}: the {what} `{text}` of {name} is not imported: {why}"));
+                comments.push(format!("The {what} `{text}` is omitted: {why}."));
+            }
+        }
+    }
 }
 
-/// Puts a route or rule beside the first address that fits. Returns whether there is one.
-fn attach_to_address(
+/// Puts a route or rule beside the first address that fits, preferably in the network of the gateway,
+/// and else on the interface `home`.
+fn attach(
     addresses: &mut [VirtualAddress],
     key: &str,
-    found: Result<Map<String, Value>, String>,
+    line: &ConfigBlock,
+    keys: Map<String, Value>,
     interface: Option<String>,
-) -> bool {
-    let Ok(keys) = found else { return false };
-    let ip = |text: &str| text.split('/').next().and_then(|ip| ip.parse::<IpAddr>().ok());
-    let family = keys.values().filter_map(Value::as_str).find_map(ip);
-    let target = addresses.iter_mut().find(|address| {
-        address.ip.is_some_and(|ip| family.is_none_or(|family| family.is_ipv4() == ip.is_ipv4()))
+    home: &str,
+) -> Result<(), String> {
+    let is_ipv6 = line.words.iter().any(|word| word == "inet6" || word.contains(':'));
+    let via = keys.get("via").and_then(|via| via.as_str()?.parse::<IpAddr>().ok());
+    let fitting = addresses.iter_mut().filter(|address| {
+        address.ip.is_some_and(|ip| ip.is_ipv6() == is_ipv6)
             && interface.as_ref().is_none_or(|interface| address.interface.as_ref() == Some(interface))
             && address.keys.get(key).and_then(Value::as_array).is_none_or(|list| list.len() < 16)
     });
-    let Some(target) = target else { return false };
-
+    let has_gateway = |net: IpNet| via.is_some_and(|via| net.contains(&via));
+    let target = fitting.min_by_key(|address| {
+        (!address.text.parse().is_ok_and(has_gateway), address.interface.as_deref() != Some(home))
+    });
+    let target = target.ok_or("the item has no address on the same interface")?;
     if let Some(list) = target.keys.entry(key).or_insert_with(|| json!([])).as_array_mut() {
         list.push_unique(Value::from(keys));
     }
-    true
+    Ok(())
 }
 
-/// Reports the routes and rules that fit no address of the item.
-pub fn report_unattached(unit: &mut VrrpUnit, report: &mut ImportMessages) {
-    let VrrpUnit { comments, name, routes, rules, .. } = unit;
-    let routes = routes.iter().map(|line| ("route", line, address::parse_route(line).0));
-    let rules = rules.iter().map(|line| ("rule", line, address::parse_rule(line)));
-    for (what, line, found) in routes.chain(rules) {
-        let no_address = "the item has no address on the same interface".to_owned();
-        let (why, text) = (found.err().unwrap_or(no_address), line.text());
-        let location = &line.location;
-        report.note(format!("{location}: the {what} `{text}` of {name} is not imported: {why}"));
-        comments.push_unique(format!("The {what} `{text}` is omitted: {why}."));
-    }
-}
-
-/// Reads the settings of announcements. Returns false if this is none of them.
+/// Reads a setting of announcements, named without `vrrp_`. Returns false if this is none of them.
 pub fn read_garp_setting(word: &str, value: &str, keys: &mut Map<String, Value>) -> bool {
-    let word = word.strip_prefix("vrrp_").unwrap_or(word);
     let (key, value) = match word {
         "garp_master_repeat" => ("count", value.parse::<u64>().ok().map(|count| json!(count.clamp(1, 50)))),
         // 0 means that there is no second set.
@@ -212,7 +269,7 @@ pub fn read_garp_setting(word: &str, value: &str, keys: &mut Map<String, Value>)
 /// Makes one unit of the instances in a `vrrp_sync_group`.
 pub fn read_sync_group(
     block: &ConfigBlock,
-    host: &KeepalivedHost,
+    scripts: &[TrackScript],
     units: &mut Vec<VrrpUnit>,
     report: &mut ImportMessages,
 ) -> Option<VrrpUnit> {
@@ -222,42 +279,49 @@ pub fn read_sync_group(
     let mut rest = Vec::new();
     for line in &block.children {
         match line.keyword() {
+            "group" if !names.is_empty() => line.report_ignored("the first list counts", report),
             "group" => {
                 for line in &line.children {
                     names.extend(line.words.iter().map(|word| (word.as_str(), line)));
                 }
             }
-            // Some files leave out `group`.
-            word if !line.has_braces && units.iter().any(|unit| unit.name == word) => {
-                names.push((word, line))
-            }
             _ => rest.push(line),
         }
     }
+    if names.is_empty() {
+        block.report_ignored("it has no `group { ... }`", report);
+    }
+    let keeps_weights =
+        rest.iter().any(|line| ["sync_group_tracking_weight", "global_tracking"].contains(&line.keyword()));
     for (member, line) in names {
         let Some(at) = units.iter().position(|unit| unit.name == member) else {
-            let location = &line.location;
-            report.note(format!("{location}: the group {name} lists the unknown instance `{member}`"));
-            let comment = format!("{member} is not defined as a vrrp_instance in the imported files");
-            group.comments.push_unique(comment);
+            let why = "is not a vrrp_instance, or is already in a group";
+            report.note(format!("{}: `{member}` of the group {name} {why}", line.location));
+            group.comments.push(format!("{member} {why}"));
             continue;
         };
-        let unit = units.remove(at);
+        let mut unit = units.remove(at);
+        if !keeps_weights {
+            checks::remove_weighted(&mut unit, "in a sync group without sync_group_tracking_weight");
+        }
         if group.instances.is_empty() {
             (group.priority, group.is_master) = (unit.priority, unit.is_master);
         }
         group.merge(unit);
     }
+    // The group's own lines do not repeat those of its instances.
+    let mut own = VrrpUnit::default();
     let mut ignored = Vec::new();
     for line in rest {
         match line.keyword() {
             "track_script" | "track_process" | "track_interface" => {
-                checks::read_track_block(line, "", host, &mut group, report)
+                checks::read_track_block(line, "", scripts, &mut own, report)
             }
-            _ if group.notify.read_line(line, "GROUP", &name, group.priority, &mut group.comments) => {}
+            _ if own.notify.read_line(line, "GROUP", &name, 0, report) => {}
             word => ignored.push((line.text(), unsupported::reason(word))),
         }
     }
+    group.merge(own);
     comment_ignored_settings(&mut group.comments, &ignored);
     (!group.instances.is_empty()).then_some(group)
 }
@@ -265,30 +329,27 @@ pub fn read_sync_group(
 impl VrrpUnit {
     /// Adds another unit of the same host, which moves with this one from now on.
     pub fn merge(&mut self, other: Self) {
-        if !self.instances.is_empty() && self.keys.contains_key("mac") != other.keys.contains_key("mac") {
-            let with = if self.keys.contains_key("mac") { &self.name } else { &other.name };
-            self.comments.push_unique(format!(
-                "use_vmac was set in {with}; the virtual MAC now applies to all addresses of this item."
-            ));
+        let both_have_instances = !self.instances.is_empty() && !other.instances.is_empty();
+        for (key, setting) in [("mac", "use_vmac"), ("failback", "nopreempt or preempt_delay")] {
+            if both_have_instances && self.keys.contains_key(key) != other.keys.contains_key(key) {
+                let with = if self.keys.contains_key(key) { &self.name } else { &other.name };
+                self.comments.push(format!(
+                    "{setting} was set in {with}; `{key}` now applies to all addresses of this item."
+                ));
+            }
         }
         self.instances.extend(other.instances);
         self.addresses.extend(other.addresses);
-        self.routes.extend(other.routes);
-        self.rules.extend(other.rules);
+        self.routing.extend(other.routing);
         self.checks.extend_unique(other.checks);
         self.own_ips.extend(other.own_ips);
         self.peers.extend(other.peers);
         self.ignored_settings.extend(other.ignored_settings);
         self.notify.merge(other.notify);
-        self.comments.extend_unique(other.comments);
+        self.comments.extend(other.comments);
         for (key, value) in other.keys {
             match self.keys.get_mut(&key) {
                 None => drop(self.keys.insert(key, value)),
-                Some(Value::Array(own)) => {
-                    let new = value.as_array().into_iter().flatten();
-                    let new: Vec<_> = new.filter(|value| !own.contains(value)).cloned().collect();
-                    own.extend(new);
-                }
                 Some(own) if *own != value => {
                     self.comments.push_unique(format!("{}: {key} was {value} for {}", self.name, other.name));
                 }

@@ -55,7 +55,7 @@ pub fn build_systems(
                 new.push(value);
             } else {
                 report.note(format!("ignoring {ip} in {name}: already listed in an earlier item"));
-                comments.push_unique(format!("{ip} is omitted: it already belongs to an item above."));
+                comments.push(format!("{ip} is omitted: it already belongs to an item above."));
             }
         }
         add_item_settings(&draft, hosts, servers, &mut comments, &mut keys, report);
@@ -77,6 +77,7 @@ pub fn build_systems(
             let note = "notify: flip's systemd unit allows scripts to write only to /var/lib/flip. To log \
                         to /var/log, add `ReadWritePaths=/var/log` with `systemctl edit flip`.";
             comments.push_unique(note.to_owned());
+            addresses.settings.push(notify::timeout_setting());
         }
         keys.extend(notify.map(|notify| ("notify".to_owned(), notify)));
         report_split(&name, new.len(), &mut comments, report);
@@ -122,6 +123,7 @@ fn script_only_system(
     found.comments = comments;
     found.settings =
         notify::hook_keys(scripts).into_iter().map(|(key, value)| ConfigSetting::new(key, value)).collect();
+    found.settings.push(notify::timeout_setting());
     keys.shift_insert(0, "name".into(), name.into());
     found.items.push(ImportedItem { comments: Vec::new(), value: keys.into() });
     found

@@ -66,7 +66,8 @@ pub fn read(source: &SourceFile, host: &str) -> Result<PreprocessedLines> {
 impl PreprocessedLines {
     fn expand_file(&mut self, source: &SourceFile, host: &str, depth: usize) -> Result<()> {
         let name: Rc<str> = source.path.display().to_string().into();
-        let folder = source.path.parent().unwrap_or(Path::new(""));
+        let path = std::path::absolute(&source.path)?;
+        let folder = path.parent().unwrap_or(&path);
         let mut text = source.text.lines().zip(1..);
         while let Some((first, line)) = text.next() {
             let location = LineLocation { file: Rc::clone(&name), line };
@@ -84,17 +85,18 @@ impl PreprocessedLines {
             }
             let whole = whole.trim_end_matches('\\');
             self.variables.insert("_PWD".into(), folder.display().to_string());
-            if let Some(pattern) = include_pattern(whole) {
-                if depth >= MAX_EXPANSION_DEPTH {
-                    bail!("{location}: includes are nested more than {MAX_EXPANSION_DEPTH} levels deep");
-                }
-                match include::find(folder, pattern) {
-                    Ok(files) => files.iter().try_for_each(|file| self.expand_file(file, host, depth + 1))?,
-                    Err(why) => self.missing_includes.push(format!("{location}: {why:#}")),
-                }
-                continue;
-            }
-            self.expand_line(whole, &location, host, 0)?;
+            self.expand_line(whole, &location, host, depth)?;
+        }
+        Ok(())
+    }
+
+    fn include(&mut self, pattern: &str, location: &LineLocation, host: &str, depth: usize) -> Result<()> {
+        if depth >= MAX_EXPANSION_DEPTH {
+            bail!("{location}: includes are nested more than {MAX_EXPANSION_DEPTH} levels deep");
+        }
+        match include::find(Path::new(&*location.file).parent().unwrap_or(Path::new("")), pattern) {
+            Ok(files) => files.iter().try_for_each(|file| self.expand_file(file, host, depth + 1))?,
+            Err(why) => self.missing_includes.push(format!("{location}: {why:#}")),
         }
         Ok(())
     }
@@ -143,6 +145,8 @@ impl PreprocessedLines {
             }
         } else if replaced != text && replaced.contains('$') {
             self.expand_line(&replaced, location, host, depth + 1)?;
+        } else if let Some(pattern) = include_pattern(&replaced) {
+            self.include(pattern, location, host, depth)?;
         } else if !replaced.is_empty() {
             self.lines.push(ConfigLine { location: location.clone(), text: replaced });
         }

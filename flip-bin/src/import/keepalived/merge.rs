@@ -4,16 +4,16 @@
 //! an address, or an instance name and router id, are grouped into an [`ItemDraft`], which becomes one
 //! item.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
 
 use super::host::KeepalivedHost;
 use super::instance::{self, VrrpUnit};
 use super::items;
 use super::servers;
+use crate::import::ImportMessages;
 use crate::import::model::{ConfigSetting, ImportedCluster, hoist_common_settings};
 use crate::import::write::comment_ignored_settings;
-use crate::import::{ImportMessages, PushUnique};
 
 /// One item as each host describes it, with the index of that host.
 pub type ItemDraft = Vec<(usize, VrrpUnit)>;
@@ -23,8 +23,7 @@ pub fn merge(mut hosts: Vec<KeepalivedHost>, report: &mut ImportMessages) -> Imp
     let servers = servers::build_servers(&hosts, report);
     let mut drafts = group_units(&mut hosts);
     for (_, unit) in drafts.iter_mut().flatten() {
-        instance::attach_routes_and_rules(unit);
-        instance::report_unattached(unit, report);
+        instance::attach_routes_and_rules(unit, report);
     }
     let mut cluster = ImportedCluster { servers, ..ImportedCluster::default() };
     if hosts.len() == 1 && cluster.servers.len() == 1 {
@@ -109,10 +108,12 @@ fn group_units(hosts: &mut [KeepalivedHost]) -> Vec<ItemDraft> {
 
 /// Merges the comments of several hosts. A comment that only some hosts have is prefixed with their ids.
 pub fn merge_comments(hosts: &[(&str, &Vec<String>)], comments: &mut Vec<String>) {
-    for comment in hosts.iter().flat_map(|(_, host_comments)| *host_comments) {
-        let with = hosts.iter().filter(|(_, host_comments)| host_comments.contains(comment));
+    let sets: Vec<(&str, HashSet<_>)> = hosts.iter().map(|(id, own)| (*id, own.iter().collect())).collect();
+    let mut seen = HashSet::new();
+    for comment in hosts.iter().flat_map(|(_, own)| *own).filter(|comment| seen.insert(*comment)) {
+        let with = sets.iter().filter(|(_, own)| own.contains(comment));
         let ids: Vec<_> = with.map(|(id, _)| *id).collect();
         let all = ids.len() == hosts.len();
-        comments.push_unique(if all { comment.clone() } else { format!("{}: {comment}", ids.join(", ")) });
+        comments.push(if all { comment.clone() } else { format!("{}: {comment}", ids.join(", ")) });
     }
 }

@@ -22,9 +22,9 @@ mod strays;
 mod union;
 mod unsupported;
 
+use super::ImportMessages;
 use super::model::ImportedCluster;
 use super::source::{SourceFile, sanitize_id};
-use super::{ImportMessages, PushUnique};
 use anyhow::Result;
 use host::KeepalivedHost;
 
@@ -64,11 +64,11 @@ fn read_host(file: &SourceFile, name: Option<String>, report: &mut ImportMessage
     let mut host = host::read(&blocks, file.path.display().to_string(), report);
     strays::report_stray_addresses(&blocks, &mut host, report);
     for missing in lines.missing_includes {
-        host.comments.push_unique(format!("{missing}. Addresses in those files are not imported."));
+        host.comments.push(format!("{missing}. Addresses in those files are not imported."));
         report.lost_address(missing);
     }
     for problem in lines.problems {
-        host.comments.push_unique(problem.clone());
+        host.comments.push(problem.clone());
         report.note(problem);
     }
     let given_id = name.as_deref().or(host.router_id.as_deref());

@@ -7,29 +7,18 @@ use flip_core::hint::shell_quote;
 use serde_json::{Value, json};
 
 use super::blocks::ConfigBlock;
-use super::scripts::SHELL;
+use super::scripts::{SHELL, read_command};
 use super::unsupported;
-use crate::import::PushUnique;
+use crate::import::ImportMessages;
+use crate::import::model::ConfigSetting;
 
 /// The scripts of an instance or a group, by the state that starts them.
 #[derive(Clone, Debug, Default)]
 pub struct NotifyScripts {
-    calls: Vec<NotifyCall>,
-}
-
-#[derive(Clone, Debug)]
-struct NotifyCall {
-    state: NotifyState,
-    command: String,
-    /// The last argument of a script that is called for every state.
-    priority: Option<u32>,
-}
-
-/// Ignores the priority, which differs between hosts that run the same script.
-impl PartialEq for NotifyCall {
-    fn eq(&self, other: &Self) -> bool {
-        (self.state, &self.command) == (other.state, &other.command)
-    }
+    /// Commands for the shell.
+    calls: Vec<(NotifyState, String)>,
+    /// The keywords that have a script.
+    keywords: Vec<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,6 +26,7 @@ enum NotifyState {
     Master,
     Backup,
     Fault,
+    Stop,
 }
 
 /// The events of flip, and the states of keepalived. Like keepalived, flip also notifies a server
@@ -59,58 +49,56 @@ impl NotifyScripts {
         kind: &str,
         name: &str,
         priority: u32,
-        comments: &mut Vec<String>,
+        report: &mut ImportMessages,
     ) -> bool {
-        use NotifyState::{Backup, Fault, Master};
+        use NotifyState::{Backup, Fault, Master, Stop};
 
         let states: &[(NotifyState, &str)] = match line.keyword() {
             "notify_master" => &[(Master, "")],
             "notify_backup" => &[(Backup, "")],
             "notify_fault" => &[(Fault, "")],
-            "notify" => &[(Master, "MASTER"), (Backup, "BACKUP"), (Fault, "FAULT")],
+            "notify_stop" => &[(Stop, "")],
+            "notify" => &[(Master, "MASTER"), (Backup, "BACKUP"), (Fault, "FAULT"), (Stop, "STOP")],
             _ => return false,
         };
-        let script = line.word(1).unwrap_or_default().trim().trim_end_matches(';');
+        if self.keywords.iter().any(|known| known == line.keyword()) {
+            line.report_ignored("the first one counts", report);
+            return true;
+        }
+        let script =
+            read_command(line, report).iter().map(|word| shell_quote(word)).collect::<Vec<_>>().join(" ");
         if script.is_empty() {
             return true;
         }
+        self.keywords.push(line.keyword().to_owned());
         for &(state, word) in states {
-            let (command, priority) = match word {
-                "" => (script.to_owned(), None),
-                word => (format!("{script} {kind} {} {word}", shell_quote(name)), Some(priority)),
-            };
-            self.calls.push(NotifyCall { state, command, priority });
+            let arguments = format!(" {kind} {} {word} {priority}", shell_quote(name));
+            self.calls.push((state, format!("{script}{}", if word.is_empty() { "" } else { &arguments })));
         }
         if line.words.len() > 2 {
             let user = line.words[2..].join(" ");
             let reason = unsupported::reason("user");
-            comments.push_unique(format!("{} for the user {user}: {reason}", line.keyword()));
+            let unknown = "keepalived does not run the script if there is no such user";
+            report
+                .note(format!("{}: `{user}` is the user of the script: {reason}; {unknown}", line.location));
         }
         true
     }
 
     pub fn merge(&mut self, other: Self) {
-        self.calls.extend_unique(other.calls);
-    }
-
-    /// Returns the same scripts without the argument in which hosts always differ.
-    fn without_priority(&self) -> Self {
-        Self { calls: self.calls.iter().map(|call| NotifyCall { priority: None, ..call.clone() }).collect() }
+        self.calls.extend(other.calls);
     }
 
     fn commands(&self, state: NotifyState) -> String {
-        let mut line = String::new();
-        for call in self.calls.iter().filter(|call| call.state == state) {
-            // `;` may not follow `&`.
-            if !line.is_empty() {
-                line.push_str(if line.ends_with('&') { " " } else { "; " });
-            }
-            line.push_str(&call.command);
-            if let Some(priority) = call.priority {
-                line.push_str(&format!(" {priority}"));
-            }
+        let of = |state| {
+            let calls = self.calls.iter().filter(|(of, _)| *of == state);
+            calls.map(|(_, command)| command.as_str()).collect::<Vec<_>>().join("; ")
+        };
+        let (line, stop) = (of(state), of(NotifyState::Stop));
+        if state != NotifyState::Backup || stop.is_empty() {
+            return line;
         }
-        line
+        format!("case \"$FLIP_REASON\" in shutdown) {stop};; *) {line};; esac")
     }
 
     /// Returns the line for these events.
@@ -134,6 +122,16 @@ pub fn notify_value(hosts: &ScriptsByHost) -> Option<Value> {
     shell_program(hosts, |notify| notify.shell_case(&EVENT_STATES))
 }
 
+/// Returns the `timeout` of a system with scripts. It is finite because a script that never ends
+/// would keep the next one from starting.
+pub fn timeout_setting() -> ConfigSetting {
+    ConfigSetting::new("timeout", 300_000).with_comment(
+        "Unlike keepalived, flip runs the notify scripts of an item one after another, and ends them after \
+         this timeout. When flip stops, only the holder runs notify_stop, or notify_backup if there is none. \
+         Weights do not change the priority that `notify` gets.",
+    )
+}
+
 /// Returns the keys of a system whose items are nothing but their scripts.
 pub fn hook_keys(hosts: &ScriptsByHost) -> Vec<(&'static str, Value)> {
     let run =
@@ -144,16 +142,13 @@ pub fn hook_keys(hosts: &ScriptsByHost) -> Vec<(&'static str, Value)> {
     keys
 }
 
-/// Returns a program that runs the line of its host. None if all are empty.
+/// Returns a program that runs the line of its host. None if all are empty. A server without a file
+/// of its own runs the line of the first host.
 fn shell_program(hosts: &ScriptsByHost, line: impl Fn(&NotifyScripts) -> String) -> Option<Value> {
-    let first = hosts.iter().map(|(_, notify)| *notify).find(|notify| !line(notify).is_empty())?;
-    let alike = |notify: &NotifyScripts| line(&notify.without_priority());
-    let line = if hosts.iter().all(|(_, notify)| alike(notify) == alike(first)) {
-        line(first)
-    } else {
-        let lines = hosts.iter().map(|(id, notify)| (id, line(notify))).filter(|(_, line)| !line.is_empty());
-        let cases: Vec<_> = lines.map(|(id, line)| format!("{id}) {line};;")).collect();
-        format!("case \"$FLIP_NODE\" in {} esac", cases.join(" "))
-    };
-    Some(json!([SHELL, "-c", line]))
+    let first = line(hosts.first()?.1);
+    let others = hosts.iter().map(|(id, notify)| (id, line(notify))).filter(|(_, line)| *line != first);
+    let cases: String = others.map(|(id, line)| format!("{id}) {line};; ")).collect();
+    let line =
+        if cases.is_empty() { first } else { format!("case \"$FLIP_NODE\" in {cases}*) {first};; esac") };
+    (!line.is_empty()).then(|| json!([SHELL, "-c", line]))
 }

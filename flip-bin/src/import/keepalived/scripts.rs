@@ -3,99 +3,136 @@
 use flip_core::hint::shell_quote;
 use serde_json::{Value, json};
 
-use super::blocks::ConfigBlock;
+use super::blocks::{ConfigBlock, split_command};
 use super::unsupported;
-use crate::import::PushUnique;
-use crate::import::address::{self, seconds_to_millis};
+use crate::import::address::seconds_to_millis;
+use crate::import::{ImportMessages, PushUnique};
 
 /// Runs the commands that need a shell.
 pub const SHELL: &str = "/bin/sh";
+/// Finds a program in PATH.
+const ENV: &str = "/usr/bin/env";
 
-/// A `vrrp_script` or a `vrrp_track_process`.
-#[derive(Clone, Debug, Default)]
+/// A `vrrp_script`, a `vrrp_track_process` or a tracked interface.
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct TrackScript {
     pub name: String,
+    /// The keyword of the blocks that track it.
+    pub kind: &'static str,
+    /// Inverted only when a block tracks it.
     pub check: Value,
     pub comments: Vec<String>,
     /// Added to the VRRP priority. With 0, a failure puts the instance into the FAULT state.
     pub weight: i32,
-    /// Whether the check succeeds where the program fails.
+    /// Whether success counts as a failure, unless the line that tracks it says otherwise.
     pub inverted: bool,
 }
 
-/// Reads a `vrrp_script`.
-pub fn read_vrrp_script(block: &ConfigBlock) -> TrackScript {
+/// Returns the program and arguments of a `script` or `notify` line. keepalived splits the command
+/// itself, and starts it without a shell. Empty if keepalived ignores the line.
+pub fn read_command(line: &ConfigBlock, report: &mut ImportMessages) -> Vec<String> {
+    let words = split_command(line.word(1).unwrap_or_default());
+    let is_shell_syntax = |word: &String| {
+        word.trim_start_matches(['1', '2']).starts_with(['|', '&', '<', '>', '$', '`']) || word.ends_with(';')
+    };
+    let has_shell = words.iter().any(|word| word == "-c" || word.starts_with("</"));
+    let (location, text) = (&line.location, line.text());
+    if words.is_empty() {
+        line.report_ignored("no command, or a quote is not closed", report);
+    } else if !has_shell && words.iter().any(is_shell_syntax) {
+        report.note(format!(
+            "{location}: `{text}` looks meant for a shell, but keepalived starts it without one, and so does \
+             flip; use /bin/sh -c if it needs one"
+        ));
+    }
+    words
+}
+
+/// Reads a `vrrp_script`. None without a command.
+pub fn read_vrrp_script(block: &ConfigBlock, report: &mut ImportMessages) -> Option<TrackScript> {
     let name = block.word(1).unwrap_or_default().to_owned();
-    let mut found = TrackScript { name, ..TrackScript::default() };
+    let mut found = TrackScript { name, kind: "track_script", ..TrackScript::default() };
     let (mut interval, mut timeout, mut rise, mut fall) = (1000, None, 1, 1);
-    let mut command = String::new();
+    let mut command = Vec::new();
     for line in &block.children {
-        let value = line.word(1).unwrap_or_default();
+        let value = line.number(1);
+        let millis = |max| seconds_to_millis(if value == "0" { "1" } else { value }, 50, max);
+        if value.contains('.') && ["interval", "timeout"].contains(&line.keyword()) {
+            found.comments.push(format!("{}: keepalived 2.2.7 reads only whole seconds", line.text()));
+        }
         match line.keyword() {
-            "script" => command = line.words[1..].join(" "),
-            "interval" => interval = seconds_to_millis(value, 50, 3_600_000).unwrap_or(interval),
-            "timeout" => timeout = seconds_to_millis(value, 10, 600_000),
-            "rise" => rise = value.parse::<u32>().unwrap_or(rise).clamp(1, 1000),
-            "fall" => fall = value.parse::<u32>().unwrap_or(fall).clamp(1, 1000),
+            "script" => {
+                if line.words.len() > 2 {
+                    let why = "keepalived ignores arguments outside the quotes, and so does the import";
+                    report.note(format!("{}: `{}`: {why}", line.location, line.text()));
+                }
+                command = Some(read_command(line, report)).filter(|new| !new.is_empty()).unwrap_or(command);
+            }
+            "interval" => interval = millis(3_600_000).unwrap_or(interval),
+            "timeout" => timeout = millis(600_000).or(timeout),
+            "rise" => rise = value.parse::<u32>().unwrap_or(1).clamp(1, 1000),
+            "fall" => fall = value.parse::<u32>().unwrap_or(1).clamp(1, 1000),
             "weight" => {
                 found.weight = value.parse().unwrap_or(0);
-                found.inverted = line.word(2) == Some("reverse");
+                found.inverted |= line.word(2) == Some("reverse");
             }
             "init_fail" => found.comments.push_unique(
                 "init_fail: not needed; a check is never considered passing before its first run".into(),
             ),
-
             other => found.comments.push_unique(format!("{}: {}", line.text(), unsupported::reason(other))),
         }
     }
-    let mut check = command_check(&command, found.inverted);
-    check["interval"] = interval.into();
-    check["timeout"] = timeout.unwrap_or(interval.max(10)).into();
+    found.check = command_check(command.first()?, &command[1..]);
+    found.check["interval"] = interval.into();
+    found.check["timeout"] = timeout.unwrap_or(interval).into();
     if rise != 1 {
-        check["rise"] = rise.into();
+        found.check["rise"] = rise.into();
     }
-    check["fall"] = fall.into();
-    if !command.trim().is_empty() {
-        found.check = check;
-    }
-    found
+    found.check["fall"] = fall.into();
+    Some(found)
 }
 
-/// Reads a `vrrp_track_process`.
-pub fn read_track_process(block: &ConfigBlock) -> TrackScript {
+/// Reads a `vrrp_track_process`. None without a process.
+pub fn read_track_process(block: &ConfigBlock, report: &mut ImportMessages) -> Option<TrackScript> {
     let name = block.word(1).unwrap_or_default().to_owned();
-    let mut found = TrackScript { name, ..TrackScript::default() };
-    let mut match_flag = "-x";
+    let mut found = TrackScript { name, kind: "track_process", ..TrackScript::default() };
     let mut process = None;
+    // The end of the pattern, if it is for the command line and not for the name of the process.
+    let mut end = None;
     for line in &block.children {
-        match line.keyword() {
-            "process" => process = line.word(1).map(str::to_owned),
-            "weight" => {
-                found.weight = line.word(1).and_then(|word| word.parse().ok()).unwrap_or(0);
-                found.inverted = line.word(2) == Some("reverse");
+        match (line.keyword(), line.word(1)) {
+            ("process", Some(_)) if process.is_none() => process = Some(&line.words[1..]),
+            ("weight", _) if found.weight == 0 => {
+                found.weight = line.number(1).parse().unwrap_or(0);
+                found.inverted |= line.word(2) == Some("reverse");
             }
-            "full_command" => match_flag = "-f",
-            _ => found
-                .comments
-                .push_unique(format!("{}: flip only checks that the process is running", line.text())),
+            ("process" | "weight", _) => line.report_ignored("the first one counts", report),
+            ("full_command", _) => {}
+            ("param_match", None) => end = Some("$"),
+            ("param_match", Some("initial")) => end = Some("( |$)"),
+            ("param_match", Some("partial")) => end = Some(""),
+            _ => {
+                found.comments.push(format!("{}: flip only checks that the process is running", line.text()))
+            }
         }
     }
-    if let Some(process) = process {
-        let args = json!(["-c", format!("pgrep {match_flag} {}", shell_quote(&process))]);
-        found.check = json!({ "type": "exec", "command": SHELL, "args": args, "interval": 1000, "fall": 1 });
-        if found.inverted {
-            found.check = invert_check(&found.check);
-        }
-    }
-    found
+    let process = process?;
+    let is_full = block.children.iter().any(|line| line.keyword() == "full_command");
+    let end = end.or((process.len() > 1).then_some("$")).or(is_full.then_some("( |$)"));
+    // A dot matches itself too, and is easier to read without a backslash.
+    let escape = |pattern: String, c: char| pattern.replace(c, &format!("\\{c}"));
+    let pattern = "\\^$*+?()[{|".chars().fold(process.join(" "), escape);
+    let args = match end {
+        Some(end) => json!(["pgrep", "-f", format!("^{pattern}{end}")]),
+        None => json!(["pgrep", "-x", pattern]),
+    };
+    found.check = json!({ "type": "exec", "command": ENV, "args": args, "interval": 1000, "fall": 1 });
+    Some(found)
 }
 
 /// Returns the check that succeeds where this one fails.
 pub fn invert_check(check: &Value) -> Value {
-    let line = shell_command(check);
-    let inner = line.strip_prefix("! { ").and_then(|rest| rest.strip_suffix("; }"));
-    let line = inner.map_or_else(|| format!("! {{ {line}; }}"), str::to_owned);
-    with_shell_command(check.clone(), &line)
+    with_shell_command(check.clone(), &format!("! {{ {}; }}", shell_command(check)))
 }
 
 /// Makes `check` run the shell command `line`, with the same timing.
@@ -110,20 +147,17 @@ pub fn with_shell_command(mut check: Value, line: &str) -> Value {
 }
 
 /// Returns the check that an interface has a carrier.
-pub fn carrier_check(name: &str) -> Value {
-    let file = format!("/sys/class/net/{name}/carrier");
-    json!({ "type": "exec", "command": "/bin/grep", "args": ["-q", "1", file], "interval": 1000, "fall": 1 })
+pub fn carrier_check(name: &str) -> TrackScript {
+    let args = json!(["-q", "1", format!("/sys/class/net/{name}/carrier")]);
+    let check = json!({ "type": "exec", "command": "/bin/grep", "args": args, "interval": 1000, "fall": 1 });
+    TrackScript { name: name.to_owned(), kind: "track_interface", check, ..TrackScript::default() }
 }
 
-/// Returns a check that runs a command. A shell runs it if only a shell understands it.
-fn command_check(command: &str, inverted: bool) -> Value {
-    let command = command.trim();
+/// Returns a check that runs a program.
+fn command_check(program: &str, args: &[String]) -> Value {
     // A connection to a port, written for bash.
-    let port = command.trim_start_matches(['<', ' ', '>']).strip_prefix("/dev/tcp/");
-    if let Some((host, port)) = port.and_then(|rest| rest.split_once('/'))
-        && let Ok(port @ 1..) = port.trim().parse::<u16>()
-        && !inverted
-        && command.starts_with(['<', '>'])
+    if let Some((host, port)) = program.strip_prefix("</dev/tcp/").and_then(|rest| rest.split_once('/'))
+        && let Ok(port @ 1..) = port.parse::<u16>()
     {
         let mut check = json!({ "type": "tcp", "port": port });
         if !["127.0.0.1", "localhost"].contains(&host) {
@@ -131,18 +165,17 @@ fn command_check(command: &str, inverted: bool) -> Value {
         }
         return check;
     }
-    let plain = |c: char| c.is_alphanumeric() || " /._-+=:,@%".contains(c);
-    if command.starts_with('/') && command.chars().all(plain) && !inverted {
-        let mut words = command.split_whitespace();
-        let mut check = json!({ "type": "exec", "command": words.next() });
-        let args: Vec<_> = words.collect();
-        if !args.is_empty() {
-            check["args"] = json!(args);
-        }
-        return check;
+    let (command, args) = match program {
+        // The one form for which keepalived starts a shell: it tests whether a file can be opened.
+        _ if program.starts_with("</") => (SHELL, vec!["-c".to_owned(), program.to_owned()]),
+        _ if program.starts_with('/') => (program, args.to_vec()),
+        _ => (ENV, [&[program.to_owned()], args].concat()),
+    };
+    let mut check = json!({ "type": "exec", "command": command });
+    if !args.is_empty() {
+        check["args"] = json!(args);
     }
-    let command = if inverted { format!("! {{ {command}; }}") } else { command.to_owned() };
-    json!({ "type": "exec", "command": SHELL, "args": ["-c", command] })
+    check
 }
 
 /// Returns what a shell runs for a check.
@@ -153,16 +186,5 @@ pub fn shell_command(check: &Value) -> String {
         return format!("bash -c '</dev/tcp/{host}/{port}'");
     }
     let args = check.get("args").and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_str);
-    let args: Vec<_> = args.collect();
-    match args[..] {
-        ["-c", line] if text("command") == SHELL => line.to_owned(),
-        _ => std::iter::once(text("command")).chain(args).map(shell_quote).collect::<Vec<_>>().join(" "),
-    }
-}
-
-/// Reads the addresses of a `unicast_peer` block, from lines such as `10.0.0.2 min_ttl 5`.
-pub fn read_peers(block: &ConfigBlock) -> Vec<std::net::IpAddr> {
-    let words = block.children.iter().flat_map(|line| &line.words);
-    let addresses = words.filter_map(|word| address::parse(word));
-    addresses.filter(|(_, prefix)| prefix.is_none()).map(|(ip, _)| ip).collect()
+    std::iter::once(text("command")).chain(args).map(shell_quote).collect::<Vec<_>>().join(" ")
 }

@@ -3,8 +3,8 @@
 
 use super::blocks::ConfigBlock;
 use super::host::KeepalivedHost;
+use crate::import::ImportMessages;
 use crate::import::address::parse;
-use crate::import::{ImportMessages, PushUnique};
 
 /// Blocks whose lines begin with addresses that are not virtual IPs.
 const NON_VIP_BLOCKS: [&str; 10] = [
@@ -33,9 +33,9 @@ pub fn report_stray_addresses(
             });
             // Other words of a line, such as `smtp_server 10.0.0.9`, are no virtual addresses.
             if stray && (word == block.keyword() || block.keyword().starts_with("virtual_ipaddress")) {
-                let why = "not inside the `virtual_ipaddress` block of a vrrp_instance";
+                let why = "not inside the `virtual_ipaddress` block of a valid vrrp_instance";
                 report.lost_address(format!("{}: {word} is not imported: {why}", block.location));
-                host.comments.push_unique(format!("{word} ({}) is omitted: {why}.", block.location));
+                host.comments.push(format!("{word} ({}) is omitted: {why}.", block.location));
             }
         }
         report_stray_addresses(&block.children, host, report);

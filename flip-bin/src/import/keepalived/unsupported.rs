@@ -78,7 +78,7 @@ pub fn reason(word: &str) -> &'static str {
         "notify_fifo_script" | "vrrp_notify_fifo_script" | "lvs_notify_fifo_script" => FIFO,
         "notify_priority_changes" | "vrrp_notify_priority_changes" => FIFO,
         "track_file" | "track_bfd" | "vrrp_track_file" | "bfd_instance" | "vrrp_bfd" => TRACK,
-        "notify_stop" | "notify_deleted" => "use the `released` event instead",
+        "notify_deleted" => "not run; `notify` is told `released` when an item is removed",
         "notify_master_rx_lower_pri" => {
             "after a split brain, the server that keeps the item runs the `alive` hook again"
         }

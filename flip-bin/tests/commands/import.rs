@@ -155,6 +155,12 @@ fn links_announcements_and_repeated_scripts_keep_their_meaning() {
     assert!(config.contains("garp_master_delay 3: not recognized"), "{config}");
 }
 
+#[test]
+fn a_placeholder_in_braces_is_a_lost_address() {
+    let (code, _, said) = import_bytes("a.conf", b"vrrp_instance a {\nvirtual_ipaddress {\n{{ vip }}\n}\n}");
+    assert!(code == Some(1) && said.contains("a.conf:3: `{ ... }` is not an address"), "{said}");
+}
+
 /// Work that grows with the square of the size would take about a hundred times as long.
 #[test]
 fn the_time_of_an_import_grows_with_the_size_of_the_file() {

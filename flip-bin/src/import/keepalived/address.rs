@@ -37,6 +37,10 @@ pub fn read(
 ) -> Vec<VirtualAddress> {
     let mut found: Vec<VirtualAddress> = Vec::new();
     for line in &block.children {
+        // Usually the placeholder of a template, such as `{{ vip }}`.
+        if line.has_braces {
+            report.invalid_address("{ ... }", &line.location.to_string(), "10.0.0.9/24", comments);
+        }
         let mut words = line.words.iter().map(String::as_str).peekable();
         while let Some(word) = words.next() {
             let mut next = || words.next().unwrap_or_default().to_owned();
@@ -79,7 +83,6 @@ pub fn read(
                     let why = "not supported for individual addresses";
                     comments.push(format!("option {word} on {}: {why}", last.text));
                 }
-                "-" | "+" => {}
                 _ if parse(word).is_some() => {
                     comments.push(format!("{word}: imported, though keepalived reads one address per line"));
                     found.push(parse_virtual_address(word, line, comments, report))

@@ -156,7 +156,7 @@ pub fn split_command(command: &str) -> Vec<String> {
     tokenize(command, true).into_iter().filter_map(word).collect()
 }
 
-/// Returns the character for the escape sequence with which `text` begins, and the sequence's length.
+/// Returns the character of the escape sequence at the start of `text`, and the sequence's length.
 fn unescape(text: &str) -> (char, usize) {
     let (start, radix, max) = if text.starts_with('x') { (1, 16, usize::MAX) } else { (0, 8, 3) };
     let end = start + text[start..].chars().take(max).take_while(|c| c.is_digit(radix)).count();

@@ -201,8 +201,8 @@ pub fn attach_routes_and_rules(unit: &mut VrrpUnit, report: &mut ImportMessages)
         let (location, text) = (&line.location, line.text());
         match found.and_then(|keys| attach(addresses, &format!("{what}s"), line, keys, interface, home)) {
             Ok(()) if what == "route" => report.note(format!(
-                "{location}: `{text}`: unlike keepalived, flip fails to take over if the host has a route with \
-                 the same destination, table and metric; give that one a higher metric"
+                "{location}: `{text}`: unlike keepalived, flip fails to take over if the host has a route \
+                 with the same destination, table and metric; give that one a higher metric"
             )),
             Ok(()) => {}
             Err(why) => {
@@ -213,8 +213,8 @@ pub fn attach_routes_and_rules(unit: &mut VrrpUnit, report: &mut ImportMessages)
     }
 }
 
-/// Puts a route or rule beside the first address that fits, preferably in the network of the gateway,
-/// and else on the interface `home`.
+/// Puts a route or rule beside the first address that fits, preferably in the network of the
+/// gateway, and else on the interface `home`.
 fn attach(
     addresses: &mut [VirtualAddress],
     key: &str,

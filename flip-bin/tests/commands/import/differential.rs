@@ -537,7 +537,8 @@ fn an_import_means_what_keepalived_reads_or_says_so() {
     let mut failures = Vec::new();
     for seed in 0..seeds {
         let dir = tempfile::tempdir().unwrap();
-        let say = "#!/bin/sh\nline=\"${0##*/}'\"\nfor word; do line=\"$line '$word'\"; done\nprintf '%s\\n' \"$line\"\n";
+        let say = "#!/bin/sh\nline=\"${0##*/}'\"\nfor word; do line=\"$line '$word'\"; done\n\
+                   printf '%s\\n' \"$line\"\n";
         let pgrep = "#!/bin/sh\necho process \"$@\"\n";
         for (name, script) in [("say", say), ("say-a", say), ("say-b", say), ("pgrep", pgrep)] {
             fs::write(dir.path().join(name), script).unwrap();

@@ -249,7 +249,7 @@ impl AddressState {
     }
 
     /// Adds a route of an address. If its link has no route to the gateway, it retries with
-    /// `onlink` where the gateway must be on the link, and else on any link that reaches the gateway.
+    /// `onlink` where the gateway must be on the link, and else on any link that reaches it.
     fn add_route_of(&mut self, part: usize, wanted: &IpRoute, index: u32) -> io::Result<()> {
         let mut message = route_message(wanted, index, self.mark);
         match self.netlink.add_route(message.clone()) {

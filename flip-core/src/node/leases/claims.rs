@@ -265,7 +265,8 @@ impl NodeLeases {
                 let pending = self.pending_claims.entry(at).or_insert(PendingClaim::new(retry_at));
                 pending.note_refusal(wait, cx.now);
                 if pending.fast_retries == 0 {
-                    pending.retry_at = pending.retry_at.max(retry_at);
+                    let refused_until = pending.refused_until.unwrap_or(pending.retry_at);
+                    pending.retry_at = pending.retry_at.min(refused_until).max(retry_at);
                 }
                 cx.timers.set_earlier(NodeTimer::Lease, pending.retry_at);
             }

@@ -157,8 +157,10 @@ impl ReplicaManager {
             // An operator added the server, or it has lost its state dir.
             let running = base.cx.config.servers.with_id(&id);
             // Without a quorum, its entry may be from an earlier attempt that no majority has stored.
-            let is_member =
-                |at| base.cx.config.voters.contains(&at) || base.members.view.get(at).generation > 0;
+            let was_voter = base.cx.voting.set().is_some_and(|set| set.involves(&id));
+            let is_member = |at| {
+                was_voter || base.cx.config.voters.contains(&at) || base.members.view.get(at).generation > 0
+            };
             if known.addr == addr && !base.members.has_quorum && !running.is_some_and(is_member) {
                 return refused("this member has no quorum".into(), true);
             } else if known.addr == addr {

@@ -190,6 +190,16 @@ impl ChurnWorld {
         let is_second_founding = self.judge.sets.keys().any(|id| id.founding != set.founding.id);
         let known = self.judge.sets.entry(set.id()).or_insert_with(|| set.voters.clone()).clone();
         self.outcome.sets = self.judge.sets.len();
+        // Outside A7: an operator has removed the last server that had stored a set.
+        let has_other_set = |machine: &ChurnMachine| {
+            let stored = machine.disk.voter_state().and_then(|state| Some(state.source.set()?.founding.id));
+            let is_member = !machine.is_gone && !self.judge.may_be_removed(&machine.name);
+            is_member && stored.is_some_and(|founding| founding != set.founding.id)
+        };
+        let has_removal = self.machines.iter().any(|machine| self.judge.has_removal_request(&machine.name));
+        if is_second_founding && has_removal && !self.machines.iter().any(has_other_set) {
+            self.judge.is_forced = true;
+        }
         if known != set.voters {
             self.broken("V2", format!("set {} is both {} and {voters}", set.number, describe(&known)));
         } else if is_second_founding && !self.judge.is_forced && !self.judge.has_mixed_releases {

@@ -62,6 +62,14 @@ fn a_file_that_is_stored_together_with_a_note_takes_effect() {
 }
 
 #[test]
+fn cases_that_once_failed_keep_all_promises() {
+    // A refusal just before a quarantine ends; a former voter that returns without its disk.
+    for seed in [2_022_088, 2_044_683] {
+        assert_eq!(failure(&ChurnCase::draw(seed)), None, "{seed}");
+    }
+}
+
+#[test]
 fn a_member_without_a_quorum_lets_no_new_server_in() {
     let mut world = at_rest();
     world.partition(|at| at == 1 || at == 2, false);

@@ -338,9 +338,9 @@ pub enum TakeoverBlocker {
     Servers,
 }
 
-/// Returns the items that no server could take if their holder died, in listed order. Items that
-/// follow a role, such as that of a primary, are left out: other servers may have them once they
-/// get it.
+/// Returns the items that no server could take if their holder died, in listed order. A last
+/// resort whose checks fail does not count. For an item that follows a role, such as that of a primary,
+/// any live server does: it may have the item once it gets the role.
 #[must_use]
 pub fn unprotected_items(config: &Config, cluster: impl Into<ClusterState>) -> Vec<UnprotectedItem> {
     let state = cluster.into();
@@ -354,8 +354,7 @@ pub fn unprotected_items(config: &Config, cluster: impl Into<ClusterState>) -> V
             let mut holders =
                 state.present.items.get(&item_spec.id).into_iter().flat_map(|known| &known.holds);
             let Some(holder) = holders.find(live).copied() else { continue };
-            let follows_role = spec.checks.iter().chain(&item_spec.checks).any(Check::looks_for_role);
-            if item_spec.retired || follows_role {
+            if item_spec.retired {
                 continue;
             }
             let item = ItemRef { system, item };
@@ -391,7 +390,13 @@ fn takeover_blocker(
     if voters().filter(live).count() < needed {
         return Some(TakeoverBlocker::Quorum);
     }
-    (!others.any(|server| rules.may_hold(server, at.item))).then_some(TakeoverBlocker::Servers)
+    let follows_role = config.item_checks(at).any(Check::looks_for_role);
+    let fitness = |server| present.items.get(&item.id).and_then(|known| known.unfit.get(&server).copied());
+    let can_take = |server: usize| match follows_role {
+        true => live(&&server),
+        false => rules.may_hold(server, at.item) && fitness(server) != Some(Fitness::Unhealthy),
+    };
+    (!others.any(can_take)).then_some(TakeoverBlocker::Servers)
 }
 
 fn apply_what_if(

@@ -83,7 +83,10 @@ impl Status {
             return None;
         }
         let texts: Vec<_> = exposed.iter().map(|exposed| exposed.text.as_str()).collect();
-        let fine = "the remaining servers take over its items";
+        let fine = match self.items.iter().any(|item| !item.unhealthy_on.is_empty()) {
+            true => "the remaining servers take over its items, as far as they pass the checks by then",
+            false => "the remaining servers take over its items",
+        };
         Some(if texts.is_empty() { fine.to_owned() } else { texts.join("; ") })
     }
 }

@@ -10,8 +10,10 @@ use std::time::Duration;
 
 use crate::commands::output::pluralize;
 use crate::shared::durations::{format_age, format_millis};
+use crate::shared::printable;
 use crate::shared::remaining::active_servers;
 use flip_core::event::ItemState;
+use flip_core::hint::shell_operand;
 use flip_core::status::{
     AnnouncementStatus, CatalogStatus, CheckHealth, FederationStatus, HolderStatus, ItemStatus, MemberState,
     MemberStatus, PrivilegeStatus, SiteStatus, Status,
@@ -57,7 +59,7 @@ pub fn render(status: &Status, age: Duration, colour: bool, verbose: bool) -> St
     let view = if verbose { format!(", view {view}") } else { String::new() };
     let _ = writeln!(out, "{verdict}: {live} of {total} members live, {quorum}{view}, seen by {node}");
     if let Some(problems) = status.problem_summary() {
-        let _ = writeln!(out, "because {problems}");
+        let _ = writeln!(out, "because {}", printable(&problems));
     }
     if let Some(consequence) = status.if_one_more_dies() {
         let _ = writeln!(out, "if one more server dies: {consequence}");
@@ -87,7 +89,7 @@ pub fn render(status: &Status, age: Duration, colour: bool, verbose: bool) -> St
     if !status.hints.is_empty() {
         out.push('\n');
         for hint in &status.hints {
-            let _ = writeln!(out, "{} {hint}", colourize("hint:", Some(YELLOW), colour));
+            let _ = writeln!(out, "{} {}", colourize("hint:", Some(YELLOW), colour), printable(hint));
         }
     }
     if let Some(catalog) = status.catalog.as_ref().filter(|catalog| verbose || !catalog.complete) {
@@ -271,21 +273,27 @@ pub fn describe_trial(item: &ItemStatus) -> String {
 pub fn items_table(status: &Status, age: Duration) -> Vec<Vec<TableCell>> {
     let mut rows = Vec::new();
     let mut failing_counts: BTreeMap<[String; 3], usize> = BTreeMap::new();
+    let is_healthy = status.healthy();
     for item in &status.items {
         let is_held = !active_servers(&item.holders).is_empty();
         for mut row in item_rows(item, &status.node, age) {
             // The answering server has a row of its own for what failed.
             let hooks_fail_remotely =
                 row[NOTES_COLUMN].0 == HOOKS_FAIL_NOTE && row[HOLDER_COLUMN].0 != status.node;
+            let server = status.members.iter().find(|member| member.id == row[HOLDER_COLUMN].0);
+            let own = format!("{}/{}", item.system, item.item);
+            let problem =
+                server.and_then(|it| it.troubles.get(&own).or_else(|| it.troubles.get(&item.system)));
             if row[NOTES_COLUMN].0 == "unhealthy" || hooks_fail_remotely {
-                let server = status.members.iter().find(|member| member.id == row[HOLDER_COLUMN].0);
-                let own = format!("{}/{}", item.system, item.item);
-                let problems = server.map(|member| &member.troubles);
-                let problems =
-                    problems.and_then(|problems| problems.get(&own).or_else(|| problems.get(&item.system)));
-                row[NOTES_COLUMN].0.extend(problems.map(|why| format!(": {why}")));
+                row[NOTES_COLUMN].0.extend(problem.map(|why| format!(": {why}")));
             }
-            let group = (is_held && row[STATE_COLUMN].0 == "failing")
+            // A server reports every failing check as a problem, except one for a role.
+            let is_standby = is_healthy && problem.is_none() && row[STATE_COLUMN].0 == "failing";
+            if is_standby && row[NOTES_COLUMN].0.starts_with("unhealthy") {
+                row[STATE_COLUMN] = TableCell("standby".to_owned(), Some(DIM));
+                row[NOTES_COLUMN].0.replace_range(.."unhealthy".len(), "does not have the role");
+            }
+            let group = (is_held && ["failing", "standby"].contains(&&*row[STATE_COLUMN].0))
                 .then(|| [SYSTEM_COLUMN, HOLDER_COLUMN, NOTES_COLUMN].map(|column| row[column].0.clone()));
             if let Some(group) = &group {
                 *failing_counts.entry(group.clone()).or_default() += 1;
@@ -347,7 +355,9 @@ fn item_rows(item: &ItemStatus, me: &str, age: Duration) -> Vec<Vec<TableCell>> 
             }
             [] if !item.unhealthy_on.is_empty() => "unhealthy on all live servers",
             [] => "no live server is eligible",
-            wanted => &format!("assigned to {}; see flip why {}", wanted.join(", "), item.item),
+            wanted => {
+                &format!("assigned to {}; see flip why {}", wanted.join(", "), shell_operand(&item.item))
+            }
         };
         rows.push(row(styled("-", RED), styled("nowhere", RED), None, plain(note)));
     }
@@ -364,7 +374,7 @@ fn item_rows(item: &ItemStatus, me: &str, age: Duration) -> Vec<Vec<TableCell>> 
             times => format!("{times} times: "),
         };
         let again = failure.retry_ms.map_or_else(String::new, |retry| {
-            let (wait, name) = (format_remaining(retry, age), &item.item);
+            let (wait, name) = (format_remaining(retry, age), shell_operand(&item.item));
             format!("; retrying in {wait}; to retry now, run flip retry {name}")
         });
         let note = format!("{times}{}{again}", failure.error);
@@ -372,7 +382,8 @@ fn item_rows(item: &ItemStatus, me: &str, age: Duration) -> Vec<Vec<TableCell>> 
         rows.push(row(plain(me), styled(state, colour), None, styled(&note, colour)));
     }
     if let Some(server) = &item.unclean_on {
-        let note = format!("verify that the item is released, then run flip confirm-released {}", item.item);
+        let name = shell_operand(&item.item);
+        let note = format!("verify that the item is released, then run flip confirm-released {name}");
         // This row replaces the server's own, less detailed one.
         rows.retain(|row| row[HOLDER_COLUMN].0 != *server);
         rows.push(row(styled(server, RED), styled("unclean", RED), None, styled(&note, RED)));
@@ -468,11 +479,12 @@ pub fn use_colour() -> bool {
     io::stdout().is_terminal() && !crate::shared::no_color()
 }
 
-/// Colours a text, but only on a terminal.
+/// Colours a text, but only on a terminal. The text's own control characters are replaced.
 pub fn colourize(text: &str, style: Option<&str>, colour: bool) -> String {
+    let text = printable(text);
     match style {
         Some(style) if colour => format!("\x1b[{style}m{text}\x1b[0m"),
-        _ => text.to_owned(),
+        _ => text,
     }
 }
 

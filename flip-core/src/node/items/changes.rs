@@ -14,10 +14,19 @@ impl Items {
     /// Returns why placement puts an item where it is.
     pub(crate) fn placement_reason(&self, base: &LowerLayers, at: ItemRef) -> Reason {
         let is_address = base.cx.config.item_at(at).ip.is_some();
+        // Its holder may have died away from its home, so that it now goes home.
+        let item = self.table.at(at);
+        let former = item.previous_owner.and_then(|id| base.cx.config.server_index(id));
+        let has_lost_holder =
+            item.was_held && former.is_some_and(|it| base.members.view.get(it).life == Liveness::Down);
+        let leaving = former.unwrap_or(base.cx.config.me);
         match self.table.home(at) {
             _ if !base.members.has_quorum => Reason::Isolated,
             Some(_) if self.is_at_recorded_stay(base, at) && !self.table.placed => Reason::Home,
-            Some(home) if base.gossip.is_drained(&base.cx, home) => Reason::Drain,
+            Some(_) if has_lost_holder => Reason::Failover,
+            Some(home) if [home, leaving].iter().any(|it| base.gossip.is_drained(&base.cx, *it)) => {
+                Reason::Drain
+            }
             Some(home) if base.gossip.is_inactive(&base.members, home) => Reason::Inactive,
             Some(home) if self.table.holders(at).contains(&home) => {
                 if self.table.placed && !self.table.at(at).newly_added {

@@ -5,10 +5,12 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 use super::ip::takes_part;
+use super::parsed::ParsedSystem;
 use super::parsed::{ParsedConfig, ParsedServer};
 use super::problem::Problems;
 use super::raw::abbreviate;
 use super::source::SourceLocation;
+use super::{EMBEDDED, NamedScript, handlers, reference};
 use super::{IsolationPolicy, Profile, federation, policy};
 use crate::base::quorum::majority;
 
@@ -34,6 +36,19 @@ pub(super) fn warn(parsed: &ParsedConfig, voters: usize, quorum: Option<usize>, 
              configured"
         );
         problems.warning(&profile.at, message, "use the \"fast\" profile, which sends fewer pings");
+    }
+}
+
+/// Warns of keys of a job that nothing reads.
+pub(super) fn warn_job_settings(system: &ParsedSystem, scripts: &[NamedScript], problems: &mut Problems) {
+    let is_job = handlers::is_run_handler(&handlers::alive_name(system), scripts)
+        && !system.config.iter().any(|setting| setting.key.value == EMBEDDED);
+    for item in system.items.iter().filter(|_| is_job) {
+        let keys = item.hook_settings.iter().flat_map(|settings| settings.keys());
+        for key in keys.filter(|key| !reference::keys_at(&["items"]).contains(&key.as_str())) {
+            let help = "remove this key; to pause a job, stop its `flip run` on all servers";
+            problems.warning(&item.name.at, format!("`{key}` has no effect on an item of `flip run`"), help);
+        }
     }
 }
 

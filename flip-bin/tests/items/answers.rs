@@ -107,3 +107,17 @@ fn a_recording_has_no_secrets_and_plays_without_the_server() {
         .unwrap();
     assert!(text(&check.stderr).contains("unknown key `pasword`"), "{}", text(&check.stderr));
 }
+
+#[test]
+fn the_first_script_of_the_manual_passes_its_test() {
+    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/scripts.md")).unwrap();
+    let mut blocks = page.split("\n~~~").skip(1).step_by(2).map(|block| block.split_once('\n').unwrap().1);
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::create_dir(dir.path().join("scripts")).unwrap();
+    for name in ["scripts/names.lua", "cluster.json", "takes.json"] {
+        std::fs::write(dir.path().join(name), blocks.next().unwrap()).unwrap();
+    }
+    let args = blocks.next().unwrap().strip_prefix("flip hook run --config cluster.json ").unwrap();
+    let (ended, told) = hook_run(dir.path(), args);
+    assert!(ended == 0 && told.contains("the name is moving"), "{told}");
+}

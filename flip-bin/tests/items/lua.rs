@@ -43,7 +43,7 @@ impl Example {
         }
         let config = std::fs::read_to_string(from.join("cluster.json")).unwrap();
         let config = config.replace(shared, dir.path().to_str().unwrap());
-        let config = config.lines().filter(|line| !line.starts_with("//")).collect::<String>();
+        let config = config.lines().filter(|line| !line.trim_start().starts_with("//")).collect::<String>();
         let config: Value = serde_json::from_str(&config).unwrap();
         // The ports come from this config, everything else from the example.
         let local = Local::prepare(flip(), servers, 0, &[], Map::new()).unwrap();

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use flip_core::config::bounds::OBSERVE_INTERVAL;
 use mlua::thread::ThreadStatus;
-use mlua::{Function, MultiValue, Value};
+use mlua::{MultiValue, Value};
 
 use super::api::ApiContext;
 use super::engine::{EngineContext, EngineSetup};
@@ -63,9 +63,9 @@ pub(super) fn inspect(script: &Script) -> Option<(Form, ScriptShape)> {
     };
     sandbox.meter.finish();
     let mut names = Vec::new();
-    for pair in table.pairs::<Value, Function>().take(100) {
+    for pair in table.pairs::<Value, Value>().take(100) {
         // Entries that are not functions are ignored.
-        if let Ok((Value::String(name), _)) = pair {
+        if let Ok((Value::String(name), Value::Function(_))) = pair {
             names.push(name.to_string_lossy());
         }
     }

@@ -261,11 +261,12 @@ impl Engine {
         let shared = Arc::clone(&self.shared);
         let attempt = self.run(async move {
             let mut spent = Duration::ZERO;
+            let has_diverged = || shared.recording.get().is_some_and(|it| it.has_diverged());
             loop {
                 let attempt = shared.execute(&call, &EntryPoint::Hook).await;
                 spent += attempt.report.wall + attempt.retry_after.unwrap_or_default();
                 match (attempt.retry_after, &attempt.report.result) {
-                    (Some(delay), Ok(ScriptOutcome::No(why))) if spent < call.timeout => {
+                    (Some(delay), Ok(ScriptOutcome::No(why))) if spent < call.timeout && !has_diverged() => {
                         let ScriptCall { script, system, item, .. } = &call;
                         let text = &format!("{why}; calling it again in {} ms", delay.as_millis());
                         shared.log.line(&ScriptLogLine {

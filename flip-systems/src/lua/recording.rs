@@ -63,6 +63,11 @@ impl Recording {
         self.is_replay
     }
 
+    /// Returns whether the script has sent a request that was not expected.
+    pub(super) fn has_diverged(&self) -> bool {
+        lock(&self.mismatch).is_some()
+    }
+
     /// Returns how the requests of the script differ from a recording that was played.
     #[must_use]
     pub fn mismatch(&self) -> Option<String> {

@@ -3,6 +3,10 @@
 //!
 //! The order matters. Globals that are set before `sandbox(true)` become read-only for scripts;
 //! code that is loaded after it has its own globals.
+//!
+//! A script that is out of time yields and is never resumed, which no `pcall` catches. The prelude
+//! replaces the library functions that cannot be interrupted. Creating the state takes most of the
+//! time of a short hook.
 
 use std::sync::Arc;
 

@@ -1,4 +1,8 @@
 //! Scripts, which are found by plain names in one directory and compiled once.
+//!
+//! A script runs once when it is read, because only that shows whether it returns functions or is
+//! the body of a hook. The API does nothing in that run, so `observe` and `announce` never run a
+//! body.
 
 use std::collections::BTreeMap;
 use std::fs::File;

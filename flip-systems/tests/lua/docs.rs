@@ -1,5 +1,5 @@
-//! Runs every example of `docs/scripts.md` that is fenced by backticks, and checks that every
-//! function of the API has one.
+//! Runs every example of `docs/scripts.md` and `examples.md` that is fenced by backticks, and checks
+//! that every function of the API has one.
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
@@ -17,7 +17,7 @@ use serde_json::json;
 use crate::support::net;
 use crate::support::net::ip;
 
-const PAGE: &str = include_str!("../../../docs/scripts.md");
+const PAGE: &str = concat!(include_str!("../../../docs/scripts.md"), include_str!("examples.md"));
 
 /// Every function in the notation of the examples.
 const API: [&str; 26] = [

@@ -5,6 +5,7 @@ mod api;
 mod cluster;
 mod commands;
 mod compat;
+mod docs;
 mod host;
 mod items;
 mod lab;

@@ -121,7 +121,7 @@ pub enum SystemCommand {
     Set(SetArgs),
     /// Removes a system with all its items.
     Remove {
-        /// The server's id or the system's name.
+        /// The system's name.
         name: String,
         #[command(flatten)]
         edit: EditArgs,

@@ -47,7 +47,8 @@ pub struct Cli {
 
 #[derive(Debug, Args)]
 pub struct DaemonArgs {
-    /// Id of this server in the config. Default: the config's `id`, else the host name.
+    /// Id of this server in the config. Default: the config's `id`, else the host name, else the
+    /// server whose `ip` this host has.
     #[arg(short = 'n', long, value_name = "ID")]
     pub id: Option<String>,
     #[command(flatten)]
@@ -106,13 +107,18 @@ pub enum CliCommand {
     ///
     /// Runs the daemon's logic in virtual time, and changes nothing on this host. For each item and
     /// kind of fault, prints the worst and the median time without a holder and with two holders, and
-    /// the number of moves.
+    /// the number of moves. `touched` counts the runs in which the fault affected the item; the other
+    /// columns are about those runs.
     ///
     /// Exit code: 0 done, 1 a guarantee of the config was violated, 2 errors in the config.
     Simulate(SimulateArgs),
     /// Shows members and items as the daemon on this host sees them.
     ///
-    /// Exit code: 0 healthy, 1 degraded, 2 no daemon.
+    /// The cluster is healthy if this server sees a quorum, all servers are up (or were stopped
+    /// cleanly) with the same config, none was down a moment ago, each item is active exactly where
+    /// it belongs or is served outside of flip, and no fault leaves an item without a standby.
+    ///
+    /// Exit code: 0 healthy, 1 degraded, 2 no daemon. With --vippy: 0 whenever a daemon answers.
     Status(StatusArgs),
     /// Lists the servers of the cluster with their state.
     ///
@@ -125,8 +131,8 @@ pub enum CliCommand {
     /// Lists the latest events; --follow also shows new ones.
     ///
     /// Events are numbered from the start of the daemon, which keeps the last 4096. The output
-    /// shows how many older ones were discarded. With --json, each line is one event as in the
-    /// manual, or {"lost": N}. Exit code: 0 done, 1 refused, 2 no daemon, or it exited.
+    /// shows how many older ones were discarded. With --json, each line is one event
+    /// (docs/events.md), or {"lost": N}. Exit code: 0 done, 1 refused, 2 no daemon, or it exited.
     Events(EventsArgs),
     /// Shows how long addresses were unreachable or on two servers.
     ///
@@ -136,8 +142,8 @@ pub enum CliCommand {
     Outages(OutagesArgs),
     /// Checks whether this server holds an item, for scripts: `flip holds reports && run-reports`.
     ///
-    /// Prints only errors. Exit code: 0 held, 1 not held or no such item, 2
-    /// no daemon.
+    /// The item may move right afterwards, so use `flip run` for a job that must not run twice.
+    /// Prints only errors. Exit code: 0 held, 1 not held or no such item, 2 no daemon.
     Holds(HoldsArgs),
     /// Runs a command only while this server holds an item: `flip run reports -- make-reports`.
     ///
@@ -229,7 +235,7 @@ pub enum CliCommand {
     Unfreeze(EditArgs),
     /// Switches from another tool to flip, or back, without an outage.
     ///
-    /// In a trial, another tool holds the addresses, and flip only observes (docs/coming-from.md).
+    /// In a trial, another tool holds the addresses, and flip only observes (docs/keepalived.md).
     #[command(subcommand)]
     Trial(TrialCommand),
     /// Shows and changes the sites of a federation.

@@ -246,7 +246,7 @@ fn check_host_items(config: &Config, problems: &mut Vec<HostProblem>) {
         let name = &spec.items[item].name;
         let message = format!("{found} of item {name} is already set up on this host outside of flip");
         let help = "no server can acquire the item until this address is removed. If another tool manages \
-            the address, see docs/coming-from.md; otherwise remove it from the host's network configuration, \
+            the address, see docs/keepalived.md; otherwise remove it from the host's network configuration, \
             or remove the item";
         problems.push(HostProblem::warning(path, message, help));
     }

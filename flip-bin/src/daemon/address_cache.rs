@@ -1,6 +1,9 @@
 //! Caches the addresses of this server and its peers across restarts. The hosts or the config may
 //! have other addresses by then, and a cluster that was never edited has no catalog that records
 //! the old ones.
+//!
+//! A name is resolved at the start, and again while its server does not answer: after 1 s at first,
+//! and every minute in the end.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};

@@ -230,8 +230,8 @@ impl Program for DaemonHooks {
                 tracing::warn!("{missing}");
             }
             self.turns.missing_privileges_hint = missing;
-            self.turns.checks_paused = node.config().checks_pause;
         }
+        self.turns.checks_paused = node.config().checks_pause;
         // The API itself keeps one receiver.
         if self.status_updates.receiver_count() <= 1 {
             self.turns.last_published = None;

@@ -1,6 +1,9 @@
 //! Reloads the scripts, the API's tokens and certificates, and the config. All scripts are compiled
 //! and checked before they replace the old ones together. Then the new config is compared with the
 //! running one, and the differences are applied.
+//!
+//! So scripts that belong together change together. Changed plugins start first, and running calls
+//! keep their old script.
 
 use std::sync::{Arc, Mutex};
 

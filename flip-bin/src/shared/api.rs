@@ -34,6 +34,22 @@ pub struct ErrorBody {
 }
 
 /// The details of an error.
+///
+/// | status | `code` | meaning |
+/// | --- | --- | --- |
+/// | 400 | `bad_json`, `bad_query`, `bad_path`, `bad_header`, `bad_request` | malformed |
+/// | 401, 403 | `unauthorized`, `forbidden`, `wrong_origin` | not allowed |
+/// | 404, 405 | `not_found`, `method_not_allowed` | no such thing, or no such method for it |
+/// | 408 | `timeout` | the body did not arrive within 10 s |
+/// | 409 | `refused`, `ambiguous` | the cluster's rules forbid it, or several systems match |
+/// | 413 | `too_large` | the body is larger than 1 MiB |
+/// | 415 | `unsupported_media_type` | the body is not declared as JSON |
+/// | 421 | `wrong_host` | the `Host` is not listed in `admin.hosts` |
+/// | 422 | `invalid` | the body has a wrong value or an unknown field |
+/// | 503 | `ending`, `too_many_streams` | the daemon is stopping, or too many streams are open |
+/// | 503 | `no_voice` | the leader of this site cannot be reached |
+/// | 504 | `late` | the daemon did not answer in time; check the result before you retry |
+/// | 504 | `unacknowledged` | the edit applies, but no majority saved it in time; do not repeat it |
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ErrorDetail {
     /// A machine-readable code, such as `not_found`.

@@ -1,5 +1,6 @@
 //! Events: everything that happens on a node, as one closed enum. The log, the counters, the status
-//! and the event streams are made from it.
+//! and the event streams are made from it. `docs/events.md` is generated from the first paragraph
+//! of each variant's doc comment.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -71,7 +72,9 @@ pub enum Event {
         reason: AbstainReason,
     },
     /// The clocks of this node and of a server that holds leases drift apart faster than leases
-    /// allow (assumption A1).
+    /// allow.
+    ///
+    /// This breaks assumption A1.
     ClockDiffers {
         /// Position of the server.
         server: usize,
@@ -91,6 +94,7 @@ pub enum Event {
     /// This node sees a quorum again.
     QuorumSeen,
     /// The event loop of this node was late, because the process was stopped, suspended or starved.
+    /// The log leaves out repetitions, and counts them in `left_out`.
     Stalled {
         /// The delay.
         late: Duration,
@@ -108,7 +112,9 @@ pub enum Event {
         /// Position of the server.
         server: usize,
     },
-    /// This node runs a new config. Positions in later events refer to it.
+    /// This node runs a new config.
+    ///
+    /// Positions in later events refer to it.
     ConfigChanged {
         /// The differences, for the operator.
         what: String,
@@ -118,7 +124,8 @@ pub enum Event {
     /// This server has no quorum, and is not in the config of the servers that have one. It holds
     /// nothing until it is added there.
     Outside,
-    /// An item changed its state on this node.
+    /// An item changed its state on this node. The record of an item that is active or released
+    /// also has `cause`, and after a failover `after_ms`.
     Item {
         /// The item.
         item: ItemRef,
@@ -429,7 +436,7 @@ pub enum CaseCause {
 /// Why a voter withholds its vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AbstainReason {
-    /// It has two-way contact with fewer than quorum - 1 other servers.
+    /// It has two-way contact with too few other servers to form a quorum.
     NoContact,
     /// Its own event loop stalled within the window of the case.
     Stalled,
@@ -509,13 +516,14 @@ pub enum Reason {
     Failover,
     /// Its home shut down gracefully.
     Leave,
-    /// Its home is back.
+    /// Its home is back, or it was given another home.
     Failback,
-    /// It was here already: the node found it when it started, or another server had it too.
+    /// It was here already: the node found it when it started, another server had it too, or its
+    /// `notify` program is new.
     Adopted,
     /// This node shuts down.
     Shutdown,
-    /// Something other than flip removed it.
+    /// Something other than flip added or removed it.
     Drift,
     /// There is no quorum, and no reachable server holds it (`"isolated": "take"`).
     Isolated,

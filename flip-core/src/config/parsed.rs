@@ -249,7 +249,7 @@ settings! {
         /// The servers that may hold its items, unless an item has its own `servers`.
         servers: Option<Vec<LocatedValue<String>>> = "servers", Optional(constraints::ServerIds),
             r#"["web1", "web2"]"#, default_text "all servers that list the system in `systems`";
-        /// More addresses, which [etcd](addresses.md#addresses-from-etcd) or a
+        /// More addresses, which [etcd](coming-from.md#addresses-from-etcd) or a
         /// [script](scripts.md#pools) lists. They come and go with their entries there.
         pool: Option<ParsedPool> = "pool", Optional(Custom("an object", pool::read)),
             r#"{"etcd": ["http://10.0.0.5:2379"]}"#;
@@ -273,7 +273,7 @@ settings! {
                 bounds::ARP_WITNESS.start(), bounds::ARP_WITNESS.end()), policy::read_arp_witness)),
             r#""veto:60""#;
         /// Another tool has the items, and flip [only reports what it would
-        /// do](coming-from.md#trial): all rules apply, and no hook does anything. `flip trial end`
+        /// do](keepalived.md#trial): all rules apply, and no hook does anything. `flip trial end`
         /// and `flip trial begin` set it. `"both"` is for the moment in between: both tools have
         /// the items.
         trial: TrialMode = "trial", Custom("`true`, `false`, or `\"both\"`", read_trial), "true",

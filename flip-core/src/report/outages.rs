@@ -15,6 +15,10 @@
 //!
 //! A missing response does not count while the probing server has no quorum. For the items of a
 //! trial, the same rules show what would have happened with flip.
+//!
+//! The time of a server's death is known to within a `gossip_interval`. If only a daemon is dead,
+//! the time until the takeover is unknown, for a minute at most; a host that has the address when
+//! its next daemon starts had it in between.
 
 mod classify;
 mod evidence;

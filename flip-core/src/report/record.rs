@@ -1,7 +1,7 @@
 //! Records: events as the log, plugins, event streams and their clients get them. They have names
 //! instead of positions, numbers with their units, and a sentence for the operator.
 //!
-//! Only this module turns an [`Event`] into text. `docs/events.md` has a table of all kinds.
+//! Only this module turns an [`Event`] into text. `docs/events.md` is generated from records.
 
 mod causes;
 mod describe;
@@ -31,7 +31,7 @@ pub struct Record {
     pub wall_ms: u64,
     /// Kind of the event. Its name does not change between releases: `member_down`.
     pub kind: Cow<'static, str>,
-    /// Importance for the operator.
+    /// Importance for the operator: `debug`, `info`, `warning` or `error`.
     pub level: EventLevel,
     /// The event in plain words, without the names and numbers in the other fields.
     pub text: Cow<'static, str>,
@@ -75,7 +75,8 @@ pub struct Record {
     /// Number of ballots or live members that are needed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quorum: Option<u64>,
-    /// A duration or delay that belongs to the event, ms.
+    /// A duration or delay that belongs to the event, ms. After a failover: how long no server had
+    /// the item.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub after_ms: Option<f64>,
     /// The delay of this process, or the length of the machine's suspend, ms.

@@ -131,7 +131,8 @@ pub fn findings(host: &HostNetwork, config: &Config) -> Vec<HostFinding> {
                 let Some(nic) = named else { continue };
                 let finding = |(text, help)| HostFinding { item: Some((at, place)), text, help };
                 let mut report = |problem: Option<Problem>| found.extend(problem.map(finding));
-                let is_routed = !part.routes.is_empty() || !part.rules.is_empty();
+                let is_routed =
+                    !part.routes.is_empty() || !part.rules.is_empty() || system.hooks.via.is_some();
                 report(check_subnet(host, nic, part.net, &items, system, is_routed));
                 report(check_dad(nic, ip));
                 report(check_ipv6_enabled(nic, part));

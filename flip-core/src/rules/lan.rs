@@ -23,6 +23,9 @@
 //! A switch may block a port for half a minute after link-up (spanning tree). So after each start
 //! and each loss of the carrier, items that are elsewhere wait for a first answer. If nobody
 //! answers any server, they wait no longer than it takes to find that out.
+//!
+//! A server probes every 2 s, or every 10 s while it holds nothing in that network. If nobody
+//! answers any server after a link-up, items wait for 5 s at most.
 
 #[cfg(test)]
 mod tests;

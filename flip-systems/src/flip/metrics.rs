@@ -2,7 +2,7 @@
 //! happen; the current state is read from the node when metrics are collected.
 //!
 //! Labels are bounded by the config (servers, systems) and by fixed sets of values; items have no
-//! labels. `docs/metrics.md` has the table of all metrics, and a test compares it with this module.
+//! labels. `docs/metrics.md` is generated from the help texts.
 
 mod failover;
 
@@ -98,15 +98,15 @@ series! {
          (granted, refused, expired)";
 
     // The current state.
-    members: GaugeFamily = "members", "Servers by state, as seen by this node";
-    member_up: GaugeFamily = "member_up", "1 when the server is up, 0 when it is not, by server";
+    members: GaugeFamily = "members", "Servers by state (unknown, up, suspect, down, left), as seen here";
+    member_up: GaugeFamily = "member_up", "1 when the server is up or only suspect, else 0, by server";
     items: GaugeFamily = "items", "Items by state and reporting server";
     items_wrong: GaugeFamily = "items_wrong",
         "Items in a faulty state, as seen by this node (unheld: no holder, held_twice: multiple holders, \
          unclean: release not confirmed)";
     items_exposed: GaugeFamily = "items_exposed",
-        "Items that no server could take over if their holder failed, by cause (trouble = a fault, operator \
-         = an operator action, config = the configuration)";
+        "Items that no server could take over if their holder failed, by cause (trouble: a fault, operator: \
+         the others are drained, stopped, starting or standbys, config: no other server is allowed)";
     quorum: Gauge = "quorum_seen", "1 when this node sees a quorum, 0 when it is isolated";
     voters_needed: Gauge = "quorum_size", "Votes needed to declare a server down";
     cases_open: Gauge = "cases_open", "Suspected server failures that are not yet resolved (open cases)";

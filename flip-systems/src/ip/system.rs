@@ -28,6 +28,10 @@ use flip_runtime::os::lock;
 /// How long killing connections may delay the removal of an address.
 const CONNECTION_KILL_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// How long an item waits for another tool's link with its MAC address. keepalived deletes it a second
+/// after the address.
+const FOREIGN_MACVLAN_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// The handler of `ip_up` and `ip_down`.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Ip;
@@ -135,6 +139,7 @@ impl System for IpSystem {
         Box::pin(async move {
             // The item may be coming back while its macvlan is still being deleted.
             manager.wait_for_macvlan_deletion(item).await;
+            manager.wait_for_free_mac(item, FOREIGN_MACVLAN_TIMEOUT.min(timeout / 2)).await;
             let probe = manager.probe_before_taking(item, reason);
             let (probed, ()) = tokio::join!(probe, manager.query_former_holder(item, reason));
             probed?;
@@ -257,6 +262,21 @@ impl System for IpSystem {
 }
 
 impl IpManager {
+    /// Waits until no link of another tool has the MAC address of an item that both manage.
+    async fn wait_for_free_mac(&self, item: usize, timeout: Duration) {
+        let is_taken = || {
+            let state = self.lock();
+            let mut own = state.addresses_of(item).iter().filter_map(|part| part.macvlan.as_ref());
+            own.any(|own| {
+                state.links.values().any(|it| it.up && it.mac == Some(own.mac) && it.name != own.name)
+            })
+        };
+        let deadline = tokio::time::Instant::now() + timeout;
+        while is_taken() && tokio::time::Instant::now() < deadline {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    }
+
     /// Returns the state of the ip systems on a bus, if one of them is open.
     pub(crate) fn on_bus(bus: &Bus) -> Option<Arc<Self>> {
         lock(&bus.ip_state).as_ref()?.upgrade()?.downcast().ok()

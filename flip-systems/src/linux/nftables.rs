@@ -119,8 +119,6 @@ pub(crate) enum NftExpression<'a> {
         map: &'a str,
         /// The MAC address of the device.
         own: [u8; 6],
-        /// The index of the device.
-        device: u32,
         /// True to forward a copy, and also deliver the frame locally.
         copy: bool,
     },
@@ -393,7 +391,7 @@ impl NftExpression<'_> {
                 load_payload(bytes, NFT_PAYLOAD_LL_HEADER, ETHER_SOURCE_OFFSET, 6, second);
                 lookup(bytes, set, false);
             }
-            Self::Forward { version, map, own, device, copy } => {
+            Self::Forward { version, map, own, copy } => {
                 meta_equals(bytes, libc::NFT_META_IIFTYPE, &ethernet);
                 load_payload(bytes, NFT_PAYLOAD_LL_HEADER, ETHER_TYPE_OFFSET, 2, NFT_REG_1);
                 equals(bytes, &version.ether_type());
@@ -407,7 +405,8 @@ impl NftExpression<'_> {
                 write_payload(bytes, NFT_PAYLOAD_LL_HEADER, ETHER_DESTINATION_OFFSET, 6, None);
                 load_immediate(bytes, &own);
                 write_payload(bytes, NFT_PAYLOAD_LL_HEADER, ETHER_SOURCE_OFFSET, 6, None);
-                load_immediate(bytes, &device.to_ne_bytes());
+                // A saved ruleset that names a device does not load before that device exists.
+                meta(bytes, libc::NFT_META_IIF);
                 let (name, attribute) =
                     if copy { ("dup", NFTA_DUP_SREG_DEV) } else { ("fwd", NFTA_FWD_SREG_DEV) };
                 put_expression(bytes, name, |data| put_int(data, attribute, NFT_REG_1));

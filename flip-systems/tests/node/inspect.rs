@@ -241,7 +241,7 @@ fn names(text: &str) -> BTreeSet<String> {
 }
 
 #[test]
-fn what_docs_dashboards_and_alerts_name_exists_and_all_is_documented() {
+fn what_docs_dashboards_and_alerts_name_exists() {
     on_runtime(async {
         let nodes = three().await;
         let text = nodes[0].metrics().await.unwrap();
@@ -254,17 +254,11 @@ fn what_docs_dashboards_and_alerts_name_exists_and_all_is_documented() {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
         let read =
             |path: &str| std::fs::read_to_string(root.join(path)).unwrap_or_else(|e| panic!("{path}: {e}"));
-        let docs = names(&read("docs/metrics.md"));
-        let missing: Vec<_> = families
-            .iter()
-            .filter(|name| !docs.contains(*name) && !docs.contains(&format!("{name}_total")))
-            .collect();
-        assert!(missing.is_empty(), "docs/metrics.md says nothing of {missing:?}");
         for path in [
             "examples/monitoring/flip-alerts.yml",
             "examples/monitoring/flip-dashboard.json",
             "examples/monitoring/README.md",
-            "docs/metrics.md",
+            "docs/monitoring.md",
         ] {
             let named = names(&read(path));
             // The daemon adds those of sites, and a test of the federation looks at them.

@@ -148,7 +148,7 @@ pub async fn reload(State(api): State<ApiState>, QueryParams(query): QueryParams
     await_command(RELOAD_TIMEOUT, async { run.await.unwrap_or(Err(CommandError::Ended)) }).await
 }
 
-/// Shows what `POST` would change, without changing anything.
+/// Shows what `POST` would change, without changing anything. Not for readers.
 #[utoipa::path(
     get, path = "/v1/reload", tag = "operate",
     responses((status = 200, body = CommandResponse, description = "the pending changes"), ErrorResponses),

@@ -50,6 +50,13 @@ pub struct EditRequestBody {
 
 /// Changes the catalog of the cluster. The response shows whether a majority has saved the change,
 /// or only this server.
+///
+/// ```json
+/// {"edits": [
+/// {"set_item": {"system": "ip", "value": "192.0.2.9/24@eth0", "new": true}},
+/// {"move_item": {"system": "ip", "item": "192.0.2.9/24", "to": "web2"}}
+/// ]}
+/// ```
 #[utoipa::path(
     post, path = "/v1/edit", tag = "edit",
     request_body = EditRequestBody,
@@ -132,7 +139,7 @@ fn find_files(value: &Value, under: &[&str], found: &mut BTreeSet<String>) {
 }
 
 /// The catalog of the cluster: servers, systems and items in the form of a config file, and the
-/// origin of each.
+/// origin of each. Not for readers.
 #[utoipa::path(
     get, path = "/v1/catalog", tag = "edit",
     responses((status = 200, body = Listing, description = "servers, systems and items"), ErrorResponses),

@@ -30,8 +30,13 @@ pub struct EventsQuery {
 /// Events from a given number on, followed by new ones.
 ///
 /// Server-sent events: the id is the event's number, and the data is its record as JSON. A `lost`
-/// event reports how many were dropped because they were too old or the client too slow. An `error`
-/// event reports why the stream closes.
+/// event, `{"lost": 12}`, reports how many were dropped because they were too old or the client too
+/// slow; it has `null` if the requested number is from before the daemon's last start. The daemon
+/// keeps the last 4096 events, up to 4 MiB.
+///
+/// For all streams: an `error` event reports why the stream closes, such as `slow_reader` if the
+/// client has read nothing for 5 s. An idle stream sends a comment every 15 s. Readers may have 64
+/// streams open, and so may admins.
 #[utoipa::path(
     get, path = "/v1/events", tag = "look",
     params(

@@ -12,6 +12,9 @@
 //! Over TCP, two checks protect against browser attacks: `Host` must name this server (DNS
 //! rebinding), and `Origin` must not be another site (CSRF). Where no token is needed, a wrong one
 //! is ignored: it may be a proxy's password.
+//!
+//! A wrong `Flip-Token` gets 403 instead of 401. Unauthorized requests are only logged: the first
+//! 20, then every thousandth.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;

@@ -27,6 +27,9 @@ pub struct HealthResponse {
 }
 
 /// Checks whether the daemon answers at all.
+///
+/// The status is 200 if its event loop answers within a second. Load balancers may request this
+/// path and `/readyz` with HEAD or OPTIONS too, with any `Host`, and without a token.
 #[utoipa::path(
     get, path = "/healthz", tag = "health",
     responses((status = 200, body = HealthResponse, description = "the daemon is responsive"), ErrorResponses),

@@ -1,5 +1,5 @@
-//! The HTTP API: on the Unix socket, and over TCP if it is configured. `docs/api.md` describes how
-//! to use it.
+//! The HTTP API: on the Unix socket, and over TCP if it is configured. `docs/api.md` is generated
+//! from the OpenAPI document, and so from the doc comments of the handlers and their types.
 //!
 //! ```text
 //!  listen ─► guard (authentication, rights, auditing)  ─┬──────────► routes ─► Handle ─► the loop
@@ -175,7 +175,14 @@ impl ApiContext {
 #[openapi(
     info(
         title = "flip",
-        description = "Inspects and changes a running cluster. Each response shows the view of the server that sends it.",
+        description = "Each response shows the view of the server that sends it. Names in a path are \
+            percent-encoded; the name of an item may also have a plain `/`. Every requested change is \
+            recorded as an `asked` event.\n\n\
+            With the prefix `/v1/federation`, a request goes to the federation instead of this cluster, \
+            except for streams. `POST /v1/run/{item}` is internal to `flip run`, and may change.\n\n\
+            Each socket accepts 128 connections. When TCP has no room, connections older than 1 s are \
+            closed, except streams and those with an admin token. The head of a request may have about \
+            64 KiB and must arrive within 5 s. A client that reads nothing for 10 s is disconnected.",
         license(name = "Apache-2.0 OR MIT", identifier = "Apache-2.0 OR MIT"),
     ),
     components(schemas(ErrorBody, ErrorDetail))

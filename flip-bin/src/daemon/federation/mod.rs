@@ -209,12 +209,13 @@ impl FederationHandle {
     pub fn metrics(&self) -> String {
         let current = lock(&self.0.last_sites);
         let sites = || current.iter().flat_map(|sites| &sites.sites);
-        let mut text = String::from("# HELP flip_site_up 1 if the site is up\n# TYPE flip_site_up gauge\n");
+        let mut text =
+            String::from("# HELP flip_site_up 1 if the site is up, by site\n# TYPE flip_site_up gauge\n");
         // Writing to a string does not fail.
         for site in sites() {
             let _ = writeln!(text, "flip_site_up{{site=\"{}\"}} {}", site.name, u8::from(site.is_up()));
         }
-        text += "# HELP flip_site_items global items that the site holds\n# TYPE flip_site_items gauge\n";
+        text += "# HELP flip_site_items Global items held, by site\n# TYPE flip_site_items gauge\n";
         for site in sites() {
             let _ = writeln!(text, "flip_site_items{{site=\"{}\"}} {}", site.name, site.items.len());
         }

@@ -189,6 +189,9 @@ impl Gossip {
         Ok(match (set, is_unchanged) {
             (true, true) => format!("{id} is already drained"),
             (false, true) => format!("{id} is not drained"),
+            (true, false) if cx.config.rules.drained_as_last_resort => format!(
+                "{id} is drained: until you run `flip undrain {id}`, it holds only items that no other server can"
+            ),
             (true, false) => {
                 format!(
                     "{id} is drained: its items move to other servers, and it receives no items until you \

@@ -11,7 +11,7 @@ use crate::base::event::ItemState;
 use crate::base::id::ItemRef;
 use crate::base::limits;
 use crate::base::time::Time;
-use crate::config::{ReleaseMechanism, SystemKind};
+use crate::config::SystemKind;
 use crate::io::HookAction;
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
@@ -39,7 +39,7 @@ impl Items {
     /// Asks the driver to call `observe` if that is due, or sets the timer for it.
     pub(crate) fn monitor(&mut self, base: &mut LowerLayers, at: ItemRef) {
         let (system, now) = (&base.cx.config.systems[at.system], base.cx.now);
-        if system.release == ReleaseMechanism::Kernel && system.hooks.via.is_none() {
+        if !system.has_script() {
             return;
         }
         let is_active = self.table.at(at).state == ItemState::Active;

@@ -6,6 +6,10 @@
 //! by the datagrams that arrive. A server that is never heard may be down, have another address, or
 //! be behind a firewall. If its daemon accepts a TCP connection, datagrams go there by TCP too. If
 //! it answers them, a firewall blocks UDP; if not, it may also refuse this node.
+//!
+//! Where UDP is blocked, servers use TCP after some seconds, and return to UDP when it has worked
+//! for a minute. With several networks TCP uses the first address; while that is down, long
+//! messages are sent as UDP fragments.
 
 use std::net::SocketAddr;
 

@@ -8,6 +8,7 @@ use super::{EventLevel, Record, fractional_millis};
 use crate::base::event::{AbstainReason, CaseCause, Event, ItemState, Reason, Refusal};
 use crate::config::{Config, IsolationPolicy, format_mac};
 use crate::io::HookAction;
+use crate::report::shell::shell_operand;
 
 /// Returns a record with a kind, a level and a text only.
 fn plain(kind: &'static str, level: EventLevel, text: impl Into<Cow<'static, str>>) -> Record {
@@ -15,8 +16,9 @@ fn plain(kind: &'static str, level: EventLevel, text: impl Into<Cow<'static, str
 }
 
 impl Record {
-    /// Creates the record of a site of the federation that went up or down. The node fills in the
-    /// sequence number and time.
+    /// A site of the federation went up or down.
+    ///
+    /// The node fills in the sequence number and time of the record.
     #[must_use]
     pub fn site(name: &str, up: bool) -> Self {
         let record = match up {
@@ -26,10 +28,11 @@ impl Record {
         Self { server: Some(name.to_owned()), on: Some(up), ..record }
     }
 
-    /// Creates the record that no server could take some items if their holder died, with the items
-    /// and the reasons as `text`; or, if that is empty, that others could take them again.
-    /// `is_fault` is false if the cause is planned, such as a drain. The node fills in the sequence
-    /// number and time.
+    /// No server could take some items if their holder died, or others could take them again. The
+    /// level is `info` if the cause is planned, such as a drain.
+    ///
+    /// `text` names the items and the reasons, and is empty if there are none any more. `is_fault` is
+    /// false for a planned cause. The node fills in the sequence number and time of the record.
     #[must_use]
     pub fn standby(text: String, is_fault: bool) -> Self {
         if text.is_empty() {
@@ -184,6 +187,9 @@ pub(super) fn event_record(event: &Event, config: &Config) -> Record {
                     plain("item", Error, "failed to release the item in time: it may still be active")
                 }
                 ItemState::Active => plain("item", Info, "item is active here"),
+                ItemState::Standby if *from == ItemState::Failing => {
+                    plain("item", Info, "this server is eligible for the item again")
+                }
                 ItemState::Standby => plain("item", Info, "item was released on this server"),
                 ItemState::Acquiring => plain("item", Debug, "item is being acquired"),
                 ItemState::Releasing => plain("item", Debug, "item is being released"),
@@ -208,6 +214,8 @@ pub(super) fn event_record(event: &Event, config: &Config) -> Record {
         Event::Drift { item, present, times } => {
             let text = if *present {
                 "item is unexpectedly present on this host: removing it"
+            } else if config.systems[item.system].has_script() {
+                "item is missing: running `alive` again"
             } else {
                 "item was removed by another program: restoring it"
             };
@@ -233,7 +241,7 @@ pub(super) fn event_record(event: &Event, config: &Config) -> Record {
         }
         Event::Unclean { server, item, unclean } => {
             let record = if *unclean {
-                let name = &config.systems[item.system].items[item.item].name;
+                let name = shell_operand(&config.systems[item.system].items[item.item].name);
                 let text = format!(
                     "item may still be active on the member, so failover is blocked; make sure that the item \
                      is released there, then run: flip confirm-released {name}"

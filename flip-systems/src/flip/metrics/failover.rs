@@ -47,8 +47,10 @@ pub(super) struct FailoverMetrics {
 impl FailoverMetrics {
     pub(super) fn new(registry: &mut Registry) -> Self {
         let phases = HistogramFamily::new_with_constructor(duration_histogram);
-        let help = "Duration of each failover phase, as seen by this node (detection, agreement, hook, \
-            announce, total)";
+        let help = "Duration of each failover phase, as seen by this node (detection: from the failed \
+            server's last message to this node's vote, agreement: from there to the verdict, hook: the alive \
+            hook, announce: until another server confirms the item, total: from the last message until the \
+            item is active)";
         registry.register_with_unit("failover", help, Unit::Seconds, phases.clone());
         for phase in PHASES {
             drop(phases.get_or_create(&labels(&[("part", phase)])));

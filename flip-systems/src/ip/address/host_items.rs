@@ -4,6 +4,10 @@
 //! The kernel's entry for such an address is called the *host copy*. It comes from the host's network
 //! configuration or from another tool, such as keepalived. [`host_items`] looks for them once, without a
 //! daemon; a running daemon reports each change to the core.
+//!
+//! If the daemon of such a host ends, the others probe before they take the item, and leave it
+//! alone while the host answers. When a host copy next to flip's own disappears, flip probes, and
+//! keeps its own if no other host answers.
 
 use std::io;
 

@@ -17,6 +17,9 @@
 //!
 //! `item` is an index into `AddressState::items`, and `part` is the index of one of the item's
 //! addresses in `AddressState::addresses`. A *sibling* is another flip daemon on the same host.
+//!
+//! The lifetimes of a group's addresses are renewed together; if one is gone by then, the others go
+//! too. After a restart, a complete group is kept and an incomplete one is removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -8,6 +8,10 @@
 //!
 //! A [`WantedAddress`] comes from the config. An [`InterfaceAddress`] is an entry in the kernel's list,
 //! which is called `actual` here. `part` is the position of an address among the wanted ones.
+//!
+//! It works on lists, so that tables can test it. A group goes to the kernel in one datagram, so
+//! none of its addresses waits for another. A partial group is taken down, because its addresses
+//! depend on each other and the missing ones may be up elsewhere.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

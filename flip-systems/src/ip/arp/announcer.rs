@@ -14,6 +14,10 @@
 //!
 //! `item` is an index into `AddressState::items`, and `part` is the index of one of the item's addresses
 //! in `AddressState::addresses`.
+//!
+//! An address is also announced after a repair, when its link gets a carrier or a new MAC address,
+//! when a server or the quorum returns, when the former holder has released it, and when another
+//! host answers for it. A holder stops announcing before it hands an item over.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

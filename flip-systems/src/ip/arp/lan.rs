@@ -4,6 +4,8 @@
 //!
 //! A *LAN* here is one network on one link. A *witness* is another server that is asked to resolve the
 //! same hosts: if it gets replies and this server gets none, this server is cut off.
+//!
+//! Silence alone moves nothing, because all hosts of that network may be off.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};

@@ -4,6 +4,10 @@
 //! an address can notify those that communicated with the former one. These reports are bounded and
 //! expire. They only decide to whom a frame is sent, so a wrong entry costs no more than that
 //! frame.
+//!
+//! A server reports at most 1,024 neighbours, remembers 8,192 for three intervals of `arp_cache`,
+//! and notifies 8,192 for one address. Only hosts in the address's subnet are notified: that of the
+//! item's prefix, or else the longest network of its interface.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

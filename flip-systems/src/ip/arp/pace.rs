@@ -18,6 +18,10 @@
 //!
 //! Other switches drop the excess instead, and may hit the same address in every round. So with many
 //! addresses, each gets one *slow repeat*, which is sent only after a pause in all other frames.
+//!
+//! IPv4 announcements alternate between a request and a reply, or send both if the config has an
+//! `announce`. At most half of `announce_rate` is sent at once. Deferrable frames wait until the
+//! port has sent fewer than seven ARP packets in a second.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;

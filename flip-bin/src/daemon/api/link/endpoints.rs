@@ -133,6 +133,9 @@ pub async fn list(State(api): State<ApiState>, QueryParams(query): QueryParams<I
 }
 
 /// Adds an endpoint to this server, as `POST /ips` does.
+///
+/// An endpoint with the plugin `arp` is an IP with the same id. Errors: 409 if the IP is assigned
+/// already, 422 for another plugin or an invalid IP.
 #[utoipa::path(
     post, path = "/endpoints", tag = "link",
     operation_id = "add_endpoint",

@@ -207,6 +207,9 @@ fn assigned_servers(catalog: &Catalog, config: &Config, system: &str, item: &Ite
 
 /// Adds an IP to this server; others take it over if this one fails. Once the same IP is added to
 /// several servers, only those may hold it.
+///
+/// Errors have LINK's form, `{"msg": …}`: 400 with `invalid json`, `invalid IP` or
+/// `IP already assigned` (to this server, to another item, or to an interface).
 #[utoipa::path(
     post, path = "/ips", tag = "link",
     params(IpSystemQuery),
@@ -344,6 +347,9 @@ fn holders(status: &Status, system: &str, item: &str) -> Vec<String> {
 }
 
 /// One IP.
+///
+/// Errors: 400 `invalid ID`, 404 `not found`. LINK's client is recognised by the header
+/// `User-Agent: Go-http-client/…`, over TCP and without a bearer token.
 #[utoipa::path(
     get, path = "/ips/{id}", tag = "link",
     params(("id" = String, Path, description = "as listed by GET /ips"), IpSystemQuery),
@@ -387,6 +393,8 @@ pub async fn version() -> Response {
 }
 
 /// Moves an IP from this server to another one, where it stays.
+///
+/// Errors: 400 if this server does not hold the IP, or no other server may.
 #[utoipa::path(
     post, path = "/ips/{id}/failover", tag = "link",
     params(("id" = String, Path, description = "as listed by GET /ips"), IpSystemQuery),
@@ -429,6 +437,8 @@ pub async fn lock(target: ItemRequest) -> LinkResult {
 }
 
 /// Replaces the checks of an IP that was added by this API.
+///
+/// The checks change on all servers. For any other IP, the status is 422.
 #[utoipa::path(
     patch, path = "/ips/{id}", tag = "link",
     params(("id" = String, Path, description = "as listed by GET /ips"), IpSystemQuery),

@@ -2,6 +2,9 @@
 //!
 //! A check is identified by its index in `HealthChecks::trackers`, and has one timer: it starts the next
 //! run, or times out the current one. The driver executes a run and reports to [`Items::on_check_done`].
+//!
+//! The interval varies by a tenth. At most 64 checks run at a time, and the others wait. A run
+//! during which the daemon was stopped or the machine slept is discarded and repeated.
 
 use std::time::Duration;
 

@@ -3,6 +3,12 @@
 //!
 //! `item` is an index into `AddressState::items`, and `part` is the index of one of the item's addresses
 //! in `AddressState::addresses`.
+//!
+//! Servers exchange their MAC addresses. An unknown one is first checked with the others, so a
+//! planned move may take five times `probe`. A host that also answers for two other addresses of
+//! the network is a proxy, not a conflict. A host behind a switch that drops its frames, or with
+//! the MAC address of a server, is not seen. `drop` items have no holder during a move, so they are
+//! probed only if they were nowhere before.
 
 mod decision;
 

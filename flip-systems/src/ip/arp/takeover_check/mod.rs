@@ -6,6 +6,13 @@
 //!
 //! `item` is an index into `AddressState::items`, and `part` is the index of one of the item's addresses
 //! in `AddressState::addresses`.
+//!
+//! The check comes half a second after an announcement. If a server cannot tell, the next one is
+//! asked, all of them three times, five seconds apart. Another interface of the holder counts as
+//! the holder, and a proxy ARP host does not count.
+//!
+//! Announcements are never acknowledged, and their sender cannot see what a switch or a former
+//! holder makes of them.
 
 mod protocol;
 

@@ -270,7 +270,7 @@ fn define_table(transaction: &mut NftTransaction, table: &str, device: &Ethernet
             IpVersion::V4 => (1, 3, PROBE_SOURCE_V4.into()),
             IpVersion::V6 => (58, 2, PROBE_SOURCE_V6.into()),
         };
-        let forward = |copy| Forward { version, map: former, own: device.mac.0, device: device.index, copy };
+        let forward = |copy| Forward { version, map: former, own: device.mac.0, copy };
         rule(&[IsIpVersion(version), HasSource(version, &octets(probe_source)), Accept]);
         rule(&[IS_TCP, HasSyn, IsIpVersion(version), AddConnection(version, young), Accept]);
         rule(&[IsIpVersion(version), IS_TCP, ConnectionIn(version, young), Accept]);

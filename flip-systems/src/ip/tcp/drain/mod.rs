@@ -16,6 +16,14 @@
 //!
 //! `item` is an index into `AddressState::items`, and `part` is the index of one of the item's addresses
 //! in `AddressState::addresses`.
+//!
+//! An operator sees the `netdev` table `flip-older` on the new holder, and a rule for the routing
+//! table 1718380912 on the former one. Both are restored if a firewall or systemd-networkd deletes
+//! them.
+//!
+//! A list of connections would have to cross the wire before the address moves, and would miss
+//! those that begin meanwhile. So the new holder forwards whatever did not begin there. The former
+//! holder accepts only TCP, so it answers no ARP without any filter.
 
 mod forwarder;
 pub(crate) mod hidden_address;

@@ -18,6 +18,10 @@
 //! once.
 //!
 //! All of this is best effort: a failure is logged once, and the address moves anyway.
+//!
+//! Each client is tickled three times in three seconds; one behind a NAT only while the NAT knows
+//! the connection. The lists hold 1,024 clients of one address and 131,072 in all, and cost at most
+//! 40 datagrams a second for each server.
 
 pub(crate) mod packet;
 mod page;

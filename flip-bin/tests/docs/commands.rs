@@ -1,0 +1,186 @@
+//! `docs/commands.md`, from `--help` of every command and the last sections of `flip man`.
+
+use std::process::Command;
+
+use super::{Page, code, sentence};
+use crate::support::{flip, text};
+
+/// A command, an argument or an option, with its description.
+type Entry = [String; 2];
+
+/// The output of `--help`.
+struct Help {
+    about: String,
+    usage: String,
+    /// The lists under their headings, such as `Options`.
+    lists: Vec<(String, Vec<Entry>)>,
+}
+
+impl Help {
+    fn of(command: &str) -> Self {
+        let output = flip_output(&format!("{command} --help"));
+        let (about, rest) = output.split_once("\nUsage: ").unwrap();
+        let (usage, rest) = rest.split_once("\n\n").unwrap();
+        let mut lists: Vec<(String, Vec<Entry>)> = Vec::new();
+        for line in rest.lines().filter(|line| !line.trim().is_empty()) {
+            let indent = line.len() - line.trim_start().len();
+            if indent == 0 {
+                lists.extend(line.strip_suffix(':').map(|heading| (heading.to_owned(), Vec::new())));
+                continue;
+            }
+            let (_, entries) = lists.last_mut().unwrap();
+            // In clap's long layout, the description has lines of its own, indented by ten.
+            if indent < 10 {
+                let (name, description) = line.trim().split_once("  ").unwrap_or((line.trim(), ""));
+                entries.push([name.to_owned(), describe(description)]);
+            } else {
+                let [_, description] = entries.last_mut().unwrap();
+                *description += &describe(line);
+            }
+        }
+        for (_, entries) in &mut lists {
+            entries.retain(|[name, _]| !["help", "-h, --help"].contains(&name.as_str()));
+        }
+        let usage = usage.lines().map(str::trim).collect::<Vec<_>>().join("\n");
+        Self { about: about.trim().to_owned(), usage, lists }
+    }
+
+    fn list(&self, heading: &str) -> Vec<Entry> {
+        self.lists.iter().filter(|(name, _)| name == heading).flat_map(|(_, list)| list.clone()).collect()
+    }
+
+    /// Adds the description and the usage to a page. The exit codes get a paragraph of their own.
+    fn add_to(&self, page: &mut Page) {
+        let about = link_pages(&sentence(&self.about)).replace(" Exit code:", "\n\nExit code:");
+        page.add(about.replace("Exit code:", "**Exit code:**"));
+        page.add(format!("```text\n{}\n```", self.usage));
+    }
+}
+
+fn flip_output(arguments: &str) -> String {
+    let output = Command::new(flip()).args(arguments.split_whitespace()).output().unwrap();
+    assert!(output.status.success(), "flip {arguments}: {}", text(&output.stderr));
+    text(&output.stdout)
+}
+
+/// Turns a line of an entry's description into Markdown that can be appended to the lines before it.
+fn describe(line: &str) -> String {
+    let line = line.trim();
+    for (mark, label) in [("[default: ", "Default"), ("[possible values: ", "Possible values")] {
+        if let Some((before, rest)) = line.split_once(mark) {
+            let (values, after) = rest.split_once(']').unwrap();
+            let values = super::code_list(values.split(", "));
+            return format!("{} {label}: {values}.{}", describe(before), describe(after));
+        }
+    }
+    match line.strip_prefix("- ").and_then(|value| value.split_once(':')) {
+        Some((value, meaning)) => format!("<br>{}: {}", code(value), sentence(meaning)),
+        None if line.is_empty() || line == "Possible values:" => String::new(),
+        None => format!(" {}", sentence(line)),
+    }
+}
+
+/// Turns `docs/run.md` into a link.
+fn link_pages(text: &str) -> String {
+    match text.split_once("docs/").and_then(|(before, rest)| Some((before, rest.split_once(".md")?))) {
+        Some((before, (name, after))) => format!("{before}[{name}.md]({name}.md){}", link_pages(after)),
+        None => text.to_owned(),
+    }
+}
+
+fn rows(entries: Vec<Entry>) -> impl Iterator<Item = Entry> {
+    entries.into_iter().map(|[name, description]| [code(&name), description.trim().to_owned()])
+}
+
+/// Options that many commands have, and that the page therefore lists once.
+struct SharedOptions {
+    link: &'static str,
+    options: Vec<Entry>,
+}
+
+fn add_command(page: &mut Page, command: &str, shared: &[SharedOptions]) {
+    let help = Help::of(command);
+    page.add(format!("{} flip {command}", if command.contains(' ') { "####" } else { "###" }));
+    help.add_to(page);
+    let mut entries = [help.list("Arguments"), help.list("Options")].concat();
+    let mut links = Vec::new();
+    for SharedOptions { link, options } in shared {
+        if options.iter().all(|option| entries.contains(option)) {
+            entries.retain(|entry| !options.contains(entry));
+            links.push(*link);
+        }
+    }
+    page.table(["argument", "meaning"], rows(entries));
+    if !links.is_empty() {
+        page.add(format!("It accepts the {}.", links.join(" and the ")));
+    }
+    for [name, _] in help.list("Commands") {
+        add_command(page, &format!("{command} {name}"), shared);
+    }
+}
+
+/// Adds sections of the manual page. Fails on a macro that it does not know.
+fn add_roff(page: &mut Page, roff: &str) {
+    let mut markdown = String::new();
+    let mut is_tag = false;
+    for line in roff.lines() {
+        let line = line.replace("\\-", "-").replace("\\fB", "`").replace("\\fI", "`").replace("\\fR", "`");
+        let (name, rest) = line.split_once(' ').unwrap_or((&line, ""));
+        match name {
+            ".SH" => markdown += &format!("\n## {}{}\n\n", &rest[..1], rest[1..].to_lowercase()),
+            ".SS" => markdown += &format!("\n### {rest}\n\n"),
+            ".PP" => markdown += "\n",
+            ".TP" => {}
+            ".B" | ".I" | ".BR" | ".IR" if is_tag => {
+                markdown += &format!("- {}: ", super::code_list(rest.split(" \", \" ")));
+            }
+            _ if name.starts_with('.') => panic!("cannot convert {line}"),
+            _ => markdown += &format!("{line}\n"),
+        }
+        is_tag = name == ".TP";
+    }
+    page.add(markdown.trim());
+}
+
+#[test]
+fn the_page_of_commands_is_current() {
+    let mut page = Page::new("Commands", "`flip --help` and `flip man`");
+    page.add(
+        "This page has the text of `flip COMMAND --help` for every command. `flip man | man -l -` shows it in \
+         a terminal. [The daemon](#the-daemon), [exit status](#exit-status), [signals](#signals) and \
+         [files](#files) are at the end.",
+    );
+    let top = Help::of("");
+    let (_, groups) = top.lists.split_last().unwrap();
+    for (group, commands) in groups {
+        let row = |[name, about]: &Entry| [format!("[`flip {name}`](#flip-{name})"), about.trim().to_owned()];
+        page.table([group, ""], commands.iter().map(row));
+    }
+
+    let connection = Help::of("metrics").list("Options");
+    let mut change = Help::of("leave").list("Options");
+    change.retain(|option| !connection.contains(option));
+    let shared = [
+        SharedOptions { link: "[options of changes](#options-of-changes)", options: change.clone() },
+        SharedOptions { link: "[connection options](#which-daemon-answers)", options: connection.clone() },
+    ];
+    for (group, commands) in groups {
+        page.add(format!("## {group}"));
+        for [name, _] in commands {
+            add_command(&mut page, name, &shared);
+        }
+    }
+    page.add(
+        "## Which daemon answers\n\nCommands ask the daemon on this host, unless an option selects another.",
+    );
+    page.table(["option", "meaning"], rows(connection));
+    page.add("## Options of changes");
+    page.table(["option", "meaning"], rows(change));
+    page.add("## The daemon");
+    top.add_to(&mut page);
+    page.table(["option", "meaning"], rows(top.list("Daemon options")));
+
+    let manual = flip_output("man");
+    add_roff(&mut page, &manual[manual.find(".SH SIGNALS").unwrap()..]);
+    page.assert_current("docs/commands.md");
+}

@@ -1,0 +1,43 @@
+//! `docs/metrics.md`, from the metrics of a running daemon.
+
+use flip_tests::local::free_port;
+use serde_json::json;
+
+use super::{Page, code, code_list, sentence};
+use crate::api::{One, secret};
+
+/// Returns the row of a metric, from its text after `# HELP `.
+fn row(family: &str) -> [String; 4] {
+    let (name, help) = family.lines().next().unwrap().split_once(' ').unwrap();
+    let kind = family.lines().find_map(|line| line.strip_prefix("# TYPE ")?.rsplit(' ').next()).unwrap();
+    let labels: Vec<_> = match family.lines().skip(1).find(|line| !line.starts_with('#')) {
+        Some(sample) => sample.split(['{', ',']).filter_map(|pair| Some(pair.split_once('=')?.0)).collect(),
+        // A site without a leader has no samples.
+        None => vec![help.rsplit_once(", by ").expect("a sample, or a help that names the label").1],
+    };
+    let suffix = if kind == "counter" { "_total" } else { "" };
+    [code(&format!("{name}{suffix}")), kind.to_owned(), code_list(labels), sentence(help)]
+}
+
+#[test]
+fn the_page_of_metrics_is_current() {
+    // Only a site of a federation has all metrics.
+    let keys = tempfile::tempdir().unwrap();
+    secret(keys.path(), "key", &"5a".repeat(32));
+    let site =
+        json!({"site": "s", "ip": "127.0.0.2", "port": free_port(), "key_file": keys.path().join("key")});
+    let daemon = One::start_until(json!({}), json!({"federation": site}), |status| status.has_quorum);
+    let mut rows: Vec<_> =
+        daemon.ask("GET", "/metrics", None).body.split("# HELP ").skip(1).map(row).collect();
+    rows.sort();
+
+    let mut page = Page::new("Metrics", "the help texts in `flip metrics`");
+    page.add(
+        "`flip metrics` prints these metrics, and `GET /metrics` of the [API](api.md) serves them to Prometheus.\n\
+         [Monitoring](monitoring.md#alerts) says which of them to alert on. Each daemon reports its own view, and its\n\
+         counters begin at 0 when it starts. No metric has a label for an item; `flip items` names those.\n\
+         [Events](events.md#reasons) explains the values of `cause` and `reason`.",
+    );
+    page.table(["metric", "type", "labels", "meaning"], rows);
+    page.assert_current("docs/metrics.md");
+}

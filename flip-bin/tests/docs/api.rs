@@ -114,7 +114,10 @@ fn the_page_of_the_api_is_current() {
          ```sh\ncurl --unix-socket /var/lib/flip/web1/flip.sock http://localhost/v1/status\n```",
     );
     page.add(text(&document["info"]["description"]));
-    page.add("Errors have a status of 400 or more and an [ErrorBody](#type-errorbody) with a [code](#type-errordetail).");
+    page.add(
+        "Errors have a status of 400 or more and an [ErrorBody](#type-errorbody) with a \
+         [code](#type-errordetail).",
+    );
 
     let mut operations = Vec::new();
     for (path, methods) in entries(&document["paths"]) {

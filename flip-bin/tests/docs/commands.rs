@@ -146,7 +146,8 @@ fn add_roff(page: &mut Page, roff: &str) {
 fn the_page_of_commands_is_current() {
     let mut page = Page::new("Commands", "`flip --help` and `flip man`");
     page.add(
-        "This page has the text of `flip COMMAND --help` for every command. `flip man | man -l -` shows it in \
+        "This page has the text of `flip COMMAND --help` for every command. `flip man | man -l -` shows \
+         it in \
          a terminal. [The daemon](#the-daemon), [exit status](#exit-status), [signals](#signals) and \
          [files](#files) are at the end.",
     );

@@ -234,7 +234,8 @@ fn the_page_of_events_is_current() {
 
     let mut page = Page::new("Events", "flip-core's `Event` and `Record`");
     page.add(
-        "The log, [`flip events`](commands.md#flip-events) and the [API](api.md#get-v1events) show the same events.\n\
+        "The log, [`flip events`](commands.md#flip-events) and the [API](api.md#get-v1events) show the \
+         same events.\n\
          Programs should go by `kind`, which stays the same between releases, and not by `text`.\n\
          A node or a member is a server, and a case is the suspicion that a server is down.",
     );
@@ -248,7 +249,10 @@ fn the_page_of_events_is_current() {
     page.table(["field", "meaning"], fields.into_iter().map(|(name, about)| [code(&name), about]));
     page.add("## States of an item\n\nThese are the values of `from` and `to`.");
     add_words(&mut page, "ItemState", ["state", "on this server"]);
-    page.add("## Reasons\n\nThese are the values of `reason` and `cause` in an `item` event, and of `flip.reason` in scripts.");
+    page.add(
+        "## Reasons\n\nThese are the values of `reason` and `cause` in an `item` event, and of \
+         `flip.reason` in scripts.",
+    );
     add_words(&mut page, "Reason", ["reason", "why the item comes or goes"]);
     add_words(&mut page, "CaseCause", ["`reason` of `case_opened`", "why the server is suspected"]);
     add_words(&mut page, "AbstainReason", ["`reason` of `abstained`", "why this server does not vote"]);

@@ -33,8 +33,10 @@ fn the_page_of_metrics_is_current() {
 
     let mut page = Page::new("Metrics", "the help texts in `flip metrics`");
     page.add(
-        "`flip metrics` prints these metrics, and `GET /metrics` of the [API](api.md) serves them to Prometheus.\n\
-         [Monitoring](monitoring.md#alerts) says which of them to alert on. Each daemon reports its own view, and its\n\
+        "`flip metrics` prints these metrics, and `GET /metrics` of the [API](api.md) serves them to \
+         Prometheus.\n\
+         [Monitoring](monitoring.md#alerts) says which of them to alert on. Each daemon reports its own \
+         view, and its\n\
          counters begin at 0 when it starts. No metric has a label for an item; `flip items` names those.\n\
          [Events](events.md#reasons) explains the values of `cause` and `reason`.",
     );

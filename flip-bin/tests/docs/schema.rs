@@ -45,9 +45,11 @@ fn nested(section: &str, key: &str) -> Option<Value> {
         ("servers" | "cluster", "config") => json!({"type": "object", "allOf": [reference("settings")]}),
         ("systems", "config") => json!({"type": "object"}),
         ("systems", "data") => array_of("items"),
-        ("systems", "pool") => {
-            json!({"if": {"required": ["script"]}, "then": reference("pool.script"), "else": reference("pool")})
-        }
+        ("systems", "pool") => json!({
+            "if": {"required": ["script"]},
+            "then": reference("pool.script"),
+            "else": reference("pool"),
+        }),
         ("systems" | "items", "checks") | ("ip-items", "first") | ("addresses", "routes" | "rules") => {
             array_of(key)
         }

@@ -262,13 +262,16 @@ impl System for IpSystem {
 }
 
 impl IpManager {
-    /// Waits until no link of another tool has the MAC address of an item that both manage.
+    /// Waits until no link of another tool has the virtual MAC address of an item on the same interface.
     async fn wait_for_free_mac(&self, item: usize, timeout: Duration) {
         let is_taken = || {
             let state = self.lock();
-            let mut own = state.addresses_of(item).iter().filter_map(|part| part.macvlan.as_ref());
-            own.any(|own| {
-                state.links.values().any(|it| it.up && it.mac == Some(own.mac) && it.name != own.name)
+            state.addresses_of(item).iter().any(|part| {
+                let Some((own, parent)) = part.macvlan.as_ref().zip(state.arp_link_of(part)) else {
+                    return false;
+                };
+                let mut siblings = state.links.values().filter(|link| link.parent == Some(parent.index));
+                siblings.any(|link| link.up && link.mac == Some(own.mac) && link.name != own.name)
             })
         };
         let deadline = tokio::time::Instant::now() + timeout;

@@ -87,6 +87,8 @@ async fn serve(request: Request<hyper::body::Incoming>) -> Result<Response<Full<
     let (status, body) = match request.uri().path() {
         "/health" => (200, "all is well".to_owned()),
         "/say" => (200, format!("{} {} {}", request.method(), header("host"), header("x-flip"))),
+        "/private" if header("authorization") == "Bearer right" => (200, String::new()),
+        "/private" => (401, String::new()),
         "/sick" => (503, "no".to_owned()),
         // lighttpd does this with a POST.
         "/strict" if header("content-length") == "-" => (411, String::new()),
@@ -252,6 +254,29 @@ fn tls_is_verified_unless_the_config_says_otherwise() {
         let tls = Some(CheckTls { name: None, ca_file: None, verify: false });
         let error = asked(HttpCheck { tls, ..http(plain, "/health") }).await.unwrap_err();
         assert!(error.starts_with("TLS handshake with 127.0.0.1 failed"), "{error}");
+    });
+}
+
+#[test]
+fn http_logs_in_with_a_client_certificate_or_the_current_token() {
+    on_runtime(async {
+        let (dir, authority) = (tempfile::tempdir().unwrap(), tls::Authority::new());
+        let port = http_server(Some(authority.server_for_own_clients(&["check.test"]))).await;
+        let ask = |identity| {
+            let tls = Some(CheckTls { name: None, ca_file: None, verify: false });
+            run_patiently(CheckKind::Http(Box::new(HttpCheck { tls, identity, ..http(port, "/health") })))
+        };
+        assert_eq!(ask(Some(authority.write_client(dir.path()))).await, Ok(()));
+        assert!(ask(None).await.is_err());
+
+        let (port, file) = (http_server(None).await, dir.path().join("token"));
+        let token_file = Some(file.to_str().unwrap().to_owned());
+        let check = HttpCheck { token_file, ..http(port, "/private") };
+        assert!(asked(check.clone()).await.unwrap_err().starts_with("cannot read "));
+        std::fs::write(&file, "expired\n").unwrap();
+        assert!(asked(check.clone()).await.unwrap_err().contains("401"));
+        std::fs::write(&file, "right\n").unwrap();
+        assert_eq!(asked(check).await, Ok(()));
     });
 }
 

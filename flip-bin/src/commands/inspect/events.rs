@@ -28,17 +28,25 @@ pub fn render(line: &str) -> anyhow::Result<String> {
 
 /// Formats a time as `2026-11-21T23:59:59.999Z`.
 pub fn format_utc(ms: u64) -> String {
-    // Howard Hinnant's `civil_from_days`. Its years begin in March, and its eras of 400 years in year 0.
-    let (days, rest) = (ms / 86_400_000 + 719_468, ms % 86_400_000);
-    let (era, day_of_era) = (days / 146_097, days % 146_097);
-    let year_of_era = (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let since_march = (5 * day_of_year + 2) / 153;
-    let (month, day) = ((since_march + 2) % 12 + 1, day_of_year - (153 * since_march + 2) / 5 + 1);
-    let year = era * 400 + year_of_era + u64::from(month <= 2);
+    let (days, rest) = (ms / 86_400_000, ms % 86_400_000);
+    let (mut year, mut day) = (1970, days);
+    let leap = |year: u64| year.is_multiple_of(4) && (!year.is_multiple_of(100) || year.is_multiple_of(400));
+    // Skips whole cycles of the calendar first, because the clock may be at any year.
+    let cycles = day / 146_097;
+    (year, day) = (year + cycles * 400, day - cycles * 146_097);
+    while day >= 365 + u64::from(leap(year)) {
+        day -= 365 + u64::from(leap(year));
+        year += 1;
+    }
+    let lengths = [31, 28 + u64::from(leap(year)), 31, 30, 31, 30, 31, 31, 30, 31, 30, 31];
+    let mut month = 0;
+    while day >= lengths[month] {
+        day -= lengths[month];
+        month += 1;
+    }
     let (hours, minutes, seconds) = (rest / 3_600_000, rest / 60_000 % 60, rest / 1000 % 60);
     let millis = rest % 1000;
-    format!("{year:04}-{month:02}-{day:02}T{hours:02}:{minutes:02}:{seconds:02}.{millis:03}Z")
+    format!("{year:04}-{:02}-{:02}T{hours:02}:{minutes:02}:{seconds:02}.{millis:03}Z", month + 1, day + 1)
 }
 
 #[cfg(test)]

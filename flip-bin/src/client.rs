@@ -31,6 +31,7 @@ use crate::paths;
 use crate::shared::api::{CommandResponse, ErrorBody, ErrorDetail, FEDERATION_PREFIX, UNACKNOWLEDGED};
 use crate::shared::certificates::read_certificates;
 use crate::shared::outcome::Failure;
+pub(crate) use crate::shared::percent_encode;
 
 /// The time limit for a response. The daemon's own limit for its event loop is shorter, so that its
 /// error arrives first.
@@ -321,13 +322,6 @@ pub fn parse_response<T: DeserializeOwned>(text: &str) -> ClientResult<T> {
     serde_json::from_str(text)
         .context("the daemon is running a different version of flip")
         .map_err(ClientError::NoDaemon)
-}
-
-/// Percent-encodes a name for use as one path segment.
-pub fn percent_encode(name: &str) -> String {
-    let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-~".contains(&byte);
-    let byte = |byte: u8| if plain(byte) { char::from(byte).to_string() } else { format!("%{byte:02X}") };
-    name.bytes().map(byte).collect()
 }
 
 impl TcpTarget {

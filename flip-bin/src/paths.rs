@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, bail};
 
 use crate::cli::StateArgs;
-use crate::client::percent_encode;
+use crate::shared::percent_encode;
 
 /// The state dir of root.
 pub const ROOT_STATE_DIR: &str = "/var/lib/flip";

@@ -9,22 +9,16 @@ use std::time::Duration;
 
 use flip_core::Time;
 use flip_core::config::Config;
-use flip_core::wire::filter::HeaderFilter;
 use tokio::net::TcpListener;
-use tokio::sync::{mpsc, watch};
 
 use crate::clock::{self, SuspendDetector, alarm::Alarm};
 use crate::net::networks::ExtraNetworks;
-use crate::net::stream::{self, StreamEvent};
+pub use crate::net::stream::FilterWatch;
+use crate::net::stream::{self, FrameSender};
 use crate::net::udp::{UdpEvent, UdpPort};
 
 /// A future whose type is erased.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
-/// The filter that the header of a frame must pass. The node may replace it.
-pub type FilterWatch = watch::Receiver<Arc<HeaderFilter>>;
-
-/// The channel by which the streams hand their results to the loop.
-pub type FrameSender = mpsc::Sender<StreamEvent>;
 
 /// The clock, random bytes, DNS and outgoing connections. They need no bound port.
 pub trait Environment: Send + Sync {

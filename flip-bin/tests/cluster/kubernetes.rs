@@ -130,8 +130,8 @@ fn the_address_is_there_before_the_first_api_server_and_follows_them() {
     let until_on = |host: usize| {
         wait_held(&lab, ADDRESS.into(), TIMEOUT, |held| *held == [host].into()).unwrap();
     };
-    // `kubeadm init` needs the address before there is any API server.
-    until_on(0);
+    // `kubeadm init` needs the address before there is any API server. All are equally unhealthy.
+    wait_held(&lab, ADDRESS.into(), TIMEOUT, |held| held.len() == 1).unwrap();
 
     // It may run on any server: the address comes to the only one that works.
     let mut servers = [None, Some(ApiServer::start(&lab, 1)), None];

@@ -5,8 +5,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 use super::ip::takes_part;
-use super::parsed::ParsedSystem;
-use super::parsed::{ParsedConfig, ParsedServer};
+use super::parsed::{ParsedConfig, ParsedServer, ParsedSystem};
 use super::problem::Problems;
 use super::raw::abbreviate;
 use super::source::SourceLocation;

@@ -419,7 +419,7 @@ pub struct ItemMoveSummary {
     pub server: String,
     /// The kind of move.
     pub what: MoveKind,
-    /// As in [`MoveSummary`].
+    /// The cause, as `reason` in events; none if the answering node cannot know it.
     pub trigger: Option<String>,
 }
 

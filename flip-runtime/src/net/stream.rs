@@ -22,15 +22,20 @@ use std::time::Duration;
 
 use flip_core::io::StreamFault;
 use flip_core::limits::{self, MAX_FRAME_LEN};
+use flip_core::wire::filter::HeaderFilter;
 use flip_core::wire::seal::HEADER_LEN;
 use socket2::Type;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
-use tokio::sync::oneshot;
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout};
 
 use self::limiter::{ConnectionLimiter, ConnectionPermit};
-use crate::environment::{FilterWatch, FrameSender};
+
+/// The filter that the header of a frame must pass. The node may replace it.
+pub type FilterWatch = watch::Receiver<Arc<HeaderFilter>>;
+/// The channel by which the streams hand their results to the loop.
+pub type FrameSender = mpsc::Sender<StreamEvent>;
 
 /// How long the length and the header of a request may take.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(1);

@@ -39,7 +39,7 @@ const FOLDERS: [Folder; 10] = [
     Folder {
         package: "flip-core",
         path: &["report"],
-        layers: &["link_compat", "status", "why", "counters outages trial", "record shell", "hint", "health"],
+        layers: &["link_compat shell", "status", "why", "counters outages trial", "record", "hint", "health"],
     },
     Folder {
         package: "flip-core",
@@ -64,7 +64,7 @@ const FOLDERS: [Folder; 10] = [
     Folder {
         package: "flip-systems",
         path: &[],
-        layers: &["linux", "net process", "system", "check ip run", "lua", "flip"],
+        layers: &["linux", "net", "process", "system", "check ip run", "lua", "flip"],
     },
     Folder {
         package: "flip-bin",
@@ -77,10 +77,10 @@ const FOLDERS: [Folder; 10] = [
         layers: &[
             "output",
             "export hook release simulate status",
-            "check dc demo inspect",
+            "check demo inspect",
             "pending run",
             "evict first_results operate top",
-            "edit key",
+            "dc edit key",
             "freeze trial",
         ],
     },

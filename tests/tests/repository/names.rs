@@ -10,7 +10,8 @@ const NOT_NOUNS: &str = "About After Again Alone Aside Before Begun Beside Both 
     Found From Given Gone Heard Held Here Kept Known Last Left Lost Made Met Near Next Now Older Once Other \
     Others Out Over Own Read Said Seen Sent Shown Still Taken Told Unseen Up What When Where Who Whose Why Young";
 /// Nouns that end like a participle.
-const NOUNS: &str = "Binding Encoding Feed Finding Listing Ping Ring Seed Setting Speed Timing Warning";
+const NOUNS: &str =
+    "Binding Encoding Feed Finding Listing Ping Recording Ring Seed Setting Speed Timing Warning";
 /// Words that are not the field's, each with what to write instead.
 const BANNED: [(&str, &str); 24] = [
     ("a slip", "a typo, a mistake"),

@@ -90,7 +90,7 @@ pub(crate) struct ClusterWorld {
     /// Results by requester.
     answers: BTreeMap<u64, Result<String, String>>,
     asked: u64,
-    events: Vec<(usize, Event)>,
+    pub(crate) events: Vec<(usize, Event)>,
     asker_of_conn: Option<usize>,
     /// The last answer to a server outside the cluster.
     reply: Option<Vec<u8>>,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::base::event::ItemState;
+use crate::base::event::{Event, ItemState, Reason};
 use crate::base::id::ItemRef;
 use crate::io::Command;
 use crate::node::replica::tests::ClusterWorld;
@@ -55,6 +55,11 @@ fn it_stays_until_its_holder_fails() {
     cluster.run(SECOND * 4);
     let others: Vec<_> = (0..3).filter(|at| *at != taken[0]).collect();
     assert_eq!(holders(&cluster, &others), [0]);
+    let reason = cluster.events.iter().rev().find_map(|(at, event)| match event {
+        Event::Item { item: X, to: ItemState::Acquiring, reason, .. } if *at == 0 => Some(*reason),
+        _ => None,
+    });
+    assert_eq!(reason, Some(Reason::Failover), "it goes home, but not by a planned move");
     cluster.start(taken[0]);
     cluster.run(LONG);
     assert_eq!(holders(&cluster, &[0, 1, 2]), [0]);

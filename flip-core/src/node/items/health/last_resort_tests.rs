@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::base::event::{Event, ItemState, Reason};
+use crate::base::event::{Event, ItemState};
 use crate::config::checks::PassesOn;
 use crate::config::{Config, Failback, IsolationPolicy, RUN_HANDLERS, StartStopCommands, WhenAllFail};
 use crate::io::{Command, Input};
@@ -68,24 +68,6 @@ fn a_drained_server_is_the_last_resort_if_the_config_says_so() {
         cluster.run(MS(3000));
         assert_eq!(cluster.holders(), [2]);
     }
-}
-
-#[test]
-fn going_home_because_the_holder_has_died_is_a_failover() {
-    let mut cluster = started(|config| config.systems[0].items[0].policy.failback = Failback::Never);
-    drain(&mut cluster, "a");
-    cluster.feed(0, Input::Command { asker: 1, command: Command::Undrain { server: "a".to_owned() } });
-    cluster.run(MS(2000));
-    let holder = cluster.holders()[0];
-    assert_ne!(holder, 0);
-    cluster.events.clear();
-    cluster.freeze(holder);
-    cluster.run(MS(3000));
-    let reason = cluster.events.iter().find_map(|(_, event)| match event {
-        Event::Item { to: ItemState::Acquiring, reason, .. } => Some(*reason),
-        _ => None,
-    });
-    assert_eq!((cluster.state(0), reason), (ItemState::Active, Some(Reason::Failover)));
 }
 
 #[test]

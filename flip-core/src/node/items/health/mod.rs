@@ -18,8 +18,8 @@
 //! - A check that an edit has added is inconclusive until it has passed on some server: it may have
 //!   a typo.
 //! - A check of the item's own address can succeed only on the holder, and so can a check of a
-//!   service that runs only there (`first`, `"passes_on": "holder"`). So only the holder runs it, and the others count as
-//!   fit until they have the item themselves.
+//!   service that runs only there (`first`, `"passes_on": "holder"`). So only the holder runs it,
+//!   and the others count as fit until they have the item themselves.
 //! - A flapping service would move its items each time. From the second time on, it has to succeed
 //!   for a while before it counts as healthy, unless no other server is fit.
 //! - A service that times out on the holder, and answers as soon as the item has left, was overloaded

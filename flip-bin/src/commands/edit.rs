@@ -26,7 +26,9 @@ use crate::commands::operate::PROGRESS_DELAY;
 use crate::commands::output::exit_with;
 use crate::commands::pending::WaitProgress;
 use crate::shared::api::{CommandResponse, ErrorBody, UNACKNOWLEDGED};
+use crate::shared::explain::describe_candidate;
 use crate::shared::outcome::{Failure, Outcome};
+use crate::shared::printable;
 use crate::shared::remaining::holds;
 
 /// Added to an edit's timeout for the HTTP request. It exceeds the time that the daemon waits for
@@ -346,6 +348,10 @@ fn wait_for_move(client: &ApiClient, system: &str, item: &str, to: &str) -> Resu
                      currently assigned to {place} (see flip why {})",
                     shell_operand(item)
                 )?;
+                let why = explain_item(client, &format!("{system}/{item}"))?;
+                if let Some(target) = why.servers.iter().find(|it| it.server == to && !it.eligible) {
+                    writeln!(io::stderr(), "{}", printable(&describe_candidate(target)))?;
+                }
                 return Ok(false);
             }
             Some(current) if is_slow && reported.as_ref() != Some(current) => {

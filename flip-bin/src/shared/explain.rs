@@ -102,7 +102,8 @@ fn describe_home(why: &ItemExplanation) -> String {
     }
 }
 
-fn describe_candidate(candidate: &CandidateServer) -> String {
+/// Says whether a server may hold an item, and why not.
+pub fn describe_candidate(candidate: &CandidateServer) -> String {
     let against: Vec<_> = candidate.against.iter().map(describe_obstacle).collect();
     let CandidateServer { server, items, .. } = candidate;
     match (candidate.eligible, &against[..]) {

@@ -157,7 +157,8 @@ fn items_come_change_move_and_go_by_command() {
     let out = ask(&local, 1, &["move", "z", "a"]);
     assert_eq!(out.status.code(), Some(3), "{}", text(&out.stderr));
     assert!(
-        text(&out.stderr).contains("a is now the preferred server of z, but cannot acquire it yet"),
+        text(&out.stderr).contains("a is now the preferred server of z, but cannot acquire it yet")
+            && text(&out.stderr).contains("a is not eligible: drained"),
         "{}",
         text(&out.stderr)
     );

@@ -6,6 +6,7 @@ mod commands;
 mod events;
 mod metrics;
 mod schema;
+mod scripts;
 
 use std::path::{Path, PathBuf};
 use std::{env, fs};

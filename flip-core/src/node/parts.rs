@@ -505,7 +505,7 @@ impl NodeParts {
                 members.on_feature_version(cx, server, version);
                 self.wake_voters();
             }
-            Message::Ways(report) => cx.channel.paths.on_report(cx.addr_of(server), report),
+            Message::Ways(report) => cx.channel.paths.on_report(cx.addr_of(server), report, cx.now),
             // A datagram is too short for these.
             Message::State(_) | Message::Exchange(_) => {}
             // These were handled when the datagram was opened.

@@ -50,6 +50,7 @@ struct PeerPaths {
     await_report_until: Time,
     /// The server's last report: a bit for each path on which it receives from this node.
     reported_mask: Option<u8>,
+    reported_at: Time,
     /// True if TCP has been the best path.
     has_needed_stream: bool,
 }
@@ -165,6 +166,10 @@ impl PathTable {
     /// starts or is overloaded is silent too.
     pub(crate) fn close_streams(&mut self, now: Time) {
         for peer in self.servers.values_mut() {
+            // A server that has given up TCP reports no more, and its last report may be wrong by now.
+            if peer.stream_index().is_some() && now.since(peer.reported_at) >= PATH_IDLE_TIMEOUT {
+                peer.reported_mask = None;
+            }
             let best = &peer.paths[peer.best];
             peer.has_needed_stream |= best.target.by_stream;
             let is_stable =
@@ -252,9 +257,10 @@ impl PathTable {
     }
 
     /// Handles a path report from a server.
-    pub(crate) fn on_report(&mut self, server: SocketAddr, mask: u8) {
+    pub(crate) fn on_report(&mut self, server: SocketAddr, mask: u8, now: Time) {
         let Some(peer) = self.servers.get_mut(&server) else { return };
         (peer.reported_mask, peer.await_report_until) = (Some(mask), Time::ZERO);
+        peer.reported_at = now;
         // The server receives from this node only on another path.
         if !peer.reaches_peer(peer.best)
             && let Some(index) = (0..peer.paths.len()).find(|index| peer.reaches_peer(*index))
@@ -318,5 +324,25 @@ impl NetworkPath {
 
     fn is_alive(&self, now: Time) -> bool {
         self.last_heard.is_some_and(|heard| now.since(heard) < PATH_IDLE_TIMEOUT)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn udp_takes_over_again_after_the_peer_has_stopped_reporting() {
+        let (mut paths, server) = (PathTable::default(), SocketAddr::from(([192, 0, 2, 1], 2200)));
+        let stream = paths.open_stream(server, Time::ZERO);
+        paths.on_datagram(server, stream, false, Time::ZERO);
+        paths.on_report(server, 0, Time::ZERO);
+        for second in (0..=20).step_by(5) {
+            let now = Time::from_millis(second * 1000);
+            assert_eq!(paths.blocked(server, now), Some(Transport::Udp));
+            paths.close_streams(now);
+            paths.on_datagram(server, 0, false, now);
+        }
+        assert_eq!(paths.blocked(server, Time::from_millis(20_000)), None);
     }
 }

@@ -113,6 +113,25 @@ async fn a_restarted_member_gets_no_shard_before_it_has_a_handler() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_shards_of_a_member_that_returns_start_only_once() {
+    for seed in 1..=4 {
+        let (net, judge) = (network(seed), Judge::default());
+        let mut all = join_all((1..=3).map(|n| member(&net, n))).await;
+        judge.shards_on_all(&all, 6).await;
+        judge.until_even(6, 3).await;
+        sleep(secs(10)).await;
+        all.pop().unwrap().leave().await.unwrap();
+        sleep(secs(5)).await;
+        let starts = judge.starts();
+        all.push(member(&net, 3).join().await.unwrap());
+        judge.shards(&all[2], 6).await;
+        judge.until_even(6, 3).await;
+        sleep(secs(10)).await;
+        assert_eq!(judge.starts(), starts + 2, "seed {seed}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_cluster_shrinks_to_one_member_grows_again_and_stops_as_a_whole() {
     let (net, judge) = (network(7), Judge::default());
     let mut all = join_all((1..=3).map(|n| member(&net, n))).await;

@@ -301,14 +301,17 @@ impl Items {
 
     /// Returns whether another server to which an item belongs has published that it is fit for it.
     /// An item that has to be released before another server takes it must not be released for an
-    /// unfit one.
+    /// unfit one. Without checks, it is enough that none of its facts are missing here.
     pub(crate) fn has_fit_successor(&self, base: &LowerLayers, at: ItemRef) -> bool {
-        !base.cx.has_health_check(at)
-            || self.assigned_holders(base, at).iter().any(|holder| {
-                *holder != base.cx.config.me
-                    && base.gossip.current_facts(&base.members, *holder).is_some()
-                    && self.fitness_on(base, *holder, at) == Fitness::Fit
-            })
+        let LowerLayers { cx, members, gossip, .. } = base;
+        let mut successors = self.assigned_holders(base, at).iter().filter(|it| **it != cx.config.me);
+        if !cx.has_health_check(at) {
+            return !successors.any(|server| gossip.has_stale_facts(cx, members, *server, cx.now));
+        }
+        successors.any(|server| {
+            gossip.current_facts(members, *server).is_some()
+                && self.fitness_on(base, *server, at) == Fitness::Fit
+        })
     }
 
     /// Returns whether another server that is fit has an item or gets it.

@@ -256,6 +256,7 @@ impl ApiClient {
                 let connect = TcpStream::connect((url.host.as_str(), url.port));
                 let stream = with_timeout(CONNECT_TIMEOUT, async { Ok(connect.await?) }).await;
                 let stream = stream.with_context(|| format!("no daemon at {}", self.target))?;
+                let _ = stream.set_nodelay(true);
                 let Some(tls) = &url.tls else { return Ok(Box::new(stream)) };
                 let name = ServerName::try_from(url.host.clone())
                     .with_context(|| format!("{} is not a valid TLS server name", url.host))?;

@@ -114,9 +114,11 @@ impl Target {
     }
 
     async fn connect(&self) -> Result<TcpStream, String> {
-        TcpStream::connect((self.host.as_str(), self.port))
-            .await
-            .map_err(|error| format!("cannot connect: {error}"))
+        let stream = TcpStream::connect((self.host.as_str(), self.port)).await;
+        let stream = stream.map_err(|error| format!("cannot connect: {error}"))?;
+        // Otherwise the request waits for the delayed ACK of the TLS handshake's last message.
+        let _ = stream.set_nodelay(true);
+        Ok(stream)
     }
 
     /// Asks this proxy for a tunnel to `target` (RFC 9110, CONNECT).

@@ -133,6 +133,11 @@ impl Membership {
         Some(format!("nothing was changed: changing the voters requires a majority; {hint}"))
     }
 
+    /// Returns whether this node sees no quorum, but for so short a time that a stall may be the only cause.
+    pub(crate) fn has_just_lost_quorum(&self, cx: &Ctx) -> bool {
+        self.isolated_since.is_some_and(|since| cx.now.since(since) < cx.startup_grace())
+    }
+
     /// Starts a new session if this node has seen no quorum for a while. A machine that resumes
     /// from an old snapshot reuses old counters, and the others refuse its datagrams as replays.
     pub(crate) fn renew_session(&mut self, cx: &mut Ctx) {

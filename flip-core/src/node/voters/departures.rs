@@ -83,8 +83,9 @@ impl VoterAgreement {
         let (cx, Some(set), Some(leaving)) = (&base.cx, self.set(), &base.members.leaving) else {
             return false;
         };
-        let can_agree =
-            std::iter::once(&set.voters).chain(&set.former).all(|it| self.may_have_quorum(base, it));
+        // A stop cannot be taken back, and may cost the others their quorum for good.
+        let can_agree = base.members.has_just_lost_quorum(cx)
+            || std::iter::once(&set.voters).chain(&set.former).all(|it| self.may_have_quorum(base, it));
         let waited = cx.now.since(leaving.since);
         if cx.config.forget_after.is_none() || !can_agree || waited >= handover_timeout(&cx.config) {
             return false;

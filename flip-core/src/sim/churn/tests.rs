@@ -7,7 +7,8 @@ use super::judge::Request;
 use super::machine::{ChurnDisk, ITEMS, Release, founder_file, name_of};
 use super::world::ChurnWorld;
 use crate::catalog::Edit;
-use crate::io::Command;
+use crate::io::{Command, Input};
+use crate::node::Node;
 
 /// Returns the broken promises of a case, with the end of its timeline.
 fn failure(case: &ChurnCase) -> Option<String> {
@@ -296,4 +297,23 @@ fn an_unacknowledged_removal_that_no_member_has_can_be_repeated() {
         assert_unbroken(&world);
         assert_eq!(world.judge.requests.len(), 2);
     }
+}
+
+#[test]
+fn voters_that_stall_while_they_stop_still_hand_over_their_votes() {
+    let case = ChurnCase { founders: 3, forget_after_ms: Some(60_000), steps: vec![], ..ChurnCase::draw(18) };
+    let mut world = ChurnWorld::new(&case, true);
+    world.begin();
+    let heirs = [world.join(0), world.join(0)];
+    world.end();
+    for voter in [0, 1] {
+        world.machines[voter].is_gone = true;
+        world.feed(voter, Input::Leave);
+    }
+    // Their host is starved of processor time.
+    world.now = world.now + Duration::from_millis(700);
+    assert!(world.run_until(30_000, |world| world.running().len() == 3));
+    world.run_for(2000);
+    assert!(heirs.iter().all(|at| world.machines[*at].node.as_ref().is_some_and(Node::has_quorum)));
+    assert_unbroken(&world);
 }

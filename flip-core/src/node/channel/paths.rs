@@ -50,6 +50,7 @@ struct PeerPaths {
     await_report_until: Time,
     /// The server's last report: a bit for each path on which it receives from this node.
     reported_mask: Option<u8>,
+    /// When the server last reported, or when the TCP path was added.
     reported_at: Time,
     /// True if TCP has been the best path.
     has_needed_stream: bool,
@@ -136,6 +137,7 @@ impl PathTable {
         let peer = self.servers.entry(server).or_insert_with(|| PeerPaths::new(&[server]));
         peer.stream_index().unwrap_or_else(|| {
             peer.suspected_since.get_or_insert(now);
+            peer.reported_at = now;
             peer.paths.push(NetworkPath::new(PathTarget { address: server, by_stream: true }));
             peer.paths.len() - 1
         })
@@ -162,12 +164,13 @@ impl PathTable {
         is_needed.then_some(if was_heard { Transport::Udp } else { Transport::UdpOrRefused })
     }
 
-    /// Gives up TCP where UDP has worked for a while, or works and has never failed: a server that
-    /// starts or is overloaded is silent too.
+    /// Gives up TCP where UDP has worked for a while, or works and has never failed (a server that
+    /// starts or is overloaded is silent too), or where the server does without it.
     pub(crate) fn close_streams(&mut self, now: Time) {
         for peer in self.servers.values_mut() {
-            // A server that has given up TCP reports no more, and its last report may be wrong by now.
-            if peer.stream_index().is_some() && now.since(peer.reported_at) >= PATH_IDLE_TIMEOUT {
+            // A server reports as long as it needs TCP. Its last report may be wrong by now.
+            let is_unneeded = now.since(peer.reported_at) >= PATH_IDLE_TIMEOUT;
+            if peer.stream_index().is_some() && is_unneeded {
                 peer.reported_mask = None;
             }
             let best = &peer.paths[peer.best];
@@ -175,11 +178,8 @@ impl PathTable {
             let is_stable =
                 best.stable_since.is_some_and(|since| now.since(since) >= 4 * PATH_FAILBACK_DELAY);
             let has_never_failed = !peer.has_needed_stream && peer.reported_mask.is_some();
-            if (is_stable || has_never_failed && peer.reaches_peer(peer.best))
-                && best.is_alive(now)
-                && !best.target.by_stream
-                && peer.suspected_since.is_none()
-            {
+            let works = best.is_alive(now) && (is_stable || has_never_failed && peer.reaches_peer(peer.best));
+            if (works || is_unneeded) && !best.target.by_stream && peer.suspected_since.is_none() {
                 peer.paths.retain(|path| !path.target.by_stream);
                 debug_assert!(peer.best < peer.paths.len(), "the TCP path must have been the last one");
             }
@@ -344,5 +344,18 @@ mod tests {
             paths.on_datagram(server, 0, false, now);
         }
         assert_eq!(paths.blocked(server, Time::from_millis(20_000)), None);
+    }
+
+    /// The server got each datagram by UDP first. In a large cluster, it seldom sends one itself.
+    #[test]
+    fn tcp_is_given_up_if_the_peer_never_needs_it() {
+        let (mut paths, server) = (PathTable::default(), SocketAddr::from(([192, 0, 2, 1], 2200)));
+        let opened = Time::from_millis(60_000);
+        paths.open_stream(server, opened);
+        paths.on_datagram(server, 0, false, opened);
+        paths.close_streams(opened + PATH_REPORT_INTERVAL);
+        assert!(paths.has_stream(server));
+        paths.close_streams(opened + PATH_IDLE_TIMEOUT);
+        assert!(paths.is_empty());
     }
 }

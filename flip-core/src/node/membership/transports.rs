@@ -31,7 +31,7 @@ use crate::wire::message::{FullState, Message};
 impl Membership {
     /// Records that a stream to a server has brought an answer of `bytes` bytes.
     pub(crate) fn on_stream_succeeded(&mut self, cx: &mut Ctx, server: usize, bytes: usize) {
-        let is_heard = self.is_up_and_responsive(server);
+        let is_heard = self.counts_as_heard(cx, server);
         let Some(state) = cx.channel.transports.get_mut(&server) else { return };
         // Short exchanges pass even if full packets do not.
         if state.tcp.is_none_or(|(tcp, _)| tcp != StreamOutcome::Stuck) || bytes >= FULL_PACKET_LEN {
@@ -49,7 +49,7 @@ impl Membership {
         let restored_at = self.records.get(server).contact_restored_at;
         let may_predate_contact = restored_at.is_some_and(|at| cx.now.since(at) < limits::STREAM_TIMEOUT);
         let is_conclusive = !may_predate_contact && !self.has_recent_stall(cx.now);
-        let is_heard = self.is_up_and_responsive(server);
+        let is_heard = self.counts_as_heard(cx, server);
         let state = cx.channel.transports.entry(server).or_default();
         state.last_attempt.get_or_insert(cx.now);
         match fault {
@@ -96,7 +96,7 @@ impl Membership {
             return None;
         }
         let unheard = |server: &usize| {
-            !self.is_up_and_responsive(*server)
+            !self.counts_as_heard(cx, *server)
                 && self.view.get(*server).life != Liveness::Left
                 && !cx.config.servers[*server].retired
                 && cx.channel.transports.get(server).is_none_or(|state| state.is_due(cx.now))
@@ -136,12 +136,19 @@ impl Membership {
         self.view.is_up(server) && self.is_responsive(server)
     }
 
+    /// Returns whether nothing suggests that a server's datagrams get lost. Outside a full mesh, two servers
+    /// seldom talk to each other, so silence alone does not.
+    fn counts_as_heard(&self, cx: &Ctx, server: usize) -> bool {
+        let is_unasked = !self.is_full_mesh(cx) && !self.cases.contains_key(&server);
+        self.view.is_up(server) && (is_unasked || self.is_responsive(server))
+    }
+
     /// Returns which protocol is blocked between this node and a server.
     pub(crate) fn blocked_transport(&self, cx: &Ctx, server: usize) -> Option<Transport> {
         if let Some(blocked) = cx.channel.paths.blocked(cx.addr_of(server), cx.now) {
             return Some(blocked);
         }
-        let heard = self.is_up_and_responsive(server);
+        let heard = self.counts_as_heard(cx, server);
         // TCP uses the first network, whose failure has a hint of its own.
         if heard && cx.channel.paths.uses_secondary(cx.addr_of(server)) {
             return None;
@@ -367,5 +374,18 @@ mod tests {
         cluster.run(limits::STREAM_TIMEOUT);
         fail(&mut cluster);
         assert_eq!(blocked(&cluster), Some(Transport::Tcp), "only TCP fails now");
+    }
+
+    #[test]
+    fn a_stall_starts_no_tcp_probes_of_servers_that_swim_has_not_asked() {
+        let ids: String = ('a'..='z').collect();
+        let mut cluster = TestCluster::new(&ids, |config| config.systems[0].items[0].checks.clear());
+        cluster.run(MS(10_000));
+        let base = &mut cluster.nodes[0].parts.base;
+        base.members.last_stall = Some(cluster.now + MS(1));
+        base.cx.now = cluster.now + 2 * limits::STALL_RECOVERY_PERIOD;
+        base.members.open_case(&mut base.cx, 1, crate::base::event::CaseCause::ProbeFailed);
+        base.members.probe_transports(&mut base.cx);
+        assert_eq!(Vec::from_iter(base.cx.channel.transports.keys()), [&1]);
     }
 }

@@ -243,7 +243,8 @@ impl Membership {
         let losses = self.pings.losses().filter(|(other, _)| self.view.is_up(*other));
         let loss =
             losses.map(|(_, loss)| loss).fold(case.contact_loss(per_round, cx.config.quorum), f64::max);
-        if case.window.pings_sent >= pings_needed(loss, cx.config.timing.case_pings) {
+        let extra_pings = self.overload_patience(cx).div_duration_f32(interval) as u32;
+        if case.window.pings_sent >= pings_needed(loss, cx.config.timing.case_pings) + extra_pings {
             self.conclude_window(cx, server);
         }
         let suspect_after =

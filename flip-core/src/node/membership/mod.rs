@@ -69,6 +69,7 @@ impl Membership {
             witness: WitnessPings::default(),
             probe_schedule: ProbeSchedule::default(),
             discovery_interval: Duration::from_millis(50),
+            earliest_discovery: Time::ZERO,
             last_stall: None,
             isolated_since: None,
             stall_backoff: StallBackoff::default(),
@@ -97,6 +98,7 @@ impl Membership {
             witness: _,
             probe_schedule,
             discovery_interval: _,
+            earliest_discovery: _,
             last_stall: _,
             isolated_since: _,
             stall_backoff: _,
@@ -201,6 +203,7 @@ pub(crate) struct Membership {
     pub(crate) witness: WitnessPings,
     probe_schedule: ProbeSchedule,
     discovery_interval: Duration,
+    earliest_discovery: Time,
     /// When the last stall of this node was noticed. Pongs from before do not prove contact.
     last_stall: Option<Time>,
     /// Since when this node has seen no quorum in its current session.

@@ -134,6 +134,7 @@ impl Membership {
         // Many missing servers are probably starting, and a flood of pings would slow them down.
         let backoff = mass_join_delay(missing.len()).min(limits::MAX_GREETING_BACKOFF);
         self.discovery_interval = self.discovery_interval.max(backoff);
+        self.earliest_discovery = cx.now + backoff;
         missing.shuffle(&mut cx.rng);
         missing.truncate(MAX_DISCOVERY_PINGS);
         for server in &missing {
@@ -147,10 +148,11 @@ impl Membership {
         self.discovery_interval = (self.discovery_interval * 2).min(limits::MAX_GREETING_BACKOFF);
     }
 
-    /// Schedules a round of discovery pings at once, because something has changed.
+    /// Schedules a round of discovery pings because something has changed: at once, unless many servers were missing
+    /// in the last round.
     pub(crate) fn schedule_discovery(&mut self, cx: &mut Ctx) {
         self.discovery_interval = Duration::from_millis(50);
-        cx.timers.set(NodeTimer::Greet, cx.now);
+        cx.timers.set(NodeTimer::Greet, cx.now.max(self.earliest_discovery));
     }
 
     /// Handles a pong, and closes the case about its sender.
@@ -175,5 +177,29 @@ impl Membership {
         if pong.generation >= self.view.get(server).generation {
             self.close_case(cx, server);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::testing::cluster::{MS, TestCluster};
+
+    /// Each server that joins is a change, and those that joined before it may not have started yet.
+    #[test]
+    fn many_changes_do_not_repeat_the_greeting_of_many_missing_servers() {
+        let ids: String = ('A'..='Z').chain('a'..='z').collect();
+        let mut cluster = TestCluster::new(&ids, |config| config.systems[0].items[0].checks.clear());
+        let greetings_after_change = |cluster: &mut TestCluster| {
+            let base = &mut cluster.nodes[0].parts.base;
+            base.cx.now = cluster.now;
+            let before = base.cx.channel.sent.0;
+            base.members.schedule_discovery(&mut base.cx);
+            cluster.cut[0] = true;
+            cluster.run(MS(1));
+            cluster.nodes[0].parts.base.cx.channel.sent.0 - before
+        };
+        cluster.nodes[0] = TestCluster::node(&ids, 'A', 2, cluster.now, &|_| {});
+        assert!(greetings_after_change(&mut cluster) >= 32);
+        assert_eq!(greetings_after_change(&mut cluster), 0);
     }
 }

@@ -81,6 +81,12 @@ impl Membership {
         if cx.is_large_cluster() && self.has_recent_stall(cx.now) { 8 } else { 1 }
     }
 
+    /// Returns how much longer a case waits for its subject. The more often this node has just stalled, the more
+    /// likely the subject is only starved too (local health awareness, as in Lifeguard).
+    pub(crate) fn overload_patience(&self, cx: &Ctx) -> Duration {
+        if self.overload_factor(cx) > 1 { self.stall_backoff.delay } else { Duration::ZERO }
+    }
+
     /// Returns until when this node announces nothing after a stall. The others may have taken over
     /// its items meanwhile, and the messages that waited in its socket do not show that.
     pub(crate) fn announcements_suppressed_until(&self, cx: &Ctx, now: Time) -> Option<Time> {
@@ -213,5 +219,32 @@ mod tests {
         assert_eq!(backoff.due(later), later, "after a calm time the first stall asks at once");
         backoff.note_probed(later);
         assert_eq!(backoff.due(later), later + MIN_STALL_BACKOFF);
+    }
+
+    #[test]
+    fn a_voter_of_a_large_cluster_that_keeps_stalling_waits_longer_for_an_answer() {
+        let ids: String = ('a'..='t').collect();
+        let time_to_ballot = |stalls: usize| {
+            let mut cluster = TestCluster::new(&ids, |config| config.systems[0].items[0].checks.clear());
+            cluster.run(MS(5000));
+            for _ in 0..stalls {
+                let base = &mut cluster.nodes[0].parts.base;
+                base.members.last_stall = Some(cluster.now);
+                base.members.stall_backoff.note_probed(cluster.now);
+            }
+            // Only this voter misses the subject, so no verdict ends its case.
+            cluster.apart = Some([0, 1]);
+            let (base, began) = (&mut cluster.nodes[0].parts.base, cluster.now);
+            base.cx.now = began;
+            base.members.open_case(&mut base.cx, 1, CaseCause::ProbeFailed);
+            let is_ballot =
+                |(node, event): &(usize, Event)| *node == 0 && matches!(event, Event::BallotCast { .. });
+            while !cluster.events.iter().any(is_ballot) && cluster.now < began + MS(10_000) {
+                cluster.run(MS(10));
+            }
+            cluster.now.since(began)
+        };
+        let (calm, starved) = (time_to_ballot(0), time_to_ballot(4));
+        assert!(calm + MS(700) <= starved && starved <= calm + MS(900), "{calm:?}, {starved:?}");
     }
 }

@@ -177,6 +177,13 @@ impl SimWorld {
         }
     }
 
+    /// Returns whether a host must take an item that no other one can hold, as far as drains matter.
+    pub(super) fn may_step_in(&self, index: usize, item: usize) -> bool {
+        let host = &self.hosts[index];
+        !host.drained
+            || host.config.rules.drained_as_last_resort && self.things[item].kind == SystemKind::Shard
+    }
+
     /// P4: an item has a holder while a host could hold it.
     pub(super) fn judge_missing(&mut self, item: usize, since: Time) {
         if self.truth.none_since(item) != Some(since) {
@@ -208,7 +215,7 @@ impl SimWorld {
             self.things[item].members[*index]
                 && self.is_named(*index)
                 && self.names(*index, item)
-                && !host.drained
+                && self.may_step_in(*index, item)
                 && !host.leaving
                 && host.node.is_some()
                 && self.checker.runs_since(*index).is_some_and(|at| self.now.since(at) >= bound)

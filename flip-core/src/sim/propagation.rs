@@ -119,7 +119,7 @@ impl SimWorld {
             host.healthy_since.is_some_and(|at| at <= before)
                 && self.checker.runs_since(*index).is_some_and(|at| at <= before)
                 && !host.leaving
-                && !host.drained
+                && self.may_step_in(*index, item)
                 && self.names(*index, item)
         };
         let reach = |a: usize, b: usize| {

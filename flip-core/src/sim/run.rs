@@ -64,14 +64,17 @@ pub fn run(case: &SimCase, timeline: bool) -> SimOutcome {
     };
     let failing = case.faults.iter().any(|timed| matches!(timed.fault, Fault::Checks { .. }));
     let checks = case.plan.checks.or(failing.then_some(HealthCheckPlan::DEFAULT));
-    let with_checks = |mut config: Config| {
+    // `SimPlan` cannot grow, so the seed decides. With catalogs, each host has a config file instead.
+    let drained_as_last_resort = case.seed % 2 == 1 && case.plan.catalog.is_none();
+    let complete = |mut config: Config| {
         if let Some(checks) = checks {
             checks.apply(&mut config);
         }
+        config.rules.drained_as_last_resort = drained_as_last_resort;
         config
     };
     let case = &SimCase { plan: SimPlan { checks, ..case.plan.clone() }, ..case.clone() };
-    run_config(case, &with_checks(config), &with_checks(universe), timeline)
+    run_config(case, &complete(config), &complete(universe), timeline)
 }
 
 /// Runs a case with this config instead of its plan's. `universe` has all possible items.

@@ -132,8 +132,12 @@ impl Gossip {
         let may_differ = cx.has_health_checks || !published.unfit.is_empty();
         let unfit_changed =
             old_unfit != published.unfit || may_differ && old_generation != published.generation;
-        cx.changes.needs_placement |=
-            was_departing != facts.departing || unfit_changed || host_had != published.host_has;
+        // The facts of its former generation did not count, so all its items are news.
+        let has_adopted = old_generation != published.generation && !published.held.is_empty();
+        cx.changes.needs_placement |= was_departing != facts.departing
+            || unfit_changed
+            || host_had != published.host_has
+            || has_adopted;
         for (id, before, after) in &changes {
             cx.changes.needs_placement |= [before, after].contains(&&Some(ItemState::Failing));
             // A server that was about to take the item may have announced it meanwhile, even if its

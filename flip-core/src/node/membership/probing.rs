@@ -140,6 +140,10 @@ impl Membership {
         for server in &missing {
             self.greet(cx, *server);
         }
+        // One that only others hear may be back at its configured address.
+        missing.extend(
+            self.cases.keys().filter(|server| self.view.is_up(**server) && self.is_unreachable(**server)),
+        );
         if !missing.is_empty() {
             cx.greet_other_addresses(&missing);
         }

@@ -46,6 +46,8 @@ pub(super) struct SimDuplicateDaemon {
     /// True once a server that had lost contact with the first one has taken it for that one. It does
     /// not yield then, whatever other servers tell it.
     accepted: bool,
+    /// True if the first one had seen a quorum. If not, it counts as the newer one.
+    was_first_known: bool,
     /// When each host last received from it.
     heard: Vec<Option<Time>>,
 }
@@ -81,6 +83,7 @@ impl SimWorld {
         let generation = first.stored.unwrap_or(1) + self.rng.random_range(0..1_000);
         let start = Start { generation, seed, keys: first.keys.clone() };
         let mut node = Box::new(Node::new(config.into(), start, here.clock.local(self.now)));
+        let was_first_known = first.node.as_ref().is_some_and(|node| node.parts.base.members.ever_had_quorum);
         if first.next_release {
             node.speak_next_version();
         }
@@ -103,6 +106,7 @@ impl SimWorld {
             node: Some(node),
             reported: false,
             accepted: false,
+            was_first_known,
             heard,
         });
         self.queue.push(self.now + REFUSAL_TIMEOUT, WorldEvent::JudgeSecond(number));
@@ -143,8 +147,16 @@ impl SimWorld {
 
     /// Notes that a host has received from a second daemon. An attacker does not count as one.
     pub(super) fn heard_second(&mut self, host: usize, from: usize) {
-        let Some(second) = self.seconds.get_mut(from - self.hosts.len()) else { return };
-        second.heard[host] = Some(self.now);
+        let number = from - self.hosts.len();
+        if let Some(second) = self.seconds.get_mut(number) {
+            second.heard[host] = Some(self.now);
+            self.note_acceptance(host, number);
+        }
+    }
+
+    /// Notes whether a host that cannot know better has taken a second daemon for the first one.
+    fn note_acceptance(&mut self, host: usize, number: usize) {
+        let second = &mut self.seconds[number];
         let (server, before) = (second.server, second.since - self.checker.patience());
         let is_sound = |host: usize| {
             self.hosts[host].healthy_since.is_some_and(|at| at <= before)
@@ -209,9 +221,12 @@ impl SimWorld {
                     self.transmit(self.hosts.len() + number, to, data);
                 }
             }
-            // If no server is in reach, nobody can tell it of the first one.
-            Output::Hook(call) if call.action == HookAction::Alive && self.is_told(number) => {
-                self.broken("A4", format!("a second daemon takes {:?} as n{server}", call.item));
+            Output::Hook(call) if call.action == HookAction::Alive => {
+                (0..self.hosts.len()).for_each(|host| self.note_acceptance(host, number));
+                // If no server is in reach, nobody can tell it of the first one.
+                if self.is_told(number) {
+                    self.broken("A4", format!("a second daemon takes {:?} as n{server}", call.item));
+                }
             }
             Output::Event(event @ Event::DuplicateId { .. }) => {
                 self.note(None, || format!("the second daemon of n{server}: {event:?}"));
@@ -290,11 +305,13 @@ impl SimWorld {
     }
 
     /// A4: the daemon of a host is refused only for one that is older. That is so if it was restarted
-    /// while a second one ran.
+    /// while a second one ran, or has been cut off since its start.
     pub(super) fn refuse_first(&mut self, index: usize, other: SocketAddr) {
         self.note(Some(index), || format!("is refused: {other} has its id"));
         let started = self.checker.runs_since(index).unwrap_or(self.now);
-        let ran_then = |second: &SimDuplicateDaemon| second.since <= started && second.was_heard(started);
+        let ran_then = |second: &SimDuplicateDaemon| {
+            (second.since <= started || !second.was_first_known) && second.was_heard(started)
+        };
         if !self.seconds_of(index).any(|second| second.addr == other && ran_then(second)) {
             self.broken("A4", format!("n{index}, which was there first, is refused"));
         }

@@ -225,7 +225,7 @@ impl SimWorld {
                 self.broken("P9", what);
             }
             (RequestKind::Edits { made: None, words, keys }, Err(why)) => {
-                let lost = why.contains("has lost its catalog");
+                let lost = why.contains("still waits for the cluster's config");
                 if lost {
                     crate::sim::reached!("catalog: an edit was rejected after data loss");
                 }

@@ -113,7 +113,7 @@ fn a_drained_server_holds_nothing_until_it_is_undrained() {
     watch.until(TIMEOUT, |s| holders(s, 0) == ["b"] && holders(s, 1) == ["b"]).unwrap();
     let table = local.status_command(2).output().unwrap().stdout;
     let table = String::from_utf8(table).unwrap();
-    assert!(table.contains("drained: no items until flip undrain"), "{table}");
+    assert!(table.contains("drained until flip undrain"), "{table}");
 
     let (code, _, why) = tell(&local, "b", &["drain", "nobody"]);
     assert_eq!(code, Some(1));

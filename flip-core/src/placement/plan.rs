@@ -427,7 +427,7 @@ fn apply_what_if(
                 present.servers[server] = ServerCondition { drained, ..ServerCondition::WELL };
                 state.mature[server] = state.now;
                 if drained {
-                    notes.push(format!("{id} is drained: it receives no items until flip undrain {id}"));
+                    notes.push(format!("{id} is drained until flip undrain {id}"));
                 }
             }
         }

@@ -199,7 +199,7 @@ fn member_row(member: &MemberStatus, age: Duration) -> Vec<TableCell> {
         (false, true) => {}
     }
     if member.drained {
-        notes.push("drained: no items until flip undrain".to_owned());
+        notes.push("drained until flip undrain".to_owned());
     }
     if !member.inactive.is_empty() {
         notes.push(format!("inactive: {}", member.inactive.join(", ")));
@@ -688,7 +688,7 @@ because bee does not answer; c has not been seen yet; export is active nowhere: 
 
 MEMBER  STATE    SINCE      ADDRESS         PRIORITY  GENERATION  LOSS  NOTES
 a       up       1 min 1 s  192.0.2.1:2200  1         1700000000  -     this node
-bee     suspect  1 min 1 s  192.0.2.1:2200  -         1700000000  25 %  drained: no items until flip undrain, recently started: accepts no items for 7 s, suspect for 250 ms: 1 of 2 down votes (a)
+bee     suspect  1 min 1 s  192.0.2.1:2200  -         1700000000  25 %  drained until flip undrain, recently started: accepts no items for 7 s, suspect for 250 ms: 1 of 2 down votes (a)
 c       unknown  1 min 1 s  192.0.2.1:2200  -         -           -     arbiter
 
 23 open connections are still served by c for up to 9 min 58 s

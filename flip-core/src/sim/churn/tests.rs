@@ -311,7 +311,7 @@ fn voters_that_stall_while_they_stop_still_hand_over_their_votes() {
         world.feed(voter, Input::Leave);
     }
     // Their host is starved of processor time.
-    world.now = world.now + Duration::from_millis(700);
+    world.now += Duration::from_millis(700);
     assert!(world.run_until(30_000, |world| world.running().len() == 3));
     world.run_for(2000);
     assert!(heirs.iter().all(|at| world.machines[*at].node.as_ref().is_some_and(Node::has_quorum)));

@@ -187,7 +187,7 @@ fn flushed_addresses_are_back_and_whoever_flushes_again_and_again_is_named() {
         assert!(gap.length() < Duration::from_millis(100), "{gap:?}");
     }
     assert_eq!(held.without(&[0]).taken_in(vip(0), begin, held.observed().to), 0, "nobody else took it");
-    until_logged(&cluster, &[0], &["removed by another program"], TIMEOUT);
+    until_logged(&cluster, &[0], &["has disappeared from this host"], TIMEOUT);
     until_logged(&cluster, &[0], &["times=2"], TIMEOUT);
     let log = cluster.log(0);
     let named: Vec<_> = log.lines().filter(|line| line.contains("keeps removing")).collect();
@@ -217,7 +217,7 @@ fn an_address_stays_when_the_first_one_of_its_network_goes() {
     let held = holders.stop().unwrap();
     let to = held.observed().to;
     assert_eq!(held.without(&[0]).taken_in(vip(0), deleted, to), 0);
-    assert!(!cluster.log(0).contains("removed by another program"), "{}", cluster.log(0));
+    assert!(!cluster.log(0).contains("has disappeared from this host"), "{}", cluster.log(0));
 }
 
 /// flip restores its routes and rules, like its addresses, if another program deletes them.

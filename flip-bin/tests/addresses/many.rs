@@ -55,7 +55,7 @@ fn a_thousand_addresses_under_leases_come_soon_and_none_fails() {
     // The log also reports delays of the loop on a busy machine. They do not matter here.
     let troubles: Vec<_> = log
         .lines()
-        .filter(|line| line.contains("hook failed") || line.contains("removed by another program"))
+        .filter(|line| line.contains("hook failed") || line.contains("has disappeared from this host"))
         .collect();
     assert_eq!(troubles, [] as [&str; 0]);
 }

@@ -217,7 +217,7 @@ pub(super) fn event_record(event: &Event, config: &Config) -> Record {
             } else if config.systems[item.system].has_script() {
                 "item is missing: running `alive` again"
             } else {
-                "item was removed by another program: restoring it"
+                "item has disappeared from this host: restoring it"
             };
             let record = plain("drift", Warning, text).with_item(config, *item);
             Record { on: Some(*present), times: Some(u64::from(*times)), ..record }

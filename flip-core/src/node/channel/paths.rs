@@ -172,6 +172,7 @@ impl PathTable {
             let is_unneeded = now.since(peer.reported_at) >= PATH_IDLE_TIMEOUT;
             if peer.stream_index().is_some() && is_unneeded {
                 peer.reported_mask = None;
+                peer.best = peer.paths.iter().position(|path| path.is_alive(now)).unwrap_or(peer.best);
             }
             let best = &peer.paths[peer.best];
             peer.has_needed_stream |= best.target.by_stream;
@@ -340,9 +341,10 @@ mod tests {
         for second in (0..=20).step_by(5) {
             let now = Time::from_millis(second * 1000);
             assert_eq!(paths.blocked(server, now), Some(Transport::Udp));
-            paths.close_streams(now);
             paths.on_datagram(server, 0, false, now);
+            paths.close_streams(now);
         }
+        // At once: another datagram by TCP alone would make the peer add that path again.
         assert_eq!(paths.blocked(server, Time::from_millis(20_000)), None);
     }
 

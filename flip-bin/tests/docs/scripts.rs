@@ -1,4 +1,5 @@
-//! Runs the scripts of the README and of notify.md as they stand, with stand-ins for what they call.
+//! Runs the scripts of the README and of notify.md as they stand, with stand-ins for what they
+//! call.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;

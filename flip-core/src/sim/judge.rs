@@ -177,7 +177,8 @@ impl SimWorld {
         }
     }
 
-    /// Returns whether a host must take an item that no other one can hold, as far as drains matter.
+    /// Returns whether a host must take an item that no other one can hold, as far as drains
+    /// matter.
     pub(super) fn may_step_in(&self, index: usize, item: usize) -> bool {
         let host = &self.hosts[index];
         !host.drained

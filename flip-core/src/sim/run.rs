@@ -64,7 +64,8 @@ pub fn run(case: &SimCase, timeline: bool) -> SimOutcome {
     };
     let failing = case.faults.iter().any(|timed| matches!(timed.fault, Fault::Checks { .. }));
     let checks = case.plan.checks.or(failing.then_some(HealthCheckPlan::DEFAULT));
-    // `SimPlan` cannot grow, so the seed decides. With catalogs, each host has a config file instead.
+    // `SimPlan` cannot grow, so the seed decides. With catalogs, each host has a config file
+    // instead.
     let drained_as_last_resort = case.seed % 2 == 1 && case.plan.catalog.is_none();
     let complete = |mut config: Config| {
         if let Some(checks) = checks {

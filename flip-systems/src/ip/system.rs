@@ -262,7 +262,8 @@ impl System for IpSystem {
 }
 
 impl IpManager {
-    /// Waits until no link of another tool has the virtual MAC address of an item on the same interface.
+    /// Waits until no link of another tool has the virtual MAC address of an item on the same
+    /// interface.
     async fn wait_for_free_mac(&self, item: usize, timeout: Duration) {
         let is_taken = || {
             let state = self.lock();

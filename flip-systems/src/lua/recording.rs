@@ -1,7 +1,7 @@
 //! Recorded HTTP answers, with which `flip hook run` tests a script without its provider.
 //!
-//! A recording is a JSON array of exchanges. When one is written, secrets become `REDACTED`; when one
-//! is played, that word in a URL matches any text.
+//! A recording is a JSON array of exchanges. When one is written, secrets become `REDACTED`; when
+//! one is played, that word in a URL matches any text.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Mutex;

@@ -35,7 +35,8 @@ impl Authority {
         self.server_with(names, WebPkiClientVerifier::no_client_auth())
     }
 
-    /// Like [`Authority::server`], for a server that accepts only clients of [`Authority::write_client`].
+    /// Like [`Authority::server`], for a server that accepts only clients of
+    /// [`Authority::write_client`].
     pub fn server_for_own_clients(&self, names: &[&str]) -> Arc<ServerConfig> {
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_slice(self.pem.as_bytes()).unwrap()).unwrap();

@@ -133,7 +133,8 @@ impl Membership {
         Some(format!("nothing was changed: changing the voters requires a majority; {hint}"))
     }
 
-    /// Returns whether this node sees no quorum, but for so short a time that a stall may be the only cause.
+    /// Returns whether this node sees no quorum, but for so short a time that a stall may be the
+    /// only cause.
     pub(crate) fn has_just_lost_quorum(&self, cx: &Ctx) -> bool {
         self.isolated_since.is_some_and(|since| cx.now.since(since) < cx.startup_grace())
     }

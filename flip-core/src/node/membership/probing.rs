@@ -152,8 +152,8 @@ impl Membership {
         self.discovery_interval = (self.discovery_interval * 2).min(limits::MAX_GREETING_BACKOFF);
     }
 
-    /// Schedules a round of discovery pings because something has changed: at once, unless many servers were missing
-    /// in the last round.
+    /// Schedules a round of discovery pings because something has changed: at once, unless many
+    /// servers were missing in the last round.
     pub(crate) fn schedule_discovery(&mut self, cx: &mut Ctx) {
         self.discovery_interval = Duration::from_millis(50);
         cx.timers.set(NodeTimer::Greet, cx.now.max(self.earliest_discovery));
@@ -188,7 +188,8 @@ impl Membership {
 mod tests {
     use crate::testing::cluster::{MS, TestCluster};
 
-    /// Each server that joins is a change, and those that joined before it may not have started yet.
+    /// Each server that joins is a change, and those that joined before it may not have started
+    /// yet.
     #[test]
     fn many_changes_do_not_repeat_the_greeting_of_many_missing_servers() {
         let ids: String = ('A'..='Z').chain('a'..='z').collect();

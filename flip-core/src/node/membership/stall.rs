@@ -81,8 +81,9 @@ impl Membership {
         if cx.is_large_cluster() && self.has_recent_stall(cx.now) { 8 } else { 1 }
     }
 
-    /// Returns how much longer a case waits for its subject. The more often this node has just stalled, the more
-    /// likely the subject is only starved too (local health awareness, as in Lifeguard).
+    /// Returns how much longer a case waits for its subject. The more often this node has just
+    /// stalled, the more likely the subject is only starved too (local health awareness, as in
+    /// Lifeguard).
     pub(crate) fn overload_patience(&self, cx: &Ctx) -> Duration {
         if self.overload_factor(cx) > 1 { self.stall_backoff.delay } else { Duration::ZERO }
     }

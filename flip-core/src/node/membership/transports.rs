@@ -136,8 +136,8 @@ impl Membership {
         self.view.is_up(server) && self.is_responsive(server)
     }
 
-    /// Returns whether nothing suggests that a server's datagrams get lost. Outside a full mesh, two servers
-    /// seldom talk to each other, so silence alone does not.
+    /// Returns whether nothing suggests that a server's datagrams get lost. Outside a full mesh,
+    /// two servers seldom talk to each other, so silence alone does not.
     fn counts_as_heard(&self, cx: &Ctx, server: usize) -> bool {
         let is_unasked = !self.is_full_mesh(cx) && !self.cases.contains_key(&server);
         self.view.is_up(server) && (is_unasked || self.is_responsive(server))

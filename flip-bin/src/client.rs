@@ -31,7 +31,6 @@ use crate::paths;
 use crate::shared::api::{CommandResponse, ErrorBody, ErrorDetail, FEDERATION_PREFIX, UNACKNOWLEDGED};
 use crate::shared::certificates::read_certificates;
 use crate::shared::outcome::Failure;
-pub(crate) use crate::shared::percent_encode;
 
 /// The time limit for a response. The daemon's own limit for its event loop is shorter, so that its
 /// error arrives first.
@@ -499,16 +498,5 @@ mod tests {
         assert_eq!(parse_event("id: 7\nevent: lost\ndata: one\ndata:two\n\n"), read("lost", "one\ntwo"));
         assert_eq!(parse_event(": alive\n\n"), None);
         assert_eq!(parse_event("id: 7\n\n"), None);
-    }
-
-    #[test]
-    fn names_are_one_part_of_a_path() {
-        for (name, path) in [
-            ("web-1.a_b~", "web-1.a_b~"),
-            ("10.0.0.1/24@eth0", "10.0.0.1%2F24%40eth0"),
-            ("ü ?", "%C3%BC%20%3F"),
-        ] {
-            assert_eq!(percent_encode(name), path);
-        }
     }
 }

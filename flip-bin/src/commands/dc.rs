@@ -8,11 +8,12 @@ use hyper::Method;
 use serde_json::json;
 
 use crate::cli::{DcCommand, InspectArgs};
-use crate::client::{ApiClient, percent_encode};
+use crate::client::ApiClient;
 use crate::commands::operate::send_command;
 use crate::commands::output::{print, print_line};
 use crate::commands::status::table::{YELLOW, colourize, use_colour, write_sites};
 use crate::shared::outcome::Outcome;
+use crate::shared::percent_encode;
 
 /// How long a change of the sites may take.
 const SITE_CHANGE_TIMEOUT: Duration = Duration::from_millis(ADDITION_TIMEOUT_MS + 20_000);

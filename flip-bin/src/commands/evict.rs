@@ -7,9 +7,10 @@ use anyhow::anyhow;
 use flip_core::status::{MemberState, Status};
 
 use crate::cli::EvictArgs;
-use crate::client::{ApiClient, EXIT_PENDING, percent_encode};
+use crate::client::{ApiClient, EXIT_PENDING};
 use crate::commands::output::print_line;
 use crate::shared::outcome::{Failure, Outcome};
+use crate::shared::percent_encode;
 
 pub fn run(args: &EvictArgs) -> Outcome {
     let client = ApiClient::from_args(&args.daemon)?;

@@ -13,14 +13,13 @@ use hyper::Method;
 use serde_json::{Value, json};
 
 use crate::cli::{AnnounceArgs, ClientArgs, DrainArgs, ItemArgs, ReloadArgs, ServerArgs};
-use crate::client::{
-    ApiClient, ClientError, EXIT_REFUSED, REQUEST_TIMEOUT, next_status, parse_response, percent_encode,
-};
+use crate::client::{ApiClient, ClientError, EXIT_REFUSED, REQUEST_TIMEOUT, next_status, parse_response};
 use crate::commands::output::{exit_with, print_line};
 use crate::commands::pending::WaitProgress;
 use crate::commands::status::table::describe_draining;
 use crate::shared::api::CommandResponse;
 use crate::shared::outcome::{Failure, Outcome};
+use crate::shared::percent_encode;
 use crate::shared::remaining::{RemainingItems, active_servers, holds};
 
 /// How long a reload may take: longer than the daemon gives its plugins to stop and to start.

@@ -13,6 +13,7 @@ pub mod remaining;
 pub mod service;
 
 pub(crate) use flip_runtime::os::lock;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 /// Returns an async runtime that runs on the calling thread.
 pub(crate) fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
@@ -27,12 +28,27 @@ pub(crate) fn printable(text: &str) -> String {
 
 /// Percent-encodes a name for use as one path segment.
 pub(crate) fn percent_encode(name: &str) -> String {
-    let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-~".contains(&byte);
-    let byte = |byte: u8| if plain(byte) { char::from(byte).to_string() } else { format!("%{byte:02X}") };
-    name.bytes().map(byte).collect()
+    const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'.').remove(b'_').remove(b'-').remove(b'~');
+    utf8_percent_encode(name, ENCODED).to_string()
 }
 
 /// Returns whether `NO_COLOR` turns colours off. An empty value counts as unset.
 pub(crate) fn no_color() -> bool {
     std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_are_one_part_of_a_path() {
+        for (name, path) in [
+            ("web-1.a_b~", "web-1.a_b~"),
+            ("10.0.0.1/24@eth0", "10.0.0.1%2F24%40eth0"),
+            ("ü ?", "%C3%BC%20%3F"),
+        ] {
+            assert_eq!(percent_encode(name), path);
+        }
+    }
 }

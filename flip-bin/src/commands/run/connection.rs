@@ -11,8 +11,8 @@ use flip_core::config::StartStopCommands;
 use flip_core::lease::{Deadline, LeaseStatus};
 use serde_json::Value;
 
-use crate::client::percent_encode;
 use crate::shared::api::{ErrorBody, MAX_RUN_BODY_BYTES, RUN_EXITED_BODY, RunDeadline, RunQuery};
+use crate::shared::percent_encode;
 
 /// Larger than any valid response.
 const MAX_RESPONSE_BYTES: usize = 64 * 1024;

@@ -19,7 +19,7 @@ pub use flip_systems::run::first::STOP_RETRY_DELAY;
 use flip_systems::run::first::{UndoLog, UndoOutcome};
 use flip_systems::run::supervisor::{Containment, ProcessTree};
 
-use crate::client::percent_encode;
+use crate::shared::percent_encode;
 
 /// The commands that run before an item's address is added.
 #[derive(Debug, Default)]

@@ -26,10 +26,11 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::cli::ClientArgs;
-use crate::client::{ApiClient, ClientError, REQUEST_TIMEOUT, parse_response, percent_encode};
+use crate::client::{ApiClient, ClientError, REQUEST_TIMEOUT, parse_response};
 use crate::commands::inspect;
 use crate::shared::explain;
 use crate::shared::outcome::{Failure, Outcome};
+use crate::shared::percent_encode;
 use model::{KeyEffect, TopModel, TopPopup, TopRequest};
 
 /// The pause before reconnecting to the daemon.

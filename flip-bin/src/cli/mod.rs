@@ -183,8 +183,9 @@ pub enum CliCommand {
     /// Moves all items off a server, for instance before maintenance.
     ///
     /// The server stays a member and keeps its vote, and gets no items until `flip undrain`, unless
-    /// it is the last resort (`drained_as_last_resort`). Exit
-    /// code: 0 the server is empty and safe to stop (with --no-wait: the items are moving), 1
+    /// it is the last resort (`drained_as_last_resort`).
+    ///
+    /// Exit code: 0 the server is empty and safe to stop (with --no-wait: the items are moving), 1
     /// refused, or an item would have no holder, 2 no daemon. With exit code 1, the command prints
     /// what to wait for, and the server is not drained. So `flip drain && reboot` interrupts no item,
     /// and `flip drain --wait 10m && reboot` no connection that ends within ten minutes, if `finish`

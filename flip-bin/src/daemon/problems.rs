@@ -155,13 +155,14 @@ fn item_problems(status: &Status, config: &Config) -> BTreeMap<String, String> {
         if !failing {
             continue;
         }
-        let Some(why) = item.local_problem() else { continue };
         let spec = config.systems.iter().find(|system| system.name == item.system);
         let own = spec.and_then(|system| system.items.iter().find(|one| one.name == item.item));
         let mut checks =
             spec.iter().flat_map(|system| &system.checks).chain(own.iter().flat_map(|i| &i.checks));
         // A failing role check is normal, for example on a database standby.
-        if !checks.any(Check::looks_for_role) {
+        let mut without_roles = item.clone();
+        without_roles.checks.retain(|_| !checks.next().is_some_and(Check::looks_for_role));
+        if let Some(why) = without_roles.local_problem() {
             systems.entry(&item.system).or_default().entry(why).or_default().push(&item.item);
         }
     }

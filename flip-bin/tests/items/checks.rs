@@ -14,6 +14,7 @@ use flip_tests::lab::{Lab, Process, Who, host_ip, vip};
 use flip_tests::needs;
 use flip_tests::postgres::{self, Certificate, PORT, Pooler, Postgres, postgres_or_skip};
 use flip_tests::probe::wait_held;
+use flip_tests::until::until_ok;
 use serde_json::{Value, json};
 
 use crate::support::{TIMEOUT, flip};
@@ -292,7 +293,7 @@ fn the_example_follows_the_primary() {
         .collect();
     let lab = Lab::new(3).unwrap();
     let mut primary = Postgres::primary(&lab, Who::Host(0)).unwrap();
-    let standby = Postgres::standby(&lab, Who::Host(1), host_ip(Who::Host(0)).into()).unwrap();
+    let mut standby = Postgres::standby(&lab, Who::Host(1), host_ip(Who::Host(0)).into()).unwrap();
     let dir = tempfile::tempdir().unwrap();
     let _daemons: Vec<_> = ["db1", "db2", "witness"]
         .into_iter()
@@ -304,22 +305,24 @@ fn the_example_follows_the_primary() {
             lab.spawn(command).unwrap()
         })
         .collect();
-    // Waits until `flip status` on db1 shows these rows.
-    let wait = |expected: &[String]| {
-        let end = Instant::now() + TIMEOUT;
-        loop {
+    // Waits until the output of `flip status` on db1 is as wanted.
+    let wait_for = |what: &str, is_wanted: &dyn Fn(&str) -> bool| {
+        until_ok(what, TIMEOUT, || {
             let mut status = std::process::Command::new(flip());
             status.args(["status", "--id", "db1", "--state-dir"]).arg(dir.path());
             let text = String::from_utf8(status.output().unwrap().stdout).unwrap();
-            if without_times(&text) == expected {
-                return;
-            }
-            assert!(Instant::now() < end, "expected {expected:#?}, found\n{text}");
-        }
+            if is_wanted(&text) { Ok(()) } else { Err(text) }
+        });
     };
+    let wait = |rows: &[String]| wait_for(&format!("{rows:#?}"), &|text| without_times(text) == rows);
     let writer = || postgres::ask(&lab, Who::Client, &vip(0).to_string(), PORT, "SELECT pg_is_in_recovery()");
     wait(&shown[0]);
     assert_eq!(writer().unwrap(), "f");
+    standby.stop().unwrap();
+    let exposed = "no other server could take 10.77.0.200 (db2: postgres 127.0.0.1:5432: cannot log in";
+    wait_for(exposed, &|text| text.starts_with("degraded") && text.contains(exposed));
+    standby.start().unwrap();
+    wait_for("the standby is back", &|text| text.starts_with("healthy"));
     primary.stop().unwrap();
     // Without a primary, no server has the address.
     wait_held(&lab, vip(0), TIMEOUT, BTreeSet::is_empty).unwrap();

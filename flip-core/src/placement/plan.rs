@@ -343,7 +343,16 @@ pub enum TakeoverBlocker {
 /// any live server does: it may have the item once it gets the role.
 #[must_use]
 pub fn unprotected_items(config: &Config, cluster: impl Into<ClusterState>) -> Vec<UnprotectedItem> {
-    let state = cluster.into();
+    unprotected_items_given_problems(config, &cluster.into(), &|_, _| false)
+}
+
+/// Like [`unprotected_items`], but a server that `has_problem` with an item would not get it with
+/// the role either.
+pub(crate) fn unprotected_items_given_problems(
+    config: &Config,
+    state: &ClusterState,
+    has_problem: &dyn Fn(ItemRef, usize) -> bool,
+) -> Vec<UnprotectedItem> {
     let mut unprotected = Vec::new();
     let systems = config.systems.iter().enumerate();
     for (system, spec) in systems.filter(|(_, spec)| spec.kind == SystemKind::Shard && !spec.trial) {
@@ -358,9 +367,9 @@ pub fn unprotected_items(config: &Config, cluster: impl Into<ClusterState>) -> V
                 continue;
             }
             let item = ItemRef { system, item };
-            let left = HypotheticalCluster { config, state: &state, failed_server: Some(holder) };
+            let left = HypotheticalCluster { config, state, failed_server: Some(holder) };
             let rules = without.entry(holder).or_insert_with(|| SystemRules::new(config, system, left));
-            let because = takeover_blocker(config, &state.present, item, holder, rules);
+            let because = takeover_blocker(config, &state.present, item, holder, rules, has_problem);
             unprotected.extend(because.map(|because| UnprotectedItem { item, holder, because }));
         }
     }
@@ -375,6 +384,7 @@ fn takeover_blocker(
     at: ItemRef,
     holder: usize,
     rules: &SystemRules<HypotheticalCluster>,
+    has_problem: &dyn Fn(ItemRef, usize) -> bool,
 ) -> Option<TakeoverBlocker> {
     let item = config.item_at(at);
     let voters = || config.voters.iter().filter(|voter| **voter != holder);
@@ -393,7 +403,7 @@ fn takeover_blocker(
     let follows_role = config.item_checks(at).any(Check::looks_for_role);
     let fitness = |server| present.items.get(&item.id).and_then(|known| known.unfit.get(&server).copied());
     let can_take = |server: usize| match follows_role {
-        true => live(&&server),
+        true => live(&&server) && !has_problem(at, server),
         false => rules.may_hold(server, at.item) && fitness(server) != Some(Fitness::Unhealthy),
     };
     (!others.any(can_take)).then_some(TakeoverBlocker::Servers)

@@ -165,7 +165,9 @@ impl ItemStatus {
             None => check.check.clone(),
         });
         let hooks = self.failure.iter().map(|failure| failure.error.clone());
-        let all: Vec<_> = link.map(|unusable| unusable.why.clone()).chain(checks).chain(hooks).collect();
+        let mut all: Vec<_> = link.map(|unusable| unusable.why.clone()).chain(checks).chain(hooks).collect();
+        // Two checks of one service fail alike while it is down.
+        all.dedup();
         (!all.is_empty()).then(|| all.join("; "))
     }
 }

@@ -46,7 +46,9 @@ impl Observer<'_> {
         }
         let pending_voters = self.pending_voters();
         let mut groups: BTreeMap<ExposureReasons, Vec<ItemRef>> = BTreeMap::new();
-        for exposed in plan::unprotected_items(&cx.config, self.items.cluster_state(self.base, now)) {
+        let state = self.items.cluster_state(self.base, now);
+        let has_problem = |at, server| self.reported_problem(at, server).is_some();
+        for exposed in plan::unprotected_items_given_problems(&cx.config, &state, &has_problem) {
             let at = exposed.item;
             if self.items.external_owner(self.base, at).is_some() {
                 continue;

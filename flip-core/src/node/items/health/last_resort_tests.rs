@@ -2,11 +2,14 @@
 
 use std::sync::Arc;
 
+use serde_json::json;
+
 use crate::base::event::{Event, ItemState};
 use crate::config::checks::PassesOn;
 use crate::config::{Config, Failback, IsolationPolicy, RUN_HANDLERS, StartStopCommands, WhenAllFail};
 use crate::io::{Command, Input};
 use crate::placement::plan::{self, ClusterState};
+use crate::report::status::PROBLEMS_FACT;
 use crate::testing::cluster::{CheckAnswer, MS, TestCluster};
 
 fn keep(config: &mut Config) {
@@ -94,6 +97,22 @@ fn a_sick_last_resort_is_no_standby_and_a_role_needs_a_quorum() {
     cluster.freeze(2);
     cluster.run(MS(6000));
     assert_eq!(cluster.nodes[0].status(cluster.now).if_one_more_dies(), None);
+}
+
+#[test]
+fn a_server_without_the_role_is_no_standby_while_it_reports_a_problem() {
+    let mut cluster = started(|config| config.systems[0].items[0].checks[0].passes_on = Some(PassesOn::One));
+    cluster.answers[1..].fill(CheckAnswer::Other);
+    let problem = json!({ &cluster.nodes[0].config().systems[0].name: "eth0 has no carrier" }).to_string();
+    let mut is_healthy_after = |server, value| {
+        let command = Command::SetFact { key: PROBLEMS_FACT.to_owned(), value };
+        cluster.feed(server, Input::Command { asker: 1, command });
+        cluster.run(MS(6000));
+        cluster.nodes[0].status(cluster.now).healthy()
+    };
+    assert!(is_healthy_after(1, Some(problem.clone())), "c is still a standby");
+    assert!(!is_healthy_after(2, Some(problem)));
+    assert!(is_healthy_after(1, None));
 }
 
 #[test]

@@ -22,6 +22,9 @@ impl Status {
         let items = items.into_iter().map(|item| {
             let (name, silent) = (&item.item, item.silent_on.join(", "));
             match item.silent_on.is_empty() || is_active(item) {
+                true if item.wanted.is_empty() && !item.retired => {
+                    format!("no server is eligible for {name}")
+                }
                 true => format!("{name} has not moved to its assigned server yet"),
                 false => format!("{name} was last active on {silent}, which is not responding"),
             }

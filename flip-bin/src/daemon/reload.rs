@@ -8,7 +8,7 @@
 use std::sync::{Arc, Mutex};
 
 use flip_core::Command;
-use flip_core::catalog::{FileChange, FileLayer, ResolvedScript};
+use flip_core::catalog::{EntryChanges, FileChange, FileLayer, ResolvedScript};
 use flip_systems::Handle;
 use flip_systems::files::{ConfigFiles, ConfigReload};
 use flip_systems::flip::CommandError;
@@ -98,7 +98,12 @@ impl ConfigReloader {
         let script_changes = describe_script_changes(&applied.scripts, &scripts, &restarted);
         let is_unchanged = text == applied.text && known == applied.known_scripts;
         let done = if is_unchanged {
-            "the config did not change".to_owned()
+            let is_edited = |change: FileChange| {
+                change.version == change.running && change.here != EntryChanges::default()
+            };
+            let hint = "; commands have overridden this file: to return to it, raise its `version`";
+            let hint = if self.compare(file).await.is_ok_and(is_edited) { hint } else { "" };
+            format!("the config did not change{hint}")
         } else {
             let change = self.compare(file).await.map_err(|why| refused(&why.to_string()))?;
             let command = Command::File { text: text.clone(), scripts: known.clone() };

@@ -11,6 +11,7 @@ mod join;
 mod kubernetes;
 mod names;
 mod pool;
+mod recovery;
 mod reload;
 mod rest;
 mod start;

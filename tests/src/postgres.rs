@@ -249,6 +249,7 @@ impl Pooler {
                 let [certificate, key] = certificate.write(&dir)?;
                 format!(
                     "client_tls_sslmode = require\nclient_tls_cert_file = {certificate}\nclient_tls_key_file = {key}\n\
+                     client_tls_ca_file = {certificate}\nserver_tls_ca_file = {certificate}\n\
                      server_tls_sslmode = require\n"
                 )
             }

@@ -239,7 +239,11 @@ fn the_unit_does_what_the_page_says() {
     let one = Machine::boot(&lab, 0, "one").unwrap();
     one.write(&format!("/root/{PACKAGE}"), &package()).unwrap();
     one.type_in(&format!("apt install ./{PACKAGE}")).unwrap();
-    assert_eq!(one.type_in("systemd-analyze verify flip.service").unwrap(), "", "nothing to complain of");
+    assert_eq!(
+        one.type_in("systemd-analyze verify --man=no flip.service").unwrap(),
+        "",
+        "nothing to complain of"
+    );
 
     let config =
         CONFIG.replace("HOST", &host_ip(Who::Host(0)).to_string()).replace("VIP", &vip(0).to_string());

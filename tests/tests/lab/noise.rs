@@ -62,8 +62,9 @@ fn noise_allocates_nothing() {
             node.handle(Input::Datagram { from, data }, now);
             assert!(node.poll_output().is_none());
         }
-        println!("{} bytes of noise: {:?} each", data.len(), begun.elapsed() / 10_000);
         assert_eq!(ALLOCATED.get() - before, 0);
+        // This allocates where the test runner captures the output.
+        println!("{} bytes of noise: {:?} each", data.len(), begun.elapsed() / 10_000);
     }
     let refused = node.status(now).refused;
     assert_eq!(refused.values().sum::<u64>(), 40_004);

@@ -191,6 +191,7 @@ impl NodeParts {
             NodeTimer::ProbeTurn(server) => members.on_probe_timer(cx, server),
             NodeTimer::Greet => {
                 members.discover_peers(cx);
+                gossip.repeat_first_state_request(cx, members);
                 replica.start_due_lookups(base);
             }
             NodeTimer::StallProbe => members.probe_voters_after_stall(cx),

@@ -20,7 +20,11 @@ use crate::node::gossip::Gossip;
 use crate::node::membership::Membership;
 use crate::report::why::MoveKind;
 use crate::rules::facts::MemberFacts;
+use crate::rules::view::Liveness;
 use crate::wire::message::{FactsMessage, FullState, Message, Ping, StateDigest};
+
+/// How long a node that has just started waits for a state before it asks again.
+const FIRST_STATE_TIMEOUT: Duration = Duration::from_millis(100);
 
 impl Gossip {
     /// Returns another server that reports that it holds an item which only one server may hold.
@@ -235,6 +239,20 @@ impl Gossip {
         }
     }
 
+    /// Repeats an unanswered request for the state once after the start. It may have overtaken the
+    /// proof of this session, and only the state says which servers have left before.
+    pub(crate) fn repeat_first_state_request(&mut self, cx: &mut Ctx, members: &Membership) {
+        let is_overdue =
+            self.sync.state_requested_at.is_some_and(|at| cx.now.since(at) >= FIRST_STATE_TIMEOUT);
+        if let Some(server) = self.sync.state_requested_from.filter(|_| is_overdue)
+            && members.is_in_startup_grace(cx)
+            && cx.others().any(|other| members.view.get(other).life == Liveness::Unknown)
+            && !std::mem::replace(&mut self.sync.has_repeated_request, true)
+        {
+            self.retry_state_request(cx, members, server);
+        }
+    }
+
     /// Returns everything that this node knows. `answer` asks the receiver for its own state.
     pub(crate) fn full_state(&self, cx: &Ctx, members: &Membership, answer: bool, now: Time) -> Message {
         let servers = 0..cx.config.servers.len();
@@ -299,6 +317,8 @@ pub(crate) struct SyncState {
     state_requested_at: Option<Time>,
     /// The server that has not answered that request yet.
     state_requested_from: Option<usize>,
+    /// True if a request was repeated after [`FIRST_STATE_TIMEOUT`].
+    has_repeated_request: bool,
     /// True if a digest waits to be piggybacked on a datagram.
     digest_due: bool,
     /// When lost facts were last requested, by server.
@@ -317,6 +337,7 @@ impl SyncState {
             contacted: _,
             state_requested_at: _,
             state_requested_from,
+            has_repeated_request: _,
             digest_due: _,
             facts_requested_at,
         } = self;

@@ -79,7 +79,7 @@ impl Membership {
     }
 
     /// Returns whether servers that are up may not have been heard yet.
-    pub(super) fn is_in_startup_grace(&self, cx: &Ctx) -> bool {
+    pub(crate) fn is_in_startup_grace(&self, cx: &Ctx) -> bool {
         cx.now.since(cx.started) < cx.startup_grace()
     }
 

@@ -196,7 +196,12 @@ impl ReplicaManager {
         }
         let Some(replica) = &mut self.replica else { return };
         // The number of voters may have gone down since the last pull.
-        replica.record_synced_from(BTreeMap::new(), &self.adoption.wanted);
+        if !replica.catalog.is_complete() {
+            let servers = &base.cx.config.servers;
+            let lost = base.cx.other_voters().filter(|at| servers[*at].retired && base.members.is_gone(*at));
+            replica
+                .check_completeness(&self.adoption.wanted, &Vec::from_iter(lost.map(|at| servers[at].short)));
+        }
         // A server that lost its catalog must sync with many others, so it does not wait for their
         // digests.
         let must_catch_up = !replica.catalog.is_complete() && theirs.complete;

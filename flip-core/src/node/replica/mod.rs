@@ -543,9 +543,6 @@ impl Replica {
 
     /// Records that this node has caught up with these servers, whose catalogs are complete.
     ///
-    /// Everything that this server acknowledged before it lost its catalog is on the disks of a
-    /// majority. So this catalog is complete once it has the records of so many voters that every
-    /// majority with this server contains one of them, or of all voters if too few are complete.
     /// After a full sync, it adopts the floor: otherwise an old message, or a server that was away
     /// for long, could bring removed entries back.
     fn record_synced_from(&mut self, mut sources: SyncSources, config: &Config) {
@@ -555,10 +552,19 @@ impl Replica {
             self.purge_removed(full.floor, &full.keys);
             self.catalog.raise_floor(full.floor);
         }
-        if self.catalog.is_complete() {
-            return;
+        if !self.catalog.is_complete() {
+            self.synced_from.extend(sources);
+            self.check_completeness(config, &[]);
         }
-        self.synced_from.extend(sources);
+    }
+
+    /// Marks the catalog as complete if it has the records of enough voters.
+    ///
+    /// Everything that this server acknowledged before it lost its catalog is on the disks of a
+    /// majority. So it needs the records of so many voters that every majority with this server
+    /// contains one of them, or of all voters if too few are complete. It does not wait for those
+    /// that are `lost`: they are down and were removed, and only its vote can take their seats away.
+    fn check_completeness(&mut self, config: &Config, lost: &[ShortId]) {
         let me = config.servers.with_id(&self.local.id).map(|at| config.servers[at].short);
         let voters = match &self.agreement.founding {
             Some((_, voters)) => voters.clone(),
@@ -575,6 +581,7 @@ impl Replica {
             Some(*voter) == me
                 || self.synced_from.contains_key(voter)
                 || self.matching_incomplete.contains(voter)
+                || lost.contains(voter)
         };
         if enough || !self.synced_from.is_empty() && voters.iter().all(is_heard) {
             self.synced_from.clear();

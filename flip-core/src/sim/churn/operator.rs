@@ -9,8 +9,9 @@ use super::draw::ChurnStep;
 use super::judge::Request;
 use super::machine::{ChurnDisk, ChurnMachine, Release, founder_file, joiner_file, name_of};
 use super::world::{ChurnEvent, ChurnWorld, WRITE_TIME};
-use crate::catalog::Edit;
+use crate::catalog::{Catalog, Edit};
 use crate::io::{Command, Input};
+use crate::node::Node;
 use crate::report::hint::{HintStep, StepPrecondition};
 
 /// No machine joins while so many run.
@@ -205,8 +206,9 @@ impl ChurnWorld {
                 if let HintStep::Type { premise: StepPrecondition::Gone(ids), command, .. } = step
                     && ids.iter().all(is_gone)
                 {
-                    self.judge.is_forced |= command.split_force().1;
-                    self.command(at, command, Request::Hinted);
+                    let is_forced = command.split_force().1;
+                    self.judge.is_forced |= is_forced;
+                    self.command(if is_forced { at } else { self.editor(at) }, command, Request::Hinted);
                     return;
                 }
             }
@@ -214,11 +216,20 @@ impl ChurnWorld {
         self.repeat_lost_removals();
     }
 
+    /// Returns where an operator types an edit: on `at`, unless that member has lost its disk and
+    /// says to ask another one.
+    fn editor(&self, at: usize) -> usize {
+        let is_complete = |at: &usize| {
+            self.machines[*at].node.as_ref().and_then(Node::catalog).is_some_and(Catalog::is_complete)
+        };
+        std::iter::once(at).chain(self.members()).find(is_complete).unwrap_or(at)
+    }
+
     /// Removes servers again that have stopped for a removal which P9 does not keep: a file of a higher
     /// version took its place, or it was never acknowledged and no member has it. If they cost no quorum,
     /// no hint asks for it.
     fn repeat_lost_removals(&mut self) {
-        let Some(&at) = self.members().first() else { return };
+        let Some(at) = self.members().first().map(|at| self.editor(*at)) else { return };
         let named = self.machines[at].members();
         for gone in 0..self.machines.len() {
             let id = name_of(gone);

@@ -65,7 +65,8 @@ fn a_file_that_is_stored_together_with_a_note_takes_effect() {
 #[test]
 fn cases_that_once_failed_keep_all_promises() {
     // A refusal just before a quarantine ends; a former voter that returns without its disk.
-    for seed in [2_022_088, 2_044_683] {
+    // A lost request for the state; a forgotten founder that a file brings back.
+    for seed in [2_022_088, 2_044_683, 4_017_368, 4_036_278] {
         assert_eq!(failure(&ChurnCase::draw(seed)), None, "{seed}");
     }
 }
@@ -246,6 +247,33 @@ fn a_removal_that_a_higher_file_overrules_can_be_repeated() {
     assert!(world.machines[0].is_gone && world.machines[2].members().contains(&name_of(0)));
     world.end();
     assert_unbroken(&world);
+}
+
+/// A forced founding seats a voter that is gone, beside one that has lost its disk.
+#[test]
+fn a_voter_without_its_disk_does_not_wait_for_one_that_is_down_and_removed() {
+    let steps = vec![
+        (ChurnStep::Join { via: 567 }, 89),
+        (ChurnStep::Reload { at: 637 }, 6),
+        (ChurnStep::SetVote { at: 718, server: 659, votes: false }, 238),
+        (ChurnStep::Loss { percent: 20 }, 3525),
+        (ChurnStep::Heal, 9),
+        (ChurnStep::Reload { at: 214 }, 631),
+        (ChurnStep::Join { via: 808 }, 155),
+        (ChurnStep::Heal, 1090),
+        (ChurnStep::SetVote { at: 653, server: 114, votes: false }, 274),
+        (ChurnStep::Remove { at: 108, server: 450 }, 1884),
+        (ChurnStep::Heal, 1730),
+        (ChurnStep::SetVote { at: 515, server: 669, votes: true }, 1967),
+        (ChurnStep::LoseDisk { at: 41, ms: 7855 }, 547),
+        (ChurnStep::SetVote { at: 745, server: 122, votes: false }, 1),
+        (ChurnStep::Remove { at: 334, server: 445 }, 2982),
+        (ChurnStep::Ambush { writes: 3, crash: false }, 3),
+        (ChurnStep::Join { via: 19 }, 2654),
+        (ChurnStep::Remove { at: 590, server: 654 }, 10_257),
+        (ChurnStep::Partition { mask: 1_702_078_749, one_way: true }, 4976),
+    ];
+    assert_eq!(failure(&ChurnCase { steps, ..ChurnCase::draw(4_012_563) }), None);
 }
 
 /// It would ask for `--force`, and with that take the items of members that it has never heard of.

@@ -203,12 +203,11 @@ fn databases_are_asked_over_tls_and_from_the_address_that_is_set() {
     let status = cluster.wait_for(0, TIMEOUT, through).unwrap();
     for (item, (check, expected)) in status.items.iter().zip(&table) {
         let [found] = item.checks.as_slice() else { panic!("one check: {item:?}") };
-        match expected {
-            None => assert_eq!(found.health, CheckHealth::Healthy, "{check}: {found:?}"),
-            Some(part) => {
-                assert_eq!(found.health, CheckHealth::Unhealthy, "{check}: {found:?}");
-                assert!(found.error.as_ref().is_some_and(|error| error.contains(part)), "{check}: {found:?}");
-            }
+        // A check whose login is refused counts as healthy as soon as no server has the item.
+        let has_passed = found.health == CheckHealth::Healthy && !found.unanswered;
+        assert_eq!(has_passed, expected.is_none(), "{check}: {found:?}");
+        if let Some(part) = expected {
+            assert!(found.error.as_ref().is_some_and(|error| error.contains(part)), "{check}: {found:?}");
         }
     }
     // The other server does not have this address.

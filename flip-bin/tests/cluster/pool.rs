@@ -268,5 +268,9 @@ fn yaims_file_starts_as_it_stands() {
     let mut stopped = daemons.remove(1);
     stopped.signal(Signal::TERM).unwrap();
     assert!(stopped.wait(TIMEOUT).unwrap().success());
-    until_ok("it has one again", TIMEOUT, || are_held_by(&BTreeSet::from([0, 2])));
+    // The third server may have none: if its check timed out while etcd elected a leader, it waits
+    // for a minute.
+    until_ok("it has one again", TIMEOUT, || {
+        are_held_by(&BTreeSet::from([0, 2])).or_else(|_| are_held_by(&BTreeSet::from([0])))
+    });
 }

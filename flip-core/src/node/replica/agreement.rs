@@ -56,7 +56,7 @@ impl ReplicaManager {
                 || is_listed && (file_lists_voters || wanted.forget_after.is_none() && is_founder());
             let desired = catalog.desired_vote(id, founding);
             let is_spare = catalog.is_spare_voter(id);
-            // A founder that was forgotten has lost its mark as a spare, but a file can bring it back.
+            // A forgotten founder has lost its mark as a spare, but a file can bring it back.
             let is_spare_of_file = || !file_lists_voters && wanted.forget_after.is_some() && is_founder();
             if desired.unwrap_or_else(|| is_voter_of_file() || catalog.promises_vote(id) && !is_spare) {
                 goal.voters.insert(id.clone());

@@ -563,7 +563,7 @@ impl Replica {
     /// Everything that this server acknowledged before it lost its catalog is on the disks of a
     /// majority. So it needs the records of so many voters that every majority with this server
     /// contains one of them, or of all voters if too few are complete. It does not wait for those
-    /// that are `lost`: they are down and were removed, and only its vote can take their seats away.
+    /// that are `lost` (down and removed), because they keep their seats until this server votes.
     fn check_completeness(&mut self, config: &Config, lost: &[ShortId]) {
         let me = config.servers.with_id(&self.local.id).map(|at| config.servers[at].short);
         let voters = match &self.agreement.founding {

@@ -98,6 +98,17 @@ impl OperatorHint {
         self.run(StepPrecondition::Gone(ids.to_vec()), Command::from_edits(edits, force))
     }
 
+    /// Names other servers on which to run the edits, for a server that accepts only forced ones.
+    pub(crate) fn redirect_edits(&mut self, servers: &[&str]) {
+        for step in &mut self.steps {
+            if let HintStep::Type { command: Command::Edit { force: false, .. }, on, .. } = step
+                && on.is_empty()
+            {
+                on.extend(servers.iter().map(|id| (*id).to_owned()));
+            }
+        }
+    }
+
     /// Returns a hint about servers that do not answer; its text starts with `prefix`.
     pub(crate) fn unreachable_servers(prefix: &str, ids: &[String]) -> Self {
         let verb = pluralize(ids.len(), "does", "do");

@@ -51,8 +51,12 @@ impl Observer<'_> {
         hints.extend(self.key_hint());
         hints.extend(self.undecryptable_hints(now));
         hints.extend(self.wrong_address_hints(now));
+        let refuses_edits = self.catalog_status().is_some_and(|catalog| !catalog.complete);
         for hint in &mut hints {
             hint.global = cx.is_federation;
+            if refuses_edits {
+                hint.redirect_edits(&cx.ids(&self.base.members.up_others(cx)));
+            }
         }
         hints
     }

@@ -103,6 +103,15 @@ impl ReplicaManager {
         self.replica.as_ref().is_some_and(|replica| replica.catalog.has_edited_voters)
     }
 
+    /// Returns whether the catalog has an edit of a vote or a removal, which may shorten the list of voters.
+    pub(crate) fn has_vote_edits(&self) -> bool {
+        let mut records = self.replica.iter().flat_map(|replica| replica.catalog.records());
+        records.any(|(key, record)| match record.value {
+            Some(_) => catalog::is_desired_vote(key),
+            None => matches!(key, CatalogKey::Server(_)),
+        })
+    }
+
     pub(crate) fn has_forced_change(&self) -> bool {
         self.replica.as_ref().is_some_and(|replica| replica.agreement.is_forced)
     }

@@ -18,14 +18,10 @@ impl VoterAgreement {
     /// Returns the set that this node would propose now.
     pub(super) fn next_set(&self, base: &mut LowerLayers, replica: &ReplicaManager) -> Option<VoterSet> {
         let set = match &self.state.source {
-            VoterSource::Unfounded => return Some(self.first_set(&mut base.cx, None)),
-            VoterSource::Legacy { abandoned } => {
-                let mut others = base.cx.others().map(|server| &base.cx.config.servers[server]);
-                let is_upgraded = |id| self.peers.get(id).is_some_and(|peer| peer.status.is_some());
-                let are_all_upgraded = others.all(|server| server.retired || is_upgraded(&server.id));
-                return are_all_upgraded.then(|| self.first_set(&mut base.cx, *abandoned));
-            }
             VoterSource::Member(set) => set,
+            _ if !self.awaited_members(&base.cx, replica).is_empty() => return None,
+            VoterSource::Unfounded => return Some(self.first_set(&mut base.cx, None)),
+            VoterSource::Legacy { abandoned } => return Some(self.first_set(&mut base.cx, *abandoned)),
         };
         let ready = |name: &str| self.ready_voter(base, replica, name);
         let presence = |name: &str| presence(base, name);
@@ -42,6 +38,15 @@ impl VoterAgreement {
         let same = || counter.is_full(set.number).then(|| set.voters.clone());
         let next = set.successor(with_new_disks(&set.voters, ready).or_else(step).or_else(same)?);
         Some(VoterSet { number: next.number.max(counter.next_set_number()), ..next })
+    }
+
+    /// Returns the members that must report that they have no set before this node founds one. All must
+    /// after an upgrade (V17), or if edits may have taken present voters off the config's list (V9).
+    pub(super) fn awaited_members(&self, cx: &Ctx, replica: &ReplicaManager) -> Vec<usize> {
+        let needs_all = self.is_legacy() || self.set().is_none() && replica.has_vote_edits();
+        let status = |at: usize| self.peers.get(&cx.config.servers[at].id)?.status;
+        let members = cx.others().filter(|at| needs_all && !cx.config.servers[*at].retired);
+        members.filter(|at| status(*at).is_none_or(|status| status.source.set().is_some())).collect()
     }
 
     /// Returns the first set of a new founding, with the voters of the config.

@@ -137,9 +137,9 @@ impl VoterAgreement {
         self.attempt.proposer.take_if(|(own, _)| Some(*own) != instance);
         let Some(instance) = instance else { return false };
         let acceptors = self.acceptors(&base.cx);
-        // A founding after an upgrade waits for the word of every member.
-        let needed = if self.is_legacy() { base.cx.others().collect() } else { acceptors.clone() };
-        let awaits_statuses = self.poll_statuses(base, replica, &needed);
+        let awaited = self.awaited_members(&base.cx, replica);
+        let needed = if awaited.is_empty() { &acceptors } else { &awaited };
+        let awaits_statuses = self.poll_statuses(base, replica, needed);
         let own = self.next_set(base, replica);
         // A set that this server has accepted may have been chosen, so it is seen through.
         let has_work = own.is_some() || self.state.acceptor.accepted.is_some();

@@ -16,7 +16,7 @@
 //! | V6 settling | n+1 is settled when a quorum of n has stored it, and their promises are over. | [`settlement`] |
 //! | V7 no pause | A holder keeps its deadline and its grants when it learns of a set. | `node::leases` |
 //! | V8 all names | For V2 and V6, the answers of all names are a quorum too, whatever their disks. | `base::voter_set` |
-//! | V9 founding | After listening for a cluster, a majority of the config's voters chooses the first set. Seeds first choose these founders. | `node::voters`, `rules::join::bootstrap` |
+//! | V9 founding | After listening for a cluster, a majority of the config's voters chooses the first set. Seeds first choose these founders. After a removal or an edit of a vote, all members must first report that they have no set. | `node::voters`, `rules::join::bootstrap` |
 //! | V10 force | Without a quorum, `--force` or an edited file founds anew, and prevails. | `node::voters` |
 //! | V11 tokens | A holder begins with a token that a quorum has accepted as the highest. | `rules::lease::token` |
 //! | V12 goal | Edits only say who is to vote. A step adds, removes or swaps one voter. | [`goal`] |

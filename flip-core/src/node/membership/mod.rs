@@ -132,15 +132,21 @@ impl Membership {
     pub(crate) fn start(&mut self, cx: &mut Ctx, full_mesh: bool) {
         self.view.alive(cx.config.me, cx.generation, cx.now);
         cx.timers.set(NodeTimer::Greet, cx.now);
-        if cx.config.servers.len() < 2 {
-            return;
+        if cx.config.servers.len() > 1 {
+            self.start_timers(cx, full_mesh);
+            self.wait_for_unseen(cx);
         }
+    }
+
+    /// Starts the periodic work, which a server that is alone does not have.
+    fn start_timers(&mut self, cx: &mut Ctx, full_mesh: bool) {
         if full_mesh {
             self.start_mesh_probes(cx);
         }
-        cx.timers.set(NodeTimer::Digest, cx.now + cx.config.timing.digest_interval);
-        cx.timers.set(NodeTimer::TransportProbe, cx.now + cx.startup_grace());
-        self.wait_for_unseen(cx);
+        if !cx.timers.has(&NodeTimer::Digest) {
+            cx.timers.set(NodeTimer::Digest, cx.now + cx.config.timing.digest_interval);
+            cx.timers.set(NodeTimer::TransportProbe, cx.now + cx.startup_grace());
+        }
     }
 
     /// Starts the discovery of servers that are new in the config. Restarts the SWIM layer if its
@@ -150,7 +156,9 @@ impl Membership {
             config.servers.iter().filter(|server| !server.retired).map(|server| server.short).collect()
         };
         let (before, after) = (ids(old), ids(&cx.config));
-        if before == after && old.timing == cx.config.timing {
+        // A removed voter is in the voter set, but not in the config with which a server starts.
+        let has_first_peer = old.servers.len() < 2 && cx.config.servers.len() > 1;
+        if before == after && old.timing == cx.config.timing && !has_first_peer {
             return;
         }
         let named = || cx.others().filter(|server| !cx.config.servers[*server].retired);
@@ -161,15 +169,13 @@ impl Membership {
         let full_mesh = self.is_full_mesh(cx);
         let rng = StdRng::from_seed(cx.rng.random());
         self.swim.restart((&cx.config.timing, full_mesh), up.into_iter(), gone, rng, cx.now);
-        if full_mesh && cx.config.servers.len() > 1 {
-            self.start_mesh_probes(cx);
-        } else {
+        if !full_mesh || cx.config.servers.len() < 2 {
             self.stop_mesh_probes(cx);
         }
-        if cx.config.servers.len() > 1 && !cx.timers.has(&NodeTimer::Digest) {
-            cx.timers.set(NodeTimer::Digest, cx.now + cx.config.timing.digest_interval);
+        if cx.config.servers.len() > 1 {
+            self.start_timers(cx, full_mesh);
         }
-        if self.leaving.is_none() && after.iter().any(|server| !before.contains(server)) {
+        if self.leaving.is_none() && (has_first_peer || !after.is_subset(&before)) {
             reached!("config: a server was added");
             self.wait_for_unseen(cx);
             self.schedule_discovery(cx);

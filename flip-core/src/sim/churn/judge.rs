@@ -60,6 +60,8 @@ pub(super) struct ChurnJudge {
     pub(super) absences: Absences,
     /// By item, the highest fencing token that a holder has had.
     pub(super) tokens: BTreeMap<String, u64>,
+    /// Servers whose request to join, from an earlier run, has arrived after their removal.
+    pub(super) late_joiners: BTreeSet<String>,
     pub(super) watch_gaps: bool,
     pub(super) is_forced: bool,
     pub(super) has_mixed_releases: bool,
@@ -240,6 +242,14 @@ impl ChurnWorld {
             return stays;
         }
         stays && is_founder_safe && sets.iter().all(|set| holds(&set.voters) && set.former.iter().all(holds))
+    }
+
+    /// Returns whether the cluster has ended, outside A7: an operator has removed the last server that
+    /// had its disk.
+    pub(super) fn has_no_disk_left(&self) -> bool {
+        let is_removed = |machine: &ChurnMachine| self.judge.has_removal_request(&machine.name);
+        self.machines.iter().any(|machine| machine.is_gone && is_removed(machine))
+            && self.machines.iter().all(|machine| machine.is_gone || machine.joiner.is_some())
     }
 
     /// Returns the running machines that all running machines name, apart from removed ones.

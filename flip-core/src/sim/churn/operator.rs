@@ -189,7 +189,8 @@ impl ChurnWorld {
                 return self.check_edits();
             }
         }
-        if let Some(what) = self.unrest().filter(|_| self.outcome.violations.is_empty()) {
+        let is_judged = self.outcome.violations.is_empty() && !self.has_no_disk_left();
+        if let Some(what) = self.unrest().filter(|_| is_judged) {
             self.note_unheld_items();
             self.broken("P6", what);
         }
@@ -226,8 +227,8 @@ impl ChurnWorld {
     }
 
     /// Removes servers again that have stopped for a removal which P9 does not keep: a file of a higher
-    /// version took its place, or it was never acknowledged and no member has it. If they cost no quorum,
-    /// no hint asks for it.
+    /// version took its place, their request to join arrived after it, or it was never acknowledged and
+    /// no member has it. If they cost no quorum, no hint asks for it.
     fn repeat_lost_removals(&mut self) {
         let Some(at) = self.members().first().map(|at| self.editor(*at)) else { return };
         let named = self.machines[at].members();
@@ -235,7 +236,8 @@ impl ChurnWorld {
             let id = name_of(gone);
             let is_overruled =
                 gone < self.founders && self.file_version > 1 && self.judge.has_removal_request(&id);
-            let is_lost = self.judge.has_only_unacknowledged_removal(&id);
+            let is_lost =
+                self.judge.has_only_unacknowledged_removal(&id) || self.judge.late_joiners.contains(&id);
             if self.machines[gone].is_gone && named.contains(&id) && (is_overruled || is_lost) {
                 self.edit(at, Edit::RemoveServer { id: id.clone() }, false, Request::Remove(id));
             }

@@ -4,7 +4,8 @@ use super::ChurnCase;
 use super::departures::Departure;
 use super::draw::ChurnStep;
 use super::judge::Request;
-use super::machine::{ChurnDisk, ITEMS, Release, founder_file, name_of};
+use super::machine::{ChurnDisk, ChurnMachine, ITEMS, Release, founder_file, name_of};
+use super::operator::set_vote;
 use super::world::ChurnWorld;
 use crate::catalog::Edit;
 use crate::io::{Command, Input};
@@ -66,7 +67,8 @@ fn a_file_that_is_stored_together_with_a_note_takes_effect() {
 fn cases_that_once_failed_keep_all_promises() {
     // A refusal just before a quarantine ends; a former voter that returns without its disk.
     // A lost request for the state; a forgotten founder that a file brings back.
-    for seed in [2_022_088, 2_044_683, 4_017_368, 4_036_278] {
+    // A request to join that arrives after a removal; the removal of the last server with a disk.
+    for seed in [2_022_088, 2_044_683, 4_017_368, 4_036_278, 1373, 6_043_018] {
         assert_eq!(failure(&ChurnCase::draw(seed)), None, "{seed}");
     }
 }
@@ -78,6 +80,62 @@ fn a_member_without_a_quorum_lets_no_new_server_in() {
     let new = world.join(0);
     world.run_for(30_000);
     assert!(world.machines[new].node.is_none());
+    world.end();
+    assert_unbroken(&world);
+}
+
+/// Takes the votes of both founders while the third voter, s3, is down without its disk. That one then
+/// gets a catalog that lists only itself, and is cut off before it hears of the voter set.
+fn assert_no_second_founding(take_vote: impl Fn(&str) -> (Edit, Request)) {
+    let mut world = ChurnWorld::new(&ChurnCase { founders: 2, ..three_founders() }, true);
+    world.begin();
+    let s3 = world.join(0);
+    world.end();
+    let s4 = world.join(0);
+    world.end();
+    world.lose_disk(s3, 4000);
+    world.run_for(3000);
+    for (edit, request) in ["s1", "s2"].map(take_vote) {
+        world.edit(s4, edit, false, request);
+    }
+    for _ in 0..20_000 {
+        if world.machines[s3].node.is_none() {
+            world.run_for(1);
+        }
+    }
+    world.partition(|at| at == s3, false);
+    world.run_for(12_000);
+    assert_unbroken(&world);
+    let ChurnMachine { node: Some(node), clock, .. } = &world.machines[s3] else { panic!("s3 runs") };
+    assert_eq!(node.config().voters, [node.config().me]);
+    let hints = Vec::from_iter(node.operator_hints(clock.local(world.now)).iter().map(ToString::to_string));
+    assert!(hints.iter().any(|hint| hint.contains("flip server remove")), "{hints:?}");
+    world.end();
+    assert_unbroken(&world);
+}
+
+#[test]
+fn a_voter_without_its_disk_does_not_found_alone_after_the_others_lost_their_votes() {
+    assert_no_second_founding(|id| (set_vote(id, false), Request::Vote(id.into(), false)));
+}
+
+#[test]
+fn a_voter_without_its_disk_does_not_found_alone_after_the_others_were_removed() {
+    assert_no_second_founding(|id| (Edit::RemoveServer { id: id.into() }, Request::Remove(id.into())));
+}
+
+#[test]
+fn a_server_that_starts_alone_tells_a_removed_voter_of_its_removal() {
+    let mut world = ChurnWorld::new(&ChurnCase { founders: 2, ..three_founders() }, true);
+    world.begin();
+    world.end();
+    world.full_catalogs.push(1);
+    world.edit(0, Edit::RemoveServer { id: "s2".into() }, false, Request::Remove("s2".into()));
+    world.run_for(1000);
+    world.crash(0, 10);
+    world.run_for(10_000);
+    world.full_catalogs.clear();
+    assert!(world.run_until(30_000, |world| world.machines[1].is_gone));
     world.end();
     assert_unbroken(&world);
 }
@@ -107,17 +165,20 @@ fn under_the_legacy_rule_a_replacement_costs_leases() {
     assert!(case.shrink(fails).steps.len() < steps);
 }
 
-/// Returns three founders at rest.
-fn at_rest() -> ChurnWorld {
-    let case = ChurnCase {
+const fn three_founders() -> ChurnCase {
+    ChurnCase {
         seed: 1,
         founders: 3,
         release: Release::Agreeing,
         lease_ms: 4000,
         forget_after_ms: None,
         steps: vec![],
-    };
-    let mut world = ChurnWorld::new(&case, true);
+    }
+}
+
+/// Returns three founders at rest.
+fn at_rest() -> ChurnWorld {
+    let mut world = ChurnWorld::new(&three_founders(), true);
     world.begin();
     world.end();
     world

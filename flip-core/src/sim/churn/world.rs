@@ -16,6 +16,7 @@ use crate::io::{HookAction, Input, Output, StreamFault};
 use crate::rules::join::{JoinStep, Joiner};
 use crate::sim::clock::SimClock;
 use crate::sim::queue::WorldQueue;
+use crate::wire::join::JOIN_MAGIC;
 use crate::wire::stored::StoredVoterState;
 
 /// The clock of the world at the beginning, which is also its wall clock.
@@ -301,6 +302,10 @@ impl ChurnWorld {
                 self.feed(at, Input::Datagram { from: self.machines[from].addr, data: &data });
             }
             ChurnEvent::Request { from, run, data } => {
+                let is_late_join = data.first() == Some(&JOIN_MAGIC) && run != self.machines[from].run;
+                if is_late_join && self.judge.has_removal_request(&name_of(from)) {
+                    self.judge.late_joiners.insert(name_of(from));
+                }
                 self.requester = Some((from, run));
                 self.feed(at, Input::StreamRequest { conn: 1, data: &data });
                 self.requester = None;

@@ -329,9 +329,13 @@ impl ChurnWorld {
                 describe(&set.voters)
             ));
         }
-        let goal = node.parts.replica.voter_goal(set.founding.id);
-        if goal.is_some_and(|goal| set.voters.iter().any(|voter| !goal.allows(&voter.name))) {
-            return Some(format!("the set {} has a voter that should not vote", describe(&set.voters)));
+        if let Some(goal) = node.parts.replica.voter_goal(set.founding.id) {
+            if set.voters.iter().any(|voter| !goal.allows(&voter.name)) {
+                return Some(format!("the set {} has a voter that should not vote", describe(&set.voters)));
+            }
+            if let Some(name) = goal.voters.iter().find(|name| !set.involves(name)) {
+                return Some(format!("the set {} lacks {name}, which should vote", describe(&set.voters)));
+            }
         }
         (names(&set.voters) != listed)
             .then(|| format!("the catalog lists {listed:?}, but the set is {}", describe(&set.voters)))

@@ -160,7 +160,6 @@ impl Nemesis {
         let desk = fleet.hosts(Server::is_running).choose(rng).copied();
         let others = fleet.hosts(|server| server.role == Role::Member && server.name != name);
         let contact = others.choose(rng).copied();
-        let without_vote = self.budget.clone().without_vote(&name);
         match (fault, desk, contact) {
             (Fault::Kill, ..) if is_running => fleet.kill(victim, downtime(rng))?,
             (Fault::Restart, ..) if is_running => fleet.restart(victim)?,
@@ -193,14 +192,15 @@ impl Nemesis {
             }
             (Fault::Vote, Some(desk), _) if may_change => {
                 let votes = !self.budget.untouched_voters.contains(&name);
-                if !votes && !self.budget.spend(without_vote) {
+                if !votes && !self.budget.spend(self.budget.clone().without_vote(&name)) {
                     return Ok(false);
                 }
                 self.changed.insert(name.clone());
                 operator.change(fleet, desk, Change::Vote { server: name, votes })?;
             }
             (Fault::Removal, Some(desk), _) if may_remove && fleet.staying().len() > MIN_SERVERS => {
-                if !self.budget.spend(without_vote) {
+                // If it is killed or cut off for long, it ends without handing over its vote (A7).
+                if !self.budget.spend(self.budget.clone().without_disk(&name, false)) {
                     return Ok(false);
                 }
                 self.has_removed = true;

@@ -213,7 +213,8 @@ impl Gossip {
         members.on_config_hashes(cx, server, digest.electorate, digest.content, changing);
         let differs = digest.members != own.members || digest.facts != own.facts || digest.marks != own.marks;
         cx.history.record_digest_comparison(cx.config.servers[server].short, differs, cx.now);
-        if differs {
+        // No digest covers flaps. Who has missed this node's would leave items to it during its hold-down.
+        if differs || members.is_full_mesh(cx) && cx.now < members.hold_down_end(cx, cx.config.me, cx.now) {
             self.request_state(cx, members, server);
         }
     }

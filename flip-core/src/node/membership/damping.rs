@@ -96,7 +96,22 @@ impl Membership {
 mod tests {
     use super::*;
     use crate::node::Node;
+    use crate::node::items::base::LowerLayers;
     use crate::testing::cluster::{MS, TestCluster};
+
+    /// That happens to a server that has restarted without its disk, and did not know the member yet.
+    #[test]
+    fn a_server_in_hold_down_tells_a_member_that_has_missed_its_flaps() {
+        let mut cluster = TestCluster::new("abc", |config| config.timing.mature = MS(120_000));
+        cluster.run(MS(10_000));
+        let now = cluster.now;
+        cluster.nodes[2].parts.base.members.note_flap(2, 1, now);
+        cluster.run(MS(30_000));
+        for node in &cluster.nodes {
+            let LowerLayers { cx, members, .. } = &node.parts.base;
+            assert!(members.hold_down_end(cx, 2, cluster.now) > cluster.now, "{}", cx.config.my().id);
+        }
+    }
 
     /// The wait doubles with each verdict up to a limit, and ends after ten minutes. A node that
     /// has the verdicts only from another one computes the same wait.

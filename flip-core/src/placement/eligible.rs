@@ -96,7 +96,41 @@ impl<'a, L: EligibilitySource> SystemRules<'a, L> {
         self.past_hold_down[server] || self.ready[server] && stays() && self.cluster.holds(server, at)
     }
 
+    /// Returns the holders of an item with `"when_all_fail": "keep"` if it has to wait there: its checks
+    /// fail on a holder and pass nowhere, and some server has no result yet. That server may be no
+    /// better, and would not take the item before it knows.
+    fn holders_awaiting_checks(&self, at: ItemRef) -> Option<Vec<bool>> {
+        let item = self.config.item_at(at);
+        let has_checks = !self.config.systems[at.system].checks.is_empty() || !item.checks.is_empty();
+        if !has_checks || item.policy.when_all_fail != WhenAllFail::Keep {
+            return None;
+        }
+
+        let mut holders = vec![false; self.ready.len()];
+        let mut has_unhealthy_holder = false;
+        let mut awaits_result = false;
+        for (server, holds) in holders.iter_mut().enumerate() {
+            let is_available = self.ready[server] || self.last_resort.get(server) == Some(&true);
+            if !is_available || !item.may_be_on(server) {
+                continue;
+            }
+
+            *holds = self.cluster.holds(server, at);
+            match self.cluster.fitness(server, at) {
+                Fitness::Fit if self.cluster.is_failing(server, at) => {}
+                Fitness::Fit => return None,
+                Fitness::Young | Fitness::Unproven => awaits_result = true,
+                Fitness::Unhealthy => has_unhealthy_holder |= *holds,
+            }
+        }
+        (has_unhealthy_holder && awaits_result).then_some(holders)
+    }
+
     fn candidates_for(&self, at: ItemRef) -> Option<Vec<bool>> {
+        if let Some(holders) = self.holders_awaiting_checks(at) {
+            return Some(holders);
+        }
+
         let spec = &self.config.systems[at.system];
         let item = &spec.items[at.item];
         let eligibility = ItemEligibility {

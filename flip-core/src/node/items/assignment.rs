@@ -176,6 +176,11 @@ impl Items {
                 }
             }
         }
+        for server in servers.clone().filter(|server| awaits_first_facts(base, *server)) {
+            for at in base.cx.item_refs().filter(|at| base.cx.has_health_check(*at)) {
+                items.entry(base.cx.item_id(at)).or_default().unfit.insert(server, Fitness::Young);
+            }
+        }
         // This node also knows what it has not published yet.
         for (item, fitness) in self.unfit(base) {
             items.entry(item).or_default().unfit.insert(base.cx.config.me, fitness);
@@ -198,6 +203,13 @@ impl Items {
             present: ClusterSnapshot { servers: servers.map(condition).collect(), items },
         }
     }
+}
+
+/// Returns whether another server has started, and has not published the results of its checks yet.
+fn awaits_first_facts(base: &LowerLayers, server: usize) -> bool {
+    server != base.cx.config.me
+        && base.members.view.is_live(server)
+        && base.gossip.current_facts(&base.members, server).is_none()
 }
 
 /// The inputs with which a node places items over the `usable` servers.
@@ -231,6 +243,9 @@ impl EligibilitySource for NodeEligibilitySource<'_> {
     }
 
     fn fitness(&self, server: usize, at: ItemRef) -> Fitness {
+        if self.base.cx.has_health_check(at) && awaits_first_facts(self.base, server) {
+            return Fitness::Young;
+        }
         self.items.fitness_on(self.base, server, at)
     }
 

@@ -6,7 +6,9 @@ use serde_json::json;
 
 use crate::base::event::{Event, ItemState};
 use crate::config::checks::PassesOn;
-use crate::config::{Config, Failback, IsolationPolicy, RUN_HANDLERS, StartStopCommands, WhenAllFail};
+use crate::config::{
+    Config, Failback, IsolationPolicy, RUN_HANDLERS, StartStopCommands, SystemKind, WhenAllFail,
+};
 use crate::io::{Command, Input};
 use crate::placement::plan::{self, ClusterState};
 use crate::report::status::PROBLEMS_FACT;
@@ -236,4 +238,37 @@ fn a_hold_down_evicts_no_item_that_is_to_stay() {
     let known = state.present.items.entry(config.systems[0].items[0].id).or_default();
     (known.holds, known.unfit) = ([1].into(), [].into());
     assert_eq!(place(&state)[0][0], [1]);
+}
+
+#[test]
+fn a_server_that_starts_takes_nothing_from_a_sick_holder_until_its_checks_pass() {
+    let cases = [(SystemKind::Shard, false), (SystemKind::Shard, true), (SystemKind::Replicate, false)];
+    for (kind, is_drained) in cases {
+        let change = |config: &mut Config| {
+            keep(config);
+            config.systems[0].kind = kind;
+            config.rules.drained_as_last_resort = true;
+        };
+        let mut cluster = TestCluster::new("abc", change);
+        cluster.run(MS(8000));
+        if is_drained {
+            drain(&mut cluster, "b");
+        }
+        cluster.answers[1..].fill(CheckAnswer::Sick);
+        cluster.run(MS(6000));
+        cluster.answers[0] = CheckAnswer::Sick;
+        cluster.run(MS(6000));
+        assert_eq!(cluster.state(0), ItemState::Active);
+
+        cluster.events.clear();
+        cluster.nodes[1] = TestCluster::node("abc", 'b', 2, cluster.now, &change);
+        cluster.feed(1, Input::Timeout);
+        cluster.run(MS(10_000));
+        let has_moved = cluster.events.iter().any(|event| matches!(event, (0, Event::Item { .. })));
+        assert!(!has_moved, "{kind:?}, drained: {is_drained}: {:?}", cluster.events);
+
+        cluster.answers[1] = CheckAnswer::Well;
+        cluster.run(MS(10_000));
+        assert_eq!(cluster.holders(), [1], "{kind:?}, drained: {is_drained}");
+    }
 }

@@ -3,11 +3,11 @@
 use std::future::pending;
 use std::time::Duration;
 
-use flip::{Cluster, Lease, Token};
+use flip::{Cluster, Lease, Shard, Token};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::support::{join_all, member, network, secs};
+use crate::support::{join_all, member, network, secs, until};
 
 /// A step of a handler: the position of its member, what it did, and its token.
 type Step = (usize, &'static str, Token);
@@ -126,4 +126,40 @@ async fn items_of_any_type_come_and_go() {
         first.remove(&name).await.unwrap();
     }
     assert_eq!((numbers.owner(&-9), numbers.owner(&8)), (Some(all[2].me()), None));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_names_itself_as_the_owner_of_many_shards() {
+    let cluster = member(&network(5), 1).seeds([""]).join().await.unwrap();
+    let (starts, mut started) = mpsc::unbounded_channel();
+    let handler = move |lease: Lease<Shard>| {
+        starts.send(*lease.item()).unwrap();
+        async move { lease.revoked().await }
+    };
+    let carts = cluster.shards("carts", 256, handler).await.unwrap();
+
+    for _ in 0..256 {
+        let shard = started.recv().await.unwrap();
+        until(secs(1), "the owner is known", || carts.owner(&shard) == Some(cluster.me())).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn all_handlers_of_a_member_that_leaves_flush_at_once() {
+    let cluster = member(&network(6), 1).seeds([""]).join().await.unwrap();
+    let (steps, received) = mpsc::unbounded_channel();
+    let handler = move |lease: Lease<Shard>| {
+        let steps = steps.clone();
+        async move {
+            steps.send("started").unwrap();
+            lease.revoked().await;
+            sleep(secs(8)).await;
+            steps.send("flushed").unwrap();
+        }
+    };
+    cluster.shards("carts", 256, handler).await.unwrap();
+    until(secs(60), "all have started", || received.len() == 256).await;
+
+    timeout(secs(15), cluster.leave()).await.expect("one round of flushes").unwrap();
+    assert_eq!(received.len(), 2 * 256);
 }

@@ -11,9 +11,10 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
+use flip_core::id::ItemRef;
 use flip_core::limits::HANDOVER_TIMEOUT;
 use flip_core::wire::filter::HeaderFilter;
-use flip_core::{Command, Input, Node, Output, Time};
+use flip_core::{Command, HookAction, HookCall, Input, Node, Output, Time};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::environment::{Environment, Sockets};
@@ -129,6 +130,10 @@ pub struct Driver {
     unresolved_names: BTreeSet<String>,
     /// When this node was asked to leave.
     leaving_since: Option<Time>,
+    /// The items whose `down` hook has begun since then.
+    releases: BTreeSet<ItemRef>,
+    /// When the last of those hooks times out.
+    release_deadline: Time,
     exit: Option<Exit>,
 }
 
@@ -150,6 +155,8 @@ impl Driver {
             is_voter_state_unsaved: false,
             unresolved_names: BTreeSet::new(),
             leaving_since: None,
+            releases: BTreeSet::new(),
+            release_deadline: Time::ZERO,
             exit: None,
         }
     }
@@ -266,7 +273,17 @@ impl Driver {
     fn shutdown_deadline(&self, app: &impl Application) -> Option<Time> {
         let since = self.leaving_since?;
         let hooks = self.node.config().timing.hook_timeout + app.grace_period();
-        Some(since + (HANDOVER_TIMEOUT + hooks).max(self.node.vote_handover_timeout()) + SHUTDOWN_MARGIN)
+        let handover_deadline = since + (HANDOVER_TIMEOUT + hooks).max(self.node.vote_handover_timeout());
+        Some(handover_deadline.max(self.release_deadline) + SHUTDOWN_MARGIN)
+    }
+
+    /// Gives the `down` hook of each item its whole timeout, also if it had to wait for others. Retries
+    /// get no extra time, so that a shutdown ends.
+    fn extend_shutdown_for(&mut self, call: &HookCall) {
+        let is_release = self.leaving_since.is_some() && call.action == HookAction::Down;
+        if is_release && self.releases.insert(call.item) {
+            self.release_deadline = self.release_deadline.max(self.env.now() + call.timeout);
+        }
     }
 
     fn handle_completion(&mut self, app: &mut impl Application, completion: Completion) {
@@ -361,8 +378,10 @@ impl Driver {
     }
 
     fn handle_output(&mut self, app: &mut impl Application, output: Output) {
-        if let Output::Config(config) = &output {
-            self.sockets.configure(config);
+        match &output {
+            Output::Config(config) => self.sockets.configure(config),
+            Output::Hook(call) => self.extend_shutdown_for(call),
+            _ => {}
         }
         match output {
             Output::Datagram { to, data } => self.sockets.send_to(&data, to),

@@ -277,6 +277,7 @@ impl Gossip {
         let departing = members.leaving.is_some();
         cx.facts_seq = seq;
         self.facts.put(me, MemberFacts { generation, seq, departing, ..items });
+        self.revision += 1;
         self.sync.facts_retransmits_left = 2;
         self.send_facts_to_all(cx, members);
     }

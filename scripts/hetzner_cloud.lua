@@ -5,7 +5,8 @@
 local api, ip_range = require("api"), require("ip_range")
 
 local function cloud(config, method, path, body, accept)
-  local options = { name = "Hetzner", token = api.secret(config, "token", "HCLOUD_TOKEN"), proxy = config.proxy, accept = accept }
+  local login = { token = config.token, token_file = config.hcloud_token_file or config.token_file }
+  local options = { name = "Hetzner", token = api.secret(login, "token", "HCLOUD_TOKEN"), proxy = config.proxy, accept = accept }
   return api.json(method, (config.endpoint or "https://api.hetzner.cloud/v1") .. path, body, options)
 end
 
@@ -62,7 +63,7 @@ local function alive(item, config)
 end
 
 return {
-  settings = { "token", "token_file", "server", "endpoint", "metadata", "proxy" },
+  settings = { "token", "token_file", "hcloud_token_file", "server", "endpoint", "metadata", "proxy" },
   observe_interval = 60000,
   observe = function(_, config) return floating_ip(config, 1).server == own_id(config), "Hetzner has it elsewhere" end,
   alive = alive,

@@ -86,7 +86,7 @@ local function check(_, config)
 end
 
 return {
-  settings = { "range", "class", "api_server", "ca_file", "token_file", "cert_file", "key_file", "health_port" },
+  settings = { "range", "class", "api_server", "ca_file", "token_file", "kube_token_file", "cert_file", "key_file", "health_port" },
   items = items,
   check = check,
 }

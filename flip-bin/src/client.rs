@@ -11,6 +11,7 @@ use anyhow::{Context, Result, anyhow, bail};
 use bytes::Bytes;
 use flip_systems::flip::http_exchange;
 use flip_systems::tls;
+use flip_systems::tls::describe_pem_error;
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full};
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST, HeaderValue};
@@ -377,8 +378,9 @@ fn tls_client_config(ca: Option<&Path>, client_cert: Option<&Path>) -> Result<Cl
         .dangerous()
         .with_custom_certificate_verifier(verifier);
     let Some(client_cert) = client_cert else { return Ok(builder.with_no_client_auth()) };
-    let key = PrivateKeyDer::from_pem_file(client_cert)
-        .map_err(|error| anyhow!("cannot use the private key in {}: {error}", client_cert.display()))?;
+    let key = PrivateKeyDer::from_pem_file(client_cert).map_err(|error| {
+        anyhow!("cannot use the private key in {}: {}", client_cert.display(), describe_pem_error(&error))
+    })?;
     builder
         .with_client_auth_cert(read_certificates(client_cert)?, key)
         .with_context(|| format!("cannot use the certificate in {}", client_cert.display()))

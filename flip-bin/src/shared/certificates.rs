@@ -4,6 +4,7 @@ use std::fmt;
 use std::path::Path;
 
 use anyhow::anyhow;
+use flip_systems::tls::describe_pem_error;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 
@@ -12,7 +13,7 @@ pub fn read_certificates(file: &Path) -> anyhow::Result<Vec<CertificateDer<'stat
     let unusable =
         |error: &dyn fmt::Display| anyhow!("cannot use the certificates in {}: {error}", file.display());
     let certificates = CertificateDer::pem_file_iter(file).and_then(Iterator::collect);
-    let certificates: Vec<_> = certificates.map_err(|error| unusable(&error))?;
+    let certificates: Vec<_> = certificates.map_err(|error| unusable(&describe_pem_error(&error)))?;
     if certificates.is_empty() {
         return Err(unusable(&"no certificate found"));
     }

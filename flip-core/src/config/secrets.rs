@@ -10,7 +10,7 @@ use super::raw;
 use super::source::{ConfigSource, Span, is_secret};
 
 /// The endings of the names of secrets, in lower case.
-const SECRET_SUFFIXES: [&str; 10] = [
+pub(super) const SECRET_SUFFIXES: [&str; 10] = [
     "key",
     "secret",
     "pass",

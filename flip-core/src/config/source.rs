@@ -4,6 +4,7 @@
 use std::fmt;
 
 use super::problem::{ConfigProblem, Severity};
+use super::secrets::SECRET_SUFFIXES;
 use super::{nearest, raw};
 
 /// The text of a config file.
@@ -79,10 +80,13 @@ impl<'a> SourceText<'a> {
         self.secrets.extend(secrets);
     }
 
-    /// Hides everything that looks like the key in a text that is not JSON, because a message about
-    /// a syntax error must not print the secret either.
+    /// Hides all values in a text that is not JSON, where nothing tells which of them are secrets.
     pub(super) fn redact_likely_secrets(&mut self) {
-        self.secrets.extend(likely_secrets(self.text));
+        self.secrets.extend(quoted_values(self.text));
+        // The mistake may be a missing quote.
+        for name in SECRET_SUFFIXES {
+            self.secrets.extend(values_after(name, self.text));
+        }
     }
 
     /// Returns the 1-based line of a byte offset.
@@ -157,20 +161,43 @@ pub(super) fn is_secret(key: &str) -> bool {
     key != "key_file" && (named || nearest::edit_distance(&key, "key") == 1 || key == "kye" || key == "eky")
 }
 
-/// Finds the texts that follow the word `key`, in a file that may not be JSON.
-fn likely_secrets(text: &str) -> Vec<Span> {
+/// Finds the strings that no colon follows, in a file that may not be JSON. Each ends with its line.
+fn quoted_values(text: &str) -> Vec<Span> {
+    let bytes = text.as_bytes();
+    let mut found = Vec::new();
+    let mut at = 0;
+    while let Some(quote) = bytes.get(at) {
+        at += 1;
+        if !b"\"'".contains(quote) {
+            continue;
+        }
+
+        let start = at;
+        while bytes.get(at).is_some_and(|byte| byte != quote && *byte != b'\n') {
+            at += if bytes[at] == b'\\' { 2 } else { 1 };
+        }
+        let rest = bytes.get(at + 1..).unwrap_or_default();
+        if !rest.trim_ascii_start().starts_with(b":") {
+            found.push(Span::new(start, at.min(bytes.len())));
+        }
+        at += 1;
+    }
+    found
+}
+
+/// Finds the texts that follow a word with this ending, in a file that may not be JSON.
+fn values_after(ending: &str, text: &str) -> Vec<Span> {
     let bytes = text.as_bytes();
     let is_separator = |b: &u8| b" \t\r\n:=,\"'".contains(b);
     let mut found: Vec<Span> = Vec::new();
-    for (at, _) in text.to_ascii_lowercase().match_indices("key") {
-        let after = bytes[at + 3..].iter().take_while(|b| is_separator(b)).count();
-        let starts_a_word = at == 0 || is_separator(&bytes[at - 1]) || bytes[at - 1] == b'{';
+    for (at, _) in text.to_ascii_lowercase().match_indices(ending) {
+        let after = bytes[at + ending.len()..].iter().take_while(|b| is_separator(b)).count();
         // A word within a hidden range would be scanned again and again.
         let inside = found.last().is_some_and(|last| at < last.end);
-        if after == 0 || !starts_a_word || inside {
+        if after == 0 || inside {
             continue;
         }
-        let start = at + 3 + after;
+        let start = at + ending.len() + after;
         let mut end = start;
         while bytes.get(end).is_some_and(|b| !b"\"'\n".contains(b)) {
             end += if bytes[end] == b'\\' { 2 } else { 1 };

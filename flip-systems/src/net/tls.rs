@@ -166,11 +166,19 @@ fn file_verifier(file: &str) -> Result<Arc<dyn ServerCertVerifier>, String> {
     verifier(parsed.map_err(|error| describe_pem_error(&error))?)
 }
 
-/// Describes why a PEM file cannot be used.
-fn describe_pem_error(error: &pem::Error) -> String {
+/// Describes why a PEM file cannot be used. The parser's own messages quote the file, which may
+/// have a private key.
+#[doc(hidden)]
+#[must_use]
+pub fn describe_pem_error(error: &pem::Error) -> String {
     match error {
         pem::Error::Io(error) => why_unreadable(error),
-        other => other.to_string(),
+        pem::Error::NoItemsFound => "no items found".to_owned(),
+        pem::Error::MissingSectionEnd { .. } | pem::Error::IllegalSectionStart { .. } => {
+            "invalid PEM: `-----BEGIN …-----` and `-----END …-----` must each be on a line of their own"
+                .to_owned()
+        }
+        _ => "invalid PEM: the text between BEGIN and END cannot be decoded".to_owned(),
     }
 }
 

@@ -16,6 +16,7 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD as BASE64;
 use flip_core::config::{AdminConfig, AdminTls};
 use flip_core::hint::shell_path;
+use flip_systems::tls::describe_pem_error;
 use rustls::pki_types::PrivateKeyDer;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::server::WebPkiClientVerifier;
@@ -232,8 +233,9 @@ fn tls_server_config(tls: &AdminTls, dir: &Path) -> anyhow::Result<ServerConfig>
     let cert = dir.join(&tls.cert);
     let chain = read_certificates(&cert)?;
     let key = dir.join(&tls.key);
-    let private = PrivateKeyDer::from_pem_file(&key)
-        .map_err(|error| anyhow::anyhow!("cannot use the private key in {}: {error}", key.display()))?;
+    let private = PrivateKeyDer::from_pem_file(&key).map_err(|error| {
+        anyhow::anyhow!("cannot use the private key in {}: {}", key.display(), describe_pem_error(&error))
+    })?;
     let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
         .with_protocol_versions(&[&rustls::version::TLS13])?;
     let builder = match &tls.client_ca {

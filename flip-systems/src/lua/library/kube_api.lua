@@ -9,7 +9,7 @@ local kube = {}
 
 -- Like api.json, for a path of the API server.
 function kube.request(config, method, path, body, options)
-  local server, ca_file, token_file = config.api_server, config.ca_file, config.token_file
+  local server, ca_file, token_file = config.api_server, config.ca_file, config.kube_token_file or config.token_file
   if not server then
     local host = flip.env("KUBERNETES_SERVICE_HOST") or api.need(config, "api_server")
     server = `https://{if host:find(":") then `[{host}]` else host}:{flip.env("KUBERNETES_SERVICE_PORT") or 443}`

@@ -2,7 +2,7 @@
 //! dir, the service manager and status watchers.
 
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use flip_core::event::Event;
@@ -53,6 +53,8 @@ pub struct DaemonHooks {
     pub recorder: OutageRecorder,
     pub address_cache: MemberAddressCache,
     pub outdated_config: Option<OutdatedConfig>,
+    /// Gets the new id of this server if it is renamed.
+    pub new_id: Arc<OnceLock<String>>,
     /// Gets the status after each change.
     pub status_updates: watch::Sender<Option<Arc<StatusSnapshot>>>,
     pub turns: TurnState,
@@ -110,6 +112,14 @@ impl DaemonHooks {
             )
         })
     }
+}
+
+/// Returns the id of the server that has replaced this one at its address.
+fn renamed_to(node: &Node) -> Option<&str> {
+    let config = node.config();
+    let me = Some(config.my()).filter(|me| me.retired)?;
+    let successor = config.servers.iter().find(|server| !server.retired && server.place() == me.place())?;
+    Some(&successor.id)
 }
 
 impl Program for DaemonHooks {
@@ -208,6 +218,9 @@ impl Program for DaemonHooks {
 
     /// Does the periodic work after each turn of the event loop, and publishes a changed status.
     fn turn(&mut self, node: &Node, now: Time) {
+        if let Some(id) = renamed_to(node) {
+            self.new_id.get_or_init(|| id.to_owned());
+        }
         if let Some(service) = &mut self.service {
             service.tick(node, now);
         }

@@ -32,7 +32,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow};
@@ -275,6 +275,7 @@ impl Daemon {
         let recorder = OutageRecorder::open(&paths.server_dir, node.clone());
         let (status_updates, updates) = watch::channel(None);
         let pools = pool::PoolProblems::default();
+        let new_id = Arc::new(OnceLock::new());
         let hooks = DaemonHooks {
             state,
             pending_writes,
@@ -290,6 +291,7 @@ impl Daemon {
             recorder: recorder.clone(),
             address_cache: address_cache::MemberAddressCache::new(&paths.server_dir),
             outdated_config,
+            new_id: Arc::clone(&new_id),
             status_updates,
             turns: TurnState::default(),
         };
@@ -327,6 +329,10 @@ impl Daemon {
             Ok(NodeExit::Left | NodeExit::Aborted) => {
                 recorder.record_shutdown();
                 api.wait_for_in_flight_changes().await;
+                // These two are failures, so that a service manager starts the daemon again.
+                if let Some(id) = new_id.get() {
+                    return Err(anyhow!("this server was renamed to {id}; restart it").into());
+                }
                 if node.was_forgotten() {
                     return Err(anyhow!("this server was removed by `forget_after`; restart it").into());
                 }

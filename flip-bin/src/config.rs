@@ -5,6 +5,7 @@ use std::io::Write;
 use std::net::IpAddr;
 use std::path::Path;
 
+use flip_core::catalog::{Catalog, disk};
 use flip_core::config::{self, Config, ConfigProblem, ConfigSource, Interface, Severity};
 use flip_core::host::HostFinding;
 use flip_systems::Registry;
@@ -19,6 +20,12 @@ pub struct ConfigLoadError(pub String);
 /// Reads the config of a whole cluster.
 pub fn read_cluster_config(args: &ConfigArgs) -> Result<ConfigBundle, ConfigLoadError> {
     require_cluster_config(args, read_any(args)?)
+}
+
+/// Reads the catalog in a server's directory without locking it, so also while its daemon runs.
+pub fn stored_catalog(server_dir: &Path) -> Option<Catalog> {
+    let bytes = std::fs::read(server_dir.join("catalog")).ok()?;
+    disk::read(&bytes).ok().map(|(catalog, _)| catalog)
 }
 
 /// Rejects the config of a joining server, which does not list the cluster's servers.

@@ -11,6 +11,7 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::process::ExitCode;
 
+use flip_core::catalog::{self, InvalidCatalog};
 use flip_core::config::{
     AdminConfig, CheckKind, Config, ConfigProblem, EDITION, Executable, IpItemAddress, IsolationPolicy,
     Severity, edition_changes,
@@ -27,6 +28,7 @@ use crate::commands::export;
 use crate::commands::output::{exit_with, pluralize};
 use crate::config::{self, ConfigLoadError};
 use crate::daemon::api::AccessControl;
+use crate::paths::DaemonPaths;
 use crate::shared::certificates::read_certificates;
 use crate::shared::lint;
 use crate::shared::outcome::Outcome;
@@ -56,8 +58,25 @@ pub fn run(args: &CheckArgs) -> Outcome {
     if bundle.warnings.iter().any(|problem| problem.severity == Severity::Error) {
         return Ok(ExitCode::from(2));
     }
+    if let Some(invalid) = conflict_with_edits(args, &bundle) {
+        let help = "correct the file, or undo the command; `flip export` prints the running config";
+        return exit_with(
+            2,
+            &format!("error: {file} conflicts with changes made by commands: {invalid}\n  help: {help}"),
+        );
+    }
     print_summary(args, &bundle, &resolved_lines)?;
     Ok(ExitCode::from(u8::from(args.strict && !bundle.warnings.is_empty())))
+}
+
+/// Returns why the daemon would reject the file, if this user may read its state dir.
+fn conflict_with_edits(args: &CheckArgs, bundle: &ConfigBundle) -> Option<InvalidCatalog> {
+    if bundle.elsewhere {
+        return None;
+    }
+    let paths = DaemonPaths::new(&args.state, &bundle.config.my().id).ok()?;
+    let stored = config::stored_catalog(&paths.server_dir)?;
+    catalog::check_file(&bundle.file, &bundle.local, &stored).err()
 }
 
 /// Describes a config that has no errors.

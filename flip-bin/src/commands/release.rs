@@ -11,7 +11,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow};
-use flip_core::catalog::{self, disk};
+use flip_core::catalog;
 use flip_core::config::{OnExit, ReleaseMechanism, System};
 use flip_systems::files::ConfigBundle;
 use flip_systems::ip;
@@ -100,9 +100,9 @@ pub fn run(args: &ReleaseArgs) -> Outcome {
 /// Returns whether a daemon leaves all addresses up when it exits. Changes by commands are not in
 /// the config file, but in the catalog beside its state.
 fn keeps_addresses_on_exit(read: &ConfigBundle, dir: &Path) -> bool {
-    let stored = std::fs::read(dir.join("catalog")).ok().and_then(|bytes| disk::read(&bytes).ok());
+    let stored = config::stored_catalog(dir);
     let startup =
-        stored.and_then(|(stored, _)| catalog::load_at_start(&read.file, &read.local, Some(stored)).ok());
+        stored.and_then(|stored| catalog::load_at_start(&read.file, &read.local, Some(stored)).ok());
     let config = startup.as_ref().map_or(&read.config, |startup| &startup.config);
     let mut systems = config.my().systems.iter().filter_map(|at| config.systems.get(*at));
     let keeps =

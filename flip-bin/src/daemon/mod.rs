@@ -252,7 +252,7 @@ impl Daemon {
             .commands_left(state.commands_may_be_running())
             .kept(privileges.plan.clone())
             .marks(state.load_flags()?)
-            .catalog(startup.catalog, bundle.local.with_members(members));
+            .catalog(startup.catalog, bundle.local.clone().with_members(members));
         let writer = state.spawn_writer()?;
         if config.is_urgent() {
             raise_priority();
@@ -263,6 +263,7 @@ impl Daemon {
         let access = tcp.as_ref().map(|tcp| Arc::clone(&tcp.access));
         let reloader = ConfigReloader::new(
             bundle.files,
+            bundle.local,
             bundle.known,
             Arc::clone(&engine),
             plugins.clone(),

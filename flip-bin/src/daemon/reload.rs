@@ -8,7 +8,7 @@
 use std::sync::{Arc, Mutex};
 
 use flip_core::Command;
-use flip_core::catalog::{EntryChanges, FileChange, FileLayer, ResolvedScript};
+use flip_core::catalog::{self, EntryChanges, FileChange, FileLayer, LocalSettings, ResolvedScript};
 use flip_systems::Handle;
 use flip_systems::files::{ConfigFiles, ConfigReload};
 use flip_systems::flip::CommandError;
@@ -24,6 +24,7 @@ pub type ConfigKeyId = Arc<Mutex<Option<String>>>;
 /// Carries out `flip reload` and SIGHUP.
 pub struct ConfigReloader {
     files: ConfigFiles,
+    local: LocalSettings,
     engine: Arc<Engine>,
     plugins: Option<Arc<Mutex<Plugins>>>,
     access: Option<Arc<AccessControl>>,
@@ -44,6 +45,7 @@ struct AppliedFiles {
 impl ConfigReloader {
     pub fn new(
         files: ConfigFiles,
+        local: LocalSettings,
         known_scripts: Vec<ResolvedScript>,
         engine: Arc<Engine>,
         plugins: Option<Arc<Mutex<Plugins>>>,
@@ -52,7 +54,16 @@ impl ConfigReloader {
     ) -> Self {
         let applied =
             AppliedFiles { text: files.text().to_owned(), known_scripts, scripts: engine.scripts() };
-        Self { files, engine, plugins, access, node, config_key_id: Arc::default(), applied: applied.into() }
+        Self {
+            files,
+            local,
+            engine,
+            plugins,
+            access,
+            node,
+            config_key_id: Arc::default(),
+            applied: applied.into(),
+        }
     }
 
     /// Reads the files and reports the result: to the caller, to the log, and as an event. With
@@ -70,6 +81,15 @@ impl ConfigReloader {
         let read =
             tokio::task::spawn_blocking(move || files.again()).await.map_err(|_| CommandError::Ended)?;
         let reloaded = read.map_err(|problems| CommandError::Refused(problems.join("; ")))?;
+
+        let running = self.node.catalog().await?;
+        let local = self.local.clone().with_scripts(reloaded.known);
+        let file = reloaded.file.clone();
+        let checked = tokio::task::spawn_blocking(move || catalog::check_file(&file, &local, &running));
+        if let Err(invalid) = checked.await.map_err(|_| CommandError::Ended)? {
+            return Err(CommandError::Refused(invalid.to_string()));
+        }
+
         Ok(format!("flip reload {}", self.compare(reloaded.file).await?))
     }
 
@@ -96,7 +116,10 @@ impl ConfigReloader {
         // Scripts that were deleted may still have to take down their items.
         self.engine.replace(scripts.clone().or(&applied.scripts));
         let script_changes = describe_script_changes(&applied.scripts, &scripts, &restarted);
-        let is_unchanged = text == applied.text && known == applied.known_scripts;
+        // A file that was rejected at the start may fit by now.
+        let running = self.node.status().await.and_then(|status| status.catalog.clone());
+        let is_rejected = running.is_some_and(|catalog| catalog.invalid.is_some());
+        let is_unchanged = !is_rejected && text == applied.text && known == applied.known_scripts;
         let done = if is_unchanged {
             let is_edited = |change: FileChange| {
                 change.version == change.running && change.here != EntryChanges::default()

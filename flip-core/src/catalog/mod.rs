@@ -59,7 +59,7 @@ pub use list::{
     ConflictingEntry, EntryOrigin, ListedFileConflict, ListedItem, ListedServer, ListedSystem, ListedValue,
     Listing,
 };
-pub use startup::{StartupState, is_removed_from_cluster, load_at_start};
+pub use startup::{StartupState, check_file, is_removed_from_cluster, load_at_start};
 pub(crate) use store::bucket;
 pub use store::{BUCKETS, Catalog, CatalogDigest, FileMerge};
 pub(crate) use votes::{VoterSnapshot, is_desired_vote, spare_vote_note};

@@ -12,6 +12,9 @@ use super::votes::VoterSnapshot;
 use crate::base::id::ShortId;
 use crate::config::{Config, IsolationPolicy};
 
+/// Limits the time that a start spends on finding the invalid edits of a catalog.
+const MAX_BISECTION_STEPS: usize = 1024;
+
 /// Everything that a server starts with.
 #[derive(Clone, Debug)]
 pub struct StartupState {
@@ -64,9 +67,22 @@ pub fn is_removed_from_cluster(file: &FileLayer, local: &LocalSettings, stored: 
     !catalog.effective().servers.iter().any(|(id, _)| *id == local.id)
 }
 
+/// Checks that a file makes a valid config together with the edits in a catalog, as a start and a
+/// reload require. A file that would be ignored passes.
+///
+/// # Errors
+/// All errors of the merged config, each with its entry.
+#[doc(hidden)]
+pub fn check_file(file: &FileLayer, local: &LocalSettings, stored: &Catalog) -> Result<(), InvalidCatalog> {
+    if !replaces_file(file, stored) {
+        return Ok(());
+    }
+    merge_file(&mut stored.clone(), file, local).map(drop)
+}
+
 /// Merges the server's own file with the stored catalog. The file layer with the higher version
 /// wins. If the versions are equal, the server's own file wins, because an operator may just have
-/// changed it.
+/// changed it. A file that conflicts with the stored edits is rejected, and the last config stays.
 ///
 /// # Errors
 /// If neither the catalog nor the file alone makes a valid config for this server.
@@ -79,29 +95,38 @@ pub fn load_at_start(
     let mut catalog = stored.unwrap_or_default();
     catalog.set_file_tentatively(catalog.file().localized(local));
     notes.extend(local.bootstrap().and_then(|own| own.mismatch(catalog.file())));
-    let mut before = None;
-    if !file.is_empty() {
-        let stored_file = catalog.file();
-        if file.rank() < stored_file.rank() {
-            notes.push(format!(
-                "ignoring the config file: its version {} is older than the cluster's version {}",
-                file.version, stored_file.version
-            ));
-        } else if file != stored_file {
-            before = compose::config(&catalog, local).ok();
-            let snapshot = VoterSnapshot::of(&catalog);
-            catalog.set_file(file.clone());
-            let stamp = catalog.next_stamp(ShortId::of(&local.id).0);
-            CatalogTransaction::default().preserve_voters(&mut catalog, &snapshot, stamp);
+    if !file.is_empty() && file.rank() < catalog.file().rank() {
+        notes.push(format!(
+            "ignoring the config file: its version {} is older than the cluster's version {}",
+            file.version,
+            catalog.file().version
+        ));
+    }
+
+    let mut composed = compose::config(&catalog, local);
+    catalog.has_edited_voters = false;
+    if replaces_file(file, &catalog) {
+        let mut merged = catalog.clone();
+        match (merge_file(&mut merged, file, local), &composed) {
+            // The file stays out of the catalog, from where it would spread to the other servers.
+            (Err(invalid), Ok(last)) if is_member(last) => {
+                let why = format!("the config file conflicts with changes made by commands: {invalid}");
+                notes.push(format!("{why}; still running the previous config"));
+                catalog.file_rejection = Some(why);
+            }
+            (new, last) => {
+                if let (Ok(new), Ok(last)) = (&new, last) {
+                    merged.has_edited_voters = voter_ids(last) != voter_ids(new);
+                    notes.extend(multi_voter_change_warning(last, new));
+                }
+                catalog = merged;
+                composed = new;
+            }
         }
     }
-    match compose::config(&catalog, local) {
-        Ok(config) if config.me < config.servers.len() => {
-            catalog.has_edited_voters =
-                before.as_ref().is_some_and(|old| voter_ids(old) != voter_ids(&config));
-            notes.extend(before.and_then(|before| multi_voter_change_warning(&before, &config)));
-            Ok(StartupState { catalog, config, notes })
-        }
+
+    match composed {
+        Ok(config) if is_member(&config) => Ok(StartupState { catalog, config, notes }),
         Ok(_) => {
             let why = format!(
                 "server {id} was removed from the cluster; to add it back, run `flip server add {id} \
@@ -111,12 +136,72 @@ pub fn load_at_start(
             Err(InvalidCatalog(vec![why]))
         }
         Err(invalid) => {
-            let config = compose::config(&Catalog::new(file.clone()), local).map_err(|_| invalid.clone())?;
-            notes
-                .push(format!("cannot use the stored cluster config; using only the config file: {invalid}"));
+            let Some(config) = without_invalid_edits(&catalog, file, local) else { return Err(invalid) };
+            notes.push(format!("leaving out the invalid parts of the stored cluster config: {invalid}"));
             Ok(StartupState { catalog, config, notes })
         }
     }
+}
+
+fn is_member(config: &Config) -> bool {
+    config.me < config.servers.len()
+}
+
+fn replaces_file(file: &FileLayer, catalog: &Catalog) -> bool {
+    !file.is_empty() && file.rank() >= catalog.file().rank() && file != catalog.file()
+}
+
+/// Puts a file under the edits of a catalog, and returns the config of both.
+fn merge_file(
+    catalog: &mut Catalog,
+    file: &FileLayer,
+    local: &LocalSettings,
+) -> Result<Config, InvalidCatalog> {
+    let snapshot = VoterSnapshot::of(catalog);
+    catalog.set_file(file.clone());
+
+    let stamp = catalog.next_stamp(ShortId::of(&local.id).0);
+    let mut changes = CatalogTransaction::default();
+    changes.preserve_voters(catalog, &snapshot, stamp);
+    if let Ok(config) = compose::config(catalog, local) {
+        return Ok(config);
+    }
+
+    // A reload always removes these references. Here no operator would see that, so they stay if they can.
+    changes.remove_dangling_references(catalog, snapshot.servers(), changes.len(), stamp);
+    compose::config(catalog, local)
+}
+
+/// Returns the config of an invalid catalog with the edits that do fit, so that a bad one does not
+/// discard the others. Of two that conflict, the older one stays.
+fn without_invalid_edits(catalog: &Catalog, own_file: &FileLayer, local: &LocalSettings) -> Option<Config> {
+    let valid_config = |catalog: &Catalog| compose::config(catalog, local).ok().filter(is_member);
+    let (mut accepted, mut config) = [catalog.file(), own_file].into_iter().find_map(|file| {
+        let base = Catalog::new(file.clone());
+        valid_config(&base).map(|config| (base, config))
+    })?;
+
+    let mut edits: Vec<_> = catalog.records().filter(|(_, record)| catalog.is_in_effect(record)).collect();
+    edits.sort_by_key(|(_, record)| record.stamp);
+
+    // Bisects, because each attempt loads the whole config.
+    let mut batches = vec![edits.as_slice()];
+    for _ in 0..MAX_BISECTION_STEPS {
+        let Some(batch) = batches.pop() else { break };
+        let mut tentative = accepted.clone();
+        for (key, record) in batch {
+            tentative.put((*key).clone(), Some((*record).clone()));
+        }
+
+        if let Some(valid) = valid_config(&tentative) {
+            accepted = tentative;
+            config = valid;
+        } else if batch.len() > 1 {
+            let (older, newer) = batch.split_at(batch.len() / 2);
+            batches.extend([newer, older]);
+        }
+    }
+    Some(config)
 }
 
 fn voter_ids(config: &Config) -> BTreeSet<String> {

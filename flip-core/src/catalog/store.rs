@@ -42,6 +42,8 @@ pub struct Catalog {
     file_conflicts: BTreeMap<ShortId, ConflictingFile>,
     /// True if the server's own file has changed the voters at its start. It is not stored.
     pub(crate) has_edited_voters: bool,
+    /// Why this server's own file was rejected at the start. It is not stored.
+    pub(crate) file_rejection: Option<String>,
 }
 
 /// Another server's file of the same version.
@@ -103,6 +105,7 @@ impl Catalog {
             complete: false,
             file_conflicts: BTreeMap::new(),
             has_edited_voters: false,
+            file_rejection: None,
         }
     }
 
@@ -412,6 +415,7 @@ impl Catalog {
             "the bucket sums must match the records"
         );
         self.file = file;
+        self.file_rejection = None;
         self.file_conflicts.clear();
         let tombstones = self.records.values().filter(|record| self.is_tombstone(record));
         let counts = tombstones.map(|record| record.stamp.count);

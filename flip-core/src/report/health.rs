@@ -46,7 +46,9 @@ impl Status {
         });
         let items =
             items.chain(unhealthy).chain(drained).chain(self.conflicts()).chain(self.unmonitored_items());
-        quorum.into_iter().chain(members).chain(items).chain(exposed).chain(leases)
+        let config_error = self.catalog.as_ref().and_then(|catalog| catalog.invalid.as_ref());
+        let config = config_error.map(|_| format!("{} cannot apply the latest config", self.node));
+        quorum.into_iter().chain(config).chain(members).chain(items).chain(exposed).chain(leases)
     }
 
     /// Describes the items held here whose checks keep being inconclusive.

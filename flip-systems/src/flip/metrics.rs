@@ -125,6 +125,8 @@ series! {
     catalog_version: Gauge = "catalog_version",
         "Config file version in effect in the cluster, as seen by this node";
     catalog_edits: Gauge = "catalog_edits", "Number of runtime config edits stored in the catalog";
+    catalog_invalid: Gauge = "catalog_invalid",
+        "1 if this node cannot apply its config file or the latest edits";
     catalog_conflicts: Gauge = "catalog_conflicts",
         "Servers whose config file has the same version as this node's but different content";
     // The format does not allow two families of the same name, so this cannot be named
@@ -383,6 +385,7 @@ impl Metrics {
         set_labeled_gauge(&self.series.config_info, &[("hash", &format!("{:016x}", node.content_hash()))], 1);
         let catalog = node.catalog_status().unwrap_or_default();
         self.series.catalog_version.set(i64::try_from(catalog.version).unwrap_or(i64::MAX));
+        self.series.catalog_invalid.set(catalog.invalid.is_some().into());
         set_gauge(&self.series.catalog_edits, catalog.edits);
         set_gauge(&self.series.catalog_conflicts, catalog.conflicts.len());
         set_gauge(&self.series.catalog_pushes, catalog.pushes);

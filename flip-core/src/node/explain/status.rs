@@ -29,7 +29,7 @@ impl Observer<'_> {
             complete: replica.catalog.is_complete() || self.cluster.adoption.wanted.servers.len() == 1,
             conflicts: replica.catalog.file_conflicts().keys().map(id).collect(),
             refuses: replica.write_error.clone(),
-            invalid: replica.config_error.clone(),
+            invalid: replica.config_error.clone().or_else(|| replica.catalog.file_rejection.clone()),
         })
     }
 

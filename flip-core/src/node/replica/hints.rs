@@ -94,6 +94,12 @@ impl ReplicaManager {
                 OperatorHint::new(problem).act("if a script is missing, install it and run `flip reload`"),
             );
         }
+        if let Some(why) = &replica.catalog.file_rejection {
+            let problem = format!("{why}; still running the previous config");
+            hints.push(
+                OperatorHint::new(problem).act("correct the file or undo the command, and run `flip reload`"),
+            );
+        }
         let unplaceable = base.cx.item_refs().filter(|at| base.cx.has_no_eligible_server(*at));
         for at in unplaceable.take(MAX_HINTS_PER_KIND) {
             let system = &base.cx.config.systems[at.system];

@@ -387,6 +387,7 @@ impl ReplicaManager {
         }
         if let Some(local) = batch.local {
             replica.local = local;
+            replica.catalog.file_rejection = None;
         }
         replica.record_synced_from(batch.synced_from, &self.adoption.wanted);
         let count = replica.catalog.count();
@@ -479,7 +480,7 @@ impl ReplicaManager {
 impl Replica {
     /// Returns the replica of this catalog, which must be what the disk has.
     pub(crate) fn new(catalog: Catalog, local: LocalSettings, generation: u64) -> Self {
-        // If the stored catalog makes no valid config, the node runs its file alone.
+        // If the stored catalog makes no valid config, the node runs without the invalid edits.
         let (composed, config_error) =
             match (!catalog.is_empty()).then(|| ComposedConfig::new(&catalog, &local)) {
                 Some(Ok(composed)) => (Some(composed), None),

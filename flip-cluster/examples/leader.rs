@@ -12,6 +12,7 @@ use std::env::var;
 use std::time::Duration;
 
 use flip::{Cluster, Lease};
+use tokio::signal::unix::{SignalKind, signal};
 use tokio_postgres::NoTls;
 
 type Error = Box<dyn std::error::Error + Send + Sync>;
@@ -54,6 +55,12 @@ async fn main() -> Result<(), Error> {
         }
     };
     cluster.singleton("billing", handler).await?;
-    tokio::signal::ctrl_c().await?;
+
+    // systemd and Kubernetes stop a process with SIGTERM.
+    let mut terminate = signal(SignalKind::terminate())?;
+    tokio::select! {
+        _ = terminate.recv() => {}
+        _ = tokio::signal::ctrl_c() => {}
+    }
     Ok(cluster.leave().await?)
 }

@@ -7,6 +7,8 @@
 
 use std::env::var;
 
+use tokio::signal::unix::{SignalKind, signal};
+
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     // The log says why a join has to wait.
@@ -17,9 +19,16 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         .tag("http", 8080)
         .join()
         .await?;
+
+    let mut terminate = signal(SignalKind::terminate())?;
     let mut changes = cluster.changes();
-    while let Some(change) = changes.next().await {
-        println!("{change}");
+    loop {
+        tokio::select! {
+            Some(change) = changes.next() => println!("{change}"),
+            _ = terminate.recv() => break,
+            _ = tokio::signal::ctrl_c() => break,
+        }
     }
+    cluster.leave().await?;
     Ok(())
 }

@@ -15,6 +15,8 @@
 //! ```rust,no_run
 //! use std::env::var;
 //!
+//! use tokio::signal::unix::{SignalKind, signal};
+//!
 //! #[tokio::main]
 //! async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //!     let cluster = flip::Cluster::builder("chat", var("SECRET")?)
@@ -22,10 +24,17 @@
 //!         .seeds(var("SEEDS")?.split(','))
 //!         .tag("http", 8080)
 //!         .join().await?;
+//!
+//!     let mut terminate = signal(SignalKind::terminate())?;
 //!     let mut changes = cluster.changes();
-//!     while let Some(change) = changes.next().await {
-//!         println!("{change}");
+//!     loop {
+//!         tokio::select! {
+//!             Some(change) = changes.next() => println!("{change}"),
+//!             _ = terminate.recv() => break,
+//!             _ = tokio::signal::ctrl_c() => break,
+//!         }
 //!     }
+//!     cluster.leave().await?;
 //!     Ok(())
 //! }
 //! ```
@@ -46,6 +55,8 @@
 //! # use flip::Lease;
 //! # use tokio::time::sleep;
 //! # async fn write_invoices(_: flip::Token) {}
+//! use tokio::signal::unix::{SignalKind, signal};
+//!
 //! async fn bill(lease: Lease<String>) {
 //!     while lease.is_held() {
 //!         write_invoices(lease.token()).await; // The database refuses lower tokens.
@@ -58,7 +69,13 @@
 //!
 //! # async fn run(cluster: flip::Cluster) -> Result<(), Box<dyn std::error::Error>> {
 //! cluster.singleton("billing", bill).await?;
-//! tokio::signal::ctrl_c().await?;
+//!
+//! // systemd and Kubernetes stop a process with SIGTERM.
+//! let mut terminate = signal(SignalKind::terminate())?;
+//! tokio::select! {
+//!     _ = terminate.recv() => {}
+//!     _ = tokio::signal::ctrl_c() => {}
+//! }
 //! cluster.leave().await?;
 //! # Ok(()) }
 //! ```

@@ -138,8 +138,10 @@ impl Registry {
         drift: &Arc<Drift>,
     ) -> Result<Arc<dyn System>, OpenError> {
         if assigned.system.hooks.via.is_some() {
-            opened =
-                Arc::new(ViaSystem { addresses: opened, script: self.lua_system(assigned, drift, "via")? });
+            let script = self.lua_system(assigned, drift, "via")?;
+            let removes_leftovers = assigned.system.hooks.remove_on_start && !assigned.system.trial;
+            let drift = removes_leftovers.then(|| (Arc::clone(drift), assigned.position));
+            opened = Arc::new(ViaSystem { addresses: opened, script, drift });
         }
         Ok(if assigned.system.trial { Arc::new(TrialSystem(opened)) } else { opened })
     }

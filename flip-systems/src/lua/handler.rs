@@ -136,21 +136,26 @@ impl LuaSystem {
     fn presence(&self, item: usize, reason: Reason, consequence: &'static str) -> PresenceFuture {
         let context = Context { reason, timeout: lock(&self.settings).timeout, lifetime: Lifetime::ENDLESS };
         let calls = self.calls(ScriptHook::Observe, item, &context);
+        // A group is left over if one of its addresses is here, and needs repair if one is missing.
+        let decisive_answer = reason == Reason::Adopted;
         let engine = Arc::clone(&self.engine);
         Box::pin(async move {
             for call in calls {
                 let item = call.script.has(ScriptHook::Observe).then(|| call.item.clone())?;
                 let attempt = engine.call_once(call, EntryPoint::Hook).await;
-                match attempt.report.result {
-                    Ok(ScriptOutcome::Yes | ScriptOutcome::Absent) => {}
-                    Ok(ScriptOutcome::No(_)) if attempt.retry_after.is_none() => return Some(false),
+                let is_here = match attempt.report.result {
+                    Ok(ScriptOutcome::Yes | ScriptOutcome::Absent) => true,
+                    Ok(ScriptOutcome::No(_)) if attempt.retry_after.is_none() => false,
                     Ok(ScriptOutcome::No(error)) | Err(error) => {
                         tracing::warn!(item, error, "`observe` failed: {consequence}");
                         return None;
                     }
+                };
+                if is_here == decisive_answer {
+                    return Some(is_here);
                 }
             }
-            Some(true)
+            Some(!decisive_answer)
         })
     }
 }

@@ -1,15 +1,20 @@
 //! A system of addresses with a script that tells a provider where they are (`via`).
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use flip_core::Lifetime;
 use flip_core::config::Item;
+use flip_core::id::ItemRef;
 
-use super::{Context, HookFuture, ObserveFuture, PresenceFuture, System, SystemAssignment};
+use super::{Context, Drift, HookFuture, ObserveFuture, PresenceFuture, System, SystemAssignment};
 
 pub(crate) struct ViaSystem {
     pub(crate) addresses: Arc<dyn System>,
     pub(crate) script: Arc<dyn System>,
+    /// Receives what the script finds at the start, with the number of this system. None if
+    /// leftovers are to stay.
+    pub(crate) drift: Option<(Arc<Drift>, usize)>,
 }
 
 /// The address comes first in both directions: it must be there when the provider sends traffic,
@@ -46,8 +51,32 @@ impl System for ViaSystem {
         self.addresses.look(item);
     }
 
+    /// Returns the items whose address is here. What only the script finds is reported as drift:
+    /// adopting it would add an address that another server may hold.
     fn observe(&self) -> ObserveFuture {
-        self.addresses.observe()
+        let addresses = self.addresses.observe();
+        let Some((drift, system)) = self.drift.clone() else { return addresses };
+        let script = self.script.observe();
+        Box::pin(async move {
+            let here = addresses.await?;
+            let adopted = BTreeSet::from_iter(here.clone());
+            let report = async move {
+                // The script logs its own failures.
+                for item in script.await.unwrap_or_default() {
+                    if !adopted.contains(&item) {
+                        drift.put(ItemRef { system, item }, true);
+                    }
+                }
+            };
+
+            if here.is_empty() {
+                report.await;
+            } else {
+                // A holder that restarts must be back before the others miss it.
+                tokio::spawn(report);
+            }
+            Ok(here)
+        })
     }
 
     fn observe_item(&self, item: usize) -> PresenceFuture {

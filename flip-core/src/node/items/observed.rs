@@ -106,6 +106,12 @@ impl Items {
 
     /// Handles the kernel's report of whether an item is on this host.
     pub(crate) fn on_observed(&mut self, base: &mut LowerLayers, at: ItemRef, present: bool) {
+        // Under `via`, the script may have found its part alone. Adoption would add the address.
+        let is_whole = base.cx.config.systems.get(at.system).is_some_and(|system| system.hooks.via.is_none());
+        self.record_presence(base, at, present, is_whole);
+    }
+
+    fn record_presence(&mut self, base: &mut LowerLayers, at: ItemRef, present: bool, may_adopt: bool) {
         if !base.cx.config.has_item(at) {
             return;
         }
@@ -122,7 +128,9 @@ impl Items {
             (ItemState::Standby, true)
                 if !base.members.ever_had_quorum
                     && !base.cx.config.systems[at.system].hooks.remove_on_start => {}
-            (ItemState::Standby, true) if !base.members.ever_had_quorum && !base.needs_lease(at) => {
+            (ItemState::Standby, true)
+                if may_adopt && !base.members.ever_had_quorum && !base.needs_lease(at) =>
+            {
                 // An earlier generation of this daemon left it. It stays until its holder is known.
                 self.set_state(base, at, ItemState::Active, Reason::Adopted);
                 self.table.at_mut(at).drift.adopted = true;
@@ -151,7 +159,7 @@ impl Items {
             "leftovers must be adopted before the first input"
         );
         for at in items {
-            self.on_observed(base, *at, true);
+            self.record_presence(base, *at, true, true);
         }
     }
 

@@ -1,6 +1,20 @@
 -- Requests to a provider's API. No answer, 429 and 5xx end the call with `flip.later`.
 
+-- A request that got lost is repeated after this many milliseconds.
+local FIRST_TIMEOUT = 3000
+-- For this many seconds after such a timeout, requests to the host get the rest of their hook's time.
+local SLOW_HOST_TTL = 3600
+
 local api = {}
+
+-- Each call of a hook loads this module anew.
+local loaded_at = os.clock()
+
+-- Returns the milliseconds that this hook may still wait. A tenth is kept for ending in order.
+local function time_left()
+  local limit = (flip.timeout or 0) * 0.9
+  return math.floor(limit - (os.clock() - loaded_at) * 1000)
+end
 
 -- Returns a setting that must be there.
 function api.need(config, name)
@@ -24,11 +38,23 @@ function api.back_off(url, why, retry_after)
   return flip.later(math.clamp((tonumber(retry_after) or 0) * 1000, pause, 3600000), why)
 end
 
--- Like flip.http, with a timeout of 3 s by default. `name` stands for the provider in messages.
--- `accept` lists statuses that the caller handles itself.
+-- Like flip.http. The default timeout is 3 s, or the rest of the hook's time if the host or its name
+-- server has been slower. `name` stands for the provider in messages. `accept` lists statuses that
+-- the caller handles itself.
 function api.request(name, request, accept)
-  request.timeout = request.timeout or 3000
+  local slow_host = `api: {request.url:match("^%a+://([^/]*)")} is slow`
+  if not request.timeout then
+    local is_slow = flip.cached(slow_host, SLOW_HOST_TTL)
+    request = table.clone(request)
+    request.timeout = if is_slow then math.max(time_left(), FIRST_TIMEOUT) else FIRST_TIMEOUT
+  end
+
+  local sent_at = os.clock()
   local ok, answer = pcall(flip.http, request)
+  if (os.clock() - sent_at) * 1000 >= FIRST_TIMEOUT then
+    flip.cached(slow_host, 0, function() return true end)
+  end
+
   if not ok then return api.back_off(request.url, `{name}: {answer:match("http: (.*)") or answer}`) end
   if (answer.status == 429 or answer.status >= 500) and not table.find(accept or {}, answer.status) then
     return api.back_off(request.url, `{name} answered {answer.status}`, answer.headers["retry-after"])

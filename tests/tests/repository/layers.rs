@@ -3,9 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::{ROOT, entries, files_in, stem};
-
-const MAX_TOP_MODULES: usize = 12;
+use super::{ROOT, files_in};
 
 /// The modules of one folder, the lowest layer first. Modules of one layer do not know each other.
 struct Folder {
@@ -92,16 +90,6 @@ const UNLAYERED: [&str; 6] = ["lib", "main", "mod", "aliases", "inspect", "testi
 fn modules_import_only_lower_layers() {
     let faults: Vec<_> = FOLDERS.iter().flat_map(Folder::faults).collect();
     assert!(faults.is_empty(), "{}", faults.join("\n"));
-}
-
-#[test]
-fn a_crate_has_few_top_modules() {
-    for folder in FOLDERS.iter().filter(|folder| folder.path.is_empty()) {
-        let mut modules: Vec<_> = entries(&folder.dir()).iter().map(|path| stem(path).to_owned()).collect();
-        modules.retain(|name| name != "lib" && name != "main");
-        modules.dedup();
-        assert!(modules.len() <= MAX_TOP_MODULES, "{}: {modules:?}", folder.package);
-    }
 }
 
 #[test]

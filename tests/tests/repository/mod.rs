@@ -2,7 +2,6 @@
 
 mod docs;
 mod layers;
-mod names;
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -25,7 +25,7 @@ from typing import Any, NamedTuple
 
 Json = dict[str, Any]
 
-CRATES = ("flip_core", "flip_runtime", "flip_systems")
+CRATES = ("flip_core", "flip_runtime", "flip_systems", "flip")
 FORMAT_VERSIONS = (57,)
 JSON_FLAGS = ("-Zunstable-options", "--output-format=json", "--document-hidden-items", "--cap-lints=allow")
 # What this function returns may get new fields and variants, at any depth.
@@ -133,7 +133,7 @@ class Crates:
         for crate, doc in self.docs.items():
             self.walk(crate, Item(crate, doc["root"]), ())
         for item, paths in self.paths.items():
-            paths.sort(key=lambda path: (not path.startswith(item.crate), path.count("::"), path))
+            paths.sort(key=lambda path: (path.split("::")[0] != item.crate, path.count("::"), path))
 
     def json(self, item: Item) -> Json:
         found: Json = self.docs[item.crate]["index"][str(item.id)]
@@ -630,7 +630,13 @@ def document(folder: Path) -> list[Path]:
     """Writes the JSON of CRATES. It selects the workspace, to reuse what `cargo doc` has built."""
     metadata = ["cargo", "metadata", "--no-deps", "--format-version=1"]
     packages = json.loads(subprocess.run(metadata, stdout=subprocess.PIPE, check=True).stdout)["packages"]
-    features = {package["name"].replace("-", "_"): list(package["features"]) for package in packages}
+    # By the name of the library: that of flip-cluster is `flip`.
+    features = {
+        target["name"]: list(package["features"])
+        for package in packages
+        for target in package["targets"]
+        if "lib" in target["kind"]
+    }
     wrapper = folder / "rustdoc"
     wrapper.write_text('#!/bin/sh\nexec "$FLIP_API_PYTHON" -B "$FLIP_API_TOOL" "$@"\n')
     wrapper.chmod(0o700)

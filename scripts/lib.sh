@@ -10,13 +10,7 @@ fi
 MIN_RUST=1.88
 # The commits that count as releases: the last one, and those before it.
 # shellcheck disable=SC2034
-RELEASED=a547dcd OLDER_RELEASES=(a7e94e9 98c8019)
-
-# Where all tests run, it pays to optimize the core: its tests then need a third of the time. For a few tests after a
-# change, the build would take longer than that saves.
-OPTIMIZED_CORE=(--config profile.dev.package.flip-core.opt-level=1)
-cargo_settings=()
-[[ -z ${CI:-} ]] || cargo_settings=("${OPTIMIZED_CORE[@]}")
+RELEASED=0991801 OLDER_RELEASES=(a547dcd a7e94e9 98c8019)
 
 # run_nextest ARGUMENTS…: always with the same selection of programs, so that they are built once.
 run_nextest() {
@@ -24,7 +18,30 @@ run_nextest() {
     [[ -z ${CI:-} ]] || profile=ci
     # Labs with real daemons mostly wait: .config/nextest.toml says which.
     NEXTEST_TEST_THREADS=${NEXTEST_TEST_THREADS:-$(($(nproc) + 3))} \
-        cargo nextest run --workspace --lib --bins --tests --profile "$profile" "${cargo_settings[@]}" "$@"
+        cargo nextest run --workspace --lib --bins --tests --profile "$profile" "$@"
+}
+
+# run_tiers 'TIER…' FILTER…: runs the tests that have #[ignore = "TIER"].
+run_tiers() {
+    local tiers=$1 cargo_test=(cargo test --locked --workspace --lib --bins --tests) functions ignored names
+    shift
+
+    # No test runner selects by the reason of `ignore`, so the names come from the source.
+    functions=$(grep --recursive --no-filename --include='*.rs' --after-context=1 --extended-regexp \
+        "#\[ignore = \"(${tiers// /|})\b" flip-* lab tests | sed -nE 's/.*fn (\w+).*/::\1: test/p')
+    ignored=$("${cargo_test[@]}" -- --list --ignored "$@") || return 1
+    mapfile -t names < <(grep --fixed-strings -- "$functions" <<<"$ignored" | sed 's/: test$//')
+    if ((${#names[@]} == 0)); then
+        say "error: no test of $tiers matches: $*"
+        return 1
+    fi
+
+    if cargo nextest --version >/dev/null 2>&1; then
+        run_nextest --run-ignored only -- --exact "${names[@]}"
+    else
+        # Many of these measure time or count packets: one after the other.
+        "${cargo_test[@]}" --no-fail-fast -- --ignored --test-threads 1 --exact "${names[@]}"
+    fi
 }
 
 # Progress and complaints go to standard error: standard output belongs to the programs.
@@ -75,6 +92,8 @@ purpose() {
         vtysh) echo "FRR, to announce addresses to a router" ;;
         curl) echo "curl, to write into etcd" ;;
         nginx) echo "nginx, to look at the page through a proxy" ;;
+        promtool) echo "promtool of Prometheus, to test the alert rules" ;;
+        groff) echo "groff, to check the manual page" ;;
         tmux) echo "tmux, to try the terminal view" ;;
         */systemd) echo "systemd, to try the packages under it" ;;
         python3) echo "Python, for the tools that compare the API and make packages" ;;
@@ -147,6 +166,24 @@ need_service() {
     if command -v systemctl >/dev/null; then
         as_root systemctl disable --quiet --now "$3.service" || say "cannot stop $3.service"
     fi
+}
+
+# Ends the script unless tests can build hosts in network namespaces. Root in a container often cannot.
+need_lab() {
+    is_root || die "these tests need root: their hosts are network namespaces"
+    need_package unshare util-linux
+    unshare --net --mount true || die "these tests need CAP_SYS_ADMIN, to make namespaces"
+
+    need_package ip iproute2
+    need_package nft nftables
+    need_package ping iputils-ping
+    need_package setpriv util-linux
+    need_package python3 python3
+
+    unshare --net ip link add v0 type veth peer name v1 || die "these tests need CAP_NET_ADMIN, and veth in the kernel"
+    unshare --net nft add table bridge probe || die "these tests need nftables for bridges in the kernel"
+    unshare --net sh -c 'echo 0 >/proc/sys/net/ipv6/conf/all/disable_ipv6' ||
+        die "these tests need IPv6, and a writable /proc/sys"
 }
 
 need_etcd() {

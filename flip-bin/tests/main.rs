@@ -9,4 +9,5 @@ mod docs;
 mod host;
 mod items;
 mod lab;
+mod smoke;
 mod support;

@@ -23,6 +23,7 @@ async fn three(profile: Profile) -> Vec<Cluster> {
 }
 
 #[tokio::test]
+#[ignore = "system"]
 async fn a_program_that_blocks_its_runtime_stays_a_member_and_keeps_its_shards() {
     let (all, judge) = (three(Profile::Lan).await, Judge::default());
     assert!(all.iter().all(|it| it.me().addr().ip().is_loopback() && it.me().addr().port() != 0));
@@ -39,6 +40,7 @@ async fn a_program_that_blocks_its_runtime_stays_a_member_and_keeps_its_shards()
 }
 
 #[tokio::test]
+#[ignore = "system"]
 async fn items_and_tokens_survive_a_restart_by_the_state_dir() {
     let (dir, mut last_token) = (tempfile::tempdir().unwrap(), None);
     let settings = || local().id("a").profile(Profile::Fast).state_dir(dir.path());

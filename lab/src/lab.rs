@@ -220,12 +220,3 @@ pub fn available() -> Result<(), String> {
         Ok(_) | Err(_) => Err("a lab needs nftables for its faults: apt-get install nftables".to_owned()),
     }
 }
-
-/// Guards a test that needs root: without it, prints that the test is skipped and returns `false`.
-///
-/// # Panics
-/// Without root if FLIP_REQUIRE_ROOT=1, so that skipped tests do not look like passed ones.
-#[must_use]
-pub fn root_or_skip(test: &str) -> bool {
-    rustix::process::geteuid().is_root() || crate::needs::skip(test, "needs root")
-}

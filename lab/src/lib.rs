@@ -4,7 +4,6 @@
 pub mod cluster;
 pub mod lab;
 pub mod local;
-pub mod needs;
 mod priority;
 pub mod probe;
 pub mod until;

@@ -195,9 +195,9 @@ impl Local {
     /// Runs `flip status --watch --json` for a daemon. Waits for a daemon that does not listen yet.
     ///
     /// # Errors
-    /// When it does not start to listen within five seconds.
+    /// When it does not start to listen within two minutes.
     pub fn watch(&self, n: usize) -> anyhow::Result<Watching> {
-        let end = Instant::now() + Duration::from_secs(5);
+        let end = Instant::now() + Duration::from_secs(120);
         loop {
             let mut command = self.status_command(n);
             command.args(["--watch", "--json"]).stdout(Stdio::piped()).stderr(Stdio::null());

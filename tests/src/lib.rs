@@ -23,4 +23,4 @@ pub mod takeover;
 pub mod trial_bench;
 pub mod vip_bench;
 
-pub use flip_lab::{cluster, lab, local, needs, probe, until};
+pub use flip_lab::{cluster, lab, local, probe, until};

@@ -36,18 +36,6 @@ pub fn programs() -> Option<PathBuf> {
     found.pop().map(|version| PathBuf::from(format!("/usr/lib/postgresql/{version}/bin")))
 }
 
-/// Guards a test that needs PostgreSQL and pgbouncer: without them, prints that the test is skipped
-/// and returns `false`.
-///
-/// # Panics
-/// Without them if FLIP_REQUIRE_ROOT=1, as for everything that scripts/test installs.
-#[must_use]
-pub fn postgres_or_skip() -> bool {
-    let missing =
-        "needs PostgreSQL and pgbouncer: apt-get install --no-install-recommends postgresql pgbouncer";
-    programs().is_some() && Path::new("/usr/sbin/pgbouncer").exists() || crate::needs::missing(missing)
-}
-
 /// The server of one host. Dropping it kills it and removes its data.
 pub struct Postgres {
     lab: Lab,

@@ -153,14 +153,12 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "interop"]
     fn groff_has_nothing_to_say_about_it() {
         let mut groff = Command::new("groff");
         groff.args(["-Kutf8", "-man", "-ww", "-z", "-Tutf8"]);
         groff.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
-        let Ok(mut groff) = groff.spawn() else {
-            eprintln!("SKIPPED groff_has_nothing_to_say_about_it: needs groff");
-            return;
-        };
+        let mut groff = groff.spawn().expect("groff is installed");
         let page = render_page().expect("a page");
         assert!(!String::from_utf8_lossy(&page).contains("]("), "a link is left");
         groff.stdin.take().expect("a pipe").write_all(&page).expect("it reads all");

@@ -9,7 +9,6 @@ use flip_core::status::{AnnouncementStatus, Status};
 use flip_systems::ip::announce;
 use flip_tests::cluster::{Cluster, ClusterSpec};
 use flip_tests::lab::{Lab, Tap, Who, vip, vip6};
-use flip_tests::needs;
 use flip_tests::probe::Probe;
 use flip_tests::until::until_logged;
 use rustix::process::Signal;
@@ -48,10 +47,8 @@ fn announced(status: &Status, item: usize) -> AnnouncementStatus {
 }
 
 #[test]
+#[ignore = "system"]
 fn on_a_link_without_arp_nothing_is_announced() {
-    if !needs::root() {
-        return;
-    }
     let cluster = cluster(spec(1, 1), json!({ "interface": "eth0" }));
     for (arp, expected) in [("off", Some("eth0")), ("on", None)] {
         let mut command = cluster.lab().command(Who::Host(0), "ip").unwrap();
@@ -125,10 +122,8 @@ fn served_without_gratuitous_arp(settings: Value) -> bool {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_client_that_ignores_gratuitous_arp_is_told_alone() {
-    if !needs::root() {
-        return;
-    }
     assert!(
         served_without_gratuitous_arp(json!({"arp_cache": 1})),
         "the dead holder told who it is, and the new one tells it"
@@ -137,10 +132,8 @@ fn a_client_that_ignores_gratuitous_arp_is_told_alone() {
 }
 
 #[test]
+#[ignore = "system"]
 fn another_member_confirms_who_answers() {
-    if !needs::root() {
-        return;
-    }
     let spec = ClusterSpec { ip6: true, ..spec(3, 2) };
     let cluster = cluster(spec, json!({}));
     // There are two addresses of each family, and another server confirms all that are held.
@@ -166,10 +159,8 @@ fn another_member_confirms_who_answers() {
 }
 
 #[test]
+#[ignore = "system"]
 fn another_host_that_answers_is_seen_and_spoken_against() {
-    if !needs::root() {
-        return;
-    }
     for address in [vip(0), vip6(0)] {
         let cluster = cluster(ClusterSpec { ip6: true, ..spec(3, 1) }, json!({}));
         let lab = cluster.lab();
@@ -206,10 +197,8 @@ fn another_host_that_answers_is_seen_and_spoken_against() {
 }
 
 #[test]
+#[ignore = "system"]
 fn flip_announce_and_sigusr1_are_seen_on_the_wire() {
-    if !needs::root() {
-        return;
-    }
     // With these settings, no announcement comes by itself after the first second.
     let quiet = json!({"announce": {"count": 2, "again_after": [], "refresh": 0}, "notify": []});
     let cluster = cluster(spec(3, 2), quiet);
@@ -254,10 +243,8 @@ fn flip_announce_and_sigusr1_are_seen_on_the_wire() {
 }
 
 #[test]
+#[ignore = "system"]
 fn all_of_256_addresses_are_answered_again() {
-    if !needs::root() {
-        return;
-    }
     // `takeover` fails if one of them is not. The profile has timings of seconds because so many
     // addresses slow down a busy machine; times count from the verdict.
     let steps = flip_tests::takeover::takeover(256, "lan", flip()).unwrap();

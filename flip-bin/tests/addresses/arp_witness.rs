@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 use flip_core::status::MemberState;
 use flip_tests::cluster::{Cluster, ClusterSpec};
 use flip_tests::lab::vip;
-use flip_tests::needs;
 use flip_tests::probe::{Holders, wait_held};
 use flip_tests::until::{until, until_logged};
 use serde_json::json;
@@ -15,10 +14,8 @@ use serde_json::json;
 use crate::support::{TIMEOUT, flip};
 
 #[test]
+#[ignore = "system"]
 fn nobody_takes_an_address_over_for_which_its_holder_answers() {
-    if !needs::root() {
-        return;
-    }
     let spec = ClusterSpec::new(3, 3, "fast");
     let mut config = spec.config();
     config["cluster"]["system"]["ip"]["arp_witness"] = json!("veto:60");

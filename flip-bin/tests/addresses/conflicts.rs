@@ -13,7 +13,6 @@ use flip_core::event::ItemState;
 use flip_core::status::Status;
 use flip_tests::cluster::{Cluster, ClusterSpec};
 use flip_tests::lab::{Who, host_ip, host_ip6, vip, vip6};
-use flip_tests::needs;
 use flip_tests::probe::{Holders, wait_held};
 use flip_tests::until::{until, until_logged};
 use serde_json::json;
@@ -58,10 +57,8 @@ fn one(hosts: &BTreeSet<usize>) -> bool {
 }
 
 #[test]
+#[ignore = "system"]
 fn what_a_foreign_host_has_is_not_taken_until_it_lets_go() {
-    if !needs::root() {
-        return;
-    }
     let mut cluster = prepared("defend");
     for address in addresses() {
         cluster.lab().add_address(Who::Client, address).unwrap();
@@ -92,10 +89,8 @@ fn what_a_foreign_host_has_is_not_taken_until_it_lets_go() {
 /// The others declare the home down, which looks like a failover. And the foreign host might be that
 /// server, because it never told its MAC address.
 #[test]
+#[ignore = "system"]
 fn a_home_that_starts_late_does_not_make_the_others_take_a_foreign_address() {
-    if !needs::root() {
-        return;
-    }
     let mut cluster = prepared("defend");
     cluster.lab().add_address(Who::Client, vip(0)).unwrap();
     let mac = client_mac(&cluster);
@@ -110,10 +105,8 @@ fn a_home_that_starts_late_does_not_make_the_others_take_a_foreign_address() {
 /// A gateway or the switch of a cloud may answer for every address of the network. Here, the client
 /// does so for the item and for the servers, which know each other's hardware addresses.
 #[test]
+#[ignore = "system"]
 fn a_proxy_that_answers_for_every_address_keeps_none_away() {
-    if !needs::root() {
-        return;
-    }
     let mut cluster = Cluster::prepare(ClusterSpec::new(3, 1, "fast"), flip()).unwrap();
     let ip = |who, arguments: String| {
         let run = || Command::new("ip").args(arguments.split(' ')).output().unwrap();
@@ -155,10 +148,8 @@ fn a_proxy_that_answers_for_every_address_keeps_none_away() {
 }
 
 #[test]
+#[ignore = "system"]
 fn an_address_is_defended_against_a_foreign_host() {
-    if !needs::root() {
-        return;
-    }
     let mut cluster = prepared("defend");
     start(&mut cluster);
     cluster.wait_healthy(TIMEOUT).unwrap();
@@ -194,10 +185,8 @@ fn an_address_is_defended_against_a_foreign_host() {
 }
 
 #[test]
+#[ignore = "system"]
 fn an_address_is_given_up_to_a_foreign_host_and_taken_back_when_that_is_gone() {
-    if !needs::root() {
-        return;
-    }
     let mut cluster = prepared("release");
     start(&mut cluster);
     cluster.wait_healthy(TIMEOUT).unwrap();
@@ -228,10 +217,8 @@ fn an_address_is_given_up_to_a_foreign_host_and_taken_back_when_that_is_gone() {
 /// Routers of somebody else may have the same virtual router id. Here, the client has their
 /// hardware address.
 #[test]
+#[ignore = "system"]
 fn a_hardware_address_that_is_in_use_is_not_taken() {
-    if !needs::root() {
-        return;
-    }
     let spec = ClusterSpec::new(3, 1, "fast");
     let mut config = spec.config();
     let system = &mut config["cluster"]["system"]["ip"];
@@ -278,10 +265,8 @@ fn a_hardware_address_that_is_in_use_is_not_taken() {
 /// An address that fails the kernel's duplicate detection is on the interface, but does not answer.
 /// So it does not count as held.
 #[test]
+#[ignore = "system"]
 fn a_duplicate_is_no_holder_and_is_put_there_anew() {
-    if !needs::root() {
-        return;
-    }
     let mut cluster = prepared("defend");
     let address = vip6(0);
     cluster.lab().add_address(Who::Client, address).unwrap();

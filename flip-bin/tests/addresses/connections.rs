@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use flip_tests::cluster::{Cluster, ClusterSpec};
 use flip_tests::lab::{Who, host_ip, vip, vip6};
-use flip_tests::needs;
 use flip_tests::until::{until, until_logged};
 
 use crate::support::{TIMEOUT, flip};
@@ -120,10 +119,8 @@ fn die(cluster: &Cluster, address: IpAddr, tickle: bool) -> TcpStream {
 }
 
 #[test]
+#[ignore = "system"]
 fn with_tickle_an_idle_client_learns_of_a_dead_holder() {
-    if !needs::root() {
-        return;
-    }
     for_each_family(|address| {
         let cluster = cluster(address, &["tickle"]);
         let client = die(&cluster, address, true);
@@ -138,10 +135,8 @@ fn with_tickle_an_idle_client_learns_of_a_dead_holder() {
 }
 
 #[test]
+#[ignore = "system"]
 fn without_tickle_an_idle_client_learns_nothing_until_it_sends() {
-    if !needs::root() {
-        return;
-    }
     for_each_family(|address| {
         let cluster = cluster(address, &[]);
         let client = die(&cluster, address, false);
@@ -151,10 +146,8 @@ fn without_tickle_an_idle_client_learns_nothing_until_it_sends() {
 }
 
 #[test]
+#[ignore = "system"]
 fn with_kill_connections_a_planned_move_resets_clients_at_once() {
-    if !needs::root() {
-        return;
-    }
     for_each_family(|address| {
         let cluster = cluster(address, &["kill_connections"]);
         let services: Vec<_> = (0..3).map(|host| serve(&cluster, host)).collect();
@@ -180,10 +173,8 @@ fn with_kill_connections_a_planned_move_resets_clients_at_once() {
 }
 
 #[test]
+#[ignore = "system"]
 fn with_tickle_a_planned_move_resets_clients_too() {
-    if !needs::root() {
-        return;
-    }
     for_each_family(|address| {
         let cluster = cluster(address, &["tickle"]);
         let _services: Vec<_> = (0..3).map(|host| serve(&cluster, host)).collect();
@@ -198,10 +189,8 @@ fn with_tickle_a_planned_move_resets_clients_too() {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_connection_across_a_planned_move_ends_with_its_next_data_at_the_latest() {
-    if !needs::root() {
-        return;
-    }
     for_each_family(|address| {
         let cluster = cluster(address, &[]);
         let _services: Vec<_> = (0..3).map(|host| serve(&cluster, host)).collect();

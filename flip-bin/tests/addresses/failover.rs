@@ -13,7 +13,6 @@ use flip_core::outages::{Outage, OutageReport};
 use flip_core::status::{ItemStatus, MemberState, Status};
 use flip_tests::cluster::{Cluster, ClusterSpec};
 use flip_tests::lab::{Lab, Who, vip};
-use flip_tests::needs;
 use flip_tests::probe::{Holders, Probe, wait_held};
 use flip_tests::until::{until, until_logged};
 use serde_json::json;
@@ -47,10 +46,8 @@ fn assert_nobody_fell(cluster: &Cluster, hosts: usize) {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_dead_host_is_replaced_and_takes_back_what_is_its_own() {
-    if !needs::root() {
-        return;
-    }
     let cluster = cluster(3, 2);
     let (probe, holders) =
         (Probe::start(cluster.lab(), vip(0), EACH).unwrap(), Holders::start(cluster.lab()).unwrap());
@@ -83,10 +80,8 @@ fn a_dead_host_is_replaced_and_takes_back_what_is_its_own() {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_killed_daemon_leaves_an_address_that_does_not_win() {
-    if !needs::root() {
-        return;
-    }
     let mut cluster = cluster(3, 2);
     let probe = Probe::start(cluster.lab(), vip(0), EACH).unwrap();
     let killed = probe.mark();
@@ -115,10 +110,8 @@ fn a_killed_daemon_leaves_an_address_that_does_not_win() {
 
 /// Both hosts would answer with one hardware address, and clients would go on with the dead one.
 #[test]
+#[ignore = "system"]
 fn a_killed_daemon_soon_leaves_no_virtual_hardware_address() {
-    if !needs::root() {
-        return;
-    }
     let spec = ClusterSpec::new(3, 1, "fast");
     let mut config = spec.config();
     config["cluster"]["system"]["ip"]["data"] = json!([{ "ip": vip(0), "mac": "virtual:7", "prefer": "h0" }]);
@@ -141,10 +134,8 @@ fn a_killed_daemon_soon_leaves_no_virtual_hardware_address() {
 }
 
 #[test]
+#[ignore = "system"]
 fn sigterm_and_return_move_without_waiting() {
-    if !needs::root() {
-        return;
-    }
     let mut cluster = cluster(3, 2);
     let (probe, holders) =
         (Probe::start(cluster.lab(), vip(0), EACH).unwrap(), Holders::start(cluster.lab()).unwrap());
@@ -171,10 +162,8 @@ fn sigterm_and_return_move_without_waiting() {
 
 /// Otherwise `flip outages` takes the address for one that the host kept without its daemon.
 #[test]
+#[ignore = "system"]
 fn what_a_daemon_releases_at_its_end_is_in_its_record() {
-    if !needs::root() {
-        return;
-    }
     let mut cluster = cluster(3, 2);
     let path = cluster.socket(0).with_file_name("h0").join("outages");
     let last = || {
@@ -188,10 +177,8 @@ fn what_a_daemon_releases_at_its_end_is_in_its_record() {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_paused_server_announces_what_another_server_had_meanwhile() {
-    if !needs::root() {
-        return;
-    }
     let dir = tempfile::tempdir().unwrap();
     let test = format!("test ! -e {}/$FLIP_NODE", dir.path().display());
     let spec = ClusterSpec::new(2, 1, "fast");
@@ -218,10 +205,8 @@ fn a_paused_server_announces_what_another_server_had_meanwhile() {
 }
 
 #[test]
+#[ignore = "system"]
 fn an_address_that_comes_with_a_restart_was_not_missed_before() {
-    if !needs::root() {
-        return;
-    }
     let mut cluster = cluster(3, 1);
     let report = |cluster: &Cluster| -> OutageReport {
         let mut command = cluster.lab().command(Who::Host(0), flip().to_str().unwrap()).unwrap();
@@ -251,10 +236,8 @@ fn an_address_that_comes_with_a_restart_was_not_missed_before() {
 }
 
 #[test]
+#[ignore = "system"]
 fn nothing_moves_when_everybody_is_alone() {
-    if !needs::root() {
-        return;
-    }
     let cluster = cluster(3, 2);
     let holders = Holders::start(cluster.lab()).unwrap();
     cluster.lab().partition(&[&[0], &[1], &[2]], 0).unwrap();
@@ -272,10 +255,8 @@ fn nothing_moves_when_everybody_is_alone() {
 }
 
 #[test]
+#[ignore = "system"]
 fn only_the_majority_moves_and_the_views_meet_again() {
-    if !needs::root() {
-        return;
-    }
     let cluster = cluster(5, 5);
     let (probe, holders) =
         (Probe::start(cluster.lab(), vip(0), EACH).unwrap(), Holders::start(cluster.lab()).unwrap());
@@ -307,10 +288,8 @@ fn only_the_majority_moves_and_the_views_meet_again() {
 }
 
 #[test]
+#[ignore = "system"]
 fn one_accuser_removes_nobody() {
-    if !needs::root() {
-        return;
-    }
     let cluster = cluster(3, 2);
     let (probe, holders) =
         (Probe::start(cluster.lab(), vip(0), EACH).unwrap(), Holders::start(cluster.lab()).unwrap());
@@ -328,10 +307,8 @@ fn one_accuser_removes_nobody() {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_deaf_host_is_replaced_and_accuses_nobody() {
-    if !needs::root() {
-        return;
-    }
     let cluster = cluster(3, 2);
     cluster.lab().deafen(0).unwrap();
     cluster.wait_settled_among(&[1, 2], TIMEOUT).unwrap();
@@ -349,10 +326,8 @@ fn a_deaf_host_is_replaced_and_accuses_nobody() {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_frozen_daemon_comes_back_as_a_new_generation() {
-    if !needs::root() {
-        return;
-    }
     let mut cluster = cluster(3, 2);
     let before = cluster.status(0).unwrap().generation;
     cluster.stop(0).unwrap();
@@ -369,10 +344,8 @@ fn a_frozen_daemon_comes_back_as_a_new_generation() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_fifth_of_all_datagrams_lost_for_a_minute_moves_nothing() {
-    if !needs::root() {
-        return;
-    }
     let cluster = cluster(3, 2);
     let holders = Holders::start(cluster.lab()).unwrap();
     cluster.lab().loss(20).unwrap();
@@ -387,10 +360,8 @@ fn a_fifth_of_all_datagrams_lost_for_a_minute_moves_nothing() {
 }
 
 #[test]
+#[ignore = "system"]
 fn ipv6_moves_as_ipv4_does() {
-    if !needs::root() {
-        return;
-    }
     let spec = ClusterSpec { ip6: true, arbiters: 1, ..ClusterSpec::new(2, 2, "fast") };
     let six: IpAddr = spec.addresses()[2];
     assert!(six.is_ipv6());
@@ -411,10 +382,8 @@ fn ipv6_moves_as_ipv4_does() {
 }
 
 #[test]
+#[ignore = "system"]
 fn the_original_config_deals_as_it_always_did() {
-    if !needs::root() {
-        return;
-    }
     // All three servers of the file are on 127.0.0.1, so they share a host.
     let lab = Lab::new(1).unwrap();
     let host = Who::Host(0);
@@ -466,10 +435,8 @@ fn the_original_config_deals_as_it_always_did() {
 }
 
 #[test]
+#[ignore = "system"]
 fn the_demo_tells_its_story() {
-    if !needs::root() {
-        return;
-    }
     // A server may be suspect for a moment before the verdict, or not. Several runs show both.
     for profile in ["fast", "turbo", "turbo"] {
         let out = std::process::Command::new(flip()).args(["demo", "--profile", profile]).output().unwrap();
@@ -482,10 +449,8 @@ fn the_demo_tells_its_story() {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_native_hook_by_hand_binds_for_real() {
-    if !needs::root() {
-        return;
-    }
     let cluster = Cluster::prepare(ClusterSpec::new(1, 2, "fast"), flip()).unwrap();
     let lab = cluster.lab();
     let hook = |action: &str, n: usize| {

@@ -10,7 +10,6 @@ use std::time::{Duration, Instant};
 use flip_core::event::ItemState;
 use flip_tests::cluster::{Cluster, ClusterSpec};
 use flip_tests::lab::{Who, host_ip, host_ip6, vip, vip6};
-use flip_tests::needs;
 use flip_tests::until::{until, until_logged};
 
 use crate::support::{self, TIMEOUT};
@@ -127,10 +126,8 @@ fn until_nothing_is_left(cluster: &Cluster, hosts: usize) {
 }
 
 #[test]
+#[ignore = "system"]
 fn connections_go_on_across_drains_and_nothing_is_left_of_them() {
-    if !needs::root() {
-        return;
-    }
     let addresses = [vip(0), vip6(0)];
     let cluster = cluster(2, &addresses, LONG);
     let connect = |address: &IpAddr| Client::connect(&cluster, Who::Client, *address);
@@ -158,10 +155,8 @@ fn connections_go_on_across_drains_and_nothing_is_left_of_them() {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_drain_that_waits_ends_with_the_last_connection_or_resets_the_rest() {
-    if !needs::root() {
-        return;
-    }
     let addresses = [vip(0), vip6(0)];
     let cluster = cluster(2, &addresses, LONG);
     let (mut clients, host) = connect(&cluster, &addresses);
@@ -206,10 +201,8 @@ fn connect(cluster: &Cluster, addresses: &[IpAddr]) -> (Vec<Client>, usize) {
 }
 
 #[test]
+#[ignore = "system"]
 fn connections_get_a_reset_when_their_time_is_up() {
-    if !needs::root() {
-        return;
-    }
     let addresses = [vip(0), vip6(0)];
     let cluster = cluster(2, &addresses, 5000);
     let (mut clients, host) = connect(&cluster, &addresses);
@@ -221,10 +214,8 @@ fn connections_get_a_reset_when_their_time_is_up() {
 }
 
 #[test]
+#[ignore = "system"]
 fn two_former_holders_serve_connections_at_once_and_a_third_one_ends_them() {
-    if !needs::root() {
-        return;
-    }
     let addresses = [vip(0), vip6(0)];
     let cluster = cluster(4, &addresses, LONG);
     let tell = |command: &str, host: usize| {
@@ -262,10 +253,8 @@ fn two_former_holders_serve_connections_at_once_and_a_third_one_ends_them() {
 }
 
 #[test]
+#[ignore = "system"]
 fn connections_get_a_reset_soon_after_the_death_of_their_server() {
-    if !needs::root() {
-        return;
-    }
     let addresses = [vip(0), vip6(0)];
     let cluster = cluster(2, &addresses, LONG);
     let (mut clients, _) = connect(&cluster, &addresses);
@@ -280,10 +269,8 @@ fn connections_get_a_reset_soon_after_the_death_of_their_server() {
 }
 
 #[test]
+#[ignore = "system"]
 fn what_others_delete_is_put_back_and_a_release_leaves_nothing() {
-    if !needs::root() {
-        return;
-    }
     let addresses = [vip(0), vip6(0)];
     let mut cluster = cluster(2, &addresses, LONG);
     let (mut older, _) = connect(&cluster, &addresses);
@@ -316,10 +303,8 @@ fn what_others_delete_is_put_back_and_a_release_leaves_nothing() {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_stop_in_order_breaks_no_connection() {
-    if !needs::root() {
-        return;
-    }
     /// Longer than a server may be silent that was not stopped in order.
     const SILENCE: Duration = Duration::from_secs(12);
     let addresses = [vip(0), vip6(0)];
@@ -348,10 +333,8 @@ fn release(cluster: &Cluster, host: usize, args: &[&str]) -> Output {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_crash_of_either_daemon_breaks_no_connection() {
-    if !needs::root() {
-        return;
-    }
     let addresses = [vip(0), vip6(0)];
     let mut cluster = cluster(2, &addresses, LONG);
     let (mut older, _) = connect(&cluster, &addresses);
@@ -376,10 +359,8 @@ fn a_crash_of_either_daemon_breaks_no_connection() {
 }
 
 #[test]
+#[ignore = "system"]
 fn connections_end_with_the_move_where_the_network_drops_senders_that_it_does_not_know() {
-    if !needs::root() {
-        return;
-    }
     let addresses = [vip(0), vip6(0)];
     let cluster = cluster(2, &addresses, LONG);
     // As many clouds do: a server sends only from its own addresses, and from shared ones.
@@ -408,10 +389,8 @@ fn network_of(address: IpAddr) -> String {
 }
 
 #[test]
+#[ignore = "system"]
 fn connections_to_containers_go_on() {
-    if !needs::root() {
-        return;
-    }
     let addresses = [vip(0), vip6(0)];
     let cluster = cluster(2, &addresses, LONG);
     // As a published port does: no socket of the host has the address.

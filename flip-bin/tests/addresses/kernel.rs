@@ -10,7 +10,6 @@ use std::time::{Duration, Instant};
 use flip_core::status::Status;
 use flip_tests::cluster::{Cluster, ClusterSpec};
 use flip_tests::lab::{Lab, Who, vip};
-use flip_tests::needs;
 use flip_tests::probe::{Holders, Probe, wait_held};
 use flip_tests::until::{until, until_logged};
 use serde_json::{Value, json};
@@ -108,10 +107,8 @@ fn moves_and_returns(cluster: &Cluster, take: impl Fn(&Lab), text: &str, give: i
 }
 
 #[test]
+#[ignore = "system"]
 fn an_address_whose_link_is_dead_moves_at_once_and_returns_later() {
-    if !needs::root() {
-        return;
-    }
     let cluster = cluster(2);
     let holders = Holders::start(cluster.lab()).unwrap();
     let h0 = Who::Host(0);
@@ -139,10 +136,8 @@ fn an_address_whose_link_is_dead_moves_at_once_and_returns_later() {
 }
 
 #[test]
+#[ignore = "system"]
 fn an_interface_that_is_renamed_is_named() {
-    if !needs::root() {
-        return;
-    }
     let cluster = cluster(1);
     let h0 = Who::Host(0);
     moves_and_returns(
@@ -168,10 +163,8 @@ fn an_interface_that_is_renamed_is_named() {
 /// systemd-networkd and NetworkManager flush the addresses of an interface when they configure it
 /// again.
 #[test]
+#[ignore = "system"]
 fn flushed_addresses_are_back_and_whoever_flushes_again_and_again_is_named() {
-    if !needs::root() {
-        return;
-    }
     let cluster = cluster(2);
     wait_held(cluster.lab(), vip(0), TIMEOUT, only(0)).unwrap();
     let holders = Holders::start(cluster.lab()).unwrap();
@@ -199,10 +192,8 @@ fn flushed_addresses_are_back_and_whoever_flushes_again_and_again_is_named() {
 /// Linux deletes the secondary addresses of a network together with the first one, unless it is
 /// configured to promote them. An item is never a secondary address, whatever its prefix.
 #[test]
+#[ignore = "system"]
 fn an_address_stays_when_the_first_one_of_its_network_goes() {
-    if !needs::root() {
-        return;
-    }
     let item = format!("{}/24", vip(0));
     let h0 = Who::Host(0);
     let first = "10.77.0.77/24";
@@ -222,10 +213,8 @@ fn an_address_stays_when_the_first_one_of_its_network_goes() {
 
 /// flip restores its routes and rules, like its addresses, if another program deletes them.
 #[test]
+#[ignore = "system"]
 fn a_route_or_rule_that_somebody_deletes_is_back() {
-    if !needs::root() {
-        return;
-    }
     let item = json!({
         "ip": vip(0),
         "routes": [{"to": "192.0.2.0/24", "table": 100}],
@@ -262,10 +251,8 @@ fn a_route_or_rule_that_somebody_deletes_is_back() {
 /// systemd-networkd deletes everything that is not its own, one after the other, when it starts
 /// again. A repair in between may need what has just gone, which is no failure of the host.
 #[test]
+#[ignore = "system"]
 fn what_is_deleted_during_its_repair_is_back_at_once() {
-    if !needs::root() {
-        return;
-    }
     let spec = ClusterSpec::new(3, 0, "fast");
     let mut config = spec.config();
     config["cluster"]["system"]["ip"]["data"] = json!([{
@@ -294,10 +281,8 @@ fn what_is_deleted_during_its_repair_is_back_at_once() {
 /// Programs take the first address of an interface for that of the host. After systemd-networkd has
 /// deleted all and added its own again, that is not the first one, unless flip cares.
 #[test]
+#[ignore = "system"]
 fn addresses_of_the_host_stay_before_those_of_items() {
-    if !needs::root() {
-        return;
-    }
     let cluster = Cluster::start(ClusterSpec::new(3, 1, "fast"), flip()).unwrap();
     cluster.wait_healthy(TIMEOUT).unwrap();
     wait_held(cluster.lab(), vip(0), TIMEOUT, only(0)).unwrap();
@@ -323,10 +308,8 @@ fn addresses_of_the_host_stay_before_those_of_items() {
 
 /// A holder that was suspended does not know its successor when it continues.
 #[test]
+#[ignore = "system"]
 fn a_thawed_holder_wins_no_traffic_back() {
-    if !needs::root() {
-        return;
-    }
     let mut spec = ClusterSpec::new(3, 2, "fast");
     // Keeps the item from returning home while the test looks.
     spec.extra.insert("mature".to_owned(), json!(20_000));

@@ -5,7 +5,6 @@ use std::process::Command;
 
 use flip_tests::cluster::{Cluster, ClusterSpec};
 use flip_tests::lab::{Lab, Who};
-use flip_tests::needs;
 use flip_tests::until::{until, until_logged};
 use serde_json::json;
 
@@ -65,10 +64,8 @@ fn heal_switch(lab: &Lab) {
 }
 
 #[test]
+#[ignore = "system"]
 fn an_address_leaves_a_server_whose_vlan_is_dead() {
-    if !needs::root() {
-        return;
-    }
     let cluster = start();
     drop_on_switch(cluster.lab(), "iifname p0", "198.51.100.0/24");
     wait_held_by(&cluster, &[1, 2]);
@@ -81,10 +78,8 @@ fn an_address_leaves_a_server_whose_vlan_is_dead() {
 /// The prefix of the address says that its network is at eth0, but a router is between this network
 /// and two of the servers.
 #[test]
+#[ignore = "system"]
 fn a_server_in_another_network_does_not_take_the_address() {
-    if !needs::root() {
-        return;
-    }
     let spec = ClusterSpec::new(3, 1, "fast");
     let mut config = spec.config();
     config["cluster"]["system"]["ip"]["data"] = json!([{"ip": format!("{ITEM}/24"), "prefer": "h0"}]);
@@ -108,10 +103,8 @@ fn a_server_in_another_network_does_not_take_the_address() {
 }
 
 #[test]
+#[ignore = "system"]
 fn nothing_moves_while_nobody_answers_any_server() {
-    if !needs::root() {
-        return;
-    }
     let cluster = start();
     drop_on_switch(cluster.lab(), "", "198.51.100.0/24");
     until_logged(&cluster, &[0], &["a response from any host on 198.51.100.0/24"], TIMEOUT);
@@ -123,10 +116,8 @@ fn nothing_moves_while_nobody_answers_any_server() {
 }
 
 #[test]
+#[ignore = "system"]
 fn an_address_leaves_a_port_that_drops_it() {
-    if !needs::root() {
-        return;
-    }
     let cluster = start();
     drop_on_switch(cluster.lab(), "iifname p0", ITEM);
     let holder = wait_held_by(&cluster, &[1, 2]);
@@ -137,10 +128,8 @@ fn an_address_leaves_a_port_that_drops_it() {
 
 /// A switch with spanning tree passes nothing for a while after the carrier has come.
 #[test]
+#[ignore = "system"]
 fn an_address_goes_home_when_the_port_of_the_switch_works() {
-    if !needs::root() {
-        return;
-    }
     let cluster = start();
     // A host that was asked by the item has its address in the table of neighbours.
     let knows = |who| {

@@ -8,7 +8,6 @@ use flip_core::config::IsolationPolicy;
 use flip_systems::ip::announce;
 use flip_tests::cluster::{Cluster, ClusterSpec};
 use flip_tests::lab::Who;
-use flip_tests::needs;
 use flip_tests::vip_bench::{address, start};
 use rustix::process::{Pid, setpriority_process};
 use serde_json::json;
@@ -23,10 +22,8 @@ fn here(cluster: &Cluster, count: usize) -> usize {
 
 /// A lease gives a single hook little time, and a thousand hooks need a lot of it together.
 #[test]
+#[ignore = "system"]
 fn a_thousand_addresses_under_leases_come_soon_and_none_fails() {
-    if !needs::root() {
-        return;
-    }
     const COUNT: usize = 1000;
     let spec =
         ClusterSpec { arbiters: 2, isolated: Some(IsolationPolicy::Drop), ..ClusterSpec::new(1, 0, "lan") };
@@ -63,10 +60,8 @@ fn a_thousand_addresses_under_leases_come_soon_and_none_fails() {
 /// A member that returns may be a neighbour of all addresses here, so all of them are announced
 /// again (rule K4): at the pace of the config, and without a log line for each.
 #[test]
+#[ignore = "system"]
 fn a_member_that_comes_back_raises_no_storm() {
-    if !needs::root() {
-        return;
-    }
     const COUNT: usize = 300;
     const RATE: usize = 200;
     let quiet = json!({

@@ -6,7 +6,6 @@ use flip_core::status::Status;
 use flip_systems::ip::announce;
 use flip_tests::cluster::{Cluster, ClusterSpec};
 use flip_tests::lab::{Who, host_ip6, vip};
-use flip_tests::needs;
 use flip_tests::probe::wait_held;
 use flip_tests::until::until_logged;
 use rustix::process::Signal;
@@ -44,10 +43,8 @@ fn succeeds(cluster: &Cluster, n: usize, args: &[&str]) -> bool {
 }
 
 #[test]
+#[ignore = "system"]
 fn the_holder_has_the_last_word_against_a_former_one_that_hears_nothing() {
-    if !needs::root() {
-        return;
-    }
     let quiet = json!({"announce": {"count": 1, "again_after": [], "refresh": 0}, "notify": []});
     let cluster = started(|config| config["cluster"]["config"] = quiet);
     cluster.lab().deafen(0).unwrap();
@@ -66,10 +63,8 @@ fn the_holder_has_the_last_word_against_a_former_one_that_hears_nothing() {
 
 /// The first server that the holder asks is the proxy, which cannot see its own replies.
 #[test]
+#[ignore = "system"]
 fn a_standby_that_is_an_arp_proxy_is_named() {
-    if !needs::root() {
-        return;
-    }
     let cluster = started(|_| {});
     let set_proxy = |value: &str| {
         for key in ["forwarding", "proxy_arp_pvlan"] {
@@ -87,10 +82,8 @@ fn a_standby_that_is_an_arp_proxy_is_named() {
 }
 
 #[test]
+#[ignore = "system"]
 fn servers_that_can_never_meet_say_why() {
-    if !needs::root() {
-        return;
-    }
     let ip6 = host_ip6(Who::Host(1)).to_string();
     for (ip, cause) in [(&ip6[..], "IPv4 and IPv6 servers"), ("127.0.1.1", "a loopback address")] {
         let mut cluster = prepared(|config| config["servers"]["h1"]["ip"] = json!(ip));
@@ -102,10 +95,8 @@ fn servers_that_can_never_meet_say_why() {
 
 /// An orchestrator must not restart a healthy server because the others are down.
 #[test]
+#[ignore = "system"]
 fn flip_members_judges_only_this_daemon() {
-    if !needs::root() {
-        return;
-    }
     let mut cluster = prepared(|_| {});
     cluster.restart(0).unwrap();
     cluster.wait_for(0, TIMEOUT, |status| !status.has_quorum).unwrap();
@@ -115,10 +106,8 @@ fn flip_members_judges_only_this_daemon() {
 }
 
 #[test]
+#[ignore = "system"]
 fn an_address_that_is_removed_again_and_again_does_not_fill_the_log() {
-    if !needs::root() {
-        return;
-    }
     let cluster = started(|_| {});
     for _ in 0..20 {
         cluster.lab().delete_address(Who::Host(0), vip(0)).unwrap();

@@ -13,4 +13,5 @@ mod misconfigured;
 mod networks;
 mod on_exit;
 mod routed;
+mod via;
 mod vip;

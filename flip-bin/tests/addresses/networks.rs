@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 
 use flip_tests::cluster::{Cluster, ClusterSpec, name};
 use flip_tests::lab::{INTERFACE, Who, host_ip, vip};
-use flip_tests::needs;
 use flip_tests::probe::Probe;
 use flip_tests::until::until;
 use serde_json::json;
@@ -51,10 +50,8 @@ fn with_two_networks() -> Cluster {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_server_works_and_starts_without_its_first_address() {
-    if !needs::root() {
-        return;
-    }
     let mut cluster = with_two_networks();
     let first = format!("{}/24", host_ip(Who::Host(0)));
     run(&cluster, Who::Host(0), "ip", &["address", "del", &first, "dev", INTERFACE]);
@@ -80,10 +77,8 @@ fn a_server_works_and_starts_without_its_first_address() {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_network_fails_and_no_address_moves() {
-    if !needs::root() {
-        return;
-    }
     let cluster = with_two_networks();
     let held = |n: usize| cluster.real_holders(vip(n)).unwrap();
     let before: Vec<_> = (0..HOSTS).map(held).collect();
@@ -110,10 +105,8 @@ fn a_network_fails_and_no_address_moves() {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_server_behind_a_firewall_without_udp_is_a_member() {
-    if !needs::root() {
-        return;
-    }
     let spec = ClusterSpec { arbiters: 1, ..ClusterSpec::new(2, 2, "balanced") };
     let mut cluster = Cluster::prepare(spec, flip()).unwrap();
     // A tracked answer would pass, as on most hosts. Many networks have no such exception.

@@ -8,7 +8,6 @@ use flip_core::event::ItemState;
 use flip_core::status::{MemberState, Status};
 use flip_tests::cluster::{Cluster, ClusterSpec};
 use flip_tests::lab::{Who, vip};
-use flip_tests::needs;
 use flip_tests::probe::{Holders, wait_held};
 use flip_tests::until::{until, until_logged};
 use serde_json::{Value, json};
@@ -48,10 +47,8 @@ fn active(status: &Status, server: &str) -> bool {
 }
 
 #[test]
+#[ignore = "system"]
 fn what_is_kept_at_the_end_is_adopted_at_the_next_start() {
-    if !needs::root() {
-        return;
-    }
     // `remove_on_failure` is the key of the original flip.
     for (key, value) in [("on_exit", json!("keep")), ("remove_on_failure", json!(false))] {
         let mut cluster = cluster(1, key, value);
@@ -76,10 +73,8 @@ fn what_is_kept_at_the_end_is_adopted_at_the_next_start() {
 }
 
 #[test]
+#[ignore = "system"]
 fn others_take_over_what_is_kept_and_give_it_back() {
-    if !needs::root() {
-        return;
-    }
     let mut cluster = cluster(2, "on_exit", json!("keep"));
     end(&mut cluster, 0);
     // The price: both hosts have the address until the first daemon starts again, or the address
@@ -93,10 +88,8 @@ fn others_take_over_what_is_kept_and_give_it_back() {
 
 /// A change of the whole cluster: all daemons stop, and start again later.
 #[test]
+#[ignore = "system"]
 fn each_address_stays_while_no_daemon_runs() {
-    if !needs::root() {
-        return;
-    }
     let spec = ClusterSpec::new(3, 3, "fast");
     let mut config = spec.config();
     let system = &mut config["cluster"]["system"]["ip"];

@@ -12,7 +12,6 @@ use std::time::{Duration, Instant};
 
 use flip_tests::cluster::Watch;
 use flip_tests::lab::{Lab, Process, Who, host_ip};
-use flip_tests::needs;
 use flip_tests::probe::Probe;
 use flip_tests::sites::{SITES, Sites};
 use flip_tests::until::until_ok;
@@ -326,15 +325,9 @@ fn restart(network: &mut Network) {
     assert!(outage < Duration::from_secs(3), "{outage:?}");
 }
 
-fn bird_or_skip() -> bool {
-    needs::root() && needs::command("bird", "--version", "bird2")
-}
-
 #[test]
+#[ignore = "interop"]
 fn bird_announces_the_addresses_of_flip() {
-    if !bird_or_skip() {
-        return;
-    }
     let mut network = Network::start(|network, host| vec![network.bird(host, "bird.conf")]);
     network.check();
     restart(&mut network);
@@ -342,20 +335,16 @@ fn bird_announces_the_addresses_of_flip() {
 }
 
 #[test]
+#[ignore = "interop"]
 fn frr_announces_the_addresses_of_flip() {
-    if !bird_or_skip() || !needs::command("vtysh", "--help", "frr") {
-        return;
-    }
     let mut network = Network::start(Network::frr);
     each_event(&mut network, "FRR");
 }
 
 /// The servers of all sites announce their addresses to the client, which is its own router here.
 #[test]
+#[ignore = "interop"]
 fn a_global_address_is_where_its_site_is() {
-    if !bird_or_skip() {
-        return;
-    }
     let sites = Sites::start(flip(), &[], &json!({})).unwrap();
     let dir = tempfile::tempdir().unwrap();
     let hosts = SITES.iter().flat_map(|(_, hosts)| *hosts).map(|host| (Who::Host(*host), "bird.conf"));

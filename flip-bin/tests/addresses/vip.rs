@@ -7,7 +7,6 @@ use std::time::Instant;
 
 use flip_core::status::Status;
 use flip_tests::lab::{Lab, Process, Who};
-use flip_tests::needs;
 
 use crate::support::{TIMEOUT, flip};
 
@@ -95,10 +94,8 @@ fn table(status: &Status) -> String {
 const SHOP: [&str; 3] = ["203.0.113.9/32", "2001:db8::9/64", "10.0.0.10/32"];
 
 #[test]
+#[ignore = "system"]
 fn the_vip_example_does_what_its_page_says() {
-    if !needs::root() {
-        return;
-    }
     let example = Example::start();
     let expected = std::fs::read_to_string(page("expected.txt")).unwrap();
     example.wait(0, &expected, |status| (table(status) == expected).then_some(()));

@@ -91,6 +91,7 @@ fn references(value: &Value, document: &Value, found: &mut Vec<String>) {
 }
 
 #[test]
+#[ignore = "system"]
 fn the_document_keeps_to_the_specification() {
     let one = One::with_tokens();
     let document = one.ask("GET", "/openapi.json", None).json();

@@ -53,6 +53,7 @@ impl Iterator for Stream {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_thousand_events_come_without_a_gap_also_to_who_comes_back() {
     let one = One::with_tokens();
     std::thread::scope(|scope| {
@@ -84,6 +85,7 @@ fn a_thousand_events_come_without_a_gap_also_to_who_comes_back() {
 }
 
 #[test]
+#[ignore = "system"]
 fn what_nobody_knows_any_more_is_said() {
     let one = One::with_tokens();
     // A number from an earlier life.
@@ -101,6 +103,7 @@ fn what_nobody_knows_any_more_is_said() {
 }
 
 #[test]
+#[ignore = "system"]
 fn only_so_many_streams_are_served() {
     let one = One::with_tokens();
     let open: Vec<_> = (0..64).map(|_| Stream::open(&one, "/v1/status/watch", &[])).collect();

@@ -10,6 +10,7 @@ use super::*;
 use crate::support::http::{by_socket, by_tcp, exchange, request};
 
 #[test]
+#[ignore = "system"]
 fn a_body_that_is_too_large_is_refused_before_it_is_read() {
     let one = One::with_tokens();
     let body = format!(r#"{{"key": "{}"}}"#, "0".repeat(1024 * 1024));
@@ -38,6 +39,7 @@ fn a_body_that_is_too_large_is_refused_before_it_is_read() {
 }
 
 #[test]
+#[ignore = "system"]
 fn who_is_slow_is_cut_and_keeps_nobody_waiting() {
     let one = One::with_tokens();
     let began = Instant::now();
@@ -67,6 +69,7 @@ fn who_is_slow_is_cut_and_keeps_nobody_waiting() {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_burst_of_requests_does_not_hold_up_the_loop() {
     let one = One::start(json!({"token_file": "token"}), json!({"profile": "balanced"}));
     let late = |above: &str| {

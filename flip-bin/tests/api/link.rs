@@ -18,6 +18,7 @@ fn one() -> One {
 }
 
 #[test]
+#[ignore = "system"]
 fn links_client_gets_an_envelope_and_all_others_what_they_are_used_to() {
     let one = one();
     let ip = one.ask("GET", "/ips", None).json()["ips"][0].clone();
@@ -43,6 +44,7 @@ fn links_client_gets_an_envelope_and_all_others_what_they_are_used_to() {
 }
 
 #[test]
+#[ignore = "system"]
 fn an_ip_is_added_with_its_interval_changed_and_removed() {
     let one = one();
     let check = |port: u16| json!([{"type": "TCP", "host": "127.0.0.1", "port": port}]);
@@ -81,6 +83,7 @@ fn an_ip_is_added_with_its_interval_changed_and_removed() {
 /// The requests are recorded from LINK's own clients: version 0.1 (October 2018), 2.0.7 and 3.3.0.
 /// `ID` is the id from the answer to the last POST.
 #[test]
+#[ignore = "system"]
 fn links_own_clients_get_the_answers_that_they_read() {
     const OLD: &str = "Go-http-client/1.1";
     const NEW: &str = "link-cli/dev";

@@ -136,6 +136,7 @@ const ALL: &[(&str, &str)] = &[
 ];
 
 #[test]
+#[ignore = "system"]
 fn the_document_lists_all_there_is_and_all_of_it_is_served() {
     let one = One::with_tokens();
     let document = one.ask("GET", "/openapi.json", None);
@@ -165,6 +166,7 @@ fn the_document_lists_all_there_is_and_all_of_it_is_served() {
 }
 
 #[test]
+#[ignore = "system"]
 fn what_is_asked_for_is_shown() {
     let one = One::with_tokens();
     let get = |path: &str| {
@@ -213,6 +215,7 @@ fn what_is_asked_for_is_shown() {
 }
 
 #[test]
+#[ignore = "system"]
 fn the_catalog_is_listed_for_those_who_may_change_it() {
     let one = One::with_tokens();
     let edits = r#"{"edits": [{"set_item": {"system": "items", "value": {"name": "two"}, "new": true}},
@@ -246,6 +249,7 @@ fn the_catalog_is_listed_for_those_who_may_change_it() {
 }
 
 #[test]
+#[ignore = "system"]
 fn what_is_wished_is_done_and_written_down() {
     let one = One::with_tokens();
     for (method, path, body, done) in [
@@ -293,6 +297,7 @@ fn what_is_wished_is_done_and_written_down() {
 }
 
 #[test]
+#[ignore = "system"]
 fn what_cannot_be_is_refused_in_one_form() {
     let one = One::with_tokens();
     let key = r#"{"key": "0"}"#;
@@ -355,6 +360,7 @@ fn what_cannot_be_is_refused_in_one_form() {
 }
 
 #[test]
+#[ignore = "system"]
 fn who_may_not_is_refused() {
     let one = One::with_tokens();
     let host = format!("127.0.0.1:{}", one.port);
@@ -439,6 +445,7 @@ fn who_may_not_is_refused() {
 }
 
 #[test]
+#[ignore = "system"]
 fn without_tokens_everybody_on_this_host_looks_and_nobody_changes() {
     let one = One::start(json!({}), json!({}));
     // A proxy passes on its own password.
@@ -451,6 +458,7 @@ fn without_tokens_everybody_on_this_host_looks_and_nobody_changes() {
 }
 
 #[test]
+#[ignore = "system"]
 fn programs_are_offered_both_kinds_of_password_and_browsers_one() {
     let one = One::with_tokens();
     for (agent, basic) in [
@@ -467,6 +475,7 @@ fn programs_are_offered_both_kinds_of_password_and_browsers_one() {
 }
 
 #[test]
+#[ignore = "system"]
 fn load_balancers_may_probe_in_their_own_way() {
     let one = One::with_tokens();
     for (request, code) in [
@@ -486,6 +495,7 @@ fn load_balancers_may_probe_in_their_own_way() {
 }
 
 #[test]
+#[ignore = "system"]
 fn tokens_that_cannot_be_used_stop_the_start() {
     let flip = support::flip();
     let admin = json!({"listen": format!("127.0.0.1:{}", free_port()), "token_file": "token"});
@@ -507,6 +517,7 @@ fn tokens_that_cannot_be_used_stop_the_start() {
 }
 
 #[test]
+#[ignore = "system"]
 fn drain_waits_until_the_server_is_empty() {
     let flip = support::flip();
     let mut local = Local::prepare(flip, 3, 1, &["one", "two"], Map::new()).unwrap();

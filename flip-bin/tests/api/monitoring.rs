@@ -15,16 +15,16 @@ fn examples() -> PathBuf {
 }
 
 #[test]
+#[ignore = "interop"]
 fn a_dead_daemon_silences_no_alert() {
     let test = examples().join("flip-alerts-test.yml");
-    let Ok(out) = Command::new("promtool").args(["test", "rules"]).arg(test).output() else {
-        eprintln!("SKIPPED a_dead_daemon_silences_no_alert: needs promtool");
-        return;
-    };
+    let out =
+        Command::new("promtool").args(["test", "rules"]).arg(test).output().expect("promtool is installed");
     assert!(out.status.success(), "{out:?}");
 }
 
 #[test]
+#[ignore = "system"]
 fn the_textfile_of_a_dead_daemon_is_removed() {
     let flip = support::flip();
     let mut local = Local::prepare(flip, 1, 0, &["one"], Map::new()).unwrap();

@@ -7,7 +7,6 @@ use std::os::unix::net::UnixStream;
 
 use flip_tests::cluster::{Cluster, ClusterSpec, name};
 use flip_tests::lab::{INTERFACE, Lab, Who, host_ip, vip};
-use flip_tests::needs;
 use flip_tests::probe::wait_held;
 use serde_json::{Value, json};
 
@@ -29,10 +28,8 @@ fn ask(cluster: &Cluster, n: usize, method: &str, path: &str, body: Option<&Valu
 /// Two hosts are told to hold an IP. One of them does as long as one lives, whatever becomes of the
 /// third.
 #[test]
+#[ignore = "system"]
 fn an_ip_of_link_is_on_one_of_the_hosts_that_were_told() {
-    if !needs::root() {
-        return;
-    }
     let mut cluster = Cluster::start(ClusterSpec::new(3, 0, "fast"), flip()).unwrap();
     cluster.wait_healthy(TIMEOUT).unwrap();
     let held = |cluster: &Cluster, hosts: &[usize]| {
@@ -81,10 +78,8 @@ fn an_ip_of_link_is_on_one_of_the_hosts_that_were_told() {
 
 /// The form of vippy's own example: loose quotes, a preferred node, a group.
 #[test]
+#[ignore = "system"]
 fn vippys_file_starts_as_it_stands() {
-    if !needs::root() {
-        return;
-    }
     let lab = Lab::new(2).unwrap();
     // The lab has no names. This short form of an address is one for flip, and the resolver
     // knows it.

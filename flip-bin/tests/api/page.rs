@@ -8,17 +8,12 @@ use fantoccini::wd::Capabilities;
 use fantoccini::{Client, ClientBuilder};
 use flip_core::status::Status;
 use flip_tests::local::{Local, free_port};
-use flip_tests::needs;
 use hyper_util::client::legacy::connect::HttpConnector;
 use serde_json::{Map, Value, json};
 
 use crate::support::{TIMEOUT, flip};
 
 const TOKEN: &str = "look-look-look-look-look";
-
-fn browser_or_skip() -> bool {
-    needs::command("chromedriver", "--version", "chromium-driver")
-}
 
 /// A chromedriver. When this is dropped, it ends together with its browser.
 struct Driver {
@@ -175,10 +170,8 @@ async fn picture(page: &Client, name: &str) {
 const IS: &str = "document.getElementById('health').textContent ===";
 
 #[tokio::test]
+#[ignore = "interop"]
 async fn a_death_is_seen_as_it_happens() {
-    if !browser_or_skip() {
-        return;
-    }
     let (mut local, url) = cluster(false);
     let driver = Driver::start();
     let page = driver.browser((1280, 900), false, false).await;
@@ -220,10 +213,8 @@ async fn a_death_is_seen_as_it_happens() {
 }
 
 #[tokio::test]
+#[ignore = "interop"]
 async fn it_fits_a_phone_and_asks_for_a_token() {
-    if !browser_or_skip() {
-        return;
-    }
     let (_local, url) = cluster(true);
     let driver = Driver::start();
     let page = driver.browser((390, 800), true, true).await;
@@ -246,10 +237,8 @@ async fn it_fits_a_phone_and_asks_for_a_token() {
 }
 
 #[tokio::test]
+#[ignore = "interop"]
 async fn it_works_behind_a_proxy_with_a_path_and_a_password() {
-    if !browser_or_skip() || !needs::command("nginx", "-v", "nginx-light") {
-        return;
-    }
     for tokens in [false, true] {
         let (mut local, url) = cluster(tokens);
         let proxy = Proxy::start(&url);

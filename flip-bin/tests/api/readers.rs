@@ -18,6 +18,7 @@ fn open<S: Read + Write>(mut stream: S, path: &str, headers: &[(&str, &str)]) ->
 }
 
 #[test]
+#[ignore = "system"]
 fn readers_do_not_use_up_the_streams_of_admins() {
     let one = One::with_tokens();
     let watch = || open(by_socket(&read_only_socket(&one)), "/v1/events", &[]);
@@ -31,6 +32,7 @@ fn readers_do_not_use_up_the_streams_of_admins() {
 }
 
 #[test]
+#[ignore = "system"]
 fn busy_connections_of_readers_make_room_for_an_admin_and_streams_stay() {
     let one = One::with_tokens();
     let (mut stream, _) = open(by_tcp(one.port), "/v1/events", &[("Flip-Token", READ)]);
@@ -54,6 +56,7 @@ fn busy_connections_of_readers_make_room_for_an_admin_and_streams_stay() {
 }
 
 #[test]
+#[ignore = "system"]
 fn many_readers_have_one_question_in_the_inbox_of_the_loop_at_a_time() {
     let items: Vec<_> = (0..300).map(|n| format!("item{n}")).collect();
     let systems = json!({"items": {"alive": "memory_up", "down": "memory_down", "data": items}});

@@ -8,7 +8,6 @@ use std::process::Stdio;
 use flip_core::config::reference::{Values, sections};
 use flip_tests::lab::{Lab, Who};
 use flip_tests::local::name;
-use flip_tests::needs;
 
 use super::*;
 use crate::support::flip;
@@ -150,6 +149,7 @@ fn cluster(local: &Local) -> Value {
 }
 
 #[test]
+#[ignore = "system"]
 fn every_key_with_a_text_has_a_secret_or_is_public() {
     let local = Local::prepare(flip(), 3, 1, &[], Map::new()).unwrap();
     let config = cluster(&local).to_string().replace('_', "-");
@@ -205,10 +205,9 @@ fn questions(document: &Value, ip: &str) -> BTreeSet<(&'static str, String, Opti
 }
 
 #[test]
+#[ignore = "system"]
 fn no_secret_reaches_a_reader() {
-    if needs::root() {
-        Lab::new(1).unwrap().enter(Who::Host(0), search_for_secrets).unwrap();
-    }
+    Lab::new(1).unwrap().enter(Who::Host(0), search_for_secrets).unwrap();
 }
 
 fn search_for_secrets() {
@@ -280,6 +279,7 @@ fn search_for_secrets() {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_secret_in_a_config_that_everybody_can_read_is_a_warning_and_export_names_it() {
     let mut local = Local::prepare(flip(), 3, 0, &["one"], Map::new()).unwrap();
     local.start(0).unwrap();

@@ -24,6 +24,7 @@ fn certificate(name: &str, ca: &CertifiedIssuer<'static, KeyPair>) -> (String, S
 }
 
 #[test]
+#[ignore = "system"]
 fn by_tls_with_the_certificate_of_a_client() {
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
@@ -88,6 +89,7 @@ fn by_tls_with_the_certificate_of_a_client() {
 }
 
 #[test]
+#[ignore = "system"]
 fn certificates_that_do_not_fit_stop_the_start() {
     let flip = support::flip();
     let ca = authority();

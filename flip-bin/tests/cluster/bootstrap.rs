@@ -78,6 +78,7 @@ fn until_whole(local: &Local, count: usize) {
 }
 
 #[test]
+#[ignore = "system"]
 fn seeds_found_one_cluster_and_return_to_it_without_a_disk() {
     let mut servers = Servers::new();
     let check = servers.local.command().arg("check").arg("--config").arg(servers.write_file(0, "x")).output();
@@ -122,6 +123,7 @@ fn seeds_found_one_cluster_and_return_to_it_without_a_disk() {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_majority_founds_once_its_files_agree_and_the_last_seed_joins() {
     let mut servers = Servers::new();
     servers.start(0);
@@ -135,6 +137,7 @@ fn a_majority_founds_once_its_files_agree_and_the_last_seed_joins() {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_sole_first_server_with_join_founds_no_second_cluster() {
     let mut local = Local::prepare(flip(), 1, 0, &["x"], Map::new()).unwrap();
     local.start(0).unwrap();

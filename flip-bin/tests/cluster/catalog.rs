@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use flip_tests::cluster::{Cluster, ClusterSpec};
 use flip_tests::lab::{Who, host_ip, vip};
-use flip_tests::needs;
 use flip_tests::probe::{Probe, wait_held};
 use flip_tests::until::until_ok;
 use serde_json::{Value, json};
@@ -39,10 +38,8 @@ fn only(hosts: &BTreeSet<usize>) -> Option<usize> {
 }
 
 #[test]
+#[ignore = "system"]
 fn an_address_that_is_added_answers_from_one_and_survives_the_power_cut_of_all() {
-    if !needs::root() {
-        return;
-    }
     let mut cluster = three(2);
     let address = vip(7);
     let text = format!("{address}/32");
@@ -87,10 +84,8 @@ fn an_address_that_is_added_answers_from_one_and_survives_the_power_cut_of_all()
 }
 
 #[test]
+#[ignore = "system"]
 fn links_endpoints_check_move_and_remove() {
-    if !needs::root() {
-        return;
-    }
     let cluster = three(1);
     let address = vip(7);
     let text = format!("{address}/32");
@@ -142,10 +137,8 @@ fn links_endpoints_check_move_and_remove() {
 }
 
 #[test]
+#[ignore = "system"]
 fn of_a_hundred_edits_at_once_and_a_tenth_lost_each_acknowledged_one_is_everywhere() {
-    if !needs::root() {
-        return;
-    }
     let cluster = three(1);
     cluster.lab().loss(10).unwrap();
     let edit = |k: usize| {

@@ -28,6 +28,7 @@ fn has_only(status: &Status, ids: &str) -> bool {
 }
 
 #[test]
+#[ignore = "system"]
 fn voters_that_stop_hand_over_their_votes_and_are_forgotten() {
     let mut local = founders_with(&[("forget_after", json!(5000))]);
     (3..5).for_each(|n| join(&mut local, n));
@@ -42,6 +43,7 @@ fn voters_that_stop_hand_over_their_votes_and_are_forgotten() {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_paused_member_is_forgotten_and_joins_again() {
     let mut local = founders_with(&[("forget_after", json!(5000))]);
     join(&mut local, 3);
@@ -53,6 +55,7 @@ fn a_paused_member_is_forgotten_and_joins_again() {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_server_leaves_for_good_without_forget_after() {
     let mut local = founders_with(&[]);
     join(&mut local, 3);

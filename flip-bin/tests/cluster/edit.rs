@@ -62,6 +62,7 @@ fn now(local: &Local, n: usize) -> Status {
 
 /// An item that lost its home to a restart stays where it is, and everybody sees who wants that.
 #[test]
+#[ignore = "system"]
 fn nothing_goes_home_while_the_cluster_is_frozen() {
     let mut local = three();
     done(&local, 0, &["item", "set", "items", "x", "prefer=a"]);
@@ -96,6 +97,7 @@ fn nothing_goes_home_while_the_cluster_is_frozen() {
 
 /// `servers`, an order under `prefer`, and `apart` hold on real daemons.
 #[test]
+#[ignore = "system"]
 fn items_are_only_where_they_may_be() {
     let local = three();
     done(
@@ -119,6 +121,7 @@ fn items_are_only_where_they_may_be() {
 }
 
 #[test]
+#[ignore = "system"]
 fn items_come_change_move_and_go_by_command() {
     let local = three();
     let said = done(&local, 0, &["item", "add", "items", "z"]);
@@ -206,6 +209,7 @@ fn items_come_change_move_and_go_by_command() {
 }
 
 #[test]
+#[ignore = "system"]
 fn what_was_acknowledged_outlives_the_death_of_all() {
     let mut local = three();
     done(&local, 0, &["item", "add", "items", "z"]);
@@ -248,6 +252,7 @@ fn what_was_acknowledged_outlives_the_death_of_all() {
 }
 
 #[test]
+#[ignore = "system"]
 fn systems_and_servers_come_and_go() {
     let local = three();
     done(&local, 0, &["system", "add", "jobs", "--handler", "memory", "isolated=take"]);
@@ -288,6 +293,7 @@ fn systems_and_servers_come_and_go() {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_server_that_removes_itself_answers_before_it_ends() {
     for more in [&[][..], &["--local"]] {
         let mut local = Local::prepare(flip(), 4, 0, &["x"], Map::new()).unwrap();
@@ -306,6 +312,7 @@ fn a_server_that_removes_itself_answers_before_it_ends() {
 
 /// The file says so, and so do `flip plan` and what then happens.
 #[test]
+#[ignore = "system"]
 fn three_systems_of_a_file_begin_on_three_servers() {
     let mut local = Local::prepare(flip(), 3, 0, &["x"], Map::new()).unwrap();
     let mut config: Value = serde_json::from_str(&std::fs::read_to_string(local.config()).unwrap()).unwrap();
@@ -343,6 +350,7 @@ fn three_systems_of_a_file_begin_on_three_servers() {
 
 /// Only one server has the script. It gets the items of that system, and everything else goes on.
 #[test]
+#[ignore = "system"]
 fn a_script_that_is_missing_on_others_keeps_only_its_own_items_away() {
     let mut local = Local::prepare(flip(), 3, 0, &["x", "y", "z"], Map::new()).unwrap();
     let dir = tempfile::tempdir().unwrap();
@@ -385,6 +393,7 @@ fn a_script_that_is_missing_on_others_keeps_only_its_own_items_away() {
 /// When it continues, no server talks to it, and to itself it looks like the last one left: it
 /// would take all items.
 #[test]
+#[ignore = "system"]
 fn a_server_that_was_removed_while_it_was_away_holds_nothing_when_it_is_back() {
     let mut local = Local::prepare(flip(), 3, 0, &["x", "y", "z"], Map::new()).unwrap();
     (0..3).for_each(|n| local.start(n).unwrap());
@@ -425,6 +434,7 @@ fn a_server_that_was_removed_while_it_was_away_holds_nothing_when_it_is_back() {
 
 /// The config file and the key are a backup of the cluster: what a command set for good is there.
 #[test]
+#[ignore = "system"]
 fn a_cluster_without_state_dirs_comes_back_from_its_export() {
     let mut local = three();
     let to = match active(&now(&local, 0), "x").as_slice() {
@@ -447,6 +457,7 @@ fn a_cluster_without_state_dirs_comes_back_from_its_export() {
 }
 
 #[test]
+#[ignore = "system"]
 fn the_running_config_becomes_a_file_and_a_reload_is_told_in_advance() {
     let local = three();
     done(&local, 0, &["item", "add", "z"]);
@@ -482,6 +493,7 @@ fn the_running_config_becomes_a_file_and_a_reload_is_told_in_advance() {
 /// Two people take the running config, and each adds an item on another server. Then the second one
 /// raises `version`.
 #[test]
+#[ignore = "system"]
 fn a_file_that_would_undo_a_change_elsewhere_names_it_first() {
     let mut local = three();
     let path = local.config();
@@ -532,6 +544,7 @@ fn a_file_that_would_undo_a_change_elsewhere_names_it_first() {
 }
 
 #[test]
+#[ignore = "system"]
 fn an_edit_names_a_program_that_is_missing_here() {
     let local = three();
     let said = done(&local, 0, &["system", "set", "items", "notify=/no/such/notify.sh"]);
@@ -540,6 +553,7 @@ fn an_edit_names_a_program_that_is_missing_here() {
 
 /// The daemon gave up root's right to read any file, which few files need.
 #[test]
+#[ignore = "system"]
 fn a_check_may_name_a_file_that_the_daemon_can_read() {
     let local = three();
     let folder = tempfile::tempdir().unwrap();
@@ -551,10 +565,6 @@ fn a_check_may_name_a_file_that_the_daemon_can_read() {
     std::fs::write(&file, "").unwrap();
     let said = done(&local, 0, &["system", "set", "items", &check(1)]);
     assert!(!said.contains("warning"), "{said}");
-    if !rustix::process::geteuid().is_root() {
-        eprintln!("SKIPPED a part of a_check_may_name_a_file_that_the_daemon_can_read: needs root");
-        return;
-    }
     std::fs::set_permissions(&file, std::os::unix::fs::PermissionsExt::from_mode(0o600)).unwrap();
     std::os::unix::fs::chown(&file, Some(65534), None).unwrap();
     let said = done(&local, 0, &["system", "set", "items", &check(2)]);
@@ -564,6 +574,7 @@ fn a_check_may_name_a_file_that_the_daemon_can_read() {
 
 /// A service must know its role before the next failover.
 #[test]
+#[ignore = "system"]
 fn a_program_that_is_new_under_notify_is_told_where_each_item_is() {
     let local = three();
     let folder = tempfile::tempdir().unwrap();

@@ -3,15 +3,12 @@
 use std::time::Duration;
 
 use flip_tests::faults::{self, Options};
-use flip_tests::needs;
 
 use crate::support::flip;
 
 #[test]
+#[ignore = "system"]
 fn random_faults_and_changes_of_members_break_no_promise() {
-    if !needs::root() {
-        return;
-    }
     let options = Options { seed: 1, duration: Duration::from_secs(30), only: None };
     let outcome = faults::run(flip(), options).unwrap();
     assert!(outcome.passed(), "{outcome}");

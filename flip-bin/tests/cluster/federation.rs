@@ -7,7 +7,6 @@ use std::sync::mpsc::channel;
 use std::time::Duration;
 
 use flip_tests::lab::{Who, host_ip, vip};
-use flip_tests::needs;
 use flip_tests::sites::{SITES, Sites};
 use flip_tests::until::until_ok;
 use serde_json::{Value, json};
@@ -21,10 +20,8 @@ fn of(site: usize) -> impl Fn(&BTreeSet<usize>) -> bool {
 }
 
 #[test]
+#[ignore = "system"]
 fn sites_take_over_from_each_other() {
-    if !needs::root() {
-        return;
-    }
     let mut sites = Sites::start(flip(), &[], &json!({})).unwrap();
 
     // Bad input changes nothing.
@@ -88,11 +85,8 @@ fn sites_take_over_from_each_other() {
 /// The server that adds a site dies meanwhile, sooner or later. In the end the site belongs to the
 /// federation or to none, and nobody has to undo anything.
 #[test]
-#[ignore = "takes minutes, because an invitation ends by itself only after a minute"]
+#[ignore = "long, because an invitation ends by itself only after a minute"]
 fn an_addition_outlives_the_server_that_makes_it() {
-    if !needs::root() {
-        return;
-    }
     let mut sites = Sites::start(flip(), &[], &json!({})).unwrap();
     let b = format!("b,{},9610", vip(1));
     for ms in [30, 90, 200] {
@@ -139,10 +133,8 @@ fn an_addition_outlives_the_server_that_makes_it() {
 
 /// A name in a DNS that follows its site. The service of Route 53 is a mock.
 #[test]
+#[ignore = "system"]
 fn a_hook_moves_a_global_name() {
-    if !needs::root() {
-        return;
-    }
     let dns = json!({ "dns": { "alive": "route53", "down": "route53", "config": {
         "endpoint": format!("http://{}:8053", host_ip(Who::Client)),
         "zone": "Z1", "address": "SITE", "access_key": "AKID", "secret_key": "secret",
@@ -182,10 +174,8 @@ fn a_hook_moves_a_global_name() {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_site_leaves_without_its_global_items() {
-    if !needs::root() {
-        return;
-    }
     let address = vip(GLOBAL);
     let item = json!({ "ip": format!("{address}/24"), "global": true, "prefer": "b" });
     let mut sites = Sites::start(flip(), &[item], &json!({})).unwrap();

@@ -7,6 +7,7 @@ use flip_tests::flood::{self, Options};
 use crate::support::flip;
 
 #[test]
+#[ignore = "system"]
 fn three_seconds_of_forged_datagrams_do_no_harm() {
     // About as many as a debug build of the daemon can read. More would cost the cluster its own
     // datagrams.

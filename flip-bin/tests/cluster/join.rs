@@ -71,6 +71,7 @@ fn whole(status: &Status, servers: usize) -> bool {
 }
 
 #[test]
+#[ignore = "system"]
 fn two_servers_join_at_once_and_are_like_the_others_from_then_on() {
     let mut local = three();
     let d = file(&local, "d", json!({ "votes": true }));
@@ -129,6 +130,7 @@ fn homes(status: &Status) -> Vec<&str> {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_server_that_joins_takes_nothing_that_was_moved_for_good() {
     let mut local = three();
     for item in ["x", "y", "w"] {
@@ -156,6 +158,7 @@ fn a_server_that_joins_takes_nothing_that_was_moved_for_good() {
 }
 
 #[test]
+#[ignore = "system"]
 fn who_cannot_join_is_told_why() {
     let local = three();
     let by_a = member(&local, 0);

@@ -11,7 +11,6 @@ use std::time::{Duration, Instant};
 
 use flip_tests::cluster::Watch;
 use flip_tests::lab::{Lab, Process, Who};
-use flip_tests::needs;
 use flip_tests::probe::wait_held;
 use flip_tests::until::until_ok;
 use rustls::pki_types::PrivateKeyDer;
@@ -104,10 +103,8 @@ fn outage(lab: &Lab, what: &str, event: impl FnOnce(), settled: impl FnOnce()) -
 }
 
 #[test]
+#[ignore = "system"]
 fn the_address_is_there_before_the_first_api_server_and_follows_them() {
-    if !needs::root() {
-        return;
-    }
     let lab = Lab::new(IDS.len()).unwrap();
     let places = (0..IDS.len()).map(|host| (Who::Host(host), host + 1)).chain([(Who::Client, 9)]);
     for (who, last) in places {

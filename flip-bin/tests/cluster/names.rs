@@ -11,7 +11,6 @@ use std::time::Instant;
 use flip_core::status::Status;
 use flip_tests::cluster::{Cluster, ClusterSpec, PORT};
 use flip_tests::lab::{Lab, Who, host_ip, vip};
-use flip_tests::needs;
 use flip_tests::until::{until, until_logged};
 use serde_json::{Value, json};
 
@@ -96,10 +95,8 @@ fn export(cluster: &Cluster) -> Value {
 /// A machine is rebuilt with another address while the cluster runs, and knows nobody. The others
 /// find it by its name.
 #[test]
+#[ignore = "system"]
 fn an_address_changes_while_the_cluster_runs() {
-    if !needs::root() {
-        return;
-    }
     let resolvers = Resolvers::new();
     let mut cluster = prepare(3, json!({}), &resolvers);
     for host in 0..3 {
@@ -132,10 +129,8 @@ fn an_address_changes_while_the_cluster_runs() {
 /// A resolver that never answers: servers that know the last answers start as always. One that
 /// knows none takes nothing alone, although one vote is enough, until the name is found.
 #[test]
+#[ignore = "system"]
 fn a_silent_resolver_stops_nothing_and_makes_nobody_take_over() {
-    if !needs::root() {
-        return;
-    }
     let resolvers = Resolvers::new();
     let mut cluster = prepare(2, json!({ "quorum": 1 }), &resolvers);
     for host in 0..2 {
@@ -181,10 +176,8 @@ fn a_silent_resolver_stops_nothing_and_makes_nobody_take_over() {
 
 /// The name in `join` leads nowhere at first, and then to a dead host and to a member.
 #[test]
+#[ignore = "system"]
 fn a_server_joins_by_a_name_of_several_members() {
-    if !needs::root() {
-        return;
-    }
     let resolvers = Resolvers::new();
     let mut cluster = Cluster::prepare(ClusterSpec::new(3, 2, "fast"), &resolvers.program()).unwrap();
     let mut config = cluster.spec().config();
@@ -219,10 +212,8 @@ fn a_server_joins_by_a_name_of_several_members() {
 }
 
 #[test]
+#[ignore = "system"]
 fn flip_check_says_what_each_name_resolves_to() {
-    if !needs::root() {
-        return;
-    }
     let (resolvers, lab) = (Resolvers::new(), Lab::new(1).unwrap());
     let mut config = ClusterSpec::new(5, 1, "fast").config();
     for host in 0..5 {

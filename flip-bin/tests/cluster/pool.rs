@@ -9,7 +9,6 @@ use base64::engine::general_purpose::STANDARD;
 use flip_core::status::Status;
 use flip_tests::cluster::{Cluster, ClusterSpec, Watch, name};
 use flip_tests::lab::{INTERFACE, Lab, Process, Who, host_ip, vip};
-use flip_tests::needs;
 use flip_tests::probe::wait_held;
 use flip_tests::until::until_ok;
 
@@ -67,10 +66,8 @@ fn entry(address: IpAddr) -> String {
 }
 
 #[test]
+#[ignore = "interop"]
 fn addresses_come_and_go_with_their_entries_in_etcd() {
-    if !needs::root() {
-        return;
-    }
     let folder = tempfile::tempdir().unwrap();
     let cluster = Cluster::start(ClusterSpec::new(HOSTS, 1, "fast"), flip());
     let cluster = cluster.unwrap();
@@ -135,10 +132,8 @@ fn addresses_come_and_go_with_their_entries_in_etcd() {
 
 /// etcd 3.6 has no version 2 of the API, and until then it is started without one.
 #[test]
+#[ignore = "interop"]
 fn addresses_outlive_version_2_of_etcd() {
-    if !needs::root() {
-        return;
-    }
     let folder = tempfile::tempdir().unwrap();
     let cluster = Cluster::start(ClusterSpec::new(1, 1, "fast"), flip());
     let cluster = cluster.unwrap();
@@ -202,10 +197,8 @@ fn is_so(socket: &Path, expected: impl Fn(&Status) -> bool) -> Result<(), String
 /// The form of the file that yaim ships. It names no other server, and the check is that of the
 /// member of etcd beside the daemon.
 #[test]
+#[ignore = "interop"]
 fn yaims_file_starts_as_it_stands() {
-    if !needs::root() {
-        return;
-    }
     let folder = tempfile::tempdir().unwrap();
     let lab = Lab::new(HOSTS).unwrap();
     let mut members: Vec<_> = (0..HOSTS).map(|n| start(&lab, folder.path(), n)).collect();

@@ -10,7 +10,6 @@ use std::process::Command;
 use flip_core::status::Status;
 use flip_tests::cluster::{Cluster, ClusterSpec, name};
 use flip_tests::lab::{Who, vip};
-use flip_tests::needs;
 use flip_tests::probe::wait_held;
 use flip_tests::sites::Sites;
 use flip_tests::until::until;
@@ -47,13 +46,11 @@ fn code<const N: usize>(mishap: &str) -> [String; N] {
     pieces.try_into().expect(mishap)
 }
 
-/// Starts a healthy cluster with one address for each host. Returns none without root.
-fn start(hosts: usize) -> Option<Cluster> {
-    needs::root().then(|| {
-        let cluster = Cluster::start(ClusterSpec::new(hosts, hosts, "balanced"), flip()).unwrap();
-        assert_recovers(&cluster);
-        cluster
-    })
+/// Starts a healthy cluster with one address for each host.
+fn start(hosts: usize) -> Cluster {
+    let cluster = Cluster::start(ClusterSpec::new(hosts, hosts, "balanced"), flip()).unwrap();
+    assert_recovers(&cluster);
+    cluster
 }
 
 /// The directory that a daemon gets as `--state-dir`.
@@ -113,6 +110,7 @@ fn remove_server(cluster: &mut Cluster, n: usize) {
 }
 
 #[test]
+#[ignore = "system"]
 fn each_row_has_a_test() {
     assert!(!rows().is_empty());
     for (mishap, _) in rows() {
@@ -121,8 +119,9 @@ fn each_row_has_a_test() {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_server_is_removed_by_mistake_and_then_lost() {
-    let Some(mut cluster) = start(3) else { return };
+    let mut cluster = start(3);
     remove_server(&mut cluster, 2);
     let [add] = code("A server was removed by mistake.");
     type_line(&cluster, &add);
@@ -136,8 +135,9 @@ fn a_server_is_removed_by_mistake_and_then_lost() {
 }
 
 #[test]
+#[ignore = "system"]
 fn two_of_three_servers_are_lost() {
-    let Some(mut cluster) = start(3) else { return };
+    let mut cluster = start(3);
     (1..3).for_each(|n| lose_host(&mut cluster, n));
     cluster.wait_for(0, TIMEOUT, |status| !status.has_quorum).unwrap();
     let [remove] = code("Two of three servers are lost for good.");
@@ -146,10 +146,8 @@ fn two_of_three_servers_are_lost() {
 }
 
 #[test]
+#[ignore = "system"]
 fn two_of_three_sites_are_lost() {
-    if !needs::root() {
-        return;
-    }
     let address = vip(10);
     let item = json!({ "ip": format!("{address}/24"), "global": true, "isolated": "drop", "prefer": "b" });
     let mut sites = Sites::start(flip(), &[item], &json!({})).unwrap();
@@ -165,9 +163,10 @@ fn two_of_three_sites_are_lost() {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_server_is_entered_with_a_wrong_address() {
     let [set, force, status, no_quorum] = code("A server was entered with a wrong address.");
-    let Some(mut cluster) = start(4) else { return };
+    let mut cluster = start(4);
     remove_server(&mut cluster, 3);
     type_line(&cluster, "flip server add h3 10.77.0.44 --systems ip");
     type_line(&cluster, &set);
@@ -191,8 +190,9 @@ fn a_server_is_entered_with_a_wrong_address() {
 }
 
 #[test]
+#[ignore = "system"]
 fn wrong_commands_are_undone() {
-    let Some(cluster) = start(3) else { return };
+    let cluster = start(3);
     type_line(&cluster, "flip item remove ip 10.77.0.200");
     wait_until_unheld(&cluster);
     let [add] = code("An address was removed by mistake.");
@@ -216,8 +216,9 @@ fn wrong_commands_are_undone() {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_file_with_a_higher_version_brings_the_config_back() {
-    let Some(cluster) = start(4) else { return };
+    let cluster = start(4);
     let mut config = cluster.spec().config();
     // The file will lack this server's system, and an address.
     config["servers"]["h3"]["systems"] = json!([]);
@@ -249,8 +250,9 @@ fn a_file_with_a_higher_version_brings_the_config_back() {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_server_returns_with_an_old_disk_an_empty_disk_or_an_old_key() {
-    let Some(mut cluster) = start(3) else { return };
+    let mut cluster = start(3);
     let state = state_dir(&cluster, 2).join(name(2));
     let snapshot = state.with_extension("snapshot");
     let restart_and_recover = |cluster: &mut Cluster| {
@@ -289,8 +291,9 @@ fn a_server_returns_with_an_old_disk_an_empty_disk_or_an_old_key() {
 }
 
 #[test]
+#[ignore = "system"]
 fn one_server_and_then_all_get_new_addresses() {
-    let Some(mut cluster) = start(3) else { return };
+    let mut cluster = start(3);
     let mut config = cluster.spec().config();
     let mut renumber = |hosts: Range<usize>, first: usize| {
         for n in hosts.clone() {

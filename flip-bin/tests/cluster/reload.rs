@@ -78,6 +78,7 @@ fn state(wanted: ItemState) -> impl Fn(&Status) -> bool {
 }
 
 #[test]
+#[ignore = "system"]
 fn scripts_are_read_again_all_or_none() {
     let mut one = One::start();
     one.local.start(0).unwrap();
@@ -162,6 +163,7 @@ fn scripts_are_read_again_all_or_none() {
 /// Fault 41 of the matrix: each signal has the result of its own reload or of a later one, and the
 /// daemon ends up with the files that were written last.
 #[test]
+#[ignore = "system"]
 fn a_storm_of_signals_ends_with_what_was_written_last() {
     let mut one = One::start();
     one.write("go", "");
@@ -183,6 +185,7 @@ fn a_storm_of_signals_ends_with_what_was_written_last() {
 
 /// The config file never names a script. The cluster does.
 #[test]
+#[ignore = "system"]
 fn the_first_scripts_come_while_the_daemon_runs() {
     let mut local = Local::prepare(support::flip(), 1, 0, &["x"], Map::new()).unwrap();
     let flip = |local: &Local, args: &[&str]| {

@@ -3,7 +3,6 @@
 use std::time::{Duration, Instant};
 
 use flip_tests::cluster::{Cluster, ClusterSpec};
-use flip_tests::needs;
 use flip_tests::until::until;
 
 use crate::support::flip;
@@ -17,10 +16,8 @@ const MOST: f64 = 30.0;
 /// The announcements of the start, and the cases of a busy machine, add wake-ups. So one span in
 /// which each daemon is quiet is enough: a periodic timer would be in all of them.
 #[test]
+#[ignore = "system"]
 fn holders_standbys_and_arbiters_wake_at_most_twice_as_often_as_their_pings_need() {
-    if !needs::root() {
-        return;
-    }
     let spec = ClusterSpec { arbiters: 1, ip6: true, ..ClusterSpec::new(2, 1, "fast") };
     let cluster = Cluster::start(spec, flip()).unwrap();
     cluster.wait_healthy(TIMEOUT).unwrap();

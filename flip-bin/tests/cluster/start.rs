@@ -5,7 +5,6 @@ use flip_core::status::Status;
 use flip_tests::cluster::{Cluster, ClusterSpec};
 use flip_tests::lab::Who;
 use flip_tests::local::Local;
-use flip_tests::needs;
 use flip_tests::until::{until, until_logged, until_ok};
 use serde_json::Map;
 
@@ -25,6 +24,7 @@ fn ask(local: &Local, n: usize, words: &[&str]) -> (Option<i32>, String) {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_slip_in_its_own_address_keeps_no_server_from_running() {
     let mut local = servers(1);
     let (code, said) = ask(&local, 0, &["server", "set", "a", "ip=192.0.2.7"]);
@@ -38,10 +38,8 @@ fn a_slip_in_its_own_address_keeps_no_server_from_running() {
 /// The host has another address since a while, and its file does not know. flip ran here before, so
 /// the kernel lets anybody bind to any address.
 #[test]
+#[ignore = "system"]
 fn a_server_says_that_its_host_does_not_have_its_address() {
-    if !needs::root() {
-        return;
-    }
     let flip = support::flip();
     let mut cluster = Cluster::start(ClusterSpec::new(3, 1, "fast"), flip).unwrap();
     cluster.wait_settled(TIMEOUT).unwrap();
@@ -56,6 +54,7 @@ fn a_server_says_that_its_host_does_not_have_its_address() {
 /// The old file still names the server, and the cluster does not. The daemon says what to do, and
 /// that is enough.
 #[test]
+#[ignore = "system"]
 fn a_server_that_was_removed_enters_when_it_is_added_again() {
     let mut local = servers(3);
     let (code, said) = ask(&local, 0, &["server", "remove", "c", "--force"]);
@@ -84,6 +83,7 @@ fn a_server_that_was_removed_enters_when_it_is_added_again() {
 
 /// All servers but one are gone for good, and that one has restarted. What it says leads out.
 #[test]
+#[ignore = "system"]
 fn the_last_server_goes_on_alone_by_its_own_hint() {
     for (count, expected) in [(2, "flip server remove b --force"), (3, "flip server remove b c --force")] {
         let mut local = servers(count);

@@ -39,6 +39,7 @@ pub(super) fn until(local: &Local, n: usize, wanted: impl Fn(&Status) -> bool) -
 }
 
 #[test]
+#[ignore = "system"]
 fn all_voters_are_replaced_and_no_lease_is_lost() {
     let mut local = founders();
     let mut contact = member(&local, 2);
@@ -60,6 +61,7 @@ fn all_voters_are_replaced_and_no_lease_is_lost() {
 }
 
 #[test]
+#[ignore = "system"]
 fn programs_and_scripts_get_a_token_that_grows_through_a_kill() {
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name);
@@ -102,6 +104,7 @@ fn programs_and_scripts_get_a_token_that_grows_through_a_kill() {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_voter_without_its_disk_grants_nothing_until_the_others_accept_it() {
     let mut local = founders();
     let lose_disk = |local: &mut Local, n| {

@@ -255,6 +255,7 @@ fn keys_are_random_and_accepted_from_a_file() {
 }
 
 #[test]
+#[ignore = "system"]
 fn status_shows_the_cluster_and_its_exit_code_its_health() {
     let mut local = cluster();
     let out = local.status_command(2).output().unwrap();
@@ -292,6 +293,7 @@ fn status_shows_the_cluster_and_its_exit_code_its_health() {
 }
 
 #[test]
+#[ignore = "system"]
 fn sigterm_says_goodbye_and_a_return_begins_a_new_generation() {
     let mut local = cluster();
     let watch = local.watch(1).unwrap();
@@ -310,6 +312,7 @@ fn sigterm_says_goodbye_and_a_return_begins_a_new_generation() {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_second_daemon_of_the_same_server_is_refused() {
     let mut local = Local::prepare(flip(), 3, 1, &["one"], Map::new()).unwrap();
     local.start(0).unwrap();
@@ -324,6 +327,7 @@ fn a_second_daemon_of_the_same_server_is_refused() {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_bad_config_starts_nothing() {
     let mut extra = Map::new();
     extra.insert("quorum".into(), json!("two"));
@@ -335,6 +339,7 @@ fn a_bad_config_starts_nothing() {
 }
 
 #[test]
+#[ignore = "system"]
 fn the_log_is_quiet_when_nothing_happens_and_json_on_request() {
     let local = cluster();
     for n in 0..3 {
@@ -376,6 +381,7 @@ fn manual_and_completions_are_there() {
 /// from the config, and an item that is unhealthy everywhere and therefore stays with its last
 /// holder.
 #[test]
+#[ignore = "system"]
 fn a_simulation_reports_no_harm_that_is_none() {
     let dir = tempfile::tempdir().unwrap();
     let config = r#"{
@@ -415,6 +421,7 @@ fn a_simulation_reports_no_harm_that_is_none() {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_config_can_be_simulated() {
     let file = example("three-servers");
     let args = ["simulate", "--config", &file, "--seeds", "2", "--faults", "power-off,leave", "--json"];

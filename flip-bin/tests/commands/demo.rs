@@ -7,7 +7,6 @@ use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::Command;
 
-use flip_tests::needs;
 use tempfile::TempDir;
 
 use crate::support::{FLIP, flip};
@@ -51,14 +50,14 @@ fn assert_on_loopback(command: &mut Command, reason: &str) {
 }
 
 #[test]
+#[ignore = "system"]
 fn root_sees_a_real_address_move_on_one_screen() {
-    if needs::root() {
-        let text = demo(&mut Command::new(flip()));
-        assert!(text.contains("h0 down") && text.contains("answered by h0"), "{text}");
-    }
+    let text = demo(&mut Command::new(flip()));
+    assert!(text.contains("h0 down") && text.contains("answered by h0"), "{text}");
 }
 
 #[test]
+#[ignore = "system"]
 fn another_user_sees_a_failover_on_loopback() {
     let dir = public_dir();
     install(flip(), &dir.path().join("flip"));
@@ -66,17 +65,14 @@ fn another_user_sees_a_failover_on_loopback() {
 }
 
 #[test]
+#[ignore = "system"]
 fn root_without_nftables_sees_a_failover_on_loopback() {
-    if needs::root() {
-        assert_on_loopback(Command::new(flip()).env("PATH", "/nonexistent"), "nftables");
-    }
+    assert_on_loopback(Command::new(flip()).env("PATH", "/nonexistent"), "nftables");
 }
 
 #[test]
+#[ignore = "system"]
 fn root_without_a_capability_sees_a_failover_on_loopback() {
-    if !needs::root() {
-        return;
-    }
     for (dropped, reason) in
         [("-all", "CAP_SYS_ADMIN"), ("-net_admin", "CAP_NET_ADMIN"), ("-net_raw", "CAP_NET_RAW")]
     {
@@ -90,13 +86,12 @@ fn root_without_a_capability_sees_a_failover_on_loopback() {
 }
 
 #[test]
+#[ignore = "system"]
 fn root_sees_a_failover_on_loopback_where_the_kernel_refuses_the_lab() {
-    if needs::root() {
-        // As in a container.
-        let read_only = r#"mount --bind -o ro /proc/sys /proc/sys && exec "$0" "$@""#;
-        let mut command = Command::new("unshare");
-        assert_on_loopback(command.args(["--mount", "sh", "-c", read_only, FLIP]), "/proc/sys/net");
-    }
+    // As in a container.
+    let read_only = r#"mount --bind -o ro /proc/sys /proc/sys && exec "$0" "$@""#;
+    let mut command = Command::new("unshare");
+    assert_on_loopback(command.args(["--mount", "sh", "-c", read_only, FLIP]), "/proc/sys/net");
 }
 
 /// A copy of the scripts, for an ordinary user whose `PATH` has next to nothing.
@@ -135,6 +130,7 @@ impl Machine {
 }
 
 #[test]
+#[ignore = "system"]
 fn the_script_names_all_that_it_cannot_install_at_once_and_builds_nothing() {
     let machine =
         Machine::new().with("cargo", "echo cargo 1.63.0").with("apt-get", "").with("sudo", "exit 1");
@@ -147,6 +143,7 @@ fn the_script_names_all_that_it_cannot_install_at_once_and_builds_nothing() {
 }
 
 #[test]
+#[ignore = "system"]
 fn the_script_installs_compilers_before_it_builds_and_shows_progress_in_a_pipe() {
     let machine = Machine::new()
         .with("cargo", "echo cargo 1.95.0; echo Compiling flip >&2")
@@ -164,14 +161,14 @@ fn the_script_installs_compilers_before_it_builds_and_shows_progress_in_a_pipe()
 }
 
 #[test]
-fn all_tests_run_after_a_failure_and_the_script_fails_then() {
-    let with_nextest = ("'nextest run'*", &["nextest run", "--doc"][..]);
-    let without = ("nextest* | *--lib*", &["--no-fail-fast --workspace --lib", "--test *", "--doc"][..]);
-    for (fails, runs) in [with_nextest, without] {
-        let cargo = format!("case $* in {fails}) exit 1 ;; esac; echo cargo 1.95.0");
-        let machine = Machine::new().with("cargo", &cargo).with("cc", "").with("c++", "");
-        let (succeeded, text, calls) = machine.run("scripts/test");
-        assert!(!succeeded && text.contains("FAILED"), "{text}");
-        assert!(runs.iter().all(|run| calls.contains(run)), "{calls}");
-    }
+#[ignore = "system"]
+fn the_test_script_counts_all_results_and_fails_after_a_failure() {
+    let cargo = r#"[ "$1" = test ] || { echo cargo 1.95.0; exit; }
+        echo 'test result: FAILED. 2 passed; 1 failed; 4 ignored;'
+        echo 'test result: ok. 3 passed; 0 failed; 0 ignored;'
+        exit 101"#;
+    let machine = Machine::new().with("cargo", cargo).with("cc", "").with("c++", "");
+    let (succeeded, text, calls) = machine.run("scripts/test");
+    assert!(!succeeded && text.contains("FAILED: 5 passed, 1 failed"), "{text}");
+    assert!(calls.contains("--no-fail-fast"), "{calls}");
 }

@@ -163,6 +163,7 @@ fn a_placeholder_in_braces_is_a_lost_address() {
 
 /// Work that grows with the square of the size would take about a hundred times as long.
 #[test]
+#[ignore = "system"]
 fn the_time_of_an_import_grows_with_the_size_of_the_file() {
     let addresses = |size: usize| {
         let lines = format!("~SEQ(A, {size}) ~SEQ(B, 200) 10.0.${{A}}.${{B}} label l${{A}}x${{B}}");

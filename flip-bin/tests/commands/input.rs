@@ -122,6 +122,7 @@ fn a_byte_order_mark_in_a_key_is_named_and_stays_a_part_of_it() {
 }
 
 #[test]
+#[ignore = "system"]
 fn files_that_never_end_are_not_read_to_their_end() {
     let dir = tempfile::tempdir().unwrap();
     let (pipe, file) = (dir.path().join("pipe"), dir.path().join("cluster.json"));
@@ -146,6 +147,7 @@ fn start_alone(system: Value) -> Local {
 }
 
 #[test]
+#[ignore = "system"]
 fn an_export_that_is_too_large_with_indentation_can_be_loaded() {
     let items = (0..20).map(|n| json!({"name": format!("job{n}"), "weights": vec![1; 7000]}));
     let system = json!({"alive": "/bin/true", "down": "/bin/true", "data": items.collect::<Vec<_>>()});
@@ -163,6 +165,7 @@ fn an_export_that_is_too_large_with_indentation_can_be_loaded() {
 }
 
 #[test]
+#[ignore = "system"]
 fn printed_commands_work_for_odd_names_and_hooks_cannot_control_the_terminal() {
     let names = ["daily report", "it's", "$(echo x)", "a;b", "%41?#", "--force", "a\\b", "\u{fc}*"];
     let alive = json!(["/bin/sh", "-c", r"printf 'red\033[31m\a' >&2; exit 1"]);
@@ -190,6 +193,7 @@ fn printed_commands_work_for_odd_names_and_hooks_cannot_control_the_terminal() {
 }
 
 #[test]
+#[ignore = "system"]
 fn flip_run_finds_the_item_of_a_unit_whose_dash_was_not_escaped() {
     let local = start_alone(json!({"alive": "memory_up", "down": "memory_down", "data": ["shop-db"]}));
     local.watch(0).unwrap().until(TIMEOUT, Status::healthy).unwrap();
@@ -257,4 +261,30 @@ fn a_generated_key_gets_an_id_that_is_not_taken() {
     let out = run_with_status(status, &["key", "add", "generate"]);
     let key = blake3::Hash::from_hex(text(&out.stdout).trim()).unwrap();
     assert_eq!(key_id(&ClusterKey(key.into())), 0);
+}
+
+#[test]
+fn a_private_key_without_line_breaks_is_not_quoted() {
+    let key = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&key, "-----BEGIN PRIVATE KEY----- AAAAAAAA -----END PRIVATE KEY-----\n").unwrap();
+    let mut config = config_with("run", json!({}));
+    let tls = json!({"cert": key.path(), "key": key.path(), "client_ca": key.path()});
+    config["admin"] = json!({"listen": "127.0.0.1:7600", "tls": tls});
+
+    let message = text(&check(&config.to_string()).stderr);
+    assert!(message.contains("on a line of their own"), "{message}");
+    assert!(!message.contains("AAAA") && !message.contains("65, 65"), "{message}");
+}
+
+#[test]
+fn kubernetes_and_hetzner_cannot_share_a_token_file() {
+    for (key, code) in [("token_file", 2), ("kube_token_file", 0), ("hcloud_token_file", 0)] {
+        let settings = json!({"interface": "lo", key: "/run/token"});
+        let system = json!({"pool": {"script": "kubernetes"}, "via": "hetzner_cloud", "config": settings});
+        let out = check(&config_with("ip", system).to_string());
+
+        let message = text(&out.stderr);
+        assert_eq!(out.status.code(), Some(code), "{key}: {message}");
+        assert!(!message.contains("unknown key"), "{message}");
+    }
 }

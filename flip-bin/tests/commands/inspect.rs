@@ -57,6 +57,7 @@ fn holders(status: &Status) -> BTreeMap<String, Vec<String>> {
 }
 
 #[test]
+#[ignore = "system"]
 fn the_plan_of_each_death_is_what_then_happens() {
     let mut local = five();
     for dead in 0..5 {
@@ -94,6 +95,7 @@ fn the_plan_of_each_death_is_what_then_happens() {
 }
 
 #[test]
+#[ignore = "system"]
 fn lists_reasons_plans_events_and_metrics_for_people_and_programs() {
     let mut local = five();
     let members: Vec<MemberStatus> = json(&local, 0, &["members"]);
@@ -198,15 +200,16 @@ fn lists_reasons_plans_events_and_metrics_for_people_and_programs() {
     assert_eq!((out.status.code(), text(&out.stderr).lines().count()), (Some(2), 1), "a killed daemon");
 }
 
-/// promtool reads the rules, if it is installed.
 #[test]
+#[ignore = "interop"]
 fn promtool_reads_the_alert_rules_and_the_metrics() {
     let rules: std::path::PathBuf =
         [env!("CARGO_MANIFEST_DIR"), "..", "examples", "monitoring", "flip-alerts.yml"].iter().collect();
-    let Ok(out) = Command::new("promtool").args(["check", "rules"]).arg(&rules).output() else {
-        assert!(std::env::var_os("FLIP_NEED_PROMTOOL").is_none(), "promtool is not installed");
-        return;
-    };
+    let out = Command::new("promtool")
+        .args(["check", "rules"])
+        .arg(&rules)
+        .output()
+        .expect("promtool is installed");
     assert!(out.status.success(), "{}{}", text(&out.stdout), text(&out.stderr));
     assert!(text(&out.stdout).contains("SUCCESS: 19 rules found"), "{}", text(&out.stdout));
 }

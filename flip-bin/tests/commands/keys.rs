@@ -25,6 +25,7 @@ fn refused(out: Output) -> String {
 }
 
 #[test]
+#[ignore = "system"]
 fn keys_are_changed_while_all_run() {
     let mut local = Local::prepare(support::flip(), 3, 1, &["one", "two"], Map::new()).unwrap();
     for n in 0..3 {
@@ -72,6 +73,7 @@ fn keys_are_changed_while_all_run() {
 }
 
 #[test]
+#[ignore = "system"]
 fn what_is_no_key_is_refused_before_anybody_is_asked() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("key");

@@ -5,9 +5,8 @@ use std::time::{Duration, Instant};
 
 use flip_core::outages::FullOutageReport;
 use flip_tests::cluster::{Cluster, ClusterSpec, name};
-use flip_tests::keepalived::{self, Keepalived, Spec};
+use flip_tests::keepalived::{Keepalived, Spec};
 use flip_tests::lab::vip;
-use flip_tests::needs;
 use flip_tests::probe::{Outage, Probe, wait_held};
 use serde_json::json;
 
@@ -53,10 +52,8 @@ fn compare(cluster: &Cluster, when: &str, missed: u64) -> u64 {
 }
 
 #[test]
+#[ignore = "system"]
 fn the_death_of_a_holder_counts_and_its_time_of_service_does_not() {
-    if !needs::root() {
-        return;
-    }
     let mut cluster =
         Cluster::start(ClusterSpec { arbiters: 1, ..ClusterSpec::new(2, 1, "lan") }, flip()).unwrap();
     cluster.wait_healthy(TIMEOUT).unwrap();
@@ -75,14 +72,8 @@ fn the_death_of_a_holder_counts_and_its_time_of_service_does_not() {
 }
 
 #[test]
+#[ignore = "interop"]
 fn a_trial_of_two_servers_charges_keepalived_with_its_failover_only() {
-    if !needs::root() {
-        return;
-    }
-    if let Err(missing) = keepalived::available() {
-        needs::skip_test(&missing);
-        return;
-    }
     let spec = ClusterSpec::new(2, 1, "lan");
     let mut config = spec.config();
     config["cluster"]["system"]["ip"]["trial"] = json!(true);

@@ -5,7 +5,6 @@ use std::process::Command;
 use flip_core::event::ItemState;
 use flip_core::status::Status;
 use flip_tests::local::Local;
-use flip_tests::needs;
 use flip_tests::until::until;
 use serde_json::Map;
 
@@ -61,10 +60,8 @@ impl Drop for Terminal {
 }
 
 #[test]
+#[ignore = "interop"]
 fn the_cluster_is_seen_and_steered_on_a_terminal() {
-    if !needs::command("tmux", "-V", "tmux") {
-        return;
-    }
     let flip = support::flip();
     let mut local = Local::prepare(flip, 3, 0, &["web", "mail", "db"], Map::new()).unwrap();
     (0..3).for_each(|n| local.start(n).unwrap());

@@ -8,9 +8,8 @@ use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use flip_tests::cluster::{Cluster, ClusterSpec};
-use flip_tests::keepalived::{self, Keepalived, Spec};
+use flip_tests::keepalived::{Keepalived, Spec};
 use flip_tests::lab::vip;
-use flip_tests::needs;
 use flip_tests::probe::{Holders, Probe, wait_held};
 use serde_json::json;
 
@@ -52,15 +51,7 @@ struct Trial {
 }
 
 impl Trial {
-    /// Returns none if something is missing here, which is then printed.
-    fn start(spec: &Spec) -> Option<Self> {
-        if !needs::root() {
-            return None;
-        }
-        if let Err(missing) = keepalived::available() {
-            needs::skip_test(&missing);
-            return None;
-        }
+    fn start(spec: &Spec) -> Self {
         let ours = ClusterSpec { ip6: spec.ip6, ..ClusterSpec::new(3, spec.vips, "fast") };
         let mut config = ours.config();
         config["cluster"]["system"]["ip"]["trial"] = json!(true);
@@ -77,7 +68,7 @@ impl Trial {
         (0..3).for_each(|n| cluster.restart(n).unwrap());
         let trial = Self { cluster, keepalived };
         trial.wait_watched();
-        Some(trial)
+        trial
     }
 
     /// Waits until flip knows which host has each address.
@@ -141,7 +132,7 @@ fn outages(probes: Vec<(IpAddr, Probe)>, since: Instant) -> Vec<(IpAddr, Duratio
 
 /// keepalived, flip, and keepalived again: with these settings, no client notices anything.
 fn there_and_back(spec: &Spec) {
-    let Some(mut trial) = Trial::start(spec) else { return };
+    let mut trial = Trial::start(spec);
     let before = trial.hosts();
     let probes = trial.probes();
     let begun = Instant::now();
@@ -185,17 +176,20 @@ fn two_homes() -> Spec {
 }
 
 #[test]
+#[ignore = "interop"]
 fn nobody_notices_a_change_of_tools() {
     there_and_back(&two_homes());
 }
 
 #[test]
+#[ignore = "interop"]
 fn nobody_notices_a_change_with_the_prefix_of_the_network() {
     let spec = Spec { prefix: Some([24, 64]), ..two_homes() };
     there_and_back(&spec);
 }
 
 #[test]
+#[ignore = "interop"]
 fn nobody_notices_a_change_of_ipv6_addresses() {
     let spec = Spec { ip6: true, priority: 100, stays: true, unicast: true, ..Spec::default() };
     there_and_back(&spec);
@@ -204,9 +198,10 @@ fn nobody_notices_a_change_of_ipv6_addresses() {
 /// The operator is interrupted, and stops keepalived on one host after the other. The address
 /// visits the other hosts meanwhile.
 #[test]
+#[ignore = "interop"]
 fn a_change_can_take_its_time() {
     let spec = Spec { priority: 150, unicast: true, ..Spec::default() };
-    let Some(mut trial) = Trial::start(&spec) else { return };
+    let mut trial = Trial::start(&spec);
     trial.cluster.term(2).unwrap();
     trial.cluster.wait_exit(2, TIMEOUT).unwrap();
     let refused = run(&trial.cluster, &["trial", "end"]);
@@ -260,13 +255,6 @@ fn a_change_can_take_its_time() {
 /// Both tools start together and hold the same addresses, as after a power cut in the middle of a
 /// change. Whichever comes first, an address does not go to and fro.
 fn side_by_side(spec: &Spec) {
-    if !needs::root() {
-        return;
-    }
-    if let Err(missing) = keepalived::available() {
-        needs::skip_test(&missing);
-        return;
-    }
     let ours = ClusterSpec { ip6: spec.ip6, ..ClusterSpec::new(3, spec.vips, "fast") };
     let mut cluster = Cluster::prepare(ours, flip()).unwrap();
     let keepalived = Keepalived::start(cluster.lab(), spec).unwrap();
@@ -283,11 +271,13 @@ fn side_by_side(spec: &Spec) {
 }
 
 #[test]
+#[ignore = "interop"]
 fn two_tools_do_not_fight() {
     side_by_side(&Spec { vips: 2, prefix: Some([24, 64]), ..Spec::default() });
 }
 
 #[test]
+#[ignore = "interop"]
 fn two_tools_do_not_fight_over_single_addresses() {
     side_by_side(&Spec { ip6: true, ..Spec::default() });
 }

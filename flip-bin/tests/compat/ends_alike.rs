@@ -110,7 +110,7 @@ fn checked_by(command: impl AsRef<Path>, args: &[&str]) -> Value {
 }
 
 #[test]
-#[ignore = "needs a build of the released commit: scripts/dev/compat makes it"]
+#[ignore = "scripts/dev/compat runs it"]
 fn the_word_master_in_a_check_does_not_keep_an_address_from_failing_back() {
     compare("the word master in a check", "on h0", |play| {
         // As in `pgrep -x master`, the usual check of Postfix.
@@ -121,7 +121,7 @@ fn the_word_master_in_a_check_does_not_keep_an_address_from_failing_back() {
 }
 
 #[test]
-#[ignore = "needs a build of the released commit: scripts/dev/compat makes it"]
+#[ignore = "scripts/dev/compat runs it"]
 fn an_address_without_failback_stays_after_a_restart() {
     compare("failback is never", "on h1", |play| {
         let mut cluster = play.start(json!({"failback": "never"}), &json!({}));
@@ -131,7 +131,7 @@ fn an_address_without_failback_stays_after_a_restart() {
 }
 
 #[test]
-#[ignore = "needs a build of the released commit: scripts/dev/compat makes it"]
+#[ignore = "scripts/dev/compat runs it"]
 fn a_cluster_is_healthy_where_only_one_server_ever_passes_a_check() {
     compare("an active/standby check", "on h0, flip status ends with 0", |play| {
         let cluster = play.start(checked_by("/bin/sh", &["-c", "test $FLIP_NODE = h0"]), &json!({}));
@@ -140,7 +140,7 @@ fn a_cluster_is_healthy_where_only_one_server_ever_passes_a_check() {
 }
 
 #[test]
-#[ignore = "needs a build of the released commit: scripts/dev/compat makes it"]
+#[ignore = "scripts/dev/compat runs it"]
 fn an_address_leaves_a_server_whose_check_fails() {
     compare("a check fails", "on h1", |play| {
         let dir = tempfile::tempdir().unwrap();
@@ -152,7 +152,7 @@ fn an_address_leaves_a_server_whose_check_fails() {
 }
 
 #[test]
-#[ignore = "needs a build of the released commit: scripts/dev/compat makes it"]
+#[ignore = "scripts/dev/compat runs it"]
 fn an_address_stays_where_the_program_of_its_check_is_removed() {
     compare("the program of a check is removed", "on h0", |play| {
         let dir = tempfile::tempdir().unwrap();
@@ -165,7 +165,7 @@ fn an_address_stays_where_the_program_of_its_check_is_removed() {
 }
 
 #[test]
-#[ignore = "needs a build of the released commit: scripts/dev/compat makes it"]
+#[ignore = "scripts/dev/compat runs it"]
 fn a_notify_program_hears_the_words_that_it_knows() {
     compare("a standby with a notify program", r#"other words: ["standby"]"#, |play| {
         let dir = tempfile::tempdir().unwrap();
@@ -184,7 +184,7 @@ fn a_notify_program_hears_the_words_that_it_knows() {
 }
 
 #[test]
-#[ignore = "needs a build of the released commit: scripts/dev/compat makes it"]
+#[ignore = "scripts/dev/compat runs it"]
 fn commands_move_an_address_and_end_with_the_same_codes() {
     compare("commands of an operator", "on h0", |play| {
         let cluster = play.start(json!({}), &json!({}));
@@ -206,7 +206,7 @@ fn commands_move_an_address_and_end_with_the_same_codes() {
 
 /// This takes over a minute, so it is played only against releases that differ.
 #[test]
-#[ignore = "needs a build of the released commit: scripts/dev/compat makes it"]
+#[ignore = "scripts/dev/compat runs it"]
 fn joining_goes_on_after_a_minute_unlike_before_a547dcd() {
     compare("joining without an answer", "goes on", |play| {
         let mut cluster = Cluster::prepare(ClusterSpec::new(1, 1, "balanced"), play.program).unwrap();

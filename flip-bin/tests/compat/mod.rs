@@ -34,7 +34,6 @@ use flip_core::event::ItemState;
 use flip_core::status::Status;
 use flip_tests::cluster::{Cluster, ClusterSpec};
 use flip_tests::lab::{Lab, Process, Who};
-use flip_tests::needs;
 use flip_tests::probe::Holders;
 use flip_tests::until::until;
 use serde_json::{Value, json};
@@ -61,7 +60,8 @@ fn read(release: &str, name: &str) -> String {
 #[test]
 fn every_command_and_flag_is_still_there() {
     let mut missing = Vec::new();
-    let all = ["98c8019", "a7e94e9", "a547dcd"].map(|release| read(release, "commands.txt")).concat();
+    let all =
+        ["98c8019", "a7e94e9", "a547dcd", "0991801"].map(|release| read(release, "commands.txt")).concat();
     for part in all.split("## ").filter(|part| !part.is_empty()) {
         let (name, options) = part.split_once('\n').unwrap();
         let words: Vec<_> = name.split(' ').skip(1).collect();
@@ -122,24 +122,27 @@ fn restore(from: &Path, to: &Path) {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_state_dir_of_98c8019_opens_whole_and_answers_as_before() {
-    if needs::root() {
-        opens("98c8019");
-    }
+    opens("98c8019");
 }
 
 #[test]
+#[ignore = "system"]
 fn a_state_dir_of_a7e94e9_opens_whole_and_answers_as_before() {
-    if needs::root() {
-        opens("a7e94e9");
-    }
+    opens("a7e94e9");
 }
 
 #[test]
+#[ignore = "system"]
 fn a_state_dir_of_a547dcd_opens_whole_and_answers_as_before() {
-    if needs::root() {
-        opens("a547dcd");
-    }
+    opens("a547dcd");
+}
+
+#[test]
+#[ignore = "system"]
+fn a_state_dir_of_0991801_opens_whole_and_answers_as_before() {
+    opens("0991801");
 }
 
 /// Starts three servers of a release, with edits, a drained server and a second key, as this version.
@@ -215,10 +218,8 @@ fn opens(release: &str) {
 
 /// Earlier releases do not know the tables of nftables that silence an address without a lease.
 #[test]
+#[ignore = "system"]
 fn a_killed_daemon_leaves_neither_its_leased_addresses_nor_their_fence() {
-    if !needs::root() {
-        return;
-    }
     let spec = ClusterSpec::new(3, 1, "balanced");
     let (address, mut config) = (spec.addresses()[0], spec.config());
     config["cluster"]["system"]["ip"]["data"] = json!([{"ip": address, "isolated": "drop"}]);
@@ -247,7 +248,7 @@ fn a_killed_daemon_leaves_neither_its_leased_addresses_nor_their_fence() {
 /// address that is `drop` is never on two hosts, and every other one always is on some host. The
 /// config has a `lease` that is the default of one release and not of another.
 #[test]
-#[ignore = "needs a build of the released commit: scripts/dev/compat makes it"]
+#[ignore = "scripts/dev/compat runs it"]
 fn a_cluster_is_upgraded_one_by_one_and_back() {
     let released = released();
     let spec = ClusterSpec::new(3, 6, "balanced");
@@ -310,7 +311,7 @@ fn a_cluster_is_upgraded_one_by_one_and_back() {
 
 /// An older server cannot start what comes before an address, so it must not take that address.
 #[test]
-#[ignore = "needs a build of the released commit: scripts/dev/compat makes it"]
+#[ignore = "scripts/dev/compat runs it"]
 fn a_server_before_a547dcd_does_not_take_an_address_that_needs_a_service() {
     let released = released();
     let spec = ClusterSpec { lease: Some(Duration::from_secs(4)), ..ClusterSpec::new(3, 2, "fast") };

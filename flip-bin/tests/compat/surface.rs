@@ -11,7 +11,7 @@ use serde_json::{Map, Value, json};
 
 use super::{TIMEOUT, flip, read};
 
-const RELEASE: &str = "a547dcd";
+const RELEASE: &str = "0991801";
 
 /// Returns whether a key takes the values that it took, and has the same default. What is said in
 /// prose may be reworded.
@@ -87,14 +87,23 @@ fn assertions(part: &str) -> String {
     for (name, rest) in part.lines().filter_map(|line| line.split_once(": ")) {
         let tests: Vec<_> = match name {
             "globals" => rest.split(' ').map(|each| format!("{each} ~= nil")).collect(),
-            "events" => rest.split(' ').map(|each| format!("pcall(flip.on, '{each}', print)")).collect(),
+            // The items of this test have no lease.
+            "flip.token" => vec!["flip.token == nil".to_owned()],
+            "flip.on" => {
+                let events = rest.trim_start_matches("function (").trim_end_matches(')').split(", ");
+                events.map(|each| format!("pcall(flip.on, '{each}', print)")).collect()
+            }
+            _ if name.starts_with("module ") => {
+                let module = name.trim_start_matches("module ");
+                rest.split(' ').map(|each| format!("require(\"{module}\").{each} ~= nil")).collect()
+            }
             _ if name.starts_with("flip.") && !name.ends_with(']') => {
                 vec![format!("type({name}) == '{rest}'")]
             }
             _ => rest.split(' ').map(|each| format!("{name}.{each} ~= nil")).collect(),
         };
         for test in tests {
-            writeln!(lua, "assert({test}, \"{test}\")").unwrap();
+            writeln!(lua, "assert({test}, {test:?})").unwrap();
         }
     }
     lua
@@ -104,6 +113,7 @@ fn assertions(part: &str) -> String {
 fn hooks_and_plugins_still_find_all_of_the_lua_api() {
     let list = read(RELEASE, "lua-api.txt");
     let (hooks, plugins) = list.split_once("# In plugins").unwrap();
+    let (plugins, _) = plugins.split_once("# Functions that a script may return").unwrap();
     let scripts = tempfile::tempdir().unwrap();
     for (name, part) in [("items_up", hooks), ("items_down", ""), ("watch", plugins)] {
         let lua = format!("{}print('{name} found all')", assertions(part));
@@ -118,4 +128,19 @@ fn hooks_and_plugins_still_find_all_of_the_lua_api() {
     local.start(0).unwrap();
     let found = |name| local.log(0).contains(&format!("{name} found all"));
     until("both scripts end", TIMEOUT, || local.log(0), || found("items_up") && found("watch"));
+}
+
+#[test]
+fn built_in_scripts_still_have_their_settings() {
+    let list = read(RELEASE, "lua-api.txt");
+    let (_, scripts) = list.split_once("# Built-in scripts, with their settings\n").unwrap();
+    for line in scripts.lines() {
+        let (name, settings) = line.split_once(": ").unwrap();
+        let script =
+            fs::read_to_string(format!("{}/../scripts/{name}.lua", env!("CARGO_MANIFEST_DIR"))).unwrap();
+        let listed = script.lines().find(|line| line.contains("settings = {")).unwrap();
+        for setting in settings.split(' ') {
+            assert!(listed.contains(&format!("{setting:?}")), "{name} has lost {setting}");
+        }
+    }
 }

@@ -60,7 +60,7 @@ fn wait_for_agreement(cluster: &Cluster, voters: &[usize]) {
 }
 
 #[test]
-#[ignore = "needs a build of the released commit: scripts/dev/compat makes it"]
+#[ignore = "scripts/dev/compat runs it"]
 fn voters_change_after_an_upgrade_and_after_going_back_without_two_holders() {
     let released = released();
     let spec = ClusterSpec {

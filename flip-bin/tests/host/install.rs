@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 
 use flip_tests::lab::{INTERFACE, Lab, Who, host_ip, vip};
 use flip_tests::machine::{Machine, text};
-use flip_tests::needs;
 use flip_tests::probe::{Holders, wait_held};
 use flip_tests::until::until;
 
@@ -18,14 +17,6 @@ const PACKAGE: &str = concat!("flip-cluster_", env!("CARGO_PKG_VERSION"), "_amd6
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
-}
-
-fn can_run() -> bool {
-    needs::root()
-        && needs::command("dpkg-deb", "--version", "dpkg")
-        && (Path::new("/lib/systemd/systemd").exists()
-            || needs::missing("needs systemd: apt-get install systemd"))
-        && (cfg!(target_arch = "x86_64") || needs::missing("names the package of x86_64"))
 }
 
 /// Returns the Debian package of the tested program, or the one that `FLIP_PACKAGE` names.
@@ -68,10 +59,8 @@ fn typed(page: &str, section: &str) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "interop"]
 fn a_new_user_gets_a_moving_address_by_the_quick_start() {
-    if !can_run() {
-        return;
-    }
     let package = package();
     let lab = Lab::new(3).unwrap();
     let boot = |(n, name)| Machine::boot(&lab, n, name).unwrap();
@@ -133,10 +122,8 @@ fn keepalived(host: usize) -> String {
 }
 
 #[test]
+#[ignore = "interop"]
 fn a_user_of_keepalived_comes_over_by_the_docs_and_goes_back() {
-    if !can_run() || !needs::command("keepalived", "--version", "keepalived") {
-        return;
-    }
     let [import, start, status, shown, outages, report, end, stop_old, begin, start_old] =
         &typed("docs/keepalived.md", "Trial")[..]
     else {
@@ -231,10 +218,8 @@ const CONFIG: &str = r#"{
 
 /// Tests all that the unit has to do, step by step on one machine.
 #[test]
+#[ignore = "interop"]
 fn the_unit_does_what_the_page_says() {
-    if !can_run() {
-        return;
-    }
     let lab = Lab::new(1).unwrap();
     let one = Machine::boot(&lab, 0, "one").unwrap();
     one.write(&format!("/root/{PACKAGE}"), &package()).unwrap();

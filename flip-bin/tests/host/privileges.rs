@@ -15,7 +15,6 @@ use flip_core::status::Status;
 use flip_tests::cluster::{Cluster, ClusterSpec};
 use flip_tests::lab::{INTERFACE, Lab, Process, Who, host_ip, vip};
 use flip_tests::local::Local;
-use flip_tests::needs;
 use flip_tests::until::until;
 use rustix::net::{AddressFamily, Protocol, RecvFlags, SocketType, netdevice, sockopt};
 use rustix::process::Signal;
@@ -113,10 +112,8 @@ fn hear_announcement(socket: &OwnedFd, address: IpAddr) {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_daemon_as_nobody_takes_and_announces_an_address() {
-    if !needs::root() {
-        return;
-    }
     let lab = Lab::new(1).unwrap();
     let dir = open_dir();
     let socket = lab.enter(Who::Client, arp_socket).unwrap();
@@ -177,10 +174,8 @@ fn a_daemon_as_nobody_takes_and_announces_an_address() {
 
 /// Monitoring, cron jobs and prompts ask as users of their own.
 #[test]
+#[ignore = "system"]
 fn every_user_of_the_host_may_look_and_nothing_else() {
-    if !needs::root() {
-        return;
-    }
     let lab = Lab::new(1).unwrap();
     for keys in [&[][..], &[("user", json!("65533"))]] {
         let dir = open_dir();
@@ -225,10 +220,8 @@ fn every_user_of_the_host_may_look_and_nothing_else() {
 }
 
 #[test]
+#[ignore = "system"]
 fn programs_of_hooks_keep_what_they_had_unless_the_config_limits_them() {
-    if !needs::root() {
-        return;
-    }
     let lab = Lab::new(1).unwrap();
     let everything = fs::read_to_string("/proc/self/status").unwrap();
     let everything = capabilities(&everything, "CapEff");
@@ -261,6 +254,7 @@ fn programs_of_hooks_keep_what_they_had_unless_the_config_limits_them() {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_daemon_that_touches_nothing_keeps_nothing_and_says_so() {
     // With a faster profile, the daemon would need the right to raise its priority.
     let extra: Map<String, Value> = Map::from_iter([("profile".to_owned(), json!("balanced"))]);
@@ -276,10 +270,8 @@ fn a_daemon_that_touches_nothing_keeps_nothing_and_says_so() {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_port_for_the_privileged_is_named_with_its_remedy() {
-    if !needs::root() {
-        return;
-    }
     let lab = Lab::new(1).unwrap();
     let dir = open_dir();
     let file = dir.path().join("cluster.json");
@@ -290,20 +282,15 @@ fn a_port_for_the_privileged_is_named_with_its_remedy() {
     command.arg("--config").arg(&file).args(["--id", "a", "--state-dir"]).arg(dir.path().join("state"));
     let log = fs::File::create(dir.path().join("log")).unwrap();
     command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log);
-    let Ok(mut daemon) = lab.spawn(command) else {
-        eprintln!("SKIPPED a_port_for_the_privileged_is_named_with_its_remedy: needs setpriv");
-        return;
-    };
+    let mut daemon = lab.spawn(command).expect("setpriv is installed");
     assert_eq!(daemon.wait(TIMEOUT).unwrap().code(), Some(1));
     let log = fs::read_to_string(dir.path().join("log")).unwrap();
     assert!(log.contains("below 1024") && log.contains("AmbientCapabilities=CAP_NET_BIND_SERVICE"), "{log}");
 }
 
 #[test]
+#[ignore = "system"]
 fn what_is_wrong_with_the_user_is_said_with_its_remedy() {
-    if !needs::root() {
-        return;
-    }
     let said = |user: &str, dir: &Path| {
         let file = dir.join("cluster.json");
         let config = json!({ "user": user, "servers": { "a": { "ip": "127.0.0.1" } } });
@@ -329,10 +316,8 @@ fn what_is_wrong_with_the_user_is_said_with_its_remedy() {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_voter_that_gets_addresses_takes_none_before_its_restart() {
-    if !needs::root() {
-        return;
-    }
     let spec = ClusterSpec { arbiters: 1, ..ClusterSpec::new(2, 6, "balanced") };
     let mut cluster = Cluster::start(spec, flip()).unwrap();
     cluster.wait_healthy(TIMEOUT).unwrap();

@@ -11,7 +11,6 @@ use std::time::{Duration, Instant};
 use flip_tests::cluster::{Cluster, ClusterSpec};
 use flip_tests::lab::{INTERFACE, Lab, Who, host_ip, vip, vip6};
 use flip_tests::local::Local;
-use flip_tests::needs;
 use flip_tests::until::until;
 use rustix::process::{Pid, Signal, kill_process, set_parent_process_death_signal};
 use serde_json::Map;
@@ -96,6 +95,7 @@ fn pings(words: &[String]) -> usize {
 }
 
 #[test]
+#[ignore = "system"]
 fn the_service_manager_hears_that_the_daemon_is_ready_lives_and_stops() {
     let local = Local::prepare(flip(), 1, 0, &["one", "two"], Map::new()).unwrap();
     let mut manager = Manager::start(&local);
@@ -123,6 +123,7 @@ fn the_service_manager_hears_that_the_daemon_is_ready_lives_and_stops() {
 }
 
 #[test]
+#[ignore = "system"]
 fn who_finds_nobody_says_so_and_keeps_no_machine_from_booting() {
     let local = Local::prepare(flip(), 3, 0, &["one"], Map::new()).unwrap();
     let started = Instant::now();
@@ -138,6 +139,7 @@ fn who_finds_nobody_says_so_and_keeps_no_machine_from_booting() {
 }
 
 #[test]
+#[ignore = "system"]
 fn checks_do_not_hear_of_the_service_manager() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("environment");
@@ -179,6 +181,7 @@ fn keys(text: &str) -> Vec<(&str, &str, &str)> {
 }
 
 #[test]
+#[ignore = "system"]
 fn the_unit_gives_up_on_a_config_with_a_mistake_and_tells_of_a_refused_reload() {
     let text = fs::read_to_string(unit()).unwrap();
     let keys = keys(&text);
@@ -211,6 +214,7 @@ fn the_unit_gives_up_on_a_config_with_a_mistake_and_tells_of_a_refused_reload() 
 }
 
 #[test]
+#[ignore = "interop"]
 fn the_unit_is_one_that_systemd_takes() {
     let text = fs::read_to_string(unit()).unwrap();
     let keys = keys(&text);
@@ -227,11 +231,6 @@ fn the_unit_is_one_that_systemd_takes() {
     }
     assert!(keys.iter().any(|(_, key, value)| *key == "WatchdogSec" && value.parse::<u32>().is_ok()));
 
-    let there = Command::new("systemd-analyze").arg("--version").output();
-    if !there.is_ok_and(|out| out.status.success()) {
-        eprintln!("SKIPPED the_unit_is_one_that_systemd_takes: needs systemd-analyze");
-        return;
-    }
     // systemd-analyze also looks for the programs.
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("flip.service");
@@ -242,10 +241,8 @@ fn the_unit_is_one_that_systemd_takes() {
 }
 
 #[test]
+#[ignore = "system"]
 fn the_capabilities_of_the_unit_are_enough_for_a_daemon_with_a_user() {
-    if !needs::root() || !needs::command("setpriv", "--version", "util-linux") {
-        return;
-    }
     let text = fs::read_to_string(unit()).unwrap();
     let keys = keys(&text);
     let (.., names) = keys.iter().find(|(_, key, _)| *key == "CapabilityBoundingSet").unwrap();
@@ -302,10 +299,8 @@ fn release(cluster: &Cluster, more: &[&str]) -> (Option<i32>, String) {
 }
 
 #[test]
+#[ignore = "system"]
 fn what_a_killed_daemon_left_is_released() {
-    if !needs::root() {
-        return;
-    }
     let spec = ClusterSpec { ip6: true, ..ClusterSpec::new(1, 2, "fast") };
     let mut cluster = Cluster::start(spec, flip()).unwrap();
     cluster.wait_healthy(TIMEOUT).unwrap();
@@ -387,10 +382,8 @@ fn what_a_killed_daemon_left_is_released() {
 }
 
 #[test]
+#[ignore = "system"]
 fn release_needs_the_capability_and_says_so() {
-    if !needs::root() {
-        return;
-    }
     let mut cluster = Cluster::start(ClusterSpec::new(1, 1, "fast"), flip()).unwrap();
     cluster.wait_healthy(TIMEOUT).unwrap();
     cluster.kill(0).unwrap();
@@ -398,10 +391,7 @@ fn release_needs_the_capability_and_says_so() {
     command.args(["--bounding-set=-all", "--inh-caps=-all", "--"]).arg(flip());
     command.args(["release", "--state-dir"]).arg(cluster.socket(0).parent().unwrap());
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
-    let Ok(mut process) = cluster.lab().spawn(command) else {
-        eprintln!("SKIPPED release_needs_the_capability_and_says_so: needs setpriv");
-        return;
-    };
+    let mut process = cluster.lab().spawn(command).expect("setpriv is installed");
     let status = process.wait(TIMEOUT).unwrap();
     let mut said = String::new();
     let mut pipe = process.child().stderr.take().unwrap();
@@ -412,6 +402,7 @@ fn release_needs_the_capability_and_says_so() {
 }
 
 #[test]
+#[ignore = "system"]
 fn the_manual_names_release_and_its_exit_codes() {
     let Output { stdout, .. } = Command::new(flip()).arg("man").output().unwrap();
     let page = String::from_utf8(stdout).unwrap();

@@ -11,8 +11,7 @@ use flip_core::link::LinkCompatState;
 use flip_core::status::{CheckHealth, Status};
 use flip_tests::cluster::{Cluster, ClusterSpec};
 use flip_tests::lab::{Lab, Process, Who, host_ip, vip};
-use flip_tests::needs;
-use flip_tests::postgres::{self, Certificate, PORT, Pooler, Postgres, postgres_or_skip};
+use flip_tests::postgres::{self, Certificate, PORT, Pooler, Postgres};
 use flip_tests::probe::wait_held;
 use flip_tests::until::until_ok;
 use serde_json::{Value, json};
@@ -62,10 +61,8 @@ fn failing(status: &Status, k: usize, server: &str) -> bool {
 }
 
 #[test]
+#[ignore = "interop"]
 fn addresses_leave_a_server_whose_postgresql_or_pgbouncer_is_down() {
-    if !needs::root() || !postgres_or_skip() {
-        return;
-    }
     let mut cluster = prepare(&[
         json!({"type": "postgres", "query": "SELECT count(*) FROM pg_class"}),
         json!({"type": "pgbouncer", "pool": "app", "max_waiting": 5}),
@@ -109,10 +106,8 @@ fn addresses_leave_a_server_whose_postgresql_or_pgbouncer_is_down() {
 }
 
 #[test]
+#[ignore = "interop"]
 fn a_database_that_hangs_is_as_good_as_dead() {
-    if !needs::root() || !postgres_or_skip() {
-        return;
-    }
     // The query takes longer than the timeout, so the server has to be told to cancel it.
     let mut cluster =
         prepare(&[json!({"type": "postgres", "host": "10.77.0.1", "query": "SELECT pg_sleep(30)"})]);
@@ -149,10 +144,8 @@ fn certificates(name: &str) -> (String, [String; 2]) {
 }
 
 #[test]
+#[ignore = "interop"]
 fn databases_are_asked_over_tls_and_from_the_address_that_is_set() {
-    if !needs::root() || !postgres_or_skip() {
-        return;
-    }
     const OWN: &str = "10.77.0.1";
     const OTHER: &str = "10.77.0.50";
     let dir = tempfile::tempdir().unwrap();
@@ -225,10 +218,8 @@ fn http_server(lab: &Lab, host: usize, dir: &Path) -> Process {
 }
 
 #[test]
+#[ignore = "system"]
 fn http_exec_ping_and_tcp_checks_move_addresses() {
-    if !needs::root() {
-        return;
-    }
     let dir = tempfile::tempdir().unwrap();
     let flag = dir.path().join("flag");
     std::fs::write(&flag, "").unwrap();
@@ -279,10 +270,8 @@ fn without_times(text: &str) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "interop"]
 fn the_example_follows_the_primary() {
-    if !needs::root() || !postgres_or_skip() {
-        return;
-    }
     let example = Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples/patroni-style-postgres");
     let readme = std::fs::read_to_string(example.join("README.md")).unwrap();
     let shown: Vec<_> = readme

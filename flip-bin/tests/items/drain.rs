@@ -9,7 +9,6 @@ use flip_core::event::ItemState;
 use flip_core::status::Status;
 use flip_tests::cluster::{Cluster, ClusterSpec};
 use flip_tests::lab::Who;
-use flip_tests::needs;
 use flip_tests::probe::Probe;
 
 use crate::support::{TIMEOUT, flip};
@@ -35,10 +34,8 @@ fn all_on(status: &Status, server: &str) -> bool {
 
 /// Half a switch is broken: the third server reaches both. A wait without an end says why.
 #[test]
+#[ignore = "system"]
 fn what_a_drain_waits_for_is_named() {
-    if !needs::root() {
-        return;
-    }
     let spec = ClusterSpec { arbiters: 1, ..ClusterSpec::new(2, 2, "balanced") };
     let mut cluster = Cluster::start(spec, flip()).unwrap();
     cluster.wait_healthy(TIMEOUT).unwrap();
@@ -73,10 +70,8 @@ fn what_a_drain_waits_for_is_named() {
 }
 
 #[test]
+#[ignore = "system"]
 fn draining_a_hundred_addresses_loses_no_datagram() {
-    if !needs::root() {
-        return;
-    }
     let spec = ClusterSpec { arbiters: 1, ip6: true, ..ClusterSpec::new(2, ADDRESSES / 2, "balanced") };
     let addresses = spec.addresses();
     assert_eq!(addresses.len(), ADDRESSES);

@@ -13,7 +13,6 @@ use flip_core::event::ItemState;
 use flip_core::status::Status;
 use flip_tests::cluster::{Cluster, ClusterSpec, name};
 use flip_tests::lab::{Process, Who, vip};
-use flip_tests::needs;
 use flip_tests::until::until;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
@@ -163,10 +162,8 @@ fn goes(n: usize) -> [String; 2] {
 }
 
 #[test]
+#[ignore = "system"]
 fn what_an_address_needs_starts_before_it_and_stops_after_it() {
-    if !needs::root() {
-        return;
-    }
     let servers = Servers::start(10_000);
     let here = servers.settle(|_| true);
     assert_eq!(servers.lines(), comes(here), "{}", servers.logs());
@@ -192,10 +189,8 @@ fn what_an_address_needs_starts_before_it_and_stops_after_it() {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_command_that_fails_or_hangs_sends_everything_to_another_server() {
-    if !needs::root() {
-        return;
-    }
     for fault in ["broken", "hangs"] {
         let servers = Servers::start(1_000);
         let here = servers.settle(|_| true);
@@ -219,10 +214,8 @@ fn a_command_that_fails_or_hangs_sends_everything_to_another_server() {
 
 /// Somebody is in the folder that is to be unmounted.
 #[test]
+#[ignore = "system"]
 fn what_does_not_stop_is_started_nowhere_else() {
-    if !needs::root() {
-        return;
-    }
     let servers = Servers::start(10_000);
     let here = servers.settle(|_| true);
     let next = (here + 1) % 3;
@@ -243,10 +236,8 @@ fn what_does_not_stop_is_started_nowhere_else() {
 
 /// The address does not wait for its database where nobody knows whether it lives.
 #[test]
+#[ignore = "system"]
 fn an_address_leaves_when_its_flip_run_is_killed() {
-    if !needs::root() {
-        return;
-    }
     let servers = Servers::start(10_000);
     let here = servers.settle(|_| true);
     kill_process(servers.guard(here), Signal::KILL).unwrap();
@@ -261,10 +252,8 @@ fn an_address_leaves_when_its_flip_run_is_killed() {
 
 /// Nobody has enabled it there, so everything goes to the servers where it waits.
 #[test]
+#[ignore = "system"]
 fn a_server_without_flip_run_does_not_get_the_address() {
-    if !needs::root() {
-        return;
-    }
     let mut servers = Servers::start(10_000);
     let here = servers.settle(|_| true);
     servers.loops[here].kill().unwrap();

@@ -96,6 +96,7 @@ fn set(names: &[&str]) -> BTreeSet<String> {
 }
 
 #[test]
+#[ignore = "system"]
 fn the_lua_example_shards_and_replicates() {
     let mut example = Example::new("lua", "/tmp/flip-lua", 3);
     example.by_hand("lua", "/tmp/flip-lua", &[["jobs", "alive", "mails"], ["jobs", "down", "mails"]]);
@@ -123,6 +124,7 @@ fn the_lua_example_shards_and_replicates() {
 }
 
 #[test]
+#[ignore = "system"]
 fn the_cron_leader_moves() {
     let mut example = Example::new("cron-leader", "/tmp/flip-cron", 3);
     example.by_hand(
@@ -158,6 +160,7 @@ fn cluster(scripts: &[(&str, &str)], extra: Value) -> (tempfile::TempDir, Local)
 }
 
 #[test]
+#[ignore = "system"]
 fn a_failing_script_is_told_of_with_file_and_line() {
     let (_dir, local) = cluster(
         &[("bad", "return {\n alive = function() error('no such thing') end,\n down = function() end }")],
@@ -173,6 +176,7 @@ fn a_failing_script_is_told_of_with_file_and_line() {
 /// Rule R10 on real processes: a down hook that hangs is killed with all that it started, and no
 /// other server takes the item before an operator has looked and confirms that it is released.
 #[test]
+#[ignore = "system"]
 fn what_a_hanging_down_hook_leaves_is_nobodys_before_it_is_confirmed() {
     let hook = "return {
         alive = function(item) flip.exec('tee', {'@/' .. flip.node}, {stdin = item}) end,
@@ -208,6 +212,7 @@ fn what_a_hanging_down_hook_leaves_is_nobodys_before_it_is_confirmed() {
 /// spin. Its hooks fail, so items that should come to it are failing, and they come once there are
 /// descriptors again.
 #[test]
+#[ignore = "system"]
 fn without_file_descriptors_hooks_fail_and_the_daemon_stays() {
     let hook = "return {
         alive = function(item) assert(flip.exec('tee', {'@/' .. flip.node}, {stdin = item}) == 0) end,
@@ -258,6 +263,7 @@ fn without_file_descriptors_hooks_fail_and_the_daemon_stays() {
 }
 
 #[test]
+#[ignore = "system"]
 fn plugins_hear_intentions_and_results_and_may_make_a_node_unfit() {
     let plugin = "
         local function note(text) flip.exec('tee', {'-a', '@/' .. flip.node .. '.events'}, {stdin = text .. '\\n'}) end
@@ -305,6 +311,7 @@ fn plugins_hear_intentions_and_results_and_may_make_a_node_unfit() {
 }
 
 #[test]
+#[ignore = "system"]
 fn hooks_by_hand_have_an_exit_code() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("cluster.json");
@@ -441,6 +448,7 @@ fn check_names_what_is_wrong_with_a_script() {
 /// A `post` script gets whole plans, and a `check` script decides whether a server is fit for an
 /// item.
 #[test]
+#[ignore = "system"]
 fn scripts_after_a_plan_and_for_health_checks() {
     let post = "return { post = function(told)
         local line = told.system

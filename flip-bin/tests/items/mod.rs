@@ -8,4 +8,5 @@ mod lua;
 mod policies;
 mod run;
 mod run_page;
+mod shutdown;
 mod standby;

@@ -13,7 +13,6 @@ use flip_systems::ip::announce;
 use flip_tests::cluster::{Cluster, ClusterSpec, name};
 use flip_tests::lab::{Who, host_ip, vip};
 use flip_tests::matrix::{Fault, LATENESS, Run, Settings, run_all};
-use flip_tests::needs;
 use flip_tests::probe::{Holders, wait_held};
 use flip_tests::until::until;
 use serde_json::json;
@@ -53,10 +52,8 @@ fn every_fault() -> Vec<Fault> {
 }
 
 #[test]
+#[ignore = "system"]
 fn drop_never_has_two_holders() {
-    if !needs::root() {
-        return;
-    }
     let settings = settings(6);
     for (fault, run) in all(IsolationPolicy::Drop, &every_fault(), &settings) {
         assert_eq!(run.two, Duration::ZERO, "{fault:?}: {run:?}");
@@ -89,10 +86,8 @@ fn drop_never_has_two_holders() {
 }
 
 #[test]
+#[ignore = "system"]
 fn take_always_has_a_holder() {
-    if !needs::root() {
-        return;
-    }
     for (fault, run) in all(IsolationPolicy::Take, &every_fault(), &settings(4)) {
         match fault {
             // The owner is gone, and the others have to detect that first.
@@ -113,10 +108,8 @@ fn take_always_has_a_holder() {
 }
 
 #[test]
+#[ignore = "system"]
 fn keep_loses_nothing_and_its_orphans_expire() {
-    if !needs::root() {
-        return;
-    }
     // Longer than the expiry of an orphan: an owner that is cut off is no orphan.
     let settings = settings(13);
     for (fault, run) in all(IsolationPolicy::Keep, &every_fault(), &settings) {
@@ -146,10 +139,8 @@ fn keep_loses_nothing_and_its_orphans_expire() {
 }
 
 #[test]
+#[ignore = "system"]
 fn each_item_does_what_it_says_itself() {
-    if !needs::root() {
-        return;
-    }
     // The homes are h0, h1, h2 and h0 again. The first item is `drop`.
     let spec = ClusterSpec { lease: Some(Duration::from_secs(3)), ..ClusterSpec::new(3, 4, "fast") };
     let mut config = spec.config();
@@ -177,10 +168,8 @@ fn each_item_does_what_it_says_itself() {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_server_that_does_not_reach_its_witness_takes_nothing() {
-    if !needs::root() {
-        return;
-    }
     let mut spec = ClusterSpec::new(2, 2, "fast");
     spec.extra.insert("quorum".to_owned(), json!(1));
     spec.extra.insert("witness".to_owned(), json!({ "ping": host_ip(Who::Client) }));
@@ -202,10 +191,8 @@ fn a_server_that_does_not_reach_its_witness_takes_nothing() {
 }
 
 #[test]
+#[ignore = "system"]
 fn two_servers_without_a_witness_both_hold_it_until_they_meet_again() {
-    if !needs::root() {
-        return;
-    }
     let mut spec = ClusterSpec::new(2, 1, "fast");
     spec.extra.insert("quorum".to_owned(), json!(1));
     let mut config = spec.config();

@@ -20,7 +20,6 @@ use flip_core::status::Status;
 use flip_systems::clock;
 use flip_tests::cluster::{Cluster, ClusterSpec, name};
 use flip_tests::lab::{Process, Who, host_ip, vip};
-use flip_tests::needs;
 use flip_tests::until::until;
 use rustix::io::ioctl_fionread;
 use rustix::process::{Pid, Signal, kill_process};
@@ -276,24 +275,21 @@ impl Workers {
 
 /// Lets one fault after the other happen.
 fn strikes(faults: &[Fault]) {
-    if needs::root() {
-        let mut workers = Workers::start(3);
-        for fault in faults {
-            workers.strike(*fault);
-        }
+    let mut workers = Workers::start(3);
+    for fault in faults {
+        workers.strike(*fault);
     }
 }
 
 #[test]
+#[ignore = "system"]
 fn a_job_ends_before_another_server_begins_whatever_stops_the_daemon() {
     strikes(&[Fault::StopDaemon, Fault::KillDaemon]);
 }
 
 #[test]
+#[ignore = "system"]
 fn the_token_of_a_job_grows_through_a_kill() {
-    if !needs::root() {
-        return;
-    }
     let mut workers = Workers::start(3);
     workers.strike(Fault::KillDaemon);
     workers.strike(Fault::Drain);
@@ -303,10 +299,8 @@ fn the_token_of_a_job_grows_through_a_kill() {
 
 /// Its `flip run` is frozen until the next daemon has given its own token to another command.
 #[test]
+#[ignore = "system"]
 fn a_job_does_not_go_on_with_the_token_of_an_earlier_lease() {
-    if !needs::root() {
-        return;
-    }
     let mut workers = Workers::start(8);
     let here = workers.settle();
     let guard = workers.guard(here);
@@ -324,10 +318,8 @@ fn a_job_does_not_go_on_with_the_token_of_an_earlier_lease() {
 /// The next daemon knows nothing of this job, because its `flip run` is frozen. It takes the item,
 /// and is asked at once to move it.
 #[test]
+#[ignore = "system"]
 fn a_new_daemon_does_not_give_away_what_a_job_of_the_last_one_uses() {
-    if !needs::root() {
-        return;
-    }
     let mut workers = Workers::start(4);
     let here = workers.settle();
     kill_process(workers.guard(here), Signal::STOP).unwrap();
@@ -343,21 +335,21 @@ fn a_new_daemon_does_not_give_away_what_a_job_of_the_last_one_uses() {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_job_ends_before_another_server_begins_when_its_network_is_cut() {
     strikes(&[Fault::Cut]);
 }
 
 #[test]
+#[ignore = "system"]
 fn a_job_ends_with_flip_run_and_before_a_planned_move() {
     strikes(&[Fault::KillRun, Fault::StopRun, Fault::Move, Fault::Drain]);
 }
 
 /// The address leaves when its command is gone, and not before.
 #[test]
+#[ignore = "system"]
 fn a_job_may_belong_to_an_address() {
-    if !needs::root() {
-        return;
-    }
     let (lease, isolated) = (Some(Duration::from_secs(3)), Some(IsolationPolicy::Drop));
     let spec = ClusterSpec { lease, isolated, ..ClusterSpec::new(3, 1, "fast") };
     let config = spec.config();
@@ -367,21 +359,18 @@ fn a_job_may_belong_to_an_address() {
 
 /// There it cannot make a namespace, and its own end is that of the container.
 #[test]
+#[ignore = "system"]
 fn a_job_in_a_container_without_rights_ends_before_another_server_begins() {
-    if needs::root() {
-        let mut workers = Workers::start_in(Place::Container, 3);
-        for fault in [Fault::KillDaemon, Fault::Cut, Fault::KillRun, Fault::Move] {
-            workers.strike(fault);
-        }
+    let mut workers = Workers::start_in(Place::Container, 3);
+    for fault in [Fault::KillDaemon, Fault::Cut, Fault::KillRun, Fault::Move] {
+        workers.strike(fault);
     }
 }
 
 /// It cannot hear that it has to end, and the item waits for its fuse.
 #[test]
+#[ignore = "system"]
 fn a_planned_move_waits_for_a_frozen_flip_run() {
-    if !needs::root() {
-        return;
-    }
     let mut workers = Workers::start(3);
     let here = workers.settle();
     let elsewhere = workers.flip((here + 1) % 3, &["run", "--no-wait", "job", "--", "false"]);
@@ -397,10 +386,8 @@ fn a_planned_move_waits_for_a_frozen_flip_run() {
 
 /// A service manager starts the daemon again, and it finds its item before the lease is over.
 #[test]
+#[ignore = "system"]
 fn a_job_outlives_a_crash_of_the_daemon() {
-    if !needs::root() {
-        return;
-    }
     // The job is asked to end after two thirds of the lease, and a busy machine starts a daemon
     // slowly.
     const LEASE: u64 = 6;
@@ -418,10 +405,8 @@ fn a_job_outlives_a_crash_of_the_daemon() {
 
 /// The address has a check that only its program passes.
 #[test]
+#[ignore = "system"]
 fn an_address_follows_its_program() {
-    if !needs::root() {
-        return;
-    }
     const SERVICE: &str = "use IO::Socket::INET; $door = IO::Socket::INET->new(Listen => 9, LocalPort => 5432, \
                            ReuseAddr => 1) or die; while ($guest = $door->accept) { close $guest }";
     let spec = ClusterSpec { lease: Some(Duration::from_secs(3)), ..ClusterSpec::new(3, 1, "fast") };
@@ -460,7 +445,6 @@ fn an_address_follows_its_program() {
 #[test]
 #[ignore = "measures for minutes"]
 fn figures() {
-    assert!(needs::root(), "this needs root");
     let rounds = std::env::var("FLIP_ROUNDS").map_or(2, |rounds| rounds.parse().unwrap());
     for place in [Place::Host, Place::Container] {
         println!("\n{place:?}:\n");
@@ -501,10 +485,8 @@ fn output(cluster: &Cluster, line: &[&str]) -> (Option<i32>, String) {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_command_is_as_it_would_be_without_flip() {
-    if !needs::root() {
-        return;
-    }
     let spec = ClusterSpec { lease: Some(Duration::from_secs(3)), ..ClusterSpec::new(1, 0, "fast") };
     let config = config(&spec, &json!(["job", { "name": "free", "isolated": "keep" }]));
     let mut cluster = Cluster::prepare(spec, flip()).unwrap();
@@ -572,10 +554,8 @@ fn a_command_is_as_it_would_be_without_flip() {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_unit_is_ready_where_its_command_waits() {
-    if !needs::root() {
-        return;
-    }
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("notify");
     let manager = UnixDatagram::bind(&path).unwrap();
@@ -617,10 +597,8 @@ impl Drop for Group {
 
 /// Killing is not enough for what waits in a socket: the kernel sends it long after.
 #[test]
+#[ignore = "system"]
 fn nothing_leaves_the_sockets_of_a_job_after_its_lease() {
-    if !needs::root() {
-        return;
-    }
     let group = Group::new();
     let spec = ClusterSpec { lease: Some(Duration::from_secs(3)), ..ClusterSpec::new(3, 0, "fast") };
     let mut cluster = Cluster::prepare(spec.clone(), flip()).unwrap();

@@ -8,7 +8,6 @@ use std::time::Instant;
 
 use flip_tests::lab::{Lab, Who, host_ip, vip};
 use flip_tests::machine::{Machine, text};
-use flip_tests::needs;
 use flip_tests::probe::wait_held;
 use flip_tests::until::until;
 use serde_json::{Value, json};
@@ -130,15 +129,8 @@ fn config() -> String {
 }
 
 #[test]
+#[ignore = "interop"]
 fn the_examples_of_the_page_work_as_they_are_typed() {
-    let has = |path| Path::new(path).exists();
-    if !needs::root()
-        || !has("/lib/systemd/systemd") && !needs::missing("needs systemd: apt-get install systemd")
-        || !has("/lib/systemd/system/postgresql.service")
-            && !needs::missing("needs PostgreSQL and its unit: apt-get install postgresql")
-    {
-        return;
-    }
     let dir = tempfile::tempdir().unwrap();
     let flip = dir.path().join("flip");
     let stripped = Command::new("strip").arg("-o").arg(&flip).arg(support::flip()).status();

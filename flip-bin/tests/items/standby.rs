@@ -32,6 +32,7 @@ fn status_says(local: &Local, code: i32, text: &str) {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_cluster_that_could_not_lose_a_server_is_not_healthy() {
     let dir = tempfile::tempdir().unwrap();
     let sick = |server: &str| dir.path().join(server);
@@ -108,6 +109,7 @@ fn drained(status: &Status) -> Vec<&str> {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_drain_says_no_while_another_server_reboots() {
     let mut local = leased();
     local.signal(2, Signal::TERM).unwrap();
@@ -129,6 +131,7 @@ fn a_drain_says_no_while_another_server_reboots() {
 
 /// All of them have the same line in their crontab.
 #[test]
+#[ignore = "system"]
 fn of_servers_that_drain_at_the_same_time_no_two_stop() {
     let local = leased();
     let local = &local;
@@ -143,6 +146,7 @@ fn of_servers_that_drain_at_the_same_time_no_two_stop() {
 }
 
 #[test]
+#[ignore = "system"]
 fn the_log_alone_explains_a_failover() {
     let mut local = Local::prepare(flip(), 3, 0, &["x", "y", "z"], Map::new()).unwrap();
     (0..3).for_each(|n| local.start(n).unwrap());
@@ -163,6 +167,7 @@ fn the_log_alone_explains_a_failover() {
 
 /// The others ask their databases at once when one has become the primary.
 #[test]
+#[ignore = "system"]
 fn a_sick_former_primary_that_answers_once_gets_nothing_back() {
     let dir = tempfile::tempdir().unwrap();
     let file = |name: &str| dir.path().join(name);

@@ -48,6 +48,7 @@ impl Drop for Flood {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_flood_of_forgeries_holds_up_neither_tools_nor_hooks_nor_signals() {
     let flip = support::flip();
     let mut local = Local::prepare(flip, 3, 1, &["one", "two"], Map::new()).unwrap();
@@ -105,6 +106,7 @@ fn holders(status: &Status, item: usize) -> Vec<&str> {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_drained_server_holds_nothing_until_it_is_undrained() {
     let mut local = cluster();
     let watch = local.watch(1).unwrap();
@@ -133,6 +135,7 @@ fn a_drained_server_holds_nothing_until_it_is_undrained() {
 
 /// After that, only the disks know which server is drained.
 #[test]
+#[ignore = "system"]
 fn a_drained_server_stays_so_when_all_are_started_again() {
     let mut local = cluster();
     assert_eq!(tell(&local, "a", &["drain"]).0, Some(0));
@@ -152,6 +155,7 @@ fn a_drained_server_stays_so_when_all_are_started_again() {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_twin_is_refused_and_says_where_the_other_is() {
     let local = cluster();
     let known = local.watch(0).unwrap().until(TIMEOUT, Status::healthy).unwrap().members[0].address.clone();

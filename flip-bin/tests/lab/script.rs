@@ -1,16 +1,13 @@
 //! The example of lab/README.md, run as it stands.
 
-use flip_tests::needs;
 use std::path::Path;
 use std::process::Command;
 
 use crate::support::flip;
 
 #[test]
+#[ignore = "system"]
 fn the_example_of_the_page_runs_as_it_stands() {
-    if !needs::root() {
-        return;
-    }
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
     let page = std::fs::read_to_string(root.join("lab/README.md")).unwrap();
     let (_, rest) = page.split_once("```sh\n").unwrap();

@@ -8,7 +8,7 @@ use std::time::Duration;
 /// The path of the program under test.
 pub const FLIP: &str = env!("CARGO_BIN_EXE_flip");
 /// The timeout of every wait. Only a test that fails waits that long.
-pub const TIMEOUT: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Returns the program under test.
 pub fn flip() -> &'static Path {

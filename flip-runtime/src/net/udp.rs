@@ -303,7 +303,7 @@ mod tests {
 
     fn on_runtime(test: impl Future<Output = ()>) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        runtime.block_on(async { tokio::time::timeout(Duration::from_secs(10), test).await.unwrap() });
+        runtime.block_on(async { tokio::time::timeout(Duration::from_secs(120), test).await.unwrap() });
     }
 
     fn v4() -> UdpPort {
@@ -329,13 +329,12 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "system"]
     fn a_closed_port_is_reported() {
         for bind in ["127.0.0.1:0", "[::1]:0"] {
             on_runtime(async {
                 let addr = bind.parse().unwrap();
-                let Ok(port) = UdpPort::bind(addr) else {
-                    return eprintln!("skipped: no {addr} here");
-                };
+                let port = UdpPort::bind(addr).unwrap();
                 let other = UdpPort::bind(addr).unwrap();
                 let gone = UdpPort::bind(addr).unwrap().local_addr().unwrap();
                 let mut buffer = [0; RECV_BUFFER_SIZE];

@@ -237,6 +237,7 @@ impl crate::system::Handler for EchoHandler {
 }
 
 #[test]
+#[ignore = "system"]
 fn systems_of_two_nodes_exchange_messages() {
     on_runtime(async {
         let server = || serde_json::json!({"ip": "127.0.0.1", "port": free_port(), "systems": ["t"]});
@@ -277,6 +278,7 @@ fn systems_of_two_nodes_exchange_messages() {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_task_that_ends_or_panics_is_started_again_and_down_waits_for_its_end() {
     struct Guard(Arc<Mutex<Vec<&'static str>>>);
     impl Drop for Guard {
@@ -318,6 +320,7 @@ fn a_task_that_ends_or_panics_is_started_again_and_down_waits_for_its_end() {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_task_has_a_fencing_token_only_under_a_lease_of_agreeing_voters() {
     for (isolated, agrees, has_token) in [("drop", true, true), ("drop", false, false), ("keep", true, false)]
     {

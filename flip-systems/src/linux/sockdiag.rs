@@ -288,6 +288,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "system"]
     fn the_kernel_lists_what_is_connected() {
         // Listing needs no privilege. Nobody else uses these loopback addresses.
         for (address, other) in [("127.64.3.1", "127.64.3.2"), ("::1", "::2")] {

@@ -373,6 +373,7 @@ mod tests {
     /// A waiting state owns the future that it awaits, and this future refers to the state. Both
     /// must still be freed.
     #[test]
+    #[ignore = "system"]
     fn the_state_of_a_call_is_freed() {
         let mut scripts = Scripts::default();
         for (name, text) in [

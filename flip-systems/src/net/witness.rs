@@ -132,16 +132,13 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "system"]
     fn each_socket_gets_only_its_own_replies() {
         for addr in ["127.0.0.1", "::1"] {
             let addr = addr.parse().unwrap();
             on_runtime(async move {
-                let (one, other) = match (Witness::open(addr), Witness::open(addr)) {
-                    (Ok(one), Ok(other)) => (one, other),
-                    (Err(error), _) | (_, Err(error)) => {
-                        return eprintln!("SKIPPED: no ICMP socket for {addr}: {error}");
-                    }
-                };
+                let one = Witness::open(addr).unwrap();
+                let other = Witness::open(addr).unwrap();
                 for nonce in [0, 7, u16::MAX] {
                     other.ping(1);
                     one.ping(nonce);
@@ -156,11 +153,10 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "system"]
     fn other_packets_are_not_taken_for_replies() {
         on_runtime(async {
-            let Ok(witness) = Witness::open("127.0.0.1".parse().unwrap()) else {
-                return eprintln!("SKIPPED: no ICMP socket");
-            };
+            let witness = Witness::open("127.0.0.1".parse().unwrap()).unwrap();
             let answer = |kind: u8, cookie: [u8; COOKIE_LEN], more: &[u8]| {
                 let mut packet = if witness.includes_ip_header { vec![0x45; 20] } else { Vec::new() };
                 packet.extend([kind, 0, 0, 0, 9, 9, 0x12, 0x34]);

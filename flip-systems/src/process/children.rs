@@ -171,6 +171,7 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "system"]
     async fn the_reaper_leaves_exit_codes_to_their_owners() {
         let reaper = tokio::spawn(reap());
         // This one is not registered, as if it were inherited.

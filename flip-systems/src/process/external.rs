@@ -166,6 +166,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "system"]
     fn a_busy_server_says_nothing_about_the_service() {
         let command = "/bin/true";
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
@@ -206,6 +207,7 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "system"]
     async fn a_program_that_is_ended_leaves_its_last_line() {
         for (script, expected) in [
             ("echo first >&2; yes '' | head -c 9000 >&2; echo no queue >&2; sleep 60", "too slow: no queue"),

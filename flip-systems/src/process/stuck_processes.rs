@@ -56,6 +56,7 @@ mod tests {
     use crate::process::group::ProcessGroup;
 
     #[test]
+    #[ignore = "system"]
     fn what_cannot_be_killed_is_not_started_again() {
         let mut child = Command::new("sleep").arg("60").process_group(0).spawn().unwrap();
         let group = Pid::from_child(&child);

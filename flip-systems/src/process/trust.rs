@@ -117,6 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "system"]
     fn who_may_write() {
         let trusted = TrustedWriters { owners: vec![0, 7], groups: [0, 7] };
         let command = |owner, group, mode, is_folder| {

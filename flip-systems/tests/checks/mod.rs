@@ -67,6 +67,7 @@ fn local(port: u16) -> CheckEndpoint {
 }
 
 #[test]
+#[ignore = "system"]
 fn tcp_is_well_where_somebody_listens() {
     on_runtime(async {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -149,6 +150,7 @@ async fn asked(http: HttpCheck) -> Result<(), String> {
 }
 
 #[test]
+#[ignore = "system"]
 fn http_is_well_when_the_answer_is_what_was_expected() {
     on_runtime(async {
         let port = http_server(None).await;
@@ -201,6 +203,7 @@ fn http_is_well_when_the_answer_is_what_was_expected() {
 }
 
 #[test]
+#[ignore = "system"]
 fn http_names_what_is_no_http() {
     on_runtime(async {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -217,6 +220,7 @@ fn http_names_what_is_no_http() {
 }
 
 #[test]
+#[ignore = "system"]
 fn tls_is_verified_unless_the_config_says_otherwise() {
     on_runtime(async {
         let dir = tempfile::tempdir().unwrap();
@@ -258,6 +262,7 @@ fn tls_is_verified_unless_the_config_says_otherwise() {
 }
 
 #[test]
+#[ignore = "system"]
 fn http_logs_in_with_a_client_certificate_or_the_current_token() {
     on_runtime(async {
         let (dir, authority) = (tempfile::tempdir().unwrap(), tls::Authority::new());
@@ -294,6 +299,7 @@ fn program(dir: &Path, name: &str, text: &str) -> CheckKind {
 }
 
 #[test]
+#[ignore = "system"]
 fn exec_is_well_with_exit_code_zero() {
     on_runtime(async {
         let dir = tempfile::tempdir().unwrap();
@@ -319,6 +325,7 @@ fn exec_is_well_with_exit_code_zero() {
 }
 
 #[test]
+#[ignore = "system"]
 fn exec_ends_with_all_its_children_at_its_timeout() {
     on_runtime(async {
         let dir = tempfile::tempdir().unwrap();
@@ -343,12 +350,10 @@ fn exec_ends_with_all_its_children_at_its_timeout() {
 }
 
 #[test]
+#[ignore = "system"]
 fn ping_is_well_where_a_host_answers() {
     on_runtime(async {
-        match run(CheckKind::Ping { ip: "127.0.0.1".parse().unwrap() }).await {
-            Err(error) if error.starts_with("cannot open an ICMP socket") => eprintln!("SKIPPED: {error}"),
-            result => assert_eq!(result, Ok(())),
-        }
+        assert_eq!(run(CheckKind::Ping { ip: "127.0.0.1".parse().unwrap() }).await, Ok(()));
     });
 }
 
@@ -367,6 +372,7 @@ impl Scripts for Script {
 }
 
 #[test]
+#[ignore = "system"]
 fn lua_is_asked_of_whoever_runs_scripts() {
     on_runtime(async {
         let lua = |script: &str| config(CheckKind::Lua { script: script.into() });
@@ -380,6 +386,7 @@ fn lua_is_asked_of_whoever_runs_scripts() {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_check_that_is_not_there_is_an_error() {
     on_runtime(async {
         let checks = Checks::new(config(CheckKind::Tcp(local(1))), None).unwrap();

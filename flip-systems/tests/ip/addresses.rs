@@ -2,7 +2,7 @@
 //!
 //! Each test runs on a thread that has left the machine's network for a new one, which ends with
 //! the thread in any case. It has `lo`, and the two ends `v0` and `v1` of one cable. This needs
-//! root; without it the tests print that they were skipped, or fail with FLIP_REQUIRE_ROOT=1.
+//! root.
 
 use std::io::Write;
 use std::net::{IpAddr, UdpSocket};
@@ -20,6 +20,7 @@ use tokio::time::timeout;
 use crate::support::net::*;
 
 #[test]
+#[ignore = "system"]
 fn addresses_come_and_go() {
     in_namespace(|| async {
         let systems = Systems::open(&config("v0", &[V4, V6, "10.9.1.6/24"])).unwrap();
@@ -58,6 +59,7 @@ fn addresses_come_and_go() {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_virtual_address_is_no_source_address() {
     in_namespace(|| async {
         let systems = Systems::open(&config("v0", &[V4, V6])).unwrap();
@@ -75,6 +77,7 @@ fn a_virtual_address_is_no_source_address() {
 
 /// The prefix does not matter, because the host's owner added the address.
 #[test]
+#[ignore = "system"]
 fn what_the_host_has_by_itself_is_left_alone() {
     in_namespace(|| async {
         ip(&format!("addr add {V4}/24 dev v0"));
@@ -106,6 +109,7 @@ fn what_the_host_has_by_itself_is_left_alone() {
 }
 
 #[test]
+#[ignore = "system"]
 fn siblings_on_one_host_leave_each_other_alone() {
     in_namespace(|| async {
         let mut second = config("v0", &[V4, V6]);
@@ -136,6 +140,7 @@ fn siblings_on_one_host_leave_each_other_alone() {
 }
 
 #[test]
+#[ignore = "system"]
 fn an_item_with_a_prefix_does_not_take_the_host_along() {
     in_namespace(|| async {
         std::fs::write("/proc/sys/net/ipv4/conf/v0/promote_secondaries", "0").unwrap();
@@ -149,6 +154,7 @@ fn an_item_with_a_prefix_does_not_take_the_host_along() {
 
 /// The host uses its own address as the source, regardless of the order.
 #[test]
+#[ignore = "system"]
 fn an_item_with_a_prefix_is_no_source_address_where_the_host_has_one() {
     in_namespace(|| async {
         let systems = Systems::open(&config("v0", &["10.9.0.5/24"])).unwrap();
@@ -169,6 +175,7 @@ fn an_item_with_a_prefix_is_no_source_address_where_the_host_has_one() {
 }
 
 #[test]
+#[ignore = "system"]
 fn leftovers_are_kept_or_removed() {
     in_namespace(|| async {
         let before = Systems::open(&config("v0", &[V4, V6, "10.9.0.6", "10.9.0.7"])).unwrap();
@@ -203,6 +210,7 @@ fn leftovers_are_kept_or_removed() {
 }
 
 #[test]
+#[ignore = "system"]
 fn changes_by_others_are_reported_and_own_ones_are_not() {
     in_namespace(|| async {
         let systems = Systems::open(&config("v0", &[V4, V6, "10.9.0.6"])).unwrap();
@@ -232,6 +240,7 @@ fn changes_by_others_are_reported_and_own_ones_are_not() {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_flood_of_changes_hides_nothing() {
     in_namespace(|| async {
         let systems = Systems::open(&config("v0", &[V4])).unwrap();
@@ -256,6 +265,7 @@ fn a_flood_of_changes_hides_nothing() {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_link_that_was_replaced_is_found() {
     in_namespace(|| async {
         let systems = Systems::open(&config("v0", &[V4])).unwrap();
@@ -269,6 +279,7 @@ fn a_link_that_was_replaced_is_found() {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_renamed_link_is_another_one() {
     in_namespace(|| async {
         let systems = Systems::open(&config("v0", &[V4])).unwrap();
@@ -281,6 +292,7 @@ fn a_renamed_link_is_another_one() {
 }
 
 #[test]
+#[ignore = "system"]
 fn errors_are_for_people() {
     in_namespace(|| async {
         let systems = Systems::open(&config("lo0", &[V4])).unwrap();
@@ -314,6 +326,7 @@ fn errors_are_for_people() {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_takeover_is_seen_on_the_wire() {
     in_namespace(|| async {
         let mut wire = Wire::tap("v1");
@@ -352,6 +365,7 @@ fn a_takeover_is_seen_on_the_wire() {
 }
 
 #[test]
+#[ignore = "system"]
 fn nothing_is_announced_after_down() {
     in_namespace(|| async {
         const MARK: &str = "10.9.0.9";
@@ -378,6 +392,7 @@ fn nothing_is_announced_after_down() {
 
 /// Another server may have taken it since, so the node decides when to announce it.
 #[test]
+#[ignore = "system"]
 fn what_an_earlier_life_left_is_not_announced_at_once() {
     in_namespace(|| async {
         let mut wire = Wire::tap("v1");
@@ -399,6 +414,7 @@ fn what_an_earlier_life_left_is_not_announced_at_once() {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_burst_can_be_started_again() {
     in_namespace(|| async {
         let systems = Systems::open(&config("v0", &[V6])).unwrap();
@@ -430,6 +446,7 @@ fn a_burst_can_be_started_again() {
 }
 
 #[test]
+#[ignore = "system"]
 fn routers_say_so() {
     in_namespace(|| async {
         std::fs::write("/proc/sys/net/ipv6/conf/v0/forwarding", "1").unwrap();
@@ -447,6 +464,7 @@ fn routers_say_so() {
 }
 
 #[test]
+#[ignore = "system"]
 fn loopback_has_nobody_to_tell() {
     in_namespace(|| async {
         let mut wire = Wire::tap("lo");
@@ -463,6 +481,7 @@ fn loopback_has_nobody_to_tell() {
 /// The kernel acknowledges an IPv6 address before it accepts packets for it, and clients may send
 /// some as soon as it is announced.
 #[test]
+#[ignore = "system"]
 fn what_is_sent_to_an_address_that_came_arrives() {
     in_namespace(|| async {
         let systems = Systems::open(&config("v0", &[V4, V6])).unwrap();
@@ -489,6 +508,7 @@ fn what_is_sent_to_an_address_that_came_arrives() {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_takeover_is_quick() {
     in_namespace(|| async {
         const ROUNDS: usize = 300;
@@ -518,6 +538,7 @@ fn a_takeover_is_quick() {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_witness_is_asked_whether_ping_sockets_are_allowed_or_not() {
     in_namespace(|| async {
         for groups in ["1 0", "0 0"] {

@@ -75,6 +75,7 @@ fn speaks_for(frame: &[u8], address: IpAddr) -> bool {
 }
 
 #[test]
+#[ignore = "system"]
 fn neighbours_in_its_subnet_are_told_each() {
     in_namespace(|| async {
         ip("addr add 10.9.0.1/24 dev v0");
@@ -114,6 +115,7 @@ fn neighbours_in_its_subnet_are_told_each() {
 }
 
 #[test]
+#[ignore = "system"]
 fn nobody_is_told_each_where_the_config_says_so() {
     in_namespace(|| async {
         ip("addr add 10.9.0.1/24 dev v0");
@@ -128,6 +130,7 @@ fn nobody_is_told_each_where_the_config_says_so() {
 }
 
 #[test]
+#[ignore = "system"]
 fn the_hosts_of_a_network_are_asked_and_so_told() {
     in_namespace(|| async {
         ip("addr add 10.9.0.1/24 dev v0");
@@ -148,6 +151,7 @@ fn the_hosts_of_a_network_are_asked_and_so_told() {
 }
 
 #[test]
+#[ignore = "system"]
 fn an_address_that_leaves_is_spoken_for_no_more() {
     in_namespace(|| async {
         ip("addr add 10.9.0.1/24 dev v0");
@@ -175,6 +179,7 @@ fn an_address_that_leaves_is_spoken_for_no_more() {
 }
 
 #[test]
+#[ignore = "system"]
 fn so_many_frames_a_second_and_all_firsts_before_any_second() {
     in_namespace(|| async {
         const ADDRESSES: usize = 100;
@@ -208,6 +213,7 @@ fn so_many_frames_a_second_and_all_firsts_before_any_second() {
 }
 
 #[test]
+#[ignore = "system"]
 fn the_schedule_is_the_configs_and_an_items_own() {
     in_namespace(|| async {
         let mut own = config("v0", &[V4, V6]);
@@ -234,6 +240,7 @@ fn the_schedule_is_the_configs_and_an_items_own() {
 }
 
 #[test]
+#[ignore = "system"]
 fn what_comes_right_after_a_stall_is_announced_at_once() {
     in_namespace(|| async {
         let mut own = config("v0", &[V4, V6]);
@@ -254,6 +261,7 @@ fn what_comes_right_after_a_stall_is_announced_at_once() {
 }
 
 #[test]
+#[ignore = "system"]
 fn neighbours_that_another_server_knows_are_told() {
     in_namespace(|| async {
         ip("addr add 10.9.0.1/24 dev v0");
@@ -278,6 +286,7 @@ fn neighbours_that_another_server_knows_are_told() {
 }
 
 #[test]
+#[ignore = "system"]
 fn servers_that_want_no_shared_cache_say_nothing() {
     in_namespace(|| async {
         ip("addr add 10.9.0.1/24 dev v0");

@@ -47,6 +47,7 @@ fn solicited(host: &Host, wanted: &str) -> usize {
 
 /// Probes are also sent if the interface is derived from the host's own network.
 #[test]
+#[ignore = "system"]
 fn an_address_whose_interface_is_found_is_asked_for_too() {
     in_namespace(|| async {
         let [a, b] = lan();
@@ -66,6 +67,7 @@ fn an_address_whose_interface_is_found_is_asked_for_too() {
 /// solicited-node group (RFC 4862 §5.4.3). A bridge that follows MLD forwards this only to ports on
 /// which a host has joined the group.
 #[test]
+#[ignore = "system"]
 fn who_asks_at_the_same_time_is_heard_behind_a_switch_that_follows_mld() {
     in_namespace(|| async {
         let [a, b] = lan();

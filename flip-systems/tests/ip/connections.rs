@@ -18,6 +18,7 @@ fn connection(address: &str) -> [TcpStream; 2] {
 
 /// The client's own end has the address, so no packet would ever tell it that the address has left.
 #[test]
+#[ignore = "system"]
 fn a_client_on_the_old_holder_learns_that_the_address_has_left() {
     in_namespace(|| async {
         let [a, _b] = lan();

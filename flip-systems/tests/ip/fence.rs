@@ -25,6 +25,7 @@ fn answers(address: &str) -> bool {
 }
 
 #[test]
+#[ignore = "system"]
 fn nothing_reaches_an_address_after_its_lease_whatever_the_kernel_does() {
     in_namespace(|| async {
         let [host, _other] = lan();
@@ -89,6 +90,7 @@ async fn take_leased(systems: &Systems, at: usize) {
 
 /// A leftover has no lease, and one token serves all addresses.
 #[test]
+#[ignore = "system"]
 fn a_leftover_that_expires_during_the_start_blocks_no_other_address() {
     in_namespace(|| async {
         let mut config = config("v0", &[V4, V6]);
@@ -107,6 +109,7 @@ fn a_leftover_that_expires_during_the_start_blocks_no_other_address() {
 /// People save their firewall with `nft list ruleset`, and load it at the next boot. One line that
 /// `nft` does not understand would leave the host without any firewall.
 #[test]
+#[ignore = "system"]
 fn a_firewall_that_was_saved_beside_the_fence_can_be_loaded() {
     in_namespace(|| async {
         const OWN: &str = "table inet own { chain input { type filter hook input priority 0; }; }";
@@ -132,6 +135,7 @@ fn a_firewall_that_was_saved_beside_the_fence_can_be_loaded() {
 
 /// The kernel refuses a request that is longer than the socket's buffer.
 #[test]
+#[ignore = "system"]
 fn many_addresses_are_fenced_again_after_a_flush() {
     in_namespace(|| async {
         const GROUPS: usize = 125;

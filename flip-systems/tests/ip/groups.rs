@@ -21,6 +21,7 @@ fn refresh(systems: &Systems, lifetime: Lifetime) -> Vec<usize> {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_group_comes_and_goes_as_one() {
     in_namespace(|| async {
         let systems = Systems::open(&groups("v0", &[&GROUP])).unwrap();
@@ -52,6 +53,7 @@ fn a_group_comes_and_goes_as_one() {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_group_that_cannot_be_whole_is_not_there_at_all() {
     in_namespace(|| async {
         let missing = groups("v0", &[&["10.9.0.5@v0", "2001:db8:9::5@wan"]]);
@@ -86,6 +88,7 @@ fn a_group_that_cannot_be_whole_is_not_there_at_all() {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_lost_address_of_a_group_is_drift_until_it_is_back() {
     in_namespace(|| async {
         let systems = Systems::open(&groups("v0", &[&GROUP])).unwrap();
@@ -110,6 +113,7 @@ fn a_lost_address_of_a_group_is_drift_until_it_is_back() {
 }
 
 #[test]
+#[ignore = "system"]
 fn half_a_group_of_an_earlier_life_is_removed() {
     in_namespace(|| async {
         let config = groups("v0", &[&GROUP, &["10.9.0.6"]]);
@@ -135,6 +139,7 @@ fn half_a_group_of_an_earlier_life_is_removed() {
 }
 
 #[test]
+#[ignore = "system"]
 fn auto_finds_the_interface_by_its_network() {
     in_namespace(|| async {
         let systems = Systems::open(&groups("auto", &[&["10.9.0.5", "2001:db8:9::5"]])).unwrap();

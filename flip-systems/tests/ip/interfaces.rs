@@ -43,6 +43,7 @@ fn arp_sender(frame: &[u8]) -> Option<([u8; 4], [u8; 6])> {
 }
 
 #[test]
+#[ignore = "system"]
 fn neighbours_need_to_learn_nothing_when_a_virtual_hardware_address_moves() {
     in_namespace(|| async {
         let [a, b] = lan();
@@ -84,6 +85,7 @@ fn neighbours_need_to_learn_nothing_when_a_virtual_hardware_address_moves() {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_link_of_its_own_is_made_kept_and_removed() {
     in_namespace(|| async {
         let config = with_mac(groups("v0", &[&[V4, V6, "10.9.1.5@v1"]]));
@@ -143,6 +145,7 @@ fn a_link_of_its_own_is_made_kept_and_removed() {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_link_of_its_own_speaks_ipv6_if_the_item_does() {
     in_namespace(|| async {
         let off = |interface: &str| {
@@ -163,6 +166,7 @@ fn a_link_of_its_own_speaks_ipv6_if_the_item_does() {
 
 /// udev writes the general settings of sysctl.d when it finds a new interface.
 #[test]
+#[ignore = "system"]
 fn the_settings_of_its_link_are_kept_against_sysctl_files() {
     in_namespace(|| async {
         let systems = Systems::open(&with_mac(config("v0", &["10.9.0.5"]))).unwrap();
@@ -176,6 +180,7 @@ fn the_settings_of_its_link_are_kept_against_sysctl_files() {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_virtual_address_is_never_the_source_of_a_connection() {
     in_namespace(|| async {
         let [a, _b] = lan();
@@ -263,6 +268,7 @@ fn rules() -> usize {
 }
 
 #[test]
+#[ignore = "system"]
 fn routes_and_rules_come_and_go_with_their_address() {
     in_namespace(|| async {
         let [a, _b] = lan();
@@ -312,6 +318,7 @@ fn routes_and_rules_come_and_go_with_their_address() {
 
 /// The host has no address of its own on the link, as on the uplink of a pair of gateways.
 #[test]
+#[ignore = "system"]
 fn a_gateway_is_reached_by_what_comes_with_the_address() {
     in_namespace(|| async {
         const BY_NETWORK: &str = r#""routes": [{"to": "default", "via": "10.78.0.1"}]"#;
@@ -349,6 +356,7 @@ fn a_gateway_is_reached_by_what_comes_with_the_address() {
 
 /// As in many clouds: each host has a single address, and reaches all others through a gateway.
 #[test]
+#[ignore = "system"]
 fn a_network_of_clients_changes_no_way_to_another_server() {
     in_namespace(|| async {
         for (family, own, gateway) in
@@ -370,6 +378,7 @@ fn a_network_of_clients_changes_no_way_to_another_server() {
 
 /// Deletes each of them, then all of them, and adds others.
 #[test]
+#[ignore = "system"]
 fn a_route_or_rule_that_somebody_deletes_is_back_and_told_of() {
     in_namespace(|| async {
         ip("addr add 10.9.0.1/24 dev v0");
@@ -417,6 +426,7 @@ fn a_route_or_rule_that_somebody_deletes_is_back_and_told_of() {
 }
 
 #[test]
+#[ignore = "system"]
 fn routes_of_an_earlier_life_are_found_by_their_number() {
     in_namespace(|| async {
         ip("addr add 10.9.0.1/24 dev v0");
@@ -458,6 +468,7 @@ fn routes_of_an_earlier_life_are_found_by_their_number() {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_route_takes_the_interface_that_reaches_its_gateway() {
     in_namespace(|| async {
         ip("link add other type veth peer name other-end");
@@ -491,7 +502,8 @@ fn a_route_takes_the_interface_that_reaches_its_gateway() {
 }
 
 #[test]
-fn a_bridge_and_a_vlan_are_interfaces_like_any_other() {
+#[ignore = "system"]
+fn a_bridge_is_an_interface_like_any_other() {
     in_namespace(|| async {
         let [a, b] = lan();
         // Host 1 has its addresses on a bridge, with its cable as a port.
@@ -515,14 +527,15 @@ fn a_bridge_and_a_vlan_are_interfaces_like_any_other() {
         b.alive(0).unwrap();
         assert!(answers("10.9.0.5"));
         assert_ne!(neighbour("10.9.0.5"), of_bridge, "told to the neighbours");
+    });
+}
 
-        let vlan = "link add link br0 name br0.7 type vlan id 7";
-        let made = Command::new("ip").args(vlan.split(' ')).output().unwrap();
-        if String::from_utf8_lossy(&made.stderr).contains("Unknown device type") {
-            eprintln!("SKIPPED: this kernel has no VLAN devices");
-            return;
-        }
-        assert!(made.status.success());
+#[test]
+#[ignore = "needs root, and a kernel with 802.1Q, which those of many virtual machines lack"]
+fn a_vlan_is_an_interface_like_any_other() {
+    in_namespace(|| async {
+        let [_a, b] = lan();
+        ip("link add link br0 name br0.7 type vlan id 7");
         ip("link set br0.7 up");
         ip("addr add 10.7.0.100/24 dev br0.7");
         b.run(|| {
@@ -536,6 +549,7 @@ fn a_bridge_and_a_vlan_are_interfaces_like_any_other() {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_service_can_listen_on_an_address_that_is_elsewhere() {
     in_namespace(|| async {
         ip("addr add 2001:db8:9::1/64 dev v0 nodad");
@@ -551,6 +565,7 @@ fn a_service_can_listen_on_an_address_that_is_elsewhere() {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_firewall_that_shuts_out_a_link_of_flip_is_found() {
     in_namespace(|| async {
         ip("addr add 10.9.0.1/24 dev v0");

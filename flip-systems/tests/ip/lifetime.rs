@@ -58,6 +58,7 @@ async fn assert_silent(wire: &mut Wire, address: &str, during: Duration) {
 }
 
 #[test]
+#[ignore = "system"]
 fn what_is_not_refreshed_ends_without_its_daemon() {
     in_namespace(|| async {
         let systems = Systems::open(&config("v0", &BOTH)).unwrap();
@@ -86,6 +87,7 @@ fn what_is_not_refreshed_ends_without_its_daemon() {
 /// A hook sends probes first, which may take so long that the lifetime has to be shortened. The
 /// address still disappears when it should.
 #[test]
+#[ignore = "system"]
 fn a_hook_that_asks_first_gives_what_is_left() {
     in_namespace(|| async {
         let mut config = config("v0", &BOTH);
@@ -106,6 +108,7 @@ fn a_hook_that_asks_first_gives_what_is_left() {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_refresh_keeps_it_and_is_nobodys_news() {
     in_namespace(|| async {
         let systems = Systems::open(&config("v0", &BOTH)).unwrap();
@@ -131,6 +134,7 @@ fn a_refresh_keeps_it_and_is_nobodys_news() {
 }
 
 #[test]
+#[ignore = "system"]
 fn the_end_of_a_lifetime_is_drift() {
     in_namespace(|| async {
         let systems = Systems::open(&config("v0", &BOTH)).unwrap();
@@ -145,6 +149,7 @@ fn the_end_of_a_lifetime_is_drift() {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_refresh_after_the_end_brings_nothing_back() {
     in_namespace(|| async {
         let systems = Systems::open(&config("v0", &BOTH)).unwrap();
@@ -168,6 +173,7 @@ fn a_refresh_after_the_end_brings_nothing_back() {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_thawed_daemon_announces_nothing_that_ended() {
     in_namespace(|| async {
         let systems = Systems::open(&config("v0", &BOTH)).unwrap();
@@ -185,6 +191,7 @@ fn a_thawed_daemon_announces_nothing_that_ended() {
 }
 
 #[test]
+#[ignore = "system"]
 fn without_time_left_nothing_stays_and_nothing_is_announced() {
     in_namespace(|| async {
         let mut wire = Wire::tap("v1");
@@ -215,6 +222,7 @@ fn without_time_left_nothing_stays_and_nothing_is_announced() {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_lifetime_may_end_be_endless_and_end_again() {
     in_namespace(|| async {
         let systems = Systems::open(&config("v0", &BOTH)).unwrap();
@@ -234,6 +242,7 @@ fn a_lifetime_may_end_be_endless_and_end_again() {
 }
 
 #[test]
+#[ignore = "system"]
 fn what_somebody_else_put_there_is_not_refreshed() {
     in_namespace(|| async {
         let systems = Systems::open(&config("v0", &BOTH)).unwrap();
@@ -255,6 +264,7 @@ fn what_somebody_else_put_there_is_not_refreshed() {
 
 /// An earlier release would have added it like this.
 #[test]
+#[ignore = "system"]
 fn an_address_with_its_network_of_an_earlier_release_becomes_one_of_this() {
     in_namespace(|| async {
         ip("addr add 10.9.0.5/24 dev v0 label v0:flip");
@@ -269,6 +279,7 @@ fn an_address_with_its_network_of_an_earlier_release_becomes_one_of_this() {
 /// It shares the route of its network with the host's own address, and the kernel would limit the
 /// lifetime of that route, too.
 #[test]
+#[ignore = "system"]
 fn an_ipv6_address_with_a_prefix_does_not_end_the_route_of_its_network() {
     in_namespace(|| async {
         ip("addr add 2001:db8:9::1/64 dev v0 nodad");
@@ -293,6 +304,7 @@ fn an_ipv6_address_with_a_prefix_does_not_end_the_route_of_its_network() {
 }
 
 #[test]
+#[ignore = "system"]
 fn what_an_earlier_life_left_can_be_kept() {
     in_namespace(|| async {
         let before = Systems::open(&config("v0", &BOTH)).unwrap();
@@ -312,6 +324,7 @@ fn what_an_earlier_life_left_can_be_kept() {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_sibling_keeps_what_it_took_over() {
     in_namespace(|| async {
         let mut second = config("v0", &BOTH);
@@ -348,6 +361,7 @@ fn thousand(v6: bool) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_thousand_addresses_are_refreshed_together() {
     for v6 in [false, true] {
         in_namespace(move || async move {

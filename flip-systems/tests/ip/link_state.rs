@@ -29,6 +29,7 @@ async fn silent(systems: &Systems) {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_link_that_goes_is_told_of_once_for_each_item() {
     in_namespace(|| async {
         let systems = Systems::open(&config("v0", &[V4, V6])).unwrap();
@@ -50,6 +51,7 @@ fn a_link_that_goes_is_told_of_once_for_each_item() {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_link_that_is_removed_or_renamed_is_told_of_and_comes_back() {
     in_namespace(|| async {
         let systems = Systems::open(&config("v0", &[V4, V6])).unwrap();
@@ -78,15 +80,14 @@ fn a_link_that_is_removed_or_renamed_is_told_of_and_comes_back() {
 
 /// Linux can rename a link that is up since version 6.2.
 #[test]
+#[ignore = "system"]
 fn a_link_that_is_renamed_with_an_address_on_it_loses_that() {
     in_namespace(|| async {
         let systems = Systems::open(&config("v0", &[V4, V6])).unwrap();
         alive(&systems, 0).await.unwrap();
         alive(&systems, 1).await.unwrap();
-        if !Command::new("ip").args(["link", "set", "v0", "name", "w0"]).status().unwrap().success() {
-            eprintln!("SKIPPED: this kernel renames no link that is up");
-            return;
-        }
+        let renamed = Command::new("ip").args(["link", "set", "v0", "name", "w0"]).status().unwrap();
+        assert!(renamed.success(), "renaming a link that is up needs Linux 6.2");
         let text = "v0 was renamed to w0: rename it back, or change \"interface\" in the config";
         assert_eq!(both(&systems).await, trouble(text));
         assert_eq!(systems.drift().await, (item(0), false));
@@ -95,6 +96,7 @@ fn a_link_that_is_renamed_with_an_address_on_it_loses_that() {
 }
 
 #[test]
+#[ignore = "system"]
 fn what_is_wrong_at_the_start_is_told_before_anything_else() {
     in_namespace(|| async {
         ip("link set v1 down");
@@ -126,6 +128,7 @@ fn overrun(last: &str) {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_new_hardware_address_is_announced_though_its_notice_was_lost() {
     in_namespace(|| async {
         let mut quiet = config("v0", &[V4]);
@@ -143,6 +146,7 @@ fn a_new_hardware_address_is_announced_though_its_notice_was_lost() {
 }
 
 #[test]
+#[ignore = "system"]
 fn more_changes_than_the_socket_holds_lose_nothing_that_counts() {
     in_namespace(|| async {
         let systems = Systems::open(&config("v0", &[V4, V6])).unwrap();

@@ -102,6 +102,7 @@ async fn run(
 }
 
 #[test]
+#[ignore = "system"]
 fn an_address_that_stays_is_the_same_for_the_kernel() {
     use flip_core::HookAction::{Alive, Down};
     in_namespace(|| async {

@@ -202,6 +202,7 @@ fn the_examples_do_what_the_page_says() {
 }
 
 #[test]
+#[ignore = "system"]
 fn addresses_come_and_go() {
     net::unshared(|| {
         ip("link set lo up");

@@ -166,6 +166,7 @@ fn a_script_knows_what_it_is_called_for() {
 }
 
 #[test]
+#[ignore = "system"]
 fn errors_name_file_and_line() {
     let cases = [
         ("error", "\n\nerror('boom')", "scripts/error.lua:3: boom"),
@@ -222,6 +223,7 @@ fn each_call_has_a_state_of_its_own() {
 }
 
 #[test]
+#[ignore = "system"]
 fn many_calls_at_once_wait_beside_each_other() {
     let bench = Bench::new(&[("waits", "flip.sleep(100)")]);
     let start = std::time::Instant::now();
@@ -264,6 +266,7 @@ fn a_script_that_computes_before_it_waits_is_woken() {
 }
 
 #[test]
+#[ignore = "system"]
 fn unsafe_lua_opens_the_library_and_keeps_the_limits() {
     let mut scripts = Scripts::default();
     let opened = "string.shout = string.upper

@@ -204,6 +204,7 @@ fn check(name: &str, end: End, report: &CallReport) -> Result<(), String> {
 const TRIES: usize = 4;
 
 #[test]
+#[ignore = "system"]
 fn hostile_scripts_are_stopped_and_none_escapes() {
     assert!(SCRIPTS.len() >= 25);
     let engine = engine(ScriptLimits { memory: MEMORY, ..ScriptLimits::default() });
@@ -224,6 +225,7 @@ fn hostile_scripts_are_stopped_and_none_escapes() {
 }
 
 #[test]
+#[ignore = "system"]
 fn steps_are_counted() {
     let engine = engine(ScriptLimits { steps: 10_000, ..ScriptLimits::default() });
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
@@ -234,6 +236,7 @@ fn steps_are_counted() {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_dropped_call_ends_with_its_processes() {
     let dir = tempfile::tempdir().unwrap();
     let pids = dir.path().join("pids");

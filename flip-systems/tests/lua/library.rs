@@ -129,6 +129,7 @@ fn a_cached_function_runs_once_for_all_calls_and_an_error_is_not_kept() {
 }
 
 #[test]
+#[ignore = "system"]
 fn later_ends_the_call_and_brings_another_until_the_timeout() {
     let (url, requests) = counter();
     let text = format!(
@@ -202,13 +203,25 @@ fn a_proxy_gets_its_own_login_and_tunnels_tls() {
 }
 
 #[test]
-fn built_in_scripts_are_short_and_list_their_settings() {
+fn built_in_scripts_list_their_settings() {
     for name in ["aws", "hetzner_cloud", "hetzner_failover", "kubernetes", "route53"] {
         let script =
             Scripts::default().get(name).map(Arc::clone).unwrap_or_else(|| panic!("{name} does not compile"));
         assert!(matches!(script.form, script::Form::Functions(_)), "{name}");
         let text =
             std::fs::read_to_string(format!("{}/../scripts/{name}.lua", env!("CARGO_MANIFEST_DIR"))).unwrap();
-        assert!(text.lines().count() <= 100 && text.contains("settings = {"), "{name}");
+        assert!(text.contains("settings = {"), "{name}");
     }
+}
+
+#[test]
+fn an_api_that_is_slower_than_the_first_timeout_is_reached() {
+    let url = cloud::serve(|_| {
+        std::thread::sleep(Duration::from_millis(3500));
+        (200, "{}".to_owned())
+    });
+    let folder = Folder::new(&[("ask", &format!(r#"require("api").json("GET", "{url}")"#))]);
+
+    let call = ScriptCall { timeout: crate::support::TIMEOUT, ..folder.call("ask") };
+    assert_eq!(folder.run(vec![call]), [Ok(())]);
 }

@@ -169,6 +169,7 @@ fn route53_writes_the_record_and_signs_it() {
 }
 
 #[test]
+#[ignore = "system"]
 fn route53_is_asked_again_when_it_says_later() {
     const NAMES: usize = 30;
     // Five times as fast as the real service, which accepts a burst of 50 and then 10 a second.
@@ -240,6 +241,7 @@ fn hetzner_routes_the_address() {
 }
 
 #[test]
+#[ignore = "system"]
 fn hetzner_may_take_longer_than_other_requests() {
     // Longer than the default timeout of `flip.http`.
     let robot = Robot::new(RobotState { switch: Duration::from_millis(10_500), ..RobotState::default() });
@@ -250,6 +252,7 @@ fn hetzner_may_take_longer_than_other_requests() {
 }
 
 #[test]
+#[ignore = "system"]
 fn hetzner_is_asked_again_after_another_switch() {
     let robot = Robot::new(RobotState { foreign: 3, ..RobotState::default() });
     let config = json!({"endpoint": robot.url, "server_ip": "192.0.2.1", "user": "user", "password": "right", "pause": 20});
@@ -338,6 +341,7 @@ fn cron_leader_makes_and_removes_its_mark() {
 }
 
 #[test]
+#[ignore = "system"]
 fn addresses_by_script_are_those_of_the_native_handler() {
     net::unshared(|| {
         ip("link add v0 type veth peer name v1");

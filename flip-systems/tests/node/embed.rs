@@ -9,6 +9,7 @@ use crate::support::TIMEOUT;
 mod example;
 
 #[test]
+#[ignore = "system"]
 fn ten_jobs_run_once_each_before_and_after_the_loss_of_a_node() {
     // Both kinds of runtime work.
     let one = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();

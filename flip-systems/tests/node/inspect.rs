@@ -150,6 +150,7 @@ fn value(samples: &BTreeMap<String, f64>, sample: &str) -> f64 {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_death_shows_in_history_why_plan_and_metrics() {
     on_runtime(async {
         let nodes = three().await;
@@ -241,6 +242,7 @@ fn names(text: &str) -> BTreeSet<String> {
 }
 
 #[test]
+#[ignore = "system"]
 fn what_docs_dashboards_and_alerts_name_exists() {
     on_runtime(async {
         let nodes = three().await;

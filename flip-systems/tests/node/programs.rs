@@ -34,6 +34,7 @@ async fn until(events: &mut tokio::sync::broadcast::Receiver<flip_systems::NodeE
 }
 
 #[test]
+#[ignore = "system"]
 fn programs_get_the_item_and_its_settings_in_three_ways() {
     let folder = tempfile::tempdir().unwrap();
     let up = script(folder.path(), "up", "echo \"$FLIP_ACTION $FLIP_ITEM $FLIP_CONFIG\"; cat; echo;");
@@ -79,6 +80,7 @@ fn programs_get_the_item_and_its_settings_in_three_ways() {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_server_that_starts_without_the_item_tells_its_program() {
     let folder = tempfile::tempdir().unwrap();
     let notify = script(folder.path(), "notify", "echo $FLIP_EVENT;");
@@ -107,6 +109,7 @@ fn a_server_that_starts_without_the_item_tells_its_program() {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_program_that_fails_is_tried_again_and_its_last_line_is_the_reason() {
     let folder = tempfile::tempdir().unwrap();
     let tried = folder.path().join("tried");

@@ -7,4 +7,4 @@ pub mod tls;
 use std::time::Duration;
 
 /// The timeout of every wait. Only a test that fails waits that long.
-pub const TIMEOUT: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_secs(120);

@@ -4,23 +4,17 @@
 use std::time::Duration;
 
 use flip_tests::cluster::{Cluster, ClusterSpec, flip_binary};
-use flip_tests::keepalived::{self, Keepalived, Spec};
+use flip_tests::keepalived::{Keepalived, Spec};
 use flip_tests::lab::{self, Lab, vip};
-use flip_tests::needs;
 use flip_tests::probe::{Holders, Probe, wait_held};
 
 const LIMIT: Duration = Duration::from_secs(20);
 const MILLISECOND: Duration = Duration::from_millis(1);
 
 #[test]
+#[ignore = "system"]
 fn flip_runs_in_a_lab() {
-    if !needs::root() {
-        return;
-    }
-    let binary = match flip_binary() {
-        Ok(binary) => binary,
-        Err(error) => return needs::skip_test(&error.to_string()),
-    };
+    let binary = flip_binary().unwrap();
     let spec = ClusterSpec { arbiters: 1, ip6: true, ..ClusterSpec::new(2, 2, "fast") };
     let addresses = spec.addresses();
     let mut cluster = Cluster::start(spec, &binary).unwrap();
@@ -72,13 +66,8 @@ fn flip_runs_in_a_lab() {
 }
 
 #[test]
+#[ignore = "interop"]
 fn keepalived_runs_in_a_lab() {
-    if !needs::root() {
-        return;
-    }
-    if let Err(missing) = keepalived::available() {
-        return needs::skip_test(&missing);
-    }
     let lab = Lab::new(3).unwrap();
     let spec = Spec { advert: Duration::from_millis(20), vips: 3, ..Spec::default() };
     let mut keepalived = Keepalived::start(&lab, &spec).unwrap();

@@ -7,7 +7,6 @@ use std::os::unix::process::ExitStatusExt as _;
 use std::time::{Duration, Instant};
 
 use flip_tests::lab::{self, Lab, Who, host_ip, host_ip6, vip, vip6};
-use flip_tests::needs;
 use flip_tests::probe::{Holders, Probe};
 
 const PORT: u16 = 9000;
@@ -18,10 +17,8 @@ const QUIET: Duration = Duration::from_millis(30);
 const LIMIT: Duration = Duration::from_secs(5);
 
 #[test]
+#[ignore = "system"]
 fn everybody_reaches_everybody() {
-    if !needs::root() {
-        return;
-    }
     let lab = Lab::new(3).unwrap();
     for v6 in [false, true] {
         let ends = Ends::open(&lab, v6);
@@ -37,10 +34,8 @@ fn everybody_reaches_everybody() {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_cut_is_silence_both_ways_until_it_heals() {
-    if !needs::root() {
-        return;
-    }
     let lab = Lab::new(3).unwrap();
     let ends = Ends::open(&lab, false);
     ends.meet();
@@ -60,10 +55,8 @@ fn a_cut_is_silence_both_ways_until_it_heals() {
 }
 
 #[test]
+#[ignore = "system"]
 fn one_way_is_one_way() {
-    if !needs::root() {
-        return;
-    }
     let lab = Lab::new(2).unwrap();
     let ends = Ends::open(&lab, false);
     ends.meet();
@@ -76,10 +69,8 @@ fn one_way_is_one_way() {
 }
 
 #[test]
+#[ignore = "system"]
 fn the_deaf_can_speak() {
-    if !needs::root() {
-        return;
-    }
     let lab = Lab::new(3).unwrap();
     let ends = Ends::open(&lab, false);
     ends.meet();
@@ -93,10 +84,8 @@ fn the_deaf_can_speak() {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_partition_has_sides() {
-    if !needs::root() {
-        return;
-    }
     let lab = Lab::new(5).unwrap();
     let ends = Ends::open(&lab, false);
     ends.meet();
@@ -121,10 +110,8 @@ fn a_partition_has_sides() {
 }
 
 #[test]
+#[ignore = "system"]
 fn loss_is_as_large_as_asked_for() {
-    if !needs::root() {
-        return;
-    }
     const COUNT: usize = 2000;
     let lab = Lab::new(2).unwrap();
     let ends = Ends::open(&lab, false);
@@ -147,10 +134,8 @@ fn loss_is_as_large_as_asked_for() {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_probe_sees_an_address_move() {
-    if !needs::root() {
-        return;
-    }
     let gap = Duration::from_millis(40);
     let lab = Lab::new(2).unwrap();
     for vip in [vip(0), vip6(0)] {
@@ -189,10 +174,8 @@ fn a_probe_sees_an_address_move() {
 }
 
 #[test]
+#[ignore = "system"]
 fn holders_are_counted() {
-    if !needs::root() {
-        return;
-    }
     let pause = || std::thread::sleep(Duration::from_millis(40));
     let lab = Lab::new(3).unwrap();
     for vip in [vip(3), vip6(3)] {
@@ -229,10 +212,8 @@ fn holders_are_counted() {
 }
 
 #[test]
+#[ignore = "system"]
 fn nothing_is_left_after_a_lab() {
-    if !needs::root() {
-        return;
-    }
     let namespace = || std::fs::read_link("/proc/thread-self/ns/net").unwrap();
     let lab = Lab::new(1).unwrap();
     let own = lab.enter(Who::Host(0), namespace).unwrap();

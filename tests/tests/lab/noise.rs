@@ -38,6 +38,7 @@ const CLUSTER: &str = r#"{
 }"#;
 
 #[test]
+#[ignore = "system"]
 fn noise_allocates_nothing() {
     let overrides = ConfigOverrides { id: Some("a"), ..ConfigOverrides::default() };
     let loaded =

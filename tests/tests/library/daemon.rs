@@ -4,16 +4,13 @@ use std::time::Duration;
 
 use flip_core::status::Status;
 use flip_tests::cluster::flip_binary;
-use flip_tests::needs;
 use flip_tests::processes::{HOST, Processes, SECRET, address};
 use flip_tests::until::until;
 use serde_json::json;
 
 #[test]
+#[ignore = "system"]
 fn a_daemon_that_joins_without_systems_shows_and_drains_the_members() {
-    if !needs::root() {
-        return;
-    }
     let mut processes = Processes::new().unwrap();
     for n in 0..3 {
         let mut command = processes.member(env!("CARGO_BIN_EXE_flip-member"), n, 3).unwrap();

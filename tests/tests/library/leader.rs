@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use flip_tests::lab::host_ip;
-use flip_tests::needs;
-use flip_tests::postgres::{Postgres, postgres_or_skip};
+use flip_tests::postgres::Postgres;
 use flip_tests::processes::{HOST, Line, Processes};
 use flip_tests::until::until;
 use rustix::process::Signal;
@@ -31,10 +30,8 @@ fn token(line: &Line) -> u64 {
 }
 
 #[test]
+#[ignore = "interop"]
 fn postgresql_refuses_the_late_write_of_a_paused_leader() {
-    if !needs::root() || !postgres_or_skip() {
-        return;
-    }
     let mut processes = Processes::new().unwrap();
     let database = Postgres::primary(&processes.lab, HOST).unwrap();
     database.ask(TABLES).unwrap();

@@ -2,4 +2,6 @@
 
 mod daemon;
 mod leader;
+mod released;
 mod service;
+mod singleton;

@@ -6,7 +6,6 @@ use std::sync::RwLock;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use flip_tests::needs;
 use flip_tests::processes::{HOST, Processes, address};
 use flip_tests::until::until;
 use rustix::process::Signal;
@@ -46,10 +45,8 @@ impl Drop for StopOnDrop<'_> {
 }
 
 #[test]
+#[ignore = "system"]
 fn a_rolling_update_of_all_processes_fails_no_request_and_loses_no_value() {
-    if !needs::root() {
-        return;
-    }
     let mut processes = Processes::new().unwrap();
     (0..MEMBERS).for_each(|n| start(&mut processes, n));
     for _ in 0..MEMBERS {

@@ -12,6 +12,7 @@ const SEEDS: u64 = 20;
 const REPLAY: &str = "replay it with scripts/dev/sim";
 
 #[test]
+#[ignore = "long"]
 fn the_corpus_holds() {
     let dir: PathBuf = [env!("CARGO_MANIFEST_DIR"), "corpus", "sim"].iter().collect();
     let mut cases = 0;

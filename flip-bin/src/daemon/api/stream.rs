@@ -129,6 +129,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
+    #[ignore = "system"]
     async fn a_stalled_client_is_disconnected_with_an_error() {
         let streams = Arc::new(Semaphore::new(1));
         let (writer, response) = SseWriter::open(&streams).unwrap();

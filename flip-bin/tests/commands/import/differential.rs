@@ -11,7 +11,6 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use flip_lab::needs;
 use serde_json::Value;
 
 use crate::support::text;
@@ -529,10 +528,8 @@ fn silent_differences(folder: &Path) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "interop"]
 fn an_import_means_what_keepalived_reads_or_says_so() {
-    if !needs::root() || !needs::command("keepalived", "--version", "keepalived") {
-        return;
-    }
     let seeds = std::env::var("FLIP_SEEDS").map_or(24, |seeds| seeds.parse().unwrap());
     let mut failures = Vec::new();
     for seed in 0..seeds {

@@ -133,6 +133,7 @@ async fn a_frame_that_ends_early_is_not_handed_in() {
 
 /// An eavesdropper on the network knows the header of a frame, and can send the beginning of one.
 #[tokio::test]
+#[ignore = "system"]
 async fn a_flood_of_connections_does_not_keep_a_member_waiting() {
     let (addr, mut inbox, _server) = served().await;
     let data = frame(100);
@@ -161,6 +162,7 @@ async fn a_flood_of_connections_does_not_keep_a_member_waiting() {
 
 /// A server that joins comes from an unknown address, and must not wait for silent clients.
 #[tokio::test]
+#[ignore = "system"]
 async fn silent_peers_of_one_address_do_not_keep_strangers_waiting() {
     let (addr, mut inbox, _server) = served().await;
     let mut silent = Vec::new();
@@ -190,6 +192,7 @@ async fn a_closed_port_is_reported_as_a_failure() {
 
 /// The network drops full packets: the question arrives, and the answer does not.
 #[tokio::test]
+#[ignore = "system"]
 async fn a_stuck_response_is_told_apart_from_an_unreachable_peer() {
     let (addr, mut inbox, _server) = served().await;
     let asked = tokio::spawn(async move { exchange(Some(B.into()), addr, &frame(100)).await });

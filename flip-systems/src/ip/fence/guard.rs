@@ -260,10 +260,8 @@ mod tests {
 
     /// Runs in a network namespace of its own and needs root, like the other tests of that kind.
     #[test]
+    #[ignore = "system"]
     fn it_deletes_addresses_at_the_deadline_and_not_before() {
-        if !rustix::process::geteuid().is_root() {
-            return eprintln!("SKIPPED: needs root (network namespaces)");
-        }
         let test = std::thread::spawn(|| {
             // SAFETY: unshare concerns the calling thread only, and takes no pointer.
             assert_eq!(unsafe { libc::unshare(libc::CLONE_NEWNET) }, 0);

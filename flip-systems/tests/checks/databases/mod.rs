@@ -7,7 +7,7 @@ use std::path::Path;
 
 use flip_core::config::CheckKind;
 use flip_core::config::checks::{DatabaseLogin, DatabaseTlsMode, PostgresRole};
-use servers::{POOLER, Pooler, Postgres, installed, shell};
+use servers::{POOLER, Pooler, Postgres, shell};
 
 use super::{on_runtime, run_patiently as run};
 
@@ -43,10 +43,8 @@ fn expect(what: &str, kind: CheckKind, expected: Option<&str>) {
 }
 
 #[test]
+#[ignore = "interop"]
 fn certificates_are_taken_as_psql_takes_them_or_refused_with_a_remedy() {
-    if !installed() {
-        return;
-    }
     let mut server = Postgres::new("hostssl all all 0.0.0.0/0 trust");
     let dir = server.dir.clone();
     let (ca, own) = (dir.join("ca.crt"), dir.join("server.crt"));
@@ -95,10 +93,8 @@ fn certificates_are_taken_as_psql_takes_them_or_refused_with_a_remedy() {
 }
 
 #[test]
+#[ignore = "interop"]
 fn the_commands_of_the_page_make_certificates_that_are_taken() {
-    if !installed() {
-        return;
-    }
     let page = include_str!("../../../../docs/checks.md");
     let commands: Vec<_> =
         page.split("```sh\n").skip(1).map(|part| part.split("```").next().unwrap()).collect();
@@ -116,10 +112,8 @@ fn the_commands_of_the_page_make_certificates_that_are_taken() {
 }
 
 #[test]
+#[ignore = "interop"]
 fn checks_leave_nothing_in_the_log_of_a_database() {
-    if !installed() {
-        return;
-    }
     let mut server = Postgres::new("host all all 0.0.0.0/0 trust");
     server.self_signed();
     server.start(&["ssl=on"]);
@@ -149,10 +143,8 @@ fn checks_leave_nothing_in_the_log_of_a_database() {
 }
 
 #[test]
+#[ignore = "interop"]
 fn prefer_goes_on_without_tls_where_that_alone_is_allowed() {
-    if !installed() {
-        return;
-    }
     let mut server = Postgres::new("hostnossl postgres all 0.0.0.0/0 trust");
     server.self_signed();
     server.start(&["ssl=on"]);
@@ -169,10 +161,8 @@ fn prefer_goes_on_without_tls_where_that_alone_is_allowed() {
 }
 
 #[test]
+#[ignore = "interop"]
 fn a_pooler_that_is_paused_is_seen_and_databases_of_the_star_are_known() {
-    if !installed() {
-        return;
-    }
     let mut server = Postgres::new("host all all 0.0.0.0/0 trust");
     server.start(&[]);
     let check = |pool: &str| {

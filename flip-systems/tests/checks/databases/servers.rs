@@ -25,17 +25,6 @@ fn programs() -> Option<PathBuf> {
     versions.filter(|version| program(*version).join("postgres").exists()).max().map(program)
 }
 
-/// Returns whether the programs are installed, and prints a line if they are not.
-pub fn installed() -> bool {
-    let there = programs().is_some() && Path::new("/usr/sbin/pgbouncer").exists();
-    if !there {
-        let required = std::env::var_os("FLIP_REQUIRE_ROOT").is_some_and(|value| value == "1");
-        assert!(!required, "FLIP_REQUIRE_ROOT=1, and there is no PostgreSQL or no pgbouncer");
-        eprintln!("SKIPPED: needs PostgreSQL and pgbouncer (apt-get install postgresql pgbouncer)");
-    }
-    there
-}
-
 /// Runs commands in a directory.
 pub fn shell(dir: &Path, commands: &str) {
     let mut command = Command::new("sh");

@@ -38,14 +38,6 @@ where
 
 /// Runs `test` on a thread in a separate, empty network.
 pub fn unshared(test: impl FnOnce() + Send + 'static) {
-    if !rustix::process::geteuid().is_root() {
-        assert!(
-            std::env::var_os("FLIP_REQUIRE_ROOT").is_none_or(|v| v != "1"),
-            "FLIP_REQUIRE_ROOT=1, and this is not root"
-        );
-        eprintln!("SKIPPED: needs root (network namespaces)");
-        return;
-    }
     let thread = std::thread::spawn(move || {
         // SAFETY: unshare concerns the calling thread only, and takes no pointer.
         let result = unsafe { libc::unshare(libc::CLONE_NEWNET) };

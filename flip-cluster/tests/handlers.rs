@@ -129,18 +129,15 @@ async fn items_of_any_type_come_and_go() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_member_names_itself_as_the_owner_of_many_shards() {
+async fn a_member_with_many_items_names_itself_as_the_owner_of_each() {
     let cluster = member(&network(5), 1).seeds([""]).join().await.unwrap();
-    let (starts, mut started) = mpsc::unbounded_channel();
-    let handler = move |lease: Lease<Shard>| {
-        starts.send(*lease.item()).unwrap();
-        async move { lease.revoked().await }
-    };
-    let carts = cluster.shards("carts", 256, handler).await.unwrap();
+    let tenants = cluster.spread("tenants", 0..100, |_: Lease<u32>| pending()).await.unwrap();
+    until(secs(60), "the first are served", || tenants.owner(&99).is_some()).await;
 
-    for _ in 0..256 {
-        let shard = started.recv().await.unwrap();
-        until(secs(1), "the owner is known", || carts.owner(&shard) == Some(cluster.me())).await;
+    // Each comes so soon after the last that the member delays its report.
+    for tenant in 100..105 {
+        tenants.add(tenant).await.unwrap();
+        until(secs(1), "the owner is known", || tenants.owner(&tenant) == Some(cluster.me())).await;
     }
 }
 

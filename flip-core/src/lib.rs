@@ -89,6 +89,10 @@ mod aliases;
 mod base;
 pub mod catalog;
 pub mod config;
+#[doc(hidden)]
+mod interface;
+#[doc(hidden)]
+pub mod internal;
 pub mod io;
 pub mod node;
 #[doc(hidden)]

@@ -30,6 +30,8 @@ FORMAT_VERSIONS = (57,)
 JSON_FLAGS = ("-Zunstable-options", "--output-format=json", "--document-hidden-items", "--cap-lints=allow")
 # What this function returns may get new fields and variants, at any depth.
 MAY_GROW = "flip_core::config::load"
+# A crate's module `internal` serves flip's own crates. It is no API, and neither is what names its types.
+INTERNAL = re.compile(r"(?<![\w:])\w+::internal\b")
 # Traits that the compiler implements and that stable Rust cannot name.
 UNSTABLE_TRAITS = {"Freeze", "UnsafeUnpin", "StructuralPartialEq", "TrivialClone"}
 PRELUDE = {
@@ -529,7 +531,9 @@ class Lister:
 
 
 def list_api(files: Iterable[Path], may_grow: str = MAY_GROW) -> Api:
-    return Lister(Crates(files), may_grow).api()
+    api = Lister(Crates(files), may_grow).api()
+    api.entries = {entry for entry in api.entries if not INTERNAL.search(str(entry))}
+    return api
 
 
 def present_names(present: Api) -> dict[str, str]:

@@ -10,10 +10,12 @@ use std::time::Duration;
 
 use crate::base::coverage::reached;
 use crate::base::event::{Event, Refusal};
+use crate::base::id::{ItemId, ItemRef};
 use crate::base::limits;
 use crate::base::time::Time;
 use crate::config::Config;
-use crate::io::{CheckFault, Command, Input, Output};
+use crate::interface::{Effect, HostState, NodeInput, NodeOutput, StateWrite, StopReason};
+use crate::io::Command;
 use crate::node::channel::admission::OpenedPacket;
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::channel::fragmentation::ReassembledMessage;
@@ -38,85 +40,182 @@ pub(crate) struct NodeParts {
     pub(crate) replica: ReplicaManager,
     /// None in a node whose driver does not store a voter's state. Such a node follows rule R9.
     pub(crate) voters: Option<VoterAgreement>,
+    pub(super) was_asked_to_leave: bool,
 }
 
 impl NodeParts {
-    /// Handles one input completely, as [`Node::handle`](crate::node::Node::handle) says.
-    pub(crate) fn handle(&mut self, input: Input<'_>, now: Time) {
+    /// Handles one input completely.
+    pub(crate) fn handle(&mut self, input: NodeInput<'_>, now: Time) {
+        // It is repeated in each turn, so it must not cost a pass through the parts.
+        if let NodeInput::Host(state) = input {
+            return self.set_host_state(state);
+        }
+
         let late = self.prepare_input(now);
         let Self { base, items, replica, .. } = self;
         match input {
-            Input::Datagram { from, data } => {
+            NodeInput::Timeout => self.run_timers(),
+            NodeInput::Suspended { by } => items.on_suspended(base, by),
+            NodeInput::Leave => self.on_leave(),
+            NodeInput::Command { request, command } => self.on_command(request, &command),
+            NodeInput::Config(config) => {
+                let config = replica.with_resolved_hosts(config);
+                return self.switch_config(config);
+            }
+
+            NodeInput::Datagram { from, data } => {
                 // A refused datagram changes nothing, and must not cost as much as an accepted one.
                 if !self.on_datagram(from, data) && !late {
                     return;
                 }
             }
-            Input::Timeout => self.run_timers(),
-            Input::Unreachable { addr } => {
+            NodeInput::Unreachable { addr } => {
                 let (addr, _) = base.cx.channel.paths.origin(addr);
                 base.members.on_unreachable(&mut base.cx, addr);
             }
-            Input::HookDone { hook, result } => items.on_hook_done(base, hook, result),
-            Input::Observed { item, present } => items.on_observed(base, item, present),
-            Input::Usable { item, trouble } => items.on_usable(base, item, trouble),
-            Input::Preparing { item, runs } => {
-                if let Some(at) = base.cx.find_item(item) {
-                    items.on_preparing(base, at, runs);
-                }
-            }
-            Input::Quiet { item, on } => items.on_no_arp_link(base, item, on),
-            Input::SameMac { item, with } => items.on_same_mac(base, item, with),
-            Input::HostHas { item, found } => items.on_host_item(base, item, found),
-            Input::OwnAddress { present } => items.on_own_address(base, present),
-            Input::Conflict { item, with, give_up } => items.on_conflict(base, item, with, give_up),
-            Input::StreamRequest { conn, data } => self.on_stream_request(conn, data),
-            Input::StreamReply { data } => self.on_stream_reply(data),
-            Input::StreamFailed { to, fault } => base.members.on_stream_failed(&mut base.cx, to, &fault),
-            Input::Leave => {
-                items.leave(base);
-                if let Some(voters) = &mut self.voters {
-                    voters.is_due = true;
-                    if base.cx.config.forget_after.is_none() {
-                        voters.stop_at.get_or_insert(now + limits::HANDOVER_TIMEOUT);
-                    }
-                }
-            }
-            Input::Suspended { by } => items.on_suspended(base, by),
-            Input::Refreshed { id, gone } => items.on_refreshed(base, id, &gone),
-            Input::WitnessAnswered { nonce } => base.members.witness.on_pong(nonce),
-            Input::CheckDone { id, result } => {
-                items.on_check_done(base, id, result.map_err(CheckFault::Failed));
-            }
-            Input::Checked { id, result } => items.on_check_done(base, id, result),
-            Input::Confirmed { item, by, answered } => items.on_confirmed_by(base, item, by, answered),
-            Input::Looked { item, answered } => items.on_probed(base, item, answered),
-            Input::Say { to, topic, data } => base.members.relay(&mut base.cx, to, topic, data),
-            Input::Command { asker, command } => self.on_command(asker, &command),
-            Input::Answered { id, text } => replica.on_program_response(id, text),
-            Input::LookedUp { name, result } => {
+            NodeInput::StreamRequest { conn, data } => self.on_stream_request(conn, data),
+            NodeInput::StreamReply { data } => self.on_stream_reply(data),
+            NodeInput::StreamFailed { to, fault } => base.members.on_stream_failed(&mut base.cx, to, &fault),
+            NodeInput::LookedUp { name, result } => {
                 if let Some(config) = replica.on_lookup_result(base, &name, result) {
                     items.apply_pending_changes(base);
                     self.adopt(config, now);
                 }
             }
-            Input::Stored { id, result } => {
-                if let Some(written) = replica.on_stored(base, id, result) {
-                    if written.apply_now {
-                        self.adopt_due_config();
-                    }
-                    self.replica.replicate_batch(&mut self.base, written);
-                    self.wake_voters();
+
+            NodeInput::CatalogStored { id, result } => self.on_catalog_stored(id, result),
+            NodeInput::VoterStateStored { succeeded } => {
+                if let Some(voters) = &mut self.voters {
+                    voters.on_written(base, succeeded);
                 }
             }
+
+            NodeInput::HookDone { hook, result, delay } => {
+                if let Some(delay) = delay {
+                    items.table.request_delay(hook, delay);
+                }
+                items.on_hook_done(base, hook, result);
+            }
+            NodeInput::Refreshed { id, gone } => items.on_refreshed(base, id, &gone),
+            NodeInput::Checked { id, result } => items.on_check_done(base, id, result),
+            NodeInput::Monitored { item, present } => {
+                if let Some(at) = base.cx.find_item(item) {
+                    items.on_monitored(base, at, present, now);
+                }
+            }
+            NodeInput::Probed { item, answered } => items.on_probed(base, item, answered),
+            NodeInput::WitnessAnswered { nonce } => base.members.witness.on_pong(nonce),
+            NodeInput::QueryAnswered { id, text } => replica.on_program_response(id, text),
+            NodeInput::SendMessage { to, topic, data } => base.members.relay(&mut base.cx, to, topic, data),
+
+            NodeInput::Observed { item, present } => items.on_observed(base, item, present),
+            NodeInput::Usable { item, trouble } => items.on_usable(base, item, trouble),
+            NodeInput::Preparing { item, runs } => {
+                if let Some(at) = base.cx.find_item(item) {
+                    items.on_preparing(base, at, runs);
+                }
+            }
+            NodeInput::CommandFailed { item, why } => {
+                if let Some(at) = base.cx.find_item(item) {
+                    items.on_command_failed(base, at, why, now);
+                }
+            }
+            NodeInput::Quiet { item, on } => items.on_no_arp_link(base, item, on),
+            NodeInput::SameMac { item, with } => items.on_same_mac(base, item, with),
+            NodeInput::HostHas { item, found } => items.on_host_item(base, item, found),
+            NodeInput::Conflict { item, with, give_up } => items.on_conflict(base, item, with, give_up),
+            NodeInput::Confirmed { item, by, answered } => items.on_confirmed_by(base, item, by, answered),
+            NodeInput::OwnAddress { present } => items.on_own_address(base, present),
+            NodeInput::Host(_) => unreachable!("it was handled above"),
         }
+
         self.items.apply_pending_changes(&mut self.base);
         self.settle();
     }
 
-    /// Switches to another config, as [`Node::adopt`](crate::node::Node::adopt) says.
-    pub(crate) fn adopt(&mut self, config: Arc<Config>, now: Time) {
+    /// Returns the next output. What a part has queued for the driver follows the outputs of all parts.
+    pub(crate) fn next_output(&mut self) -> Option<NodeOutput> {
+        match self.base.cx.outputs.pop_front() {
+            Some(NodeOutput::Stopped(StopReason::Left)) => Some(NodeOutput::Stopped(self.leave_reason())),
+            Some(output) => Some(output),
+            None => self.next_queued_output(),
+        }
+    }
+
+    fn next_queued_output(&mut self) -> Option<NodeOutput> {
+        if let Some(name) = self.replica.lookups.queued.pop_front() {
+            return Some(NodeOutput::Lookup { name });
+        }
+        if let Some(bytes) = self.voters.as_mut().and_then(VoterAgreement::take_write) {
+            return Some(StateWrite::VoterState(bytes).into());
+        }
+        if let Some((id, text)) = self.replica.joins.new_queries.pop_front() {
+            return Some(Effect::Query { id, text }.into());
+        }
+        let (id, item) = self.next_monitored_item()?;
+        Some(Effect::Monitor { id, item }.into())
+    }
+
+    /// Returns an item whose `observe` is due, and that is still in the config.
+    pub(super) fn next_monitored_item(&mut self) -> Option<(ItemId, ItemRef)> {
+        while let Some(id) = self.items.table.due_observations.pop_front() {
+            if let Some(item) = self.base.cx.find_item(id) {
+                return Some((id, item));
+            }
+        }
+        None
+    }
+
+    /// Returns why this node has sent its leave message.
+    fn leave_reason(&self) -> StopReason {
+        if self.was_asked_to_leave {
+            StopReason::Left
+        } else if self.replica.is_forgotten() {
+            StopReason::Forgotten
+        } else {
+            StopReason::Removed
+        }
+    }
+
+    pub(super) fn set_host_state(&mut self, state: HostState<'_>) {
+        let LowerLayers { cx, gossip, leases, .. } = &mut self.base;
+        match state {
+            HostState::Fenced(is_fenced) => leases.set_fenced(cx, is_fenced),
+            HostState::LeaseStored(is_stored) => leases.set_persistent(is_stored),
+            HostState::RunningCommands(commands) => leases.commands = commands,
+            HostState::DrainingConnections(draining) => gossip.set_draining_connections(cx, draining),
+        }
+    }
+
+    fn on_leave(&mut self) {
+        self.was_asked_to_leave = true;
+        self.items.leave(&mut self.base);
+
+        if let Some(voters) = &mut self.voters {
+            voters.is_due = true;
+            if self.base.cx.config.forget_after.is_none() {
+                voters.stop_at.get_or_insert(self.base.cx.now + limits::HANDOVER_TIMEOUT);
+            }
+        }
+    }
+
+    fn on_catalog_stored(&mut self, id: u64, result: Result<(), String>) {
+        let Some(written) = self.replica.on_stored(&mut self.base, id, result) else { return };
+        if written.apply_now {
+            self.adopt_due_config();
+        }
+        self.replica.replicate_batch(&mut self.base, written);
+        self.wake_voters();
+    }
+
+    /// Switches to another config while an input is being handled.
+    fn adopt(&mut self, config: Arc<Config>, now: Time) {
         self.prepare_input(now);
+        self.switch_config(config);
+    }
+
+    /// Switches to another config. Only what has changed is touched.
+    fn switch_config(&mut self, config: Arc<Config>) {
         let what = self.replica.set_wanted_config(config);
         self.replica.apply_config(&mut self.base, &mut self.items);
         self.wake_voters();
@@ -143,7 +242,7 @@ impl NodeParts {
     fn settle(&mut self) {
         self.drain_swim();
         self.advance_voters();
-        let Self { base, items, replica, voters } = self;
+        let Self { base, items, replica, voters, .. } = self;
         items.apply_pending_changes(base);
         loop {
             base.members.update_quorum(&mut base.cx);
@@ -531,7 +630,7 @@ impl NodeParts {
                     cx.send_path_report(from);
                 }
             }
-            self.base.cx.outputs.push_back(Output::StreamReply { conn, data: Vec::new() });
+            self.base.cx.emit(NodeOutput::StreamReply { conn, data: Vec::new() });
         } else if let Some((server, message)) = base.members.read_frame(&mut base.cx, &packet) {
             self.on_request(conn, server, message);
         }
@@ -757,15 +856,6 @@ impl NodeParts {
 
 /// The agreement on the voters.
 impl NodeParts {
-    /// Handles the end of a write of the voter's state.
-    pub(crate) fn on_voter_state_written(&mut self, succeeded: bool, now: Time) {
-        self.prepare_input(now);
-        if let Some(voters) = &mut self.voters {
-            voters.on_written(&mut self.base, succeeded);
-        }
-        self.settle();
-    }
-
     fn on_voter_message(&mut self, server: usize, kind: u8, content: &[u8]) {
         if let Some(voters) = &mut self.voters
             && let Some(message) = voters.decode(&self.base.cx.config.servers[server].id, kind, content)
@@ -789,7 +879,7 @@ impl NodeParts {
 
     /// Takes the steps of the agreement that are due, and hands each new set to the other parts.
     fn advance_voters(&mut self) {
-        let Self { base, items, replica, voters } = self;
+        let Self { base, items, replica, voters, .. } = self;
         while let Some(voters) = voters.as_mut().filter(|it| it.is_due || it.due_ceiling(base).is_some()) {
             if let Some(voting) = voters.changed_voting(&base.cx) {
                 items.apply_pending_changes(base);

@@ -15,6 +15,7 @@ use crate::base::id::ItemRef;
 use crate::base::quorum;
 use crate::base::time::Time;
 use crate::config::Config;
+use crate::interface::NodeInput;
 use crate::node::Node;
 use crate::rules::lease::quarantine_duration;
 
@@ -309,7 +310,7 @@ impl SimWorld {
         let local = host.clock.local(now);
         let Some(node) = host.node.as_mut() else { return };
         self.checker.budget = None;
-        node.adopt(std::sync::Arc::new(config), local);
+        node.handle_input(NodeInput::Config(std::sync::Arc::new(config)), local);
     }
 
     /// Notes that a daemon has started with the newest config from its file.

@@ -14,8 +14,10 @@ use crate::base::event::Event;
 use crate::base::limits::DUPLICATE_ID_WINDOW;
 use crate::base::time::Time;
 use crate::config::Config;
-use crate::io::{HookAction, Input, Output};
-use crate::node::{Node, Start};
+use crate::interface::{Effect, NodeInput, NodeOutput, StopReason};
+use crate::io::HookAction;
+use crate::node::Node;
+use crate::node::setup::{HostSetup, NodeSetup, Protocol};
 use crate::rules::lease::{max_requested_lease, quarantine_duration};
 
 /// How long it may take until it is refused, if it reaches a server that knows the first one: its
@@ -81,8 +83,18 @@ impl SimWorld {
         let mut config = Config { me: server, ..(*first.config).clone() };
         config.servers[server].addr = addr;
         let generation = first.stored.unwrap_or(1) + self.rng.random_range(0..1_000);
-        let start = Start { generation, seed, keys: first.keys.clone() };
-        let mut node = Box::new(Node::new(config.into(), start, here.clock.local(self.now)));
+        let setup = NodeSetup {
+            config: config.into(),
+            seed,
+            generation,
+            protocol: Protocol::FixedConfig,
+            keys: first.keys.clone(),
+            flags: None,
+            longest_lease: None,
+            host: HostSetup { is_fenced: false, ..HostSetup::in_process() },
+            is_federation: false,
+        };
+        let mut node = Box::new(Node::restore(setup, here.clock.local(self.now)));
         let was_first_known = first.node.as_ref().is_some_and(|node| node.parts.base.members.ever_had_quorum);
         if first.next_release {
             node.speak_next_version();
@@ -110,7 +122,7 @@ impl SimWorld {
             heard,
         });
         self.queue.push(self.now + REFUSAL_TIMEOUT, WorldEvent::JudgeSecond(number));
-        self.feed_second(number, Input::Timeout);
+        self.feed_second(number, NodeInput::Timeout);
     }
 
     /// Ends all second daemons.
@@ -142,7 +154,7 @@ impl SimWorld {
 
     pub(super) fn arrive_at_second(&mut self, from: usize, to: usize, data: &[u8]) {
         let from = self.addr_of(from);
-        self.feed_second(to - self.hosts.len(), Input::Datagram { from, data });
+        self.feed_second(to - self.hosts.len(), NodeInput::Datagram { from, data });
     }
 
     /// Notes that a host has received from a second daemon. An attacker does not count as one.
@@ -186,11 +198,11 @@ impl SimWorld {
         let local = self.hosts[second.host].clock.local(self.now);
         let due = second.node.as_ref().and_then(|node| node.poll_timeout());
         if due.is_some_and(|due| due <= local) {
-            self.feed_second(number, Input::Timeout);
+            self.feed_second(number, NodeInput::Timeout);
         }
     }
 
-    fn feed_second(&mut self, number: usize, input: Input<'_>) {
+    fn feed_second(&mut self, number: usize, input: NodeInput<'_>) {
         let SimDuplicateDaemon { host, server, since, .. } = self.seconds[number];
         let here = &self.hosts[host];
         let gone = !here.powered || here.asleep.is_some() || self.hosts[server].node.is_none();
@@ -201,8 +213,8 @@ impl SimWorld {
         }
         let local = here.clock.local(self.now);
         let Some(node) = self.seconds[number].node.as_mut() else { return };
-        node.handle(input, local);
-        while let Some(output) = self.seconds[number].node.as_mut().and_then(|node| node.poll_output()) {
+        node.handle_input(input, local);
+        while let Some(output) = self.seconds[number].node.as_mut().and_then(|node| node.next_output()) {
             self.carry_out_of_second(number, output);
         }
         let due = self.seconds[number].node.as_ref().and_then(|node| node.poll_timeout());
@@ -212,27 +224,27 @@ impl SimWorld {
         }
     }
 
-    fn carry_out_of_second(&mut self, number: usize, output: Output) {
+    fn carry_out_of_second(&mut self, number: usize, output: NodeOutput) {
         let server = self.seconds[number].server;
         match output {
-            Output::Datagram { to, data } => {
+            NodeOutput::Datagram { to, data } => {
                 self.trace.bytes(&data);
                 if let Some(to) = self.by_addr.get(&to).copied() {
                     self.transmit(self.hosts.len() + number, to, data);
                 }
             }
-            Output::Hook(call) if call.action == HookAction::Alive => {
+            NodeOutput::Effect(Effect::Hook(call)) if call.action == HookAction::Alive => {
                 (0..self.hosts.len()).for_each(|host| self.note_acceptance(host, number));
                 // If no server is in reach, nobody can tell it of the first one.
                 if self.is_told(number) {
                     self.broken("A4", format!("a second daemon takes {:?} as n{server}", call.item));
                 }
             }
-            Output::Event(event @ Event::DuplicateId { .. }) => {
+            NodeOutput::Effect(Effect::Event(event @ Event::DuplicateId { .. })) => {
                 self.note(None, || format!("the second daemon of n{server}: {event:?}"));
                 self.seconds[number].reported = true;
             }
-            Output::Refused { other } => {
+            NodeOutput::Stopped(StopReason::Duplicate(other)) => {
                 self.note(None, || format!("the second daemon of n{server} is refused: {other} has its id"));
                 let (named, first) = (other, self.hosts[server].config.my().addr);
                 // Another second daemon may have been found in the place of the first one (X8).
@@ -246,7 +258,13 @@ impl SimWorld {
                 self.seconds[number].node = None;
             }
             // Its disk, its streams and its witness do not matter, and it holds nothing to refresh.
-            _ => {}
+            NodeOutput::Stream { .. }
+            | NodeOutput::StreamReply { .. }
+            | NodeOutput::Lookup { .. }
+            | NodeOutput::Store(_)
+            | NodeOutput::Effect(_)
+            | NodeOutput::Response { .. }
+            | NodeOutput::Stopped(_) => {}
         }
     }
 

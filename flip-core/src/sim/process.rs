@@ -9,8 +9,11 @@ use super::fault::DiskAfterCrash;
 use super::host::KernelAddress;
 use super::world::SimWorld;
 use super::world_event::{DatagramOrigin, QueuedInput, WorldEvent};
+use crate::base::id::ItemRef;
 use crate::base::time::Time;
-use crate::io::{Input, Output, StreamFault};
+use crate::interface::{Effect, FailureKind, NodeInput, NodeOutput, StateWrite, StopReason};
+use crate::io::{CheckFault, StreamFault};
+use crate::node::setup::{HostSetup, NodeSetup};
 use crate::node::{Node, Start};
 use crate::wire::join::JOIN_MAGIC;
 use crate::wire::seal::{NEXT_WIRE_VERSION, WIRE_VERSION};
@@ -59,44 +62,35 @@ impl SimWorld {
         self.read_file(index);
         let read = self.open_catalog(index);
         self.forget_names(index);
+        self.checker.started(index, self.now);
+        self.note(Some(index), || format!("starts as generation {generation}"));
+        let leftovers = self.find_leftovers(index);
+
         let host = &mut self.hosts[index];
-        let local = host.clock.local(self.now);
-        let keys = host.keys.clone();
-        let mut node = Box::new(Node::new(host.config.clone(), Start { generation, seed, keys }, local));
-        if let Some(lease) = host.promised {
-            node.set_longest_lease(lease);
-        }
-        if let Some(marks) = &host.marks {
-            node.set_flags(marks);
-        }
-        node.set_fenced(host.fenced);
-        Self::hand_catalog(&mut node, read);
-        super::voter_state::hand_voter_state(&mut node, &host.voter_state);
+        let setup = NodeSetup {
+            config: host.config.clone(),
+            seed,
+            generation,
+            protocol: super::voter_state::protocol(read, &host.voter_state),
+            keys: host.keys.clone(),
+            flags: host.marks.clone(),
+            longest_lease: host.promised,
+            host: HostSetup {
+                is_fenced: host.fenced,
+                leftovers,
+                has_leftover_commands: false,
+                retained_privileges: None,
+            },
+            is_federation: false,
+        };
+        let mut node = Box::new(Node::restore(setup, host.clock.local(self.now)));
         host.speaks = WIRE_VERSION;
         if host.next_release {
             node.speak_next_version();
             host.speaks = NEXT_WIRE_VERSION;
         }
         host.node = Some(node);
-        self.checker.started(index, self.now);
-        self.note(Some(index), || format!("starts as generation {generation}"));
-        let mut leftovers = Vec::new();
-        for item in 0..self.things.len() {
-            if self.hosts[index].addresses[item].is_some() {
-                let Some(at) = self.place_at(index, item) else {
-                    // An address that no config names is removed when the systems are opened. If a
-                    // program left something, it is up to the person who edits the config of a
-                    // stopped daemon.
-                    self.remove(index, item);
-                    continue;
-                };
-                self.checker.leftover(index, item);
-                leftovers.push(at);
-            }
-        }
-        if let Some(node) = &mut self.hosts[index].node {
-            node.leftovers(&leftovers, local);
-        }
+
         self.check_host_addresses(index);
         if !self.hosts[index].interface && self.hosts[index].interface_told {
             for item in 0..self.things.len() {
@@ -106,6 +100,26 @@ impl SimWorld {
             }
         }
         true
+    }
+
+    /// Returns the items that a starting daemon finds on its host.
+    fn find_leftovers(&mut self, index: usize) -> Vec<ItemRef> {
+        let mut leftovers = Vec::new();
+        for item in 0..self.things.len() {
+            if self.hosts[index].addresses[item].is_none() {
+                continue;
+            }
+            let Some(at) = self.place_at(index, item) else {
+                // An address that no config names is removed when the systems are opened. If a
+                // program left something, it is up to the person who edits the config of a
+                // stopped daemon.
+                self.remove(index, item);
+                continue;
+            };
+            self.checker.leftover(index, item);
+            leftovers.push(at);
+        }
+        leftovers
     }
 
     /// Kills a daemon, and leaves its disk in the given state.
@@ -250,20 +264,18 @@ impl SimWorld {
                 self.step(index, doing);
                 continue;
             }
-            let output = host.node.as_mut().and_then(|node| node.poll_output());
+            let output = host.node.as_mut().and_then(|node| node.next_output());
             if let Some(output) = output {
                 self.carry_out(index, output);
                 continue;
             }
-            self.look_up(index);
-            self.store_voter_state(index);
             let host = &mut self.hosts[index];
             if let Some((id, gone)) = host.refreshed.pop_front() {
-                self.feed(index, Input::Refreshed { id, gone });
+                self.feed(index, NodeInput::Refreshed { id, gone });
                 continue;
             }
             if let Some(by) = host.slept.take() {
-                self.feed(index, Input::Suspended { by });
+                self.feed(index, NodeInput::Suspended { by });
                 continue;
             }
             if let Some((_, asker, run_id)) = self.unanswered.take_if(|(to, ..)| *to == index) {
@@ -288,10 +300,10 @@ impl SimWorld {
 
     fn take(&mut self, index: usize, mail: QueuedInput) {
         match mail {
-            QueuedInput::Tick => self.feed(index, Input::Timeout),
+            QueuedInput::Tick => self.feed(index, NodeInput::Timeout),
             QueuedInput::LookedUp { name, result } => self.looked_up(index, name, result),
             QueuedInput::Datagram { from, data, kind } => self.take_datagram(index, from, &data, kind),
-            QueuedInput::Unreachable { addr } => self.feed(index, Input::Unreachable { addr }),
+            QueuedInput::Unreachable { addr } => self.feed(index, NodeInput::Unreachable { addr }),
             QueuedInput::Request { from, from_run_id, data } => {
                 // Where no datagram passes, they come by stream.
                 let passes =
@@ -302,47 +314,52 @@ impl SimWorld {
                 self.connection.0 += 1;
                 self.connection.1 = Some((from, from_run_id));
                 let conn = self.connection.0;
-                self.feed(index, Input::StreamRequest { conn, data: &data });
+                self.feed(index, NodeInput::StreamRequest { conn, data: &data });
                 self.unanswered = Some((index, from, from_run_id));
             }
             QueuedInput::Reply { from, data } => {
                 if !is_from_outside(&data) && !self.network.is_cut(from, index) {
                     self.heard(index, from);
                 }
-                self.feed(index, Input::StreamReply { data: &data });
+                self.feed(index, NodeInput::StreamReply { data: &data });
             }
             QueuedInput::StreamFailed { to, fault } => {
                 let to = self.addr_of(to);
-                self.feed(index, Input::StreamFailed { to, fault });
+                self.feed(index, NodeInput::StreamFailed { to, fault });
             }
             QueuedInput::HookCall(call) => self.begin_alive(index, call),
             QueuedInput::HookDone { item, id, result } => {
                 if self.hosts[index].hooks[item].is_some_and(|hook| hook.id == id) {
                     self.hosts[index].hooks[item] = None;
                     let result = result.map_err(str::to_owned);
-                    self.feed(index, Input::HookDone { hook: id, result });
+                    self.feed(index, NodeInput::HookDone { hook: id, result, delay: None });
                 }
             }
             QueuedInput::HookEnded { item, ended, id } => {
                 if self.hosts[index].hooks[item].is_some_and(|hook| hook.id == ended) {
                     self.hosts[index].hooks[item] = None;
-                    self.feed(index, Input::HookDone { hook: id, result: Err("ended early".to_owned()) });
+                    self.feed(
+                        index,
+                        NodeInput::HookDone { hook: id, result: Err("ended early".to_owned()), delay: None },
+                    );
                 }
             }
             QueuedInput::HookEnds { call, mode } => self.hook_ends(index, &call, mode),
-            QueuedInput::PostDone { id } => self.feed(index, Input::HookDone { hook: id, result: Ok(()) }),
+            QueuedInput::PostDone { id } => {
+                self.feed(index, NodeInput::HookDone { hook: id, result: Ok(()), delay: None })
+            }
             QueuedInput::Observed { item, present } => {
                 // The driver checks again before it reports.
                 if self.hosts[index].addresses[item].is_some() == present
                     && let Some(item) = self.place_at(index, item)
                 {
-                    self.feed(index, Input::Observed { item, present });
+                    self.feed(index, NodeInput::Observed { item, present });
                 }
             }
             QueuedInput::Usable { item, well } => {
                 let trouble = (!well).then(|| "no interface".to_owned());
                 if let Some(item) = self.place_at(index, item) {
-                    self.feed(index, Input::Usable { item, trouble });
+                    self.feed(index, NodeInput::Usable { item, trouble });
                 }
             }
             QueuedInput::HostHas { item, has } => {
@@ -352,30 +369,35 @@ impl SimWorld {
                 }
                 if let Some(item) = self.place_at(index, item) {
                     let found = has.then(|| "by itself".to_owned());
-                    self.feed(index, Input::HostHas { item, found });
+                    self.feed(index, NodeInput::HostHas { item, found });
                 }
             }
-            QueuedInput::OwnAddress { present } => self.feed(index, Input::OwnAddress { present }),
+            QueuedInput::Monitored { id } => {
+                let item = self.things.iter().position(|thing| thing.id == id);
+                let present = item.map(|item| self.hosts[index].addresses[item].is_some());
+                self.feed(index, NodeInput::Monitored { item: id, present });
+            }
+            QueuedInput::OwnAddress { present } => self.feed(index, NodeInput::OwnAddress { present }),
             QueuedInput::Looked { item } => self.finish_arp_probe(index, item),
-            QueuedInput::Witness { nonce } => self.feed(index, Input::WitnessAnswered { nonce }),
+            QueuedInput::Witness { nonce } => self.feed(index, NodeInput::WitnessAnswered { nonce }),
             QueuedInput::CheckDone { id, healthy } => {
                 self.check_result(index, id, healthy);
-                let result = if healthy { Ok(()) } else { Err("it is not well".to_owned()) };
-                self.feed(index, Input::CheckDone { id, result });
+                let result = if healthy { Ok(()) } else { Err(CheckFault::Failed("it is not well".into())) };
+                self.feed(index, NodeInput::Checked { id, result });
             }
             QueuedInput::Command { asker, command } => {
                 self.given(asker);
-                self.feed(index, Input::Command { asker, command });
+                self.feed(index, NodeInput::Command { request: asker, command });
             }
             QueuedInput::Stored { id, result } => {
                 let result = result.map_err(str::to_owned);
-                self.feed(index, Input::Stored { id, result });
+                self.feed(index, NodeInput::CatalogStored { id, result });
             }
             QueuedInput::VoterStateWritten { succeeded } => self.on_voter_state_written(index, succeeded),
             QueuedInput::Adopt { count } => self.adopt(index, count),
             QueuedInput::Leave => {
                 self.hosts[index].leaving = true;
-                self.feed(index, Input::Leave);
+                self.feed(index, NodeInput::Leave);
             }
         }
     }
@@ -403,14 +425,14 @@ impl SimWorld {
         let addr = self.addr_of(from);
         if from >= self.hosts.len() && kind == DatagramOrigin::Genuine {
             self.heard_second(index, from);
-            self.feed(index, Input::Datagram { from: addr, data });
+            self.feed(index, NodeInput::Datagram { from: addr, data });
             return;
         }
         if kind == DatagramOrigin::Genuine {
             self.heard(index, from);
             self.check_version(index, from, data);
             let run_ids = (self.hosts[from].run_id, self.hosts[index].run_id);
-            self.feed(index, Input::Datagram { from: addr, data });
+            self.feed(index, NodeInput::Datagram { from: addr, data });
             // A datagram that was refused, because its session was not proven yet, does not count
             // as seen: a copy of it is accepted as the first.
             if let Some(recorded) = self.recorded.get_mut(index)
@@ -429,11 +451,11 @@ impl SimWorld {
         let local = host.clock.local(self.now);
         let Some(node) = host.node.as_ref() else { return };
         if node.poll_timeout().is_some_and(|due| due <= local) {
-            self.feed(index, Input::Datagram { from: addr, data });
+            self.feed(index, NodeInput::Datagram { from: addr, data });
             return;
         }
         host.believes.get_or_insert_with(|| node.parts.fingerprint());
-        self.give(index, Input::Datagram { from: addr, data });
+        self.give(index, NodeInput::Datagram { from: addr, data });
         // Until the next input, no more bytes may leave than came in.
         self.checker.budget = Some((index, data.len()));
     }
@@ -448,29 +470,29 @@ impl SimWorld {
         }
     }
 
-    pub(super) fn feed(&mut self, index: usize, input: Input<'_>) {
+    pub(super) fn feed(&mut self, index: usize, input: NodeInput<'_>) {
         self.judge_attack(index);
         self.give(index, input);
     }
 
-    fn give(&mut self, index: usize, input: Input<'_>) {
+    fn give(&mut self, index: usize, input: NodeInput<'_>) {
         let now = self.now;
         let host = &mut self.hosts[index];
         let local = host.clock.local(now);
         let Some(node) = host.node.as_mut() else { return };
         self.checker.budget = None;
         host.fed = now;
-        node.handle(input, local);
+        node.handle_input(input, local);
         if !host.each.is_zero() {
             host.busy_until = now + host.each;
         }
     }
 
-    fn carry_out(&mut self, index: usize, output: Output) {
+    fn carry_out(&mut self, index: usize, output: NodeOutput) {
         self.trace.word(self.now.as_nanos());
         self.trace.word(index as u64);
         match output {
-            Output::Datagram { to, data } => {
+            NodeOutput::Datagram { to, data } => {
                 self.trace.bytes(&data);
                 if let Some(what) = self.checker.sent(index, data.len()) {
                     self.broken("P10", what);
@@ -480,37 +502,54 @@ impl SimWorld {
                     None => self.transmit_to_second(index, to, data),
                 }
             }
-            Output::Hook(call) => {
-                self.trace.debug(&call);
-                self.begin_hook(index, call);
-            }
-            Output::Hush { item } => {
-                if let Some(item) = self.item_at(index, item) {
-                    self.hosts[index].bursts[item] = None;
+            NodeOutput::Stream { to, data } => {
+                self.trace.bytes(&data);
+                let Some(to) = self.by_addr.get(&to).copied() else { return };
+                let there = &self.hosts[to];
+                let from_run_id = self.hosts[index].run_id;
+                if there.powered && there.asleep.is_none() && self.connects(index, to, &data) {
+                    let at = self.now + self.stream_latency(&data) * 2;
+                    self.queue.push(at, WorldEvent::Request { from: index, from_run_id, to, data });
+                } else {
+                    let refused = self.network.refuses_streams(index, to);
+                    let fault = StreamFault::Unreachable("no connection".to_owned());
+                    self.stream_fails(index, from_run_id, to, fault, refused);
                 }
             }
-            Output::Post(call) => {
-                self.trace.debug(&call);
-                super::reached!("hook: post");
-                self.note(Some(index), || format!("post hook of system {}: {:?}", call.system, call.changes));
-                self.check_post(index, &call);
-                let run_id = self.hosts[index].run_id;
-                let at = self.now + Duration::from_millis(2);
-                let mail = QueuedInput::PostDone { id: call.id };
-                self.queue.push(at, WorldEvent::Mail { host: index, run_id, mail });
-            }
-            Output::Event(event) => {
-                self.trace.debug(&event);
-                self.note(Some(index), || format!("{event:?}"));
-                self.event(index, &event);
-            }
-            Output::Look { item } => self.start_arp_probe(index, item),
-            Output::StoreLease(lease) => {
-                if !self.hosts[index].disk_full {
-                    self.hosts[index].promised = Some(lease);
+            NodeOutput::StreamReply { conn, data } => {
+                self.trace.bytes(&data);
+                self.unanswered = None;
+                if let (id, Some((asker, run_id))) = self.connection
+                    && id == conn
+                    && self.connects(index, asker, &data)
+                {
+                    let at = self.now + self.stream_latency(&data);
+                    let mail = QueuedInput::Reply { from: index, data };
+                    self.queue.push(at, WorldEvent::Mail { host: asker, run_id, mail });
                 }
             }
-            Output::StoreGeneration(generation) => {
+            NodeOutput::Lookup { name } => self.look_up(index, name),
+            NodeOutput::Store(write) => self.store(index, write),
+            NodeOutput::Effect(effect) => self.apply_effect(index, effect),
+            NodeOutput::Response { request, result } => {
+                self.note(Some(index), || format!("answers asker {request}: {result:?}"));
+                match result {
+                    Err(failure) if failure.kind == FailureKind::Late => self.answered_late(index, request),
+                    result => self.answered(index, request, &result),
+                }
+            }
+            NodeOutput::Stopped(StopReason::Left | StopReason::Removed | StopReason::Forgotten) => {
+                self.note(Some(index), || "has left".into());
+                self.ended(index);
+                self.hosts[index].left = true;
+            }
+            NodeOutput::Stopped(StopReason::Duplicate(other)) => self.refuse_first(index, other),
+        }
+    }
+
+    fn store(&mut self, index: usize, write: StateWrite) {
+        match write {
+            StateWrite::Generation(generation) => {
                 if self.hosts[index].disk_full {
                     super::reached!("world: a generation could not be stored");
                     self.note(Some(index), || "cannot store its generation, and runs on".into());
@@ -525,47 +564,57 @@ impl SimWorld {
                 host.stored_before = host.stored;
                 host.stored = Some(generation);
             }
-            Output::Stream { to, data } => {
-                self.trace.bytes(&data);
-                let Some(to) = self.by_addr.get(&to).copied() else { return };
-                let there = &self.hosts[to];
-                let from_run_id = self.hosts[index].run_id;
-                if there.powered && there.asleep.is_none() && self.connects(index, to, &data) {
-                    let at = self.now + self.stream_latency(&data) * 2;
-                    self.queue.push(at, WorldEvent::Request { from: index, from_run_id, to, data });
-                } else {
-                    let refused = self.network.refuses_streams(index, to);
-                    let fault = StreamFault::Unreachable("no connection".to_owned());
-                    self.stream_fails(index, from_run_id, to, fault, refused);
+            StateWrite::LongestLease(lease) => {
+                if !self.hosts[index].disk_full {
+                    self.hosts[index].promised = Some(lease);
                 }
             }
-            Output::StreamReply { conn, data } => {
-                self.trace.bytes(&data);
-                self.unanswered = None;
-                if let (id, Some((asker, run_id))) = self.connection
-                    && id == conn
-                    && self.connects(index, asker, &data)
-                {
-                    let at = self.now + self.stream_latency(&data);
-                    let mail = QueuedInput::Reply { from: index, data };
-                    self.queue.push(at, WorldEvent::Mail { host: asker, run_id, mail });
-                }
-            }
-            Output::Left => {
-                self.note(Some(index), || "has left".into());
-                self.ended(index);
-                self.hosts[index].left = true;
-            }
-            Output::StoreCatalog { id, bytes, whole } => self.store_catalog(index, id, bytes, whole),
-            Output::StoreKeys(keys) => self.hosts[index].keys = Some(keys),
-            Output::StoreMarks(marks) => {
+            StateWrite::Keys(keys) => self.hosts[index].keys = Some(keys),
+            StateWrite::Flags(marks) => {
                 if !self.hosts[index].disk_full {
                     self.hosts[index].marks = Some(marks);
                 }
             }
-            Output::Cancel { hook } => self.cancel(index, hook),
-            Output::Refresh(call) => self.begin_refresh(index, call),
-            Output::PingWitness { nonce } => {
+            StateWrite::Catalog { id, bytes, whole } => self.store_catalog(index, id, bytes, whole),
+            StateWrite::VoterState(bytes) => self.store_voter_state(index, bytes),
+        }
+    }
+
+    fn apply_effect(&mut self, index: usize, effect: Effect) {
+        match effect {
+            Effect::Config(config) => {
+                self.hosts[index].config = config;
+                self.report_host_addresses(index);
+            }
+            Effect::Event(event) => {
+                self.trace.debug(&event);
+                self.note(Some(index), || format!("{event:?}"));
+                self.event(index, &event);
+            }
+            Effect::Hook(call) => {
+                self.trace.debug(&call);
+                self.begin_hook(index, call);
+            }
+            Effect::Post(call) => {
+                self.trace.debug(&call);
+                super::reached!("hook: post");
+                self.note(Some(index), || format!("post hook of system {}: {:?}", call.system, call.changes));
+                self.check_post(index, &call);
+                let run_id = self.hosts[index].run_id;
+                let at = self.now + Duration::from_millis(2);
+                let mail = QueuedInput::PostDone { id: call.id };
+                self.queue.push(at, WorldEvent::Mail { host: index, run_id, mail });
+            }
+            Effect::Cancel { hook } => self.cancel(index, hook),
+            Effect::Refresh(call) => self.begin_refresh(index, call),
+            Effect::Check(call) => self.begin_check(index, call),
+            Effect::StopAnnouncing { item } => {
+                if let Some(item) = self.item_at(index, item) {
+                    self.hosts[index].bursts[item] = None;
+                }
+            }
+            Effect::Probe { item } => self.start_arp_probe(index, item),
+            Effect::PingWitness { nonce } => {
                 // The gateway answers every host that is not cut off from all others.
                 let open = |other| !self.network.is_cut(index, other) && !self.network.is_cut(other, index);
                 if self.hosts[index].unwitnessed > 0 {
@@ -580,21 +629,10 @@ impl SimWorld {
             }
             // No system in the simulator reads messages, so the data only becomes part of the
             // trace.
-            Output::Heard { data, .. } => self.trace.bytes(&data),
-            Output::Check(call) => self.begin_check(index, call),
-            Output::Config(config) => {
-                self.hosts[index].config = config;
-                self.report_host_addresses(index);
-            }
-            Output::Done { asker, result } => {
-                self.note(Some(index), || format!("answers asker {asker}: {result:?}"));
-                self.answered(index, asker, &result);
-            }
-            Output::Late { asker, how_far } => {
-                self.note(Some(index), || format!("answers asker {asker} late: {how_far}"));
-                self.answered_late(index, asker);
-            }
-            Output::Refused { other } => self.refuse_first(index, other),
+            Effect::Message { data, .. } => self.trace.bytes(&data),
+            Effect::Monitor { id, .. } => self.hosts[index].inbox.push_back(QueuedInput::Monitored { id }),
+            // No simulated program answers queries.
+            Effect::Query { .. } => {}
         }
     }
 

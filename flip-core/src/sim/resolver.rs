@@ -12,7 +12,7 @@ use super::plan::SimCase;
 use super::world::SimWorld;
 use super::world_event::{QueuedInput, WorldEvent};
 use crate::config::{Config, ResolvedHosts};
-use crate::io::Input;
+use crate::interface::NodeInput;
 
 /// The last answers that each host found.
 pub(super) struct SimResolver {
@@ -72,26 +72,24 @@ impl SimWorld {
         self.hosts[index].config = Arc::new(config);
     }
 
-    /// Begins the lookups that a daemon wants.
-    pub(super) fn look_up(&mut self, index: usize) {
+    /// Begins a lookup for a daemon.
+    pub(super) fn look_up(&mut self, index: usize, name: String) {
         let Some(names) = &mut self.names else { return };
-        let host = &mut self.hosts[index];
-        while let Some(name) = host.node.as_mut().and_then(|node| node.poll_lookup()) {
-            let fails = names.fail && names.rng.random_bool(0.3);
-            let longest = if names.fail { 5_000 } else { 50 };
-            let at = self.now + Duration::from_millis(names.rng.random_range(1..=longest));
-            let found = self.by_addr.iter().find(|(_, host)| self::name(**host) == name);
-            let found = found.filter(|_| !fails).map(|(addr, _)| vec![addr.ip()]);
-            let mail = QueuedInput::LookedUp { name, result: found.ok_or_else(|| "no answer".to_owned()) };
-            self.queue.push(at, WorldEvent::Mail { host: index, run_id: host.run_id, mail });
-        }
+        let fails = names.fail && names.rng.random_bool(0.3);
+        let longest = if names.fail { 5_000 } else { 50 };
+        let at = self.now + Duration::from_millis(names.rng.random_range(1..=longest));
+
+        let found = self.by_addr.iter().find(|(_, host)| self::name(**host) == name);
+        let found = found.filter(|_| !fails).map(|(addr, _)| vec![addr.ip()]);
+        let mail = QueuedInput::LookedUp { name, result: found.ok_or_else(|| "no answer".to_owned()) };
+        self.queue.push(at, WorldEvent::Mail { host: index, run_id: self.hosts[index].run_id, mail });
     }
 
     pub(super) fn looked_up(&mut self, index: usize, name: String, result: Result<Vec<IpAddr>, String>) {
         if let (Some(names), Ok(found)) = (&mut self.names, &result) {
             names.known[index].set(&name, found.clone());
         }
-        self.feed(index, Input::LookedUp { name, result });
+        self.feed(index, NodeInput::LookedUp { name, result });
     }
 }
 

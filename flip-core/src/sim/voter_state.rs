@@ -7,8 +7,10 @@ use super::world::SimWorld;
 use super::world_event::QueuedInput;
 use crate::base::quorum::majority;
 use crate::base::voter_set::Voter;
+use crate::catalog::{Catalog, LocalSettings};
 use crate::config::{IsolationPolicy, SystemKind};
-use crate::node::Node;
+use crate::interface::NodeInput;
+use crate::node::setup::Protocol;
 use crate::wire::stored::StoredVoterState;
 
 static USES_AGREEMENT: AtomicBool = AtomicBool::new(false);
@@ -19,10 +21,14 @@ pub fn use_agreement() {
     USES_AGREEMENT.store(true, Ordering::Relaxed);
 }
 
-/// Gives a node the state from its disk.
-pub(super) fn hand_voter_state(node: &mut Node, stored: &StoredVoterState) {
-    if USES_AGREEMENT.load(Ordering::Relaxed) && node.catalog().is_some() {
-        node.set_voter_state(stored);
+/// Returns the protocol of a daemon that has read this catalog, if any.
+pub(super) fn protocol(catalog: Option<(Catalog, LocalSettings)>, stored: &StoredVoterState) -> Protocol {
+    match catalog {
+        Some((catalog, local)) if USES_AGREEMENT.load(Ordering::Relaxed) => {
+            Protocol::Agreement { catalog, local, voter_state: stored.clone() }
+        }
+        Some((catalog, local)) => Protocol::Legacy { catalog, local },
+        None => Protocol::FixedConfig,
     }
 }
 
@@ -49,11 +55,10 @@ impl SimWorld {
         })
     }
 
-    /// Writes a daemon's state if it has changed. The daemon learns of the result after the inputs that
+    /// Writes a daemon's state. The daemon learns of the result after the inputs that
     /// wait for it.
-    pub(super) fn store_voter_state(&mut self, index: usize) {
+    pub(super) fn store_voter_state(&mut self, index: usize, bytes: Vec<u8>) {
         let host = &mut self.hosts[index];
-        let Some(bytes) = host.node.as_mut().and_then(|node| node.poll_voter_state()) else { return };
         if !host.disk_full {
             host.voter_state = StoredVoterState::Written(bytes);
         }
@@ -65,7 +70,7 @@ impl SimWorld {
         self.checker.budget = None;
         let host = &mut self.hosts[index];
         if let Some(node) = &mut host.node {
-            node.voter_state_written(succeeded, host.clock.local(self.now));
+            node.handle_input(NodeInput::VoterStateStored { succeeded }, host.clock.local(self.now));
         }
     }
 }

@@ -138,6 +138,10 @@ pub(super) enum QueuedInput {
         item: usize,
         has: bool,
     },
+    /// The `observe` of an item looks at the host.
+    Monitored {
+        id: crate::base::id::ItemId,
+    },
     /// The address from which the daemon sends is there, or not.
     OwnAddress {
         present: bool,

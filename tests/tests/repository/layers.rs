@@ -22,7 +22,19 @@ const FOLDERS: [Folder; 10] = [
     Folder {
         package: "flip-core",
         path: &[],
-        layers: &["base", "config", "placement", "catalog", "wire", "io", "rules", "report", "node", "sim"],
+        layers: &[
+            "base",
+            "config",
+            "placement",
+            "catalog",
+            "wire",
+            "io",
+            "interface",
+            "rules",
+            "report",
+            "node",
+            "sim",
+        ],
     },
     Folder {
         package: "flip-core",
@@ -84,7 +96,8 @@ const FOLDERS: [Folder; 10] = [
     },
 ];
 /// Modules that stand above all layers of their folder, or that only tests compile.
-const UNLAYERED: [&str; 6] = ["lib", "main", "mod", "aliases", "inspect", "testing"];
+const UNLAYERED: [&str; 9] =
+    ["lib", "main", "mod", "aliases", "internal", "released", "setup", "inspect", "testing"];
 
 #[test]
 fn modules_import_only_lower_layers() {

@@ -15,7 +15,7 @@ use crate::base::limits;
 use crate::base::time::Time;
 use crate::config::index_map::IndexMap;
 use crate::config::{Config, IsolationPolicy, ReleaseMechanism};
-use crate::io::Output;
+use crate::interface::{CommandFailure, Effect, NodeOutput};
 use crate::node::channel::Channel;
 use crate::node::channel::history::OperatorHistory;
 use crate::node::channel::paths::PATH_REPORT_INTERVAL;
@@ -108,9 +108,14 @@ impl Ctx {
         (0..self.config.servers.len()).filter(move |server| *server != me)
     }
 
+    /// Queues an output for the driver.
+    pub(crate) fn emit(&mut self, output: impl Into<NodeOutput>) {
+        self.outputs.push_back(output.into());
+    }
+
     /// Reports an event.
     pub(crate) fn event(&mut self, event: Event) {
-        self.outputs.push_back(Output::Event(event));
+        self.emit(Effect::Event(event));
     }
 
     /// Returns the item with this id.
@@ -119,8 +124,8 @@ impl Ctx {
     }
 
     /// Answers a command. Each command gets one answer.
-    pub(crate) fn complete_command(&mut self, asker: u64, result: Result<String, String>) {
-        self.outputs.push_back(Output::Done { asker, result });
+    pub(crate) fn complete_command(&mut self, request: u64, result: Result<String, String>) {
+        self.emit(NodeOutput::Response { request, result: result.map_err(CommandFailure::from) });
     }
 
     pub(crate) fn has_health_check(&self, at: ItemRef) -> bool {
@@ -241,7 +246,7 @@ pub(crate) struct Ctx {
     pub(crate) content_hash_of_a7e94e9: u64,
     pub(crate) rng: StdRng,
     pub(crate) timers: Timers<NodeTimer>,
-    pub(crate) outputs: VecDeque<Output>,
+    pub(crate) outputs: VecDeque<NodeOutput>,
     pub(crate) channel: Channel,
     pub(crate) changes: PendingChanges,
     /// Sequence number of the newest facts that this node published.

@@ -23,7 +23,7 @@ use rand::RngExt;
 use crate::base::coverage::reached;
 use crate::base::limits;
 use crate::base::time::Time;
-use crate::io::Output;
+use crate::interface::NodeOutput;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::channel::outbox::encode;
 use crate::wire::fragments::{Fragment, FragmentRequest};
@@ -173,7 +173,7 @@ impl Ctx {
             self.send_fragmented(server, in_reply_to, body);
         } else {
             let data = self.seal(server, &body);
-            self.outputs.push_back(Output::StreamReply { conn, data });
+            self.emit(NodeOutput::StreamReply { conn, data });
         }
     }
 

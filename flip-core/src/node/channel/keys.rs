@@ -20,7 +20,7 @@ use crate::base::event::Event;
 use crate::base::limits;
 use crate::base::time::Time;
 use crate::config::index_map::IndexMap;
-use crate::io::Output;
+use crate::interface::StateWrite;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::report::status::KeyStatus;
 use crate::wire::message::{KeyIds, Message, NewRing};
@@ -131,7 +131,7 @@ impl Ctx {
     /// Replaces the ring. The new one is on the disk before any other server learns about it.
     pub(crate) fn adopt_ring(&mut self, ring: KeyRing) {
         let stored = StoredKeys::new(&self.config.key, ring.clone());
-        self.outputs.push_back(Output::StoreKeys(stored));
+        self.emit(StateWrite::Keys(stored));
         self.event(Event::KeysChanged { ids: ring.ids().collect(), active: ring.active() });
         self.channel.seals.set_ring(ring);
         // A server that has not learned about the change may still use a removed key.

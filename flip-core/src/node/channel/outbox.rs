@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use rand::Rng;
 
 use crate::base::limits;
-use crate::io::Output;
+use crate::interface::NodeOutput;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::channel::paths::{PATH_REPORT_INTERVAL, PathTarget};
 use crate::wire::message::{self, Hello, Message};
@@ -184,9 +184,9 @@ impl Ctx {
         self.channel.sent.0 += 1;
         self.channel.sent.1 += data.len() as u64;
         let to = path.address;
-        self.outputs.push_back(match path.by_stream {
-            true => Output::Stream { to, data },
-            false => Output::Datagram { to, data },
+        self.emit(match path.by_stream {
+            true => NodeOutput::Stream { to, data },
+            false => NodeOutput::Datagram { to, data },
         });
     }
 
@@ -228,7 +228,7 @@ impl Ctx {
     pub(crate) fn open_stream(&mut self, server: usize, data: Vec<u8>) {
         let to = self.addr_of(server);
         if !to.ip().is_unspecified() {
-            self.outputs.push_back(Output::Stream { to, data });
+            self.emit(NodeOutput::Stream { to, data });
         }
     }
 }

@@ -3,7 +3,7 @@
 
 use crate::base::event::Refusal;
 use crate::base::limits;
-use crate::io::Output;
+use crate::interface::Effect;
 use crate::node::channel::ctx::Ctx;
 use crate::wire::message::UserMessage;
 
@@ -18,7 +18,7 @@ impl Ctx {
             self.channel.sessions.charge_user_message(server, self.now)
         };
         match allowed {
-            Ok(()) => self.outputs.push_back(Output::Heard { from: server, topic, data }),
+            Ok(()) => self.emit(Effect::Message { from: server, topic, data }),
             Err(why) => self.refuse(self.addr_of(server), why),
         }
     }
@@ -35,6 +35,7 @@ mod tests {
 
     use super::*;
     use crate::io::Input;
+    use crate::io::Output;
     use crate::node::Start;
     use crate::testing;
 

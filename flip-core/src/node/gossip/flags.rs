@@ -8,7 +8,7 @@ use crate::base::event::Event;
 use crate::base::hash::finalize_u64;
 use crate::base::id::{ItemId, ShortId};
 use crate::base::limits;
-use crate::io::Output;
+use crate::interface::StateWrite;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::gossip::Gossip;
 use crate::node::membership::Membership;
@@ -97,7 +97,7 @@ impl Gossip {
         self.flags.unclean.iter().any(|item| self.flags.is_set(short, Some(*item)))
     }
 
-    /// Restores the last content of `Output::StoreMarks` from an earlier generation, except for
+    /// Restores the last content of `StateWrite::Flags` from an earlier generation, except for
     /// flags of servers and items that the config does not name.
     pub(crate) fn load_flags(&mut self, cx: &Ctx, stored: &StoredFlags) {
         for flag in &stored.0 {
@@ -111,7 +111,7 @@ impl Gossip {
     /// Stores the flags if the current input has changed any: one write for all changes.
     pub(crate) fn store_flags(&mut self, cx: &mut Ctx) {
         if std::mem::take(&mut self.flags.dirty) {
-            cx.outputs.push_back(Output::StoreMarks(StoredFlags(self.flags.all())));
+            cx.emit(StateWrite::Flags(StoredFlags(self.flags.all())));
         }
     }
 

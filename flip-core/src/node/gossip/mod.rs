@@ -13,6 +13,8 @@ use crate::base::id::{ItemId, ShortId};
 use crate::base::time::Time;
 use crate::config::Config;
 use crate::config::index_map::IndexMap;
+use crate::io::DrainingConnections;
+use crate::node::channel::ctx::Ctx;
 use crate::node::gossip::flags::FlagStore;
 use crate::node::gossip::item_facts::SyncState;
 use crate::node::gossip::missing::MissingFacts;
@@ -59,5 +61,25 @@ impl Gossip {
         sync.reindex(to);
         missing.reindex(to);
         draining_connections.retain(|item, _| index.find(*item).is_some());
+    }
+}
+
+impl Gossip {
+    /// Sets which servers are still draining connections of items that have moved, for the status.
+    pub(crate) fn set_draining_connections(&mut self, cx: &Ctx, draining: &[DrainingConnections]) {
+        self.draining_connections.clear();
+        for entry in draining {
+            let server = cx.config.servers[entry.server].short;
+            let servers = self.draining_connections.entry(cx.item_id(entry.item)).or_default();
+
+            // An item may have several addresses.
+            match servers.iter_mut().find(|(known, ..)| *known == server) {
+                Some((_, connections, until)) => {
+                    *connections += entry.connections;
+                    *until = entry.until.max(*until);
+                }
+                None => servers.push((server, entry.connections, entry.until)),
+            }
+        }
     }
 }

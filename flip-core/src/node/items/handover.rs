@@ -7,7 +7,7 @@ use crate::base::id::ItemRef;
 use crate::base::limits;
 use crate::base::time::Time;
 use crate::config::SystemKind;
-use crate::io::Output;
+use crate::interface::Effect;
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
@@ -19,7 +19,7 @@ impl Items {
     pub(crate) fn stop_announcing(&mut self, base: &mut LowerLayers, at: ItemRef) {
         let item = self.table.at_mut(at);
         if !std::mem::replace(&mut item.announcement.stopped, true) {
-            base.cx.outputs.push_back(Output::Hush { item: at });
+            base.cx.emit(Effect::StopAnnouncing { item: at });
         }
     }
 

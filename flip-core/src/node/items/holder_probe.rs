@@ -23,7 +23,8 @@ use crate::base::event::{Event, ItemState, Reason};
 use crate::base::id::{ItemRef, ShortId};
 use crate::base::time::Time;
 use crate::config::SystemKind;
-use crate::io::{HookAction, Neighbour, Output};
+use crate::interface::Effect;
+use crate::io::{HookAction, Neighbour};
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
@@ -165,7 +166,7 @@ impl Items {
                 let holder = probe.and_then(|probe| probe.responder);
                 let is_retry = probe.is_some_and(|probe| probe.in_flight);
                 *probe = Some(HolderProbe { at: base.cx.now, in_flight: true, is_retry, responder: holder });
-                base.cx.outputs.push_back(Output::Look { item: at });
+                base.cx.emit(Effect::Probe { item: at });
                 base.cx.timers.set_earlier(NodeTimer::Item(at), base.cx.now + PROBE_TIMEOUT);
             }
             HolderProbeStep::WaitUntil(time) => base.cx.timers.set_earlier(NodeTimer::Item(at), time),

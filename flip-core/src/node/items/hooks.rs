@@ -8,7 +8,8 @@ use crate::base::event::{Event, ItemState, Reason};
 use crate::base::id::ItemRef;
 use crate::base::time::Time;
 use crate::config::{ReleaseMechanism, SystemKind};
-use crate::io::{HookAction, HookCall, Lifetime, Output};
+use crate::interface::Effect;
+use crate::io::{HookAction, HookCall, Lifetime};
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
@@ -75,7 +76,7 @@ impl Items {
         (item.announcement.confirmation, item.announcement.same_mac) = (None, None);
         item.drift.stray = false;
         let call = HookCall { id, item: at, action, reason: why, timeout, lifetime };
-        base.cx.outputs.push_back(Output::Hook(call));
+        base.cx.emit(Effect::Hook(call));
     }
 
     /// Handles the result of a hook: changes the state of its item, or schedules a retry.

@@ -14,7 +14,8 @@ use crate::base::limits;
 use crate::base::time::Time;
 use crate::config::index_map::IndexMap;
 use crate::config::{Config, IsolationPolicy};
-use crate::io::{HookAction, Lifetime, Output};
+use crate::interface::Effect;
+use crate::io::{HookAction, Lifetime};
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
@@ -267,7 +268,7 @@ impl Items {
                 self.table.schedule(at);
                 // A hook that runs on the item would delay its `down` hook.
                 if let Some((hook, HookAction::Alive | HookAction::Announce)) = self.table.running_hook(at) {
-                    base.cx.outputs.push_back(Output::Cancel { hook });
+                    base.cx.emit(Effect::Cancel { hook });
                 }
             }
         }

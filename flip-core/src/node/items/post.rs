@@ -7,7 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::base::event::{Event, ItemState, Reason};
 use crate::base::id::ItemRef;
 use crate::config::index_map::IndexMap;
-use crate::io::{Change, Output, PostCall};
+use crate::interface::Effect;
+use crate::io::{Change, PostCall};
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
 use crate::node::items::table::LocalItem;
@@ -107,7 +108,7 @@ impl Items {
             self.table.post_hooks.systems[system].running = Some(id);
             let own = base.cx.config.systems[system].hooks.timeout;
             let timeout = own.unwrap_or(base.cx.config.timing.hook_timeout);
-            base.cx.outputs.push_back(Output::Post(PostCall { id, system, changes, timeout }));
+            base.cx.emit(Effect::Post(PostCall { id, system, changes, timeout }));
         }
     }
 

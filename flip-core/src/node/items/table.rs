@@ -351,6 +351,13 @@ impl ItemTable {
         &mut self.items[at.system][at.item]
     }
 
+    /// Notes when a running `alive` hook wants its next call.
+    pub(crate) fn request_delay(&mut self, hook: u64, delay: Duration) {
+        if let Some(&(at, HookAction::Alive)) = self.hooks.get(&hook) {
+            self.at_mut(at).hooks.requested_delay = Some(delay);
+        }
+    }
+
     /// Returns the host that answers for an item on the network.
     pub(crate) fn responder(&self, at: ItemRef) -> Option<ObservedHolder> {
         self.at(at).acquisition.holder_probe?.responder

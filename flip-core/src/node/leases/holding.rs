@@ -7,7 +7,7 @@ use crate::base::event::{Event, ItemState};
 use crate::base::id::ItemRef;
 use crate::base::time::Time;
 use crate::config::IsolationPolicy;
-use crate::io::Output;
+use crate::interface::StateWrite;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::leases::{NodeLeases, PendingClaim};
 use crate::node::membership::Membership;
@@ -130,7 +130,7 @@ impl NodeLeases {
     /// be.
     pub(crate) fn store_lease(&mut self, cx: &mut Ctx, lease: Duration) {
         if let Some(longest) = self.longest_promise.promise(lease, cx.now) {
-            cx.outputs.push_back(Output::StoreLease(longest));
+            cx.emit(StateWrite::LongestLease(longest));
         }
     }
 

@@ -6,7 +6,8 @@ use std::time::Duration;
 use crate::base::id::ItemRef;
 use crate::base::time::Time;
 use crate::config::IsolationPolicy;
-use crate::io::{Lifetime, Output, RefreshCall};
+use crate::interface::Effect;
+use crate::io::{Lifetime, RefreshCall};
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::leases::{KernelLifetime, NodeLeases};
 use crate::node::membership::Membership;
@@ -103,6 +104,6 @@ impl NodeLeases {
         let call = RefreshCall { id, system, items: items.to_vec(), lifetime };
         let pending_items = items.iter().map(|item| (*item, ItemRef { system, item: *item }));
         self.refreshes.insert(id, pending_items.collect());
-        cx.outputs.push_back(Output::Refresh(call));
+        cx.emit(Effect::Refresh(call));
     }
 }

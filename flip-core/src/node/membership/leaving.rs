@@ -10,7 +10,7 @@ use crate::base::event::Event;
 use crate::base::id::Peer;
 use crate::base::limits;
 use crate::base::time::Time;
-use crate::io::Output;
+use crate::interface::{NodeOutput, StopReason};
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::membership::Membership;
 use crate::wire::message::{Leave, Message};
@@ -65,7 +65,7 @@ impl Membership {
         let Some(leaving) = &mut self.leaving else { return };
         if let Some(other) = leaving.duplicate_at {
             if !std::mem::replace(&mut leaving.done, true) {
-                cx.outputs.push_back(Output::Refused { other });
+                cx.emit(NodeOutput::Stopped(StopReason::Duplicate(other)));
             }
         } else if leaving.unacknowledged.is_none() && !leaving.awaits_edit {
             leaving.unacknowledged = Some(up);
@@ -88,7 +88,7 @@ impl Membership {
                 reached!("leave: timed out waiting for a peer");
             }
             leaving.done = true;
-            cx.outputs.push_back(Output::Left);
+            cx.emit(NodeOutput::Stopped(StopReason::Left));
             return;
         }
         leaving.attempts += 1;

@@ -8,7 +8,7 @@ use crate::base::event::{CaseCause, Event};
 use crate::base::id::Peer;
 use crate::base::limits;
 use crate::base::time::Time;
-use crate::io::Output;
+use crate::interface::StateWrite;
 use crate::node::channel::admission::OpenedPacket;
 use crate::node::channel::ctx::Ctx;
 use crate::node::channel::sessions::SessionStatus;
@@ -148,7 +148,7 @@ impl Membership {
         debug_assert!(cx.generation >= old, "a generation must never go back");
         let me = cx.config.me;
         self.view.alive(me, cx.generation, cx.now);
-        cx.outputs.push_back(Output::StoreGeneration(cx.generation));
+        cx.emit(StateWrite::Generation(cx.generation));
         cx.event(Event::DeclaredDown { old, new: cx.generation });
         self.swim.change_identity(self.peer(cx, me), cx.now);
         // A quorum has not heard this node for a window, so it may have been stopped for that long,

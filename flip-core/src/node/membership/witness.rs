@@ -3,7 +3,7 @@
 
 use crate::base::time::Time;
 use crate::base::{limits, quorum};
-use crate::io::Output;
+use crate::interface::Effect;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::membership::Membership;
 use crate::node::membership::cases::Case;
@@ -45,7 +45,7 @@ impl Membership {
         if self.witness.in_flight.len() > WitnessPings::MAX_IN_FLIGHT {
             self.witness.in_flight.pop_front();
         }
-        cx.outputs.push_back(Output::PingWitness { nonce });
+        cx.emit(Effect::PingWitness { nonce });
     }
 
     /// Returns whether the witness answered a ping that was sent at `since` or later. Without a
@@ -117,6 +117,7 @@ mod tests {
 
     use super::*;
     use crate::io::Input;
+    use crate::io::Output;
     use crate::node::Start;
     use crate::testing;
 

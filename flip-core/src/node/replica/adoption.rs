@@ -7,7 +7,7 @@
 //!      │            reindex: every position in the state of every part, old to new
 //!      │              │
 //!      │              ▼
-//!      │            Output::Config; start_additions: starts what is new, steps every item
+//!      │            Effect::Config; start_additions: starts what is new, steps every item
 //!      │
 //!      └─ can_drop_leftovers, after each input: a part that was kept is not needed
 //! ```
@@ -42,7 +42,7 @@ use crate::base::limits;
 use crate::base::time::Time;
 use crate::config::index_map::IndexMap;
 use crate::config::{Config, RetentionNeeds, System, item_positions, merge};
-use crate::io::Output;
+use crate::interface::Effect;
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::channel::paths::PATH_REPORT_INTERVAL;
 use crate::node::channel::voting::ActiveVoters;
@@ -284,7 +284,7 @@ impl ReplicaManager {
         base.cx.config = Arc::new(merged.config);
         items.table.outdated = merged.outdated;
         let fresh_checks = self.reindex(base, items, &to, &old);
-        base.cx.outputs.push_back(Output::Config(Arc::clone(&base.cx.config)));
+        base.cx.emit(Effect::Config(Arc::clone(&base.cx.config)));
         items.on_isolation_policy(base, &old, &to);
         self.start_additions(base, items, &old, &fresh_checks);
         if merged.is_self_removed && base.members.leaving.is_none() {

@@ -15,6 +15,7 @@ use crate::catalog::{
     HomeKey, LamportStamp, LocalSettings, ResolvedScript, VoterSnapshot, homes,
 };
 use crate::config::{Config, ConfigSource, Severity};
+use crate::interface::{CommandFailure, FailureKind};
 use crate::io::Command;
 use crate::node::items::base::LowerLayers;
 use crate::node::items::failback::StayUpdate;
@@ -53,7 +54,12 @@ impl ReplicaManager {
         }
     }
 
-    fn queue_edit(&mut self, base: &LowerLayers, requester: u64, command: &Command) -> Result<(), String> {
+    fn queue_edit(
+        &mut self,
+        base: &LowerLayers,
+        requester: u64,
+        command: &Command,
+    ) -> Result<(), CommandFailure> {
         let (command, force) = command.split_force();
         let Some(replica) = &mut self.replica else {
             return Err(
@@ -72,7 +78,7 @@ impl ReplicaManager {
         if !replica.catalog.is_complete() && !force {
             let why = "this server still waits for the cluster's config from the others; try again when one \
                        of them is up, or ask another server. If they are gone for good, use --force";
-            return Err(why.into());
+            return Err(CommandFailure::new(FailureKind::CatalogIncomplete, why));
         }
         if replica.queued.requests.len() + replica.pushes.len() >= limits::MAX_PENDING_EDITS {
             return Err("too many changes are waiting to be saved; try again later".into());
@@ -80,7 +86,9 @@ impl ReplicaManager {
         let (change, local, timeout) = match command {
             Command::Edit { edits, .. } if edits.len() > limits::MAX_EDITS_PER_COMMAND => {
                 let max = limits::MAX_EDITS_PER_COMMAND;
-                return Err(format!("too many edits in one request: {}, the limit is {max}", edits.len()));
+                return Err(
+                    format!("too many edits in one request: {}, the limit is {max}", edits.len()).into()
+                );
             }
             Command::Edit { edits, local, timeout, .. } => {
                 (RequestedChange::Edits(edits.clone()), *local, *timeout)
@@ -92,7 +100,7 @@ impl ReplicaManager {
         };
         let unsupported = lookups::dns_unsupported(base, &self.adoption.wanted, &change);
         if !force && let Some(why) = unsupported.or_else(|| forgetting::key_unsupported(base, &change)) {
-            return Err(why);
+            return Err(why.into());
         }
         let deadline = base.cx.now + timeout;
         let request = EditRequest { requester, change, local, force, deadline, voters_agreed: false };
@@ -332,7 +340,8 @@ impl ReplicaManager {
             for EditWaiter { requester, description, .. } in waiters {
                 let why = "but another server changed the same entry concurrently and overwrote this change; \
                            check the entry and retry";
-                self.answer_edit(base, requester, Err(format!("{description}, {why}")));
+                let failure = CommandFailure::new(FailureKind::Overwritten, format!("{description}, {why}"));
+                self.answer_edit(base, requester, Err(failure));
             }
         } else {
             push.acked_by.insert(short);

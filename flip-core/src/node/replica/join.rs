@@ -20,7 +20,8 @@ use crate::base::limits;
 use crate::base::time::Time;
 use crate::catalog::{self, Catalog, CatalogKey, Edit, VOTES};
 use crate::config::{Config, DEFAULT_PORT, Server};
-use crate::io::{Command, Output};
+use crate::interface::{CommandFailure, FailureKind, NodeOutput};
+use crate::io::Command;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::{ReplicaManager, forgetting};
@@ -91,7 +92,7 @@ impl ReplicaManager {
         let random = base.cx.rng.random();
         let reply = JoinResponseFrame { attempt, said: response };
         let data = seal(key, &base.cx.config.cluster_id, JoinDirection::Answer, &reply, random);
-        base.cx.outputs.push_back(Output::StreamReply { conn, data });
+        base.cx.emit(NodeOutput::StreamReply { conn, data });
     }
 
     /// Passes a query to the program that runs the node, once, or returns its answer.
@@ -288,14 +289,14 @@ impl ReplicaManager {
         &mut self,
         base: &mut LowerLayers,
         requester: u64,
-        result: Result<String, String>,
+        result: Result<String, CommandFailure>,
     ) {
         if requester == forgetting::FORGET_REQUESTER {
-            forgetting::log_removal(&mut base.cx, result);
+            forgetting::log_removal(&mut base.cx, result.map_err(|failure| failure.message));
         } else if requester >= FIRST_JOIN_REQUESTER {
-            self.on_join_done(base, requester, result);
+            self.on_join_done(base, requester, result.map_err(|failure| failure.message));
         } else {
-            base.cx.complete_command(requester, result);
+            base.cx.emit(NodeOutput::Response { request: requester, result });
         }
     }
 
@@ -304,7 +305,8 @@ impl ReplicaManager {
         if requester >= FIRST_JOIN_REQUESTER {
             self.on_join_done(base, requester, Err(how_far));
         } else {
-            base.cx.outputs.push_back(Output::Late { asker: requester, how_far });
+            let result = Err(CommandFailure::new(FailureKind::Late, how_far));
+            base.cx.emit(NodeOutput::Response { request: requester, result });
         }
     }
 

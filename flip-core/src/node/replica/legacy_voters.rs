@@ -47,6 +47,7 @@ use crate::base::time::Time;
 use crate::base::{limits, quorum};
 use crate::catalog::{Edit, VOTES};
 use crate::config::System;
+use crate::interface::{CommandFailure, FailureKind};
 use crate::node::items::base::LowerLayers;
 use crate::node::membership::verdict_quorums::VerdictQuorum;
 use crate::node::replica::{EditRequest, Replica, ReplicaManager, RequestedChange};
@@ -237,7 +238,7 @@ impl ReplicaManager {
             && let Some(proposal) =
                 replica.voter_changes.proposal.take_if(|proposal| proposal.first_sent.is_none())
         {
-            return self.answer_edit(base, proposal.request.requester, Err(why));
+            return self.answer_edit(base, proposal.request.requester, Err(why.into()));
         }
         // Voters that agree on their set need no consent for its goal.
         if base.cx.voting.set().is_some() {
@@ -255,12 +256,14 @@ impl ReplicaManager {
             let requester = proposal.request.requester;
             let (agreed, all) = (proposal.accepted.len(), base.cx.config.voters.len());
             let needed = quorum::majority(all);
-            let result = Err(format!(
+            let kind =
+                if proposal.refused.is_empty() { FailureKind::Refused } else { FailureKind::VotersBusy };
+            let message = format!(
                 "nothing was changed: only {agreed} of {all} voters accepted the voter change \
                  ({needed} required): {why}"
-            ));
+            );
             replica.voter_changes.proposal = None;
-            return self.answer_edit(base, requester, result);
+            return self.answer_edit(base, requester, Err(CommandFailure::new(kind, message)));
         }
         proposal.retransmit_at = base.cx.now + PROPOSAL_RETRY_INTERVAL;
         if !base.cx.voting.may_consent() {

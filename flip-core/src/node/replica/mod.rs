@@ -44,7 +44,7 @@ use crate::catalog::{
 };
 use crate::config::privileges::PrivilegePlan;
 use crate::config::{Config, ResolvedHosts};
-use crate::io::Output;
+use crate::interface::{CommandFailure, StateWrite};
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::adoption::ConfigAdoption;
@@ -315,10 +315,10 @@ impl ReplicaManager {
             replica.agreement.is_unfounded = base.cx.voting.is_unfounded();
             let answers = replica.start_batch(&self.adoption.wanted);
             for (requester, result) in answers {
-                self.answer_edit(base, requester, result);
+                self.answer_edit(base, requester, result.map_err(CommandFailure::from));
             }
             if let Some((id, bytes, whole)) = replica.next_write() {
-                base.cx.outputs.push_back(Output::StoreCatalog { id, bytes, whole });
+                base.cx.emit(StateWrite::Catalog { id, bytes, whole });
             }
         }
         // If nothing has to be written, the entries of the others are on disk already.
@@ -354,7 +354,7 @@ impl ReplicaManager {
                 base.cx.event(Event::CatalogNotStored { why });
             }
             for EditWaiter { requester, .. } in batch.waiters {
-                self.answer_edit(base, requester, Err(line.clone()));
+                self.answer_edit(base, requester, Err(line.as_str().into()));
             }
             self.write_next(base);
             // Retry with the next write. Starting one here would spin on a failing disk.

@@ -13,8 +13,10 @@ use rand::{RngExt, SeedableRng};
 use crate::base::time::Time;
 use crate::catalog::{self, Edit};
 use crate::config::{self, ConfigOverrides, ConfigSource};
-use crate::io::{Command, HookAction, Input, Output};
-use crate::node::{Node, Start};
+use crate::interface::{Effect, FailureKind, NodeInput, NodeOutput, StateWrite};
+use crate::io::{Command, HookAction};
+use crate::node::Node;
+use crate::node::setup::{HostSetup, NodeSetup, Protocol};
 use crate::sim::queue::WorldQueue;
 use crate::wire::stored::StoredFlags;
 
@@ -161,21 +163,23 @@ impl AdminCluster {
         };
         begun.listen(&mut local, config.my().addr, last, |addr| addr.ip() == machine.ip);
         let here = begun.config.my().addr;
-        let start = Start { generation: self.now.as_nanos(), seed: self.rng.random(), keys: None };
-        let mut node = Node::new(Arc::new(begun.config), start, self.now);
-        node.set_catalog(begun.catalog, local);
-        if let Some(marks) = &machine.disk.marks {
-            node.set_flags(marks);
-        }
-        if let Some(lease) = machine.disk.lease {
-            node.set_longest_lease(lease);
-        }
-        node.set_fenced(true);
+        let setup = NodeSetup {
+            config: Arc::new(begun.config),
+            seed: self.rng.random(),
+            generation: self.now.as_nanos(),
+            protocol: Protocol::Legacy { catalog: begun.catalog, local },
+            keys: None,
+            flags: machine.disk.marks.clone(),
+            longest_lease: machine.disk.lease,
+            host: HostSetup::in_process(),
+            is_federation: false,
+        };
+        let node = Node::restore(setup, self.now);
         let machine = &mut self.all[at];
         machine.disk.places.0 = Some(here);
         machine.run_id += 1;
         (machine.node, machine.last_words, machine.since) = (Some(node), None, self.now);
-        self.feed(at, Input::Timeout);
+        self.feed(at, NodeInput::Timeout);
     }
 
     /// Cuts the power of a machine.
@@ -198,72 +202,88 @@ impl AdminCluster {
     }
 
     /// Hands an input to a daemon, and carries out its outputs.
-    fn feed(&mut self, at: usize, input: Input<'_>) {
+    fn feed(&mut self, at: usize, input: NodeInput<'_>) {
         let Some(node) = &mut self.all[at].node else { return };
-        node.handle(input, self.now);
+        node.handle_input(input, self.now);
         let port =
             node.config().servers.get(node.config().me).map_or(config::DEFAULT_PORT, |me| me.addr.port());
         let me = SocketAddr::new(self.all[at].ip, port);
-        let run_id = self.all[at].run_id;
-        while let Some(output) = self.all[at].node.as_mut().and_then(Node::poll_output) {
+        while let Some(output) = self.all[at].node.as_mut().and_then(Node::next_output) {
             let later = self.now + Duration::from_micros(self.rng.random_range(200..2000));
-            let parcel = match output {
-                Output::Datagram { to, data } => InFlightDelivery::Datagram { from: me, to, data },
-                Output::Stream { to, data } => InFlightDelivery::Request { from: at, to, data },
-                Output::StreamReply { data, .. } => match self.asks {
-                    Some(to) => InFlightDelivery::Reply { to, data },
-                    None => continue,
-                },
-                Output::Hook(call) => {
-                    let item = self.all[at].node.as_ref().map_or_else(String::new, |node| {
-                        node.config().systems[call.item.system].items[call.item.item].name.clone()
-                    });
-                    let here = match call.action {
-                        HookAction::Alive => true,
-                        HookAction::Down => false,
-                        _ => self.all[at].held.contains(&item),
-                    };
-                    InFlightDelivery::Hook { at, run_id, id: call.id, item, here }
-                }
-                Output::Refresh(call) => {
-                    self.feed_later(at, call.id);
-                    continue;
-                }
-                Output::StoreCatalog { id, bytes, whole } => {
-                    InFlightDelivery::Written { at, run_id, id, bytes, whole }
-                }
-                Output::StoreMarks(marks) => {
-                    self.all[at].disk.marks = Some(marks);
-                    continue;
-                }
-                Output::StoreLease(lease) => {
-                    self.all[at].disk.lease = Some(lease);
-                    continue;
-                }
-                Output::Done { asker, result } => {
-                    self.answers.insert(asker, result);
-                    continue;
-                }
-                // It is in effect, and the others get it when they are back.
-                Output::Late { asker, how_far } => {
-                    self.answers.insert(asker, Ok(how_far));
-                    continue;
-                }
-                Output::Left | Output::Refused { .. } => {
-                    self.cut(at);
-                    continue;
-                }
-                _ => continue,
-            };
-            self.post.push(later, parcel);
+            if let Some(parcel) = self.carry_out(at, me, output) {
+                self.post.push(later, parcel);
+            }
         }
     }
 
-    /// Answers an output that must be answered before any other input.
-    fn feed_later(&mut self, at: usize, id: u64) {
-        if let Some(node) = &mut self.all[at].node {
-            node.handle(Input::Refreshed { id, gone: Vec::new() }, self.now);
+    /// Carries out an output of the daemon at `from`. Returns what takes time.
+    fn carry_out(&mut self, at: usize, from: SocketAddr, output: NodeOutput) -> Option<InFlightDelivery> {
+        match output {
+            NodeOutput::Datagram { to, data } => return Some(InFlightDelivery::Datagram { from, to, data }),
+            NodeOutput::Stream { to, data } => return Some(InFlightDelivery::Request { from: at, to, data }),
+            NodeOutput::StreamReply { data, .. } => {
+                return Some(InFlightDelivery::Reply { to: self.asks?, data });
+            }
+            NodeOutput::Store(write) => return self.store(at, write),
+            NodeOutput::Effect(effect) => return self.apply_effect(at, effect),
+            NodeOutput::Lookup { name } => unreachable!("no config has a host name such as {name}"),
+            NodeOutput::Response { request, result } => {
+                let answer = match result {
+                    Ok(done) => Ok(done),
+                    // It is in effect, and the others get it when they are back.
+                    Err(late) if late.kind == FailureKind::Late => Ok(late.message),
+                    Err(failure) => Err(failure.message),
+                };
+                self.answers.insert(request, answer);
+            }
+            NodeOutput::Stopped(_) => self.cut(at),
         }
+        None
+    }
+
+    fn store(&mut self, at: usize, write: StateWrite) -> Option<InFlightDelivery> {
+        let AdminMachine { disk, run_id, .. } = &mut self.all[at];
+        match write {
+            StateWrite::Catalog { id, bytes, whole } => {
+                return Some(InFlightDelivery::Written { at, run_id: *run_id, id, bytes, whole });
+            }
+            StateWrite::VoterState(_) => unreachable!("these daemons follow rule R9"),
+            StateWrite::Flags(flags) => disk.marks = Some(flags),
+            StateWrite::LongestLease(lease) => disk.lease = Some(lease),
+            // Generations come from the clock, and nobody changes the key.
+            StateWrite::Generation(_) | StateWrite::Keys(_) => {}
+        }
+        None
+    }
+
+    fn apply_effect(&mut self, at: usize, effect: Effect) -> Option<InFlightDelivery> {
+        let AdminMachine { node: Some(node), held, run_id, .. } = &mut self.all[at] else { return None };
+        match effect {
+            Effect::Hook(call) => {
+                let item = node.config().systems[call.item.system].items[call.item.item].name.clone();
+                let here = match call.action {
+                    HookAction::Alive => true,
+                    HookAction::Down => false,
+                    _ => held.contains(&item),
+                };
+                return Some(InFlightDelivery::Hook { at, run_id: *run_id, id: call.id, item, here });
+            }
+            Effect::Refresh(call) => {
+                node.handle_input(NodeInput::Refreshed { id: call.id, gone: Vec::new() }, self.now);
+            }
+            // Hooks end within 2 ms, and the admin reads only hints.
+            Effect::Config(_) | Effect::Event(_) | Effect::Cancel { .. } => {}
+            // The items are no addresses, and have no checks or scripts.
+            Effect::Post(_)
+            | Effect::Check(_)
+            | Effect::Monitor { .. }
+            | Effect::StopAnnouncing { .. }
+            | Effect::Probe { .. }
+            | Effect::PingWitness { .. }
+            | Effect::Message { .. }
+            | Effect::Query { .. } => {}
+        }
+        None
     }
 
     /// Returns the running daemon that listens at an address.
@@ -278,21 +298,21 @@ impl AdminCluster {
         match parcel {
             InFlightDelivery::Datagram { from, to, data } => {
                 if let Some(to) = self.at(to) {
-                    self.feed(to, Input::Datagram { from, data: &data });
+                    self.feed(to, NodeInput::Datagram { from, data: &data });
                 }
             }
             InFlightDelivery::Request { from, to, data } => match self.at(to) {
                 Some(at) => {
                     self.asks = Some(from);
-                    self.feed(at, Input::StreamRequest { conn: 1, data: &data });
+                    self.feed(at, NodeInput::StreamRequest { conn: 1, data: &data });
                     self.asks = None;
                 }
                 None => {
                     let fault = crate::io::StreamFault::Unreachable("no route to host".into());
-                    self.feed(from, Input::StreamFailed { to, fault });
+                    self.feed(from, NodeInput::StreamFailed { to, fault });
                 }
             },
-            InFlightDelivery::Reply { to, data } => self.feed(to, Input::StreamReply { data: &data }),
+            InFlightDelivery::Reply { to, data } => self.feed(to, NodeInput::StreamReply { data: &data }),
             InFlightDelivery::Hook { at, run_id, id, item, here } if self.all[at].run_id == run_id => {
                 if here {
                     self.all[at].held.insert(item);
@@ -303,7 +323,7 @@ impl AdminCluster {
                 if holders > 1 {
                     self.doubled.get_or_insert(self.now);
                 }
-                self.feed(at, Input::HookDone { hook: id, result: Ok(()) });
+                self.feed(at, NodeInput::HookDone { hook: id, result: Ok(()), delay: None });
             }
             InFlightDelivery::Written { at, run_id, id, bytes, whole } if self.all[at].run_id == run_id => {
                 let disk = &mut self.all[at].disk.catalog;
@@ -312,7 +332,7 @@ impl AdminCluster {
                 } else {
                     disk.extend(bytes);
                 }
-                self.feed(at, Input::Stored { id, result: Ok(()) });
+                self.feed(at, NodeInput::CatalogStored { id, result: Ok(()) });
             }
             InFlightDelivery::Hook { .. } | InFlightDelivery::Written { .. } => {}
         }
@@ -330,7 +350,7 @@ impl AdminCluster {
                 self.deliver(parcel);
             } else if let Some((due, at)) = next {
                 self.now = self.now.max(due);
-                self.feed(at, Input::Timeout);
+                self.feed(at, NodeInput::Timeout);
             } else {
                 self.now = end;
                 return;
@@ -369,7 +389,7 @@ impl AdminCluster {
         self.asked += 1;
         let asker = self.asked;
         let patience = self.now + Duration::from_secs(15);
-        self.feed(at, Input::Command { asker, command });
+        self.feed(at, NodeInput::Command { request: asker, command });
         while !self.answers.contains_key(&asker) && self.now < patience && self.all[at].node.is_some() {
             self.run(Duration::from_millis(50));
         }

@@ -8,7 +8,6 @@ use rand::RngExt;
 use super::text::WrittenConfig;
 use crate::catalog::{self, Catalog, CatalogEntry, CatalogKey, CatalogRecord};
 use crate::config::{self, ConfigOverrides, ConfigSource};
-use crate::node::Node;
 use crate::sim::fault::DiskAfterCrash;
 use crate::sim::world::SimWorld;
 use crate::sim::world_event::{QueuedInput, WorldEvent};
@@ -220,13 +219,6 @@ impl SimWorld {
             catalogs.made.clear();
         }
         self.note(Some(index), || "its catalog is lost".into());
-    }
-
-    /// Gives a daemon the catalog that was read for it.
-    pub(in crate::sim) fn hand_catalog(node: &mut Node, read: Option<(Catalog, catalog::LocalSettings)>) {
-        if let Some((catalog, local)) = read {
-            node.set_catalog(catalog, local);
-        }
     }
 
     /// Replaces the config file of a host, and returns its text.

@@ -9,6 +9,7 @@ use super::text::{WrittenConfig, address};
 use crate::base::id::ShortId;
 use crate::base::time::Time;
 use crate::catalog::{Catalog, CatalogEntry, CatalogKey, Edit};
+use crate::interface::{CommandFailure, FailureKind};
 use crate::io::Command;
 use crate::sim::world::SimWorld;
 use crate::sim::world_event::QueuedInput;
@@ -195,7 +196,12 @@ impl SimWorld {
     }
 
     /// Judges the answer to a request.
-    pub(in crate::sim) fn answered(&mut self, index: usize, asker: u64, result: &Result<String, String>) {
+    pub(in crate::sim) fn answered(
+        &mut self,
+        index: usize,
+        asker: u64,
+        result: &Result<String, CommandFailure>,
+    ) {
         if asker < super::FIRST_EDIT_REQUEST_ID {
             return;
         }
@@ -225,7 +231,7 @@ impl SimWorld {
                 self.broken("P9", what);
             }
             (RequestKind::Edits { made: None, words, keys }, Err(why)) => {
-                let lost = why.contains("still waits for the cluster's config");
+                let lost = why.kind == FailureKind::CatalogIncomplete;
                 if lost {
                     crate::sim::reached!("catalog: an edit was rejected after data loss");
                 }
@@ -235,7 +241,7 @@ impl SimWorld {
                 catalogs.refused.extend(words);
             }
             (RequestKind::Edits { made: Some(_), .. }, Err(why)) => {
-                if why.contains("another server changed the same") {
+                if why.kind == FailureKind::Overwritten {
                     crate::sim::reached!("catalog: an edit was overwritten by a concurrent edit");
                 }
             }

@@ -17,7 +17,8 @@ use super::world::{ChurnEvent, ChurnWorld};
 use crate::base::event::Event;
 use crate::base::time::Time;
 use crate::catalog::Edit;
-use crate::io::{Command, Input};
+use crate::interface::NodeInput;
+use crate::io::Command;
 use crate::node::Node;
 
 /// How long the others may take to see that a member is back.
@@ -117,7 +118,7 @@ impl ChurnWorld {
             bound = self.machines[*at].node.as_ref().map_or(bound, Node::vote_handover_timeout);
             self.note(Some(*at), || "is told to stop".into());
             self.machines[*at].is_gone = true;
-            self.feed(*at, Input::Leave);
+            self.feed(*at, NodeInput::Leave);
             if spread_ms > 0 {
                 self.run_for(spread_ms / machines.len() as u64);
             }
@@ -156,7 +157,7 @@ impl ChurnWorld {
         let (me, id) = (base.cx.config.me, base.cx.item_id(item));
         let item = base.cx.config.systems[0].items[0].name.clone();
         base.gossip.set_flag(&mut base.cx, &base.members, me, Some(id), true);
-        self.feed(at, Input::Timeout);
+        self.feed(at, NodeInput::Timeout);
         self.power_off(at);
         self.run_for(self.forget_after_ms.unwrap_or_default() + 4 * self.lease_ms + 5000);
         let other = self.running()[0];

@@ -23,6 +23,7 @@ use crate::base::quorum::majority;
 use crate::base::time::Time;
 use crate::base::voter_set::{SetId, Voter, VoterSet, names};
 use crate::config::Config;
+use crate::interface::{CommandFailure, FailureKind};
 use crate::io::HookCall;
 use crate::sim::Violation;
 
@@ -141,11 +142,12 @@ impl ChurnWorld {
         self.judge.configs[&at].systems[item.system].items[item.item].name.clone()
     }
 
-    pub(super) fn on_answer(&mut self, at: usize, asker: u64, succeeded: Option<bool>, text: &str) {
-        self.note(Some(at), || format!("answers request {asker}: {text}"));
+    pub(super) fn on_answer(&mut self, at: usize, asker: u64, result: &Result<String, CommandFailure>) {
+        self.note(Some(at), || format!("answers request {asker}: {result:?}"));
+        let is_late = result.as_ref().is_err_and(|failure| failure.kind == FailureKind::Late);
         let record = &mut self.judge.requests[usize::try_from(asker).expect("few requests")];
         let was_answered = std::mem::replace(&mut record.is_answered, true);
-        record.succeeded = succeeded;
+        record.succeeded = (!is_late).then_some(result.is_ok());
         if was_answered {
             self.broken("P9", format!("request {asker} is answered twice"));
         }

@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use crate::base::time::Time;
 use crate::base::voter_set::{DiskId, VoterSet};
-use crate::catalog;
+use crate::catalog::{self, StartupState};
 use crate::config::{self, ConfigOverrides, ConfigSource, JoinConfig};
+use crate::node::setup::{HostSetup, NodeSetup, Protocol};
 use crate::node::{Node, Start};
 use crate::rules::join::Joiner;
 use crate::sim::clock::SimClock;
@@ -114,17 +115,26 @@ impl ChurnMachine {
         let Ok(startup) = catalog::load_at_start(&own, &local, stored) else { return false };
         let generation = Start::next_generation(self.disk.generation, now.as_nanos() / 1_000_000);
         self.disk.generation = Some(generation);
-        let start = Start { generation, seed, keys: None };
-        let mut node = Node::new(Arc::new(startup.config), start, self.clock.local(now));
-        node.set_catalog(startup.catalog, local);
-        if let Some(lease) = self.disk.lease {
-            node.set_longest_lease(lease);
-        }
-        match self.release {
-            Release::Legacy => self.disk.voter = StoredVoterState::OlderRelease,
-            Release::Agreeing => node.set_voter_state(&self.disk.voter),
-        }
-        self.node = Some(node);
+        let StartupState { catalog, config, .. } = startup;
+        let protocol = match self.release {
+            Release::Legacy => {
+                self.disk.voter = StoredVoterState::OlderRelease;
+                Protocol::Legacy { catalog, local }
+            }
+            Release::Agreeing => Protocol::Agreement { catalog, local, voter_state: self.disk.voter.clone() },
+        };
+        let setup = NodeSetup {
+            config: Arc::new(config),
+            seed,
+            generation,
+            protocol,
+            keys: None,
+            flags: None,
+            longest_lease: self.disk.lease,
+            host: HostSetup::in_process(),
+            is_federation: false,
+        };
+        self.node = Some(Node::restore(setup, self.clock.local(now)));
         true
     }
 

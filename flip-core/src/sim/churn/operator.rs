@@ -10,7 +10,8 @@ use super::judge::Request;
 use super::machine::{ChurnDisk, ChurnMachine, Release, founder_file, joiner_file, name_of};
 use super::world::{ChurnEvent, ChurnWorld, WRITE_TIME};
 use crate::catalog::{Catalog, Edit};
-use crate::io::{Command, Input};
+use crate::interface::NodeInput;
+use crate::io::Command;
 use crate::node::Node;
 use crate::report::hint::{HintStep, StepPrecondition};
 
@@ -82,7 +83,9 @@ impl ChurnWorld {
             ChurnStep::LoseDisk { at, ms } => machine(at).into_iter().for_each(|at| self.lose_disk(at, *ms)),
             ChurnStep::Directed(fault) => self.inject(*fault),
             ChurnStep::Siege(seed) => self.besiege(*seed),
-            ChurnStep::Restart { at } => machine(at).into_iter().for_each(|at| self.feed(at, Input::Leave)),
+            ChurnStep::Restart { at } => {
+                machine(at).into_iter().for_each(|at| self.feed(at, NodeInput::Leave))
+            }
             ChurnStep::Ambush { writes, crash } => self.ambush = Some((*writes, *crash)),
             ChurnStep::Partition { mask, one_way } => {
                 self.partition(|at| mask >> (at % 32) & 1 == 1, *one_way)
@@ -116,7 +119,7 @@ impl ChurnWorld {
     pub(super) fn command(&mut self, at: usize, command: Command, request: Request) -> usize {
         self.note(Some(at), || format!("$ {command}"));
         let asker = self.judge.add_request(request);
-        self.feed(at, Input::Command { asker: asker as u64, command });
+        self.feed(at, NodeInput::Command { request: asker as u64, command });
         asker
     }
 
@@ -268,7 +271,7 @@ impl ChurnWorld {
         let Some(at) = choose(&others, number) else { return };
         self.machines[at].release = release;
         let run = self.machines[at].run;
-        self.feed(at, Input::Leave);
+        self.feed(at, NodeInput::Leave);
         self.run_until(30_000, |world| world.machines[at].run != run && world.machines[at].node.is_some());
     }
 

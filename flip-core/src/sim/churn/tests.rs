@@ -8,7 +8,8 @@ use super::machine::{ChurnDisk, ChurnMachine, ITEMS, Release, founder_file, name
 use super::operator::set_vote;
 use super::world::ChurnWorld;
 use crate::catalog::Edit;
-use crate::io::{Command, Input};
+use crate::interface::NodeInput;
+use crate::io::Command;
 use crate::node::Node;
 
 /// Returns the broken promises of a case, with the end of its timeline.
@@ -397,7 +398,7 @@ fn voters_that_stall_while_they_stop_still_hand_over_their_votes() {
     world.end();
     for voter in [0, 1] {
         world.machines[voter].is_gone = true;
-        world.feed(voter, Input::Leave);
+        world.feed(voter, NodeInput::Leave);
     }
     // Their host is starved of processor time.
     world.now += Duration::from_millis(700);

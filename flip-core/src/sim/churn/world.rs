@@ -12,7 +12,8 @@ use super::machine::{ChurnDisk, ChurnMachine, Release, address_of, founder_file,
 use super::{ChurnCase, ChurnOutcome};
 use crate::base::time::Time;
 use crate::catalog;
-use crate::io::{HookAction, Input, Output, StreamFault};
+use crate::interface::{Effect, NodeInput, NodeOutput, StateWrite};
+use crate::io::{HookAction, HookCall, StreamFault};
 use crate::rules::join::{JoinStep, Joiner};
 use crate::sim::clock::SimClock;
 use crate::sim::queue::WorldQueue;
@@ -169,7 +170,7 @@ impl ChurnWorld {
             self.schedule_in_run(at, Duration::ZERO, RunEvent::AskToJoin { via });
         } else if machine.start_node(self.rng.random(), self.now) {
             self.note(Some(at), || "starts".into());
-            self.feed(at, Input::Timeout);
+            self.feed(at, NodeInput::Timeout);
         } else {
             machine.is_gone = true;
             self.note(Some(at), || "does not start: it was removed".into());
@@ -188,9 +189,9 @@ impl ChurnWorld {
     }
 
     /// Hands an input to a daemon, and carries out its outputs.
-    pub(super) fn feed(&mut self, at: usize, input: Input<'_>) {
+    pub(super) fn feed(&mut self, at: usize, input: NodeInput<'_>) {
         let ChurnMachine { node: Some(node), clock, .. } = &mut self.machines[at] else { return };
-        node.handle(input, clock.local(self.now));
+        node.handle_input(input, clock.local(self.now));
         self.carry_out(at);
     }
 
@@ -199,15 +200,11 @@ impl ChurnWorld {
             self.isolates_chooser = false;
             self.partition(|machine| machine == at, false);
         }
-        while let Some(output) = self.machines[at].node.as_mut().and_then(crate::node::Node::poll_output) {
+        while let Some(output) = self.machines[at].node.as_mut().and_then(crate::node::Node::next_output) {
             self.on_output(at, output);
         }
         let ChurnMachine { node: Some(node), clock, wake_at, .. } = &mut self.machines[at] else { return };
         *wake_at = node.poll_timeout().map(|due| clock.world(due));
-        if let Some(bytes) = node.poll_voter_state() {
-            let after = self.write_time(at);
-            self.schedule_in_run(at, after, RunEvent::VoterStateWritten(bytes));
-        }
         self.check_voter_set(at);
         self.track_absences();
     }
@@ -226,10 +223,13 @@ impl ChurnWorld {
         self.machines.iter().position(|machine| machine.addr == addr)
     }
 
-    fn on_output(&mut self, at: usize, output: Output) {
+    fn on_output(&mut self, at: usize, output: NodeOutput) {
+        if let NodeOutput::Store(write @ StateWrite::VoterState(_)) = output {
+            return self.store(at, write);
+        }
         let after = self.latency();
         match output {
-            Output::Datagram { to, data } => {
+            NodeOutput::Datagram { to, data } => {
                 let is_lost = self.rng.random_ratio(self.loss_percent, 100)
                     || self.sends_only_short == Some(at) && data.len() > SHORT_DATAGRAM_LEN;
                 if let Some(to) = self.machine_at(to).filter(|to| !is_lost && !self.cuts.contains(&(at, *to)))
@@ -237,51 +237,77 @@ impl ChurnWorld {
                     self.schedule(to, after, ChurnEvent::Datagram { from: at, data });
                 }
             }
-            Output::Stream { to, data } => {
+            NodeOutput::Stream { to, data } => {
                 if let Some(to) = self.machine_at(to) {
                     self.open_stream(at, to, data);
                 }
             }
-            Output::StreamReply { data, .. } => {
+            NodeOutput::StreamReply { data, .. } => {
                 if let Some((to, run)) = self.requester {
                     self.schedule(to, after, ChurnEvent::InRun(run, RunEvent::Reply(data)));
                 }
             }
-            Output::Config(config) => drop(self.judge.configs.insert(at, config)),
-            Output::Hook(call) => {
-                let item = self.item_name(at, call.item);
-                self.note(Some(at), || format!("{:?} {item}: {:?}", call.action, call.reason));
-                if call.action == HookAction::Alive {
-                    self.check_token(at, call.item);
-                    self.on_taken(at, &item);
-                }
-                self.check_reason(at, &call);
-                self.record_token(at, call.item);
-                let released = (call.action == HookAction::Down).then_some(item);
-                self.schedule_in_run(
-                    at,
-                    Duration::from_millis(1),
-                    RunEvent::HookDone { id: call.id, released },
-                );
-            }
-            Output::StoreCatalog { id, bytes, whole } => {
-                let after = self.write_time(at);
-                self.schedule_in_run(at, after, RunEvent::CatalogWritten { id, bytes, whole });
-            }
-            Output::StoreLease(lease) => self.machines[at].disk.lease = Some(lease),
-            Output::StoreGeneration(generation) => self.machines[at].disk.generation = Some(generation),
-            Output::Done { asker, result } => {
-                self.on_answer(at, asker, Some(result.is_ok()), &format!("{result:?}"))
-            }
-            Output::Late { asker, how_far } => self.on_answer(at, asker, None, &how_far),
-            Output::Left | Output::Refused { .. } => {
+            NodeOutput::Lookup { name } => unreachable!("no server has a host name such as {name}"),
+            NodeOutput::Store(write) => self.store(at, write),
+            NodeOutput::Effect(effect) => self.apply_effect(at, effect),
+            NodeOutput::Response { request, result } => self.on_answer(at, request, &result),
+            NodeOutput::Stopped(_) => {
                 self.on_left(at);
                 self.power_off(at);
                 self.schedule(at, Duration::from_millis(100), ChurnEvent::Start);
             }
-            Output::Event(event) => self.note_event(at, &event),
-            _ => {}
         }
+    }
+
+    fn store(&mut self, at: usize, write: StateWrite) {
+        let disk = &mut self.machines[at].disk;
+        match write {
+            StateWrite::Generation(generation) => disk.generation = Some(generation),
+            StateWrite::LongestLease(lease) => disk.lease = Some(lease),
+            StateWrite::Keys(_) | StateWrite::Flags(_) => {}
+            StateWrite::Catalog { id, bytes, whole } => {
+                let after = self.write_time(at);
+                self.schedule_in_run(at, after, RunEvent::CatalogWritten { id, bytes, whole });
+            }
+            StateWrite::VoterState(bytes) => {
+                let after = self.write_time(at);
+                self.schedule_in_run(at, after, RunEvent::VoterStateWritten(bytes));
+            }
+        }
+    }
+
+    fn apply_effect(&mut self, at: usize, effect: Effect) {
+        match effect {
+            Effect::Config(config) => drop(self.judge.configs.insert(at, config)),
+            Effect::Event(event) => self.note_event(at, &event),
+            Effect::Hook(call) => self.run_hook(at, &call),
+            // Hooks end within a millisecond.
+            Effect::Cancel { .. } => {}
+            // The items are no addresses, and have no checks or scripts.
+            Effect::Post(_)
+            | Effect::Refresh(_)
+            | Effect::Check(_)
+            | Effect::Monitor { .. }
+            | Effect::StopAnnouncing { .. }
+            | Effect::Probe { .. }
+            | Effect::PingWitness { .. }
+            | Effect::Message { .. }
+            | Effect::Query { .. } => {}
+        }
+    }
+
+    fn run_hook(&mut self, at: usize, call: &HookCall) {
+        let item = self.item_name(at, call.item);
+        self.note(Some(at), || format!("{:?} {item}: {:?}", call.action, call.reason));
+        if call.action == HookAction::Alive {
+            self.check_token(at, call.item);
+            self.on_taken(at, &item);
+        }
+        self.check_reason(at, call);
+        self.record_token(at, call.item);
+
+        let released = (call.action == HookAction::Down).then_some(item);
+        self.schedule_in_run(at, Duration::from_millis(1), RunEvent::HookDone { id: call.id, released });
     }
 
     fn open_stream(&mut self, from: usize, to: usize, data: Vec<u8>) {
@@ -299,7 +325,7 @@ impl ChurnWorld {
             ChurnEvent::Datagram { data, .. }
                 if self.deaf_to_long == Some(at) && data.len() > SHORT_DATAGRAM_LEN => {}
             ChurnEvent::Datagram { from, data } => {
-                self.feed(at, Input::Datagram { from: self.machines[from].addr, data: &data });
+                self.feed(at, NodeInput::Datagram { from: self.machines[from].addr, data: &data });
             }
             ChurnEvent::Request { from, run, data } => {
                 let is_late_join = data.first() == Some(&JOIN_MAGIC) && run != self.machines[from].run;
@@ -307,7 +333,7 @@ impl ChurnWorld {
                     self.judge.late_joiners.insert(name_of(from));
                 }
                 self.requester = Some((from, run));
-                self.feed(at, Input::StreamRequest { conn: 1, data: &data });
+                self.feed(at, NodeInput::StreamRequest { conn: 1, data: &data });
                 self.requester = None;
             }
             ChurnEvent::Start => {
@@ -324,16 +350,16 @@ impl ChurnWorld {
         let is_writable = machine.write_time.is_some();
         match event {
             RunEvent::Reply(data) if machine.joiner.is_some() => self.on_join_reply(at, &data),
-            RunEvent::Reply(data) => self.feed(at, Input::StreamReply { data: &data }),
+            RunEvent::Reply(data) => self.feed(at, NodeInput::StreamReply { data: &data }),
             RunEvent::StreamFailed(to) => {
                 let fault = StreamFault::Unreachable("no route to host".into());
-                self.feed(at, Input::StreamFailed { to: self.machines[to].addr, fault });
+                self.feed(at, NodeInput::StreamFailed { to: self.machines[to].addr, fault });
             }
             RunEvent::HookDone { id, released } => {
                 if let Some(item) = released.filter(|item| machine.held.remove(item)) {
                     self.on_released(item);
                 }
-                self.feed(at, Input::HookDone { hook: id, result: Ok(()) });
+                self.feed(at, NodeInput::HookDone { hook: id, result: Ok(()), delay: None });
             }
             RunEvent::CatalogWritten { id, bytes, whole } => {
                 let is_writable = is_writable && !self.full_catalogs.contains(&at);
@@ -342,14 +368,17 @@ impl ChurnWorld {
                     machine.disk.catalog.extend(bytes);
                 }
                 let result = if is_writable { Ok(()) } else { Err("no space left on device".into()) };
-                self.feed(at, Input::Stored { id, result });
+                self.feed(at, NodeInput::CatalogStored { id, result });
             }
             RunEvent::VoterStateWritten(bytes) => {
                 if is_writable {
                     machine.disk.voter = StoredVoterState::Written(bytes);
                 }
                 if let Some(node) = &mut machine.node {
-                    node.voter_state_written(is_writable, machine.clock.local(self.now));
+                    node.handle_input(
+                        NodeInput::VoterStateStored { succeeded: is_writable },
+                        machine.clock.local(self.now),
+                    );
                 }
                 self.carry_out(at);
                 self.spring_ambush(at);
@@ -410,7 +439,7 @@ impl ChurnWorld {
                 self.on_event(at, event);
             } else if let Some((due, at)) = timer {
                 self.now = self.now.max(due);
-                self.feed(at, Input::Timeout);
+                self.feed(at, NodeInput::Timeout);
             } else {
                 self.now = end;
                 return;

@@ -15,7 +15,8 @@ use crate::base::fitness::Fitness;
 use crate::base::id::ItemRef;
 use crate::base::limits;
 use crate::config::checks::PassesOn;
-use crate::io::{CheckCall, CheckFault, Output};
+use crate::interface::Effect;
+use crate::io::{CheckCall, CheckFault};
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
@@ -116,7 +117,7 @@ impl Items {
         tracker.run = Some(RunningCheck { id, since: base.cx.now, invalidated: false });
         let (check, timeout) = (tracker.at, tracker.spec.timeout);
         base.cx.timers.set(NodeTimer::Check(index), base.cx.now + timeout + limits::CHECK_TIMEOUT_MARGIN);
-        base.cx.outputs.push_back(Output::Check(CheckCall { id, check, timeout }));
+        base.cx.emit(Effect::Check(CheckCall { id, check, timeout }));
     }
 
     /// Handles the result of a run.

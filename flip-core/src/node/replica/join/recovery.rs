@@ -22,7 +22,7 @@ use crate::base::id::ShortId;
 use crate::base::limits;
 use crate::base::time::Time;
 use crate::catalog::{Catalog, CatalogDigest, CatalogKey};
-use crate::io::Output;
+use crate::interface::NodeOutput;
 use crate::node::channel::ctx::Ctx;
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::{Replica, ReplicaManager};
@@ -68,7 +68,8 @@ impl Recovery {
             return false;
         }
         let joiner = Joiner::of_member(&cx.config, cx.rng.random());
-        cx.outputs.push_back(Output::Stream { to, data: joiner.question(cx.rng.random()) });
+        let data = joiner.question(cx.rng.random());
+        cx.emit(NodeOutput::Stream { to, data });
         let expires = cx.now + CHALLENGE_TIMEOUT;
         self.fetches.insert(to, CatalogFetch { sender, joiner: Some(joiner), answered: false, expires });
         true
@@ -126,7 +127,8 @@ impl ReplicaManager {
             (fetch.answered, fetch.expires) = (true, cx.now + limits::STREAM_TIMEOUT);
             match step {
                 JoinStep::Ask => {
-                    cx.outputs.push_back(Output::Stream { to: *to, data: joiner.question(cx.rng.random()) });
+                    let data = joiner.question(cx.rng.random());
+                    cx.emit(NodeOutput::Stream { to: *to, data });
                 }
                 JoinStep::Joined(theirs) => {
                     (fetch.joiner, catalog) = (None, Some((*to, fetch.sender, theirs)))

@@ -1,0 +1,251 @@
+//! The interface between a node and its driver: one [`NodeInput`] goes in, [`NodeOutput`]s come out.
+//!
+//! These types are internal and may grow. They are exhaustive on purpose: a driver that matches them
+//! without `_` stops compiling when the node needs something new. [`Input`](crate::Input) and
+//! [`Output`](crate::Output) are the released subset, and document the variants that both have.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::base::event::Event;
+use crate::base::id::{ItemId, ItemRef};
+use crate::config::Config;
+use crate::io::{
+    AddressResponder, CheckCall, CheckFault, Command, DrainingConnections, HookCall, Neighbour, PostCall,
+    RefreshCall, StreamFault,
+};
+use crate::wire::stored::{StoredFlags, StoredKeys};
+
+/// Something that has happened to a node.
+#[derive(Debug)]
+pub enum NodeInput<'a> {
+    /// The time of `Node::poll_timeout` has come.
+    Timeout,
+    /// The machine was suspended. This comes before any other input after it (rule R7).
+    Suspended { by: Duration },
+    /// Hand over all items and leave the cluster. [`NodeOutput::Stopped`] follows.
+    Leave,
+    /// An authorized command. The answer is a [`NodeOutput::Response`].
+    Command { request: u64, command: Command },
+    /// Another config of the same cluster, for a node without a catalog.
+    Config(Arc<Config>),
+
+    /// A datagram has arrived.
+    Datagram { from: SocketAddr, data: &'a [u8] },
+    /// Nothing listens where a datagram was sent (ICMP port unreachable).
+    Unreachable { addr: SocketAddr },
+    /// A peer has sent a frame over TCP. The node answers at once or never.
+    StreamRequest { conn: u64, data: &'a [u8] },
+    /// The answer to a [`NodeOutput::Stream`].
+    StreamReply { data: &'a [u8] },
+    /// A [`NodeOutput::Stream`] got no answer.
+    StreamFailed { to: SocketAddr, fault: StreamFault },
+    /// The result of a [`NodeOutput::Lookup`].
+    LookedUp { name: String, result: Result<Vec<IpAddr>, String> },
+
+    /// The result of a [`StateWrite::Catalog`].
+    CatalogStored { id: u64, result: Result<(), String> },
+    /// The result of a [`StateWrite::VoterState`].
+    VoterStateStored { succeeded: bool },
+
+    /// The result of an [`Effect::Hook`] or [`Effect::Post`]. With a `delay`, an `alive` hook says when it
+    /// wants the next call: of itself after an error (`flip.later`), of `observe` after a success.
+    HookDone { hook: u64, result: Result<(), String>, delay: Option<Duration> },
+    /// The result of an [`Effect::Refresh`]. It comes before any other input.
+    Refreshed { id: u64, gone: Vec<usize> },
+    /// The result of an [`Effect::Check`].
+    Checked { id: u64, result: Result<(), CheckFault> },
+    /// The result of an [`Effect::Monitor`]; none if `observe` has failed.
+    Monitored { item: ItemId, present: Option<bool> },
+    /// The result of an [`Effect::Probe`].
+    Probed { item: ItemRef, answered: Option<Neighbour> },
+    /// The result of an [`Effect::PingWitness`].
+    WitnessAnswered { nonce: u16 },
+    /// The program's response to an [`Effect::Query`].
+    QueryAnswered { id: u64, text: String },
+    /// A message for the same system on one other node, or on all. They get an [`Effect::Message`].
+    SendMessage { to: Option<usize>, topic: u8, data: Vec<u8> },
+
+    /// An item has appeared on this host or vanished, without a hook.
+    Observed { item: ItemRef, present: bool },
+    /// A local dependency of an item has failed or recovered.
+    Usable { item: ItemRef, trouble: Option<String> },
+    /// The item's `notify` program has started or finished.
+    Preparing { item: ItemId, runs: bool },
+    /// A command of an item has failed right after its start.
+    CommandFailed { item: ItemId, why: String },
+    /// The item's interface has no ARP, or has it again.
+    Quiet { item: ItemRef, on: Option<String> },
+    /// Another host uses the item's virtual MAC address, or has stopped.
+    SameMac { item: ItemRef, with: Option<String> },
+    /// Something other than flip has set the item up on this host, or removed it.
+    HostHas { item: ItemRef, found: Option<String> },
+    /// A host outside of the cluster uses an item that is here.
+    Conflict { item: ItemRef, with: String, give_up: bool },
+    /// Another member has checked which host answers for an item that is here.
+    Confirmed { item: ItemRef, by: usize, answered: AddressResponder },
+    /// The address from which this node sends has appeared or vanished.
+    OwnAddress { present: bool },
+    /// The present state of something around the node. It causes no output, so it is cheap to repeat.
+    Host(HostState<'a>),
+}
+
+/// A state that the driver reports in each turn, whether it has changed or not.
+#[derive(Debug)]
+pub enum HostState<'a> {
+    /// Whether a fence cuts off the addresses when their lease expires, even without this process.
+    Fenced(bool),
+    /// Whether the disk has the length of this node's promises. Otherwise it promises nothing (rule R4).
+    LeaseStored(bool),
+    /// How many commands of each item run here.
+    RunningCommands(BTreeMap<ItemId, usize>),
+    /// Which servers are still draining connections of items that have moved.
+    DrainingConnections(&'a [DrainingConnections]),
+}
+
+/// A task for the driver.
+#[derive(Debug)]
+pub enum NodeOutput {
+    /// Send a datagram.
+    Datagram { to: SocketAddr, data: Vec<u8> },
+    /// Send a frame over TCP, and read one.
+    Stream { to: SocketAddr, data: Vec<u8> },
+    /// The answer to a [`NodeInput::StreamRequest`].
+    StreamReply { conn: u64, data: Vec<u8> },
+    /// Resolve a host name.
+    Lookup { name: String },
+    /// Write to the disk.
+    Store(StateWrite),
+    /// Do something on the host, or in the program.
+    Effect(Effect),
+    /// The answer to a [`NodeInput::Command`]: one line for the operator.
+    Response { request: u64, result: Result<String, CommandFailure> },
+    /// The node has released everything, and takes no more inputs.
+    Stopped(StopReason),
+}
+
+/// Something that the next start must know.
+#[derive(Debug)]
+pub enum StateWrite {
+    /// The generation. It is stored before any later output.
+    Generation(u64),
+    /// The longest lease that this node may have promised. It is stored before any later output.
+    LongestLease(Duration),
+    /// The key ring. It is stored before any later output.
+    Keys(StoredKeys),
+    /// Drained servers and unclean items. They are stored soon.
+    Flags(StoredFlags),
+    /// Replaces the catalog's file if `whole`, or else appends to it. There is one at a time.
+    Catalog { id: u64, bytes: Vec<u8>, whole: bool },
+    /// Replaces the voter's state in one step. There is one at a time.
+    VoterState(Vec<u8>),
+}
+
+/// An output for the user of a node: the daemon's systems, or a program's handlers.
+#[derive(Debug)]
+pub enum Effect {
+    /// The node uses this config from here on. Positions in later inputs and outputs refer to it.
+    Config(Arc<Config>),
+    /// Something has happened.
+    Event(Event),
+    /// Run a hook.
+    Hook(HookCall),
+    /// Run the `post` hook of a system.
+    Post(PostCall),
+    /// Abort a hook. It still reports its end.
+    Cancel { hook: u64 },
+    /// Give items a new lifetime, before any later output.
+    Refresh(RefreshCall),
+    /// Run a health check.
+    Check(CheckCall),
+    /// Call the `observe` of an item's script.
+    Monitor { id: ItemId, item: ItemRef },
+    /// Stop announcing an item, because another server is about to take it.
+    StopAnnouncing { item: ItemRef },
+    /// Probe with ARP or NDP whether a host still has an item.
+    Probe { item: ItemRef },
+    /// Send an ICMP echo request to the witness.
+    PingWitness { nonce: u16 },
+    /// A message from the same system on another node.
+    Message { from: usize, topic: u8, data: Vec<u8> },
+    /// A query for the program, from a holder of the cluster's key. It has a minute to answer.
+    Query { id: u64, text: String },
+}
+
+impl From<StateWrite> for NodeOutput {
+    fn from(write: StateWrite) -> Self {
+        Self::Store(write)
+    }
+}
+
+impl From<Effect> for NodeOutput {
+    fn from(effect: Effect) -> Self {
+        Self::Effect(effect)
+    }
+}
+
+/// Why a node has stopped.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StopReason {
+    /// It was asked to leave.
+    Left,
+    /// The cluster's config no longer names it.
+    Removed,
+    /// `forget_after` has removed it while it was away, so it joins again.
+    Forgotten,
+    /// The node at this address has the same id.
+    Duplicate(SocketAddr),
+}
+
+/// Why a command has not succeeded.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CommandFailure {
+    /// What code looks at.
+    pub kind: FailureKind,
+    /// One line for the operator, with the remedy.
+    pub message: String,
+}
+
+/// The kinds of [`CommandFailure`] that a caller can tell apart.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FailureKind {
+    /// Nothing has changed.
+    Refused,
+    /// Nothing has changed, because this server has not got the cluster's catalog yet.
+    CatalogIncomplete,
+    /// Nothing has changed, because the voters accept no change of their set for some seconds.
+    VotersBusy,
+    /// A concurrent edit has replaced this one.
+    Overwritten,
+    /// The edit is in effect and on this disk, but has not reached a majority in time.
+    Late,
+}
+
+impl CommandFailure {
+    pub(crate) fn new(kind: FailureKind, message: impl Into<String>) -> Self {
+        Self { kind, message: message.into() }
+    }
+}
+
+impl From<String> for CommandFailure {
+    fn from(message: String) -> Self {
+        Self::new(FailureKind::Refused, message)
+    }
+}
+
+impl From<&str> for CommandFailure {
+    fn from(message: &str) -> Self {
+        Self::new(FailureKind::Refused, message)
+    }
+}
+
+impl fmt::Display for CommandFailure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.message)
+    }
+}
+
+impl std::error::Error for CommandFailure {}

@@ -1,0 +1,7 @@
+//! What flip's own crates need of this one. **Nothing here is stable:** it may change in any release.
+
+pub use crate::interface::{
+    CommandFailure, Effect, FailureKind, HostState, NodeInput, NodeOutput, StateWrite, StopReason,
+};
+pub use crate::node::released::{internal_input, released_output};
+pub use crate::node::setup::{HostSetup, NodeSetup, Protocol};

@@ -1,0 +1,272 @@
+//! The released way to make and drive a node, as an adapter around [`Node::restore`] and the types of
+//! [`crate::interface`]. flip's own drivers do not use it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::base::id::{ItemId, ItemRef};
+use crate::base::time::Time;
+use crate::catalog::{Catalog, LocalSettings};
+use crate::config::Config;
+use crate::interface::{Effect, FailureKind, HostState, NodeInput, NodeOutput, StateWrite, StopReason};
+use crate::io::{CheckFault, DrainingConnections, Input, Output};
+use crate::node::parts::NodeParts;
+use crate::node::{Node, Start};
+use crate::wire::stored::{StoredFlags, StoredVoterState};
+
+impl Node {
+    /// Returns a node at the beginning of a generation. It sends nothing before the first input.
+    ///
+    /// # Panics
+    /// If `start.generation` is zero, which is reserved for "never seen".
+    #[must_use]
+    pub fn new(config: Arc<Config>, start: Start, now: Time) -> Self {
+        Self { parts: NodeParts::new(config, start.generation, start.seed, start.keys, now) }
+    }
+
+    /// Handles one input. `now` must not go back.
+    pub fn handle(&mut self, input: Input<'_>, now: Time) {
+        self.handle_input(internal_input(input), now);
+    }
+
+    /// Switches to another config of the same cluster, in the same generation. `config.me` is this
+    /// node's server, or past the end if the config does not name it: then the node releases
+    /// everything and leaves.
+    ///
+    /// Only what changed is touched. Outputs before `Output::Config` refer to positions in the
+    /// previous config. The cluster's key and id do not change by this.
+    ///
+    /// Voters must change by one server at a time, the next only when a quorum of the previous
+    /// voters runs the last change. Otherwise two of them might grant the same lease to two
+    /// servers.
+    pub fn adopt(&mut self, config: Arc<Config>, now: Time) {
+        self.handle_input(NodeInput::Config(config), now);
+    }
+
+    /// Returns the next effect for the driver to carry out, if any.
+    pub fn poll_output(&mut self) -> Option<Output> {
+        // The other outputs have queues of their own, and methods below.
+        self.parts.base.cx.outputs.pop_front().and_then(released_output)
+    }
+
+    /// Returns the next query for the program that embeds this node, with its id. It comes from a
+    /// client with the cluster's key (see `rules::join`), and its text is opaque
+    /// to the node. Answer with [`Input::Answered`] within a minute.
+    pub fn poll_question(&mut self) -> Option<(u64, String)> {
+        self.parts.replica.joins.new_queries.pop_front()
+    }
+
+    /// Returns the next host name to look up, if any. The result is [`Input::LookedUp`], however
+    /// long it takes. Only a config with host names needs this.
+    pub fn poll_lookup(&mut self) -> Option<String> {
+        self.parts.replica.lookups.queued.pop_front()
+    }
+}
+
+/// State of earlier generations and of the host, for a node that has just been made.
+impl Node {
+    /// Gives the node its catalog, which must be what its disk has, and the settings of its own
+    /// config file. Call it before the first input. A node without a catalog refuses edits.
+    pub fn set_catalog(&mut self, catalog: Catalog, local: LocalSettings) {
+        self.parts.restore_catalog(catalog, local);
+    }
+
+    /// Restores the last content of `Output::StoreMarks` from an earlier generation. Call it right
+    /// after [`Node::new`].
+    pub fn set_flags(&mut self, flags: &StoredFlags) {
+        self.parts.base.gossip.load_flags(&self.parts.base.cx, flags);
+    }
+
+    /// Restores the longest lease that an earlier generation may have promised: the last content of
+    /// `Output::StoreLease`. Call it right after [`Node::new`]. Without it, the lease of the config
+    /// counts, or 4 s if that is longer.
+    pub fn set_longest_lease(&mut self, lease: Duration) {
+        self.parts.base.leases.set_longest_lease(&self.parts.base.cx, lease);
+    }
+
+    /// Sets whether the servers are the sites of a federation. Then hints and refusals name
+    /// commands for it.
+    pub const fn set_global(&mut self, global: bool) {
+        self.parts.base.cx.is_federation = global;
+    }
+
+    /// Sets whether a fence cuts off this host's addresses exactly when their lease expires, even
+    /// if this program is not running. Without one, this node asks for leases of at least 4 s.
+    pub fn set_fenced(&mut self, fenced: bool) {
+        self.parts.set_host_state(HostState::Fenced(fenced));
+    }
+
+    /// Sets which privileges this program kept when it started. Edits that need more are refused.
+    /// Only for a node with a catalog.
+    pub fn set_retained_privileges(&mut self, kept: crate::config::privileges::PrivilegePlan) {
+        self.parts.replica.set_retained_privileges(kept);
+    }
+
+    /// Sets whether the length of promises can be stored, from which the next generation computes
+    /// its quarantine (rule R4). If the disk is not writable, this node promises nothing, and
+    /// leases depend on the other voters.
+    pub const fn set_remembered(&mut self, persistent: bool) {
+        self.parts.base.leases.set_persistent(persistent);
+    }
+
+    /// Adopts items that an earlier generation left here. They stay until it is clear which server
+    /// holds them, except for items that need a lease. Call it before the first input.
+    ///
+    /// # Panics
+    /// After the first input.
+    pub fn leftovers(&mut self, items: &[ItemRef], now: Time) {
+        self.parts.base.cx.now = now;
+        self.parts.items.adopt_leftovers(&mut self.parts.base, items);
+    }
+
+    /// Records that commands of an earlier generation may still run here, under the leases of that
+    /// time. No lease is released before those have ended. Call it before the first input, and
+    /// after [`Node::set_longest_lease`].
+    pub fn set_commands_left(&mut self) {
+        self.parts.base.leases.set_commands_left(&self.parts.base.cx);
+    }
+
+    /// Sets how many commands of each item run here, for the status.
+    pub fn set_commands(&mut self, commands: BTreeMap<ItemId, usize>) {
+        self.parts.set_host_state(HostState::RunningCommands(commands));
+    }
+
+    /// Reports that a command of an item has failed right after its start. It takes effect with the next
+    /// input.
+    pub fn command_failed(&mut self, item: ItemId, why: String, now: Time) {
+        if let Some(at) = self.parts.base.cx.find_item(item) {
+            self.parts.items.on_command_failed(&self.parts.base, at, why, now);
+        }
+    }
+
+    /// Reports when a running `alive` hook wants the next call. After an error that is a call of the
+    /// hook itself (`flip.later`), after a success one of `observe`. [`Input::HookDone`] must follow.
+    #[doc(hidden)]
+    pub fn request_delay(&mut self, hook: u64, delay: Duration) {
+        self.parts.items.table.request_delay(hook, delay);
+    }
+
+    /// Returns an item for which the driver is to call `observe`, and then [`Node::observed`].
+    #[doc(hidden)]
+    pub fn poll_observation(&mut self) -> Option<(ItemId, ItemRef)> {
+        self.parts.next_monitored_item()
+    }
+
+    /// Reports whether `observe` has found an item; none if it has failed. [`Input::Timeout`] must follow.
+    #[doc(hidden)]
+    pub fn observed(&mut self, item: ItemId, present: Option<bool>, now: Time) {
+        if let Some(at) = self.parts.base.cx.find_item(item) {
+            self.parts.items.on_monitored(&self.parts.base, at, present, now);
+        }
+    }
+
+    /// Sets which servers are still draining connections of items that have moved, for the status.
+    pub fn set_draining_connections(&mut self, draining: &[DrainingConnections]) {
+        self.parts.set_host_state(HostState::DrainingConnections(draining));
+    }
+}
+
+/// The agreement on the voters. It needs a driver that stores a voter's state.
+impl Node {
+    /// Makes this node take part, with what its disk has. Without this, all members change their voters
+    /// as older releases do. Call it before the first input, and after [`Node::set_catalog`] and
+    /// [`Node::set_longest_lease`].
+    pub fn set_voter_state(&mut self, stored: &StoredVoterState) {
+        self.parts.restore_voter_state(stored);
+    }
+
+    /// Returns the bytes that must replace the stored state in one step. There is one write at a time.
+    pub fn poll_voter_state(&mut self) -> Option<Vec<u8>> {
+        self.parts.voters.as_mut()?.take_write()
+    }
+
+    /// Reports the end of that write. It is an input like those of [`Node::handle`].
+    pub fn voter_state_written(&mut self, succeeded: bool, now: Time) {
+        self.handle_input(NodeInput::VoterStateStored { succeeded }, now);
+    }
+}
+
+/// Translates a released input.
+pub fn internal_input(input: Input<'_>) -> NodeInput<'_> {
+    match input {
+        Input::Timeout => NodeInput::Timeout,
+        Input::Leave => NodeInput::Leave,
+        Input::Command { asker, command } => NodeInput::Command { request: asker, command },
+        Input::Stored { id, result } => NodeInput::CatalogStored { id, result },
+        Input::HookDone { hook, result } => NodeInput::HookDone { hook, result, delay: None },
+        Input::CheckDone { id, result } => {
+            NodeInput::Checked { id, result: result.map_err(CheckFault::Failed) }
+        }
+        Input::Looked { item, answered } => NodeInput::Probed { item, answered },
+        Input::Answered { id, text } => NodeInput::QueryAnswered { id, text },
+        Input::Say { to, topic, data } => NodeInput::SendMessage { to, topic, data },
+        Input::Suspended { by } => NodeInput::Suspended { by },
+        Input::Datagram { from, data } => NodeInput::Datagram { from, data },
+        Input::Unreachable { addr } => NodeInput::Unreachable { addr },
+        Input::StreamRequest { conn, data } => NodeInput::StreamRequest { conn, data },
+        Input::StreamReply { data } => NodeInput::StreamReply { data },
+        Input::StreamFailed { to, fault } => NodeInput::StreamFailed { to, fault },
+        Input::LookedUp { name, result } => NodeInput::LookedUp { name, result },
+        Input::Refreshed { id, gone } => NodeInput::Refreshed { id, gone },
+        Input::Checked { id, result } => NodeInput::Checked { id, result },
+        Input::WitnessAnswered { nonce } => NodeInput::WitnessAnswered { nonce },
+        Input::Observed { item, present } => NodeInput::Observed { item, present },
+        Input::Usable { item, trouble } => NodeInput::Usable { item, trouble },
+        Input::Preparing { item, runs } => NodeInput::Preparing { item, runs },
+        Input::Quiet { item, on } => NodeInput::Quiet { item, on },
+        Input::SameMac { item, with } => NodeInput::SameMac { item, with },
+        Input::HostHas { item, found } => NodeInput::HostHas { item, found },
+        Input::Conflict { item, with, give_up } => NodeInput::Conflict { item, with, give_up },
+        Input::Confirmed { item, by, answered } => NodeInput::Confirmed { item, by, answered },
+        Input::OwnAddress { present } => NodeInput::OwnAddress { present },
+    }
+}
+
+/// Translates an output; none if it has no released variant.
+pub fn released_output(output: NodeOutput) -> Option<Output> {
+    Some(match output {
+        NodeOutput::Datagram { to, data } => Output::Datagram { to, data },
+        NodeOutput::Stream { to, data } => Output::Stream { to, data },
+        NodeOutput::StreamReply { conn, data } => Output::StreamReply { conn, data },
+        NodeOutput::Lookup { .. } => return None,
+        NodeOutput::Store(write) => released_write(write)?,
+        NodeOutput::Effect(effect) => released_effect(effect)?,
+        NodeOutput::Response { request, result } => match result {
+            Err(late) if late.kind == FailureKind::Late => {
+                Output::Late { asker: request, how_far: late.message }
+            }
+            result => Output::Done { asker: request, result: result.map_err(|failure| failure.message) },
+        },
+        NodeOutput::Stopped(StopReason::Left | StopReason::Removed | StopReason::Forgotten) => Output::Left,
+        NodeOutput::Stopped(StopReason::Duplicate(other)) => Output::Refused { other },
+    })
+}
+
+fn released_write(write: StateWrite) -> Option<Output> {
+    Some(match write {
+        StateWrite::Generation(generation) => Output::StoreGeneration(generation),
+        StateWrite::LongestLease(lease) => Output::StoreLease(lease),
+        StateWrite::Keys(keys) => Output::StoreKeys(keys),
+        StateWrite::Flags(flags) => Output::StoreMarks(flags),
+        StateWrite::Catalog { id, bytes, whole } => Output::StoreCatalog { id, bytes, whole },
+        StateWrite::VoterState(_) => return None,
+    })
+}
+
+fn released_effect(effect: Effect) -> Option<Output> {
+    Some(match effect {
+        Effect::Config(config) => Output::Config(config),
+        Effect::Event(event) => Output::Event(event),
+        Effect::Hook(call) => Output::Hook(call),
+        Effect::Post(call) => Output::Post(call),
+        Effect::Cancel { hook } => Output::Cancel { hook },
+        Effect::Refresh(call) => Output::Refresh(call),
+        Effect::Check(call) => Output::Check(call),
+        Effect::StopAnnouncing { item } => Output::Hush { item },
+        Effect::Probe { item } => Output::Look { item },
+        Effect::PingWitness { nonce } => Output::PingWitness { nonce },
+        Effect::Message { from, topic, data } => Output::Heard { from, topic, data },
+        Effect::Monitor { .. } | Effect::Query { .. } => return None,
+    })
+}

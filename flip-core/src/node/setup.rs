@@ -1,0 +1,195 @@
+//! Makes a node from everything that it starts with.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use rand::rngs::StdRng;
+use rand::{Rng, RngExt, SeedableRng};
+
+use crate::base::event::Event;
+use crate::base::id::{ItemRef, Peer};
+use crate::base::time::Time;
+use crate::catalog::{Catalog, LocalSettings};
+use crate::config::Config;
+use crate::config::privileges::PrivilegePlan;
+use crate::interface::StateWrite;
+use crate::node::Node;
+use crate::node::channel::ctx::Ctx;
+use crate::node::gossip::Gossip;
+use crate::node::items::Items;
+use crate::node::items::base::LowerLayers;
+use crate::node::leases::NodeLeases;
+use crate::node::membership::Membership;
+use crate::node::parts::NodeParts;
+use crate::node::replica::{Replica, ReplicaManager};
+use crate::node::voters::VoterAgreement;
+use crate::rules::swim::Swim;
+use crate::wire::seal::PacketSealer;
+use crate::wire::stored::{StoredFlags, StoredKeys, StoredVoterState};
+
+/// Everything that a node starts with. It has no defaults, so that no driver can forget a part.
+pub struct NodeSetup {
+    /// The config to run. With a catalog, it is the result of [`load_at_start`](crate::catalog::load_at_start).
+    pub config: Arc<Config>,
+    /// Entropy for the session, nonces and random choices. The same setup, inputs and times give the same
+    /// outputs.
+    pub seed: [u8; 32],
+    /// Larger than every earlier generation of this server, and at least 1.
+    pub generation: u64,
+    /// How the cluster changes while it runs.
+    pub protocol: Protocol,
+    /// The last [`StateWrite::Keys`].
+    pub keys: Option<StoredKeys>,
+    /// The last [`StateWrite::Flags`].
+    pub flags: Option<StoredFlags>,
+    /// The last [`StateWrite::LongestLease`]. Without it, the config's lease counts, or 4 s if that is longer.
+    pub longest_lease: Option<Duration>,
+    /// What the node finds on its host.
+    pub host: HostSetup,
+    /// True if the servers are the sites of a federation. Hints then name the commands for it.
+    pub is_federation: bool,
+}
+
+/// How a cluster changes while it runs.
+pub enum Protocol {
+    /// What ships: a replicated catalog, agreement on the voters, and fencing tokens.
+    Agreement { catalog: Catalog, local: LocalSettings, voter_state: StoredVoterState },
+    /// A replicated catalog whose voters change as in 0.1.0 (rule R9), which is not safe during a
+    /// partition. One such node makes all members follow that rule.
+    Legacy { catalog: Catalog, local: LocalSettings },
+    /// No catalog: the voters are those of the config, and edits are refused.
+    FixedConfig,
+}
+
+/// The state of a node's host at its start.
+pub struct HostSetup {
+    /// As [`HostState::Fenced`](crate::interface::HostState::Fenced).
+    pub is_fenced: bool,
+    /// The items that an earlier generation has left here. They stay until it is clear which server holds
+    /// them, unless they need a lease.
+    pub leftovers: Vec<ItemRef>,
+    /// True if commands of an earlier generation may still run. No lease is released before they have
+    /// ended (rule R12).
+    pub has_leftover_commands: bool,
+    /// The privileges that the process has kept, if it has dropped any. Edits that need more are refused.
+    pub retained_privileges: Option<PrivilegePlan>,
+}
+
+impl HostSetup {
+    /// Returns a host on which no item outlives its lease or the process, as with the library's handlers.
+    #[must_use]
+    pub const fn in_process() -> Self {
+        Self {
+            is_fenced: true,
+            leftovers: Vec::new(),
+            has_leftover_commands: false,
+            retained_privileges: None,
+        }
+    }
+}
+
+impl Node {
+    /// Returns a node at the beginning of a generation. It sends nothing before the first input.
+    ///
+    /// # Panics
+    /// If the generation is zero, which is reserved for "never seen".
+    #[doc(hidden)]
+    #[must_use]
+    pub fn restore(setup: NodeSetup, now: Time) -> Self {
+        let NodeSetup { config, seed, generation, protocol, keys, flags, longest_lease, host, is_federation } =
+            setup;
+        let HostSetup { is_fenced, leftovers, has_leftover_commands, retained_privileges } = host;
+
+        let mut parts = NodeParts::new(config, generation, seed, keys, now);
+        parts.base.cx.is_federation = is_federation;
+        if let Some(flags) = flags {
+            parts.base.gossip.load_flags(&parts.base.cx, &flags);
+        }
+
+        // The waits below are as long as the longest lease, so that comes first.
+        if let Some(lease) = longest_lease {
+            parts.base.leases.set_longest_lease(&parts.base.cx, lease);
+        }
+        if has_leftover_commands {
+            parts.base.leases.set_commands_left(&parts.base.cx);
+        }
+
+        match protocol {
+            Protocol::Agreement { catalog, local, voter_state } => {
+                parts.restore_catalog(catalog, local);
+                parts.restore_voter_state(&voter_state);
+            }
+            Protocol::Legacy { catalog, local } => parts.restore_catalog(catalog, local),
+            Protocol::FixedConfig => {}
+        }
+        if let Some(privileges) = retained_privileges {
+            parts.replica.set_retained_privileges(privileges);
+        }
+
+        parts.base.leases.set_fenced(&mut parts.base.cx, is_fenced);
+        parts.items.adopt_leftovers(&mut parts.base, &leftovers);
+        Self { parts }
+    }
+}
+
+impl NodeParts {
+    /// Returns the parts of a node that knows only its config and its keys.
+    pub(super) fn new(
+        config: Arc<Config>,
+        generation: u64,
+        seed: [u8; 32],
+        stored_keys: Option<StoredKeys>,
+        now: Time,
+    ) -> Self {
+        assert!(generation > 0, "generation zero means never seen");
+        let mut rng = StdRng::from_seed(seed);
+
+        let me = Peer { id: config.my().short, generation };
+        let full_mesh = config.timing.probes_everybody(config.servers.len());
+        let swim = Swim::new(me, &config.timing, full_mesh, StdRng::from_seed(rng.random()));
+        let ring = StoredKeys::ring_for(stored_keys.clone(), &config.key);
+        let keys = StoredKeys::new(&config.key, ring.clone());
+        let seals = PacketSealer::new(Arc::clone(&config), ring, rng.next_u64());
+
+        let leases = NodeLeases::new(&config, rng.next_u64(), now);
+        let mut items = Items::new(&config, now);
+        let mut members = Membership::new(swim, &config, &seed, now);
+        let replica = ReplicaManager::new(Arc::clone(&config));
+        let gossip = Gossip::new(config.servers.len());
+        let mut cx = Ctx::new(config, generation, seals, rng, now);
+
+        cx.has_health_checks = items.health.has_checks;
+        members.start(&mut cx, full_mesh);
+        if stored_keys.is_none_or(|stored| stored != keys) {
+            // The next start needs this key if the config has another one by then.
+            cx.emit(StateWrite::Keys(keys));
+        }
+
+        let mut base = LowerLayers { cx, members, gossip, leases };
+        items.initialize(&mut base);
+        base.cx.event(Event::Started { generation });
+        Self { base, items, replica, voters: None, was_asked_to_leave: false }
+    }
+
+    pub(super) fn restore_catalog(&mut self, catalog: Catalog, mut local: LocalSettings) {
+        let LowerLayers { cx, members, .. } = &mut self.base;
+        cx.channel.addresses.seed_addresses = local.seed_addresses().to_vec();
+        members.removal.address_changed = local.has_moved();
+
+        // Whatever name the config has for this server, now or later: it stays where it listens.
+        let answers = local.answers().clone().at(cx.local_addr().ip());
+        local.set_resolved_hosts(&answers);
+        self.replica.lookups.answers = answers;
+
+        let replica = Replica::new(catalog, local, cx.generation);
+        cx.pending_voters = replica.pending_voters(&cx.config);
+        self.replica.replica = Some(replica);
+    }
+
+    /// Makes a node with a catalog take part in the agreement on the voters.
+    pub(super) fn restore_voter_state(&mut self, stored: &StoredVoterState) {
+        if self.replica.replica.is_some() {
+            self.voters = Some(VoterAgreement::new(&mut self.base, &self.replica, stored));
+        }
+    }
+}

@@ -92,6 +92,10 @@ class Comparison(unittest.TestCase):
         ]
         self.assertEqual(self.breaks(edits), expected)
 
+    def test_the_module_internal_is_no_api(self) -> None:
+        internal = "pub mod internal { pub enum Step { One } } pub fn take(step: internal::Step) {}"
+        self.assertEqual(list_api(CORE + internal, "1.0.0").entries, list_api(CORE, "1.0.0").entries)
+
     def test_another_type_is_a_break(self) -> None:
         edits = {"[u16; 1] = [1]": "[u16; 2] = [1, 2]", "live: usize": "live: u32", "-> u32": "-> u64"}
         expected = [

@@ -3,5 +3,9 @@
 pub use crate::interface::{
     CommandFailure, Effect, FailureKind, HostState, NodeInput, NodeOutput, StateWrite, StopReason,
 };
+pub use crate::lifecycle::{
+    ExchangeError, IsLocal, JoinError, JoinProcedure, JoinTarget, Lifecycle, LifecycleInput, LifecycleOutput,
+    NodeRun, Server, ServerFile, StoredMembership, StoredNodeState, WaitReason,
+};
 pub use crate::node::released::{internal_input, released_output};
 pub use crate::node::setup::{HostSetup, NodeSetup, Protocol};

@@ -94,6 +94,8 @@ mod interface;
 #[doc(hidden)]
 pub mod internal;
 pub mod io;
+#[doc(hidden)]
+mod lifecycle;
 pub mod node;
 #[doc(hidden)]
 pub mod placement;

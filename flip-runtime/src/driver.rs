@@ -1,9 +1,12 @@
 //! The event loop that drives a node.
 //!
 //! The [`Node`] of flip-core is a state machine without I/O. The [`Driver`] waits for sockets, timers
-//! and finished tasks, passes each to the node as an [`Input`], and carries out the resulting
-//! [`Output`]s. It handles one input with all its outputs before it takes the next. One pass through
-//! the loop is a *turn*. Hooks, the disk and events are left to an [`Application`].
+//! and finished tasks, passes each to the node as an input, and carries out the resulting outputs. It
+//! handles one input with all its outputs before it takes the next. One pass through the loop is a *turn*.
+//! The network and the state dir are its own business; hooks and events are left to its caller.
+
+pub(crate) mod handler;
+mod released;
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::net::{IpAddr, SocketAddr};
@@ -12,15 +15,21 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use flip_core::id::ItemRef;
+use flip_core::internal::{
+    CommandFailure, Effect, FailureKind, HostState, NodeInput, NodeOutput, StateWrite, StopReason,
+};
 use flip_core::limits::HANDOVER_TIMEOUT;
 use flip_core::wire::filter::HeaderFilter;
-use flip_core::{Command, HookAction, HookCall, Input, Node, Output, Time};
+use flip_core::{Command, HookAction, HookCall, Node, Time};
 use tokio::sync::{mpsc, oneshot, watch};
 
+use self::handler::EffectHandler;
+pub use self::released::Application;
 use crate::environment::{Environment, Sockets};
 use crate::net::stream::StreamEvent;
 use crate::net::udp::{RECV_BUFFER_SIZE, UdpEvent};
 use crate::state::StoreCallback;
+use crate::state::store::StateStore;
 
 /// How many datagrams are taken in one turn, so that a flood does not delay the timers.
 pub const MAX_DATAGRAMS_PER_TURN: usize = 256;
@@ -53,33 +62,33 @@ impl fmt::Display for CommandError {
 
 impl std::error::Error for CommandError {}
 
-/// The user of a node: the daemon's systems, or a program's handlers. The loop calls these
-/// methods between two inputs, so they must not block.
-pub trait Application: Send {
-    /// An event that ends the loop's wait.
-    type Wakeup: Send;
-
-    /// Waits for the next event. It must be cancel safe.
-    fn wait(&mut self) -> impl Future<Output = Self::Wakeup> + Send;
-    /// Handles an event, usually with [`Driver::feed`].
-    fn handle_wakeup(&mut self, driver: &mut Driver, wakeup: Self::Wakeup);
-    /// Carries out an output that is not for the network. The node gets the result before any other
-    /// input.
-    fn handle_output(&mut self, node: &Node, output: Output) -> Option<Input<'static>>;
-    /// Carries out an [`Output::StoreCatalog`].
-    fn store_catalog(&mut self, bytes: Vec<u8>, whole: bool, done: StoreCallback);
-    /// Stores the result of [`Node::poll_voter_state`].
-    fn store_voter_state(&mut self, bytes: Vec<u8>, done: StoreCallback);
-    /// Receives the result of [`Node::poll_question`].
-    fn handle_query(&mut self, _id: u64, _text: String) {}
-    /// Called at the end of each turn. Returns the latest time for the next turn, if one is needed.
-    fn end_turn(&mut self, driver: &mut Driver) -> Option<Time>;
-    /// Returns the time that the release of an item may take beyond the config's `hook_timeout`.
-    fn grace_period(&self) -> Duration {
-        Duration::ZERO
+impl From<CommandFailure> for CommandError {
+    fn from(failure: CommandFailure) -> Self {
+        match failure.kind {
+            FailureKind::Late => Self::Late(failure.message),
+            FailureKind::Refused
+            | FailureKind::CatalogIncomplete
+            | FailureKind::VotersBusy
+            | FailureKind::Overwritten => Self::Refused(failure.message),
+        }
     }
-    /// Notes how late a timer of the node was handled.
-    fn record_lag(&mut self, _lag: Duration) {}
+}
+
+/// A caller that waits for the result of a command, whatever type it wants for a failure.
+trait Requester: Send + Sync {
+    fn is_gone(&self) -> bool;
+    fn respond(self: Box<Self>, result: Result<String, CommandFailure>);
+}
+
+impl<E: From<CommandFailure> + Send> Requester for oneshot::Sender<Result<String, E>> {
+    fn is_gone(&self) -> bool {
+        self.is_closed()
+    }
+
+    fn respond(self: Box<Self>, result: Result<String, CommandFailure>) {
+        // The caller may be gone.
+        let _ = self.send(result.map_err(E::from));
+    }
 }
 
 /// Why the loop has ended.
@@ -112,16 +121,18 @@ pub struct Driver {
     pub sockets: Box<dyn Sockets>,
     /// Its clock.
     pub env: Arc<dyn Environment>,
+    /// The state dir. Without one, the writes go to the [`EffectHandler`].
+    store: Option<StateStore>,
     /// The node's filter, shared with the tasks that serve streams.
     filter: watch::Sender<Arc<HeaderFilter>>,
     frames: (mpsc::Sender<StreamEvent>, mpsc::Receiver<StreamEvent>),
     /// The channel for the response to the stream request that is being handled.
     stream_reply: Option<oneshot::Sender<Vec<u8>>>,
     completions: (mpsc::UnboundedSender<Completion>, mpsc::UnboundedReceiver<Completion>),
-    /// The results of [`Application::handle_output`] that the node has not been given yet.
-    results: VecDeque<Input<'static>>,
-    /// The callers that wait for `Output::Done` or `Output::Late`.
-    pending_commands: HashMap<u64, CommandReply>,
+    /// The results of effects that the node has not been given yet.
+    results: VecDeque<NodeInput<'static>>,
+    /// The callers that wait for the response to a command.
+    pending_commands: HashMap<u64, Box<dyn Requester>>,
     /// The last id of a command or a connection.
     last_id: u64,
     /// True if the last write of the voter's state has failed.
@@ -139,13 +150,20 @@ pub struct Driver {
 
 impl Driver {
     /// Must be called within the tokio runtime of the sockets.
-    pub fn new(node: Node, env: Arc<dyn Environment>, mut sockets: Box<dyn Sockets>) -> Self {
+    #[doc(hidden)]
+    pub fn with_store(
+        node: Node,
+        store: Option<StateStore>,
+        env: Arc<dyn Environment>,
+        mut sockets: Box<dyn Sockets>,
+    ) -> Self {
         sockets.configure(node.config());
         Self {
             filter: watch::Sender::new(Arc::clone(node.filter())),
             node,
             sockets,
             env,
+            store,
             frames: mpsc::channel(32),
             stream_reply: None,
             completions: mpsc::unbounded_channel(),
@@ -169,14 +187,15 @@ impl Driver {
     ///
     /// # Errors
     /// When the kernel does not let the loop wait.
-    pub async fn run(&mut self, app: &mut impl Application) -> io::Result<Exit> {
+    #[doc(hidden)]
+    pub async fn drive(&mut self, app: &mut impl EffectHandler) -> io::Result<Exit> {
         // Dropping the set ends the task.
         let _server = tokio::task::JoinSet::from_iter([self
             .sockets
             .serve(self.filter.subscribe(), self.frames.0.clone())]);
         let mut buffer = [0; RECV_BUFFER_SIZE];
         let (mut wakeup, mut completion, mut frame) = (None, None, None);
-        self.feed(app, Input::Timeout);
+        self.deliver(app, NodeInput::Timeout);
         loop {
             self.handle_due_timers(app);
             if let Some(wakeup) = wakeup.take() {
@@ -210,23 +229,40 @@ impl Driver {
     }
 
     /// Passes one input to the node, and carries out all resulting outputs.
-    pub fn feed(&mut self, app: &mut impl Application, input: Input<'_>) {
-        self.update(app, |node, now| node.handle(input, now));
+    #[doc(hidden)]
+    pub fn deliver(&mut self, app: &mut impl EffectHandler, input: NodeInput<'_>) {
+        self.report_suspend(app);
+        self.node.handle_input(input, self.env.now());
+        self.finish_input(app);
+    }
+
+    /// Tells the node the present state of something around it. That causes no output.
+    #[doc(hidden)]
+    pub fn report(&mut self, state: HostState<'_>) {
+        self.node.handle_input(NodeInput::Host(state), self.env.now());
     }
 
     /// Passes a command to the node, and later its result to `reply`.
-    pub fn command(&mut self, app: &mut impl Application, command: Command, reply: CommandReply) {
+    #[doc(hidden)]
+    pub fn submit<E: From<CommandFailure> + Send + 'static>(
+        &mut self,
+        app: &mut impl EffectHandler,
+        command: Command,
+        reply: oneshot::Sender<Result<String, E>>,
+    ) {
         // Callers that are gone get no answer.
-        self.pending_commands.retain(|_, reply| !reply.is_closed());
+        self.pending_commands.retain(|_, requester| !requester.is_gone());
+
         self.last_id += 1;
-        self.pending_commands.insert(self.last_id, reply);
-        self.feed(app, Input::Command { asker: self.last_id, command });
+        self.pending_commands.insert(self.last_id, Box::new(reply));
+        self.deliver(app, NodeInput::Command { request: self.last_id, command });
     }
 
     /// Makes the node hand over its items and leave.
-    pub fn leave(&mut self, app: &mut impl Application) {
+    #[doc(hidden)]
+    pub fn begin_leave(&mut self, app: &mut impl EffectHandler) {
         self.leaving_since.get_or_insert(self.env.now());
-        self.feed(app, Input::Leave);
+        self.deliver(app, NodeInput::Leave);
     }
 
     /// Ends the loop at once, as a crash would.
@@ -234,35 +270,50 @@ impl Driver {
         self.exit = Some(Exit::Aborted);
     }
 
-    /// Changes the node in a way that may have outputs, and carries them out.
-    pub fn update(&mut self, app: &mut impl Application, change: impl FnOnce(&mut Node, Time)) {
-        // The node must learn of a suspend before any other input.
+    /// Returns the state dir, if the node has one.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn store(&self) -> Option<&StateStore> {
+        self.store.as_ref()
+    }
+
+    /// The node must learn of a suspend before any other input.
+    fn report_suspend(&mut self, app: &mut impl EffectHandler) {
         if let Some(by) = self.sockets.suspended() {
-            self.node.handle(Input::Suspended { by }, self.env.now());
+            self.node.handle_input(NodeInput::Suspended { by }, self.env.now());
             self.finish_input(app);
         }
-        change(&mut self.node, self.env.now());
-        self.finish_input(app);
     }
 
     /// Returns the time at which the next turn is due.
-    fn end_turn(&mut self, app: &mut impl Application) -> Option<Time> {
+    fn end_turn(&mut self, app: &mut impl EffectHandler) -> Option<Time> {
         self.filter.send_if_modified(|filter| {
             let old = std::mem::replace(filter, Arc::clone(self.node.filter()));
             !Arc::ptr_eq(filter, &old)
         });
-        [app.end_turn(self), self.node.poll_timeout(), self.shutdown_deadline(app)]
-            .into_iter()
-            .flatten()
-            .min()
+
+        let write_retry = self.end_turn_of_store();
+        let deadlines =
+            [write_retry, app.end_turn(self), self.node.poll_timeout(), self.shutdown_deadline(app)];
+        deadlines.into_iter().flatten().min()
+    }
+
+    /// Returns when failed writes are repeated.
+    fn end_turn_of_store(&mut self) -> Option<Time> {
+        let store = self.store.as_mut()?;
+        let retry_at = store.end_turn(&self.node, self.env.now());
+        let is_lease_stored = store.is_lease_stored();
+
+        self.report(HostState::LeaseStored(is_lease_stored));
+        retry_at
     }
 
     /// Handles the timers that are due, before any event that arrived meanwhile.
-    fn handle_due_timers(&mut self, app: &mut impl Application) {
+    fn handle_due_timers(&mut self, app: &mut impl EffectHandler) {
         let now = self.env.now();
         if let Some(due) = self.node.poll_timeout().filter(|due| *due <= now) {
             app.record_lag(now.since(due));
-            self.feed(app, Input::Timeout);
+            self.deliver(app, NodeInput::Timeout);
         }
         if self.shutdown_deadline(app).is_some_and(|deadline| deadline <= now) {
             self.exit.get_or_insert(Exit::Late);
@@ -270,7 +321,7 @@ impl Driver {
     }
 
     /// Returns the deadline for leaving; `None` if the node was not asked to leave.
-    fn shutdown_deadline(&self, app: &impl Application) -> Option<Time> {
+    fn shutdown_deadline(&self, app: &impl EffectHandler) -> Option<Time> {
         let since = self.leaving_since?;
         let hooks = self.node.config().timing.hook_timeout + app.grace_period();
         let handover_deadline = since + (HANDOVER_TIMEOUT + hooks).max(self.node.vote_handover_timeout());
@@ -286,9 +337,11 @@ impl Driver {
         }
     }
 
-    fn handle_completion(&mut self, app: &mut impl Application, completion: Completion) {
+    fn handle_completion(&mut self, app: &mut impl EffectHandler, completion: Completion) {
         match completion {
-            Completion::CatalogStored(id, result) => self.feed(app, Input::Stored { id, result }),
+            Completion::CatalogStored(id, result) => {
+                self.deliver(app, NodeInput::CatalogStored { id, result })
+            }
             Completion::VoterStateStored(result) => {
                 let had_failed = std::mem::replace(&mut self.is_voter_state_unsaved, result.is_err());
                 if !had_failed && let Err(error) = &result {
@@ -296,7 +349,7 @@ impl Driver {
                         "cannot write {error}; this server cannot take part in voter changes until it can"
                     );
                 }
-                self.update(app, |node, now| node.voter_state_written(result.is_ok(), now));
+                self.deliver(app, NodeInput::VoterStateStored { succeeded: result.is_ok() });
             }
             Completion::LookupDone(name, result) => {
                 match &result {
@@ -306,65 +359,98 @@ impl Driver {
                     Ok(_) if self.unresolved_names.remove(&name) => tracing::info!("resolved {name}"),
                     _ => {}
                 }
-                self.feed(app, Input::LookedUp { name, result });
+                self.deliver(app, NodeInput::LookedUp { name, result });
             }
         }
     }
 
     /// Takes at most [`MAX_DATAGRAMS_PER_TURN`] datagrams. Returns whether there may be more.
-    fn receive_datagrams(&mut self, app: &mut impl Application, buffer: &mut [u8]) -> bool {
+    fn receive_datagrams(&mut self, app: &mut impl EffectHandler, buffer: &mut [u8]) -> bool {
         for _ in 0..MAX_DATAGRAMS_PER_TURN {
             match self.sockets.try_recv(buffer) {
                 Some(UdpEvent::Datagram { from, len }) => {
-                    self.feed(app, Input::Datagram { from, data: &buffer[..len] });
+                    self.deliver(app, NodeInput::Datagram { from, data: &buffer[..len] });
                 }
-                Some(UdpEvent::Unreachable { addr }) => self.feed(app, Input::Unreachable { addr }),
+                Some(UdpEvent::Unreachable { addr }) => self.deliver(app, NodeInput::Unreachable { addr }),
                 None => return false,
             }
         }
         true
     }
 
-    fn handle_frame(&mut self, app: &mut impl Application, frame: StreamEvent) {
+    fn handle_frame(&mut self, app: &mut impl EffectHandler, frame: StreamEvent) {
         match frame {
             StreamEvent::Request { data, reply } => {
                 self.last_id += 1;
                 self.stream_reply = Some(reply);
-                self.feed(app, Input::StreamRequest { conn: self.last_id, data: &data });
+                self.deliver(app, NodeInput::StreamRequest { conn: self.last_id, data: &data });
                 // The node answers at once or never. Without an answer the connection is closed.
                 self.stream_reply = None;
             }
-            StreamEvent::Reply(data) => self.feed(app, Input::StreamReply { data: &data }),
-            StreamEvent::Failed { to, fault } => self.feed(app, Input::StreamFailed { to, fault }),
+            StreamEvent::Reply(data) => self.deliver(app, NodeInput::StreamReply { data: &data }),
+            StreamEvent::Failed { to, fault } => self.deliver(app, NodeInput::StreamFailed { to, fault }),
         }
     }
 
     /// Carries out the outputs of an input, and passes their immediate results to the node.
-    fn finish_input(&mut self, app: &mut impl Application) {
+    fn finish_input(&mut self, app: &mut impl EffectHandler) {
         self.drain_outputs(app);
         while let Some(result) = self.results.pop_front() {
-            self.node.handle(result, self.env.now());
+            self.node.handle_input(result, self.env.now());
             self.drain_outputs(app);
         }
     }
 
-    fn drain_outputs(&mut self, app: &mut impl Application) {
-        while let Some(output) = self.node.poll_output() {
-            self.handle_output(app, output);
+    fn drain_outputs(&mut self, app: &mut impl EffectHandler) {
+        while let Some(output) = self.node.next_output() {
+            match output {
+                NodeOutput::Datagram { to, data } => self.sockets.send_to(&data, to),
+                NodeOutput::Stream { to, data } => {
+                    tokio::spawn(self.sockets.ask(to, data, self.frames.0.clone()));
+                }
+                NodeOutput::StreamReply { data, .. } => {
+                    if let Some(reply) = self.stream_reply.take() {
+                        // The peer may be gone.
+                        let _ = reply.send(data);
+                    }
+                }
+                NodeOutput::Lookup { name } => self.start_lookup(name),
+                NodeOutput::Store(write) => self.write(app, write),
+                NodeOutput::Effect(effect) => self.apply_effect(app, effect),
+                NodeOutput::Response { request, result } => {
+                    if let Some(requester) = self.pending_commands.remove(&request) {
+                        requester.respond(result);
+                    }
+                }
+                NodeOutput::Stopped(reason) => self.on_stopped(reason),
+            }
         }
-        if let Some(bytes) = self.node.poll_voter_state() {
-            app.store_voter_state(bytes, self.store_callback(Completion::VoterStateStored));
-        }
-        while let Some((id, text)) = self.node.poll_question() {
-            app.handle_query(id, text);
-        }
-        while let Some(name) = self.node.poll_lookup() {
-            let (env, completions) = (Arc::clone(&self.env), self.completions.0.clone());
-            tokio::spawn(async move {
-                let result = env.resolve(&name).await;
-                // The loop may have stopped meanwhile.
-                let _ = completions.send(Completion::LookupDone(name, result));
-            });
+    }
+
+    fn start_lookup(&self, name: String) {
+        let env = Arc::clone(&self.env);
+        let completions = self.completions.0.clone();
+        tokio::spawn(async move {
+            let result = env.resolve(&name).await;
+            // The loop may have stopped meanwhile.
+            let _ = completions.send(Completion::LookupDone(name, result));
+        });
+    }
+
+    fn write(&mut self, app: &mut impl EffectHandler, write: StateWrite) {
+        let done = match write {
+            StateWrite::Catalog { id, .. } => {
+                self.store_callback(move |result| Completion::CatalogStored(id, result))
+            }
+            StateWrite::VoterState(_) => self.store_callback(Completion::VoterStateStored),
+            StateWrite::Generation(_)
+            | StateWrite::LongestLease(_)
+            | StateWrite::Keys(_)
+            | StateWrite::Flags(_) => Box::new(drop),
+        };
+        match &mut self.store {
+            Some(store) => store.write(write, done),
+            None => app.store(&self.node, write, done),
         }
     }
 
@@ -377,36 +463,24 @@ impl Driver {
         Box::new(move |result| drop(completions.send(completion(result))))
     }
 
-    fn handle_output(&mut self, app: &mut impl Application, output: Output) {
-        match &output {
-            Output::Config(config) => self.sockets.configure(config),
-            Output::Hook(call) => self.extend_shutdown_for(call),
-            _ => {}
+    fn apply_effect(&mut self, app: &mut impl EffectHandler, effect: Effect) {
+        if let Effect::Config(config) = &effect {
+            self.sockets.configure(config);
         }
-        match output {
-            Output::Datagram { to, data } => self.sockets.send_to(&data, to),
-            Output::Stream { to, data } => {
-                drop(tokio::spawn(self.sockets.ask(to, data, self.frames.0.clone())))
-            }
-            // The peer may be gone.
-            Output::StreamReply { data, .. } => drop(self.stream_reply.take().map(|reply| reply.send(data))),
-            Output::StoreCatalog { id, bytes, whole } => {
-                let done = self.store_callback(move |result| Completion::CatalogStored(id, result));
-                app.store_catalog(bytes, whole, done);
-            }
-            Output::Done { asker, result } => self.complete(asker, result.map_err(CommandError::Refused)),
-            Output::Late { asker, how_far } => self.complete(asker, Err(CommandError::Late(how_far))),
-            Output::Left if self.node.is_forgotten() && self.leaving_since.is_none() => {
-                self.exit.get_or_insert(Exit::Forgotten);
-            }
-            Output::Left => self.exit = self.exit.or(Some(Exit::Left)),
-            Output::Refused { other } => self.exit = Some(Exit::Duplicate(other)),
-            output => self.results.extend(app.handle_output(&self.node, output)),
+        if let Effect::Hook(call) = &effect {
+            self.extend_shutdown_for(call);
         }
+        if let (Effect::Event(event), Some(store)) = (&effect, &mut self.store) {
+            store.note_event(event);
+        }
+        self.results.extend(app.handle_effect(&self.node, effect));
     }
 
-    fn complete(&mut self, asker: u64, result: Result<String, CommandError>) {
-        // The caller may be gone.
-        let _ = self.pending_commands.remove(&asker).map(|reply| reply.send(result));
+    fn on_stopped(&mut self, reason: StopReason) {
+        self.exit = match reason {
+            StopReason::Left | StopReason::Removed => self.exit.or(Some(Exit::Left)),
+            StopReason::Forgotten => self.exit.or(Some(Exit::Forgotten)),
+            StopReason::Duplicate(other) => Some(Exit::Duplicate(other)),
+        };
     }
 }

@@ -11,7 +11,10 @@
 pub mod clock;
 pub mod driver;
 pub mod environment;
+#[doc(hidden)]
+pub mod internal;
 pub mod join;
+mod lifecycle;
 pub mod log;
 pub mod net;
 pub mod os;

@@ -14,7 +14,7 @@ use flip_core::event::Reason;
 use flip_core::id::{CheckRef, ItemRef};
 use flip_core::io::CheckCall;
 use flip_core::status::Status;
-use flip_core::{Change, HookAction, HookCall, Lifetime, Node, PostCall, Start};
+use flip_core::{Change, HookAction, HookCall, Lifetime, Node, PostCall};
 use flip_systems::files::ConfigBundle;
 use flip_systems::lua::host::{HostFuture, ScriptLogLine};
 use flip_systems::lua::recording::Recording;
@@ -269,8 +269,7 @@ struct StandaloneHost {
 impl Host for StandaloneHost {
     fn status(&self) -> HostFuture<Arc<Status>> {
         let now = clock::now();
-        let start = Start { generation: 1, seed: [0; 32], keys: None };
-        let mut status = Node::new(Arc::clone(&self.config), start, now).status(now);
+        let mut status = Node::detached(Arc::clone(&self.config), now).status(now);
         status.members[self.config.me].facts =
             self.facts.lock().unwrap_or_else(PoisonError::into_inner).clone();
         Box::pin(std::future::ready(Ok(Arc::new(status))))

@@ -27,6 +27,7 @@ use crate::paths;
 use crate::shared::keys::{self, HexKey};
 use crate::shared::runtime;
 use flip_runtime::state::StateDir;
+use flip_runtime::state::disk::replace_file;
 
 /// Files in the state dir: the generated config, the discovered cluster, and etcd's password.
 const CONFIG_FILE: &str = "yaim.json";
@@ -163,7 +164,8 @@ impl EtcdDiscovery {
             let registered = runtime()?.block_on(Etcd::new(pool).set(&name, &address.to_string()));
             registered.map_err(|why| anyhow!("cannot register this server in etcd: {why}"))?;
         }
-        StateDir::open(&self.dir)?.write(CLUSTER_FILE, &serde_json::to_vec(&cluster)?)?;
+        // The daemon has locked the state dir by now.
+        replace_file(&self.dir, CLUSTER_FILE, &serde_json::to_vec(&cluster)?)?;
         Ok(())
     }
 }

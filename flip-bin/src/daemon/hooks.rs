@@ -1,5 +1,5 @@
-//! The daemon's callbacks for the event loop. They connect the node to the log, plugins, the state
-//! dir, the service manager and status watchers.
+//! The daemon's callbacks for the event loop. They connect the node to the log, plugins, the service
+//! manager and status watchers.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, OnceLock};
@@ -9,14 +9,12 @@ use flip_core::event::Event;
 use flip_core::hint::OperatorHint;
 use flip_core::record::Record;
 use flip_core::status::Status;
-use flip_core::stored::{StoredFlags, StoredKeys};
 use flip_core::{Node, Time};
 use flip_systems::clock;
-use flip_systems::flip::{Program, ProgramRequest, StoreCallback};
+use flip_systems::flip::{Program, ProgramRequest};
 use flip_systems::lua::Plugins;
 use tokio::sync::watch;
 
-use super::address_cache::MemberAddressCache;
 use super::api::StatusSnapshot;
 use super::federation::FederationHandle;
 use super::freeze_expiry;
@@ -30,20 +28,18 @@ use super::shutdown_progress::ShutdownProgress;
 use super::status_throttle::StatusThrottle;
 use crate::shared::lock;
 use crate::shared::service::ServiceNotifier;
+use flip_runtime::internal::StorageProblems;
 use flip_runtime::log::EventLogger;
-use flip_runtime::state::{PendingStateWrites, StateDir, StateWriter};
 
 /// Time for the process to exit after the plugins have stopped.
 const EXIT_MARGIN: Duration = Duration::from_secs(5);
 
 /// The parts of the daemon that the event loop calls.
 pub struct DaemonHooks {
-    pub state: StateDir,
-    pub pending_writes: PendingStateWrites,
+    pub storage_problems: StorageProblems,
     pub host_monitor: HostMonitor,
     pub pool_problems: PoolProblems,
     pub federation: Option<FederationHandle>,
-    pub writer: StateWriter,
     pub plugins: Option<Arc<Mutex<Plugins>>>,
     /// How long plugins may take to stop.
     pub plugin_stop_timeout: Duration,
@@ -51,7 +47,6 @@ pub struct DaemonHooks {
     pub service: Option<ServiceNotifier>,
     pub config_key_id: ConfigKeyId,
     pub recorder: OutageRecorder,
-    pub address_cache: MemberAddressCache,
     pub outdated_config: Option<OutdatedConfig>,
     /// Gets the new id of this server if it is renamed.
     pub new_id: Arc<OnceLock<String>>,
@@ -76,8 +71,6 @@ pub struct TurnState {
     log: EventLogger,
     /// The config has changed since `missing_privileges_hint` was computed.
     config_changed: bool,
-    /// A server came up or the config changed since the address cache was written.
-    addresses_changed: bool,
     /// A hint about privileges that the config needs and the daemon gave up.
     missing_privileges_hint: Option<String>,
     /// A freeze has paused the health checks.
@@ -131,51 +124,11 @@ impl Program for DaemonHooks {
         }
         self.turns.config_changed |= matches!(event, Event::ConfigChanged { .. });
         self.recorder.handle_event(record);
-        self.turns.addresses_changed |= matches!(event, Event::ConfigChanged { .. } | Event::MemberUp { .. });
         self.turns.log.record(record, now);
     }
 
     fn told(&mut self, record: &Record, now: Time) {
         self.turns.log.record(record, now);
-    }
-
-    // A full disk must not cost this server its items: the daemon runs on, and `flip status` shows
-    // what is at risk.
-    fn store_generation(&mut self, generation: u64) {
-        self.pending_writes.store_generation(&self.state, generation);
-    }
-
-    fn store_lease(&mut self, lease: Duration) {
-        self.pending_writes.store_lease(&self.state, lease);
-    }
-
-    fn commands_run(&mut self) {
-        if let Err(error) = self.state.record_commands_running() {
-            tracing::warn!(
-                "{error:#}: if this daemon crashes, wait one lease duration after the restart before moving \
-                 items"
-            );
-        }
-    }
-
-    fn remembers_leases(&self) -> bool {
-        self.pending_writes.remembers_leases()
-    }
-
-    fn store_keys(&mut self, keys: &StoredKeys) {
-        self.pending_writes.store_keys(&self.state, keys);
-    }
-
-    fn store_marks(&mut self, flags: &StoredFlags) {
-        self.writer.store_flags(flags);
-    }
-
-    fn store_catalog(&mut self, bytes: Vec<u8>, whole: bool, done: StoreCallback) {
-        self.writer.store_catalog(bytes, whole, done);
-    }
-
-    fn store_voter_state(&mut self, bytes: Vec<u8>, done: StoreCallback) {
-        self.writer.store_voter_state(bytes, done);
     }
 
     fn asked(&mut self, request: ProgramRequest) {
@@ -185,7 +138,6 @@ impl Program for DaemonHooks {
     fn due(&self) -> Option<Time> {
         let deadlines = [
             self.service.as_ref().map(ServiceNotifier::next_deadline),
-            self.pending_writes.next_deadline(),
             self.turns.throttle.next_deadline(),
             self.turns.log.next_deadline(),
             self.turns.shutdown_progress.report_at,
@@ -206,7 +158,7 @@ impl Program for DaemonHooks {
             frozen.map(|frozen| freeze_expiry::hint(frozen, self.turns.checks_paused, clock::wall_millis()));
         let mut others: Vec<String> = self.turns.missing_privileges_hint.iter().cloned().collect();
         others.extend(self.outdated_config_hint(status));
-        others.extend(self.pending_writes.hints());
+        others.extend(self.storage_problems.hints());
         others.extend(self.host_monitor.hints());
         others.extend(self.federation.iter().flat_map(FederationHandle::hints));
         let others = others.into_iter().map(OperatorHint::new);
@@ -227,13 +179,6 @@ impl Program for DaemonHooks {
         self.turns.log.report_suppressed(now);
         if node.is_leaving() {
             self.turns.shutdown_progress.tick(node, now);
-        }
-        self.pending_writes.retry_if_due(&self.state, now);
-        if std::mem::take(&mut self.turns.addresses_changed) {
-            self.address_cache.store_resolved_hosts(node.host_answers());
-            if let Some(all) = node.addresses() {
-                self.address_cache.store_addresses(all);
-            }
         }
         if std::mem::take(&mut self.turns.config_changed) {
             let missing = self.privileges.missing_for(node.config());

@@ -1,13 +1,11 @@
 //! The daemon. [`Flip`] runs the node's event loop on one thread; this module adds signals, the
-//! state dir, the HTTP API and the log.
+//! HTTP API and the log.
 //!
 //! ```text
 //!  signals ─────► Handle ─┐
-//!  tools ─► API ──────────┴─► Flip ─► DaemonHooks: log, plugins, state dir, status watchers,
-//!                                     service manager
+//!  tools ─► API ──────────┴─► Flip ─► DaemonHooks: log, plugins, status watchers, service manager
 //! ```
 
-mod address_cache;
 pub mod api;
 mod etcd_discovery;
 pub mod federation;
@@ -29,7 +27,6 @@ mod status_throttle;
 mod stop_signals;
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::{Arc, Mutex, OnceLock};
@@ -40,11 +37,11 @@ use flip_core::Time;
 use flip_core::catalog::{self, StartupState};
 use flip_core::config::LogLevel;
 use flip_core::wire::ring::key_id;
-use flip_runtime::state::{PendingStateWrites, StateDir};
+use flip_runtime::environment::Host;
+use flip_runtime::internal::{StartingServer, StateStore};
 use flip_systems::files::ConfigBundle;
 use flip_systems::flip::{Error, Flip, NodeExit};
 use flip_systems::lua::Plugins;
-use flip_systems::udp::is_local_address;
 use flip_systems::{Handle, children, clock};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
@@ -87,25 +84,23 @@ pub fn run(config_file: PathBuf, args: DaemonArgs) -> Outcome {
     let Some(mut bundle) = read_config(&config_args) else { return Ok(ExitCode::from(EXIT_INVALID_CONFIG)) };
     let paths = DaemonPaths::new(&args.state, &bundle.config.my().id)?;
     let file_address = bundle.config.my().addr;
-    let Some(members) = join::ensure_membership(&mut bundle, &args, &paths)? else {
+    let Some(server) = join::enter_cluster(&mut bundle, &args, &paths)? else {
         return Ok(ExitCode::SUCCESS);
     };
     if let Some(discovery) = discovery {
         discovery.register()?;
     }
-    let last_address = address_cache::last_address(&paths.server_dir);
-    let mut daemon = Daemon::prepare(bundle, paths, file_address, last_address)?;
+    let last_address = server.server().stored.address;
+    let mut daemon = Daemon::prepare(bundle, paths, server)?;
     let log = daemon.start_log(&args);
     let Daemon { startup, bundle, paths, .. } = &mut daemon;
     let known_addresses = [Some(file_address), last_address];
     if !own_name::resolve_listen_address(startup, &bundle.local, known_addresses, &paths.socket)? {
         return Ok(ExitCode::SUCCESS);
     }
-    address_cache::store_address(&paths.server_dir, startup.config.my().addr);
     let runtime = crate::shared::runtime()?;
-    let members = runtime.block_on(members.resolve());
     let config_dir = config_args.config.parent().unwrap_or(Path::new(""));
-    let result = runtime.block_on(daemon.run(config_dir, members));
+    let result = runtime.block_on(daemon.run(config_dir));
     // Drop the remaining tasks first, then flush the log.
     runtime.shutdown_background();
     drop(log);
@@ -146,7 +141,7 @@ struct Daemon {
     /// The config to run: the file merged with the stored catalog.
     startup: StartupState,
     paths: DaemonPaths,
-    state: StateDir,
+    server: StartingServer,
     privileges: RetainedPrivileges,
     outdated_config: Option<OutdatedConfig>,
     /// The items that the outage log covered in the previous run.
@@ -154,34 +149,30 @@ struct Daemon {
 }
 
 impl Daemon {
-    /// Loads the stored catalog and drops privileges. Call it before any other thread starts,
-    /// because that thread would keep them.
+    /// Merges the file with the stored catalog, and drops privileges. Call it before any other thread
+    /// starts, because that thread would keep them.
     fn prepare(
         mut bundle: ConfigBundle,
         paths: DaemonPaths,
-        file_address: SocketAddr,
-        last_address: Option<SocketAddr>,
+        server: StartingServer,
     ) -> Result<Self, Failure> {
-        privileges::prepare_state_dirs(&bundle.config.privilege_plan(), &paths)?;
-        let state = StateDir::open(&paths.server_dir)?;
-        let mut notes = Vec::new();
-        let stored = state.load_catalog(&mut notes)?;
+        let stored = &server.server().stored.catalog;
         let ConfigBundle { file, local, .. } = &mut bundle;
         // If the file has changed, only the stored catalog has the items of the previous run.
         let previous = stored.as_ref().filter(|stored| !file.is_empty() && stored.file() != file);
         let previous_config = previous.and_then(|stored| catalog::config(stored, local).ok());
         // The exit code tells the service manager that a restart would fail too.
-        let mut startup = catalog::load_at_start(file, local, stored)
+        let startup = server
+            .server()
+            .startup(local, &join::is_local)
             .map_err(|invalid| Failure { code: EXIT_INVALID_CONFIG, error: invalid.into() })?;
         let watched_items = outages::watched_item_names(previous_config.as_ref().unwrap_or(&startup.config));
         let cluster_version = startup.catalog.file().version;
         let outdated_config = (!file.is_empty() && file.version < cluster_version)
             .then_some(OutdatedConfig { file_version: file.version, cluster_version });
-        startup.notes.extend(notes);
-        startup.listen(local, file_address, last_address, |addr| is_local_address(addr.ip()));
         // The cluster's config may need more privileges than the file alone.
         let privileges = privileges::drop_privileges(&startup.config, &paths)?;
-        Ok(Self { bundle, startup, paths, state, privileges, outdated_config, watched_items })
+        Ok(Self { bundle, startup, paths, server, privileges, outdated_config, watched_items })
     }
 
     /// Starts the log, and writes the warnings about the config file.
@@ -197,10 +188,9 @@ impl Daemon {
         guard
     }
 
-    /// Starts the node, the API and the background tasks, and runs until the node stops. `members`
-    /// are further addresses at which the other servers may be.
-    async fn run(self, config_dir: &Path, members: Vec<SocketAddr>) -> Outcome {
-        let Self { bundle, startup, paths, state, privileges, outdated_config, watched_items } = self;
+    /// Starts the node, the API and the background tasks, and runs until the node stops.
+    async fn run(self, config_dir: &Path) -> Outcome {
+        let Self { bundle, startup, paths, server, privileges, outdated_config, watched_items } = self;
         // The items matter more than the service manager, so start even if it is unreachable.
         let service = ServiceNotifier::from_environment().unwrap_or_else(|error| {
             tracing::warn!("{error:#}; continuing without notifications");
@@ -210,8 +200,19 @@ impl Daemon {
         for note in &startup.notes {
             tracing::warn!("{note}");
         }
-        let config = Arc::new(startup.config);
         privileges::log(&privileges.status);
+
+        // The state from the previous run.
+        let restored = server.restore(&Host::default(), startup, bundle.local.clone()).await?;
+        let config = Arc::clone(&restored.setup.config);
+        let storage_problems = restored.store.as_ref().map(StateStore::problems).unwrap_or_default();
+        if restored.setup.keys.as_ref().is_some_and(|keys| !keys.has(&config.key)) {
+            let id = to_hex(&[key_id(&config.key)]);
+            tracing::warn!(
+                "the config has a new key: distributing it to all servers; the current key stays in use \
+                 until you run `flip key use {id}`"
+            );
+        }
 
         // Sockets and scripts.
         let builder = Flip::builder(Arc::clone(&config)).bind().await?;
@@ -231,29 +232,7 @@ impl Daemon {
             }
         };
 
-        // The state from the previous run.
-        let voter_state = state.load_voter_state()?;
-        let generation = state.next_generation()?;
-        let longest_lease = state.longest_lease()?;
-        let pending_writes = PendingStateWrites::start(&state, generation, longest_lease, &config);
-        let keys = state.load_keys()?;
-        if keys.as_ref().is_some_and(|keys| !keys.has(&config.key)) {
-            let id = to_hex(&[key_id(&config.key)]);
-            tracing::warn!(
-                "the config has a new key: distributing it to all servers; the current key stays in use \
-                 until you run `flip key use {id}`"
-            );
-        }
-        let builder = builder
-            .generation(generation)
-            .keys(keys)
-            .longest_lease(longest_lease)
-            .voter_state(voter_state)
-            .commands_left(state.commands_may_be_running())
-            .kept(privileges.plan.clone())
-            .marks(state.load_flags()?)
-            .catalog(startup.catalog, bundle.local.clone().with_members(members));
-        let writer = state.spawn_writer()?;
+        let builder = builder.restored(restored).kept(privileges.plan.clone());
         if config.is_urgent() {
             raise_priority();
         }
@@ -278,19 +257,16 @@ impl Daemon {
         let pools = pool::PoolProblems::default();
         let new_id = Arc::new(OnceLock::new());
         let hooks = DaemonHooks {
-            state,
-            pending_writes,
+            storage_problems,
             host_monitor: host::HostMonitor::default(),
             pool_problems: pools.clone(),
             federation: federation.clone(),
-            writer,
             plugins,
             plugin_stop_timeout: config.timing.hook_timeout,
             privileges,
             service,
             config_key_id: Arc::clone(&reloader.config_key_id),
             recorder: recorder.clone(),
-            address_cache: address_cache::MemberAddressCache::new(&paths.server_dir),
             outdated_config,
             new_id: Arc::clone(&new_id),
             status_updates,

@@ -12,9 +12,9 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
 use axum::routing::get;
+use flip_core::Node;
 use flip_core::config::Config;
 use flip_core::hint::OperatorHint;
-use flip_core::{Node, Start};
 use flip_systems::clock;
 use tokio::sync::watch;
 
@@ -89,8 +89,7 @@ struct StartupApiState {
 
 /// Returns the status of a node that knows no peer and holds nothing.
 async fn status(State(state): State<StartupApiState>) -> Response {
-    let start = Start { generation: 1, seed: [0; 32], keys: None };
-    let node = Node::new(state.config, start, clock::now());
+    let node = Node::detached(state.config, clock::now());
     let mut status = node.status(clock::now());
     status.hints.clear();
     status.hint_details.clear();

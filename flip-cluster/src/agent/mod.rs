@@ -9,7 +9,6 @@ mod settings;
 mod snapshot;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,14 +16,15 @@ use arc_swap::ArcSwap;
 use flip_core::config::Config;
 use flip_core::event::Reason;
 use flip_core::id::{ItemId, ItemRef};
+use flip_core::internal::{Effect, NodeInput, StateWrite};
 use flip_core::lease::LeaseStatus;
 use flip_core::record::Record;
-use flip_core::view::Liveness;
-use flip_core::{Command, HookAction, HookCall, Input, Node, Output, Time};
-use flip_runtime::driver::{Application, CommandReply, Driver};
+use flip_core::{Command, HookAction, HookCall, Node, Time};
+use flip_runtime::driver::{CommandError, CommandReply, Driver};
 use flip_runtime::environment::{Environment, Host};
+use flip_runtime::internal::EffectHandler;
 use flip_runtime::log::EventLogger;
-use flip_runtime::state::{PendingStateWrites, StateDir, StateWriter, StoreCallback};
+use flip_runtime::state::StoreCallback;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 
@@ -34,9 +34,6 @@ pub(crate) use self::snapshot::Owners;
 use crate::lease::{Grant, Handler, HandlerTask};
 use crate::member::Membership;
 use crate::message::{BROADCAST_TOPIC, Message};
-
-/// How often a voter tells a sole seed that is not up where the cluster is, by an empty datagram.
-const SEED_BEACON_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The time between two snapshots, for each member, because a snapshot goes through all of them.
 const PER_MEMBER_SNAPSHOT_DELAY: Duration = Duration::from_micros(100);
@@ -64,12 +61,6 @@ pub(crate) struct DeclaredSystem {
     pub(crate) owners: Arc<ArcSwap<Owners>>,
 }
 
-struct Storage {
-    state: StateDir,
-    writer: StateWriter,
-    pending: PendingStateWrites,
-}
-
 struct Agent {
     requests: mpsc::UnboundedReceiver<Request>,
     /// Changes when the program leaves, and closes when it has dropped its handle.
@@ -77,7 +68,6 @@ struct Agent {
     /// The program's runtime, for the handlers.
     runtime: tokio::runtime::Handle,
     env: Arc<dyn Environment>,
-    storage: Option<Storage>,
     log: EventLogger,
     /// The config to which the positions of the next output refer.
     config: Option<Arc<Config>>,
@@ -99,8 +89,6 @@ struct Agent {
     /// True if the config or the declared systems have changed in this turn.
     systems_changed: bool,
     has_seen_quorum: bool,
-    sole_seed: Option<SocketAddr>,
-    next_beacon: Time,
 }
 
 impl Agent {
@@ -114,7 +102,6 @@ impl Agent {
             leave,
             runtime: tokio::runtime::Handle::current(),
             env: Arc::new(Host::default()),
-            storage: None,
             log: EventLogger::default(),
             config: None,
             tags,
@@ -131,18 +118,18 @@ impl Agent {
             next_renewal: Time::ZERO,
             systems_changed: false,
             has_seen_quorum: false,
-            sole_seed: None,
-            next_beacon: Time::ZERO,
         }
     }
 
     /// Prepares a new node for its first turn.
-    fn attach(&mut self, driver: &mut Driver, storage: Option<Storage>) {
-        (self.env, self.storage) = (Arc::clone(&driver.env), storage);
+    fn attach(&mut self, driver: &mut Driver) {
+        self.env = Arc::clone(&driver.env);
         self.config = Some(Arc::new(driver.node.config().clone()));
         self.report_missing_handlers(driver);
         for (key, value) in self.tags.clone() {
-            driver.command(self, Command::SetFact { key, value: Some(value) }, oneshot::channel().0);
+            // The tags were checked before, so nobody waits for the result.
+            let (reply, _) = oneshot::channel::<Result<String, CommandError>>();
+            driver.submit(self, Command::SetFact { key, value: Some(value) }, reply);
         }
     }
 
@@ -150,7 +137,7 @@ impl Agent {
     fn detach(&mut self, node: &Node) {
         self.publish(node);
         self.tasks.clear();
-        (self.releases, self.storage) = (JoinSet::new(), None);
+        self.releases = JoinSet::new();
         self.systems.values().for_each(|system| system.owners.store(Arc::default()));
         if let Some(me) = &self.membership.load().me {
             self.tags.clone_from(&me.0.facts);
@@ -170,7 +157,7 @@ impl Agent {
             }
             for item in 0..config.systems[system].items.len() {
                 let trouble = (!is_declared).then(|| "this process has not declared the system".to_owned());
-                driver.feed(self, Input::Usable { item: ItemRef { system, item }, trouble });
+                driver.deliver(self, NodeInput::Usable { item: ItemRef { system, item }, trouble });
             }
         }
     }
@@ -204,23 +191,16 @@ impl Agent {
         Some(Ok(()))
     }
 
-    /// Sends a beacon if one is due. Returns the time of the next.
-    fn send_seed_beacon(&mut self, driver: &Driver) -> Option<Time> {
-        let (node, config, now) = (&driver.node, driver.node.config(), self.env.now());
-        let seed = self.sole_seed.filter(|_| config.voters.contains(&config.me))?;
-        let mut servers = config.servers.iter().zip(node.view().iter());
-        if servers.any(|(server, record)| server.addr == seed && record.life == Liveness::Up) {
-            return None;
+    fn pass_on_broadcast(&mut self, sender: &str, data: &[u8]) {
+        let membership = self.membership.load();
+        let message = membership.members.get(sender).and_then(|sender| Message::decode(sender, data));
+        if let Some(message) = message {
+            self.message_watchers.retain(|to| to.try_send(message.clone()).is_ok() || !to.is_closed());
         }
-        if self.next_beacon <= now {
-            self.next_beacon = now + SEED_BEACON_INTERVAL;
-            driver.sockets.send_to(&[], seed);
-        }
-        Some(self.next_beacon)
     }
 }
 
-impl Application for Agent {
+impl EffectHandler for Agent {
     type Wakeup = Request;
 
     async fn wait(&mut self) -> Request {
@@ -235,13 +215,13 @@ impl Application for Agent {
     fn handle_wakeup(&mut self, driver: &mut Driver, request: Request) {
         match request {
             Request::Config(reply) => self.config_readers.push(reply),
-            Request::Command(command, reply) => driver.command(self, command, reply),
+            Request::Command(command, reply) => driver.submit(self, command, reply),
             Request::Declare(name, system) => {
                 self.systems.insert(name, system);
                 (self.systems_changed, self.published_revision) = (true, None);
             }
             Request::Broadcast(data) => {
-                driver.feed(self, Input::Say { to: None, topic: BROADCAST_TOPIC, data })
+                driver.deliver(self, NodeInput::SendMessage { to: None, topic: BROADCAST_TOPIC, data })
             }
             Request::WatchMembers(watcher) => {
                 // The members may have changed since the reader has looked.
@@ -251,60 +231,61 @@ impl Application for Agent {
             Request::WatchMessages(watcher) => self.message_watchers.push(watcher),
             Request::Released(item, hook) => {
                 self.tasks.remove(&item);
-                driver.feed(self, Input::HookDone { hook, result: Ok(()) });
+                driver.deliver(self, NodeInput::HookDone { hook, result: Ok(()), delay: None });
             }
-            Request::Leave => driver.leave(self),
+            Request::Leave => driver.begin_leave(self),
             Request::Abort => driver.abort(),
         }
     }
 
-    fn handle_output(&mut self, node: &Node, output: Output) -> Option<Input<'static>> {
+    fn handle_effect(&mut self, node: &Node, effect: Effect) -> Option<NodeInput<'static>> {
         let config = self.config.clone()?;
-        match (output, &mut self.storage) {
-            (Output::Hook(call), _) => {
-                return Some(Input::HookDone { hook: call.id, result: self.run_hook(node, &config, &call)? });
+        match effect {
+            Effect::Config(config) => {
+                self.config = Some(config);
+                self.systems_changed = true;
+                self.published_revision = None;
             }
-            (Output::Post(call), _) => return Some(Input::HookDone { hook: call.id, result: Ok(()) }),
-            (Output::Refresh(call), _) => return Some(Input::Refreshed { id: call.id, gone: Vec::new() }),
-            (Output::Config(config), _) => {
-                (self.config, self.systems_changed, self.published_revision) = (Some(config), true, None);
-            }
-            (Output::Event(event), _) => {
+            Effect::Event(event) => {
                 self.published_revision = None;
                 self.log.record(&Record::new(&event, &config, 0, 0), self.env.now());
             }
-            (Output::Heard { from, topic: BROADCAST_TOPIC, data }, _) => {
-                let message =
-                    Message::decode(self.membership.load().members.get(&*config.servers[from].id)?, &data)?;
-                self.message_watchers.retain(|to| to.try_send(message.clone()).is_ok() || !to.is_closed());
+            Effect::Hook(call) => {
+                let result = self.run_hook(node, &config, &call)?;
+                return Some(NodeInput::HookDone { hook: call.id, result, delay: None });
             }
-            (Output::StoreGeneration(generation), Some(it)) => {
-                it.pending.store_generation(&it.state, generation)
+            Effect::Post(call) => {
+                return Some(NodeInput::HookDone { hook: call.id, result: Ok(()), delay: None });
             }
-            (Output::StoreLease(lease), Some(it)) => it.pending.store_lease(&it.state, lease),
-            (Output::StoreKeys(keys), Some(it)) => it.pending.store_keys(&it.state, &keys),
-            (Output::StoreMarks(flags), Some(it)) => it.writer.store_flags(&flags),
-            // The rest is for addresses and health checks, or for a disk.
-            _ => {}
+            Effect::Refresh(call) => return Some(NodeInput::Refreshed { id: call.id, gone: Vec::new() }),
+            Effect::Message { from, topic, data } => {
+                if topic == BROADCAST_TOPIC {
+                    self.pass_on_broadcast(&config.servers[from].id, &data);
+                }
+            }
+            // A handler ends with its lease in any case.
+            Effect::Cancel { .. } => {}
+            // These are for the daemon's addresses, health checks, scripts and federation.
+            Effect::Check(_)
+            | Effect::Monitor { .. }
+            | Effect::StopAnnouncing { .. }
+            | Effect::Probe { .. }
+            | Effect::PingWitness { .. }
+            | Effect::Query { .. } => {}
         }
         None
     }
 
-    fn store_catalog(&mut self, bytes: Vec<u8>, whole: bool, done: StoreCallback) {
-        let Some(storage) = &self.storage else { return done(Ok(())) };
-        storage.writer.store_catalog(bytes, whole, done);
-    }
-
-    fn store_voter_state(&mut self, bytes: Vec<u8>, done: StoreCallback) {
-        let Some(storage) = &self.storage else { return done(Ok(())) };
-        storage.writer.store_voter_state(bytes, done);
+    /// Without a state dir, the state lasts as long as the process.
+    fn store(&mut self, _: &Node, _: StateWrite, done: StoreCallback) {
+        done(Ok(()));
     }
 
     fn end_turn(&mut self, driver: &mut Driver) -> Option<Time> {
         if std::mem::take(&mut self.systems_changed) {
             self.report_missing_handlers(driver);
         }
-        let (node, now) = (&mut driver.node, self.env.now());
+        let (node, now) = (&driver.node, self.env.now());
         let defers_renewal = now < self.next_renewal;
         if !defers_renewal {
             self.tasks.iter().for_each(|(item, task)| task.renew(lease_expiry(node, *item)));
@@ -320,13 +301,8 @@ impl Application for Agent {
             // The caller may be gone.
             let _ = reply.send(self.config.clone()?);
         }
-        let retry_at = self.storage.as_mut().and_then(|storage| {
-            storage.pending.retry_if_due(&storage.state, now);
-            node.set_remembered(storage.pending.remembers_leases());
-            storage.pending.next_deadline()
-        });
         let deferred = [is_stale.then_some(self.next_snapshot), defers_renewal.then_some(self.next_renewal)];
-        deferred.into_iter().chain([self.send_seed_beacon(driver), retry_at]).flatten().min()
+        deferred.into_iter().flatten().min()
     }
 }
 

@@ -7,9 +7,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flip_core::catalog::{self, LocalSettings};
-use flip_core::config::{self, ConfigOverrides, ConfigSource, JoinConfig, SeedAddress};
-use flip_core::{Command, Input, Node, Output, Start, Time};
+use flip_core::config::{self, Config, ConfigOverrides, ConfigSource, SeedAddress};
+use flip_core::internal::{NodeInput, NodeOutput, ServerFile};
+use flip_core::{Command, Node, Time, catalog};
 use flip_runtime::environment::{Endpoint, Host, HostSockets};
 use flip_runtime::net::udp::UdpPort;
 use serde_json::json;
@@ -74,7 +74,7 @@ impl Settings {
     }
 
     /// Returns the config with which a member at this address joins, or founds the cluster.
-    pub(super) fn join_config(&self, addr: SocketAddr) -> Result<(JoinConfig, LocalSettings), Error> {
+    pub(super) fn server_file(&self, addr: SocketAddr) -> Result<ServerFile, Error> {
         if self.secret.trim_ascii().is_empty() {
             return Err(Error::invalid("the secret is empty; make one with `openssl rand -hex 32`"));
         }
@@ -101,20 +101,20 @@ impl Settings {
         for warning in file.warnings.iter().filter(|warning| warning.path == "key_file") {
             tracing::warn!("secret: {}; make one with `openssl rand -hex 32`", warning.message);
         }
-        self.check_tags(&file)?;
-        let (_, local) = catalog::open(source.text, &file.config, &[]);
-        Ok((file, local))
+        self.check_tags(&file.config)?;
+
+        let (layer, local) = catalog::open(source.text, &file.config, &[]);
+        Ok(ServerFile { config: file.config, layer, local, entry: Some(file.entry), seeds: file.members })
     }
 
     /// Tries the tags on a node that is not connected, so that the member fails before it joins.
-    fn check_tags(&self, file: &JoinConfig) -> Result<(), Error> {
-        let start = Start { generation: 1, seed: [0; 32], keys: None };
-        let mut node = Node::new(Arc::new(file.config.clone()), start, Time::ZERO);
+    fn check_tags(&self, config: &Config) -> Result<(), Error> {
+        let mut node = Node::detached(Arc::new(config.clone()), Time::ZERO);
         for (key, value) in &self.tags {
             let command = Command::SetFact { key: key.clone(), value: Some(value.clone()) };
-            node.handle(Input::Command { asker: 0, command }, Time::ZERO);
-            while let Some(output) = node.poll_output() {
-                if let Output::Done { result: Err(why), .. } = output {
+            node.handle_input(NodeInput::Command { request: 0, command }, Time::ZERO);
+            while let Some(output) = node.next_output() {
+                if let NodeOutput::Response { result: Err(why), .. } = output {
                     return Err(Error::invalid(format!("tag {key:?}: {why}")));
                 }
             }

@@ -241,3 +241,5 @@ pub const MAX_JOIN_REQUEST_LEN: usize = 2 * MAX_CATALOG_ENTRY_LEN;
 pub const MAX_CONCURRENT_JOINS: usize = 64;
 /// Λ: the maximum delay with which the kernel removes an expired address (assumption A2, measured).
 pub const MAX_KERNEL_EXPIRY_DELAY: Duration = Duration::from_millis(1250);
+/// How often a voter tells a sole seed that is not up where the cluster is.
+pub(crate) const SEED_BEACON_INTERVAL: Duration = Duration::from_millis(250);

@@ -3,7 +3,8 @@
 use crate::base::id::ShortId;
 use crate::base::limits;
 
-/// Suffix of a refusal that is temporary, because the voters were not ready for a voter set change.
+/// Suffix of a refusal that is temporary, because the voters were not ready for a voter set change. It is
+/// for the operator; code looks at the kind of the failure.
 pub const RETRY_LATER_SUFFIX: &str = "try again in 10 s";
 
 /// Returns the default quorum: a majority of the configured voters. Voters that are down still

@@ -68,6 +68,8 @@ pub struct LocalSettings {
     pub(super) address_change: Option<(SocketAddr, SocketAddr)>,
     /// Addresses at which members may be, beside those in the cluster's config.
     pub(super) seed_addresses: Vec<SocketAddr>,
+    /// The only seed, if that is another server and may found a cluster by itself.
+    pub(crate) sole_seed: Option<SocketAddr>,
     /// The resolved addresses of the host names in the cluster's config.
     pub(super) resolved_hosts: ResolvedHosts,
     bootstrap: Option<BootstrapSettings>,
@@ -126,6 +128,7 @@ impl LocalSettings {
             scripts: Vec::new(),
             address_change: None,
             seed_addresses: Vec::new(),
+            sole_seed: None,
             resolved_hosts: ResolvedHosts::default(),
             bootstrap: None,
         }

@@ -293,6 +293,7 @@ impl NodeParts {
                 gossip.repeat_first_state_request(cx, members);
                 replica.start_due_lookups(base);
             }
+            NodeTimer::SeedBeacon => members.send_seed_beacon(cx),
             NodeTimer::StallProbe => members.probe_voters_after_stall(cx),
             NodeTimer::NeverSeen => members.open_never_seen_cases(cx),
             NodeTimer::Verdict(server) => members.retransmit_verdict(cx, server),

@@ -14,7 +14,7 @@ use crate::config::Config;
 use crate::config::privileges::PrivilegePlan;
 use crate::interface::StateWrite;
 use crate::node::Node;
-use crate::node::channel::ctx::Ctx;
+use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::gossip::Gossip;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
@@ -130,6 +130,14 @@ impl Node {
         parts.items.adopt_leftovers(&mut parts.base, &leftovers);
         Self { parts }
     }
+
+    /// Returns a node that is not going to run. It knows no peer and holds nothing, which is enough for a
+    /// status, or to try a command.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn detached(config: Arc<Config>, now: Time) -> Self {
+        Self { parts: NodeParts::new(config, 1, [0; 32], None, now) }
+    }
 }
 
 impl NodeParts {
@@ -175,6 +183,10 @@ impl NodeParts {
         let LowerLayers { cx, members, .. } = &mut self.base;
         cx.channel.addresses.seed_addresses = local.seed_addresses().to_vec();
         members.removal.address_changed = local.has_moved();
+        cx.channel.addresses.sole_seed = local.sole_seed;
+        if local.sole_seed.is_some() {
+            cx.timers.set(NodeTimer::SeedBeacon, cx.now);
+        }
 
         // Whatever name the config has for this server, now or later: it stays where it listens.
         let answers = local.answers().clone().at(cx.local_addr().ip());

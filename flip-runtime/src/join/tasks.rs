@@ -1,103 +1,111 @@
-//! Drives a [`Bootstrap`]: looks up the seeds, asks them, and answers them at this server's TCP port until
-//! it has a catalog.
+//! The lookups, exchanges and connections of a server that joins.
 
+use std::future::pending;
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
-use flip_core::catalog::{BootstrapSettings, Catalog};
-use flip_core::config::JoinConfig;
-use flip_core::join::{Bootstrap, BootstrapStep, Joiner};
-use flip_core::wire::{ring::KeyRing, seal::PacketSealer};
-use tokio::sync::{mpsc, watch};
+use flip_core::Time;
+use flip_core::config::{Config, SeedAddress};
+use flip_core::internal::{ExchangeError, LifecycleInput};
+use flip_core::wire::ring::KeyRing;
+use flip_core::wire::seal::PacketSealer;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::JoinSet;
+use tokio::time::sleep;
 
-use super::{Instant, JoinAttempt, RETRY_DELAY, random, resolve, sleep, try_member};
 use crate::environment::{BoxFuture, Environment, FilterWatch};
-use crate::net::stream::{self, StreamEvent, StuckExchange};
-use crate::os::lock;
+use crate::net::stream::{FrameSender, StreamEvent, StuckExchange};
 
-/// Like [`join_by_name`](super::join_by_name), but if no seed is in a cluster, the seeds found one. It
-/// goes on until it is dropped. Call it only for a server that has no stored catalog, not even one from
-/// which it was removed. `settings` come from [`flip_core::catalog::LocalSettings::bootstrap`].
-///
-/// `serve` accepts connections at this server's TCP port, as [`stream::serve`] does.
-///
-/// `store` keeps this server's vote durably, and `stored` is what it got last, or empty. A program without
-/// a disk keeps nothing, so each of its restarts counts as a lost disk. `on_wait` gets the reason after
-/// each round without success.
-///
-/// # Errors
-/// One line for the operator: the server cannot store its vote, or was refused for good.
-pub async fn join_or_bootstrap(
-    env: &dyn Environment,
-    serve: impl FnOnce(FilterWatch, mpsc::Sender<StreamEvent>) -> BoxFuture<'static, ()>,
-    file: &JoinConfig,
-    settings: &BootstrapSettings,
-    stored: &[u8],
-    mut store: impl FnMut(&[u8]) -> io::Result<()>,
-    on_wait: impl FnMut(&str),
-) -> Result<Catalog, String> {
-    let config = Arc::new(file.config.clone());
-    let filter = Arc::clone(PacketSealer::new(config, KeyRing::new(file.config.key.clone()), 0).filter());
-    let (sender, mut requests) = mpsc::channel(1);
-    let bootstrap = Mutex::new(Bootstrap::new(file, settings, stored, random(env)?));
-    let acceptor = async {
-        while let Some(StreamEvent::Request { data, reply }) = requests.recv().await {
-            let Some((response, vote)) = lock(&bootstrap).serve(&data) else { continue };
-            if !vote.is_empty() {
-                store(&vote)?;
-            }
+/// Everything that is under way. Dropping it ends that, and stops serving the TCP port.
+pub(crate) struct JoinTasks<'a> {
+    env: &'a dyn Environment,
+    lookup: Option<BoxFuture<'a, LifecycleInput>>,
+    exchanges: JoinSet<LifecycleInput>,
+    /// Accepts connections, and never ends.
+    acceptor: BoxFuture<'static, ()>,
+    requests: (FrameSender, mpsc::Receiver<StreamEvent>),
+    /// The connection of the request that is being handled.
+    requester: Option<oneshot::Sender<Vec<u8>>>,
+}
+
+impl<'a> JoinTasks<'a> {
+    pub(crate) fn new(env: &'a dyn Environment) -> Self {
+        Self {
+            env,
+            lookup: None,
+            exchanges: JoinSet::new(),
+            acceptor: Box::pin(pending()),
+            requests: mpsc::channel(1),
+            requester: None,
+        }
+    }
+
+    pub(crate) fn resolve(&mut self, id: u64, seeds: Vec<SeedAddress>) {
+        let env = self.env;
+        self.lookup = Some(Box::pin(async move {
+            LifecycleInput::Resolved { id, result: super::resolve(env, &seeds).await }
+        }));
+    }
+
+    pub(crate) fn exchange(&mut self, id: u64, to: SocketAddr, data: Vec<u8>) {
+        let exchange = self.env.exchange(to, data);
+        self.exchanges.spawn(async move {
+            let result = exchange.await.map_err(|error| classify(&error));
+            LifecycleInput::Response { id, result }
+        });
+    }
+
+    /// Accepts the frames of the cluster in `config` from now on.
+    pub(crate) fn accept(
+        &mut self,
+        config: &Config,
+        serve: impl FnOnce(FilterWatch, FrameSender) -> BoxFuture<'static, ()>,
+    ) {
+        let sealer = PacketSealer::new(Arc::new(config.clone()), KeyRing::new(config.key.clone()), 0);
+        let (_, filter) = watch::channel(Arc::clone(sealer.filter()));
+        self.acceptor = serve(filter, self.requests.0.clone());
+    }
+
+    pub(crate) fn reply(&mut self, data: Vec<u8>) {
+        if let Some(requester) = self.requester.take() {
             // A seed that has gone asks again.
-            let _ = reply.send(response);
+            let _ = requester.send(data);
         }
-        io::Result::Ok(())
-    };
-    tokio::select! {
-        biased;
-        result = propose(env, &bootstrap, file, on_wait) => result,
-        Err(error) = acceptor => Err(format!("cannot store the vote on the founders: {error}")),
-        () = serve(watch::channel(filter).1, sender) => unreachable!("it never ends"),
+    }
+
+    /// Waits for the next input, at most until `timeout`. Cancel safe.
+    pub(crate) async fn next_input(&mut self, timeout: Option<Time>) -> LifecycleInput {
+        // The last request was answered at once, or else its connection is closed now.
+        self.requester = None;
+
+        let delay = timeout.map(|timeout| timeout.since(self.env.now()));
+        if delay.is_some_and(|delay| delay.is_zero()) {
+            return LifecycleInput::Timeout;
+        }
+
+        tokio::select! {
+            biased;
+            Some(resolved) = async { Some(self.lookup.as_mut()?.await) } => {
+                self.lookup = None;
+                resolved
+            }
+            Some(response) = self.exchanges.join_next() => response.expect("no exchange panics or is aborted"),
+            Some(StreamEvent::Request { data, reply }) = self.requests.1.recv() => {
+                self.requester = Some(reply);
+                LifecycleInput::Request { data }
+            }
+            () = sleep(delay.unwrap_or_default()), if delay.is_some() => LifecycleInput::Timeout,
+            () = &mut self.acceptor => unreachable!("it never ends"),
+        }
     }
 }
 
-/// Runs rounds until this server has a catalog.
-async fn propose(
-    env: &dyn Environment,
-    bootstrap: &Mutex<Bootstrap<'_>>,
-    file: &JoinConfig,
-    mut on_wait: impl FnMut(&str),
-) -> Result<Catalog, String> {
-    loop {
-        let lookup = resolve(env, &file.members).await;
-        let mut step = lookup.map_or_else(BootstrapStep::Wait, |seeds| lock(bootstrap).begin_round(&seeds));
-        while let BootstrapStep::Ask(frames) = step {
-            let exchanges = frames.into_iter().map(|(to, frame)| response(to, env.exchange(to, frame)));
-            let all = tokio::task::JoinSet::from_iter(exchanges).join_all().await;
-            step = lock(bootstrap).on_responses(&Vec::from_iter(all.into_iter().flatten()));
-        }
-        let mut joiner = Joiner::new(&file.config, &file.entry, random(env)?);
-        let deadline = Instant::now() + 3 * stream::EXCHANGE_TIMEOUT;
-        match step {
-            BootstrapStep::Found(catalog) => return Ok(*catalog),
-            BootstrapStep::Wait(why) => on_wait(&why),
-            BootstrapStep::Join(at) => match try_member(env, at, &mut joiner, deadline).await? {
-                JoinAttempt::Joined(catalog) => return Ok(*catalog),
-                JoinAttempt::Unreachable(error) => on_wait(&format!("{at} does not answer: {error}")),
-                JoinAttempt::Failed(why) => on_wait(&format!("{at}: {why}")),
-            },
-            _ => unreachable!("all requests were sent"),
-        }
-        // Rivals must not come back at the same time.
-        sleep(RETRY_DELAY / 2 + RETRY_DELAY * u32::from(random::<1>(env)?[0]) / 256).await;
+fn classify(error: &io::Error) -> ExchangeError {
+    match error.kind() {
+        ErrorKind::UnexpectedEof => ExchangeError::Closed,
+        ErrorKind::ConnectionRefused => ExchangeError::ConnectionRefused(error.to_string()),
+        _ if StuckExchange::is(error) => ExchangeError::Stuck(error.to_string()),
+        _ => ExchangeError::Unreachable(error.to_string()),
     }
-}
-
-/// Returns a seed's response, which is empty if it has only accepted the connection; none if it is down.
-async fn response(
-    to: SocketAddr,
-    exchange: BoxFuture<'_, io::Result<Vec<u8>>>,
-) -> Option<(SocketAddr, Vec<u8>)> {
-    let response = exchange.await;
-    let is_down = |error: &io::Error| error.kind() != ErrorKind::UnexpectedEof && !StuckExchange::is(error);
-    (!response.as_ref().is_err_and(is_down)).then(|| (to, response.unwrap_or_default()))
 }

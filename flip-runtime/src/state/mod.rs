@@ -15,12 +15,14 @@
 //!   earlier run granted do not depend on its generation: the server waits until they have expired
 //!   (rule R4).
 
+mod addresses;
 mod catalog;
 mod commands;
 pub mod disk;
 mod flags;
 mod keys;
 mod lease;
+pub(crate) mod store;
 mod voters;
 mod write_retry;
 

@@ -9,11 +9,14 @@ use flip_core::config::{Config, ReleaseMechanism};
 use flip_core::event::{Event, ItemState, Reason};
 use flip_core::hint::shell_quote;
 use flip_core::id::{ItemId, ItemRef};
+use flip_core::internal::{CommandFailure, Effect, HostState, NodeInput, StateWrite};
 use flip_core::record::{MoveCauses, Record};
 use flip_core::status::Status;
 use flip_core::view::Liveness;
-use flip_core::{CheckFault, Command, HookAction, HookCall, Input, Neighbour, Node, Output, Time};
-use flip_runtime::driver::{Application, CommandReply, Driver, Exit, MAX_DATAGRAMS_PER_TURN};
+use flip_core::{CheckFault, Command, HookAction, HookCall, Neighbour, Node, Time};
+use flip_runtime::driver::{Driver, Exit, MAX_DATAGRAMS_PER_TURN};
+use flip_runtime::environment::{Host, HostSockets};
+use flip_runtime::internal::{EffectHandler, RestoredNode};
 use tokio::sync::{mpsc, oneshot};
 
 use super::handle::{LifecycleRequest, LoopInbox, LoopRequest, NodeEvent, RequestOrigin};
@@ -137,11 +140,19 @@ impl EventLoop {
     }
 
     /// Runs until the node has left.
-    pub(super) async fn run(mut self, mut driver: Driver) -> Result<NodeExit, Error> {
+    pub(super) async fn run(
+        mut self,
+        restored: RestoredNode,
+        sockets: HostSockets,
+    ) -> Result<NodeExit, Error> {
+        let RestoredNode { mut setup, store } = restored;
         let present = self.systems.observe().await.map_err(Error::Observe)?;
-        let leftovers: Vec<_> =
+        setup.host.leftovers =
             present.into_iter().filter(|(_, present)| *present).map(|(item, _)| item).collect();
-        driver.node.leftovers(&leftovers, clock::now());
+        setup.host.is_fenced = self.systems.is_fenced();
+
+        let node = Node::restore(setup, clock::now());
+        let mut driver = Driver::with_store(node, store, Arc::new(Host::default()), Box::new(sockets));
 
         // This comes before any item is placed.
         while let Some((item, report)) = self.systems.try_next_report() {
@@ -149,9 +160,8 @@ impl EventLoop {
         }
         #[cfg(feature = "ip")]
         tokio::spawn(own_address::watch(self.config.my().addr.ip(), self.own_address.0.clone()));
-        driver.node.set_fenced(self.systems.is_fenced());
         self.inbox.set_running();
-        match driver.run(&mut self).await.map_err(wait_error)? {
+        match driver.drive(&mut self).await.map_err(wait_error)? {
             Exit::Aborted => self.witness_error.map_or(Ok(NodeExit::Aborted), |error| Err(wait_error(error))),
             Exit::Late => Err(Error::Late),
             Exit::Duplicate(other) => Err(Error::Refused { id: self.config.my().id.clone(), other }),
@@ -180,7 +190,7 @@ impl EventLoop {
     }
 }
 
-impl Application for EventLoop {
+impl EffectHandler for EventLoop {
     type Wakeup = Wakeup;
 
     async fn wait(&mut self) -> Wakeup {
@@ -213,7 +223,7 @@ impl Application for EventLoop {
                 self.systems.announce_shutdown();
                 // The other servers must receive this before they take over any item.
                 self.flush_bus(driver);
-                driver.leave(self);
+                driver.begin_leave(self);
             }
             Wakeup::HookDone(completion) => {
                 self.handle_hook_result(driver, completion);
@@ -222,14 +232,11 @@ impl Application for EventLoop {
                     self.handle_hook_result(driver, completion);
                 }
             }
-            Wakeup::CheckDone(id, result) => driver.feed(self, Input::Checked { id, result }),
-            Wakeup::Observed(item, present) => {
-                driver.node.observed(item, present, clock::now());
-                driver.feed(self, Input::Timeout);
-            }
+            Wakeup::CheckDone(id, result) => driver.deliver(self, NodeInput::Checked { id, result }),
+            Wakeup::Observed(item, present) => driver.deliver(self, NodeInput::Monitored { item, present }),
             Wakeup::Drift(item, present) => {
                 if let Some(item) = self.systems.locate(item) {
-                    driver.feed(self, Input::Observed { item, present });
+                    driver.deliver(self, NodeInput::Observed { item, present });
                 }
             }
             Wakeup::Report(item, report) => {
@@ -237,69 +244,68 @@ impl Application for EventLoop {
                     self.handle_report(driver, item, report);
                 }
             }
-            Wakeup::Preparing(item, runs) => driver.feed(self, Input::Preparing { item, runs }),
+            Wakeup::Preparing(item, runs) => driver.deliver(self, NodeInput::Preparing { item, runs }),
             Wakeup::BusMessage(message) => self.forward_bus_messages(driver, Some(message), None),
             Wakeup::Confirmation(confirmed) => self.forward_bus_messages(driver, None, Some(confirmed)),
-            Wakeup::Witness(Ok(nonce)) => driver.feed(self, Input::WitnessAnswered { nonce }),
+            Wakeup::Witness(Ok(nonce)) => driver.deliver(self, NodeInput::WitnessAnswered { nonce }),
             Wakeup::Witness(Err(error)) => {
                 self.witness_error = Some(error);
                 driver.abort();
             }
-            Wakeup::OwnAddress(present) => driver.feed(self, Input::OwnAddress { present }),
+            Wakeup::OwnAddress(present) => driver.deliver(self, NodeInput::OwnAddress { present }),
             Wakeup::Request(request) => request(self, driver),
         }
     }
 
-    fn handle_output(&mut self, node: &Node, output: Output) -> Option<Input<'static>> {
-        match output {
-            Output::Hook(call) => self.start_hook(node, call),
-            Output::Hush { item } => self.systems.stop_announcing(item),
-            Output::Look { item } => self.systems.probe(item),
-            Output::StoreLease(lease) => self.program.store_lease(lease),
-            Output::StoreMarks(flags) => self.program.store_marks(&flags),
-            Output::Post(call) => {
+    fn handle_effect(&mut self, node: &Node, effect: Effect) -> Option<NodeInput<'static>> {
+        match effect {
+            Effect::Hook(call) => self.start_hook(node, call),
+            Effect::StopAnnouncing { item } => self.systems.stop_announcing(item),
+            Effect::Probe { item } => self.systems.probe(item),
+            Effect::Post(call) => {
                 let system = &self.config.systems[call.system].name;
                 self.metrics.hook_started(call.id, system, None, clock::now());
                 self.spawn_hook(call.id, self.systems.post(call));
             }
-            Output::Cancel { hook } => {
+            Effect::Cancel { hook } => {
                 if let Some(cancel) = self.running_hooks.remove(&hook) {
                     // The hook may have finished just now.
                     let _ = cancel.send(());
                 }
             }
-            Output::Event(event) => self.emit_event(node, event),
-            Output::StoreGeneration(generation) => self.program.store_generation(generation),
-            Output::StoreKeys(keys) => self.program.store_keys(&keys),
-            Output::Config(config) => self.apply_config(node, config),
-            Output::Check(call) => {
+            Effect::Event(event) => self.emit_event(node, event),
+            Effect::Config(config) => self.apply_config(node, config),
+            Effect::Check(call) => {
                 let run = self.checks.probe(call);
                 self.spawn_query(async move { Wakeup::CheckDone(call.id, run.await) });
             }
-            Output::Refresh(call) => {
-                return Some(Input::Refreshed { id: call.id, gone: self.systems.refresh(&call) });
+            Effect::Refresh(call) => {
+                return Some(NodeInput::Refreshed { id: call.id, gone: self.systems.refresh(&call) });
             }
-            Output::PingWitness { nonce } => {
+            Effect::PingWitness { nonce } => {
                 if let Some(witness) = &self.witness {
                     witness.ping(nonce);
                 }
             }
-            Output::Heard { from, topic, data } => self.systems.heard(from, topic, &data),
-            _ => unreachable!("the driver carries out the other outputs"),
+            Effect::Message { from, topic, data } => self.systems.heard(from, topic, &data),
+            Effect::Monitor { id, item } => {
+                let query = self.systems.observe_item(item);
+                self.spawn_query(async move { Wakeup::Observed(id, query.await) });
+            }
+            Effect::Query { id, text } => self.program.asked(ProgramRequest { id, text }),
         }
         None
     }
 
-    fn store_catalog(&mut self, bytes: Vec<u8>, whole: bool, done: StoreCallback) {
-        self.program.store_catalog(bytes, whole, done);
-    }
-
-    fn store_voter_state(&mut self, bytes: Vec<u8>, done: StoreCallback) {
-        self.program.store_voter_state(bytes, done);
-    }
-
-    fn handle_query(&mut self, id: u64, text: String) {
-        self.program.asked(ProgramRequest { id, text });
+    fn store(&mut self, _: &Node, write: StateWrite, done: StoreCallback) {
+        match write {
+            StateWrite::Generation(generation) => self.program.store_generation(generation),
+            StateWrite::LongestLease(lease) => self.program.store_lease(lease),
+            StateWrite::Keys(keys) => self.program.store_keys(&keys),
+            StateWrite::Flags(flags) => self.program.store_marks(&flags),
+            StateWrite::Catalog { bytes, whole, .. } => self.program.store_catalog(bytes, whole, done),
+            StateWrite::VoterState(bytes) => self.program.store_voter_state(bytes, done),
+        }
     }
 
     fn end_turn(&mut self, driver: &mut Driver) -> Option<Time> {
@@ -310,26 +316,28 @@ impl Application for EventLoop {
             self.commands.update(|item| (driver.node.lease_status(item), driver.node.fencing_token(item)));
         if has_leased_commands && !self.leased_commands_reported {
             self.leased_commands_reported = true;
-            self.program.commands_run();
+            match driver.store() {
+                Some(store) => store.record_commands_running(),
+                None => self.program.commands_run(),
+            }
         }
         for (item, problem) in self.commands.take_problem_changes(|item| driver.node.lease_status(item)) {
-            driver.feed(self, Input::Usable { item, trouble: problem });
+            driver.deliver(self, NodeInput::Usable { item, trouble: problem });
         }
         for (item, why) in self.commands.take_failures() {
-            driver.node.command_failed(item, why, clock::now());
-            driver.feed(self, Input::Timeout);
+            driver.deliver(self, NodeInput::CommandFailed { item, why });
         }
-        while let Some((id, item)) = driver.node.poll_observation() {
-            let query = self.systems.observe_item(item);
-            self.spawn_query(async move { Wakeup::Observed(id, query.await) });
-        }
-        driver.node.set_commands(self.commands.running_counts());
+
+        driver.report(HostState::RunningCommands(self.commands.running_counts()));
         if let Some(connections) = self.systems.draining_connections() {
-            driver.node.set_draining_connections(&connections);
+            driver.report(HostState::DrainingConnections(&connections));
         }
         self.program.turn(&driver.node, clock::now());
-        driver.node.set_remembered(self.program.remembers_leases());
-        driver.node.set_fenced(self.systems.is_fenced());
+
+        if driver.store().is_none() {
+            driver.report(HostState::LeaseStored(self.program.remembers_leases()));
+        }
+        driver.report(HostState::Fenced(self.systems.is_fenced()));
         self.program.due()
     }
 
@@ -350,30 +358,27 @@ impl EventLoop {
         // after that.
         self.flush_bus(driver);
         self.metrics.hook_ended(hook, result.is_ok() || delay.is_some(), clock::now());
-        if let Some(delay) = delay {
-            driver.node.request_delay(hook, delay);
-        }
-        driver.feed(self, Input::HookDone { hook, result });
+        driver.deliver(self, NodeInput::HookDone { hook, result, delay });
     }
 
     fn handle_report(&mut self, driver: &mut Driver, item: ItemRef, report: SystemReport) {
         let input = match report {
             SystemReport::Usable(problem) => {
-                Input::Usable { item, trouble: self.commands.merge_link_problem(item, problem) }
+                NodeInput::Usable { item, trouble: self.commands.merge_link_problem(item, problem) }
             }
-            SystemReport::Quiet(on) => Input::Quiet { item, on },
-            SystemReport::SameMac(with) => Input::SameMac { item, with },
-            SystemReport::HostHas(found) => Input::HostHas { item, found },
-            SystemReport::Conflict { with, give_up } => Input::Conflict { item, with, give_up },
+            SystemReport::Quiet(on) => NodeInput::Quiet { item, on },
+            SystemReport::SameMac(with) => NodeInput::SameMac { item, with },
+            SystemReport::HostHas(found) => NodeInput::HostHas { item, found },
+            SystemReport::Conflict { with, give_up } => NodeInput::Conflict { item, with, give_up },
             SystemReport::Looked(responder) => {
                 let neighbour = |responder: RespondingHost| Neighbour {
                     server: responder.server.and_then(|number| self.systems.position_of(number)),
                     mac: responder.mac,
                 };
-                Input::Looked { item, answered: responder.map(neighbour) }
+                NodeInput::Probed { item, answered: responder.map(neighbour) }
             }
         };
-        driver.feed(self, input);
+        driver.deliver(self, input);
     }
 
     /// Passes bus messages and confirmations to the node, including those that are queued. Many
@@ -394,13 +399,13 @@ impl EventLoop {
                 let receiver = to.map(|number| self.systems.position_of(number));
                 // A server that has left the config gets no message.
                 if receiver != Some(None) {
-                    driver.feed(self, Input::Say { to: receiver.flatten(), topic, data });
+                    driver.deliver(self, NodeInput::SendMessage { to: receiver.flatten(), topic, data });
                 }
             }
             if let Some(TakeoverCheckResult { item, by, answered }) = confirmed
                 && let (Some(item), Some(by)) = (self.systems.locate(item), self.systems.position_of(by))
             {
-                driver.feed(self, Input::Confirmed { item, by, answered });
+                driver.deliver(self, NodeInput::Confirmed { item, by, answered });
             }
             // The rest waits for the next turn.
             next = if left > 0 { self.systems.waiting() } else { (None, None) };
@@ -412,12 +417,12 @@ impl EventLoop {
         self.forward_bus_messages(driver, message, confirmed);
     }
 
-    pub(super) fn command(
+    pub(super) fn command<E: From<CommandFailure> + Send + 'static>(
         &mut self,
         driver: &mut Driver,
         origin: RequestOrigin,
         command: Command,
-        reply: CommandReply,
+        reply: oneshot::Sender<Result<String, E>>,
     ) {
         match origin {
             RequestOrigin::Operator => tracing::info!("asked to {command}"),
@@ -425,7 +430,7 @@ impl EventLoop {
         }
         // The command changes the status, and the next caller must see that.
         self.cached_status = None;
-        driver.command(self, command, reply);
+        driver.submit(self, command, reply);
     }
 
     pub(super) fn report(&mut self, mut record: Record) {

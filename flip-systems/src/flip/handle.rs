@@ -4,14 +4,15 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 
+use flip_core::Command;
 use flip_core::catalog::{Catalog, Edit};
 use flip_core::config::Config;
 use flip_core::event::Event;
+use flip_core::internal::{CommandFailure, NodeInput};
 use flip_core::plan::{Plan, WhatIf};
 use flip_core::record::Record;
 use flip_core::status::Status;
 use flip_core::why::{ItemExplanation, ItemMoveSummary};
-use flip_core::{Command, Input};
 use flip_runtime::driver::{CommandError, Driver};
 use serde_json::Value;
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
@@ -172,16 +173,34 @@ impl Handle {
         origin: RequestOrigin,
         command: Command,
     ) -> Result<String, CommandError> {
+        let result = self.submit_from(origin, command).await.ok_or(CommandError::Ended)?;
+        result.map_err(CommandError::from)
+    }
+
+    /// Like [`Handle::command`], with the kind of a failure; `None` if the node has ended.
+    #[doc(hidden)]
+    pub async fn submit(&self, command: Command) -> Option<Result<String, CommandFailure>> {
+        self.submit_from(RequestOrigin::Operator, command).await
+    }
+
+    async fn submit_from(
+        &self,
+        origin: RequestOrigin,
+        command: Command,
+    ) -> Option<Result<String, CommandFailure>> {
         let (reply, response) = oneshot::channel();
         self.send(move |event_loop, driver| event_loop.command(driver, origin, command, reply)).await;
-        response.await.unwrap_or(Err(CommandError::Ended))
+        response.await.ok()
     }
 
     /// Answers a request that [`Program::asked`](super::Program::asked) received.
     pub async fn answer(&self, request: &ProgramRequest, text: String) {
         let id = request.id;
         // Without a node, nobody waits for the answer.
-        self.send(move |event_loop, driver| driver.feed(event_loop, Input::Answered { id, text })).await;
+        self.send(move |event_loop, driver| {
+            driver.deliver(event_loop, NodeInput::QueryAnswered { id, text })
+        })
+        .await;
     }
 
     /// Moves all items away from a server, in planned moves, until [`Handle::undrain`].

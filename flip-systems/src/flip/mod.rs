@@ -21,6 +21,7 @@ mod handle;
 mod history;
 mod metrics;
 pub(crate) mod notify;
+mod program_state;
 pub(crate) mod registry;
 #[cfg(feature = "lua")]
 mod script_host;
@@ -43,9 +44,9 @@ use flip_core::event::Event;
 use flip_core::record::Record;
 use flip_core::status::Status;
 use flip_core::stored::{StoredFlags, StoredKeys, StoredVoterState};
-use flip_core::{Node, Start, Time};
-use flip_runtime::driver::Driver;
-use flip_runtime::environment::{Host, HostSockets};
+use flip_core::{Node, Time};
+use flip_runtime::environment::HostSockets;
+use flip_runtime::internal::RestoredNode;
 use tokio::net::TcpListener;
 
 pub use error::Error;
@@ -59,7 +60,6 @@ use crate::check::{Checks, Scripts};
 use crate::flip::files::ReadError;
 use crate::flip::registry::Registry;
 use crate::flip::systems::Systems;
-use crate::linux::clock;
 use crate::lua::{Engine, LuaChecks};
 // For the command line's client.
 #[cfg(feature = "http")]
@@ -71,6 +71,7 @@ use event_loop::{EventLoop, EventLoopSetup};
 use flip_runtime::net::lookup::resolve_host;
 use flip_runtime::net::stream::listen_freebind;
 use handle::LoopInbox;
+use program_state::ProgramState;
 
 /// The services that the embedding program provides to a node. All of them are optional: `()` does
 /// nothing.
@@ -89,7 +90,7 @@ pub trait Program: Send {
     fn told(&mut self, record: &Record, now: Time) {}
 
     /// Stores this generation: the next start must use a larger one ([`Builder::generation`]). A
-    /// program that stores nothing relies on the clock; see [`clock::generation`].
+    /// program that stores nothing relies on the clock; see [`generation`](crate::clock::generation).
     fn store_generation(&mut self, generation: u64) {}
 
     /// Stores the longest lease duration in use: the next start must get it
@@ -190,7 +191,8 @@ pub enum NodeExit {
 /// ends the node as [`Handle::abort`] does.
 pub struct Flip {
     event_loop: EventLoop,
-    driver: Driver,
+    node: RestoredNode,
+    sockets: HostSockets,
     handle: Handle,
 }
 
@@ -205,14 +207,9 @@ impl Flip {
             engine: None,
             checks: None,
             program: Box::new(()),
-            generation: None,
-            keys: None,
-            longest_lease: None,
-            voter_state: None,
-            commands_left: false,
+            state: ProgramState::default(),
+            restored: None,
             retained_privileges: None,
-            flags: None,
-            catalog: None,
             parsed_config: None,
             ports: None,
             handle,
@@ -304,7 +301,7 @@ impl Flip {
     /// When the kernel does not let it continue, another node has its id, or it could not release
     /// all items after it was asked to leave.
     pub async fn run(self) -> Result<NodeExit, Error> {
-        self.event_loop.run(self.driver).await
+        self.event_loop.run(self.node, self.sockets).await
     }
 }
 
@@ -315,14 +312,10 @@ pub struct Builder {
     engine: Option<Arc<Engine>>,
     checks: Option<Arc<dyn Scripts>>,
     program: Box<dyn Program>,
-    generation: Option<u64>,
-    keys: Option<StoredKeys>,
-    longest_lease: Option<Duration>,
-    voter_state: Option<StoredVoterState>,
-    commands_left: bool,
+    state: ProgramState,
+    /// The state from a state dir, which takes the place of `state`.
+    restored: Option<RestoredNode>,
     retained_privileges: Option<PrivilegePlan>,
-    flags: Option<StoredFlags>,
-    catalog: Option<(Catalog, LocalSettings)>,
     /// The parts of the config's text, for [`Builder::editable`].
     parsed_config: Option<(catalog::FileLayer, LocalSettings)>,
     ports: Option<(UdpPort, TcpListener)>,
@@ -378,17 +371,17 @@ impl Builder {
     }
 
     /// Sets the generation (incarnation number) of this run, which must be larger than those of all
-    /// earlier runs; the default is [`clock::generation`].
+    /// earlier runs; the default is [`generation`](crate::clock::generation).
     #[must_use]
     pub const fn generation(mut self, generation: u64) -> Self {
-        self.generation = Some(generation);
+        self.state.generation = Some(generation);
         self
     }
 
     /// Sets the duration that was last passed to [`Program::store_lease`] before the restart.
     #[must_use]
     pub const fn longest_lease(mut self, lease: Option<Duration>) -> Self {
-        self.longest_lease = lease;
+        self.state.longest_lease = lease;
         self
     }
 
@@ -397,7 +390,7 @@ impl Builder {
     /// voters as older releases do, which is not safe during a partition.
     #[must_use]
     pub fn voter_state(mut self, stored: StoredVoterState) -> Self {
-        self.voter_state = Some(stored);
+        self.state.voter_state = Some(stored);
         self
     }
 
@@ -405,7 +398,7 @@ impl Builder {
     /// [`Program::commands_run`] since the machine was started.
     #[must_use]
     pub const fn commands_left(mut self, left: bool) -> Self {
-        self.commands_left = left;
+        self.state.commands_left = left;
         self
     }
 
@@ -420,14 +413,14 @@ impl Builder {
     /// Sets the value that was last passed to [`Program::store_marks`] before the restart.
     #[must_use]
     pub fn marks(mut self, marks: Option<StoredFlags>) -> Self {
-        self.flags = marks;
+        self.state.flags = marks;
         self
     }
 
     /// Sets the keys that were last passed to [`Program::store_keys`] before the restart.
     #[must_use]
     pub fn keys(mut self, keys: Option<StoredKeys>) -> Self {
-        self.keys = keys;
+        self.state.keys = keys;
         self
     }
 
@@ -436,7 +429,15 @@ impl Builder {
     /// results from them ([`flip_core::catalog::load_at_start`]).
     #[must_use]
     pub fn catalog(mut self, catalog: Catalog, local: LocalSettings) -> Self {
-        self.catalog = Some((catalog, local));
+        self.state.catalog = Some((catalog, local));
+        self
+    }
+
+    /// Starts from a state dir, and stores the state there instead of passing it to the [`Program`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn restored(mut self, node: RestoredNode) -> Self {
+        self.restored = Some(node);
         self
     }
 
@@ -547,37 +548,18 @@ impl Builder {
             config.witness.map(|addr| Witness::open(addr).map_err(|source| Error::Witness { addr, source }));
         let witness = witness.transpose()?;
         let checks = Checks::new(Arc::clone(&config), checks).map_err(Error::Checks)?;
-        let mut seed = [0; 32];
-        flip_runtime::os::entropy(&mut seed)
-            .map_err(|source| Error::Kernel { doing: "get random bytes", source })?;
-        let generation = builder.generation.unwrap_or_else(clock::generation);
-        let start = Start { generation, seed, keys: builder.keys };
-        let mut node = Node::new(Arc::clone(&config), start, clock::now());
-        node.set_global(program.is_global());
-        if let Some(lease) = builder.longest_lease {
-            node.set_longest_lease(lease);
-        }
-        if builder.commands_left {
-            node.set_commands_left();
-        }
-        if let Some(flags) = builder.flags {
-            node.set_flags(&flags);
-        }
-        if let Some((catalog, local)) = builder.catalog {
-            node.set_catalog(catalog, local);
-        }
-        // A program that stores the rest of its state expects to be the same voter after a restart.
-        let is_diskless = builder.generation.is_none() && !program.is_global();
-        if let Some(stored) = builder.voter_state.or(is_diskless.then_some(StoredVoterState::Empty)) {
-            node.set_voter_state(&stored);
-        }
-        if let Some(kept) = builder.retained_privileges {
-            node.set_retained_privileges(kept);
-        }
+
+        let mut node = match builder.restored {
+            Some(restored) => restored,
+            None => {
+                RestoredNode { setup: builder.state.into_setup(&config, program.is_global())?, store: None }
+            }
+        };
+        node.setup.host.retained_privileges = builder.retained_privileges;
+
         let sockets = HostSockets::new(port, listener);
         let sockets = sockets.map_err(|source| Error::Kernel { doing: "create a timer", source })?;
-        let driver = Driver::new(node, Arc::new(Host::default()), Box::new(sockets));
         let setup = EventLoopSetup { config, registry, systems, witness, checks, program, inbox };
-        Ok(Flip { event_loop: EventLoop::new(setup), driver, handle })
+        Ok(Flip { event_loop: EventLoop::new(setup), node, sockets, handle })
     }
 }

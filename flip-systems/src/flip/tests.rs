@@ -19,7 +19,7 @@ const LONG: Duration = Duration::from_secs(30);
 impl Handle {
     async fn adopt(&self, config: Config) {
         self.request(move |event_loop, driver| {
-            driver.update(event_loop, |node, now| node.adopt(Arc::new(config), now))
+            driver.deliver(event_loop, flip_core::internal::NodeInput::Config(Arc::new(config)))
         })
         .await;
     }

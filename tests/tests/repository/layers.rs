@@ -33,6 +33,7 @@ const FOLDERS: [Folder; 10] = [
             "rules",
             "report",
             "node",
+            "lifecycle",
             "sim",
         ],
     },
@@ -69,7 +70,7 @@ const FOLDERS: [Folder; 10] = [
     Folder {
         package: "flip-runtime",
         path: &[],
-        layers: &["log os", "net", "clock", "environment state", "driver join"],
+        layers: &["log os", "net", "clock", "environment state", "driver join", "lifecycle"],
     },
     Folder {
         package: "flip-systems",

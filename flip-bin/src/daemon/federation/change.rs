@@ -7,20 +7,20 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use flip_core::Command;
 use flip_core::catalog::Edit;
 use flip_core::config::{Config, Server};
 use flip_core::federation::{AdditionAction, SiteAddition, SiteTransition};
 use flip_core::hint::shell_operand;
-use flip_core::quorum;
+use flip_core::internal::FailureKind;
 use flip_core::status::Status;
+use flip_systems::flip::CommandError;
 use flip_systems::{Handle, clock};
 use serde_json::{Map, Value, json};
 
 use super::global_items::HANDLERS;
 use super::leader::{SiteLeader, no_majority_hint};
-use super::{
-    FederationRequest, FederationResponse, LEADER_REQUEST_TIMEOUT, STEP_TIMEOUT, SiteMessage, submit_edits,
-};
+use super::{FederationRequest, FederationResponse, LEADER_REQUEST_TIMEOUT, STEP_TIMEOUT, SiteMessage};
 use crate::shared::remaining::is_up;
 
 /// How long a majority of the sites may take to store an edit.
@@ -173,11 +173,12 @@ impl SiteLeader {
 /// start, so it is retried until `until_ms`.
 async fn edit_voters(node: &Handle, edits: Vec<Edit>, until_ms: u64) -> Result<(), String> {
     loop {
-        let result = submit_edits(node, edits.clone(), EDIT_TIMEOUT).await;
-        // The released answer to a command is a string, so a constant marks the temporary refusal.
-        let is_temporary = result.as_ref().is_err_and(|why| why.ends_with(quorum::RETRY_LATER_SUFFIX));
-        if !is_temporary || clock::wall_millis() >= until_ms {
-            return result;
+        let edit = Command::Edit { edits: edits.clone(), local: false, force: false, timeout: EDIT_TIMEOUT };
+        let result = node.submit(edit).await.ok_or_else(|| CommandError::Ended.to_string())?;
+        let Err(failure) = result else { return Ok(()) };
+
+        if failure.kind != FailureKind::VotersBusy || clock::wall_millis() >= until_ms {
+            return Err(failure.message);
         }
         tokio::time::sleep(VOTER_EDIT_RETRY_INTERVAL).await;
     }

@@ -26,6 +26,8 @@ pub(crate) struct PeerAddresses {
     observed: BTreeMap<usize, ObservedAddress>,
     /// Other addresses at which members may be.
     pub(crate) seed_addresses: Vec<SocketAddr>,
+    /// The only seed, if that is another server and may found a cluster by itself.
+    pub(crate) sole_seed: Option<SocketAddr>,
 }
 
 /// The address at which a server was found.

@@ -271,6 +271,8 @@ pub(crate) enum NodeTimer {
     ProbeTurn(usize),
     /// Greet the servers that are not up.
     Greet,
+    /// Tell a sole seed that is not up where the cluster is.
+    SeedBeacon,
     /// Ask the voters after a stall whether they are alive.
     StallProbe,
     /// Open cases about servers that were never seen.
@@ -343,6 +345,7 @@ impl NodeTimer {
             Self::Check(check) => Self::Check(checks.get(check).copied().flatten()?),
             Self::Witness
             | Self::Greet
+            | Self::SeedBeacon
             | Self::StallProbe
             | Self::NeverSeen
             | Self::DeferredPlacement

@@ -10,7 +10,9 @@ use std::time::Duration;
 use rand::RngExt;
 use rand::seq::IndexedRandom;
 
-use crate::node::channel::ctx::Ctx;
+use crate::base::limits;
+use crate::interface::NodeOutput;
+use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::membership::Membership;
 use crate::rules::loss::PingPurpose;
 use crate::rules::view::Liveness;
@@ -54,6 +56,19 @@ impl Membership {
             due.extend(rare.choose(&mut cx.rng));
         }
         due
+    }
+
+    /// Tells a sole seed that is not up where the cluster is, by an empty datagram. If it has lost its
+    /// state, it would otherwise found a second one.
+    pub(crate) fn send_seed_beacon(&self, cx: &mut Ctx) {
+        let Some(seed) = cx.channel.addresses.sole_seed else { return };
+        cx.timers.set(NodeTimer::SeedBeacon, cx.now + limits::SEED_BEACON_INTERVAL);
+
+        let is_up =
+            cx.others().any(|server| cx.config.servers[server].addr == seed && self.view.is_up(server));
+        if cx.is_voter() && !is_up {
+            cx.emit(NodeOutput::Datagram { to: seed, data: Vec::new() });
+        }
     }
 
     /// Pings a server that is not up. A founder may answer only with as many bytes as it got, so a

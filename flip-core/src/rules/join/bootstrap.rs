@@ -14,6 +14,7 @@
 //! Each waiting seed is proposer and acceptor, and asks itself like the others. It stores its vote before
 //! it answers. It does not vote while it sees something that may be a member, nor once it has a catalog.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
@@ -29,8 +30,8 @@ use crate::wire::voters::ProposalNumber;
 
 /// A server without a catalog whose file has `bootstrap_expect`. It does no I/O.
 pub struct Bootstrap<'a> {
-    file: &'a JoinConfig,
-    settings: &'a BootstrapSettings,
+    file: Cow<'a, JoinConfig>,
+    settings: Cow<'a, BootstrapSettings>,
     rng: StdRng,
     /// This server's response, and the nonce of its own request.
     own: SeedMessage,
@@ -67,6 +68,28 @@ impl<'a> Bootstrap<'a> {
     /// `stored` is the last vote that [`Self::serve`] has returned, or empty. `seed` must be random.
     #[must_use]
     pub fn new(file: &'a JoinConfig, settings: &'a BootstrapSettings, stored: &[u8], seed: [u8; 32]) -> Self {
+        Self::with(Cow::Borrowed(file), Cow::Borrowed(settings), stored, seed)
+    }
+
+    pub(crate) fn owned(
+        file: JoinConfig,
+        settings: BootstrapSettings,
+        stored: &[u8],
+        seed: [u8; 32],
+    ) -> Self {
+        Self::with(Cow::Owned(file), Cow::Owned(settings), stored, seed)
+    }
+
+    pub(crate) fn file(&self) -> &JoinConfig {
+        &self.file
+    }
+
+    fn with(
+        file: Cow<'a, JoinConfig>,
+        settings: Cow<'a, BootstrapSettings>,
+        stored: &[u8],
+        seed: [u8; 32],
+    ) -> Self {
         let entry: serde_json::Value = file.entry.clone().into_iter().filter(|it| it.0 != VOTES).collect();
         let sender = Founder { id: file.config.my().id.clone(), entry: entry.to_string() };
         let (mut rng, vote) = (StdRng::from_seed(seed), codec::decode(stored).unwrap_or_default());

@@ -1,0 +1,123 @@
+//! One attempt to get the catalog from one member.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use rand::RngExt;
+
+use super::RETRY_DELAY;
+use super::interface::{Context, ExchangeError, LifecycleInput};
+use crate::base::time::Time;
+use crate::catalog::Catalog;
+use crate::rules::join::{InvalidResponse, JoinStep, Joiner};
+
+/// The shortest pause before a request is repeated on which the member is still working.
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+const CLOSED: &str = "the member closed the connection: it has a different `key` or `cluster_id` (the \
+    cluster's secret and name), or runs an older release";
+const TIMED_OUT: &str = "timed out waiting for the member to add this server to the cluster";
+
+pub(super) struct Attempt {
+    joiner: Joiner,
+    member: SocketAddr,
+    began: Time,
+    /// A member that is still working on the request is not asked again after this time.
+    deadline: Option<Time>,
+    step: Step,
+}
+
+enum Step {
+    Asking(u64),
+    Pausing(Time),
+}
+
+/// How an attempt has ended. The texts are for the operator, and name the member.
+pub(super) enum AttemptEnd {
+    Joined(Box<Catalog>),
+    /// No connection was possible.
+    Unreachable {
+        why: String,
+        is_refused: bool,
+    },
+    /// The member does not admit this server now.
+    Postponed(String),
+    /// No other attempt can succeed.
+    Refused(String),
+}
+
+impl Attempt {
+    pub(super) fn start(
+        cx: &mut Context,
+        joiner: Joiner,
+        member: SocketAddr,
+        deadline: Option<Time>,
+    ) -> Self {
+        let question = joiner.question(cx.rng.random());
+        let step = Step::Asking(cx.exchange(member, question));
+        Self { joiner, member, began: cx.now, deadline, step }
+    }
+
+    pub(super) const fn timeout(&self) -> Option<Time> {
+        match self.step {
+            Step::Asking(_) => None,
+            Step::Pausing(until) => Some(until),
+        }
+    }
+
+    pub(super) fn handle(&mut self, cx: &mut Context, input: LifecycleInput) -> Option<AttemptEnd> {
+        match (&self.step, input) {
+            (Step::Asking(asked), LifecycleInput::Response { id, result }) if id == *asked => match result {
+                Ok(frame) => self.on_frame(cx, &frame),
+                Err(error) => Some(self.on_error(error)),
+            },
+            (Step::Pausing(until), LifecycleInput::Timeout) if *until <= cx.now => {
+                self.ask(cx);
+                None
+            }
+            _ => None,
+        }
+    }
+
+    fn ask(&mut self, cx: &mut Context) {
+        let question = self.joiner.question(cx.rng.random());
+        self.step = Step::Asking(cx.exchange(self.member, question));
+    }
+
+    fn on_frame(&mut self, cx: &mut Context, frame: &[u8]) -> Option<AttemptEnd> {
+        match self.joiner.answer(frame) {
+            Ok(JoinStep::Ask) => {
+                self.ask(cx);
+                None
+            }
+            Ok(JoinStep::Wait) if self.deadline.is_none_or(|deadline| cx.now < deadline) => {
+                // A member that takes long may be busy with the requests of many others.
+                let pause = (cx.now.since(self.began) / 2).clamp(MIN_POLL_INTERVAL, RETRY_DELAY / 2);
+                self.step = Step::Pausing(cx.now + pause);
+                None
+            }
+            Ok(JoinStep::Wait) => Some(self.postponed(TIMED_OUT)),
+            Ok(JoinStep::Refused { why, again: true }) => Some(self.postponed(&why)),
+            Ok(JoinStep::Refused { why, again: false }) => {
+                Some(AttemptEnd::Refused(format!("{}: {why}", self.member)))
+            }
+            Ok(JoinStep::Joined(catalog)) => Some(AttemptEnd::Joined(catalog)),
+            Err(InvalidResponse) => Some(self.postponed("the server sent an invalid response")),
+        }
+    }
+
+    fn on_error(&self, error: ExchangeError) -> AttemptEnd {
+        let is_refused = matches!(error, ExchangeError::ConnectionRefused(_));
+        match error {
+            ExchangeError::Closed => self.postponed(CLOSED),
+            ExchangeError::Stuck(why) => self.postponed(&why),
+            ExchangeError::ConnectionRefused(why) | ExchangeError::Unreachable(why) => {
+                AttemptEnd::Unreachable { why: format!("{} does not answer: {why}", self.member), is_refused }
+            }
+        }
+    }
+
+    fn postponed(&self, why: &str) -> AttemptEnd {
+        AttemptEnd::Postponed(format!("{}: {why}", self.member))
+    }
+}

@@ -1,0 +1,144 @@
+//! A server that was removed, or whose host lacks its address, waits for an operator. It fetches the
+//! catalog from one member after the other, because the operator may add it again or correct its address.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use rand::RngExt;
+
+use super::attempt::{Attempt, AttemptEnd};
+use super::interface::{Context, LifecycleInput, LifecycleOutput};
+use super::server::{IsLocal, Server, StartBlocker};
+use crate::base::time::Time;
+use crate::catalog::Catalog;
+use crate::rules::join::Joiner;
+
+const FETCH_INTERVAL: Duration = Duration::from_secs(1);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(3);
+const ADDRESS_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+pub(super) struct Blocked {
+    /// The addresses of which one would unblock the server.
+    addresses: Vec<SocketAddr>,
+    next_address_poll: Time,
+    fetch: Fetch,
+    fetch_count: usize,
+    has_fetched: bool,
+}
+
+enum Fetch {
+    Pausing(Time),
+    Asking(Box<Attempt>),
+}
+
+impl Blocked {
+    pub(super) fn start(cx: &mut Context, blocker: StartBlocker) -> Self {
+        cx.wait(blocker.reason);
+        Self {
+            addresses: blocker.addresses,
+            next_address_poll: cx.now + ADDRESS_POLL_INTERVAL,
+            fetch: Fetch::Pausing(cx.now + FETCH_INTERVAL),
+            fetch_count: 0,
+            has_fetched: false,
+        }
+    }
+
+    pub(super) fn timeout(&self) -> Option<Time> {
+        let fetch = match &self.fetch {
+            Fetch::Pausing(until) => Some(*until),
+            Fetch::Asking(attempt) => attempt.timeout(),
+        };
+        let poll = (!self.addresses.is_empty()).then_some(self.next_address_poll);
+        fetch.into_iter().chain(poll).min()
+    }
+
+    /// Returns whether the server can start now.
+    pub(super) fn handle(
+        &mut self,
+        cx: &mut Context,
+        server: &mut Server,
+        input: LifecycleInput,
+        is_local: IsLocal<'_>,
+    ) -> bool {
+        let mut has_address = false;
+        if self.next_address_poll <= cx.now {
+            self.next_address_poll = cx.now + ADDRESS_POLL_INTERVAL;
+            has_address = self.addresses.iter().copied().any(is_local);
+        }
+
+        if let Some(current) = self.continue_fetch(cx, server, input) {
+            let known = server.stored.catalog.take().unwrap_or_default();
+            server.stored.catalog = Some(merge_catalogs(&known, &current));
+            self.has_fetched = true;
+        } else if !has_address {
+            return false;
+        }
+
+        if let Some(blocker) = server.blocker(is_local) {
+            cx.wait(blocker.reason);
+            self.addresses = blocker.addresses;
+            return false;
+        }
+        if let Some(catalog) = server.stored.catalog.clone().filter(|_| self.has_fetched) {
+            cx.emit(LifecycleOutput::StoreCatalog(Box::new(catalog)));
+        }
+        true
+    }
+
+    /// Returns a member's catalog, if one has just arrived.
+    fn continue_fetch(
+        &mut self,
+        cx: &mut Context,
+        server: &Server,
+        input: LifecycleInput,
+    ) -> Option<Box<Catalog>> {
+        match &mut self.fetch {
+            Fetch::Pausing(until) => {
+                if *until <= cx.now {
+                    self.begin_fetch(cx, server);
+                }
+                None
+            }
+            Fetch::Asking(attempt) => {
+                let end = attempt.handle(cx, input)?;
+                self.fetch = Fetch::Pausing(cx.now + FETCH_INTERVAL);
+                match end {
+                    AttemptEnd::Joined(catalog) => Some(catalog),
+                    AttemptEnd::Unreachable { .. } | AttemptEnd::Postponed(_) | AttemptEnd::Refused(_) => {
+                        None
+                    }
+                }
+            }
+        }
+    }
+
+    fn begin_fetch(&mut self, cx: &mut Context, server: &Server) {
+        let members = server.known_members();
+        if members.is_empty() {
+            self.fetch = Fetch::Pausing(cx.now + FETCH_INTERVAL);
+            return;
+        }
+
+        let member = members[self.fetch_count % members.len()];
+        self.fetch_count += 1;
+        let joiner = Joiner::of_member(&server.file.config, cx.rng.random());
+        let deadline = cx.now + FETCH_TIMEOUT;
+        self.fetch = Fetch::Asking(Box::new(Attempt::start(cx, joiner, member, Some(deadline))));
+    }
+}
+
+/// Merges a member's catalog with the stored one. The one with the higher floor is the base, so an
+/// entry whose tombstone it has purged stays removed. Nothing else is dropped: this server may be
+/// one of the majority that acknowledged it.
+pub(super) fn merge_catalogs(known: &Catalog, current: &Catalog) -> Catalog {
+    let (base, other) = if current.floor() > known.floor() { (current, known) } else { (known, current) };
+    let file = if current.file().rank() > known.file().rank() { current.file() } else { known.file() };
+
+    let mut merged = base.clone();
+    merged.set_file(file.clone());
+    merged.set_complete(known.is_complete());
+    for (key, record) in other.records() {
+        merged.merge(key.clone(), record.clone());
+    }
+    merged
+}

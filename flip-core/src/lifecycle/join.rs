@@ -1,0 +1,176 @@
+//! Asks one member after the other for the catalog. The seeds are resolved again for each round, because
+//! their addresses may have changed.
+
+use std::collections::VecDeque;
+use std::net::SocketAddr;
+
+use rand::RngExt;
+use serde_json::{Map, Value};
+
+use super::RETRY_DELAY;
+use super::attempt::{Attempt, AttemptEnd};
+use super::interface::{Context, JoinError, LifecycleInput, SeedLookup, WaitReason};
+use crate::base::time::Time;
+use crate::catalog::Catalog;
+use crate::config::{Config, SeedAddress};
+use crate::rules::join::Joiner;
+
+/// Added after a round in which no member has answered: they may all wait for each other.
+const NO_CLUSTER_HINT: &str = ". If the cluster does not exist yet, bootstrap it with `bootstrap_expect`, or \
+ on one server whose config has `servers` and no `join`";
+
+/// Added if a host refuses the connection, as the holder of a virtual address does.
+const REFUSED_HINT: &str = ". A member listens only on its own address, not on a virtual one";
+
+/// The end of a phase that gets a catalog.
+pub(super) type JoinResult = Result<Box<Catalog>, JoinError>;
+
+/// What a server asks, and whom.
+pub struct JoinTarget {
+    /// The config of the server's own file.
+    pub config: Config,
+    /// Its entry for the cluster's `servers`; none if it is listed already, and only needs the catalog.
+    pub entry: Option<Map<String, Value>>,
+    /// The members that are asked first in each round.
+    pub seeds: Vec<SeedAddress>,
+    /// Further addresses at which members may be.
+    pub known: Vec<SocketAddr>,
+    /// When it gives up.
+    pub deadline: Option<Time>,
+}
+
+pub(super) struct JoinRounds {
+    target: JoinTarget,
+    /// The members that this round has not asked yet.
+    remaining: VecDeque<SocketAddr>,
+    /// True once a member has answered in this round.
+    has_answer: bool,
+    last_round_was_silent: bool,
+    step: Step,
+}
+
+enum Step {
+    Resolving(u64),
+    Asking(Box<Attempt>),
+    Pausing(Time),
+}
+
+impl JoinRounds {
+    /// The first round begins with the next timeout, which is due at once.
+    pub(super) const fn new(target: JoinTarget, now: Time) -> Self {
+        // The first round does not follow a silent one.
+        Self {
+            target,
+            remaining: VecDeque::new(),
+            has_answer: true,
+            last_round_was_silent: false,
+            step: Step::Pausing(now),
+        }
+    }
+
+    pub(super) fn timeout(&self) -> Option<Time> {
+        match &self.step {
+            Step::Resolving(_) => self.target.deadline,
+            Step::Asking(attempt) => attempt.timeout(),
+            Step::Pausing(until) => Some(*until),
+        }
+    }
+
+    pub(super) fn handle(&mut self, cx: &mut Context, input: LifecycleInput) -> Option<JoinResult> {
+        let is_due = self.timeout().is_some_and(|due| due <= cx.now);
+        match (&mut self.step, input) {
+            (Step::Pausing(_), LifecycleInput::Timeout) if is_due => match self.remaining.pop_front() {
+                Some(member) => self.ask(cx, member),
+                None => self.begin_round(cx),
+            },
+            (Step::Resolving(asked), LifecycleInput::Resolved { id, result }) if id == *asked => {
+                self.on_resolved(cx, result)
+            }
+            (Step::Resolving(_), LifecycleInput::Timeout) if is_due => {
+                Some(Err(JoinError::Failed("the DNS lookup timed out".into())))
+            }
+            (Step::Asking(attempt), input) => {
+                let end = attempt.handle(cx, input)?;
+                self.on_attempt_end(cx, end)
+            }
+            _ => None,
+        }
+    }
+
+    fn begin_round(&mut self, cx: &mut Context) -> Option<JoinResult> {
+        self.last_round_was_silent = !self.has_answer;
+        self.has_answer = false;
+
+        match cx.resolve(&self.target.seeds) {
+            SeedLookup::Done(addresses) => self.on_resolved(cx, Ok(addresses)),
+            SeedLookup::Pending(id) => {
+                self.step = Step::Resolving(id);
+                None
+            }
+        }
+    }
+
+    fn on_resolved(
+        &mut self,
+        cx: &mut Context,
+        result: Result<Vec<SocketAddr>, String>,
+    ) -> Option<JoinResult> {
+        let seeds = result.as_deref().unwrap_or_default();
+        let further = self.target.known.iter().filter(|addr| !seeds.contains(addr));
+        self.remaining = seeds.iter().chain(further).copied().collect();
+
+        // Servers that share one list of seeds find themselves in it.
+        let own = self.target.config.my().addr;
+        if self.remaining.iter().any(|addr| *addr != own) {
+            self.remaining.retain(|addr| *addr != own);
+        }
+
+        match (self.remaining.pop_front(), result) {
+            (Some(member), _) => self.ask(cx, member),
+            (None, Ok(_)) => Some(Err(JoinError::NoSeeds)),
+            (None, Err(why)) => self.retry(cx, why),
+        }
+    }
+
+    fn ask(&mut self, cx: &mut Context, member: SocketAddr) -> Option<JoinResult> {
+        let JoinTarget { config, entry, deadline, .. } = &self.target;
+        let joiner = match entry {
+            Some(entry) => Joiner::new(config, entry, cx.rng.random()),
+            None => Joiner::of_member(config, cx.rng.random()),
+        };
+        self.step = Step::Asking(Box::new(Attempt::start(cx, joiner, member, *deadline)));
+        None
+    }
+
+    fn on_attempt_end(&mut self, cx: &mut Context, end: AttemptEnd) -> Option<JoinResult> {
+        match end {
+            AttemptEnd::Joined(catalog) => Some(Ok(catalog)),
+            AttemptEnd::Refused(why) => Some(Err(JoinError::Failed(why))),
+            AttemptEnd::Postponed(why) => {
+                self.has_answer = true;
+                self.last_round_was_silent = false;
+                self.retry(cx, why)
+            }
+            AttemptEnd::Unreachable { mut why, is_refused } => {
+                if is_refused {
+                    why.push_str(REFUSED_HINT);
+                }
+                if self.last_round_was_silent {
+                    why.push_str(NO_CLUSTER_HINT);
+                }
+                self.retry(cx, why)
+            }
+        }
+    }
+
+    fn retry(&mut self, cx: &mut Context, why: String) -> Option<JoinResult> {
+        let retry_at = cx.now + RETRY_DELAY;
+        if self.target.deadline.is_some_and(|deadline| deadline <= retry_at) {
+            return Some(Err(JoinError::Failed(why)));
+        }
+
+        cx.wait(WaitReason::Joining(why));
+        self.step = Step::Pausing(retry_at);
+        None
+    }
+}

@@ -1,0 +1,205 @@
+//! Takes a server from its file and its disk to the start of its node, as a state machine without I/O. The
+//! daemon, the library and the simulator all start their nodes this way.
+//!
+//! ```text
+//!  a file for joining, and no catalog that names it ─► a sole seed listens ─┬─► bootstrap ─┐
+//!                                                                           └─► join ──────┤
+//!  the sole voter of its file, with seeds and no catalog ─► fetch the catalog ─────────────┤
+//!  all others ─────────────────────────────────────────────────────────────────────────────┤
+//!      ┌───────────────────────────────────────────────────────────────────────────────────┘
+//!      └─► removed, or without its address ─► wait, and merge what members have ─► start
+//! ```
+//!
+//! The node then runs until it reports a [`StopReason`](crate::interface::StopReason). One that was
+//! forgotten begins here again, with the catalog that has removed it. Such a server knows of a cluster, so
+//! it joins and never bootstraps.
+
+mod attempt;
+mod blocked;
+mod bootstrap;
+mod interface;
+mod join;
+mod procedure;
+mod server;
+#[cfg(test)]
+mod tests;
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use self::blocked::Blocked;
+use self::bootstrap::BootstrapRounds;
+use self::interface::{Context, SeedLookup};
+pub use self::interface::{ExchangeError, JoinError, LifecycleInput, LifecycleOutput, WaitReason};
+pub use self::join::JoinTarget;
+use self::join::{JoinResult, JoinRounds};
+pub use self::procedure::JoinProcedure;
+use self::procedure::Rounds;
+pub use self::server::{IsLocal, NodeRun, Server, ServerFile, StoredMembership, StoredNodeState};
+use crate::base::limits;
+use crate::base::time::Time;
+use crate::config::JoinConfig;
+
+/// The pause after an attempt that has failed.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How long a sole seed listens for its former cluster, before it founds a new one.
+const SOLE_SEED_DELAY: Duration = limits::SEED_BEACON_INTERVAL.saturating_mul(4);
+
+/// A server on its way into its cluster. It is driven like a node: one input, then all outputs.
+pub struct Lifecycle {
+    server: Server,
+    cx: Context,
+    /// When it gives up joining.
+    deadline: Option<Time>,
+    phase: Phase,
+}
+
+enum Phase {
+    /// Decides at this time what the file and the disk require.
+    Deciding(Time),
+    /// Looks up whether this server is the only seed.
+    Resolving(u64),
+    /// It is, and waits until this time for the beacon of a cluster that it was in.
+    Listening(Time),
+    Joining(Rounds),
+    Blocked(Blocked),
+    Done,
+}
+
+impl Lifecycle {
+    /// The first timeout is due at once. `seed` must be random.
+    #[must_use]
+    pub fn new(server: Server, join_timeout: Option<Duration>, seed: [u8; 32], now: Time) -> Self {
+        let deadline = join_timeout.map(|timeout| now + timeout);
+        Self { server, cx: Context::new(seed, now), deadline, phase: Phase::Deciding(now) }
+    }
+
+    /// Handles one input. `now` must not go back.
+    pub fn handle(&mut self, input: LifecycleInput, now: Time, is_local: IsLocal<'_>) {
+        self.cx.now = now;
+        let is_due = self.poll_timeout().is_some_and(|due| due <= now);
+
+        match (&mut self.phase, input) {
+            (Phase::Deciding(_), LifecycleInput::Timeout) if is_due => self.decide(is_local),
+            (Phase::Resolving(asked), LifecycleInput::Resolved { id, result }) if id == *asked => {
+                self.on_seeds_resolved(&result.unwrap_or_default());
+            }
+            (Phase::Resolving(_) | Phase::Listening(_), LifecycleInput::Timeout) if is_due => self.join(None),
+            (Phase::Listening(_), LifecycleInput::Datagram { from }) => self.join(Some(from)),
+            (Phase::Joining(rounds), input) => {
+                if let Some(result) = rounds.handle(&mut self.cx, input) {
+                    self.on_join_end(result, is_local);
+                }
+            }
+            (Phase::Blocked(blocked), input) => {
+                let can_start = blocked.handle(&mut self.cx, &mut self.server, input, is_local);
+                if can_start {
+                    self.finish(Ok(()));
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Returns the next task for the driver.
+    pub fn next_output(&mut self) -> Option<LifecycleOutput> {
+        self.cx.outputs.pop_front()
+    }
+
+    /// Returns when to pass [`LifecycleInput::Timeout`].
+    #[must_use]
+    pub fn poll_timeout(&self) -> Option<Time> {
+        match &self.phase {
+            Phase::Deciding(at) | Phase::Listening(at) => Some(*at),
+            Phase::Resolving(_) => self.deadline,
+            Phase::Joining(rounds) => rounds.timeout(),
+            Phase::Blocked(blocked) => blocked.timeout(),
+            Phase::Done => None,
+        }
+    }
+
+    /// Returns the server, with the catalog that it has got.
+    #[must_use]
+    pub fn into_server(self) -> Server {
+        self.server
+    }
+
+    fn decide(&mut self, is_local: IsLocal<'_>) {
+        let ServerFile { local, seeds, .. } = &self.server.file;
+        if !self.server.needs_catalog() {
+            self.start_unless_blocked(is_local);
+        } else if seeds.is_empty() {
+            self.finish(Err(JoinError::NoSeeds));
+        } else if local.bootstrap().is_none() {
+            self.join(None);
+        } else {
+            match self.cx.resolve(seeds) {
+                SeedLookup::Done(addresses) => self.on_seeds_resolved(&addresses),
+                SeedLookup::Pending(id) => self.phase = Phase::Resolving(id),
+            }
+        }
+    }
+
+    fn on_seeds_resolved(&mut self, seeds: &[SocketAddr]) {
+        if seeds == [self.server.file.config.my().addr] {
+            self.cx.emit(LifecycleOutput::ReceiveDatagram);
+            self.phase = Phase::Listening(self.cx.now + SOLE_SEED_DELAY);
+        } else {
+            self.join(None);
+        }
+    }
+
+    /// Begins to get a catalog. `heard` is the sender of a beacon.
+    fn join(&mut self, heard: Option<SocketAddr>) {
+        let Server { file, stored } = &self.server;
+        let ServerFile { config, entry, seeds, .. } = file.clone();
+        let knows_cluster = stored.catalog.is_some() || heard.is_some();
+
+        let rounds = match (file.local.bootstrap(), entry) {
+            (Some(settings), Some(entry)) if !knows_cluster => {
+                let file = JoinConfig { config, entry, members: seeds, warnings: Vec::new() };
+                let rounds =
+                    BootstrapRounds::start(&mut self.cx, file, settings.clone(), &stored.vote, self.deadline);
+                Rounds::Bootstrap(Box::new(rounds))
+            }
+            (_, entry) => {
+                let mut known = Vec::from_iter(heard);
+                // The seeds may be gone by the time that a forgotten member returns.
+                if stored.catalog.is_some() {
+                    known.extend(self.server.known_members());
+                }
+                let target = JoinTarget { config, entry, seeds, known, deadline: self.deadline };
+                Rounds::Join(Box::new(JoinRounds::new(target, self.cx.now)))
+            }
+        };
+        self.phase = Phase::Joining(rounds);
+    }
+
+    fn on_join_end(&mut self, result: JoinResult, is_local: IsLocal<'_>) {
+        let catalog = match result {
+            Ok(catalog) => catalog,
+            Err(error) => return self.finish(Err(error)),
+        };
+        self.server.stored.catalog = Some((*catalog).clone());
+        self.cx.emit(LifecycleOutput::StoreCatalog(catalog));
+
+        if self.server.needs_catalog() {
+            // It was removed while it fetched the catalog, and does what its next start would do.
+            self.phase = Phase::Deciding(self.cx.now + RETRY_DELAY);
+        } else {
+            self.start_unless_blocked(is_local);
+        }
+    }
+
+    fn start_unless_blocked(&mut self, is_local: IsLocal<'_>) {
+        match self.server.blocker(is_local) {
+            Some(blocker) => self.phase = Phase::Blocked(Blocked::start(&mut self.cx, blocker)),
+            None => self.finish(Ok(())),
+        }
+    }
+
+    fn finish(&mut self, result: Result<(), JoinError>) {
+        self.phase = Phase::Done;
+        self.cx.emit(LifecycleOutput::Done(result));
+    }
+}

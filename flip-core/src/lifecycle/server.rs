@@ -1,0 +1,231 @@
+//! What a server knows before its node runs, and the decisions that follow from that alone.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde_json::{Map, Value};
+
+use super::interface::WaitReason;
+use crate::catalog::{self, Catalog, FileLayer, InvalidCatalog, LocalSettings, StartupState};
+use crate::config::{Config, ResolvedHosts, SeedAddress};
+use crate::node::setup::{HostSetup, NodeSetup, Protocol};
+use crate::wire::stored::{StoredFlags, StoredKeys, StoredVoterState};
+
+/// Tells whether a server can listen at an address.
+pub type IsLocal<'a> = &'a dyn Fn(SocketAddr) -> bool;
+
+/// A server's own config: the daemon's file and command line, or the settings of the library's builder.
+#[derive(Clone)]
+pub struct ServerFile {
+    /// The config of the file alone.
+    pub config: Config,
+    /// The part for the whole cluster. It is empty in a file for joining.
+    pub layer: FileLayer,
+    /// The part for this server.
+    pub local: LocalSettings,
+    /// The server's entry for the cluster's `servers`, if the file is one for joining.
+    pub entry: Option<Map<String, Value>>,
+    /// Where to find the cluster.
+    pub seeds: Vec<SeedAddress>,
+}
+
+/// What an earlier run has stored about its cluster. It decides how a server gets in.
+#[derive(Clone, Debug, Default)]
+pub struct StoredMembership {
+    /// The catalog, even if it no longer names this server.
+    pub catalog: Option<Catalog>,
+    /// The vote on the founders. It counts only while there is no catalog.
+    pub vote: Vec<u8>,
+    /// Where the server listened.
+    pub address: Option<SocketAddr>,
+    /// Where the others were last seen up.
+    pub members: Vec<SocketAddr>,
+    /// What the host names of the config resolved to.
+    pub hosts: ResolvedHosts,
+}
+
+/// What an earlier run has stored for its node, as in [`NodeSetup`].
+#[derive(Clone, Debug)]
+pub struct StoredNodeState {
+    pub keys: Option<StoredKeys>,
+    pub flags: Option<StoredFlags>,
+    pub longest_lease: Option<Duration>,
+    pub voter_state: StoredVoterState,
+    pub has_leftover_commands: bool,
+}
+
+impl StoredNodeState {
+    /// The state of a first start, and of each start without a disk: a new voter, whatever its name.
+    pub const EMPTY: Self = Self {
+        keys: None,
+        flags: None,
+        longest_lease: None,
+        voter_state: StoredVoterState::Empty,
+        has_leftover_commands: false,
+    };
+}
+
+/// What the driver has prepared for one run of the node.
+pub struct NodeRun {
+    /// The result of [`Server::startup`].
+    pub startup: StartupState,
+    /// The local settings that go with it.
+    pub local: LocalSettings,
+    /// The present addresses of the seeds, as far as they have resolved.
+    pub seed_addresses: Vec<SocketAddr>,
+    pub stored: StoredNodeState,
+    /// As [`NodeSetup::generation`].
+    pub generation: u64,
+    /// As [`NodeSetup::seed`].
+    pub entropy: [u8; 32],
+}
+
+/// A server whose node does not run: its file and its disk.
+#[derive(Clone)]
+pub struct Server {
+    pub file: ServerFile,
+    pub stored: StoredMembership,
+}
+
+/// Why a server that needs no catalog cannot start.
+pub(super) struct StartBlocker {
+    pub(super) reason: WaitReason,
+    /// The addresses of which one would unblock it.
+    pub(super) addresses: Vec<SocketAddr>,
+}
+
+impl Server {
+    /// Gives the host names of the file the addresses that they had last.
+    #[must_use]
+    pub fn new(mut file: ServerFile, stored: StoredMembership) -> Self {
+        stored.hosts.apply(&mut file.config);
+        file.local = file.local.with_answers(stored.hosts.clone());
+        Self { file, stored }
+    }
+
+    /// Returns whether the node can start without a word from another server.
+    #[must_use]
+    pub fn can_resume(&self, is_local: IsLocal<'_>) -> bool {
+        !self.needs_catalog() && self.blocker(is_local).is_none()
+    }
+
+    /// Returns whether this server has to get a catalog from the others.
+    #[must_use]
+    pub fn needs_catalog(&self) -> bool {
+        let ServerFile { config, entry, seeds, .. } = &self.file;
+        match entry {
+            Some(_) => self.stored.catalog.is_none() || self.is_removed(),
+            // By its file it is a majority alone. Its seeds say that it has only lost its disk.
+            None => self.stored.catalog.is_none() && !seeds.is_empty() && config.voters == [config.me],
+        }
+    }
+
+    /// Returns whether neither the file nor the stored catalog names this server any more.
+    #[must_use]
+    pub fn is_removed(&self) -> bool {
+        let ServerFile { layer, local, .. } = &self.file;
+        self.stored
+            .catalog
+            .as_ref()
+            .is_some_and(|stored| catalog::is_removed_from_cluster(layer, local, stored))
+    }
+
+    pub(super) fn blocker(&self, is_local: IsLocal<'_>) -> Option<StartBlocker> {
+        let ServerFile { config, layer, local, .. } = &self.file;
+        let own = config.my();
+        if self.is_removed() {
+            let reason = WaitReason::Removed { id: own.id.clone(), command: add_command(config) };
+            return Some(StartBlocker { reason, addresses: Vec::new() });
+        }
+
+        // An invalid config is reported by the start itself.
+        let startup = catalog::load_at_start(layer, local, self.stored.catalog.clone()).ok()?;
+        let listed = startup.config.my();
+        let mut addresses = vec![listed.addr, own.addr];
+        addresses.extend(self.stored.address);
+        addresses.extend(&listed.more);
+        if addresses.iter().copied().any(is_local) {
+            return None;
+        }
+
+        let reason = WaitReason::AddressMissing { id: own.id.clone(), ip: listed.addr.ip() };
+        Some(StartBlocker { reason, addresses })
+    }
+
+    /// Returns the addresses of the other servers in the file and in the stored catalog.
+    pub(super) fn known_members(&self) -> Vec<SocketAddr> {
+        let mut members = self.others_in(&self.file.config);
+        if let Some(stored) = &self.stored.catalog
+            && let Ok(config) = catalog::config(stored, &self.file.local)
+        {
+            members.extend(self.others_in(&config));
+        }
+
+        members.sort_unstable();
+        members.dedup();
+        members
+    }
+
+    fn others_in(&self, config: &Config) -> Vec<SocketAddr> {
+        let others = config.servers.iter().filter(|server| server.id != self.file.local.id);
+        others.filter(|server| server.is_resolved()).map(|server| server.addr).collect()
+    }
+
+    /// Merges the file with the stored catalog, and chooses the address to listen at. `local` is that of the
+    /// file, with the scripts that the catalog needs; it learns whether the server has moved.
+    ///
+    /// # Errors
+    /// If the two make no valid config for this server.
+    pub fn startup(
+        &self,
+        local: &mut LocalSettings,
+        is_local: IsLocal<'_>,
+    ) -> Result<StartupState, InvalidCatalog> {
+        let mut startup = catalog::load_at_start(&self.file.layer, local, self.stored.catalog.clone())?;
+        startup.listen(local, self.file.config.my().addr, self.stored.address, is_local);
+        Ok(startup)
+    }
+
+    /// Returns what the node starts with, on a host as that of the library.
+    #[must_use]
+    pub fn node_setup(&self, run: NodeRun) -> NodeSetup {
+        let NodeRun { startup, local, seed_addresses, stored, generation, entropy } = run;
+        let StoredNodeState { keys, flags, longest_lease, voter_state, has_leftover_commands } = stored;
+
+        let sole_seed = match seed_addresses[..] {
+            [seed] if local.bootstrap().is_some() && seed != startup.config.my().addr => Some(seed),
+            _ => None,
+        };
+        let mut members = self.others_in(&self.file.config);
+        members.extend(&self.stored.members);
+        members.extend(seed_addresses);
+        let mut local = local.with_members(members);
+        local.sole_seed = sole_seed;
+
+        NodeSetup {
+            config: Arc::new(startup.config),
+            seed: entropy,
+            generation,
+            protocol: Protocol::Agreement { catalog: startup.catalog, local, voter_state },
+            keys,
+            flags,
+            longest_lease,
+            host: HostSetup { has_leftover_commands, ..HostSetup::in_process() },
+            is_federation: false,
+        }
+    }
+}
+
+/// Returns the command that adds the server of a config to a cluster.
+fn add_command(config: &Config) -> String {
+    let own = config.my();
+    let mut command = format!("flip server add {} {}", own.id, own.place());
+
+    let systems: Vec<_> = own.systems.iter().map(|system| config.systems[*system].name.as_str()).collect();
+    if !systems.is_empty() {
+        command.push_str(" --systems ");
+        command.push_str(&systems.join(","));
+    }
+    command
+}

@@ -1,0 +1,5 @@
+//! What flip's own crates need of this one. **Nothing here is stable:** it may change in any release.
+
+pub use crate::driver::handler::EffectHandler;
+pub use crate::lifecycle::{EnterError, LifecycleHost, RestoredNode, StartingServer};
+pub use crate::state::store::{StateStore, StorageProblems};

@@ -1,0 +1,187 @@
+//! Gets a catalog from a cluster, for a caller that starts no node or does that by itself.
+
+use std::io;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use flip_core::catalog::{BootstrapSettings, Catalog};
+use flip_core::config::{Config, JoinConfig, SeedAddress};
+use flip_core::internal::{JoinProcedure, JoinTarget, LifecycleOutput, WaitReason};
+use serde_json::{Map, Value};
+use tokio::sync::mpsc;
+
+use super::tasks::JoinTasks;
+use super::{HOST, random, vote_not_stored};
+use crate::environment::{BoxFuture, Environment, FilterWatch};
+use crate::net::stream::StreamEvent;
+
+/// Joins a cluster through one of `members`, which are tried in turn, and returns the catalog to
+/// start with. `config` and `entry` come from the server's own file
+/// ([`flip_core::config::JoinConfig`]). Failures that may be temporary are retried until `timeout`
+/// has passed. `on_failure` is called whenever the reason for failing changes.
+///
+/// # Errors
+/// One line for the operator: why the server was not admitted.
+pub async fn join(
+    members: &[SocketAddr],
+    config: &Config,
+    entry: &Map<String, Value>,
+    timeout: Duration,
+    on_failure: impl FnMut(&str),
+) -> Result<Catalog, String> {
+    let target = JoinTarget {
+        config: config.clone(),
+        entry: Some(entry.clone()),
+        seeds: Vec::new(),
+        known: members.to_vec(),
+        deadline: Some(HOST.now() + timeout),
+    };
+    ask_members(HOST, target, on_failure).await
+}
+
+/// Like [`join`], for members with host names. They are resolved again for each round, because
+/// their addresses may have changed, and all of its addresses are tried.
+///
+/// # Errors
+/// As [`join`].
+pub async fn join_by_name(
+    members: &[SeedAddress],
+    config: &Config,
+    entry: &Map<String, Value>,
+    timeout: Duration,
+    on_failure: impl FnMut(&str),
+) -> Result<Catalog, String> {
+    let target = JoinTarget {
+        config: config.clone(),
+        entry: Some(entry.clone()),
+        seeds: members.to_vec(),
+        known: Vec::new(),
+        deadline: Some(HOST.now() + timeout),
+    };
+    ask_members(HOST, target, on_failure).await
+}
+
+/// Like [`join_by_name`], in any environment and without a time limit.
+///
+/// # Errors
+/// One line for the operator: why the server was refused for good.
+pub async fn join_in(
+    env: &dyn Environment,
+    file: &JoinConfig,
+    on_failure: impl FnMut(&str),
+) -> Result<Catalog, String> {
+    let target = JoinTarget {
+        config: file.config.clone(),
+        entry: Some(file.entry.clone()),
+        seeds: file.members.clone(),
+        known: Vec::new(),
+        deadline: None,
+    };
+    ask_members(env, target, on_failure).await
+}
+
+/// Fetches the current catalog of a cluster from one of `members`, for a server that belongs to it.
+///
+/// # Errors
+/// One line for the operator: why there is no catalog.
+pub async fn catalog(members: &[SocketAddr], config: &Config, timeout: Duration) -> Result<Catalog, String> {
+    let target = JoinTarget {
+        config: config.clone(),
+        entry: None,
+        seeds: Vec::new(),
+        known: members.to_vec(),
+        deadline: Some(HOST.now() + timeout),
+    };
+    ask_members(HOST, target, |_| {}).await
+}
+
+/// Like [`catalog`], for members with host names, as in [`join_by_name`].
+///
+/// # Errors
+/// As [`catalog`].
+pub async fn catalog_by_name(
+    members: &[SeedAddress],
+    config: &Config,
+    timeout: Duration,
+    on_failure: impl FnMut(&str),
+) -> Result<Catalog, String> {
+    let target = JoinTarget {
+        config: config.clone(),
+        entry: None,
+        seeds: members.to_vec(),
+        known: Vec::new(),
+        deadline: Some(HOST.now() + timeout),
+    };
+    ask_members(HOST, target, on_failure).await
+}
+
+/// Like [`join_by_name`], but if no seed is in a cluster, the seeds found one. It
+/// goes on until it is dropped. Call it only for a server that has no stored catalog, not even one from
+/// which it was removed. `settings` come from [`flip_core::catalog::LocalSettings::bootstrap`].
+///
+/// `serve` accepts connections at this server's TCP port, as [`serve`](crate::net::stream::serve) does.
+///
+/// `store` keeps this server's vote durably, and `stored` is what it got last, or empty. A program without
+/// a disk keeps nothing, so each of its restarts counts as a lost disk. `on_wait` gets the reason after
+/// each round without success.
+///
+/// # Errors
+/// One line for the operator: the server cannot store its vote, or was refused for good.
+pub async fn join_or_bootstrap(
+    env: &dyn Environment,
+    serve: impl FnOnce(FilterWatch, mpsc::Sender<StreamEvent>) -> BoxFuture<'static, ()>,
+    file: &JoinConfig,
+    settings: &BootstrapSettings,
+    stored: &[u8],
+    store: impl FnMut(&[u8]) -> io::Result<()>,
+    on_wait: impl FnMut(&str),
+) -> Result<Catalog, String> {
+    let procedure = JoinProcedure::bootstrap(file.clone(), settings.clone(), stored, random(env)?, env.now());
+    let mut tasks = JoinTasks::new(env);
+    tasks.accept(&file.config, serve);
+    run(env, procedure, tasks, store, on_wait).await
+}
+
+async fn ask_members(
+    env: &dyn Environment,
+    target: JoinTarget,
+    on_failure: impl FnMut(&str),
+) -> Result<Catalog, String> {
+    let procedure = JoinProcedure::join(target, random(env)?, env.now());
+    let store_vote = |_: &[u8]| unreachable!("only a server that bootstraps votes");
+    run(env, procedure, JoinTasks::new(env), store_vote, on_failure).await
+}
+
+async fn run(
+    env: &dyn Environment,
+    mut procedure: JoinProcedure,
+    mut tasks: JoinTasks<'_>,
+    mut store_vote: impl FnMut(&[u8]) -> io::Result<()>,
+    mut on_wait: impl FnMut(&str),
+) -> Result<Catalog, String> {
+    let mut catalog = Catalog::default();
+    loop {
+        while let Some(output) = procedure.next_output() {
+            match output {
+                LifecycleOutput::Resolve { id, seeds } => tasks.resolve(id, seeds),
+                LifecycleOutput::Exchange { id, to, data } => tasks.exchange(id, to, data),
+                LifecycleOutput::Reply { data } => tasks.reply(data),
+                // The caller serves the port already.
+                LifecycleOutput::AcceptConnections => {}
+                LifecycleOutput::StoreVote(vote) => {
+                    store_vote(&vote).map_err(|error| vote_not_stored(&error))?
+                }
+                LifecycleOutput::StoreCatalog(joined) => catalog = *joined,
+                LifecycleOutput::Waiting(WaitReason::Joining(why)) => on_wait(&why),
+                LifecycleOutput::Done(Ok(())) => return Ok(catalog),
+                LifecycleOutput::Done(Err(error)) => return Err(error.to_string()),
+                LifecycleOutput::ReceiveDatagram | LifecycleOutput::Waiting(_) => {
+                    unreachable!("only a whole life cycle waits for these")
+                }
+            }
+        }
+
+        let input = tasks.next_input(procedure.poll_timeout()).await;
+        procedure.handle(input, env.now());
+    }
+}

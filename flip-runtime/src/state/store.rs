@@ -1,0 +1,137 @@
+//! Loads the whole state of a server from its state dir, and stores what its node asks for.
+
+use std::io;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use flip_core::config::Config;
+use flip_core::event::Event;
+use flip_core::internal::{StateWrite, StoredMembership, StoredNodeState};
+use flip_core::limits::MAX_JOIN_REQUEST_LEN;
+use flip_core::{Node, Time};
+
+use super::addresses::AddressCache;
+use super::{BOOTSTRAP_FILE, PendingStateWrites, StateDir, StateWriter, StoreCallback};
+use crate::os::lock;
+
+impl StateDir {
+    pub(crate) fn load_membership(&self, notes: &mut Vec<String>) -> io::Result<StoredMembership> {
+        Ok(StoredMembership {
+            catalog: self.load_catalog(notes)?,
+            vote: self.read(BOOTSTRAP_FILE, MAX_JOIN_REQUEST_LEN)?.unwrap_or_default(),
+            address: self.last_address(),
+            members: self.last_members(),
+            hosts: self.last_resolved_hosts(),
+        })
+    }
+
+    pub(crate) fn load_node_state(&self) -> io::Result<StoredNodeState> {
+        Ok(StoredNodeState {
+            voter_state: self.load_voter_state()?,
+            longest_lease: self.longest_lease()?,
+            keys: self.load_keys()?,
+            flags: self.load_flags()?,
+            has_leftover_commands: self.commands_may_be_running(),
+        })
+    }
+}
+
+/// The state dir of a running node. A full disk costs the server none of its items: failed writes are
+/// repeated, and [`StorageProblems`] says what is at risk meanwhile.
+pub struct StateStore {
+    dir: StateDir,
+    writer: StateWriter,
+    pending: PendingStateWrites,
+    problems: StorageProblems,
+    addresses: AddressCache,
+    /// True if a server has come up or the config has changed since the addresses were stored.
+    has_new_addresses: bool,
+}
+
+/// The hints about failed writes, for the status.
+#[derive(Clone, Debug, Default)]
+pub struct StorageProblems(Arc<Mutex<Vec<String>>>);
+
+impl StorageProblems {
+    /// Returns one line for each kind of data that is at risk.
+    #[must_use]
+    pub fn hints(&self) -> Vec<String> {
+        lock(&self.0).clone()
+    }
+}
+
+impl StateStore {
+    /// Stores the generation and the address of this run.
+    pub(crate) fn open(
+        dir: StateDir,
+        stored: &StoredMembership,
+        config: &Config,
+        generation: u64,
+        longest_lease: Option<Duration>,
+    ) -> io::Result<Self> {
+        let store = Self {
+            addresses: AddressCache::open(&dir, stored, config.my().addr),
+            pending: PendingStateWrites::start(&dir, generation, longest_lease, config),
+            writer: dir.spawn_writer()?,
+            problems: StorageProblems::default(),
+            has_new_addresses: false,
+            dir,
+        };
+        store.publish_problems();
+        Ok(store)
+    }
+
+    /// Returns a view of the failed writes, which stays up to date.
+    #[must_use]
+    pub fn problems(&self) -> StorageProblems {
+        self.problems.clone()
+    }
+
+    /// Notes that commands run here under a lease. If this process crashes, they may outlive it.
+    pub fn record_commands_running(&self) {
+        if let Err(error) = self.dir.record_commands_running() {
+            tracing::warn!(
+                "{error:#}: if this daemon crashes, wait one lease duration after the restart before moving \
+                 items"
+            );
+        }
+    }
+
+    /// Carries out a write. `done` gets the result of one that the node waits for.
+    pub(crate) fn write(&mut self, write: StateWrite, done: StoreCallback) {
+        match write {
+            StateWrite::Generation(generation) => self.pending.store_generation(&self.dir, generation),
+            StateWrite::LongestLease(lease) => self.pending.store_lease(&self.dir, lease),
+            StateWrite::Keys(keys) => self.pending.store_keys(&self.dir, &keys),
+            StateWrite::Flags(flags) => self.writer.store_flags(&flags),
+            StateWrite::Catalog { bytes, whole, .. } => self.writer.store_catalog(bytes, whole, done),
+            StateWrite::VoterState(bytes) => self.writer.store_voter_state(bytes, done),
+        }
+        self.publish_problems();
+    }
+
+    pub(crate) const fn note_event(&mut self, event: &Event) {
+        self.has_new_addresses |= matches!(event, Event::ConfigChanged { .. } | Event::MemberUp { .. });
+    }
+
+    /// Does the writes that are due. Returns when failed ones are repeated.
+    pub(crate) fn end_turn(&mut self, node: &Node, now: Time) -> Option<Time> {
+        if std::mem::take(&mut self.has_new_addresses) {
+            self.addresses.update(node);
+        }
+        if self.pending.next_deadline().is_some_and(|due| due <= now) {
+            self.pending.retry_if_due(&self.dir, now);
+            self.publish_problems();
+        }
+        self.pending.next_deadline()
+    }
+
+    /// Returns whether the next run will know how long the leases of this one last.
+    pub(crate) const fn is_lease_stored(&self) -> bool {
+        self.pending.remembers_leases()
+    }
+
+    fn publish_problems(&self) {
+        *lock(&self.problems.0) = self.pending.hints().collect();
+    }
+}

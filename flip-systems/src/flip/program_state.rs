@@ -1,0 +1,59 @@
+//! The state of an earlier run that a [`Program`](super::Program) has stored by itself.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use flip_core::catalog::{Catalog, LocalSettings};
+use flip_core::config::Config;
+use flip_core::internal::{HostSetup, NodeSetup, Protocol};
+use flip_core::stored::{StoredFlags, StoredKeys, StoredVoterState};
+
+use super::Error;
+use crate::linux::clock;
+
+/// What the setters of the [`Builder`](super::Builder) have collected.
+#[derive(Default)]
+pub(super) struct ProgramState {
+    pub(super) generation: Option<u64>,
+    pub(super) keys: Option<StoredKeys>,
+    pub(super) flags: Option<StoredFlags>,
+    pub(super) longest_lease: Option<Duration>,
+    pub(super) catalog: Option<(Catalog, LocalSettings)>,
+    pub(super) voter_state: Option<StoredVoterState>,
+    pub(super) commands_left: bool,
+}
+
+impl ProgramState {
+    /// Returns the setup of the node. The event loop adds what it finds on the host.
+    pub(super) fn into_setup(self, config: &Arc<Config>, is_federation: bool) -> Result<NodeSetup, Error> {
+        let generation = self.generation.unwrap_or_else(clock::generation);
+        assert!(generation > 0, "generation zero means never seen");
+
+        let mut seed = [0; 32];
+        flip_runtime::os::entropy(&mut seed)
+            .map_err(|source| Error::Kernel { doing: "get random bytes", source })?;
+
+        // A program that stores the rest of its state expects to be the same voter after a restart.
+        let is_diskless = self.generation.is_none() && !is_federation;
+        let voter_state = self.voter_state.or(is_diskless.then_some(StoredVoterState::Empty));
+        let protocol = match (self.catalog, voter_state) {
+            (Some((catalog, local)), Some(voter_state)) => {
+                Protocol::Agreement { catalog, local, voter_state }
+            }
+            (Some((catalog, local)), None) => Protocol::Legacy { catalog, local },
+            (None, _) => Protocol::FixedConfig,
+        };
+
+        Ok(NodeSetup {
+            config: Arc::clone(config),
+            seed,
+            generation,
+            protocol,
+            keys: self.keys,
+            flags: self.flags,
+            longest_lease: self.longest_lease,
+            host: HostSetup { has_leftover_commands: self.commands_left, ..HostSetup::in_process() },
+            is_federation,
+        })
+    }
+}

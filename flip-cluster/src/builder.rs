@@ -6,6 +6,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use flip_core::internal::MemberTiming;
+
 use crate::agent::{AgentHandle, Settings};
 use crate::cluster::Cluster;
 use crate::error::Error;
@@ -29,13 +31,13 @@ pub enum Profile {
 }
 
 impl Profile {
-    /// Returns its name in a config, and the lease in milliseconds.
-    const fn timing(self) -> (&'static str, u64) {
+    /// Returns its name in a config, and the length of a lease.
+    const fn name_and_lease(self) -> (&'static str, Duration) {
         match self {
-            Self::Fast => ("fast", 1_000),
-            Self::Balanced => ("balanced", 2_000),
-            Self::Lan => ("lan", 4_000),
-            Self::Wan => ("wan", 12_000),
+            Self::Fast => ("fast", Duration::from_secs(1)),
+            Self::Balanced => (MemberTiming::DEFAULT.profile, MemberTiming::DEFAULT.lease),
+            Self::Lan => ("lan", Duration::from_secs(4)),
+            Self::Wan => ("wan", Duration::from_secs(12)),
         }
     }
 }
@@ -55,8 +57,6 @@ impl Cluster {
             secret: secret.as_ref().to_vec(),
             bind: "0.0.0.0:2200".into(),
             tags: BTreeMap::from([(MEMBER_FACT.into(), String::new())]),
-            timing: Profile::default().timing(),
-            forget_after: Duration::from_secs(30),
             ..Settings::default()
         })
     }
@@ -113,14 +113,15 @@ impl Builder {
 
     /// Sets the timing of a new cluster. A process that joins takes the cluster's.
     pub const fn profile(mut self, profile: Profile) -> Self {
-        self.0.timing = profile.timing();
+        let (profile, lease) = profile.name_and_lease();
+        self.0.timing = MemberTiming { profile, lease, ..self.0.timing };
         self
     }
 
     /// Sets when a new cluster forgets a dead member, and gives its vote to another; the default is 30 s.
     /// A forgotten member that is still running joins again by itself.
     pub const fn forget_after(mut self, delay: Duration) -> Self {
-        self.0.forget_after = delay;
+        self.0.timing.forget_after = delay;
         self
     }
 

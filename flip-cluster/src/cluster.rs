@@ -4,6 +4,7 @@ use std::fmt::{self, Display};
 use std::sync::Arc;
 
 use flip_core::Command;
+use flip_core::internal::DeclarationKind;
 use tokio::sync::mpsc;
 
 use crate::agent::{AgentHandle, Request};
@@ -11,7 +12,7 @@ use crate::error::{Error, ErrorKind};
 use crate::lease::Lease;
 use crate::member::{Changes, Member};
 use crate::message::{Message, Messages};
-use crate::system::{Item, Shard, System, SystemKind};
+use crate::system::{Item, Shard, System};
 
 /// This process as a member of a cluster. Cheap to clone.
 ///
@@ -62,7 +63,7 @@ impl Cluster {
         name: &str,
         handler: impl Fn(Lease<String>) -> F + Send + Sync + 'static,
     ) -> Result<System<String>, Error> {
-        System::declare(&self.0, name, SystemKind::Singleton, [name.to_owned()], handler).await
+        System::declare(&self.0, name, DeclarationKind::Singleton, [name.to_owned()], handler).await
     }
 
     /// Like [`Cluster::spread`], for `count` shards. [`System::owner_of`] finds the owner of a key.
@@ -78,7 +79,7 @@ impl Cluster {
         if count == 0 {
             return Err(Error::invalid(format!("{name} needs at least one shard")));
         }
-        System::declare(&self.0, name, SystemKind::Shards, (0..count).map(Shard), handler).await
+        System::declare(&self.0, name, DeclarationKind::Shards, (0..count).map(Shard), handler).await
     }
 
     /// Spreads up to 10,000 items evenly over the members that call this with the same name, and runs
@@ -100,7 +101,7 @@ impl Cluster {
         items: impl IntoIterator<Item = T>,
         handler: impl Fn(Lease<T>) -> F + Send + Sync + 'static,
     ) -> Result<System<T>, Error> {
-        System::declare(&self.0, name, SystemKind::Spread, items, handler).await
+        System::declare(&self.0, name, DeclarationKind::Spread, items, handler).await
     }
 
     /// Sends a message to all other members, as one datagram each. It may be lost or overtaken, and never

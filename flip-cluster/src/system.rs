@@ -8,9 +8,10 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use flip_core::catalog::Edit;
-use flip_core::config::{self, Config, ConfigOverrides, ConfigSource, EMBEDDED, RUN_HANDLERS};
+use flip_core::config::{self, Config, ConfigOverrides, ConfigSource, RUN_HANDLERS};
+use flip_core::internal::{self, Declaration, DeclarationKind};
 use flip_runtime::driver::CommandError;
-use serde_json::{Map, json};
+use serde_json::json;
 
 use crate::agent::{AgentHandle, DeclaredSystem, Owners, Request};
 use crate::error::{Error, ErrorKind};
@@ -44,20 +45,12 @@ impl FromStr for Shard {
     }
 }
 
-/// How a system was declared.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum SystemKind {
-    Singleton,
-    Shards,
-    Spread,
-}
-
 /// A named set of items, of which each has one owner. Cheap to clone. Like a
 /// [`Cluster`](crate::Cluster), it keeps this process a member.
 pub struct System<T> {
     agent: Arc<AgentHandle>,
     name: Arc<str>,
-    kind: SystemKind,
+    kind: DeclarationKind,
     /// The number of items in the declaration.
     count: usize,
     owners: Arc<ArcSwap<Owners>>,
@@ -69,7 +62,7 @@ impl<T: Item> System<T> {
     pub(crate) async fn declare<F: Future<Output = ()> + Send + 'static>(
         agent: &Arc<AgentHandle>,
         name: &str,
-        kind: SystemKind,
+        kind: DeclarationKind,
         items: impl IntoIterator<Item = T>,
         handler: impl Fn(Lease<T>) -> F + Send + Sync + 'static,
     ) -> Result<Self, Error> {
@@ -82,7 +75,8 @@ impl<T: Item> System<T> {
             return Err(Error::invalid(format!("this process has declared the system {name} already")));
         }
         let system = DeclaredSystem { handler, owners: Arc::clone(&owners) };
-        let plan = |config: &Config| missing_edits(config, name, kind, &items);
+        let declaration = Declaration { name, kind, items: &items };
+        let plan = |config: &Config| missing_edits(config, &declaration);
         // A declaration that contradicts the cluster must not get items.
         plan(&*agent.config().await?)?;
         agent.send(Request::Declare(name.to_owned(), system));
@@ -109,7 +103,8 @@ impl<T: Item> System<T> {
     /// no majority answers.
     pub async fn add(&self, item: T) -> Result<(), Error> {
         let items = item_names(&self.name, [item])?;
-        self.change(|config| missing_edits(config, &self.name, self.kind, &items)).await
+        let declaration = Declaration { name: &self.name, kind: self.kind, items: &items };
+        self.change(|config| missing_edits(config, &declaration)).await
     }
 
     /// Removes an item, if it is there. Its lease is revoked.
@@ -120,13 +115,13 @@ impl<T: Item> System<T> {
         let item = item.to_string();
         self.change(|config| {
             let edit = Edit::RemoveItem { system: self.name.to_string(), item: item.clone() };
-            Ok(Vec::from_iter(items_of(config, &self.name).contains(&*item).then_some(edit)))
+            Ok(Vec::from_iter(internal::item_names(config, &self.name).contains(&*item).then_some(edit)))
         })
         .await
     }
 
     async fn change(&self, plan: impl Fn(&Config) -> Result<Vec<Edit>, Error>) -> Result<(), Error> {
-        if self.kind != SystemKind::Spread {
+        if self.kind != DeclarationKind::Spread {
             return Err(Error::invalid(format!("the items of {} are fixed; use `spread`", self.name)));
         }
         self.agent.edit(plan).await?.map_err(|error| Error::of_command(error, ErrorKind::TimedOut))
@@ -183,48 +178,9 @@ fn item_names<T: Item>(system: &str, items: impl IntoIterator<Item = T>) -> Resu
     Ok(names)
 }
 
-fn items_of<'a>(config: &'a Config, system: &str) -> BTreeSet<&'a str> {
-    let items = config.systems.iter().filter(|it| it.name == system).flat_map(|system| &system.items);
-    items.filter(|item| !item.retired).map(|item| &*item.name).collect()
-}
-
-/// Returns the edits after which the cluster has a system with these items, and this member serves it.
-fn missing_edits(
-    config: &Config,
-    name: &str,
-    kind: SystemKind,
-    items: &[String],
-) -> Result<Vec<Edit>, Error> {
-    let (mut edits, present) = (Vec::new(), items_of(config, name));
-    let missing: Vec<_> = items.iter().filter(|item| !present.contains(item.as_str())).collect();
-    let is_same = missing.is_empty() && present.len() == items.len();
-    if kind != SystemKind::Spread && !present.is_empty() && !is_same {
-        let why =
-            format!("the cluster has {name} with other items ({} of them); use a new name", present.len());
-        return Err(Error::new(ErrorKind::Conflict, why));
-    }
-    if !config.systems.iter().any(|system| system.name == name) {
-        let failback = if kind == SystemKind::Singleton { "never" } else { "auto" };
-        let settings = [
-            ("alive", json!(RUN_HANDLERS.0)),
-            ("down", json!(RUN_HANDLERS.1)),
-            ("failback", json!(failback)),
-            ("config", json!({EMBEDDED: true})),
-        ];
-        let value = settings.into_iter().map(|(key, value)| (key.into(), value)).collect();
-        edits.push(Edit::SetSystem { name: name.into(), value, new: true });
-    }
-    edits.extend(missing.iter().map(|item| Edit::SetItem {
-        system: name.into(),
-        value: json!(item),
-        new: true,
-    }));
-    let me = config.my();
-    let mut served: Vec<_> = me.systems.iter().map(|system| &*config.systems[*system].name).collect();
-    if !served.contains(&name) {
-        served.push(name);
-        let change = Map::from_iter([("systems".into(), json!(served))]);
-        edits.push(Edit::ChangeServer { id: me.id.clone(), change });
-    }
-    Ok(edits)
+/// Returns the edits that a declaration still needs.
+fn missing_edits(config: &Config, declaration: &Declaration<'_>) -> Result<Vec<Edit>, Error> {
+    declaration
+        .missing_edits(config)
+        .map_err(|conflict| Error::new(ErrorKind::Conflict, conflict.to_string()))
 }

@@ -1,5 +1,8 @@
 //! What flip's own crates need of this one. **Nothing here is stable:** it may change in any release.
 
+pub use crate::embedded::{
+    Declaration, DeclarationConflict, DeclarationKind, MemberSettings, MemberTiming, item_names, item_owners,
+};
 pub use crate::interface::{
     CommandFailure, Effect, FailureKind, HostState, NodeInput, NodeOutput, StateWrite, StopReason,
 };

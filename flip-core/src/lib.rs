@@ -90,6 +90,8 @@ mod base;
 pub mod catalog;
 pub mod config;
 #[doc(hidden)]
+mod embedded;
+#[doc(hidden)]
 mod interface;
 #[doc(hidden)]
 pub mod internal;

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use flip_core::Command;
 use flip_core::catalog::Edit;
 use flip_core::config::Config;
+use flip_core::internal::Declaration;
 use flip_runtime::driver::CommandError;
 use tokio::sync::{Mutex, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep};
@@ -15,10 +15,6 @@ use tokio::time::{Instant, sleep};
 use super::{Agent, Request, Settings, lifecycle};
 use crate::error::Error;
 use crate::member::Membership;
-
-/// How long an edit is repeated while the cluster refuses it or overwrites it.
-const EDIT_RETRY_TIMEOUT: Duration = Duration::from_secs(30);
-const EDIT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Dropping it aborts the agent.
 pub(crate) struct AgentHandle {
@@ -87,7 +83,7 @@ impl AgentHandle {
         &self,
         plan: impl Fn(&Config) -> Result<Vec<Edit>, Error>,
     ) -> Result<Result<(), CommandError>, Error> {
-        let deadline = Instant::now() + EDIT_RETRY_TIMEOUT;
+        let deadline = Instant::now() + Declaration::RETRY_TIMEOUT;
         loop {
             let edits = plan(&*self.config().await?)?;
             if edits.is_empty() {
@@ -95,7 +91,7 @@ impl AgentHandle {
             }
             match self.command(Command::from_edits(edits, false)).await {
                 Err(CommandError::Refused(_) | CommandError::Ended) if Instant::now() < deadline => {
-                    sleep(EDIT_RETRY_DELAY).await;
+                    sleep(Declaration::RETRY_DELAY).await;
                 }
                 result => return Ok(result.map(drop)),
             }

@@ -8,11 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flip_core::config::{self, Config, ConfigOverrides, ConfigSource, SeedAddress};
-use flip_core::internal::{NodeInput, NodeOutput, ServerFile};
+use flip_core::internal::{MemberSettings, MemberTiming, NodeInput, NodeOutput, ServerFile};
 use flip_core::{Command, Node, Time, catalog};
 use flip_runtime::environment::{Endpoint, Host, HostSockets};
 use flip_runtime::net::udp::UdpPort;
-use serde_json::json;
 use tokio::net::TcpListener;
 
 use crate::error::{Error, ErrorKind};
@@ -22,7 +21,6 @@ use crate::test::Network;
 /// chose may be taken for UDP.
 const BIND_ATTEMPTS: u32 = 20;
 const BIND_RETRY_DELAY: Duration = Duration::from_millis(10);
-const DEFAULT_FOUNDERS: usize = 3;
 
 #[derive(Clone, Default)]
 pub(crate) struct Settings {
@@ -34,9 +32,7 @@ pub(crate) struct Settings {
     pub(crate) expect: Option<usize>,
     pub(crate) id: Option<String>,
     pub(crate) tags: BTreeMap<String, String>,
-    /// The name of the profile, and the lease in milliseconds.
-    pub(crate) timing: (&'static str, u64),
-    pub(crate) forget_after: Duration,
+    pub(crate) timing: MemberTiming,
     pub(crate) state_dir: Option<PathBuf>,
     pub(crate) network: Option<Network>,
 }
@@ -83,19 +79,17 @@ impl Settings {
         if !has_names && self.expect > Some(seeds.len()) {
             return Err(Error::invalid(format!("expect: only {} seeds are listed", seeds.len())));
         }
-        let founders = if has_names { DEFAULT_FOUNDERS } else { seeds.len().min(DEFAULT_FOUNDERS) };
-        let id =
-            self.id.clone().unwrap_or_else(|| format!("{}-{}", addr.ip(), addr.port()).replace(':', "."));
-        let (profile, lease) = self.timing;
-        let text = json!({
-            "id": id, "cluster_id": self.name, "key_file": "secret", "bind": addr.ip(), "port": addr.port(),
-            "join": seeds, "bootstrap_expect": self.expect.unwrap_or(founders), "profile": profile,
-            "lease": lease, "forget_after": self.forget_after.as_millis() as u64,
-        });
+
+        let most = MemberSettings::DEFAULT_EXPECT;
+        let expect = self.expect.unwrap_or(if has_names { most } else { seeds.len().min(most) });
+        let id = self.id.clone().unwrap_or_else(|| MemberSettings::default_id(addr));
+        let settings =
+            MemberSettings { id: &id, cluster: &self.name, addr, seeds: &seeds, expect, timing: self.timing };
+
         // Argon2 would take most of a test's time.
         let test_key = self.network.as_ref().map(|_| blake3::hash(&self.secret).to_hex());
         let key_file = Some(test_key.as_ref().map_or(&*self.secret, |key| key.as_bytes()));
-        let source = ConfigSource { file: &self.name, text: &text.to_string() };
+        let source = ConfigSource { file: &self.name, text: &settings.config_text() };
         let overrides = ConfigOverrides { key_file, ..ConfigOverrides::default() };
         let file = config::load_join_config(&source, &overrides).map_err(Error::of_config)?;
         for warning in file.warnings.iter().filter(|warning| warning.path == "key_file") {

@@ -1,10 +1,12 @@
 //! Publishes the members and the owners of items, for readers that never wait for the node.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use flip_core::Node;
+use flip_core::id::ItemRef;
+use flip_core::internal::item_owners;
 use flip_core::view::Liveness;
 
 use super::Agent;
@@ -32,19 +34,14 @@ impl Agent {
             me: by_position[config.me].clone().or_else(|| known.me.clone()),
             is_isolated: !node.has_quorum() && self.has_seen_quorum,
         });
-        // If the news of a release is late, two members seem to hold an item. The newer one does.
-        let mut holders = BTreeMap::new();
-        for (server, member) in by_position.iter().enumerate() {
-            for (item, since) in node.active_items(server).filter(|_| member.is_some()) {
-                let newest = holders.entry((item.system, item.item)).or_insert((since, server));
-                *newest = (since, server).max(*newest);
-            }
-        }
+
+        let holders = item_owners(node, |server| by_position[server].is_some());
         for (position, system) in config.systems.iter().enumerate() {
             let Some(declared) = self.systems.get(&system.name) else { continue };
             let mut owners = Owners { by_name: HashMap::new(), by_number: vec![None; system.items.len()] };
-            for ((_, item), (_, server)) in holders.range((position, 0)..(position + 1, 0)) {
-                let (name, owner) = (&system.items[*item].name, &by_position[*server]);
+            let first_of = |system| ItemRef { system, item: 0 };
+            for (at, server) in holders.range(first_of(position)..first_of(position + 1)) {
+                let (name, owner) = (&system.items[at.item].name, &by_position[*server]);
                 if let Some(slot) =
                     name.parse().ok().and_then(|number: usize| owners.by_number.get_mut(number))
                 {

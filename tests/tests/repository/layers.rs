@@ -33,7 +33,7 @@ const FOLDERS: [Folder; 10] = [
             "rules",
             "report",
             "node",
-            "lifecycle",
+            "embedded lifecycle",
             "sim",
         ],
     },

@@ -3,13 +3,15 @@
 use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::ops::Range;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use flip_core::sim::planted::ChurnBug;
 use flip_core::sim::{ChurnCase, ChurnOutcome};
+
+use crate::attempt::catch_panic;
+use crate::excuses::Excuses;
 
 /// How many seeds are listed for each broken promise.
 const MAX_LISTED_SEEDS: usize = 12;
@@ -21,6 +23,7 @@ pub struct ChurnSummary {
     sets: usize,
     lost_disks: usize,
     longest_gap: Duration,
+    excuses: Excuses,
     /// By promise, the seeds that broke it and what was seen.
     failures: BTreeMap<&'static str, BTreeMap<u64, String>>,
 }
@@ -42,11 +45,11 @@ impl ChurnSummary {
                 let _ = writeln!(text, "  --seed {seed}: {what}");
             }
         }
-        let Self { seeds, sets, lost_disks, .. } = self;
+        let Self { seeds, sets, lost_disks, excuses, .. } = self;
         let (failed, gap) = (self.failed(), self.longest_gap.as_millis());
         let verdict = if failed == 0 { "ok" } else { "FAILED" };
         format!(
-            "{text}{verdict}: {seeds} seeds, {failed} failed, {sets} voter sets, {lost_disks} lost disks, longest \
+            "{text}{excuses}{verdict}: {seeds} seeds, {failed} failed, {sets} voter sets, {lost_disks} lost disks, longest \
              gap of a replacement {gap} ms"
         )
     }
@@ -59,16 +62,12 @@ fn draw(seed: u64, legacy: bool) -> ChurnCase {
 
 /// Runs a case. Returns its outcome, and the first promise that it broke. A panic counts as one.
 fn attempt(case: &ChurnCase, with_timeline: bool) -> (ChurnOutcome, Option<(&'static str, String)>) {
-    match catch_unwind(AssertUnwindSafe(|| case.run(with_timeline))) {
+    match catch_panic(|| case.run(with_timeline)) {
         Ok(outcome) => {
             let broken = outcome.violations.first().map(|broken| (broken.promise, broken.what.clone()));
             (outcome, broken)
         }
-        Err(panic) => {
-            let text = panic.downcast_ref::<String>().cloned();
-            let text = text.or_else(|| panic.downcast_ref::<&str>().map(ToString::to_string));
-            (ChurnOutcome::default(), Some(("panic", text.unwrap_or_default())))
-        }
+        Err(panic) => (ChurnOutcome::default(), Some(("panic", panic))),
     }
 }
 
@@ -84,6 +83,7 @@ pub fn sweep_churn(seeds: Range<u64>, jobs: usize, legacy: bool) -> ChurnSummary
             all.sets += outcome.sets;
             all.lost_disks += outcome.lost_disks;
             all.longest_gap = all.longest_gap.max(outcome.longest_gap);
+            outcome.excuses.iter().for_each(|by| all.excuses.add(by, Duration::ZERO));
             if let Some((promise, what)) = broken {
                 all.failures.entry(promise).or_default().insert(seed, what);
             }

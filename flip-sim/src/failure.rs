@@ -3,7 +3,7 @@
 
 use std::fmt::Write;
 
-use flip_core::sim::{SimCase, shrink};
+use flip_core::sim::{SimCase, SimProtocol, shrink};
 
 use crate::attempt::attempt;
 
@@ -19,8 +19,8 @@ pub struct Failure {
 impl Failure {
     /// Runs a case and returns its failure, if there is one.
     #[must_use]
-    pub fn of(case: &SimCase) -> Option<Self> {
-        match attempt(case, false) {
+    pub fn of(protocol: SimProtocol, case: &SimCase) -> Option<Self> {
+        match attempt(protocol, case, false) {
             Ok(outcome) => outcome
                 .violations
                 .first()
@@ -37,8 +37,10 @@ const LINES: usize = 120;
 
 /// Describes a failing case in full. `replay` is the command that replays it.
 #[must_use]
-pub fn explain(case: &SimCase, failure: &Failure, replay: &str) -> String {
-    let same = |candidate: &SimCase| Failure::of(candidate).is_some_and(|now| now.promise == failure.promise);
+pub fn explain(protocol: SimProtocol, case: &SimCase, failure: &Failure, replay: &str) -> String {
+    let same = |candidate: &SimCase| {
+        Failure::of(protocol, candidate).is_some_and(|now| now.promise == failure.promise)
+    };
     let small = shrink(case, same, BUDGET);
     let mut text = format!("FAILED {}: {}\n  replay: {replay}\n", failure.promise, failure.what);
     let _ = writeln!(
@@ -56,7 +58,7 @@ pub fn explain(case: &SimCase, failure: &Failure, replay: &str) -> String {
     if let Ok(json) = serde_json::to_string(&small) {
         let _ = writeln!(text, "  for the corpus (flip-sim --case FILE replays it):\n    {json}");
     }
-    if let Ok(outcome) = attempt(&small, true) {
+    if let Ok(outcome) = attempt(protocol, &small, true) {
         let skipped = outcome.timeline.len().saturating_sub(LINES);
         if skipped > 0 {
             let _ = writeln!(text, "  … {skipped} lines before …");

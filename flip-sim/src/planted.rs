@@ -5,7 +5,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use flip_core::sim::planted::{Bug, plant};
-use flip_core::sim::{AdminCase, SimCase, draw};
+use flip_core::sim::{AdminCase, SimCase, SimProtocol, draw_for};
 
 use crate::admin;
 use crate::corpus::Entry;
@@ -25,9 +25,9 @@ pub struct Caught {
 #[derive(Clone, Debug)]
 pub enum How {
     /// By the swarm, at this seed. The first seed is 1.
-    Seed(u64),
+    Seed(SimProtocol, u64),
     /// By the directed case of this name, perhaps with another seed.
-    Directed(String),
+    Directed(SimProtocol, String),
     /// By an admin who mends clusters, at this seed. The first seed is 1.
     Admin(u64),
 }
@@ -64,32 +64,44 @@ pub fn hunt(bugs: &[Bug], seeds: u64, jobs: usize, directed: &[Entry]) -> Vec<Ca
 }
 
 fn catch(bug: Bug, seeds: u64, directed: &[Entry]) -> Option<(String, How)> {
-    let try_seed = |seed| fails_by(bug, &draw(seed)).map(|promise| (promise, How::Seed(seed)));
-    let try_case = |entry: &Entry| {
-        fails_by(bug, &entry.case).map(|promise| (promise, How::Directed(entry.name.clone())))
+    let try_seed = |protocol, seed| {
+        let promise = fails_by(bug, protocol, &draw_for(protocol, seed))?;
+        Some((promise, How::Seed(protocol, seed)))
+    };
+    let try_case = |protocol, name: &String, case: &SimCase| {
+        let promise = fails_by(bug, protocol, case)?;
+        Some((promise, How::Directed(protocol, name.clone())))
     };
     // A case also depends on its seed, and any change of the code changes the effect of a seed.
-    let try_dice = |seed| {
-        let made = directed.iter().filter(|entry| entry.name.starts_with("directed-"));
-        made.map(|entry| Entry { case: SimCase { seed, ..entry.case.clone() }, name: entry.name.clone() })
-            .find_map(|entry| try_case(&entry))
+    let try_dice = |protocol, seed| {
+        let mut made = directed.iter().filter(|entry| entry.name.starts_with("directed-"));
+        made.find_map(|entry| try_case(protocol, &entry.name, &SimCase { seed, ..entry.case.clone() }))
     };
-    // Directed cases are quick, so they come before the long search.
+
+    // Directed cases are quick, so they come before the long search. Some bugs are in code that only
+    // another protocol than the default runs.
     let soon = seeds.min(50);
-    (1..=soon)
-        .find_map(try_seed)
-        .or_else(|| directed.iter().find_map(try_case))
-        .or_else(|| (1..=DICE).find_map(try_dice))
+    let quick_search = |protocol| {
+        (1..=soon)
+            .find_map(|seed| try_seed(protocol, seed))
+            .or_else(|| directed.iter().find_map(|entry| try_case(protocol, &entry.name, &entry.case)))
+    };
+    let protocols = || SimProtocol::ALL.into_iter();
+    protocols()
+        .find_map(quick_search)
+        .or_else(|| (1..=DICE).find_map(|seed| protocols().find_map(|protocol| try_dice(protocol, seed))))
         .or_else(|| (1..=ADMINS).find_map(|seed| Some((fails_by_admin(bug, seed)?, How::Admin(seed)))))
-        .or_else(|| (soon + 1..=seeds).find_map(try_seed))
+        .or_else(|| {
+            (soon + 1..=seeds).find_map(|seed| protocols().find_map(|protocol| try_seed(protocol, seed)))
+        })
 }
 
 /// Returns the promise that a case breaks with the bug, if it breaks none without.
-fn fails_by(bug: Bug, case: &SimCase) -> Option<String> {
+fn fails_by(bug: Bug, protocol: SimProtocol, case: &SimCase) -> Option<String> {
     plant(Some(bug));
-    let failure = Failure::of(case);
+    let failure = Failure::of(protocol, case);
     plant(None);
-    failure.filter(|_| Failure::of(case).is_none()).map(|failure| failure.promise)
+    failure.filter(|_| Failure::of(protocol, case).is_none()).map(|failure| failure.promise)
 }
 
 /// Returns the promise that is broken with the bug where an admin mends the cluster of this seed, if
@@ -111,8 +123,12 @@ pub fn table(caught: &[Caught]) -> String {
     let mut text = String::from("| bug | what is wrong | caught by | after |\n| --- | --- | --- | ---: |\n");
     for Caught { bug, by } in caught {
         let (promise, after) = match by {
-            Some((promise, How::Seed(seed))) => (promise.as_str(), format!("{seed} seeds")),
-            Some((promise, How::Directed(name))) => (promise.as_str(), format!("directed: {name}")),
+            Some((promise, How::Seed(protocol, seed))) => {
+                (promise.as_str(), format!("{seed} seeds, {protocol}"))
+            }
+            Some((promise, How::Directed(protocol, name))) => {
+                (promise.as_str(), format!("{name}, {protocol}"))
+            }
             Some((promise, How::Admin(seed))) => (promise.as_str(), format!("{seed} clusters with an admin")),
             None => ("**nothing**", "escaped".to_owned()),
         };

@@ -3,21 +3,24 @@
 //! continues.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use rand::RngExt;
 
 use super::config_change::sees;
+use super::process::DaemonRun;
 use super::world::SimWorld;
 use super::world_event::WorldEvent;
 use crate::base::event::Event;
 use crate::base::limits::DUPLICATE_ID_WINDOW;
 use crate::base::time::Time;
-use crate::config::Config;
-use crate::interface::{Effect, NodeInput, NodeOutput, StopReason};
+use crate::config::{Config, ResolvedHosts};
+use crate::interface::{Effect, NodeInput, NodeOutput, StateWrite, StopReason};
 use crate::io::HookAction;
+use crate::lifecycle::{Server, StoredMembership, StoredNodeState};
 use crate::node::Node;
-use crate::node::setup::{HostSetup, NodeSetup, Protocol};
+use crate::node::setup::NodeSetup;
 use crate::rules::lease::{max_requested_lease, quarantine_duration};
 
 /// How long it may take until it is refused, if it reaches a server that knows the first one: its
@@ -79,21 +82,10 @@ impl SimWorld {
         // On the same machine the port of the first one is taken, and on others that of another
         // daemon.
         let port = 2_300 + u16::try_from(number).unwrap_or(0);
-        let addr = SocketAddr::new(here.config.my().addr.ip(), port);
-        let mut config = Config { me: server, ..(*first.config).clone() };
-        config.servers[server].addr = addr;
+        let addr = SocketAddr::new(here.addr.ip(), port);
         let generation = first.stored.unwrap_or(1) + self.rng.random_range(0..1_000);
-        let setup = NodeSetup {
-            config: config.into(),
-            seed,
-            generation,
-            protocol: Protocol::FixedConfig,
-            keys: first.keys.clone(),
-            flags: None,
-            longest_lease: None,
-            host: HostSetup { is_fenced: false, ..HostSetup::in_process() },
-            is_federation: false,
-        };
+        let stored = StoredNodeState { keys: first.keys.clone(), ..StoredNodeState::EMPTY };
+        let setup = self.setup_of_second(server, addr, DaemonRun { stored, generation, entropy: seed });
         let mut node = Box::new(Node::restore(setup, here.clock.local(self.now)));
         let was_first_known = first.node.as_ref().is_some_and(|node| node.parts.base.members.ever_had_quorum);
         if first.next_release {
@@ -125,6 +117,24 @@ impl SimWorld {
         self.feed_second(number, NodeInput::Timeout);
     }
 
+    /// Returns the setup of a daemon that has the config file of `server`, but another address.
+    fn setup_of_second(&self, server: usize, addr: SocketAddr, run: DaemonRun) -> NodeSetup {
+        let config = &self.hosts[server].config;
+        let mut setup = match &self.catalogs {
+            Some(catalogs) => {
+                let stored =
+                    StoredMembership { hosts: ResolvedHosts::in_config(config), ..Default::default() };
+                let server = Server::new(catalogs.server_file(server, &config.key), stored);
+                self.setup_with_catalog(&server, run).expect("the first daemon has started with this file")
+            }
+            None => run.without_catalog(Config { me: server, ..Config::clone(config) }),
+        };
+
+        Arc::make_mut(&mut setup.config).servers[server].addr = addr;
+        setup.host.is_fenced = false;
+        setup
+    }
+
     /// Ends all second daemons.
     pub(super) fn end_seconds(&mut self) {
         for second in &mut self.seconds {
@@ -140,7 +150,7 @@ impl SimWorld {
     /// Returns the address from which a host, a second daemon or an attacker sends.
     pub(super) fn addr_of(&self, number: usize) -> SocketAddr {
         match number.checked_sub(self.hosts.len()) {
-            None => self.hosts[number].config.my().addr,
+            None => self.hosts[number].addr,
             Some(_) if number == ATTACKER_HOST => SocketAddr::from(([198, 51, 100, 1], 9)),
             Some(second) => self.seconds[second].addr,
         }
@@ -246,7 +256,7 @@ impl SimWorld {
             }
             NodeOutput::Stopped(StopReason::Duplicate(other)) => {
                 self.note(None, || format!("the second daemon of n{server} is refused: {other} has its id"));
-                let (named, first) = (other, self.hosts[server].config.my().addr);
+                let (named, first) = (other, self.hosts[server].addr);
                 // Another second daemon may have been found in the place of the first one (X8).
                 let is_one = |second: &SimDuplicateDaemon| second.server == server && second.addr == named;
                 let is_right = named == first || self.seconds.iter().any(is_one);
@@ -257,14 +267,39 @@ impl SimWorld {
                 super::reached!("second daemon: refused");
                 self.seconds[number].node = None;
             }
-            // Its disk, its streams and its witness do not matter, and it holds nothing to refresh.
+            NodeOutput::Store(StateWrite::VoterState(_)) => {
+                self.feed_second(number, NodeInput::VoterStateStored { succeeded: true });
+            }
+            NodeOutput::Store(StateWrite::Catalog { id, .. }) => {
+                self.feed_second(number, NodeInput::CatalogStored { id, result: Ok(()) });
+            }
+            // It never starts again. Its streams and its witness do not matter, and it holds nothing to refresh.
             NodeOutput::Stream { .. }
             | NodeOutput::StreamReply { .. }
             | NodeOutput::Lookup { .. }
-            | NodeOutput::Store(_)
-            | NodeOutput::Effect(_)
+            | NodeOutput::Store(
+                StateWrite::Generation(_)
+                | StateWrite::LongestLease(_)
+                | StateWrite::Keys(_)
+                | StateWrite::Flags(_),
+            )
+            | NodeOutput::Effect(
+                Effect::Config(_)
+                | Effect::Event(_)
+                | Effect::Hook(_)
+                | Effect::Post(_)
+                | Effect::Cancel { .. }
+                | Effect::Refresh(_)
+                | Effect::Check(_)
+                | Effect::Monitor { .. }
+                | Effect::StopAnnouncing { .. }
+                | Effect::Probe { .. }
+                | Effect::PingWitness { .. }
+                | Effect::Message { .. }
+                | Effect::Query { .. },
+            )
             | NodeOutput::Response { .. }
-            | NodeOutput::Stopped(_) => {}
+            | NodeOutput::Stopped(StopReason::Left | StopReason::Removed | StopReason::Forgotten) => {}
         }
     }
 

@@ -92,6 +92,8 @@ pub(super) struct SimHost {
     pub(super) config: Arc<Config>,
     /// The entry of its server in the config.
     pub(super) own: Option<crate::config::Server>,
+    /// Where its daemon listens, whatever a config says later.
+    pub(super) addr: std::net::SocketAddr,
     /// The daemon, if it runs.
     pub(super) node: Option<Box<Node>>,
     pub(super) clock: SimClock,
@@ -193,6 +195,7 @@ impl SimHost {
         let servers = config.servers.len();
         Self {
             own: config.servers.get(config.me).cloned(),
+            addr: config.my().addr,
             config: Arc::new(config),
             node: None,
             clock,

@@ -111,6 +111,11 @@ impl SimWorld {
         note("R10", self.now.since(acts));
     }
 
+    /// Records that an assumption has excused something other than an overlap.
+    pub(super) fn note_excuse(&mut self, by: &'static str) {
+        self.checker.excused.entry(by).or_default();
+    }
+
     /// Records the overlaps that are still on.
     pub(super) fn close_overlaps(&mut self) {
         for overlap in std::mem::take(&mut self.checker.overlaps).into_values() {

@@ -1,6 +1,7 @@
 //! Runs a daemon: one input, all its outputs, the next input, with stops in between. The order of
 //! work is that of the real daemon's driver.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use rand::RngExt;
@@ -11,12 +12,38 @@ use super::world::SimWorld;
 use super::world_event::{DatagramOrigin, QueuedInput, WorldEvent};
 use crate::base::id::ItemRef;
 use crate::base::time::Time;
+use crate::catalog::InvalidCatalog;
+use crate::config::Config;
 use crate::interface::{Effect, FailureKind, NodeInput, NodeOutput, StateWrite, StopReason};
 use crate::io::{CheckFault, StreamFault};
-use crate::node::setup::{HostSetup, NodeSetup};
+use crate::lifecycle::{NodeRun, Server, StoredNodeState};
+use crate::node::setup::{HostSetup, NodeSetup, Protocol};
 use crate::node::{Node, Start};
 use crate::wire::join::JOIN_MAGIC;
 use crate::wire::seal::{NEXT_WIRE_VERSION, WIRE_VERSION};
+
+/// What one run of a daemon has, besides its config and its catalog.
+pub(super) struct DaemonRun {
+    pub(super) stored: StoredNodeState,
+    pub(super) generation: u64,
+    pub(super) entropy: [u8; 32],
+}
+
+impl DaemonRun {
+    pub(super) fn without_catalog(self, config: Config) -> NodeSetup {
+        NodeSetup {
+            config: Arc::new(config),
+            seed: self.entropy,
+            generation: self.generation,
+            protocol: Protocol::FixedConfig,
+            keys: self.stored.keys,
+            flags: self.stored.flags,
+            longest_lease: self.stored.longest_lease,
+            host: HostSetup::in_process(),
+            is_federation: false,
+        }
+    }
+}
 
 impl SimWorld {
     /// Starts a daemon that is down. Its kernel's leftovers are observed first, as in production.
@@ -60,29 +87,39 @@ impl SimWorld {
         host.left = false;
         host.kept_down = None;
         self.read_file(index);
-        let read = self.open_catalog(index);
-        self.forget_names(index);
-        self.checker.started(index, self.now);
-        self.note(Some(index), || format!("starts as generation {generation}"));
-        let leftovers = self.find_leftovers(index);
-
-        let host = &mut self.hosts[index];
-        let setup = NodeSetup {
-            config: host.config.clone(),
-            seed,
-            generation,
-            protocol: super::voter_state::protocol(read, &host.voter_state),
+        let hosts = self.stored_hosts(index);
+        let server = self.load_server(index, hosts.clone());
+        let host = &self.hosts[index];
+        let stored = StoredNodeState {
             keys: host.keys.clone(),
             flags: host.marks.clone(),
             longest_lease: host.promised,
-            host: HostSetup {
-                is_fenced: host.fenced,
-                leftovers,
-                has_leftover_commands: false,
-                retained_privileges: None,
-            },
-            is_federation: false,
+            voter_state: host.voter_state.clone(),
+            has_leftover_commands: false,
         };
+        let run = DaemonRun { stored, generation, entropy: seed };
+        let mut setup = match server {
+            Some(server) => match self.setup_with_catalog(&server, run) {
+                Ok(setup) => setup,
+                Err(invalid) => {
+                    self.broken("P9", format!("n{index} cannot start with what it stored: {invalid}"));
+                    return false;
+                }
+            },
+            None => {
+                let mut config = Config::clone(&host.config);
+                hosts.apply(&mut config);
+                run.without_catalog(config)
+            }
+        };
+
+        self.hosts[index].config = Arc::clone(&setup.config);
+        self.checker.started(index, self.now);
+        self.note(Some(index), || format!("starts as generation {generation}"));
+        setup.host.leftovers = self.find_leftovers(index);
+
+        let host = &mut self.hosts[index];
+        setup.host.is_fenced = host.fenced;
         let mut node = Box::new(Node::restore(setup, host.clock.local(self.now)));
         host.speaks = WIRE_VERSION;
         if host.next_release {
@@ -100,6 +137,28 @@ impl SimWorld {
             }
         }
         true
+    }
+
+    /// Returns what the node of a server starts with. All files here list their servers, so none has to join.
+    pub(super) fn setup_with_catalog(
+        &self,
+        server: &Server,
+        run: DaemonRun,
+    ) -> Result<NodeSetup, InvalidCatalog> {
+        let DaemonRun { stored, generation, entropy } = run;
+        let mut local = server.file.local.clone();
+        let startup = server.startup(&mut local, &|addr| addr == server.file.config.my().addr)?;
+        let setup = server.node_setup(NodeRun {
+            startup,
+            local,
+            seed_addresses: Vec::new(),
+            stored,
+            generation,
+            entropy,
+        });
+
+        let protocol = self.catalogs.as_ref().map(|catalogs| catalogs.protocol).unwrap_or_default();
+        Ok(NodeSetup { protocol: protocol.replace(setup.protocol), ..setup })
     }
 
     /// Returns the items that a starting daemon finds on its host.

@@ -1,8 +1,7 @@
 //! Hosts that know each other by host names. While there are faults, some lookups fail, others take
 //! long, and a daemon that starts may have lost the last answers.
 
-use std::net::{IpAddr, Ipv6Addr};
-use std::sync::Arc;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
 use rand::rngs::StdRng;
@@ -34,22 +33,45 @@ pub(super) fn name(index: usize) -> String {
     format!("n{index}.sim")
 }
 
+/// Returns the address of a host.
+pub(super) fn address(index: usize) -> IpAddr {
+    let third = u8::try_from(index / 250).unwrap_or(0);
+    let last = u8::try_from(index % 250 + 1).unwrap_or(1);
+    [10, 0, third, last].into()
+}
+
+/// Returns the addresses of the names of so many hosts.
+pub(super) fn all_hosts(count: usize) -> ResolvedHosts {
+    let mut hosts = ResolvedHosts::default();
+    for index in 0..count {
+        hosts.set(&name(index), vec![address(index)]);
+    }
+    hosts
+}
+
 /// Gives the servers of some cases host names, drawn from a random source of their own.
 pub(super) fn draw(case: &mut SimCase) {
     let mut rng = StdRng::seed_from_u64(case.seed ^ 0x686F_7374);
     case.plan.names = case.plan.catalog.is_none() && case.plan.servers <= 9 && rng.random_bool(0.1);
 }
 
-/// Returns a config in which each server that has a host name has an address instead. What the name
-/// resolves to does not matter in a simulated network.
+/// Returns a config in which each host name has resolved. To what does not matter in a simulated network.
 pub(super) fn with_addresses(config: &Config) -> Config {
-    let mut config = config.clone();
-    if config.hosts().next().is_some() {
-        for (at, server) in (0..).zip(config.servers.iter_mut()).filter(|(_, server)| server.host.is_some()) {
-            server.host = None;
-            server.addr.set_ip(IpAddr::V6(Ipv6Addr::from_bits((0xfd << 120) + at)));
-        }
+    let first_literal = config.servers.iter().find(|server| server.host.is_none());
+    let is_v6 = first_literal.is_some_and(|server| server.addr.is_ipv6());
+
+    // These ranges are reserved for benchmarks (RFC 2544, RFC 5180).
+    let nth_address = |n: u16| match is_v6 {
+        true => IpAddr::V6(Ipv6Addr::new(0x2001, 2, 0, 0, 0, 0, 0, n)),
+        false => IpAddr::V4(Ipv4Addr::from_bits(Ipv4Addr::new(198, 18, 0, 0).to_bits() + u32::from(n))),
+    };
+    let mut hosts = ResolvedHosts::default();
+    for (n, (_, host)) in (1..).zip(config.hosts()) {
+        hosts.set(&host.name, vec![nth_address(n)]);
     }
+
+    let mut config = config.clone();
+    hosts.apply(&mut config);
     config
 }
 
@@ -60,16 +82,15 @@ impl SimWorld {
         }
     }
 
-    /// Leaves only those addresses in the config of a daemon that starts which its host knows.
-    pub(super) fn forget_names(&mut self, index: usize) {
-        let Some(names) = &mut self.names else { return };
+    /// Returns the addresses of host names that a daemon finds on its disk when it starts.
+    pub(super) fn stored_hosts(&mut self, index: usize) -> ResolvedHosts {
+        let host = &self.hosts[index];
+        let Some(names) = &mut self.names else { return ResolvedHosts::in_config(&host.config) };
+
         if names.rng.random_bool(0.3) {
             names.known[index] = ResolvedHosts::default();
         }
-        let mut config = Config::clone(&self.hosts[index].config);
-        let Some(here) = config.servers.get(config.me).map(|me| me.addr.ip()) else { return };
-        names.known[index].clone().at(here).apply(&mut config);
-        self.hosts[index].config = Arc::new(config);
+        names.known[index].clone().at(host.addr.ip())
     }
 
     /// Begins a lookup for a daemon.
@@ -113,7 +134,7 @@ mod tests {
         let mut config = testing::config("abc", "a");
         config.systems[0].items = testing::items(1);
         for server in config.servers.iter_mut() {
-            server.host = Some(HostName { name: "x.net".into(), leads_to: [].into() });
+            server.host = Some(HostName { name: format!("{}.net", server.id).into(), leads_to: [].into() });
             server.addr = "0.0.0.0:2200".parse().expect("an address");
         }
         let outcome = simulate(&config, "kill", 1).expect("a fault");

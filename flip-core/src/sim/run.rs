@@ -8,13 +8,16 @@ use std::time::Duration;
 use rand::RngExt;
 use rand::seq::SliceRandom;
 
+use super::catalog::SimCatalogs;
 use super::check::Violation;
+use super::config_change::ConfigChange;
 use super::fault::{DiskAfterCrash, Fault};
 use super::ground_truth::ItemTally;
 use super::health::HealthCheckPlan;
 use super::network::NetworkFault;
 use super::plan::{SimCase, SimPlan};
 use super::planted;
+use super::protocol::SimProtocol;
 use super::world::SimWorld;
 use super::world_event::WorldEvent;
 use crate::base::limits;
@@ -39,7 +42,8 @@ pub struct SimOutcome {
     pub simulated: Duration,
     /// Situations reached, one bit per name of `coverage::NAMES`. Always zero without the harness.
     pub marks: u128,
-    /// Longest overlap of a `drop` item that each exception excused.
+    /// The exceptions and assumptions that have excused something, each with the longest overlap of a
+    /// `drop` item that it covered.
     pub excused: BTreeMap<&'static str, Duration>,
     /// The measurements of each item while the faults were on.
     pub tallies: Vec<ItemTally>,
@@ -50,37 +54,59 @@ pub struct SimOutcome {
 /// Runs a case. With `timeline`, the outcome has readable lines about everything that happened.
 #[must_use]
 pub fn run(case: &SimCase, timeline: bool) -> SimOutcome {
-    let adds = |fault: &Fault| {
-        matches!(
-            fault,
-            Fault::Edit { add: true }
-                | Fault::Adopt { change: super::config_change::ConfigChange::AddItem, .. }
-        )
-    };
-    let more = case.faults.iter().filter(|timed| adds(&timed.fault)).count();
-    let (config, universe) = match case.plan.catalog {
-        Some(_) => super::catalog::configs(&case.plan),
-        None => (case.plan.config(0), case.plan.config(i64::from(more > 0))),
-    };
-    let failing = case.faults.iter().any(|timed| matches!(timed.fault, Fault::Checks { .. }));
-    let checks = case.plan.checks.or(failing.then_some(HealthCheckPlan::DEFAULT));
-    // `SimPlan` cannot grow, so the seed decides. With catalogs, each host has a config file
-    // instead.
-    let drained_as_last_resort = case.seed % 2 == 1 && case.plan.catalog.is_none();
-    let complete = |mut config: Config| {
-        if let Some(checks) = checks {
-            checks.apply(&mut config);
-        }
-        config.rules.drained_as_last_resort = drained_as_last_resort;
-        config
-    };
-    let case = &SimCase { plan: SimPlan { checks, ..case.plan.clone() }, ..case.clone() };
-    run_config(case, &complete(config), &complete(universe), timeline)
+    run_with(SimProtocol::default(), case, timeline)
 }
 
-/// Runs a case with this config instead of its plan's. `universe` has all possible items.
+/// Runs a case whose daemons have this protocol, unless its faults need another one.
+#[must_use]
+pub fn run_with(protocol: SimProtocol, case: &SimCase, timeline: bool) -> SimOutcome {
+    let faults = || case.faults.iter().map(|timed| &timed.fault);
+    let has_failing_checks = faults().any(|fault| matches!(fault, Fault::Checks { .. }));
+    let checks = case.plan.checks.or(has_failing_checks.then_some(HealthCheckPlan::DEFAULT));
+    let case = &SimCase { plan: SimPlan { checks, ..case.plan.clone() }, ..case.clone() };
+
+    match protocol.for_faults(faults()) {
+        SimProtocol::FixedConfig => {
+            let adds_item = faults().any(|fault| {
+                matches!(
+                    fault,
+                    Fault::Edit { add: true } | Fault::Adopt { change: ConfigChange::AddItem, .. }
+                )
+            });
+            run_config(case, &fixed_config(case, 0), &fixed_config(case, i64::from(adds_item)), timeline)
+        }
+        protocol => {
+            let catalogs = SimCatalogs::of_case(case, protocol);
+            let (config, universe) = catalogs.first_configs();
+            play(case, &config, &universe, Some(catalogs), timeline)
+        }
+    }
+}
+
+/// Returns the config of a case without catalogs, with so many more items than its plan has.
+fn fixed_config(case: &SimCase, more: i64) -> Config {
+    let mut config = case.plan.config(more);
+    if let Some(checks) = case.plan.checks {
+        checks.apply(&mut config);
+    }
+    config.rules.drained_as_last_resort = case.has_drained_as_last_resort();
+    config
+}
+
+/// Runs a case with this config instead of its plan's. `universe` has all possible items. A catalog
+/// needs a file, so the daemons have none.
 #[must_use]
 pub fn run_config(case: &SimCase, config: &Config, universe: &Config, timeline: bool) -> SimOutcome {
+    play(case, config, universe, None, timeline)
+}
+
+pub(super) fn play(
+    case: &SimCase,
+    config: &Config,
+    universe: &Config,
+    catalogs: Option<SimCatalogs>,
+    timeline: bool,
+) -> SimOutcome {
     #[cfg(feature = "harness")]
     super::cipher::choose(!case.plan.cipher);
     let servers = config.servers.len();
@@ -88,7 +114,7 @@ pub fn run_config(case: &SimCase, config: &Config, universe: &Config, timeline: 
     let us = Duration::from_micros;
     let latency = (us(case.plan.latency_us.0), us(case.plan.latency_us.1));
     let mut world = SimWorld::new(universe, configs, case.seed, latency, &case.plan.ppm);
-    world.give_catalogs(&case.plan);
+    world.catalogs = catalogs.map(Box::new);
     world.names = case.plan.names.then(|| super::resolver::SimResolver::new(case.seed, servers));
     for host in &case.plan.unfenced {
         world.hosts[*host].fenced = false;
@@ -281,6 +307,7 @@ impl SimPhases<'_> {
             what = world.unsettled(core);
             if what.is_none() {
                 world.judge_catalogs(core);
+                world.note_items_without_granters(core);
                 return !world.broken_already();
             }
             // A server that was declared down, or whose checks failed, gets its items back only
@@ -289,10 +316,10 @@ impl SimPhases<'_> {
                 until = until.max(world.now + wait + bound).min(latest);
             }
         }
-        if let Some(what) = what
-            && !world.broken_already()
-            && !world.is_beyond_p9()
-        {
+        let Some(what) = what.filter(|_| !world.broken_already()) else { return false };
+        if world.is_beyond_p9() {
+            world.note_excuse("A7 (no rest after most disks were lost)");
+        } else {
             world.broken("P6", format!("{when}: {what}"));
         }
         false

@@ -9,6 +9,7 @@ use rand::{RngExt, SeedableRng};
 
 use super::fault::{DiskAfterCrash, Fault, FaultLinks, HookMode, ScheduledFault, StallPoint};
 use super::plan::{SimCase, SimIsolationPolicy, SimPlan};
+use super::protocol::SimProtocol;
 use crate::base::{limits, quorum};
 
 /// The families of faults, by the names of [`Fault::kind`].
@@ -55,6 +56,12 @@ pub const FAMILIES: &[&str] = &[
 /// Draws the case of a seed: a cluster and its faults.
 #[must_use]
 pub fn draw(seed: u64) -> SimCase {
+    draw_for(SimProtocol::default(), seed)
+}
+
+/// Draws the case of a seed, with the changes of the config that this protocol has.
+#[must_use]
+pub fn draw_for(protocol: SimProtocol, seed: u64) -> SimCase {
     let mut rng = StdRng::seed_from_u64(seed);
     let mut plan = draw_plan(&mut rng);
     let density = *[0.08, 0.2, 0.4].choose(&mut rng).unwrap_or(&0.2);
@@ -79,8 +86,12 @@ pub fn draw(seed: u64) -> SimCase {
     let mut case = SimCase { about: String::new(), seed, plan, faults };
     super::outage::draw(&mut case);
     super::health::draw(&mut case);
-    super::config_change::draw(&mut case);
-    super::catalog::draw(&mut case);
+    if protocol == SimProtocol::FixedConfig {
+        super::config_change::draw(&mut case);
+    } else {
+        case.faults.retain(|timed| !SimProtocol::needs_fixed_config(&timed.fault));
+        super::catalog::draw(&mut case);
+    }
     super::lan::draw(&mut case);
     super::paths::draw(&mut case);
     super::host_addresses::draw(&mut case);

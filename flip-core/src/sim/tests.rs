@@ -254,7 +254,7 @@ fn drawn_changes_keep_all_promises() {
     let seeds = std::env::var("FLIP_ADOPT_SEEDS").ok().and_then(|text| text.parse().ok()).unwrap_or(40);
     let mut ran = 0;
     for seed in 0..seeds {
-        let case = draw(seed);
+        let case = draw_for(SimProtocol::FixedConfig, seed);
         if case.plan.servers > 9 || !case.faults.iter().any(|timed| timed.fault.kind() == "adopt") {
             continue;
         }

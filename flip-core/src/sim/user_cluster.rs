@@ -4,14 +4,20 @@ use std::time::Duration;
 
 use rand::SeedableRng;
 use rand::rngs::StdRng;
+use serde_json::{Map, Value};
 
+use super::catalog::SimCatalogs;
 use super::config_change::ConfigChange;
 use super::fault::{Fault, FaultLinks, ScheduledFault};
 use super::health::HealthCheckPlan;
 use super::plan::{SimCase, SimPlan};
-use super::run::{SimOutcome, run_config};
+use super::protocol::SimProtocol;
+use super::resolver::with_addresses;
+use super::run::{SimOutcome, play, run_config};
 use super::swarm::schedule;
+use crate::catalog::FileLayer;
 use crate::config::Config;
+use crate::lifecycle::ServerFile;
 
 /// When the fault begins.
 const FAULT_START_MS: u64 = 1_000;
@@ -23,13 +29,35 @@ const OBSERVATION_MS: u64 = 15_000;
 /// The largest cluster that is simulated with faults on single links.
 pub const MAX_LINK_FAULT_SERVERS: usize = 128;
 
-/// Runs a cluster of this config through one fault of this kind (a name of `FAMILIES`), and
-/// measures its items from the beginning of the fault to a while after its end. None if the kind is
-/// unknown.
+/// Runs a cluster of this file through one fault of this kind (a name of `FAMILIES`), and measures its
+/// items from the beginning of the fault to a while after its end. None if the kind is unknown.
+#[doc(hidden)]
+#[must_use]
+pub fn simulate_file(file: &ServerFile, kind: &str, seed: u64) -> Option<SimOutcome> {
+    let file = with_fixed_members(file);
+    let config = file.config.clone();
+    let case = draw(&config, kind, seed)?;
+
+    let has_catalogs = !case.faults.iter().any(|timed| SimProtocol::needs_fixed_config(&timed.fault));
+    let catalogs = has_catalogs.then(|| SimCatalogs::of_user(&case, file));
+    Some(play(&case, &config, &config, catalogs, false))
+}
+
+/// As `simulate_file`, for nodes that have only this config and no catalog.
 #[must_use]
 pub fn simulate(config: &Config, kind: &str, seed: u64) -> Option<SimOutcome> {
-    let config = &super::resolver::with_addresses(config);
+    let config = &with_addresses(config);
     draw(config, kind, seed).map(|case| run_config(&case, config, config, false))
+}
+
+/// Returns a file whose servers keep their addresses and are never forgotten, as the hosts of this world.
+fn with_fixed_members(file: &ServerFile) -> ServerFile {
+    let mut root: Map<String, Value> = serde_json::from_str(&file.layer.text).expect("a JSON object");
+    root.remove("forget_after");
+    let layer = FileLayer::new(file.layer.version, &root.into()).expect("it is no longer than before");
+
+    let config = Config { forget_after: None, ..with_addresses(&file.config) };
+    ServerFile { config, layer, ..file.clone() }
 }
 
 fn draw(config: &Config, kind: &str, seed: u64) -> Option<SimCase> {

@@ -1,36 +1,12 @@
-//! Lets the daemons of cases with a catalog agree on their voters, and keeps their state on the
-//! simulated disks. Without [`use_agreement`], they follow rule R9, as beside an older release.
-
-use std::sync::atomic::{AtomicBool, Ordering};
+//! Keeps the state of the voters on the simulated disks.
 
 use super::world::SimWorld;
 use super::world_event::QueuedInput;
 use crate::base::quorum::majority;
 use crate::base::voter_set::Voter;
-use crate::catalog::{Catalog, LocalSettings};
 use crate::config::{IsolationPolicy, SystemKind};
 use crate::interface::NodeInput;
-use crate::node::setup::Protocol;
 use crate::wire::stored::StoredVoterState;
-
-static USES_AGREEMENT: AtomicBool = AtomicBool::new(false);
-
-/// Makes all daemons that start from now on agree on their voters, if they have a catalog.
-#[cfg(feature = "harness")]
-pub fn use_agreement() {
-    USES_AGREEMENT.store(true, Ordering::Relaxed);
-}
-
-/// Returns the protocol of a daemon that has read this catalog, if any.
-pub(super) fn protocol(catalog: Option<(Catalog, LocalSettings)>, stored: &StoredVoterState) -> Protocol {
-    match catalog {
-        Some((catalog, local)) if USES_AGREEMENT.load(Ordering::Relaxed) => {
-            Protocol::Agreement { catalog, local, voter_state: stored.clone() }
-        }
-        Some((catalog, local)) => Protocol::Legacy { catalog, local },
-        None => Protocol::FixedConfig,
-    }
-}
 
 impl SimWorld {
     /// Returns whether an item needs a lease that these hosts cannot grant among themselves.
@@ -53,6 +29,13 @@ impl SimWorld {
             let seated = voters.iter().filter(|voter| voter.disk.is_some() && disk_of(voter) == voter.disk);
             seated.count() < majority(voters.len()) && voters.iter().any(|voter| disk_of(voter).is_none())
         })
+    }
+
+    /// Records at rest that [`Self::lacks_granters`] has excused an item without a holder.
+    pub(super) fn note_items_without_granters(&mut self, hosts: &[usize]) {
+        if (0..self.things.len()).any(|item| self.lacks_granters(item, hosts)) {
+            self.note_excuse("A7 (no lease while voters with disks stay away)");
+        }
     }
 
     /// Writes a daemon's state. The daemon learns of the result after the inputs that

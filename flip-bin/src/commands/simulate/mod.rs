@@ -5,6 +5,7 @@ mod results;
 use std::io::{IsTerminal, Write, stderr};
 use std::process::ExitCode;
 
+use flip_core::internal::ServerFile;
 use flip_core::sim;
 
 use crate::cli::SimulateArgs;
@@ -18,10 +19,17 @@ const BAR_WIDTH: u64 = 30;
 
 pub fn run(args: &SimulateArgs) -> Outcome {
     let read = config::read_on_any_host(&args.config);
-    let config = match read.and_then(|read| config::require_cluster_config(&args.config, read)) {
-        Ok(bundle) => bundle.config,
+    let file = match read.and_then(|read| config::require_cluster_config(&args.config, read)) {
+        Ok(bundle) => ServerFile {
+            config: bundle.config,
+            layer: bundle.file,
+            local: bundle.local,
+            entry: None,
+            seeds: Vec::new(),
+        },
         Err(ConfigLoadError(text)) => return exit_with(2, &text),
     };
+    let config = &file.config;
     if config.servers.len() > sim::MAX_LINK_FAULT_SERVERS {
         let (servers, max) = (config.servers.len(), sim::MAX_LINK_FAULT_SERVERS);
         let error = anyhow::anyhow!("the config has {servers} servers; up to {max} can be simulated");
@@ -31,11 +39,11 @@ pub fn run(args: &SimulateArgs) -> Outcome {
         let error = anyhow::anyhow!("the config has no items to simulate; add `data` to a system");
         return Err(Failure { code: 2, error });
     }
-    let mut results = SimulationResults::new(&config);
+    let mut results = SimulationResults::new(config);
     let (mut done, total) = (0, args.faults.len() as u64 * args.seeds);
     for kind in &args.faults {
         for seed in 1..=args.seeds {
-            if let Some(outcome) = sim::simulate(&config, kind, seed) {
+            if let Some(outcome) = sim::simulate_file(&file, kind, seed) {
                 results.add(kind, &outcome);
             }
             done += 1;

@@ -9,7 +9,7 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use serde_json::{Map, Value, json};
 
-use super::machines::{AdminCluster, MACHINE_IDS, NO_ANSWER, file};
+use super::machines::{AdminCluster, CommandError, MACHINE_IDS, SPARE_MACHINE, file};
 use crate::catalog::Edit;
 use crate::io::Command;
 
@@ -108,98 +108,110 @@ impl AdminGoal {
     }
 }
 
+/// Types an edit on a machine. Returns a line about it, as an error if it has had no effect.
+fn type_edit(
+    machines: &mut AdminCluster,
+    wanted: &mut AdminGoal,
+    at: usize,
+    edit: &Edit,
+) -> Result<String, String> {
+    let typed = format!("on {}: {edit}", MACHINE_IDS[at]);
+    match machines.edit(at, vec![edit.clone()]) {
+        Ok(done) => {
+            wanted.note(edit);
+            Ok(format!("{typed}: {done}"))
+        }
+        Err(error) => {
+            if matches!(error, CommandError::NoAnswer) {
+                wanted.unsure.push(edit.clone());
+            }
+            Err(format!("{typed}: {error}"))
+        }
+    }
+}
+
+/// Returns the line of an edit, whatever has become of it.
+fn line(result: Result<String, String>) -> String {
+    result.unwrap_or_else(|line| line)
+}
+
 impl Accident {
     /// Lets it happen. Returns a line about it.
     pub(super) fn happen(&self, machines: &mut AdminCluster, wanted: &mut AdminGoal) -> String {
-        let living: Vec<_> = wanted.members.iter().copied().filter(|at| !machines.all[*at].gone).collect();
+        let living: Vec<_> = wanted.members.iter().copied().filter(|at| !machines.is_gone(*at)).collect();
         let is_there = |at: &usize| living.contains(at);
-        let edit = |machines: &mut AdminCluster, wanted: &mut AdminGoal, at: usize, edit: &Edit| {
-            let response = machines.edit(at, vec![edit.clone()]);
-            match &response {
-                Ok(_) => wanted.note(edit),
-                Err(why) if why == NO_ANSWER => wanted.unsure.push(edit.clone()),
-                Err(_) => {}
-            }
-            format!(
-                "on {}: {edit}: {}",
-                MACHINE_IDS[at],
-                response.unwrap_or_else(|why| format!("refused: {why}"))
-            )
-        };
         match self {
             Self::Burns(at) if is_there(at) && living.len() > 1 => {
-                machines.cut(*at);
-                machines.all[*at].gone = true;
+                machines.fleet.power_off(*at);
+                machines.fleet.machines[*at].is_gone = true;
                 format!("{} burns down", MACHINE_IDS[*at])
             }
             Self::PowerCut => {
-                living.iter().for_each(|at| machines.cut(*at));
-                living.iter().for_each(|at| machines.start(*at));
+                living.iter().for_each(|at| machines.fleet.power_off(*at));
+                living.iter().for_each(|at| machines.fleet.start(*at));
                 "power cut".to_owned()
             }
             Self::Restarts(at) if is_there(at) => {
-                machines.cut(*at);
-                machines.start(*at);
+                machines.reboot(*at);
                 format!("{} restarts", MACHINE_IDS[*at])
             }
             Self::Snapshot(at) if is_there(at) => {
-                let machine = &mut machines.all[*at];
-                let Some(old) = machine.snapshot.take() else {
-                    machine.snapshot = Some(machine.disk.clone());
+                let Some(old) = machines.snapshots.remove(at) else {
+                    machines.snapshots.insert(*at, machines.fleet.machines[*at].disk.clone());
                     return format!("snapshot of {}", MACHINE_IDS[*at]);
                 };
-                machines.cut(*at);
-                machines.all[*at].disk = old;
-                machines.start(*at);
+                machines.fleet.machines[*at].disk = old;
+                machines.reboot(*at);
                 format!("{} goes back to its snapshot", MACHINE_IDS[*at])
             }
-            Self::Edited(at, change) if is_there(at) => edit(machines, wanted, *at, change),
+            Self::Edited(at, change) if is_there(at) => line(type_edit(machines, wanted, *at, change)),
             Self::Slip(at, slip, right) if is_there(at) => {
                 let before = wanted.clone();
-                let response = edit(machines, wanted, *at, slip);
-                if response.contains(": refused: ") {
-                    return format!("slip {response}");
-                }
+                let response = match type_edit(machines, wanted, *at, slip) {
+                    Ok(response) => response,
+                    Err(response) => return format!("slip {response}"),
+                };
                 machines.run(Duration::from_secs(2));
-                let back = edit(machines, wanted, *at, right);
+                let back = line(type_edit(machines, wanted, *at, right));
                 *wanted = before;
                 format!("slip {response}; taken back {back}")
             }
-            Self::Moves(at, last)
-                if is_there(at)
-                    && living.len() > 1
-                    && machines.all.iter().all(|machine| machine.ip != IpAddr::from([10, 0, 0, *last])) =>
-            {
+            Self::Moves(at, last) if is_there(at) && living.len() > 1 => {
+                let new = IpAddr::from([10, 0, 0, *last]);
+                if machines.fleet.machines.iter().any(|machine| machine.addr.ip() == new) {
+                    return "nothing".to_owned();
+                }
+
+                machines.fleet.power_off(*at);
+                let machine = &mut machines.fleet.machines[*at];
+                machine.file =
+                    machine.file.replace(&format!("\"{}\"", machine.addr.ip()), &format!("\"{new}\""));
+                machine.addr.set_ip(new);
+
                 let other = *living.iter().find(|other| *other != at).expect("there is another one");
-                machines.cut(*at);
-                let machine = &mut machines.all[*at];
-                let old = std::mem::replace(&mut machine.ip, [10, 0, 0, *last].into());
-                machine.file = machine.file.replace(&format!("\"{old}\""), &format!("\"{}\"", machine.ip));
-                let response =
-                    edit(machines, wanted, other, &change_server(*at, "ip", address((*last).into()).into()));
+                let change = change_server(*at, "ip", new.to_string().into());
+                let response = line(type_edit(machines, wanted, other, &change));
                 machines.run(Duration::from_secs(1));
-                machines.start(*at);
+                machines.fleet.start(*at);
                 format!("{} moves to {last}; {response}", MACHINE_IDS[*at])
             }
-            Self::Grows(at) if is_there(at) && !wanted.members.contains(&3) => {
+            Self::Grows(at) if is_there(at) && !wanted.members.contains(&SPARE_MACHINE) => {
                 let value = Map::from_iter([
                     ("ip".to_owned(), address(4).into()),
                     ("systems".to_owned(), json!(["job"])),
                 ]);
-                let response =
-                    edit(machines, wanted, *at, &Edit::SetServer { id: "d".into(), value, new: true });
-                if !response.contains("refused") {
-                    wanted.members.push(3);
-                    // It gets the catalog of a member, as a server that joins does.
-                    machines.copy_catalog(*at, 3);
-                    machines.start(3);
+                let added =
+                    type_edit(machines, wanted, *at, &Edit::SetServer { id: "d".into(), value, new: true });
+                if added.is_ok() {
+                    wanted.members.push(SPARE_MACHINE);
+                    machines.fleet.start(SPARE_MACHINE);
                 }
-                response
+                line(added)
             }
             Self::Reloads(at, items) if is_there(at) => {
                 let version = machines.version(*at) + 1;
                 let text = file(MACHINE_IDS[*at], version, items);
-                machines.all[*at].file = text.clone();
+                machines.fleet.machines[*at].file = text.clone();
                 let response = machines.command(*at, Command::File { text, scripts: Vec::new() });
                 if response.is_ok() {
                     // Edits of items that are not in the file stay.

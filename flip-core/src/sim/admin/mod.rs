@@ -25,10 +25,10 @@ use rand::{RngExt, SeedableRng};
 
 pub use self::accident::Accident;
 use self::accident::AdminGoal;
-use self::machines::{AdminCluster, ITEMS, MACHINE_IDS};
+use self::machines::{AdminCluster, CommandError, ITEMS, MACHINE_IDS};
 pub use self::tally::AdminTally;
 use super::check::Violation;
-use crate::catalog::{self, Catalog, CatalogKey, Edit};
+use crate::catalog::{Catalog, CatalogKey, Edit};
 use crate::report::hint::{HintStep, StepPrecondition};
 
 /// How often the admin looks at the hints.
@@ -75,12 +75,10 @@ impl AdminCase {
     /// Plays the accidents, and then the admin.
     #[must_use]
     pub fn run(&self) -> AdminOutcome {
-        #[cfg(feature = "harness")]
-        super::cipher::choose(true);
         let mut machines = AdminCluster::new(self.seed);
         let items = ITEMS.iter().map(|item| (*item).to_owned()).collect();
         let mut wanted = AdminGoal { items, members: vec![0, 1, 2], unsure: Vec::new() };
-        wanted.members.iter().for_each(|at| machines.start(*at));
+        wanted.members.iter().for_each(|at| machines.fleet.start(*at));
         machines.run(Duration::from_secs(3));
         let mut story = Vec::new();
         for (accident, pause) in &self.accidents {
@@ -122,7 +120,7 @@ struct SimAdmin {
 impl SimAdmin {
     /// Returns the machines that should run.
     fn living(&self) -> Vec<usize> {
-        self.wanted.members.iter().copied().filter(|at| !self.machines.all[*at].gone).collect()
+        self.wanted.members.iter().copied().filter(|at| !self.machines.is_gone(*at)).collect()
     }
 
     /// Notes the removals that were made though they were not acknowledged.
@@ -143,7 +141,7 @@ impl SimAdmin {
     fn forget_lost(&mut self) {
         let stored = |at: &usize| match self.machines.node(*at) {
             Some(node) => node.catalog().cloned(),
-            None => catalog::disk::read(self.machines.disk(*at)).ok().map(|(catalog, _)| catalog),
+            None => self.machines.fleet.machines[*at].disk.catalog(),
         };
         let catalogs: Vec<Catalog> = self.living().iter().filter_map(stored).collect();
         let mut names: BTreeSet<String> = self.wanted.items.iter().cloned().collect();
@@ -166,7 +164,8 @@ impl SimAdmin {
     /// Returns what is wrong; none if all is well.
     fn wrong(&self) -> Option<String> {
         if let Some(at) = self.living().into_iter().find(|at| self.machines.node(*at).is_none()) {
-            let words = self.machines.all[at].last_words.as_deref().unwrap_or("it left");
+            let reason = self.machines.fleet.machines[at].wait_reason();
+            let words = reason.map_or_else(|| "it left".to_owned(), ToString::to_string);
             return Some(format!("{} does not run: {words}", MACHINE_IDS[at]));
         }
         let alone = |at: &usize| self.machines.node(*at).is_some_and(|node| !node.has_quorum());
@@ -174,10 +173,17 @@ impl SimAdmin {
             return Some(format!("{} sees no quorum", MACHINE_IDS[at]));
         }
         let mut items: BTreeSet<&str> = self.wanted.items.iter().map(String::as_str).collect();
-        items.extend(self.machines.all.iter().flat_map(|machine| machine.held.iter().map(String::as_str)));
+        items.extend(
+            self.machines.fleet.machines.iter().flat_map(|machine| machine.held.iter().map(String::as_str)),
+        );
         items.into_iter().find_map(|item| {
-            let holders =
-                self.machines.all.iter().zip(MACHINE_IDS).filter(|(machine, _)| machine.held.contains(item));
+            let holders = self
+                .machines
+                .fleet
+                .machines
+                .iter()
+                .zip(MACHINE_IDS)
+                .filter(|(machine, _)| machine.held.contains(item));
             let holders: Vec<_> = holders.map(|(_, id)| id).collect();
             let right = usize::from(self.wanted.items.iter().any(|wanted| wanted == item));
             (holders.len() != right).then(|| format!("{item} is on {holders:?}, and should be on {right}"))
@@ -185,21 +191,21 @@ impl SimAdmin {
     }
 
     fn broken(&mut self, promise: &'static str, what: String) {
-        self.outcome.violations.push(Violation { promise, at: self.machines.now, what });
+        self.outcome.violations.push(Violation { promise, at: self.machines.fleet.now, what });
     }
 
     /// Waits until all is well. Returns what is wrong if that takes too long.
     fn wait(&mut self) -> Option<String> {
-        let until = self.machines.now + RECOVERY_TIMEOUT;
+        let until = self.machines.fleet.now + RECOVERY_TIMEOUT;
         let mut well = false;
         loop {
             // The service manager starts a daemon again.
-            self.living().into_iter().for_each(|at| self.machines.start(at));
+            self.living().into_iter().for_each(|at| self.machines.fleet.start(at));
             self.machines.run(POLL_INTERVAL);
             match self.wrong() {
                 None if well => return None,
                 None => well = true,
-                Some(wrong) if self.machines.now >= until => return Some(wrong),
+                Some(wrong) if self.machines.fleet.now >= until => return Some(wrong),
                 Some(_) => well = false,
             }
         }
@@ -240,8 +246,8 @@ impl SimAdmin {
     /// something.
     fn steps(&self) -> Vec<(usize, HintStep, bool)> {
         let of = |at: usize| {
-            let hints = self.machines.node(at).map(|node| node.operator_hints(self.machines.now));
-            let steps = hints.into_iter().flatten().flat_map(|hint| {
+            let hints = self.machines.fleet.machines[at].hints(self.machines.fleet.now);
+            let steps = hints.into_iter().flat_map(|hint| {
                 let cost = hint.cost.is_some();
                 hint.steps.into_iter().map(move |step| (at, step, cost))
             });
@@ -273,7 +279,9 @@ impl SimAdmin {
                 let living = self.living();
                 ids.iter().all(|id| !living.contains(&Self::at(id)))
             }
-            StepPrecondition::Moved(id, to) => self.machines.all[Self::at(id)].ip == to.ip(),
+            StepPrecondition::Moved(id, to) => {
+                self.machines.fleet.machines[Self::at(id)].addr.ip() == to.ip()
+            }
         }
     }
 
@@ -284,23 +292,23 @@ impl SimAdmin {
         let runs = |id: &&String| {
             let at = Self::at(id);
             let servers = &self.machines.node(says).expect("it has hints").config().servers;
-            let is_there = servers
-                .with_id(id)
-                .is_some_and(|server| servers[server].addr.ip() == self.machines.all[at].ip);
+            let is_there = servers.with_id(id).is_some_and(|server| {
+                servers[server].addr.ip() == self.machines.fleet.machines[at].addr.ip()
+            });
             let runs = is_there && self.living().contains(&at) && self.machines.node(at).is_some();
-            runs && self.machines.now.since(self.machines.all[at].since) > RECOVERY_TIMEOUT
+            runs && self.machines.fleet.now.since(self.machines.fleet.machines[at].node_since)
+                > RECOVERY_TIMEOUT
         };
         ids.iter().find(runs).cloned()
     }
 
     /// Takes a step, on the machine that names it or on another one.
-    fn take(&mut self, at: usize, step: &HintStep) -> Result<String, String> {
+    fn take(&mut self, at: usize, step: &HintStep) -> Result<String, CommandError> {
         match step {
             HintStep::Act(what) => Ok(what.clone()),
             HintStep::Restart(id) => {
                 let at = Self::at(id);
-                self.machines.cut(at);
-                self.machines.start(at);
+                self.machines.reboot(at);
                 Ok(String::new())
             }
             HintStep::Type { command, on, .. } => {

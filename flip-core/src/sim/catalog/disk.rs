@@ -7,7 +7,8 @@ use rand::RngExt;
 
 use super::text::WrittenConfig;
 use crate::catalog::{self, Catalog, CatalogEntry, CatalogKey, CatalogRecord};
-use crate::config::{self, ConfigOverrides, ConfigSource};
+use crate::config::ResolvedHosts;
+use crate::lifecycle::{Server, StoredMembership};
 use crate::sim::fault::DiskAfterCrash;
 use crate::sim::world::SimWorld;
 use crate::sim::world_event::{QueuedInput, WorldEvent};
@@ -69,20 +70,13 @@ fn parsed(bytes: &[u8], whole: bool) -> Option<Catalog> {
 }
 
 impl SimWorld {
-    /// Reads the config file and the stored catalog for a daemon that starts, as `flip run` does.
-    /// None if that fails.
-    pub(in crate::sim) fn open_catalog(&mut self, index: usize) -> Option<(Catalog, catalog::LocalSettings)> {
+    /// Reads the config file and the stored catalog for a daemon that starts. None without catalogs.
+    pub(in crate::sim) fn load_server(&mut self, index: usize, hosts: ResolvedHosts) -> Option<Server> {
         let catalogs = self.catalogs.as_mut()?;
+        let file = catalogs.server_file(index, &self.hosts[index].config.key);
         let shelf = &mut catalogs.shelves[index];
-        let text = shelf.written.text(&catalogs.pool, &catalogs.plan);
-        let key = self.hosts[index].config.key.clone();
-        let loaded = config::load_with_key(
-            &ConfigSource { file: "flip.json", text: &text },
-            &ConfigOverrides::default(),
-            &key,
-        );
         let stored = shelf.bytes.as_ref().map(|bytes| catalog::disk::read(bytes));
-        let (counted, existed) = (shelf.counted.take(), shelf.bytes.is_some());
+        let counted = shelf.counted.take();
         let stored = match stored {
             Some(Ok((catalog, torn))) => {
                 if torn {
@@ -99,29 +93,14 @@ impl SimWorld {
         };
         // Before the first change, only the config file has its version, and somebody may have
         // replaced it.
-        let own = shelf.written.version.max(std::mem::replace(&mut shelf.began_with, shelf.written.version));
+        let own = file.layer.version.max(std::mem::replace(&mut shelf.began_with, file.layer.version));
         if let Some(counted) = &counted {
             self.check_kept(index, counted, stored.as_ref(), own);
         }
-        let Ok(loaded) = loaded else {
-            self.broken("P9", format!("n{index} cannot read its own config file: {text}"));
-            return None;
-        };
-        let (file, local) = catalog::open(&text, &loaded.config, &[]);
-        match catalog::load_at_start(&file, &local, stored) {
-            Ok(begun) => {
-                self.note(Some(index), || {
-                    let how = if existed { "with" } else { "without" };
-                    format!("begins {how} a stored catalog: {:?}", begun.catalog.digest())
-                });
-                self.hosts[index].config = std::sync::Arc::new(begun.config);
-                Some((begun.catalog, local))
-            }
-            Err(invalid) => {
-                self.broken("P9", format!("n{index} cannot start with what it stored: {invalid}"));
-                None
-            }
-        }
+
+        self.note(Some(index), || format!("its stored catalog: {:?}", stored.as_ref().map(Catalog::digest)));
+        let address = Some(self.hosts[index].addr);
+        Some(Server::new(file, StoredMembership { catalog: stored, address, hosts, ..Default::default() }))
     }
 
     /// Begins to write a catalog for a daemon.

@@ -1,4 +1,4 @@
-//! Selects the cases that have catalogs, and draws what happens to them. The random source is their
+//! Selects the cases whose catalogs are edited, and draws the edits. The random source is their
 //! own, so that everything else that a seed draws stays as it is.
 
 use rand::rngs::StdRng;
@@ -17,15 +17,10 @@ struct CatalogFaultDraw<'a> {
     to: u32,
 }
 
-/// Gives some cases catalogs and operators who edit them.
+/// Gives some cases operators who edit the catalogs, and disks that fail meanwhile.
 pub(in crate::sim) fn draw(case: &mut SimCase) {
     let mut rng = StdRng::seed_from_u64(case.seed ^ 0x0CA7_A106);
-    let contradicts = |fault: &Fault| {
-        matches!(
-            fault,
-            Fault::Edit { .. } | Fault::SecondDaemon { .. } | Fault::Checks { .. } | Fault::Adopt { .. }
-        )
-    };
+    let contradicts = |fault: &Fault| matches!(fault, Fault::SecondDaemon { .. } | Fault::Checks { .. });
     let plan = &mut case.plan;
     if !rng.random_bool(0.35)
         || plan.servers > 9

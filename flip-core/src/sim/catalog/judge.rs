@@ -224,10 +224,10 @@ impl SimWorld {
         None
     }
 
-    /// Returns whether a majority of the disks was lost. A server may then start as if it were new,
-    /// and the others may take its records for removed ones for good (not covered by P9).
+    /// Returns whether a majority of the disks was lost beside edits. A server may then start as if it were
+    /// new, and the others may take its records for removed ones for good (not covered by P9).
     pub(in crate::sim) fn is_beyond_p9(&self) -> bool {
-        self.lost_since(Time::ZERO).len() > self.hosts.len() / 2
+        self.has_edited() && self.lost_since(Time::ZERO).len() > self.hosts.len() / 2
     }
 
     /// Judges P9 at rest.
@@ -236,12 +236,14 @@ impl SimWorld {
         let Some(catalogs) = self.catalogs.take() else { return };
         let mut catalogs = catalogs;
         let mut wrong = Vec::new();
+        let mut is_edit_excused = catalogs.acknowledged.iter().any(|acked| acked.excused);
         for host in core.iter().copied() {
             let Some(node) = &self.hosts[host].node else { continue };
             let Some(catalog) = node.catalog() else { continue };
             let missing = catalogs.acknowledged.iter().find(|acked| {
                 !acked.excused && !has_or_later(catalog, (&acked.key, &acked.record), &catalogs.made)
             });
+            is_edit_excused |= missing.is_some() && beyond;
             if let Some(acked) = missing.filter(|_| !beyond) {
                 let there = catalog.get(&acked.key);
                 wrong.push(format!(
@@ -264,9 +266,7 @@ impl SimWorld {
             if catalog.floor() > 0 {
                 crate::sim::reached!("catalog: tombstones were purged");
             }
-            let text = shelf.written.text(&catalogs.pool, &catalogs.plan);
-            let loaded = super::text::load(&text);
-            let (_, local) = catalog::open(&text, &loaded, &[]);
+            let local = catalogs.server_file(host, &node.config().key).local;
             match catalog::config(catalog, &local) {
                 Ok(config) if config.content_hash() == node.config().content_hash() => {}
                 Ok(_) => wrong.push(format!("n{host} runs another config than its catalog says")),
@@ -274,6 +274,9 @@ impl SimWorld {
             }
         }
         self.catalogs = Some(catalogs);
+        if is_edit_excused {
+            self.note_excuse("A7 (an edit was lost with its disks)");
+        }
         for what in wrong {
             self.broken("P9", what);
         }

@@ -12,11 +12,13 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::plan::SimPlan;
+use super::plan::{SimCase, SimPlan};
+use super::protocol::SimProtocol;
 use super::world::SimWorld;
 use crate::base::time::Time;
 use crate::catalog::{CatalogKey, CatalogRecord};
-use crate::config::Config;
+use crate::config::{ClusterKey, Config};
+use crate::lifecycle::ServerFile;
 
 use disk::SimCatalogFiles;
 use judge::AcknowledgedEdit;
@@ -63,6 +65,9 @@ pub enum SimEdit {
 
 /// The state of the catalogs of a world.
 pub(super) struct SimCatalogs {
+    pub(super) protocol: SimProtocol,
+    /// The file of all hosts, in place of those that the simulator writes.
+    user_file: Option<ServerFile>,
     plan: SimPlan,
     write: (Duration, Duration),
     pool: ItemPool,
@@ -92,15 +97,20 @@ pub(super) struct SimCatalogs {
 /// The first asker of an edit. Lower numbers belong to other operators.
 const FIRST_EDIT_REQUEST_ID: u64 = 1_000;
 
-impl SimWorld {
-    /// Gives every host a catalog and an empty disk.
-    pub(super) fn give_catalogs(&mut self, plan: &SimPlan) {
-        let Some(disks) = plan.catalog else { return };
-        let pool = ItemPool::of(plan);
-        let us = Duration::from_micros;
-        let shelves = (0..self.hosts.len()).map(|me| SimCatalogFiles::new(pool.first_file(plan, me)));
-        self.catalogs = Some(Box::new(SimCatalogs {
-            write: (us(disks.write_us.0), us(disks.write_us.1)),
+/// How long a write takes in a case that does not say so, in microseconds.
+const DEFAULT_WRITE_US: (u64, u64) = (200, 3_000);
+
+impl SimCatalogs {
+    /// Gives every host the config file of a case, and an empty disk.
+    pub(super) fn of_case(case: &SimCase, protocol: SimProtocol) -> Self {
+        let plan = &case.plan;
+        let pool = ItemPool::of(case);
+        let (shortest, longest) = plan.catalog.map_or(DEFAULT_WRITE_US, |disks| disks.write_us);
+        let shelves = (0..plan.servers).map(|me| SimCatalogFiles::new(pool.first_file(plan, me)));
+        Self {
+            protocol,
+            user_file: None,
+            write: (Duration::from_micros(shortest), Duration::from_micros(longest)),
             shelves: shelves.collect(),
             pool,
             plan: plan.clone(),
@@ -114,9 +124,40 @@ impl SimWorld {
             touched: false,
             problem_since: BTreeMap::new(),
             version: 1,
-        }));
+        }
     }
 
+    /// Gives every host a user's own file instead of that of the case.
+    pub(super) fn of_user(case: &SimCase, file: ServerFile) -> Self {
+        Self { user_file: Some(file), ..Self::of_case(case, SimProtocol::default()) }
+    }
+
+    /// Returns the config with which all hosts of a case begin, and one with all possible items.
+    pub(super) fn first_configs(&self) -> (Config, Config) {
+        let load = |text: &str| {
+            let mut config = text::load(text, &text::KEY).config;
+            super::resolver::all_hosts(self.plan.servers).apply(&mut config);
+            config
+        };
+        (load(&self.shelves[0].written.text(&self.pool, &self.plan)), load(&self.pool.universe(&self.plan)))
+    }
+
+    /// Reads the config file of a host, whose key file has this key.
+    pub(super) fn server_file(&self, index: usize, key: &ClusterKey) -> ServerFile {
+        let Some(user_file) = &self.user_file else {
+            return text::load(&self.shelves[index].written.text(&self.pool, &self.plan), key);
+        };
+
+        let mut file = user_file.clone();
+        file.config.me = index;
+        file.config.key = key.clone();
+        file.local.id = file.config.my().id.clone();
+        file.local.key = key.clone();
+        file
+    }
+}
+
+impl SimWorld {
     /// Returns whether somebody has asked for a change of a catalog.
     pub(super) fn has_edited(&self) -> bool {
         self.catalogs.as_ref().is_some_and(|catalogs| catalogs.touched)
@@ -133,10 +174,4 @@ impl SimWorld {
         let first = contents.next();
         contents.any(|content| Some(content) != first)
     }
-}
-
-/// Returns the config with which all hosts of a plan begin, and one with all possible items.
-pub(super) fn configs(plan: &SimPlan) -> (Config, Config) {
-    let pool = ItemPool::of(plan);
-    (text::load(&pool.first_file(plan, 0).text(&pool, plan)), text::load(&pool.universe(plan)))
 }

@@ -5,10 +5,9 @@ use std::time::Duration;
 use serde_json::json;
 
 use super::SimEdit;
-use super::text::{WrittenConfig, address};
-use crate::base::id::ShortId;
+use super::text::{POST_SCRIPT, WrittenConfig, address};
 use crate::base::time::Time;
-use crate::catalog::{Catalog, CatalogEntry, CatalogKey, Edit};
+use crate::catalog::{Catalog, CatalogEntry, CatalogKey, Edit, ResolvedScript};
 use crate::interface::{CommandFailure, FailureKind};
 use crate::io::Command;
 use crate::sim::world::SimWorld;
@@ -125,7 +124,7 @@ impl SimWorld {
                 asker,
                 RequestKind::File { version },
                 true,
-                Command::File { text, scripts: Vec::new() },
+                Command::File { text, scripts: vec![ResolvedScript::of(&POST_SCRIPT)] },
             );
         }
     }
@@ -156,7 +155,8 @@ impl SimWorld {
     /// Checks a catalog that is being written: which requests it grants, and whether its records
     /// were made by their writers. Returns the records that this host makes for the first time.
     pub(super) fn check_write(&mut self, index: usize, written: &Catalog) -> Vec<CatalogEntry> {
-        let me = ShortId::of(&format!("n{index}")).0;
+        let Some(node) = &self.hosts[index].node else { return Vec::new() };
+        let me = node.config().my().short.0;
         let Some(catalogs) = &mut self.catalogs else { return Vec::new() };
         let run_id = self.hosts[index].run_id;
         let mut own = Vec::new();

@@ -8,18 +8,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use serde_json::json;
+use serde_json::{Map, Value, json};
 
 use super::judge::Request;
-use super::machine::{ChurnMachine, name_of};
 use super::operator::choose;
-use super::world::{ChurnEvent, ChurnWorld};
+use super::world::ChurnWorld;
 use crate::base::event::Event;
 use crate::base::time::Time;
 use crate::catalog::Edit;
 use crate::interface::NodeInput;
 use crate::io::Command;
+use crate::lifecycle::WaitReason;
 use crate::node::Node;
+use crate::sim::fleet::Machine;
+use crate::sim::fleet::files::name_of;
 
 /// How long the others may take to see that a member is back.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(8);
@@ -53,9 +55,10 @@ pub(super) struct Absences {
 
 impl ChurnWorld {
     /// Returns the keys of the first config file that have times.
-    pub(super) fn timings(&self) -> String {
-        let forget_after = self.forget_after_ms.map(|ms| format!(r#", "forget_after": {ms}"#));
-        format!(r#""lease": {}{}"#, self.lease_ms, forget_after.unwrap_or_default())
+    pub(super) fn timings(&self) -> Map<String, Value> {
+        let mut keys = Map::from_iter([("lease".to_owned(), self.lease_ms.into())]);
+        keys.extend(self.forget_after_ms.map(|ms| ("forget_after".to_owned(), ms.into())));
+        keys
     }
 
     pub(super) fn depart(&mut self, departure: Departure) {
@@ -79,20 +82,20 @@ impl ChurnWorld {
             }
             Departure::StopAll { spread_ms } => {
                 self.stop(&members, spread_ms);
-                members.iter().for_each(|at| self.machines[*at].is_gone = false);
+                members.iter().for_each(|at| self.fleet.machines[*at].is_gone = false);
             }
             Departure::Die { at } => {
                 let Some(at) = victim(at).filter(|at| self.has_majority_without(*at)) else { return };
-                self.power_off(at);
-                self.machines[at].is_gone = true;
-                self.join(self.running()[0]);
+                self.fleet.power_off(at);
+                self.fleet.machines[at].is_gone = true;
+                self.join(self.fleet.running()[0]);
             }
             Departure::Absence { at, away_percent, is_cut_off } => {
                 let Some(at) = victim(at) else { return };
                 if is_cut_off {
-                    self.partition(|machine| machine == at, false);
+                    self.fleet.partition(|machine| machine == at, false);
                 } else {
-                    self.power_off(at);
+                    self.fleet.power_off(at);
                 }
                 self.run_for(forget_after_ms * away_percent / 100);
             }
@@ -104,26 +107,30 @@ impl ChurnWorld {
 
     /// Returns whether the other voters are a majority (Q). An operator may have left only two with a vote.
     fn has_majority_without(&self, at: usize) -> bool {
-        !self.is_voter(at) || self.machines[at].voter_set().is_some_and(|set| set.voters.len() >= 3)
+        !self.is_voter(at) || self.fleet.machines[at].voter_set().is_some_and(|set| set.voters.len() >= 3)
     }
 
     fn is_voter(&self, at: usize) -> bool {
-        self.machines[at].voter_set().is_some_and(|set| set.involves(&name_of(at)))
+        self.fleet.machines[at].voter_set().is_some_and(|set| set.involves(&name_of(at)))
     }
 
     /// Tells daemons to stop, one after the other, and waits until they have.
     fn stop(&mut self, machines: &[usize], spread_ms: u64) {
+        if machines.is_empty() {
+            return;
+        }
+
         let mut bound = Duration::ZERO;
         for at in machines {
-            bound = self.machines[*at].node.as_ref().map_or(bound, Node::vote_handover_timeout);
-            self.note(Some(*at), || "is told to stop".into());
-            self.machines[*at].is_gone = true;
-            self.feed(*at, NodeInput::Leave);
+            bound = self.fleet.machines[*at].node.as_ref().map_or(bound, Node::vote_handover_timeout);
+            self.fleet.note(Some(*at), || "is told to stop".into());
+            self.fleet.machines[*at].is_gone = true;
+            self.fleet.feed(*at, NodeInput::Leave);
             if spread_ms > 0 {
                 self.run_for(spread_ms / machines.len() as u64);
             }
         }
-        let have_ended = |world: &Self| machines.iter().all(|at| world.machines[*at].node.is_none());
+        let have_ended = |world: &Self| machines.iter().all(|at| world.fleet.machines[*at].node.is_none());
         // Without faults, no daemon may need all of its time.
         let bound_ms = u64::try_from(bound.as_millis()).expect("a short time") - 1000;
         if !self.run_until(bound_ms, have_ended) && self.outcome.violations.is_empty() {
@@ -136,12 +143,12 @@ impl ChurnWorld {
         // The only server cannot hand anything over.
         self.judge.watch_gaps = members.len() > 1 || !is_restart;
         let has_quorum =
-            |world: &Self, at: usize| world.machines[at].node.as_ref().is_some_and(Node::has_quorum);
+            |world: &Self, at: usize| world.fleet.machines[at].node.as_ref().is_some_and(Node::has_quorum);
         for old in members.iter().copied() {
             if is_restart {
                 self.stop(&[old], 0);
-                self.machines[old].is_gone = false;
-                self.schedule(old, Duration::ZERO, ChurnEvent::Start);
+                self.fleet.machines[old].is_gone = false;
+                self.fleet.start_after(old, Duration::ZERO);
                 self.run_until(10_000, |world| has_quorum(world, old));
             } else {
                 let new = self.join(old);
@@ -152,36 +159,31 @@ impl ChurnWorld {
     }
 
     fn die_unclean(&mut self, at: usize) {
-        let Some(node) = &mut self.machines[at].node else { return };
+        let Some(node) = &mut self.fleet.machines[at].node else { return };
         let (base, item) = (&mut node.parts.base, crate::base::id::ItemRef { system: 0, item: 0 });
         let (me, id) = (base.cx.config.me, base.cx.item_id(item));
         let item = base.cx.config.systems[0].items[0].name.clone();
         base.gossip.set_flag(&mut base.cx, &base.members, me, Some(id), true);
-        self.feed(at, NodeInput::Timeout);
-        self.power_off(at);
+        self.fleet.feed(at, NodeInput::Timeout);
+        self.fleet.power_off(at);
         self.run_for(self.forget_after_ms.unwrap_or_default() + 4 * self.lease_ms + 5000);
-        let other = self.running()[0];
-        if !self.machines[other].members().contains(&name_of(at)) {
+        let other = self.fleet.running()[0];
+        if !self.fleet.machines[other].members().contains(&name_of(at)) {
             self.broken("V14", format!("{} is forgotten with an unclean item", name_of(at)));
         }
         self.command(other, Command::ConfirmReleased { item }, Request::Hinted);
     }
 
-    /// Prepares the next start of a daemon that has ended, as the daemon does.
-    pub(super) fn on_left(&mut self, at: usize) {
-        if self.machines[at].node.as_ref().is_some_and(Node::is_forgotten) && at >= self.founders {
-            self.machines[at].disk.catalog.clear();
-        }
-    }
-
     /// Adds founders that were forgotten and say so, as an operator does.
     pub(super) fn add_forgotten_founders(&mut self) {
         for at in 0..self.founders {
-            let ChurnMachine { name, addr, node, .. } = &self.machines[at];
-            let is_waiting = node.as_ref().is_some_and(|node| node.parts.is_removed())
-                && self.judge.absences.forgotten.contains(name)
-                && !self.judge.has_removal_request(name);
-            let lacks_it = |other: &usize| is_waiting && !self.machines[*other].members().contains(name);
+            let machine = &self.fleet.machines[at];
+            let Machine { name, addr, node, .. } = machine;
+            let says_so = matches!(machine.wait_reason(), Some(WaitReason::Removed { .. }))
+                || node.as_ref().is_some_and(|node| node.parts.is_removed());
+            let is_waiting = says_so && self.judge.is_only_forgotten(name);
+            let lacks_it =
+                |other: &usize| is_waiting && !self.fleet.machines[*other].members().contains(name);
             if let Some(other) = self.members().into_iter().find(lacks_it) {
                 let entry = json!({ "ip": addr.ip(), "systems": ["job"] });
                 let value = entry.as_object().cloned().unwrap_or_default();
@@ -200,10 +202,10 @@ impl ChurnWorld {
         self.forget_after_ms?;
         let members = self.members();
         let is_outside = |at: &usize| !members.contains(at) && !self.judge.has_removal_request(&name_of(*at));
-        if let Some(at) = self.running().into_iter().find(is_outside) {
+        if let Some(at) = self.fleet.running().into_iter().find(is_outside) {
             return Some(format!("{} runs, but is no member", name_of(at)));
         }
-        let voters = self.machines[*members.first()?].voter_set()?.voters.len();
+        let voters = self.fleet.machines[*members.first()?].voter_set()?.voters.len();
         let may_vote = members.iter().filter(|at| !self.judge.has_lost_vote(&name_of(**at))).count();
         (voters < may_vote.min(3)).then(|| format!("only {voters} of {may_vote} members vote"))
     }
@@ -213,27 +215,27 @@ impl ChurnWorld {
         if self.forget_after_ms.is_none() {
             return;
         }
-        let has_faults = !self.cuts.is_empty() || self.loss_percent > 0;
-        for (at, machine) in self.machines.iter().enumerate() {
+        let has_faults = !self.fleet.network.cuts.is_empty() || self.fleet.network.loss_percent > 0;
+        for (at, machine) in self.fleet.machines.iter().enumerate() {
             if has_faults || machine.node.as_ref().is_none_or(|node| node.parts.is_removed()) {
-                let (from, until) = self.judge.absences.last.entry(at).or_insert((self.now, self.now));
-                if self.now.since(*until) > DISCOVERY_TIMEOUT {
-                    *from = self.now;
+                let (from, until) =
+                    self.judge.absences.last.entry(at).or_insert((self.fleet.now, self.fleet.now));
+                if self.fleet.now.since(*until) > DISCOVERY_TIMEOUT {
+                    *from = self.fleet.now;
                 }
-                *until = self.now;
+                *until = self.fleet.now;
             }
         }
     }
 
     /// Checks the members that an event reports as forgotten.
-    pub(super) fn check_forgetting(&mut self, at: usize, event: &Event) {
+    pub(super) fn check_forgetting(&mut self, event: &Event) {
         let Event::Asked { what, result, .. } = event else { return };
-        self.note(Some(at), || format!("{what}: {result:?}"));
         let (Ok(done), "forget", Some(forget_after_ms)) = (result, what.as_str(), self.forget_after_ms)
         else {
             return;
         };
-        for machine in 0..self.machines.len() {
+        for machine in 0..self.fleet.machines.len() {
             let name = name_of(machine);
             if !done.split([' ', ',', ':']).any(|word| word == name) {
                 continue;
@@ -241,7 +243,7 @@ impl ChurnWorld {
             // Clocks differ by a percent.
             let least = Duration::from_millis(forget_after_ms * 98 / 100);
             let was_away = |(from, until): &(Time, Time)| {
-                self.now.since(*from) >= least && self.now.since(*until) <= DISCOVERY_TIMEOUT
+                self.fleet.now.since(*from) >= least && self.fleet.now.since(*until) <= DISCOVERY_TIMEOUT
             };
             if !self.judge.absences.last.get(&machine).is_some_and(was_away) {
                 self.broken("V14", format!("{name} is forgotten early"));

@@ -4,10 +4,11 @@
 use super::ChurnCase;
 use super::draw::ChurnStep;
 use super::judge::Request;
-use super::machine::{Release, name_of};
 use super::operator::set_vote;
 use super::world::ChurnWorld;
 use crate::catalog::Edit;
+use crate::sim::SimProtocol;
+use crate::sim::fleet::files::name_of;
 
 /// The voter that proposes first.
 const PROPOSER: usize = 0;
@@ -46,7 +47,7 @@ impl ChurnCase {
         let case = |(founders, fault)| Self {
             seed,
             founders,
-            release: Release::Agreeing,
+            protocol: SimProtocol::Agreement,
             lease_ms: 4000,
             forget_after_ms: None,
             steps: vec![(ChurnStep::Rest, 0), (ChurnStep::Directed(fault), 0)],
@@ -65,7 +66,7 @@ impl ChurnWorld {
             DirectedFault::HolderDeaf => self.replace_holder(true),
             DirectedFault::EditOnFormerVoters => self.change_voters_beside_full_disks(),
             DirectedFault::OneDowngrade => {
-                self.take_step(&ChurnStep::Install { at: 0, release: Release::Legacy });
+                self.take_step(&ChurnStep::Install { at: 0, protocol: SimProtocol::Legacy });
             }
         }
     }
@@ -83,18 +84,22 @@ impl ChurnWorld {
 
     /// Runs until a machine has chosen a set, which is cut off before it can tell anybody.
     fn await_hidden_choice(&mut self) {
-        self.isolates_chooser = true;
+        self.fleet.network.isolates_chooser = true;
         for _ in 0..20_000 {
-            if self.isolates_chooser {
+            if self.fleet.network.isolates_chooser {
                 self.run_for(1);
             }
         }
-        assert!(!self.isolates_chooser || !self.outcome.violations.is_empty(), "no set was chosen");
+        assert!(
+            !self.fleet.network.isolates_chooser || !self.outcome.violations.is_empty(),
+            "no set was chosen"
+        );
     }
 
     fn hide_choice(&mut self, acceptors_crash: bool) {
         if acceptors_crash {
-            self.machines
+            self.fleet
+                .machines
                 .iter_mut()
                 .for_each(|machine| machine.write_time = machine.write_time.map(|it| it * 50));
         }
@@ -102,8 +107,8 @@ impl ChurnWorld {
         self.await_hidden_choice();
         if acceptors_crash {
             self.heal();
-            self.partition(|at| at == PROPOSER, false);
-            (1..5).for_each(|at| self.crash(at, 0));
+            self.fleet.partition(|at| at == PROPOSER, false);
+            (1..5).for_each(|at| self.fleet.crash(at, 0));
             self.run_for(2000);
         }
         self.change_goal();
@@ -111,41 +116,48 @@ impl ChurnWorld {
     }
 
     fn delay_accept(&mut self) {
-        self.sends_only_short = Some(PROPOSER);
+        self.fleet.network.sends_only_short = Some(PROPOSER);
         self.ask_for_vote(1, 4, false);
         let has_accepted = |world: &Self| {
-            world.machines[PROPOSER].disk.voter_state().is_some_and(|state| state.acceptor.accepted.is_some())
+            world.fleet.machines[PROPOSER]
+                .disk
+                .voter_state()
+                .is_some_and(|state| state.acceptor.accepted.is_some())
         };
         assert!(self.run_until(5000, has_accepted), "the first voter has not proposed");
         self.change_goal();
         self.await_hidden_choice();
-        self.sends_only_short = None;
+        self.fleet.network.sends_only_short = None;
         self.run_for(self.lease_ms);
     }
 
     fn replace_holder(&mut self, is_deaf: bool) {
         let spare = self.join(0);
         self.end();
-        let holder = (0..2).find(|at| !self.machines[*at].held.is_empty()).expect("founders have items");
+        let holder =
+            (0..2).find(|at| !self.fleet.machines[*at].held.is_empty()).expect("founders have items");
         let (supporter, stranger) = (1 - holder, 2);
-        self.cuts = [stranger, spare].into_iter().flat_map(|at| [(holder, at), (at, holder)]).collect();
+        self.fleet.network.cuts =
+            [stranger, spare].into_iter().flat_map(|at| [(holder, at), (at, holder)]).collect();
         self.run_for(self.lease_ms + 500);
         let id = name_of(holder);
         if is_deaf {
-            self.deaf_to_long = Some(holder);
+            self.fleet.network.deaf_to_long = Some(holder);
             self.ask_for_vote(supporter, holder, false);
         } else {
-            self.partition(|at| at == holder, false);
+            self.fleet.partition(|at| at == holder, false);
             self.edit(supporter, Edit::RemoveServer { id: id.clone() }, false, Request::Remove(id));
         }
         self.run_for(4 * self.lease_ms);
     }
 
     fn change_voters_beside_full_disks(&mut self) {
-        self.full_catalogs = vec![3, 4];
+        for machine in &mut self.fleet.machines[3..] {
+            machine.is_catalog_full = true;
+        }
         self.ask_for_vote(PROPOSER, 2, false);
         let is_joint =
-            |world: &Self| world.machines[PROPOSER].voter_set().is_some_and(|set| !set.is_settled());
+            |world: &Self| world.fleet.machines[PROPOSER].voter_set().is_some_and(|set| !set.is_settled());
         assert!(self.run_until(5000, is_joint), "the voters have not changed");
         if self.run_until(3 * self.lease_ms, |world| !is_joint(world)) {
             self.broken("P9", "a set is settled, and only two of its four voters have the last edit".into());

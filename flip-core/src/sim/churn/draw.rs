@@ -7,7 +7,7 @@ use rand::{RngExt, SeedableRng};
 use super::ChurnCase;
 use super::departures::Departure;
 use super::directed::DirectedFault;
-use super::machine::Release;
+use crate::sim::SimProtocol;
 
 /// The kinds of cases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -98,7 +98,7 @@ pub(super) enum ChurnStep {
     /// A daemon that runs another release restarts with this one.
     Install {
         at: usize,
-        release: Release,
+        protocol: SimProtocol,
     },
     /// All voters but one lose power, and an operator removes them by force. They may come back.
     Force {
@@ -130,10 +130,10 @@ impl ChurnCase {
         for _ in 0..joins {
             steps.push((ChurnStep::Join { via: any(&mut rng) }, pause(&mut rng)));
         }
-        let install = |rng: &mut StdRng, steps: &mut Vec<_>, release| {
+        let install = |rng: &mut StdRng, steps: &mut Vec<_>, protocol| {
             steps.push((ChurnStep::Rest, 0));
             for _ in 0..founders + joins + 4 {
-                steps.push((ChurnStep::Install { at: any(rng), release }, pause(rng)));
+                steps.push((ChurnStep::Install { at: any(rng), protocol }, pause(rng)));
             }
             steps.push((ChurnStep::Rest, 0));
         };
@@ -149,10 +149,10 @@ impl ChurnCase {
                 steps.extend((0..5).map(|_| (ChurnStep::Replace, pause(&mut rng))));
             }
             Scenario::Upgrade => {
-                install(&mut rng, &mut steps, Release::Agreeing);
+                install(&mut rng, &mut steps, SimProtocol::Agreement);
                 mix(&mut rng, &mut steps, 8);
-                install(&mut rng, &mut steps, Release::Legacy);
-                install(&mut rng, &mut steps, Release::Agreeing);
+                install(&mut rng, &mut steps, SimProtocol::Legacy);
+                install(&mut rng, &mut steps, SimProtocol::Agreement);
             }
             Scenario::Departures => (0..4).for_each(|_| depart(&mut rng, &mut steps)),
             Scenario::RollingUpdate => {
@@ -172,10 +172,11 @@ impl ChurnCase {
                 steps.push((ChurnStep::Force { survivor: any(&mut rng), comes_back: rng.random() }, 0));
             }
         }
-        let release = if scenario == Scenario::Upgrade { Release::Legacy } else { Release::Agreeing };
+        let protocol =
+            if scenario == Scenario::Upgrade { SimProtocol::Legacy } else { SimProtocol::Agreement };
         let forgets = matches!(scenario, Scenario::Departures | Scenario::RollingUpdate);
         let forget_after_ms = forgets.then(|| pick(&mut rng, &[5000, 15_000, 30_000]));
-        Self { seed, founders, release, lease_ms, forget_after_ms, steps }
+        Self { seed, founders, protocol, lease_ms, forget_after_ms, steps }
     }
 }
 

@@ -11,21 +11,20 @@
 //! - **P9:** At rest, no acknowledged edit is missing.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::time::Duration;
 
 use super::departures::Absences;
-use super::machine::{ChurnMachine, Release, name_of};
 use super::world::ChurnWorld;
-use crate::base::event::{Event, Reason};
-use crate::base::id::ItemRef;
+use crate::base::event::Reason;
 use crate::base::quorum::majority;
 use crate::base::time::Time;
 use crate::base::voter_set::{SetId, Voter, VoterSet, names};
-use crate::config::Config;
 use crate::interface::{CommandFailure, FailureKind};
-use crate::io::HookCall;
+use crate::io::HookAction;
+use crate::sim::SimProtocol;
 use crate::sim::Violation;
+use crate::sim::fleet::files::name_of;
+use crate::sim::fleet::{Machine, ObservedHook, describe};
 
 /// The longest time for which an item may be without a holder while servers are replaced.
 const MAX_REPLACEMENT_GAP: Duration = Duration::from_millis(500);
@@ -51,11 +50,7 @@ pub(super) struct RequestRecord {
 #[derive(Default)]
 pub(super) struct ChurnJudge {
     pub(super) requests: Vec<RequestRecord>,
-    /// By machine, the config that its outputs refer to, if it has changed in this run.
-    pub(super) configs: BTreeMap<usize, Arc<Config>>,
     sets: BTreeMap<SetId, Vec<Voter>>,
-    /// By machine, the set that it was last seen with, and whether that was settled.
-    last_sets: BTreeMap<usize, (SetId, bool)>,
     /// By item, since when it has had no holder.
     released_at: BTreeMap<String, Time>,
     pub(super) absences: Absences,
@@ -86,6 +81,17 @@ impl ChurnJudge {
         self.absences.forgotten.contains(name) || self.has_removal_request(name)
     }
 
+    /// Returns whether `forget_after` has removed a server, and no operator has.
+    pub(super) fn is_only_forgotten(&self, name: &str) -> bool {
+        self.absences.forgotten.contains(name) && !self.has_removal_request(name)
+    }
+
+    pub(super) fn note_late_join_request(&mut self, name: String) {
+        if self.has_removal_request(&name) {
+            self.late_joiners.insert(name);
+        }
+    }
+
     pub(super) fn has_lost_vote(&self, name: &str) -> bool {
         self.requests.iter().any(|record| matches!(&record.request, Request::Vote(id, false) if id == name))
     }
@@ -103,47 +109,22 @@ impl ChurnJudge {
 }
 
 /// Returns the records of a machine's catalog as text.
-fn records(machine: &ChurnMachine) -> BTreeSet<String> {
+fn records(machine: &Machine) -> BTreeSet<String> {
     let records = machine.node.iter().filter_map(|node| node.catalog()).flat_map(|catalog| catalog.records());
     records.map(|(key, record)| format!("{key}: {record:?}")).collect()
 }
 
-fn describe(voters: &[Voter]) -> String {
-    let disk = |voter: &Voter| voter.disk.map_or("-".to_owned(), |disk| format!("{:02x}", disk.0 % 256));
-    voters.iter().map(|voter| format!("{}:{}", voter.name, disk(voter))).collect::<Vec<_>>().join(" ")
-}
-
 impl ChurnWorld {
     pub(super) fn broken(&mut self, promise: &'static str, what: String) {
-        self.note(None, || format!("BROKEN {promise}: {what}"));
-        self.outcome.violations.push(Violation { promise, at: self.now, what });
+        self.fleet.note(None, || format!("BROKEN {promise}: {what}"));
+        self.outcome.violations.push(Violation { promise, at: self.fleet.now, what });
     }
 
-    pub(super) fn note_event(&mut self, at: usize, event: &Event) {
-        if matches!(event, Event::Started { .. }) {
-            let config = self.machines[at].node.as_ref().map(|node| Arc::clone(&node.parts.base.cx.config));
-            self.judge.configs.extend(config.map(|config| (at, config)));
-        }
-        self.check_forgetting(at, event);
-        let is_notable = matches!(
-            event,
-            Event::ConfigChanged { .. }
-                | Event::QuorumSeen
-                | Event::Isolated
-                | Event::Outside
-                | Event::CatalogInvalid { .. }
-        );
-        if is_notable {
-            self.note(Some(at), || format!("{event:?}"));
-        }
+    pub(super) fn excuse(&mut self, by: &'static str) {
+        self.outcome.excuses.insert(by);
     }
 
-    pub(super) fn item_name(&self, at: usize, item: ItemRef) -> String {
-        self.judge.configs[&at].systems[item.system].items[item.item].name.clone()
-    }
-
-    pub(super) fn on_answer(&mut self, at: usize, asker: u64, result: &Result<String, CommandFailure>) {
-        self.note(Some(at), || format!("answers request {asker}: {result:?}"));
+    pub(super) fn on_answer(&mut self, asker: u64, result: &Result<String, CommandFailure>) {
         let is_late = result.as_ref().is_err_and(|failure| failure.kind == FailureKind::Late);
         let record = &mut self.judge.requests[usize::try_from(asker).expect("few requests")];
         let was_answered = std::mem::replace(&mut record.is_answered, true);
@@ -153,14 +134,31 @@ impl ChurnWorld {
         }
     }
 
-    pub(super) fn on_taken(&mut self, at: usize, item: &str) {
-        let other = self.machines.iter().find(|other| other.held.contains(item) && other.name != name_of(at));
-        if let Some(other) = other.filter(|_| !self.judge.may_overlap) {
-            self.broken("P3", format!("{} takes {item}, which {} holds", name_of(at), other.name));
+    pub(super) fn check_hook(&mut self, at: usize, hook: &ObservedHook) {
+        if hook.action == HookAction::Alive {
+            self.check_token(at, hook);
+            self.on_taken(at, hook);
         }
-        self.machines[at].held.insert(item.to_owned());
+        if self.judge.watch_gaps && hook.reason == Reason::LeaseLost {
+            self.broken("V7", format!("{} loses a lease without a fault", name_of(at)));
+        }
+        self.record_token(&hook.item, hook.token);
+    }
+
+    fn on_taken(&mut self, at: usize, hook: &ObservedHook) {
+        let item = &hook.item;
+        match hook.other_holders.first() {
+            Some(_) if self.judge.may_overlap => {
+                self.excuse("A6 (two holders after forced-out servers returned)")
+            }
+            Some(other) => {
+                self.broken("P3", format!("{} takes {item}, which {} holds", name_of(at), name_of(*other)))
+            }
+            None => {}
+        }
+
         if let Some(released_at) = self.judge.released_at.remove(item) {
-            let gap = self.now.since(released_at);
+            let gap = self.fleet.now.since(released_at);
             self.outcome.longest_gap = self.outcome.longest_gap.max(gap);
             if gap > MAX_REPLACEMENT_GAP {
                 self.broken("V7", format!("{item} had no holder for {} ms", gap.as_millis()));
@@ -170,43 +168,33 @@ impl ChurnWorld {
 
     pub(super) fn on_released(&mut self, item: String) {
         if self.judge.watch_gaps {
-            self.judge.released_at.insert(item, self.now);
+            self.judge.released_at.insert(item, self.fleet.now);
         }
     }
 
-    pub(super) fn check_reason(&mut self, at: usize, call: &HookCall) {
-        if self.judge.watch_gaps && call.reason == Reason::LeaseLost {
-            self.broken("V7", format!("{} loses a lease without a fault", name_of(at)));
-        }
-    }
-
-    /// Checks the set of a machine, if it has another one than before.
-    pub(super) fn check_voter_set(&mut self, at: usize) {
-        let Some(set) = self.machines[at].voter_set() else { return };
-        if self.judge.last_sets.insert(at, (set.id(), set.is_settled())) == Some((set.id(), set.is_settled()))
-        {
-            return;
-        }
-        let set = set.clone();
-        let state = if set.is_settled() { "settled" } else { "joint" };
-        let (founding, voters) = (set.founding.id % 256, describe(&set.voters));
-        self.note(Some(at), || format!("set {founding:02x}/{} {state}: {voters}", set.number));
-        let is_second_founding = self.judge.sets.keys().any(|id| id.founding != set.founding.id);
+    /// Checks a set that a machine has begun to use.
+    pub(super) fn check_voter_set(&mut self, at: usize, set: &VoterSet) {
+        let voters = describe(&set.voters);
+        let may_found = self.judge.is_forced || self.judge.has_mixed_releases;
+        let is_second_founding =
+            !may_found && self.judge.sets.keys().any(|id| id.founding != set.founding.id);
         let known = self.judge.sets.entry(set.id()).or_insert_with(|| set.voters.clone()).clone();
         self.outcome.sets = self.judge.sets.len();
         // Outside A7: an operator has removed the last server that had stored a set.
-        let has_other_set = |machine: &ChurnMachine| {
+        let has_other_set = |machine: &Machine| {
             let stored = machine.disk.voter_state().and_then(|state| Some(state.source.set()?.founding.id));
             let is_member = !machine.is_gone && !self.judge.may_be_removed(&machine.name);
             is_member && stored.is_some_and(|founding| founding != set.founding.id)
         };
-        let has_removal = self.machines.iter().any(|machine| self.judge.has_removal_request(&machine.name));
-        if is_second_founding && has_removal && !self.machines.iter().any(has_other_set) {
+        let has_removal =
+            self.fleet.machines.iter().any(|machine| self.judge.has_removal_request(&machine.name));
+        if is_second_founding && has_removal && !self.fleet.machines.iter().any(has_other_set) {
+            self.excuse("A7 (a second founding after the last server with a set was removed)");
             self.judge.is_forced = true;
         }
         if known != set.voters {
             self.broken("V2", format!("set {} is both {} and {voters}", set.number, describe(&known)));
-        } else if is_second_founding && !self.judge.is_forced && !self.judge.has_mixed_releases {
+        } else if is_second_founding && !self.judge.is_forced {
             self.broken("V9", format!("{} has a second founding", name_of(at)));
         }
     }
@@ -214,14 +202,13 @@ impl ChurnWorld {
     /// Returns whether a machine can lose its disk without breaking assumption A7: that no majority of
     /// the founders, or of a set that some server still knows, is without its disks.
     pub(super) fn may_lose_disk(&self, at: usize) -> bool {
-        let present = || self.machines.iter().filter(|machine| !machine.is_gone);
+        let present = || self.fleet.machines.iter().filter(|machine| !machine.is_gone);
         let keeps_disk = |voter: &Voter| {
-            let is_it =
-                |machine: &ChurnMachine| machine.name == voter.name && machine.disk_id() == voter.disk;
-            let is_stored = |machine: &ChurnMachine| machine.disk.voter_state().is_some();
+            let is_it = |machine: &Machine| machine.name == voter.name && machine.disk_id() == voter.disk;
+            let is_stored = |machine: &Machine| machine.disk.voter_state().is_some();
             voter.name != name_of(at)
                 && !self.judge.may_be_removed(&voter.name)
-                && self.machines.iter().any(|machine| is_it(machine) && is_stored(machine))
+                && self.fleet.machines.iter().any(|machine| is_it(machine) && is_stored(machine))
         };
         let holds = |voters: &Vec<Voter>| {
             voters.iter().filter(|voter| !keeps_disk(voter)).count() < majority(voters.len())
@@ -231,16 +218,16 @@ impl ChurnWorld {
             sets.extend(state.source.set().cloned());
             sets.extend(state.acceptor.accepted.map(|proposal| proposal.set));
         }
-        let has_set = |machine: &&ChurnMachine| {
-            machine.disk.voter_state().is_some_and(|state| state.source.set().is_some())
-        };
-        let founders = self.machines[..self.founders].iter().filter(|machine| machine.name != name_of(at));
+        let has_set =
+            |machine: &&Machine| machine.disk.voter_state().is_some_and(|state| state.source.set().is_some());
+        let founders =
+            self.fleet.machines[..self.founders].iter().filter(|machine| machine.name != name_of(at));
         let founders_with_set = founders.filter(|machine| !machine.is_gone).filter(has_set).count();
         let is_founder_safe =
             at >= self.founders || self.founders - founders_with_set < majority(self.founders);
         // A removed server without a disk would join again.
         let stays = !self.judge.may_be_removed(&name_of(at));
-        if self.machines[at].release == Release::Legacy {
+        if self.fleet.machines[at].protocol == SimProtocol::Legacy {
             return stays;
         }
         stays && is_founder_safe && sets.iter().all(|set| holds(&set.voters) && set.former.iter().all(holds))
@@ -249,40 +236,40 @@ impl ChurnWorld {
     /// Returns whether the cluster has ended, outside A7: an operator has removed the last server that
     /// had its disk.
     pub(super) fn has_no_disk_left(&self) -> bool {
-        let is_removed = |machine: &ChurnMachine| self.judge.has_removal_request(&machine.name);
-        self.machines.iter().any(|machine| machine.is_gone && is_removed(machine))
-            && self.machines.iter().all(|machine| machine.is_gone || machine.joiner.is_some())
+        let is_removed = |machine: &Machine| self.judge.has_removal_request(&machine.name);
+        self.fleet.machines.iter().any(|machine| machine.is_gone && is_removed(machine))
+            && self.fleet.machines.iter().all(|machine| machine.is_gone || machine.is_starting())
     }
 
     /// Returns the running machines that all running machines name, apart from removed ones.
     pub(super) fn members(&self) -> Vec<usize> {
-        let is_inside = |machine: &&ChurnMachine| {
+        let is_inside = |machine: &&Machine| {
             machine.node.as_ref().is_some_and(|node| !node.parts.is_removed() && !node.config().my().retired)
         };
-        let inside: Vec<_> = self.machines.iter().filter(is_inside).collect();
+        let inside: Vec<_> = self.fleet.machines.iter().filter(is_inside).collect();
         let is_member = |at: &usize| {
             let name = name_of(*at);
             inside.iter().any(|machine| machine.name == name)
                 && (!self.judge.may_be_removed(&name)
                     || inside.iter().all(|other| other.members().contains(&name)))
         };
-        self.running().into_iter().filter(is_member).collect()
+        self.fleet.running().into_iter().filter(is_member).collect()
     }
 
     /// Returns why the cluster is not at rest; none if it is.
     pub(super) fn unrest(&self) -> Option<String> {
-        if let Some(joining) = self.machines.iter().find(|machine| machine.joiner.is_some()) {
-            return Some(format!("{} cannot join", joining.name));
+        if let Some(joining) = self.fleet.machines.iter().find(|machine| machine.is_starting()) {
+            return Some(format!("{} cannot join: {:?}", joining.name, joining.wait_reason()));
         }
         if let Some(what) = self.missing_member() {
             return Some(what);
         }
-        let members: Vec<_> = self.members().into_iter().map(|at| &self.machines[at]).collect();
+        let members: Vec<_> = self.members().into_iter().map(|at| &self.fleet.machines[at]).collect();
         let Some((first, Some(node))) = members.first().map(|first| (first, first.node.as_ref())) else {
             return Some("no member runs".into());
         };
         let named: BTreeSet<_> = members.iter().map(|member| member.name.clone()).collect();
-        let state = |machine: &ChurnMachine| {
+        let state = |machine: &Machine| {
             let node = machine.node.as_ref()?;
             let set = machine.voter_set().map(|set| (set.number, set.founding.id, set.is_settled()));
             Some((node.catalog()?.digest(), node.parts.config_digest(), set))
@@ -304,7 +291,7 @@ impl ChurnWorld {
         }
         for item in &node.config().systems[0].items {
             let holders: Vec<_> =
-                self.machines.iter().filter(|machine| machine.held.contains(&item.name)).collect();
+                self.fleet.machines.iter().filter(|machine| machine.held.contains(&item.name)).collect();
             if !matches!(holders[..], [holder] if named.contains(&holder.name)) {
                 return Some(format!(
                     "{} has {} holders, or one that is no member",
@@ -313,7 +300,7 @@ impl ChurnWorld {
                 ));
             }
         }
-        if members.iter().any(|member| member.release == Release::Legacy) {
+        if members.iter().any(|member| member.protocol == SimProtocol::Legacy) {
             return first
                 .voter_set()
                 .map(|_| format!("{} keeps its set beside an older release", first.name));
@@ -346,18 +333,19 @@ impl ChurnWorld {
     /// Adds to the timeline what `flip why` says on each member about the items without a holder.
     pub(super) fn note_unheld_items(&mut self) {
         for at in self.members() {
-            let ChurnMachine { node: Some(node), clock, .. } = &self.machines[at] else { continue };
+            let Machine { node: Some(node), clock, .. } = &self.fleet.machines[at] else { continue };
             let items = node.config().systems[0].items.iter();
-            let unheld = items.filter(|item| self.machines.iter().all(|it| !it.held.contains(&item.name)));
+            let unheld =
+                items.filter(|item| self.fleet.machines.iter().all(|it| !it.held.contains(&item.name)));
             let answers: Vec<_> =
-                unheld.map(|item| node.explain(&item.name, clock.local(self.now))).collect();
-            answers.iter().flatten().for_each(|why| self.note(Some(at), || format!("{why:?}")));
+                unheld.map(|item| node.explain(&item.name, clock.local(self.fleet.now))).collect();
+            answers.iter().flatten().for_each(|why| self.fleet.note(Some(at), || format!("{why:?}")));
         }
     }
 
     /// Checks at rest that every acknowledged edit holds, unless another one may have replaced it.
     pub(super) fn check_edits(&mut self) {
-        let Some(node) = self.members().first().and_then(|at| self.machines[*at].node.as_ref()) else {
+        let Some(node) = self.members().first().and_then(|at| self.fleet.machines[*at].node.as_ref()) else {
             return;
         };
         let config = node.config();
@@ -373,7 +361,7 @@ impl ChurnWorld {
             Request::Remove(id) => {
                 // A later file names the founders again, and a server that is still joining asks again.
                 let may_return =
-                    has_reloaded || (self.founders..self.machines.len()).any(|at| name_of(at) == *id);
+                    has_reloaded || (self.founders..self.fleet.machines.len()).any(|at| name_of(at) == *id);
                 !may_return
                     && config.servers.with_id(id).is_some_and(|server| !config.servers[server].retired)
             }
@@ -392,8 +380,12 @@ impl ChurnWorld {
         };
         // A new founding ends what operators have said about votes, and `--force` may lose edits.
         let is_judged = !self.judge.is_forced && !self.judge.has_mixed_releases;
-        if let Some(lost) = self.judge.requests.iter().find(is_lost).filter(|_| is_judged) {
-            self.broken("P9", format!("{:?} was acknowledged, and does not hold", lost.request));
+        match self.judge.requests.iter().find(is_lost) {
+            Some(lost) if is_judged => {
+                self.broken("P9", format!("{:?} was acknowledged, and does not hold", lost.request));
+            }
+            Some(_) => self.excuse("A6 (an edit was lost by --force or a change of release)"),
+            None => {}
         }
     }
 }

@@ -2,18 +2,16 @@
 //! are lost and releases are mixed, during partitions and crashes.
 //!
 //! ```text
-//!  draw ─► ChurnCase ─► operator: one step after the other ─► world: machines and network ─► judge
+//!  draw ─► ChurnCase ─► operator: one step after the other ─► fleet ─► judge
 //! ```
 //!
-//! The positions of servers change all the time here, so this is a world of its own, beside
-//! [`SimWorld`](super::SimWorld). It has no kernel: a server holds an item from the beginning of its
-//! `alive` hook to the end of its `down` hook, or until it loses power.
+//! These cases stay within the assumptions, and check the rules of the protocol one by one. Those of the
+//! [orchestrator](super::orchestrator) do not.
 
 mod departures;
 mod directed;
 mod draw;
 mod judge;
-mod machine;
 mod operator;
 mod siege;
 #[cfg(test)]
@@ -24,9 +22,9 @@ mod tokens;
 mod world;
 
 use self::draw::ChurnStep;
-use self::machine::Release;
 use self::world::ChurnWorld;
 use super::Violation;
+use crate::sim::SimProtocol;
 
 /// A cluster, and what happens to it.
 #[derive(Clone, Debug)]
@@ -34,8 +32,8 @@ pub struct ChurnCase {
     seed: u64,
     /// The servers in the first config file.
     founders: usize,
-    /// The release that new machines run.
-    release: Release,
+    /// The protocol of the release that new machines run.
+    protocol: SimProtocol,
     lease_ms: u64,
     forget_after_ms: Option<u64>,
     /// Each step with the pause after it, in milliseconds.
@@ -56,14 +54,14 @@ pub struct ChurnOutcome {
     pub lost_disks: usize,
     /// The longest time for which an item had no holder during a rolling replacement.
     pub longest_gap: std::time::Duration,
+    /// The assumptions that have excused something.
+    pub excuses: std::collections::BTreeSet<&'static str>,
 }
 
 impl ChurnCase {
     /// Runs the case, and records its timeline if `with_timeline`.
     #[must_use]
     pub fn run(&self, with_timeline: bool) -> ChurnOutcome {
-        #[cfg(feature = "harness")]
-        super::cipher::choose(true);
         let mut world = ChurnWorld::new(self, with_timeline);
         world.begin();
         for (step, pause_ms) in &self.steps {
@@ -75,13 +73,13 @@ impl ChurnCase {
         if world.outcome.violations.is_empty() {
             world.end();
         }
-        world.outcome
+        ChurnOutcome { timeline: world.fleet.timeline.unwrap_or_default(), ..world.outcome }
     }
 
     /// Returns the case with members that change their voters under rule R9.
     #[must_use]
     pub fn under_legacy_rule(mut self) -> Self {
-        self.release = Release::Legacy;
+        self.protocol = SimProtocol::Legacy;
         self.steps.retain(|(step, _)| !matches!(step, ChurnStep::Install { .. }));
         self
     }

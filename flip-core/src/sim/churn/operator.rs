@@ -7,13 +7,15 @@ use serde_json::{Map, Value};
 
 use super::draw::ChurnStep;
 use super::judge::Request;
-use super::machine::{ChurnDisk, ChurnMachine, Release, founder_file, joiner_file, name_of};
-use super::world::{ChurnEvent, ChurnWorld, WRITE_TIME};
+use super::world::ChurnWorld;
 use crate::catalog::{Catalog, Edit};
 use crate::interface::NodeInput;
 use crate::io::Command;
 use crate::node::Node;
 use crate::report::hint::{HintStep, StepPrecondition};
+use crate::sim::SimProtocol;
+use crate::sim::fleet::files::{founder_file, joiner_file, name_of};
+use crate::sim::fleet::{Disk, WRITE_TIME};
 
 /// No machine joins while so many run.
 const MAX_MEMBERS: usize = 8;
@@ -32,17 +34,17 @@ pub(super) fn set_vote(id: &str, votes: bool) -> Edit {
 impl ChurnWorld {
     /// Starts the founders, each at its own time.
     pub(super) fn begin(&mut self) {
-        let spread = if self.rng.random() { 20 } else { 8000 };
-        for at in 0..self.machines.len() {
-            let after = Duration::from_millis(self.rng.random_range(0..spread));
-            self.schedule(at, after, ChurnEvent::Start);
+        let spread = if self.fleet.rng.random() { 20 } else { 8000 };
+        for at in 0..self.fleet.machines.len() {
+            let after = Duration::from_millis(self.fleet.rng.random_range(0..spread));
+            self.fleet.start_after(at, after);
         }
         self.run_for(spread);
     }
 
     pub(super) fn take_step(&mut self, step: &ChurnStep) {
-        self.note(None, || format!("== {step:?}"));
-        let running = self.running();
+        self.fleet.note(None, || format!("== {step:?}"));
+        let running = self.fleet.running();
         let machine = |number: &usize| choose(&running, *number);
         match step {
             ChurnStep::Join { via } => {
@@ -68,7 +70,7 @@ impl ChurnWorld {
                 if let Some(at) = choose(&founders, *at).filter(|_| is_current) {
                     self.file_version += 1;
                     let text = founder_file(at, self.founders, &self.timings(), self.file_version);
-                    self.machines[at].file.clone_from(&text);
+                    self.fleet.machines[at].file.clone_from(&text);
                     self.command(at, Command::File { text, scripts: Vec::new() }, Request::Reload);
                 }
             }
@@ -79,47 +81,47 @@ impl ChurnWorld {
                     Edit::SetItem { system: "job".into(), value: Value::from(name.as_str()), new: true };
                 self.edit(at, edit, false, Request::AddItem(name));
             }
-            ChurnStep::Crash { at, ms } => machine(at).into_iter().for_each(|at| self.crash(at, *ms)),
+            ChurnStep::Crash { at, ms } => machine(at).into_iter().for_each(|at| self.fleet.crash(at, *ms)),
             ChurnStep::LoseDisk { at, ms } => machine(at).into_iter().for_each(|at| self.lose_disk(at, *ms)),
             ChurnStep::Directed(fault) => self.inject(*fault),
             ChurnStep::Siege(seed) => self.besiege(*seed),
             ChurnStep::Restart { at } => {
-                machine(at).into_iter().for_each(|at| self.feed(at, NodeInput::Leave))
+                machine(at).into_iter().for_each(|at| self.fleet.feed(at, NodeInput::Leave))
             }
             ChurnStep::Ambush { writes, crash } => self.ambush = Some((*writes, *crash)),
             ChurnStep::Partition { mask, one_way } => {
-                self.partition(|at| mask >> (at % 32) & 1 == 1, *one_way)
+                self.fleet.partition(|at| mask >> (at % 32) & 1 == 1, *one_way)
             }
             ChurnStep::Heal => self.heal(),
             ChurnStep::Depart(departure) => self.depart(*departure),
-            ChurnStep::Loss { percent } => self.loss_percent = *percent,
+            ChurnStep::Loss { percent } => self.fleet.network.loss_percent = *percent,
             ChurnStep::Disk { at, ms } => {
                 let Some(at) = machine(at) else { return };
-                self.machines[at].write_time = ms.map(Duration::from_millis);
+                self.fleet.machines[at].write_time = ms.map(Duration::from_millis);
             }
             ChurnStep::Rest => self.end(),
             ChurnStep::Replace => self.replace_oldest(),
-            ChurnStep::Install { at, release } => self.install(*at, *release),
+            ChurnStep::Install { at, protocol } => self.install(*at, *protocol),
             ChurnStep::Force { survivor, comes_back } => self.force(*survivor, *comes_back),
         }
     }
 
     /// Returns a machine with one of the servers in its config.
     fn member_of(&self, at: usize, number: usize) -> Option<(usize, String)> {
-        Some((at, choose(&Vec::from_iter(self.machines[at].members()), number)?))
+        Some((at, choose(&Vec::from_iter(self.fleet.machines[at].members()), number)?))
     }
 
     pub(super) fn join(&mut self, via: usize) -> usize {
-        let at = self.add_machine(joiner_file(self.machines.len()));
-        self.start(at, via);
+        let at = self.add_machine(joiner_file(self.fleet.machines.len(), via));
+        self.fleet.start(at);
         at
     }
 
     /// Types a command on a machine. Returns its number among the requests.
     pub(super) fn command(&mut self, at: usize, command: Command, request: Request) -> usize {
-        self.note(Some(at), || format!("$ {command}"));
+        self.fleet.note(Some(at), || format!("$ {command}"));
         let asker = self.judge.add_request(request);
-        self.feed(at, NodeInput::Command { request: asker as u64, command });
+        self.fleet.feed(at, NodeInput::Command { request: asker as u64, command });
         asker
     }
 
@@ -137,44 +139,30 @@ impl ChurnWorld {
 
     /// Restarts a machine without its disk, if the assumptions allow that.
     pub(super) fn lose_disk(&mut self, at: usize, ms: u64) {
-        if self.may_lose_disk(at) {
-            self.crash(at, ms);
-            self.note(Some(at), || "loses its disk".into());
-            self.machines[at].disk = ChurnDisk::EMPTY;
-            self.outcome.lost_disks += 1;
+        if !self.may_lose_disk(at) {
+            self.excuse("A7 (a disk was kept; the orchestrator loses such disks)");
+            return;
         }
-    }
-
-    pub(super) fn crash(&mut self, at: usize, ms: u64) {
-        self.power_off(at);
-        self.schedule(at, Duration::from_millis(ms), ChurnEvent::Start);
-    }
-
-    /// Cuts the machines that `is_inside` selects off from all others, also from later ones.
-    pub(super) fn partition(&mut self, is_inside: impl Fn(usize) -> bool, one_way: bool) {
-        let (inside, outside): (Vec<_>, Vec<_>) = (0..self.machines.len() + 8).partition(|at| is_inside(*at));
-        let names: Vec<_> =
-            inside.iter().filter(|at| **at < self.machines.len()).map(|at| name_of(*at)).collect();
-        self.note(None, || format!("cut off: {names:?}"));
-        self.cuts = inside.iter().flat_map(|from| outside.iter().map(|to| (*from, *to))).collect();
-        if !one_way {
-            self.cuts.extend(self.cuts.clone().into_iter().map(|(from, to)| (to, from)));
-        }
+        self.fleet.crash(at, ms);
+        self.fleet.note(Some(at), || "loses its disk".into());
+        self.fleet.machines[at].disk = Disk::EMPTY;
+        self.outcome.lost_disks += 1;
     }
 
     pub(super) fn heal(&mut self) {
-        (self.loss_percent, self.ambush, self.deaf_to_long) = (0, None, None);
-        (self.sends_only_short, self.isolates_chooser) = (None, false);
-        self.cuts.clear();
-        self.full_catalogs.clear();
-        self.machines.iter_mut().for_each(|machine| machine.write_time = Some(WRITE_TIME));
+        self.ambush = None;
+        self.fleet.heal_network();
+        for machine in &mut self.fleet.machines {
+            machine.write_time = Some(WRITE_TIME);
+            machine.is_catalog_full = false;
+        }
     }
 
     /// Repairs everything, and checks that the cluster comes to rest.
     pub(super) fn end(&mut self) {
         self.heal();
-        for at in 0..self.machines.len() {
-            self.schedule(at, Duration::ZERO, ChurnEvent::Start);
+        for at in 0..self.fleet.machines.len() {
+            self.fleet.start_after(at, Duration::ZERO);
         }
         let timeout = REST_TIMEOUT_MS + 12 * self.lease_ms + self.forget_after_ms.unwrap_or_default();
         for second in 1..=timeout / 1000 {
@@ -182,7 +170,7 @@ impl ChurnWorld {
             self.add_forgotten_founders();
             if second % 30 == 0
                 && (self.forget_after_ms.is_none()
-                    || self.machines.iter().any(|it| self.judge.has_removal_request(&it.name)))
+                    || self.fleet.machines.iter().any(|it| self.judge.has_removal_request(&it.name)))
             {
                 self.remove_gone_servers();
             }
@@ -192,8 +180,11 @@ impl ChurnWorld {
                 return self.check_edits();
             }
         }
-        let is_judged = self.outcome.violations.is_empty() && !self.has_no_disk_left();
-        if let Some(what) = self.unrest().filter(|_| is_judged) {
+
+        let Some(what) = self.unrest().filter(|_| self.outcome.violations.is_empty()) else { return };
+        if self.has_no_disk_left() {
+            self.excuse("A7 (the last server with a disk was removed)");
+        } else {
             self.note_unheld_items();
             self.broken("P6", what);
         }
@@ -203,10 +194,10 @@ impl ChurnWorld {
     /// if a removed server has stopped before the others had its removal, or its vote.
     fn remove_gone_servers(&mut self) {
         let is_gone =
-            |id: &String| self.machines.iter().any(|machine| machine.name == *id && machine.is_gone);
+            |id: &String| self.fleet.machines.iter().any(|machine| machine.name == *id && machine.is_gone);
         for at in self.members() {
-            let ChurnMachine { node: Some(node), clock, .. } = &self.machines[at] else { continue };
-            for step in node.operator_hints(clock.local(self.now)).into_iter().flat_map(|hint| hint.steps) {
+            for step in self.fleet.machines[at].hints(self.fleet.now).into_iter().flat_map(|hint| hint.steps)
+            {
                 if let HintStep::Type { premise: StepPrecondition::Gone(ids), command, .. } = step
                     && ids.iter().all(is_gone)
                 {
@@ -224,7 +215,7 @@ impl ChurnWorld {
     /// says to ask another one.
     fn editor(&self, at: usize) -> usize {
         let is_complete = |at: &usize| {
-            self.machines[*at].node.as_ref().and_then(Node::catalog).is_some_and(Catalog::is_complete)
+            self.fleet.machines[*at].node.as_ref().and_then(Node::catalog).is_some_and(Catalog::is_complete)
         };
         std::iter::once(at).chain(self.members()).find(is_complete).unwrap_or(at)
     }
@@ -234,25 +225,25 @@ impl ChurnWorld {
     /// no member has it. If they cost no quorum, no hint asks for it.
     fn repeat_lost_removals(&mut self) {
         let Some(at) = self.members().first().map(|at| self.editor(*at)) else { return };
-        let named = self.machines[at].members();
-        for gone in 0..self.machines.len() {
+        let named = self.fleet.machines[at].members();
+        for gone in 0..self.fleet.machines.len() {
             let id = name_of(gone);
             let is_overruled =
                 gone < self.founders && self.file_version > 1 && self.judge.has_removal_request(&id);
             let is_lost =
                 self.judge.has_only_unacknowledged_removal(&id) || self.judge.late_joiners.contains(&id);
-            if self.machines[gone].is_gone && named.contains(&id) && (is_overruled || is_lost) {
+            if self.fleet.machines[gone].is_gone && named.contains(&id) && (is_overruled || is_lost) {
                 self.edit(at, Edit::RemoveServer { id: id.clone() }, false, Request::Remove(id));
             }
         }
     }
 
     fn replace_oldest(&mut self) {
-        let Some(&oldest) = self.running().first() else { return };
+        let Some(&oldest) = self.fleet.running().first() else { return };
         self.judge.watch_gaps = true;
         let new = self.join(oldest);
         self.run_until(10_000, |world| {
-            world.machines[new].node.as_ref().is_some_and(|node| node.has_quorum())
+            world.fleet.machines[new].node.as_ref().is_some_and(|node| node.has_quorum())
         });
         let id = name_of(oldest);
         let request =
@@ -260,32 +251,39 @@ impl ChurnWorld {
         if !self.await_answer(request) && self.outcome.violations.is_empty() {
             self.broken("V12", format!("the removal of {id} has failed without a fault"));
         }
-        self.run_until(60_000, |world| world.machines[oldest].node.is_none());
+        self.run_until(60_000, |world| world.fleet.machines[oldest].node.is_none());
     }
 
-    fn install(&mut self, number: usize, release: Release) {
-        self.release = release;
+    fn install(&mut self, number: usize, protocol: SimProtocol) {
+        self.protocol = protocol;
         self.judge.has_mixed_releases = true;
-        let others: Vec<_> =
-            self.running().into_iter().filter(|at| self.machines[*at].release != release).collect();
+        let others: Vec<_> = self
+            .fleet
+            .running()
+            .into_iter()
+            .filter(|at| self.fleet.machines[*at].protocol != protocol)
+            .collect();
         let Some(at) = choose(&others, number) else { return };
-        self.machines[at].release = release;
-        let run = self.machines[at].run;
-        self.feed(at, NodeInput::Leave);
-        self.run_until(30_000, |world| world.machines[at].run != run && world.machines[at].node.is_some());
+        self.fleet.machines[at].protocol = protocol;
+        let asked_at = self.fleet.now;
+        self.fleet.feed(at, NodeInput::Leave);
+        self.run_until(30_000, |world| {
+            let machine = &world.fleet.machines[at];
+            machine.node.is_some() && machine.node_since > asked_at
+        });
     }
 
     fn force(&mut self, survivor: usize, comes_back: bool) {
         self.end();
         let Some(survivor) = choose(&self.members(), survivor) else { return };
-        let Some(node) = &self.machines[survivor].node else { return };
+        let Some(node) = &self.fleet.machines[survivor].node else { return };
         let voters = node.config().voters.iter().map(|voter| node.config().servers[*voter].id.clone());
         let voters: Vec<_> = voters.collect();
         let is_lost = |at: &usize| *at != survivor && voters.contains(&name_of(*at));
-        let lost: Vec<_> = self.running().into_iter().filter(is_lost).collect();
+        let lost: Vec<_> = self.fleet.running().into_iter().filter(is_lost).collect();
         for at in &lost {
-            self.power_off(*at);
-            self.machines[*at].is_gone = true;
+            self.fleet.power_off(*at);
+            self.fleet.machines[*at].is_gone = true;
         }
         self.run_for(3000);
         self.judge.is_forced = true;
@@ -301,7 +299,7 @@ impl ChurnWorld {
         if comes_back {
             // They may be a majority of the old set, whose leases the operator has answered for.
             self.judge.may_overlap = true;
-            lost.iter().for_each(|at| self.machines[*at].is_gone = false);
+            lost.iter().for_each(|at| self.fleet.machines[*at].is_gone = false);
         }
     }
 }

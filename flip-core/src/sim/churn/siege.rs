@@ -6,31 +6,32 @@ use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 
 use super::judge::Request;
-use super::machine::{ITEMS, name_of};
 use super::operator::set_vote;
 use super::world::ChurnWorld;
 use crate::catalog::Edit;
+use crate::sim::fleet::files::{ITEMS, name_of};
 
 impl ChurnWorld {
     /// Besieges the holder of an item. `seed` chooses the details.
     pub(super) fn besiege(&mut self, seed: u64) {
         let mut rng = StdRng::seed_from_u64(seed);
-        let running = self.running();
+        let running = self.fleet.running();
         let item = ITEMS[rng.random_range(0..ITEMS.len())];
-        let Some(holder) = running.iter().copied().find(|at| self.machines[*at].held.contains(item)) else {
+        let Some(holder) = running.iter().copied().find(|at| self.fleet.machines[*at].held.contains(item))
+        else {
             return;
         };
         let others = running.iter().copied().filter(|at| *at != holder);
         let (supporters, strangers): (Vec<_>, Vec<_>) = others.partition(|_| rng.random());
 
         // The promises of those that it does not reach run out.
-        self.note(Some(holder), || {
+        self.fleet.note(Some(holder), || {
             format!(
                 "holds {item}, and reaches only {:?}",
                 supporters.iter().map(|at| name_of(*at)).collect::<Vec<_>>()
             )
         });
-        self.cuts = strangers.iter().flat_map(|at| [(holder, *at), (*at, holder)]).collect();
+        self.fleet.network.cuts = strangers.iter().flat_map(|at| [(holder, *at), (*at, holder)]).collect();
         self.run_for(self.lease_ms + 500);
 
         let (mut inside, defectors): (Vec<_>, Vec<_>) =
@@ -39,10 +40,10 @@ impl ChurnWorld {
         let outside = [&defectors[..], &strangers].concat();
         if rng.random_ratio(1, 3) {
             // Renewals still reach everybody, but the holder learns of no set.
-            self.note(Some(holder), || "gets only short datagrams".into());
-            self.deaf_to_long = Some(holder);
+            self.fleet.note(Some(holder), || "gets only short datagrams".into());
+            self.fleet.network.deaf_to_long = Some(holder);
         } else {
-            self.partition(|at| inside.contains(&at), false);
+            self.fleet.partition(|at| inside.contains(&at), false);
         }
         for _ in 0..rng.random_range(1..=4) {
             let most = *[20, 900].choose(&mut rng).unwrap_or(&20);
@@ -51,12 +52,12 @@ impl ChurnWorld {
                 break;
             };
             let (defector, id) = (defectors.choose(&mut rng).copied().unwrap_or(at), name_of(victim));
-            if self.machines[at].node.is_none() || self.machines[defector].node.is_none() {
+            if self.fleet.machines[at].node.is_none() || self.fleet.machines[defector].node.is_none() {
                 continue;
             }
             match rng.random_range(0..6) {
                 0 => self.lose_disk(defector, 0),
-                1 => self.crash(defector, 0),
+                1 => self.fleet.crash(defector, 0),
                 2 => {
                     self.edit(at, set_vote(&name_of(at), true), false, Request::Vote(name_of(at), true));
                 }

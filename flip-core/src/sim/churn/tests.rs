@@ -4,13 +4,15 @@ use super::ChurnCase;
 use super::departures::Departure;
 use super::draw::ChurnStep;
 use super::judge::Request;
-use super::machine::{ChurnDisk, ChurnMachine, ITEMS, Release, founder_file, name_of};
 use super::operator::set_vote;
 use super::world::ChurnWorld;
 use crate::catalog::Edit;
 use crate::interface::NodeInput;
 use crate::io::Command;
 use crate::node::Node;
+use crate::sim::SimProtocol;
+use crate::sim::fleet::files::{ITEMS, founder_file, name_of};
+use crate::sim::fleet::{Disk, Machine};
 
 /// Returns the broken promises of a case, with the end of its timeline.
 fn failure(case: &ChurnCase) -> Option<String> {
@@ -77,10 +79,10 @@ fn cases_that_once_failed_keep_all_promises() {
 #[test]
 fn a_member_without_a_quorum_lets_no_new_server_in() {
     let mut world = at_rest();
-    world.partition(|at| at == 1 || at == 2, false);
+    world.fleet.partition(|at| at == 1 || at == 2, false);
     let new = world.join(0);
     world.run_for(30_000);
-    assert!(world.machines[new].node.is_none());
+    assert!(world.fleet.machines[new].node.is_none());
     world.end();
     assert_unbroken(&world);
 }
@@ -100,16 +102,17 @@ fn assert_no_second_founding(take_vote: impl Fn(&str) -> (Edit, Request)) {
         world.edit(s4, edit, false, request);
     }
     for _ in 0..20_000 {
-        if world.machines[s3].node.is_none() {
+        if world.fleet.machines[s3].node.is_none() {
             world.run_for(1);
         }
     }
-    world.partition(|at| at == s3, false);
+    world.fleet.partition(|at| at == s3, false);
     world.run_for(12_000);
     assert_unbroken(&world);
-    let ChurnMachine { node: Some(node), clock, .. } = &world.machines[s3] else { panic!("s3 runs") };
+    let Machine { node: Some(node), clock, .. } = &world.fleet.machines[s3] else { panic!("s3 runs") };
     assert_eq!(node.config().voters, [node.config().me]);
-    let hints = Vec::from_iter(node.operator_hints(clock.local(world.now)).iter().map(ToString::to_string));
+    let hints =
+        Vec::from_iter(node.operator_hints(clock.local(world.fleet.now)).iter().map(ToString::to_string));
     assert!(hints.iter().any(|hint| hint.contains("flip server remove")), "{hints:?}");
     world.end();
     assert_unbroken(&world);
@@ -130,13 +133,13 @@ fn a_server_that_starts_alone_tells_a_removed_voter_of_its_removal() {
     let mut world = ChurnWorld::new(&ChurnCase { founders: 2, ..three_founders() }, true);
     world.begin();
     world.end();
-    world.full_catalogs.push(1);
+    world.fleet.machines[1].is_catalog_full = true;
     world.edit(0, Edit::RemoveServer { id: "s2".into() }, false, Request::Remove("s2".into()));
     world.run_for(1000);
-    world.crash(0, 10);
+    world.fleet.crash(0, 10);
     world.run_for(10_000);
-    world.full_catalogs.clear();
-    assert!(world.run_until(30_000, |world| world.machines[1].is_gone));
+    world.fleet.machines[1].is_catalog_full = false;
+    assert!(world.run_until(30_000, |world| world.fleet.machines[1].is_gone));
     world.end();
     assert_unbroken(&world);
 }
@@ -170,7 +173,7 @@ const fn three_founders() -> ChurnCase {
     ChurnCase {
         seed: 1,
         founders: 3,
-        release: Release::Agreeing,
+        protocol: SimProtocol::Agreement,
         lease_ms: 4000,
         forget_after_ms: None,
         steps: vec![],
@@ -186,18 +189,18 @@ fn at_rest() -> ChurnWorld {
 }
 
 fn assert_unbroken(world: &ChurnWorld) {
-    let timeline = &world.outcome.timeline;
+    let timeline = world.fleet.timeline.as_deref().unwrap_or_default();
     let end = &timeline[timeline.len().saturating_sub(60)..];
     assert!(world.outcome.violations.is_empty(), "{}", end.join("\n"));
 }
 
 fn set_number(world: &ChurnWorld) -> u64 {
-    world.machines[1].voter_set().expect("a set").number
+    world.fleet.machines[1].voter_set().expect("a set").number
 }
 
 /// Drains the holder of the first item for a moment. Returns the next token, and the gap before it.
 fn move_first_item(world: &mut ChurnWorld) -> (u64, Duration) {
-    let holder = |world: &ChurnWorld| world.machines.iter().position(|it| it.held.contains(ITEMS[0]));
+    let holder = |world: &ChurnWorld| world.fleet.machines.iter().position(|it| it.held.contains(ITEMS[0]));
     let from = holder(world).expect("a holder");
     (world.judge.watch_gaps, world.outcome.longest_gap) = (true, Duration::ZERO);
     world.command(from, Command::Drain { server: name_of(from) }, Request::Hinted);
@@ -213,7 +216,7 @@ fn move_first_item(world: &mut ChurnWorld) -> (u64, Duration) {
 #[test]
 fn items_move_at_once_while_no_disk_can_be_written() {
     let mut world = at_rest();
-    world.machines.iter_mut().for_each(|machine| machine.write_time = None);
+    world.fleet.machines.iter_mut().for_each(|machine| machine.write_time = None);
     let first = world.judge.tokens[ITEMS[0]];
     let (second, gap) = move_first_item(&mut world);
     assert!(first < second && second < move_first_item(&mut world).0);
@@ -226,7 +229,7 @@ fn tokens_grow_when_all_voters_restart_at_once() {
     let mut world = at_rest();
     for _ in 0..3 {
         let before = world.judge.tokens[ITEMS[0]];
-        (0..3).for_each(|at| world.crash(at, 0));
+        (0..3).for_each(|at| world.fleet.crash(at, 0));
         world.end();
         assert_unbroken(&world);
         assert!(world.judge.tokens[ITEMS[0]] > before);
@@ -238,10 +241,10 @@ fn tokens_grow_when_all_voters_restart_at_once() {
 fn no_token_is_confirmed_above_the_stored_ceilings() {
     let mut world = at_rest();
     for at in 0..3 {
-        world.machines[at].write_time = None;
-        world.crash(at, 0);
+        world.fleet.machines[at].write_time = None;
+        world.fleet.crash(at, 0);
     }
-    assert!(!world.run_until(30_000, |world| world.machines.iter().any(|it| !it.held.is_empty())));
+    assert!(!world.run_until(30_000, |world| world.fleet.machines.iter().any(|it| !it.held.is_empty())));
     world.end();
     assert_unbroken(&world);
 }
@@ -250,7 +253,7 @@ fn no_token_is_confirmed_above_the_stored_ceilings() {
 fn a_full_counter_causes_one_change_that_costs_no_lease() {
     let mut world = at_rest();
     let (number, tokens) = (set_number(&world), world.judge.tokens.clone());
-    let node = world.machines[2].node.as_mut().expect("it runs");
+    let node = world.fleet.machines[2].node.as_mut().expect("it runs");
     node.parts.base.leases.token_counter.observe(((number + 1) << 30) - 100_000);
     world.judge.watch_gaps = true;
     world.run_for(30_000);
@@ -266,12 +269,12 @@ fn the_founding_that_prevails_raises_its_number_above_the_other() {
     let mut world = at_rest();
     let number = set_number(&world);
     (world.judge.is_forced, world.judge.may_overlap) = (true, true);
-    world.partition(|at| at == 0, false);
-    world.crash(0, 0);
-    world.machines[0].disk = ChurnDisk::EMPTY;
-    world.machines[0].file = founder_file(0, 1, &world.timings(), 0);
-    assert!(world.run_until(60_000, |world| world.machines[0].held.len() == ITEMS.len()));
-    let other = world.machines[0].voter_set().expect("a set").number;
+    world.fleet.partition(|at| at == 0, false);
+    world.fleet.crash(0, 0);
+    world.fleet.machines[0].disk = Disk::EMPTY;
+    world.fleet.machines[0].file = founder_file(0, 1, &world.timings(), 0);
+    assert!(world.run_until(60_000, |world| world.fleet.machines[0].held.len() == ITEMS.len()));
+    let other = world.fleet.machines[0].voter_set().expect("a set").number;
     assert!(other > number + 5);
     world.end();
     assert_unbroken(&world);
@@ -289,10 +292,10 @@ fn an_item_that_stayed_away_from_home_is_placed_anew_when_its_lease_ends() {
         world.command(2, command, Request::Hinted);
         world.end();
     }
-    assert_eq!(world.machines[2].held.len(), 3);
-    world.cuts = (0..3).flat_map(|from| (0..3).map(move |to| (from, to))).collect();
+    assert_eq!(world.fleet.machines[2].held.len(), 3);
+    world.fleet.network.cuts = (0..3).flat_map(|from| (0..3).map(move |to| (from, to))).collect();
     world.run_for(2 * world.lease_ms);
-    let parts = &mut world.machines[2].node.as_mut().expect("it runs").parts;
+    let parts = &mut world.fleet.machines[2].node.as_mut().expect("it runs").parts;
     parts.items.compute_placement(&mut parts.base);
     world.end();
     assert_unbroken(&world);
@@ -306,7 +309,7 @@ fn a_removal_that_a_higher_file_overrules_can_be_repeated() {
     world.take_step(&ChurnStep::Reload { at: 1 });
     world.take_step(&ChurnStep::Remove { at: 2, server: 0 });
     world.run_for(10_000);
-    assert!(world.machines[0].is_gone && world.machines[2].members().contains(&name_of(0)));
+    assert!(world.fleet.machines[0].is_gone && world.fleet.machines[2].members().contains(&name_of(0)));
     world.end();
     assert_unbroken(&world);
 }
@@ -344,15 +347,15 @@ fn a_member_finds_the_cluster_although_all_others_were_replaced_while_it_was_awa
     for is_off in [false, true] {
         let mut world = at_rest();
         if is_off {
-            world.power_off(0);
+            world.fleet.power_off(0);
         }
-        world.partition(|at| at == 0, false);
+        world.fleet.partition(|at| at == 0, false);
         for old in [1, 2] {
             let new = world.join(old);
             world.run_for(10_000);
             let id = name_of(old);
             world.edit(new, Edit::RemoveServer { id: id.clone() }, false, Request::Remove(id));
-            assert!(world.run_until(30_000, |world| world.machines[old].is_gone));
+            assert!(world.run_until(30_000, |world| world.fleet.machines[old].is_gone));
         }
         world.end();
         assert_unbroken(&world);
@@ -378,10 +381,10 @@ fn an_unacknowledged_removal_that_no_member_has_can_be_repeated() {
         let (other, removed) = (world.join(0), world.join(0));
         let writer = if is_own_edit { removed } else { other };
         world.end();
-        world.partition(|at| at == writer || at == removed, false);
+        world.fleet.partition(|at| at == writer || at == removed, false);
         let id = name_of(removed);
         world.edit(writer, Edit::RemoveServer { id: id.clone() }, false, Request::Remove(id));
-        assert!(world.run_until(30_000, |world| world.machines[removed].is_gone));
+        assert!(world.run_until(30_000, |world| world.fleet.machines[removed].is_gone));
         world.lose_disk(writer, 0);
         world.end();
         assert_unbroken(&world);
@@ -397,13 +400,13 @@ fn voters_that_stall_while_they_stop_still_hand_over_their_votes() {
     let heirs = [world.join(0), world.join(0)];
     world.end();
     for voter in [0, 1] {
-        world.machines[voter].is_gone = true;
-        world.feed(voter, NodeInput::Leave);
+        world.fleet.machines[voter].is_gone = true;
+        world.fleet.feed(voter, NodeInput::Leave);
     }
     // Their host is starved of processor time.
-    world.now += Duration::from_millis(700);
-    assert!(world.run_until(30_000, |world| world.running().len() == 3));
+    world.fleet.now += Duration::from_millis(700);
+    assert!(world.run_until(30_000, |world| world.fleet.running().len() == 3));
     world.run_for(2000);
-    assert!(heirs.iter().all(|at| world.machines[*at].node.as_ref().is_some_and(Node::has_quorum)));
+    assert!(heirs.iter().all(|at| world.fleet.machines[*at].node.as_ref().is_some_and(Node::has_quorum)));
     assert_unbroken(&world);
 }

@@ -1,0 +1,73 @@
+//! One DNS name for all machines that are switched on, as a headless Service of Kubernetes has it.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use rand::seq::SliceRandom;
+
+use super::Fleet;
+use crate::base::time::Time;
+use crate::config::SeedAddress;
+
+/// The name, for the `join` of a config.
+pub(in crate::sim) const SERVICE_NAME: &str = "members.sim";
+
+#[derive(Default)]
+pub(in crate::sim) struct Dns {
+    /// How long after its start a machine is listed.
+    pub(in crate::sim) add_delay: Duration,
+    /// How long after its end a machine is still listed.
+    pub(in crate::sim) remove_delay: Duration,
+    /// Until then, the name has no address at all.
+    pub(in crate::sim) empty_until: Time,
+    records: Vec<DnsRecord>,
+}
+
+struct DnsRecord {
+    addr: SocketAddr,
+    from: Time,
+    until: Option<Time>,
+}
+
+impl Dns {
+    pub(in crate::sim) fn add(&mut self, addr: SocketAddr, now: Time) {
+        if !self.records.iter().any(|record| record.addr == addr && record.until.is_none()) {
+            self.records.push(DnsRecord { addr, from: now + self.add_delay, until: None });
+        }
+    }
+
+    pub(in crate::sim) fn remove(&mut self, addr: SocketAddr, now: Time) {
+        for record in self.records.iter_mut().filter(|record| record.addr == addr) {
+            record.until.get_or_insert(now + self.remove_delay);
+        }
+    }
+
+    fn addresses(&self, now: Time) -> BTreeSet<SocketAddr> {
+        let is_listed = |record: &&DnsRecord| {
+            self.empty_until <= now && record.from <= now && record.until.is_none_or(|until| now < until)
+        };
+        self.records.iter().filter(is_listed).map(|record| record.addr).collect()
+    }
+}
+
+impl Fleet {
+    /// Returns the addresses of the seeds. It is an error only if there is none.
+    pub(super) fn resolve(&mut self, seeds: &[SeedAddress]) -> Result<Vec<SocketAddr>, String> {
+        let mut all = Vec::new();
+        for SeedAddress { host, port } in seeds {
+            if let Ok(ip) = host.parse() {
+                all.push(SocketAddr::new(ip, *port));
+                continue;
+            }
+
+            assert_eq!(host, SERVICE_NAME, "there is no other name");
+            // Name servers rotate their answers.
+            let mut listed = Vec::from_iter(self.dns.addresses(self.now));
+            listed.shuffle(&mut self.rng);
+            all.extend(listed);
+        }
+
+        if all.is_empty() { Err(format!("cannot resolve {SERVICE_NAME}: no such name")) } else { Ok(all) }
+    }
+}

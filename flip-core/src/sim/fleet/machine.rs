@@ -1,0 +1,146 @@
+//! One machine: its address, its config file, its disk and its process.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::disk::{Disk, WRITE_TIME};
+use super::program::Program;
+use super::startup::Startup;
+use crate::base::time::Time;
+use crate::base::voter_set::{DiskId, SetId, VoterSet};
+use crate::config::Config;
+use crate::lifecycle::WaitReason;
+use crate::node::Node;
+use crate::report::hint::OperatorHint;
+use crate::sim::SimProtocol;
+use crate::sim::clock::SimClock;
+
+pub(in crate::sim) struct Machine {
+    /// The id of its server.
+    pub(in crate::sim) name: String,
+    /// The address that the host has now. It may change while the machine is off.
+    pub(in crate::sim) addr: SocketAddr,
+    /// The text of its config file.
+    pub(in crate::sim) file: String,
+    /// The program that embeds the library; none if a daemon runs here.
+    pub(in crate::sim) program: Option<Program>,
+    /// The protocol of its next start.
+    pub(in crate::sim) protocol: SimProtocol,
+    pub(in crate::sim) clock: SimClock,
+
+    pub(in crate::sim) disk: Disk,
+    /// Without a state dir, the disk lasts as long as the node.
+    pub(in crate::sim) has_state_dir: bool,
+    /// The longest time that a write takes; none if writes fail.
+    pub(in crate::sim) write_time: Option<Duration>,
+    /// True if a voter's state still fits on the disk, but no change of the catalog.
+    pub(in crate::sim) is_catalog_full: bool,
+
+    /// True if it is not started again.
+    pub(in crate::sim) is_gone: bool,
+    pub(super) is_powered: bool,
+    /// Counts the starts and ends of life cycles and nodes. What an earlier one has begun is void.
+    pub(in crate::sim) run: u64,
+    /// Its process, until the node starts.
+    pub(super) startup: Option<Box<Startup>>,
+    pub(in crate::sim) node: Option<Node>,
+    pub(in crate::sim) node_since: Time,
+    /// The config to which the node's next output refers.
+    pub(super) config: Option<Arc<Config>>,
+    /// The node's last voter set, and whether that was settled.
+    pub(super) last_set: Option<(SetId, bool)>,
+    /// When its timer is due, by the clock of the world.
+    pub(super) wake_at: Option<Time>,
+    pub(in crate::sim) held: BTreeSet<String>,
+}
+
+impl Machine {
+    pub(super) fn new(name: String, addr: SocketAddr, file: String, clock: SimClock) -> Self {
+        Self {
+            name,
+            addr,
+            file,
+            program: None,
+            protocol: SimProtocol::default(),
+            clock,
+            disk: Disk::EMPTY,
+            has_state_dir: true,
+            write_time: Some(WRITE_TIME),
+            is_catalog_full: false,
+            is_gone: false,
+            is_powered: false,
+            run: 0,
+            startup: None,
+            node: None,
+            node_since: Time::ZERO,
+            config: None,
+            last_set: None,
+            wake_at: None,
+            held: BTreeSet::new(),
+        }
+    }
+
+    /// Returns whether a process runs here, with a node or without.
+    pub(in crate::sim) const fn has_process(&self) -> bool {
+        self.node.is_some() || self.is_starting()
+    }
+
+    /// Returns whether its process is on its way into the cluster.
+    pub(in crate::sim) const fn is_starting(&self) -> bool {
+        self.startup.is_some()
+    }
+
+    /// Returns what its process has said last about why the node does not start.
+    pub(in crate::sim) fn wait_reason(&self) -> Option<&WaitReason> {
+        self.startup.as_ref()?.wait_reason.as_ref()
+    }
+
+    /// Returns whether the node runs, and a program has declared its systems.
+    pub(in crate::sim) fn is_ready(&self) -> bool {
+        self.node.is_some() && self.program.as_ref().is_none_or(Program::has_declared_all)
+    }
+
+    pub(in crate::sim) const fn is_disk_full(&self) -> bool {
+        self.write_time.is_none()
+    }
+
+    pub(super) fn poll_timeout(&self) -> Option<Time> {
+        match &self.node {
+            Some(node) => node.poll_timeout(),
+            None => self.startup.as_ref()?.lifecycle.poll_timeout(),
+        }
+    }
+
+    /// Returns the voter set that its node uses.
+    pub(in crate::sim) fn voter_set(&self) -> Option<&VoterSet> {
+        self.node.as_ref()?.parts.base.cx.voting.set()
+    }
+
+    /// Returns the id of its disk, if it has drawn one.
+    pub(in crate::sim) fn disk_id(&self) -> Option<DiskId> {
+        match &self.node {
+            Some(node) => node.parts.base.cx.voting.disk,
+            None => Some(self.disk.voter_state()?.disk),
+        }
+    }
+
+    /// Returns the servers that its node's config names.
+    pub(in crate::sim) fn members(&self) -> BTreeSet<String> {
+        let servers = self.node.iter().flat_map(|node| node.config().servers.iter());
+        servers.filter(|server| !server.retired).map(|server| server.id.clone()).collect()
+    }
+
+    /// Returns all items of its node's config, each with the fencing token that the node has for it.
+    pub(in crate::sim) fn tokens(&self) -> BTreeMap<String, Option<u64>> {
+        let Some(node) = &self.node else { return BTreeMap::new() };
+        let items = node.config().systems.iter().flat_map(|system| &system.items);
+        items.map(|item| (item.name.clone(), node.fencing_token(item.id))).collect()
+    }
+
+    /// Returns the hints of `flip status`.
+    pub(in crate::sim) fn hints(&self, now: Time) -> Vec<OperatorHint> {
+        self.node.as_ref().map(|node| node.operator_hints(self.clock.local(now))).unwrap_or_default()
+    }
+}

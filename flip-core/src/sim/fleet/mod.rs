@@ -1,0 +1,283 @@
+//! Machines that come and go, and the network and the DNS between them, under virtual time. Each one starts
+//! its node by the [`Lifecycle`](crate::lifecycle::Lifecycle), as a daemon or as a program with the library.
+//!
+//! ```text
+//!  churn, orchestrator, admin ─ start, stop, cut, commands ─► Fleet ─ Observation ─► their judges
+//! ```
+//!
+//! The positions of servers change all the time here, which [`SimWorld`](super::SimWorld) cannot do. In
+//! return there is no kernel: a machine holds an item from the beginning of its `alive` hook to the end of
+//! its `down` hook, or of its process.
+
+#![cfg_attr(not(any(test, feature = "harness")), expect(dead_code, reason = "only the admin uses the fleet"))]
+
+mod disk;
+mod dns;
+pub(super) mod files;
+mod machine;
+mod network;
+mod node;
+mod program;
+mod startup;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+
+pub(super) use self::disk::Disk;
+use self::dns::Dns;
+pub(super) use self::dns::SERVICE_NAME;
+pub(super) use self::machine::Machine;
+use self::network::{Connection, NetworkFaults};
+#[cfg(any(test, feature = "harness"))]
+pub(super) use self::{disk::WRITE_TIME, node::describe, program::Program};
+use super::clock::SimClock;
+use super::queue::WorldQueue;
+use crate::base::event::{Event, Reason};
+use crate::base::time::Time;
+use crate::base::voter_set::VoterSet;
+use crate::interface::{CommandFailure, NodeInput, StopReason};
+use crate::io::HookAction;
+use crate::lifecycle::{ExchangeError, LifecycleInput};
+
+/// The clock of the world at the beginning, which is also its wall clock.
+const BEGINNING: Time = Time::from_millis(1_000_000);
+
+/// The machines, and all that is under way between them.
+pub(super) struct Fleet {
+    pub(super) rng: StdRng,
+    pub(super) now: Time,
+    pub(super) machines: Vec<Machine>,
+    pub(super) network: NetworkFaults,
+    pub(super) dns: Dns,
+    /// What happened, if it was asked for.
+    pub(super) timeline: Option<Vec<String>>,
+    queue: WorldQueue<(usize, FleetEvent)>,
+    /// The machine that was last started with each address.
+    by_addr: BTreeMap<SocketAddr, usize>,
+    /// The connection whose request is being handled.
+    open_connection: Option<Connection>,
+    observations: VecDeque<(usize, Observation)>,
+}
+
+/// Something that a machine has done, and a judge or an operator may want to know.
+pub(super) enum Observation {
+    /// Its process begins with a catalog that has removed it.
+    StartedAsRemoved,
+    /// It has got a request to join from a process of this machine that has ended since.
+    LateJoinRequest(usize),
+    Event(Event),
+    Hook(ObservedHook),
+    /// It no longer holds this item.
+    Released(String),
+    Response {
+        request: u64,
+        result: Result<String, CommandFailure>,
+    },
+    /// Its node uses another set, or has settled it.
+    VoterSet(VoterSet),
+    /// It has written its state as a voter, and sent what waited for that.
+    VoterStateWritten,
+    /// Its process has ended by itself.
+    Exited(Exit),
+}
+
+/// A hook at the moment of its call.
+pub(super) struct ObservedHook {
+    pub(super) item: String,
+    pub(super) action: HookAction,
+    pub(super) reason: Reason,
+    pub(super) token: Option<u64>,
+    /// True if this machine had the item before the call.
+    pub(super) was_held: bool,
+    pub(super) other_holders: Vec<usize>,
+}
+
+/// Why a process has ended by itself.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Exit {
+    Stopped(StopReason),
+    /// It has not got into its cluster, or could not declare its systems. This is its last message.
+    StartFailed(String),
+}
+
+/// Something that happens to a machine at a later time.
+enum FleetEvent {
+    Datagram {
+        from: SocketAddr,
+        data: Vec<u8>,
+    },
+    Request {
+        connection: Connection,
+        data: Vec<u8>,
+    },
+    Start,
+    /// It happens only to this run of the process.
+    InRun(u64, RunEvent),
+}
+
+enum RunEvent {
+    /// The timer that was set for this time.
+    Wake(Time),
+    Resolved {
+        id: u64,
+        result: Result<Vec<SocketAddr>, String>,
+    },
+    Reply {
+        connection: Connection,
+        result: Result<Vec<u8>, ExchangeError>,
+    },
+    HookDone {
+        id: u64,
+        released: Option<String>,
+        result: Result<(), String>,
+    },
+    CatalogWritten {
+        id: u64,
+        bytes: Vec<u8>,
+        whole: bool,
+    },
+    VoterStateWritten(Vec<u8>),
+    RetryLeaseWrite(Duration),
+    Declare,
+}
+
+impl Fleet {
+    pub(super) fn new(seed: u64, with_timeline: bool) -> Self {
+        #[cfg(feature = "harness")]
+        super::cipher::choose(true);
+        Self {
+            rng: StdRng::seed_from_u64(seed),
+            now: BEGINNING,
+            machines: Vec::new(),
+            network: NetworkFaults::default(),
+            dns: Dns::default(),
+            timeline: with_timeline.then(Vec::new),
+            queue: WorldQueue::default(),
+            by_addr: BTreeMap::new(),
+            open_connection: None,
+            observations: VecDeque::new(),
+        }
+    }
+
+    /// Adds a machine for a daemon, which is switched off. Returns its position.
+    pub(super) fn add_machine(&mut self, name: String, addr: SocketAddr, file: String) -> usize {
+        let uptime = Time::from_millis(self.rng.random_range(1000..100_000));
+        let clock = SimClock::new(self.now, uptime, self.rng.random_range(-9000..=9000));
+        self.machines.push(Machine::new(name, addr, file, clock));
+        self.machines.len() - 1
+    }
+
+    /// Adds a line to the timeline, about a machine or the world.
+    pub(super) fn note(&mut self, at: Option<usize>, line: impl FnOnce() -> String) {
+        let Some(timeline) = &mut self.timeline else { return };
+        let seconds = self.now.since(BEGINNING).as_secs_f64();
+        let name = at.map_or("", |at| &self.machines[at].name);
+        timeline.push(format!("{seconds:9.3} {name:4} {}", line()));
+    }
+
+    /// Returns the machines whose node runs.
+    pub(super) fn running(&self) -> Vec<usize> {
+        (0..self.machines.len()).filter(|at| self.machines[*at].node.is_some()).collect()
+    }
+
+    /// Returns the machines that hold an item.
+    pub(super) fn holders(&self, item: &str) -> Vec<usize> {
+        (0..self.machines.len()).filter(|at| self.machines[*at].held.contains(item)).collect()
+    }
+
+    /// Returns whether a machine has ever been started with an address.
+    pub(super) fn has_used(&self, addr: SocketAddr) -> bool {
+        self.by_addr.contains_key(&addr)
+    }
+
+    /// Starts the process of a machine later, unless it runs or is gone by then.
+    pub(super) fn start_after(&mut self, at: usize, delay: Duration) {
+        self.schedule(at, delay, FleetEvent::Start);
+    }
+
+    /// Cuts the power of a machine for so many milliseconds.
+    pub(super) fn crash(&mut self, at: usize, ms: u64) {
+        self.power_off(at);
+        self.start_after(at, Duration::from_millis(ms));
+    }
+
+    /// Returns the oldest observation that nobody has taken, with its machine.
+    pub(super) fn next_observation(&mut self) -> Option<(usize, Observation)> {
+        self.observations.pop_front()
+    }
+
+    /// Lets time pass up to the next event, and handles that. Returns false if there is none until `end`.
+    pub(super) fn advance(&mut self, end: Time) -> bool {
+        let Some((due, (at, event))) = self.queue.pop(end) else {
+            self.now = self.now.max(end);
+            return false;
+        };
+
+        self.now = self.now.max(due);
+        match event {
+            FleetEvent::Datagram { from, data } => self.on_datagram(at, from, &data),
+            FleetEvent::Request { connection, data } => self.on_request(at, connection, data),
+            FleetEvent::Start => self.start(at),
+            FleetEvent::InRun(run, event) if run == self.machines[at].run => self.on_run_event(at, event),
+            FleetEvent::InRun(..) => {}
+        }
+        true
+    }
+
+    fn on_run_event(&mut self, at: usize, event: RunEvent) {
+        match event {
+            RunEvent::Wake(due) => self.wake(at, due),
+            RunEvent::Resolved { id, result } => {
+                self.feed_lifecycle(at, LifecycleInput::Resolved { id, result });
+            }
+            RunEvent::Reply { connection, result } => self.on_reply(connection, result),
+            RunEvent::HookDone { id, released, result } => self.on_hook_done(at, id, released, result),
+            RunEvent::CatalogWritten { id, bytes, whole } => self.on_catalog_written(at, id, bytes, whole),
+            RunEvent::VoterStateWritten(bytes) => self.on_voter_state_written(at, bytes),
+            RunEvent::RetryLeaseWrite(lease) => self.retry_lease_write(at, lease),
+            RunEvent::Declare => self.declare(at),
+        }
+    }
+
+    /// Sets the timer of a process, unless an earlier one is set.
+    fn plan_wake(&mut self, at: usize) {
+        let machine = &mut self.machines[at];
+        let Some(due) = machine.poll_timeout().map(|due| machine.clock.world(due)) else { return };
+        if machine.wake_at.is_none_or(|planned| due < planned) {
+            machine.wake_at = Some(due);
+            self.schedule_in_run(at, due.since(self.now), RunEvent::Wake(due));
+        }
+    }
+
+    fn wake(&mut self, at: usize, due: Time) {
+        let machine = &mut self.machines[at];
+        if machine.wake_at != Some(due) {
+            return;
+        }
+
+        machine.wake_at = None;
+        if machine.poll_timeout().is_none_or(|timeout| timeout > machine.clock.local(self.now)) {
+            self.plan_wake(at);
+        } else if machine.node.is_some() {
+            self.feed(at, NodeInput::Timeout);
+        } else {
+            self.feed_lifecycle(at, LifecycleInput::Timeout);
+        }
+    }
+
+    fn schedule(&mut self, at: usize, delay: Duration, event: FleetEvent) {
+        self.queue.push(self.now + delay, (at, event));
+    }
+
+    fn schedule_in_run(&mut self, at: usize, delay: Duration, event: RunEvent) {
+        self.schedule(at, delay, FleetEvent::InRun(self.machines[at].run, event));
+    }
+
+    fn observe(&mut self, at: usize, observation: Observation) {
+        self.observations.push_back((at, observation));
+    }
+}

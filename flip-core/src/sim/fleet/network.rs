@@ -1,0 +1,177 @@
+//! Datagrams and connections between the machines, and what keeps them from arriving.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use rand::RngExt;
+
+use super::{Fleet, FleetEvent, Observation, RunEvent};
+use crate::base::limits::STREAM_TIMEOUT;
+use crate::interface::NodeInput;
+use crate::io::StreamFault;
+use crate::lifecycle::{ExchangeError, LifecycleInput};
+use crate::wire::join::JOIN_MAGIC;
+
+/// Pongs and answers to renewals fit into so many bytes, but a voter set does not.
+const SHORT_DATAGRAM_LEN: usize = 120;
+/// How long Linux asks by ARP for a host that is switched off.
+const ARP_TIMEOUT: Duration = Duration::from_secs(3);
+/// A partition also covers so many machines that do not exist yet.
+const FUTURE_MACHINES: usize = 16;
+
+/// What is wrong with the network.
+#[derive(Default)]
+pub(in crate::sim) struct NetworkFaults {
+    /// Pairs of machines of which the second does not hear the first.
+    pub(in crate::sim) cuts: BTreeSet<(usize, usize)>,
+    pub(in crate::sim) loss_percent: u32,
+    /// A machine that gets no datagram with a voter set, and no stream.
+    pub(in crate::sim) deaf_to_long: Option<usize>,
+    /// A machine whose datagrams with a voter set are lost.
+    pub(in crate::sim) sends_only_short: Option<usize>,
+    /// True if the next machine that chooses a set is cut off before it can tell anybody.
+    pub(in crate::sim) isolates_chooser: bool,
+}
+
+/// A TCP connection that waits for its reply.
+#[derive(Clone, Copy)]
+pub(super) struct Connection {
+    from: usize,
+    run: u64,
+    to: SocketAddr,
+    /// The id that a life cycle has given it; none for that of a node.
+    exchange: Option<u64>,
+}
+
+impl Fleet {
+    /// Cuts the machines that `is_inside` selects off from all others, also from later ones. If the cut is
+    /// `one_way`, they still hear.
+    pub(in crate::sim) fn partition(&mut self, is_inside: impl Fn(usize) -> bool, one_way: bool) {
+        let all = 0..self.machines.len() + FUTURE_MACHINES;
+        let (inside, outside): (Vec<_>, Vec<_>) = all.partition(|at| is_inside(*at));
+        let names: Vec<_> =
+            inside.iter().filter_map(|at| Some(self.machines.get(*at)?.name.clone())).collect();
+        self.note(None, || format!("cut off: {names:?}"));
+
+        self.network.cuts.clear();
+        for from in inside {
+            for to in outside.iter().copied() {
+                self.network.cuts.insert((from, to));
+                if !one_way {
+                    self.network.cuts.insert((to, from));
+                }
+            }
+        }
+    }
+
+    pub(in crate::sim) fn heal_network(&mut self) {
+        self.network = NetworkFaults::default();
+    }
+
+    pub(super) fn latency(&mut self) -> Duration {
+        // In a lossy network, some datagrams are also very late.
+        let is_late = self.network.loss_percent > 0 && self.rng.random_ratio(1, 30);
+        Duration::from_micros(self.rng.random_range(200..if is_late { 3_000_000 } else { 2000 }))
+    }
+
+    /// Returns the machine that is switched on at an address.
+    fn machine_at(&self, addr: SocketAddr) -> Option<usize> {
+        let is_there = |at: &usize| self.machines[*at].is_powered && self.machines[*at].addr == addr;
+        self.by_addr.get(&addr).copied().filter(is_there)
+    }
+
+    pub(super) fn send_datagram(&mut self, from: usize, to: SocketAddr, data: Vec<u8>) {
+        let Some(to) = self.machine_at(to) else { return };
+        let NetworkFaults { cuts, loss_percent, deaf_to_long, sends_only_short, .. } = &self.network;
+        let is_too_long =
+            data.len() > SHORT_DATAGRAM_LEN && (*sends_only_short == Some(from) || *deaf_to_long == Some(to));
+        if is_too_long || cuts.contains(&(from, to)) || self.rng.random_ratio(*loss_percent, 100) {
+            return;
+        }
+
+        let delay = self.latency();
+        self.schedule(to, delay, FleetEvent::Datagram { from: self.machines[from].addr, data });
+    }
+
+    pub(super) fn on_datagram(&mut self, at: usize, from: SocketAddr, data: &[u8]) {
+        let Some(startup) = &mut self.machines[at].startup else {
+            return self.feed(at, NodeInput::Datagram { from, data });
+        };
+        if std::mem::take(&mut startup.awaits_datagram) {
+            self.feed_lifecycle(at, LifecycleInput::Datagram { from });
+        }
+    }
+
+    pub(super) fn connect(&mut self, from: usize, to: SocketAddr, exchange: Option<u64>, data: Vec<u8>) {
+        let connection = Connection { from, run: self.machines[from].run, to, exchange };
+        let Some(to) = self.machine_at(to) else {
+            let error = ExchangeError::Unreachable("no route to host".into());
+            return self.finish(connection, ARP_TIMEOUT, Err(error));
+        };
+
+        let NetworkFaults { cuts, deaf_to_long, .. } = &self.network;
+        let is_cut = cuts.contains(&(from, to)) || cuts.contains(&(to, from));
+        if is_cut || deaf_to_long.is_some_and(|deaf| deaf == from || deaf == to) {
+            let error = ExchangeError::Unreachable("connection timed out".into());
+            return self.finish(connection, STREAM_TIMEOUT, Err(error));
+        }
+
+        let delay = self.latency();
+        self.schedule(to, delay, FleetEvent::Request { connection, data });
+    }
+
+    pub(super) fn on_request(&mut self, at: usize, connection: Connection, data: Vec<u8>) {
+        if data.first() == Some(&JOIN_MAGIC) && connection.run != self.machines[connection.from].run {
+            self.observe(at, Observation::LateJoinRequest(connection.from));
+        }
+
+        let machine = &self.machines[at];
+        let is_accepting = machine.startup.as_ref().is_some_and(|startup| startup.accepts_connections);
+        self.open_connection = Some(connection);
+        if machine.node.is_some() {
+            self.feed(at, NodeInput::StreamRequest { conn: 1, data: &data });
+        } else if is_accepting {
+            self.feed_lifecycle(at, LifecycleInput::Request { data });
+        } else if machine.is_starting() && machine.program.is_some() {
+            // The library binds its port at once, so the kernel accepts what nobody reads.
+            self.open_connection = None;
+            self.finish(connection, STREAM_TIMEOUT, Err(ExchangeError::Stuck("timed out".into())));
+        } else {
+            self.reply(Err(ExchangeError::ConnectionRefused("connection refused".into())));
+        }
+
+        // The answer comes at once or never.
+        self.reply(Err(ExchangeError::Closed));
+    }
+
+    /// Ends the connection whose request is being handled, unless it has its reply.
+    pub(super) fn reply(&mut self, result: Result<Vec<u8>, ExchangeError>) {
+        if let Some(connection) = self.open_connection.take() {
+            let delay = self.latency();
+            self.finish(connection, delay, result);
+        }
+    }
+
+    fn finish(&mut self, connection: Connection, delay: Duration, result: Result<Vec<u8>, ExchangeError>) {
+        let event = FleetEvent::InRun(connection.run, RunEvent::Reply { connection, result });
+        self.schedule(connection.from, delay, event);
+    }
+
+    pub(super) fn on_reply(&mut self, connection: Connection, result: Result<Vec<u8>, ExchangeError>) {
+        let Connection { from, to, exchange, .. } = connection;
+        if let Some(id) = exchange {
+            return self.feed_lifecycle(from, LifecycleInput::Response { id, result });
+        }
+
+        let fault = match result {
+            Ok(data) => return self.feed(from, NodeInput::StreamReply { data: &data }),
+            Err(ExchangeError::Closed) => StreamFault::Closed,
+            Err(ExchangeError::Stuck(_)) => StreamFault::Stuck,
+            Err(ExchangeError::ConnectionRefused(why) | ExchangeError::Unreachable(why)) => {
+                StreamFault::Unreachable(why)
+            }
+        };
+        self.feed(from, NodeInput::StreamFailed { to, fault });
+    }
+}

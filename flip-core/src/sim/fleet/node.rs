@@ -1,0 +1,184 @@
+//! Carries out the outputs of a node. This is the counterpart of `driver.rs` in flip-runtime.
+
+use std::time::Duration;
+
+use super::program::DECLARATION_REQUEST;
+use super::{Exit, Fleet, Observation, ObservedHook, RunEvent};
+use crate::base::event::Event;
+use crate::base::voter_set::Voter;
+use crate::interface::{Effect, NodeInput, NodeOutput, StopReason};
+use crate::io::{HookAction, HookCall};
+use crate::node::Node;
+
+/// How long each hook takes.
+const HOOK_TIME: Duration = Duration::from_millis(1);
+
+impl Fleet {
+    /// Hands an input to the node of a machine, if that runs, and carries out its outputs.
+    pub(in crate::sim) fn feed(&mut self, at: usize, input: NodeInput<'_>) {
+        let machine = &mut self.machines[at];
+        let Some(node) = &mut machine.node else { return };
+        node.handle_input(input, machine.clock.local(self.now));
+
+        if self.network.isolates_chooser && machine.voter_set().is_some_and(|set| !set.is_settled()) {
+            self.network.isolates_chooser = false;
+            self.partition(|machine| machine == at, false);
+        }
+        while let Some(output) = self.machines[at].node.as_mut().and_then(Node::next_output) {
+            self.on_output(at, output);
+        }
+
+        self.observe_voter_set(at);
+        self.machines[at].publish_owners();
+        self.plan_wake(at);
+    }
+
+    fn on_output(&mut self, at: usize, output: NodeOutput) {
+        match output {
+            NodeOutput::Datagram { to, data } => self.send_datagram(at, to, data),
+            NodeOutput::Stream { to, data } => self.connect(at, to, None, data),
+            NodeOutput::StreamReply { data, .. } => self.reply(Ok(data)),
+            NodeOutput::Lookup { name } => unreachable!("no server has a host name such as {name}"),
+            NodeOutput::Store(write) => self.store(at, write),
+            NodeOutput::Effect(effect) => self.apply_effect(at, effect),
+            NodeOutput::Response { request: DECLARATION_REQUEST, result } => self.on_declared(at, result),
+            NodeOutput::Response { request, result } => {
+                self.note(Some(at), || format!("answers request {request}: {result:?}"));
+                self.observe(at, Observation::Response { request, result });
+            }
+            NodeOutput::Stopped(StopReason::Forgotten) if self.machines[at].program.is_some() => {
+                self.rejoin(at)
+            }
+            NodeOutput::Stopped(
+                reason @ (StopReason::Left
+                | StopReason::Removed
+                | StopReason::Forgotten
+                | StopReason::Duplicate(_)),
+            ) => self.exit(at, Exit::Stopped(reason)),
+        }
+    }
+
+    fn apply_effect(&mut self, at: usize, effect: Effect) {
+        match effect {
+            Effect::Config(config) => {
+                self.machines[at].config = Some(config);
+                self.machines[at].invalidate_owners();
+            }
+            Effect::Event(event) => self.on_event(at, event),
+            Effect::Hook(call) => self.run_hook(at, &call),
+            Effect::Refresh(call) => {
+                let machine = &mut self.machines[at];
+                let Some(node) = &mut machine.node else { return };
+                let refreshed = NodeInput::Refreshed { id: call.id, gone: Vec::new() };
+                node.handle_input(refreshed, machine.clock.local(self.now));
+            }
+            // Hooks end within a millisecond.
+            Effect::Cancel { .. } => {}
+            // The items are no addresses, and have no checks or scripts.
+            Effect::Post(_)
+            | Effect::Check(_)
+            | Effect::Monitor { .. }
+            | Effect::StopAnnouncing { .. }
+            | Effect::Probe { .. }
+            | Effect::PingWitness { .. }
+            | Effect::Message { .. }
+            | Effect::Query { .. } => {}
+        }
+    }
+
+    fn on_event(&mut self, at: usize, event: Event) {
+        self.machines[at].invalidate_owners();
+        if matches!(event, Event::ConfigChanged { .. } | Event::MemberUp { .. }) {
+            self.store_addresses(at);
+        }
+
+        let is_notable = matches!(
+            event,
+            Event::ConfigChanged { .. }
+                | Event::QuorumSeen
+                | Event::Isolated
+                | Event::Outside
+                | Event::CatalogInvalid { .. }
+                | Event::Asked { .. }
+        );
+        if is_notable {
+            self.note(Some(at), || format!("{event:?}"));
+        }
+        self.observe(at, Observation::Event(event));
+    }
+
+    fn run_hook(&mut self, at: usize, call: &HookCall) {
+        let machine = &self.machines[at];
+        let (Some(node), Some(config)) = (&machine.node, &machine.config) else { return };
+        let entry = &config.systems[call.item.system].items[call.item.item];
+        let item = entry.name.clone();
+        let token = node.fencing_token(entry.id);
+
+        if call.action == HookAction::Alive && machine.program.is_some() && token.is_none() {
+            let result = Err("a handler needs a fencing token".into());
+            return self.schedule_in_run(
+                at,
+                HOOK_TIME,
+                RunEvent::HookDone { id: call.id, released: None, result },
+            );
+        }
+
+        let hook = ObservedHook {
+            item: item.clone(),
+            action: call.action,
+            reason: call.reason,
+            token,
+            was_held: machine.held.contains(&item),
+            other_holders: self.holders(&item).into_iter().filter(|holder| *holder != at).collect(),
+        };
+        self.note(Some(at), || {
+            let set_and_count = token.map(|token| (token >> 30, token % (1 << 30)));
+            format!("{:?} {item}: {:?}, token {set_and_count:?}", call.action, call.reason)
+        });
+        self.observe(at, Observation::Hook(hook));
+
+        if call.action == HookAction::Alive {
+            self.machines[at].held.insert(item.clone());
+        }
+        let released = (call.action == HookAction::Down).then_some(item);
+        self.schedule_in_run(at, HOOK_TIME, RunEvent::HookDone { id: call.id, released, result: Ok(()) });
+    }
+
+    pub(super) fn on_hook_done(
+        &mut self,
+        at: usize,
+        hook: u64,
+        released: Option<String>,
+        result: Result<(), String>,
+    ) {
+        if let Some(item) = released
+            && self.machines[at].held.remove(&item)
+        {
+            self.observe(at, Observation::Released(item));
+        }
+        self.feed(at, NodeInput::HookDone { hook, result, delay: None });
+    }
+
+    fn observe_voter_set(&mut self, at: usize) {
+        let machine = &mut self.machines[at];
+        let Some(set) = machine.voter_set() else { return };
+        let state = Some((set.id(), set.is_settled()));
+        if machine.last_set == state {
+            return;
+        }
+
+        let set = set.clone();
+        machine.last_set = state;
+        self.note(Some(at), || {
+            let state = if set.is_settled() { "settled" } else { "joint" };
+            format!("set {:02x}/{} {state}: {}", set.founding.id % 256, set.number, describe(&set.voters))
+        });
+        self.observe(at, Observation::VoterSet(set));
+    }
+}
+
+/// Returns the names of voters, each with the last byte of its disk's id.
+pub(in crate::sim) fn describe(voters: &[Voter]) -> String {
+    let disk = |voter: &Voter| voter.disk.map_or("-".to_owned(), |disk| format!("{:02x}", disk.0 % 256));
+    voters.iter().map(|voter| format!("{}:{}", voter.name, disk(voter))).collect::<Vec<_>>().join(" ")
+}

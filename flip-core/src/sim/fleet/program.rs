@@ -1,0 +1,151 @@
+//! A program that embeds the library. It joins, declares a singleton and a spread system, and serves their
+//! items. This is the counterpart of the agent in flip-cluster.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde_json::json;
+
+use super::startup::read_file;
+use super::{Exit, Fleet, Machine, RunEvent};
+use crate::base::time::Time;
+use crate::embedded::{Declaration, DeclarationKind, item_owners};
+use crate::interface::{CommandFailure, FailureKind, NodeInput};
+use crate::io::Command;
+use crate::node::Node;
+
+/// The id of a program's own requests. It has one at a time.
+pub(super) const DECLARATION_REQUEST: u64 = 1 << 32;
+
+pub(in crate::sim) struct Program {
+    systems: Vec<ProgramSystem>,
+    /// How many of the systems this process has declared.
+    declared: usize,
+    /// When the next declaration gives up, once it has begun.
+    deadline: Option<Time>,
+    /// By item, the member that `owner` returns.
+    owners: BTreeMap<String, String>,
+    /// The node's revision of facts when the owners were published; none if an event has happened since.
+    published_revision: Option<u64>,
+}
+
+struct ProgramSystem {
+    name: String,
+    kind: DeclarationKind,
+    items: Vec<String>,
+}
+
+impl Program {
+    pub(in crate::sim) fn new(singleton: &str, spread: &str, items: &[&str]) -> Self {
+        let items = items.iter().map(ToString::to_string).collect();
+        let systems = vec![
+            ProgramSystem {
+                name: singleton.into(),
+                kind: DeclarationKind::Singleton,
+                items: vec![singleton.into()],
+            },
+            ProgramSystem { name: spread.into(), kind: DeclarationKind::Spread, items },
+        ];
+        Self { systems, declared: 0, deadline: None, owners: BTreeMap::new(), published_revision: None }
+    }
+
+    pub(super) const fn restart(&mut self) {
+        self.declared = 0;
+        self.deadline = None;
+    }
+
+    pub(super) const fn has_declared_all(&self) -> bool {
+        self.declared == self.systems.len()
+    }
+
+    const fn finish_declaration(&mut self) {
+        self.declared += 1;
+        self.deadline = None;
+    }
+}
+
+fn owners_by_name(node: &Node) -> BTreeMap<String, String> {
+    let config = node.config();
+    let mut owners = BTreeMap::new();
+    for (at, server) in item_owners(node, |server| node.view().is_up(server)) {
+        owners
+            .insert(config.systems[at.system].items[at.item].name.clone(), config.servers[server].id.clone());
+    }
+    owners
+}
+
+impl Machine {
+    /// Returns the owner of each item, as its program or `flip status` is told.
+    pub(in crate::sim) fn owners(&self) -> BTreeMap<String, String> {
+        match &self.program {
+            Some(program) => program.owners.clone(),
+            None => self.node.as_ref().map(owners_by_name).unwrap_or_default(),
+        }
+    }
+
+    pub(super) const fn invalidate_owners(&mut self) {
+        if let Some(program) = &mut self.program {
+            program.published_revision = None;
+        }
+    }
+
+    /// Takes a snapshot of the owners when the agent would, so that one that is outdated shows.
+    pub(super) fn publish_owners(&mut self) {
+        let (Some(program), Some(node)) = (&mut self.program, &self.node) else { return };
+        if program.published_revision != Some(node.facts_revision()) {
+            program.published_revision = Some(node.facts_revision());
+            program.owners = owners_by_name(node);
+        }
+    }
+}
+
+impl Fleet {
+    /// Asks for the edits that the next system of a program needs.
+    pub(super) fn declare(&mut self, at: usize) {
+        let Machine { program: Some(program), node: Some(node), .. } = &mut self.machines[at] else { return };
+        while let Some(ProgramSystem { name, kind, items }) = program.systems.get(program.declared) {
+            let declaration = Declaration { name, kind: *kind, items };
+            let edits = declaration.missing_edits(node.config()).expect("all programs are the same");
+            if edits.is_empty() {
+                program.finish_declaration();
+                continue;
+            }
+
+            program.deadline.get_or_insert(self.now + Declaration::RETRY_TIMEOUT);
+            let command = Command::from_edits(edits, false);
+            return self.feed(at, NodeInput::Command { request: DECLARATION_REQUEST, command });
+        }
+    }
+
+    pub(super) fn on_declared(&mut self, at: usize, result: Result<String, CommandFailure>) {
+        let Some(program) = &mut self.machines[at].program else { return };
+        let delay = match result {
+            Ok(_) => Duration::ZERO,
+            // It is in effect here, and reaches the others when they are back.
+            Err(failure) if failure.kind == FailureKind::Late => {
+                program.finish_declaration();
+                Duration::ZERO
+            }
+            Err(_) if program.deadline.is_some_and(|deadline| self.now < deadline) => {
+                Declaration::RETRY_DELAY
+            }
+            Err(failure) => return self.exit(at, Exit::StartFailed(failure.message)),
+        };
+        self.schedule_in_run(at, delay, RunEvent::Declare);
+    }
+
+    /// Takes a member that was forgotten into its cluster again, within the same process.
+    pub(super) fn rejoin(&mut self, at: usize) {
+        self.note(Some(at), || "was forgotten, and joins again".into());
+        let Machine { program: Some(program), node: Some(node), file, .. } = &self.machines[at] else {
+            return;
+        };
+        let last_catalog = node.catalog().cloned();
+        let systems: Vec<_> = program.systems[..program.declared].iter().map(|system| &system.name).collect();
+        let mut file = read_file(file);
+        file.entry.get_or_insert_default().insert("systems".into(), json!(systems));
+
+        self.end_run(at);
+        self.begin_lifecycle(at, file, last_catalog);
+    }
+}

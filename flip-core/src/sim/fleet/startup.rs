@@ -1,0 +1,199 @@
+//! The beginning and the end of a process. This is the counterpart of `lifecycle.rs` in flip-runtime.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use rand::RngExt;
+
+use super::disk::{DISK_FULL, Disk};
+use super::{Exit, Fleet, Observation, RunEvent};
+use crate::catalog::{self, Catalog};
+use crate::config::{self, ClusterKey, ConfigOverrides, ConfigSource};
+use crate::interface::NodeInput;
+use crate::lifecycle::{Lifecycle, LifecycleInput, LifecycleOutput, NodeRun, Server, ServerFile, WaitReason};
+use crate::node::setup::NodeSetup;
+use crate::node::{Node, Start};
+use crate::sim::SimProtocol;
+use crate::wire::stored::StoredVoterState;
+
+/// The key of all machines.
+const KEY: ClusterKey = ClusterKey([3; 32]);
+
+/// A process whose node does not run yet.
+pub(super) struct Startup {
+    pub(super) lifecycle: Lifecycle,
+    pub(super) awaits_datagram: bool,
+    pub(super) accepts_connections: bool,
+    pub(super) wait_reason: Option<WaitReason>,
+}
+
+pub(super) fn read_file(text: &str) -> ServerFile {
+    let source = ConfigSource { file: "config", text };
+    let overrides = ConfigOverrides::default();
+    let (config, entry, seeds) = if config::is_join_config(text) {
+        let file = config::load_join_config_with_key(&source, &overrides, &KEY).expect("a valid file");
+        (file.config, Some(file.entry), file.members)
+    } else {
+        let file = config::load_with_key(&source, &overrides, &KEY).expect("a valid file");
+        (file.config, None, file.members)
+    };
+
+    let (layer, local) = catalog::open(text, &config, &[]);
+    ServerFile { config, layer, local, entry, seeds }
+}
+
+impl Fleet {
+    /// Switches a machine on and starts its process, unless that runs or the machine is gone.
+    pub(in crate::sim) fn start(&mut self, at: usize) {
+        let machine = &mut self.machines[at];
+        if machine.is_gone || machine.has_process() {
+            return;
+        }
+
+        machine.is_powered = true;
+        self.by_addr.insert(machine.addr, at);
+        self.dns.add(machine.addr, self.now);
+        if let Some(program) = &mut machine.program {
+            program.restart();
+        }
+
+        let addr = machine.addr;
+        let file = read_file(&machine.file);
+        self.note(Some(at), || format!("starts at {}", addr.ip()));
+        self.begin_lifecycle(at, file, None);
+    }
+
+    /// Cuts the power of a machine.
+    pub(in crate::sim) fn power_off(&mut self, at: usize) {
+        self.end_run(at);
+        let machine = &mut self.machines[at];
+        if std::mem::take(&mut machine.is_powered) {
+            self.dns.remove(machine.addr, self.now);
+            self.note(Some(at), || "is off".into());
+        }
+    }
+
+    pub(super) fn exit(&mut self, at: usize, exit: Exit) {
+        self.note(Some(at), || format!("exits: {exit:?}"));
+        self.end_run(at);
+        self.observe(at, Observation::Exited(exit));
+    }
+
+    /// Ends the life cycle or the node of a machine, and all that it has begun.
+    pub(super) fn end_run(&mut self, at: usize) {
+        let machine = &mut self.machines[at];
+        machine.run += 1;
+        machine.startup = None;
+        machine.node = None;
+        machine.config = None;
+        machine.wake_at = None;
+        if !machine.has_state_dir {
+            machine.disk = Disk::EMPTY;
+        }
+
+        for item in std::mem::take(&mut machine.held) {
+            self.observe(at, Observation::Released(item));
+        }
+    }
+
+    /// `last_catalog` is that of a node of this process that was forgotten.
+    pub(super) fn begin_lifecycle(&mut self, at: usize, file: ServerFile, last_catalog: Option<Catalog>) {
+        let mut server = Server::new(file, self.machines[at].disk.membership());
+        if last_catalog.is_some() {
+            server.stored.catalog = last_catalog;
+        } else if server.is_removed() {
+            self.observe(at, Observation::StartedAsRemoved);
+        }
+
+        let machine = &mut self.machines[at];
+        machine.startup = Some(Box::new(Startup {
+            lifecycle: Lifecycle::new(server, None, self.rng.random(), machine.clock.local(self.now)),
+            awaits_datagram: false,
+            accepts_connections: false,
+            wait_reason: None,
+        }));
+        self.feed_lifecycle(at, LifecycleInput::Timeout);
+    }
+
+    pub(super) fn feed_lifecycle(&mut self, at: usize, input: LifecycleInput) {
+        let machine = &mut self.machines[at];
+        let Some(startup) = &mut machine.startup else { return };
+        startup.lifecycle.handle(input, machine.clock.local(self.now), &|addr| addr == machine.addr);
+
+        while let Some(output) = self.machines[at].startup.as_mut().and_then(|it| it.lifecycle.next_output())
+        {
+            if let Err(why) = self.on_lifecycle_output(at, output) {
+                self.exit(at, Exit::StartFailed(why));
+            }
+        }
+        self.plan_wake(at);
+    }
+
+    fn on_lifecycle_output(&mut self, at: usize, output: LifecycleOutput) -> Result<(), String> {
+        let machine = &mut self.machines[at];
+        let is_full = machine.is_disk_full();
+        let startup = machine.startup.as_mut().expect("it has made this output");
+        match output {
+            LifecycleOutput::Resolve { id, seeds } => {
+                let result = self.resolve(&seeds);
+                let delay = self.latency();
+                self.schedule_in_run(at, delay, RunEvent::Resolved { id, result });
+            }
+            LifecycleOutput::Exchange { id, to, data } => self.connect(at, to, Some(id), data),
+            LifecycleOutput::Reply { data } => self.reply(Ok(data)),
+            LifecycleOutput::ReceiveDatagram => startup.awaits_datagram = true,
+            LifecycleOutput::AcceptConnections => startup.accepts_connections = true,
+            LifecycleOutput::StoreVote(_) | LifecycleOutput::StoreCatalog(_) if is_full => {
+                return Err(DISK_FULL.into());
+            }
+            LifecycleOutput::StoreVote(vote) => machine.disk.vote = vote,
+            LifecycleOutput::StoreCatalog(catalog) => {
+                machine.disk.catalog = catalog::disk::encode_file(&catalog)
+            }
+            LifecycleOutput::Waiting(reason) => {
+                startup.wait_reason = Some(reason.clone());
+                self.note(Some(at), || reason.to_string());
+            }
+            LifecycleOutput::Done(result) => {
+                result.map_err(|error| error.to_string())?;
+                let startup = machine.startup.take().expect("it has made this output");
+                self.start_node(at, &startup.lifecycle.into_server())?;
+            }
+        }
+        Ok(())
+    }
+
+    fn start_node(&mut self, at: usize, server: &Server) -> Result<(), String> {
+        let seed_addresses: Vec<SocketAddr> = self.resolve(&server.file.seeds).unwrap_or_default();
+        let machine = &mut self.machines[at];
+        let mut local = server.file.local.clone();
+        let startup =
+            server.startup(&mut local, &|addr| addr == machine.addr).map_err(|why| why.to_string())?;
+
+        if machine.protocol == SimProtocol::Legacy {
+            machine.disk.voter = StoredVoterState::OlderRelease;
+        }
+        let generation = Start::next_generation(machine.disk.generation, self.now.as_nanos() / 1_000_000);
+        let setup = server.node_setup(NodeRun {
+            startup,
+            local,
+            seed_addresses,
+            stored: machine.disk.node_state(),
+            generation,
+            entropy: self.rng.random(),
+        });
+        let setup = NodeSetup { protocol: machine.protocol.replace(setup.protocol), ..setup };
+
+        machine.run += 1;
+        machine.wake_at = None;
+        machine.node_since = self.now;
+        machine.config = Some(Arc::clone(&setup.config));
+        machine.node = Some(Node::restore(setup, machine.clock.local(self.now)));
+        self.note(Some(at), || "its node starts".into());
+
+        self.store_start(at, generation);
+        self.feed(at, NodeInput::Timeout);
+        self.declare(at);
+        Ok(())
+    }
+}

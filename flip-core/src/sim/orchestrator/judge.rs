@@ -1,0 +1,330 @@
+//! Checks what users were promised. `flip-sim/README.md` has the table of these promises.
+//!
+//! An assumption excuses a second holder or a lower token only while a cut lasts between two clusters. It
+//! excuses nothing that remains after the heal.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use super::Orchestrator;
+use super::draw::Workload;
+use super::replicas::LEADER;
+use crate::base::time::Time;
+use crate::catalog::{Catalog, CatalogKey};
+use crate::embedded::item_names;
+use crate::io::HookAction;
+use crate::node::Node;
+use crate::sim::Violation;
+use crate::sim::fleet::files::{ITEMS, SYSTEM};
+use crate::sim::fleet::{Exit, Machine, ObservedHook, describe};
+
+/// How long after a heal two clusters may take to become one.
+const MERGE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How many seconds a cluster may take to come to rest. That is more than twice any timeout of flip.
+const REST_TIMEOUT_S: u32 = 120;
+/// For how many seconds in a row it must be at rest.
+const REST_PERIOD_S: u32 = 3;
+/// Every so many seconds, an operator reads the hints of a cluster that is not at rest.
+const HINT_INTERVAL_S: u32 = 30;
+
+#[derive(Default)]
+pub(super) struct PromiseJudge {
+    cut: Cut,
+    /// By item, the highest fencing token that a holder has had.
+    tokens: BTreeMap<String, u64>,
+    last_request: u64,
+    /// The items that were asked for without an answer so far, by request.
+    requested_items: BTreeMap<u64, String>,
+    acknowledged_items: BTreeSet<String>,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Cut {
+    #[default]
+    None,
+    Lasts,
+    /// It is over, and the sides have until then to become one cluster.
+    Healed(Time),
+}
+
+impl PromiseJudge {
+    pub(super) const fn new_request(&mut self) -> u64 {
+        self.last_request += 1;
+        self.last_request
+    }
+
+    /// Returns a request, and the name of the item that it adds.
+    pub(super) fn new_item(&mut self) -> (u64, String) {
+        let request = self.new_request();
+        let item = format!("item{request}");
+        self.requested_items.insert(request, item.clone());
+        (request, item)
+    }
+
+    pub(super) fn on_response(&mut self, request: u64, is_acknowledged: bool) {
+        self.acknowledged_items.extend(self.requested_items.remove(&request).filter(|_| is_acknowledged));
+    }
+
+    pub(super) fn is_answered(&self, request: u64) -> bool {
+        !self.requested_items.contains_key(&request)
+    }
+
+    pub(super) const fn begin_cut(&mut self) {
+        self.cut = Cut::Lasts;
+    }
+
+    pub(super) fn end_cut(&mut self, now: Time) {
+        self.cut = Cut::Healed(now + MERGE_TIMEOUT);
+    }
+}
+
+fn founding(machine: &Machine) -> Option<u64> {
+    machine.voter_set().map(|set| set.founding.id)
+}
+
+impl Orchestrator {
+    fn broken(&mut self, promise: &'static str, what: String) {
+        if self.outcome.violations.iter().all(|known| known.promise != promise) {
+            self.fleet.note(None, || format!("BROKEN {promise}: {what}"));
+            self.outcome.violations.push(Violation { promise, at: self.fleet.now, what });
+        }
+    }
+
+    fn name(&self, at: usize) -> &str {
+        &self.fleet.machines[at].name
+    }
+
+    /// Returns whether a cut hides another cluster from this machine, or did so until just now.
+    fn is_split_by_cut(&self, at: usize) -> bool {
+        let own = founding(&self.fleet.machines[at]);
+        self.judge.cut != Cut::None
+            && self.fleet.machines.iter().filter_map(founding).any(|it| Some(it) != own)
+    }
+
+    pub(super) fn check_hook(&mut self, at: usize, hook: &ObservedHook) {
+        let ObservedHook { item, token, .. } = hook;
+        let highest = self.judge.tokens.get(item).copied();
+        self.judge.tokens.extend(highest.max(*token).map(|token| (item.clone(), token)));
+        if hook.action != HookAction::Alive || hook.was_held {
+            return;
+        }
+
+        let other = hook.other_holders.first();
+        let is_token_low = *token <= highest;
+        if (other.is_some() || is_token_low) && self.is_split_by_cut(at) {
+            self.outcome.excuses.insert("A7 (a second cluster behind a cut, until it heals)");
+            return;
+        }
+
+        if let Some(other) = other {
+            self.broken(
+                "one holder",
+                format!("{} takes {item}, which {} holds", self.name(at), self.name(*other)),
+            );
+        }
+        if is_token_low {
+            self.broken(
+                "highest token",
+                format!("{} takes {item} with {token:?}, after {highest:?}", self.name(at)),
+            );
+        }
+    }
+
+    /// Ends the excuses of a cut when their time is over.
+    pub(super) fn check_merge(&mut self) {
+        if !matches!(self.judge.cut, Cut::Healed(deadline) if deadline <= self.fleet.now) {
+            return;
+        }
+
+        self.judge.cut = Cut::None;
+        if let Some(what) = self.item_with_two_holders() {
+            self.broken("one holder", format!("{} s after the heal, {what}", MERGE_TIMEOUT.as_secs()));
+        }
+    }
+
+    pub(super) fn check_exit(&mut self, at: usize, exit: &Exit) {
+        // A start that fails is an error that the program sees, and the process is started again.
+        if let Exit::Stopped(reason) = exit
+            && self.replicas.contains(&at)
+        {
+            self.broken("no exit", format!("{} ends unasked: {reason:?}", self.name(at)));
+        }
+    }
+
+    /// Stops expecting the edits of which the last copy is gone.
+    pub(super) fn excuse_lost_edits(&mut self) {
+        if self.judge.acknowledged_items.is_empty() {
+            return;
+        }
+
+        let machines = &self.fleet.machines;
+        let in_memory =
+            machines.iter().filter_map(|machine| machine.node.as_ref().and_then(Node::catalog).cloned());
+        let catalogs: Vec<Catalog> =
+            in_memory.chain(machines.iter().filter_map(|it| it.disk.catalog())).collect();
+        let before = self.judge.acknowledged_items.len();
+        self.judge.acknowledged_items.retain(|item| {
+            let key = CatalogKey::Item(SYSTEM.into(), item.clone());
+            catalogs.iter().any(|catalog| catalog.value(&key).is_some())
+        });
+
+        if self.judge.acknowledged_items.len() < before {
+            self.outcome.excuses.insert("A7 (an edit was lost with its last copy)");
+        }
+    }
+
+    /// Waits until the cluster is at rest, and reports the promises that it does not keep in time.
+    pub(super) fn rest(&mut self) {
+        if self.has_failed {
+            return;
+        }
+
+        let mut calm_seconds = 0;
+        for second in 1.. {
+            self.run_for(Duration::from_secs(1));
+            let unkept = self.unkept_promises();
+            if unkept.is_empty() {
+                calm_seconds += 1;
+                if calm_seconds == REST_PERIOD_S {
+                    break;
+                }
+                continue;
+            }
+
+            calm_seconds = 0;
+            if second >= REST_TIMEOUT_S {
+                unkept.into_iter().for_each(|(promise, what)| self.broken(promise, what));
+                break;
+            }
+            if second % HINT_INTERVAL_S == 0 {
+                self.follow_hint();
+            }
+        }
+
+        self.has_failed = !self.outcome.violations.is_empty();
+        for at in self.replicas.iter().copied() {
+            let machine = &self.fleet.machines[at];
+            self.snapshots.push((at, machine.disk.clone()));
+            if machine.is_disk_full() {
+                self.outcome.excuses.insert("a full disk (its member may lack edits, or be unable to join)");
+            }
+        }
+    }
+
+    fn unkept_promises(&self) -> Vec<(&'static str, String)> {
+        let promises = [
+            ("one cluster", self.second_cluster()),
+            ("one holder", self.item_with_two_holders()),
+            ("served", self.unserved_item()),
+            ("highest token", self.low_token()),
+            ("voters", self.missing_voter()),
+            ("edits", self.missing_edit()),
+            ("owner", self.wrong_owner()),
+        ];
+        promises.into_iter().filter_map(|(promise, what)| Some((promise, what?))).collect()
+    }
+
+    /// Returns the replicas that must know everything. One with a full disk can store no news.
+    fn members(&self) -> impl Iterator<Item = &Machine> {
+        self.replicas.iter().map(|at| &self.fleet.machines[*at]).filter(|machine| !machine.is_disk_full())
+    }
+
+    fn items(&self) -> impl Iterator<Item = &str> {
+        let leader = (self.workload != Workload::Daemons).then_some(LEADER);
+        leader.into_iter().chain(ITEMS).chain(self.judge.acknowledged_items.iter().map(String::as_str))
+    }
+
+    fn second_cluster(&self) -> Option<String> {
+        if let Some(machine) = self.members().find(|machine| !machine.is_ready()) {
+            let why = machine.wait_reason().map(ToString::to_string).unwrap_or_default();
+            return Some(format!("{} is no member. {why}", machine.name));
+        }
+
+        for machine in self.members() {
+            let node = machine.node.as_ref()?;
+            for other in self.members() {
+                let is_up =
+                    node.config().servers.with_id(&other.name).is_some_and(|at| node.view().is_up(at));
+                if !is_up {
+                    return Some(format!("{} does not see {}", machine.name, other.name));
+                }
+                if founding(machine) != founding(other) {
+                    return Some(format!("{} and {} are of two foundings", machine.name, other.name));
+                }
+            }
+        }
+        None
+    }
+
+    fn item_with_two_holders(&self) -> Option<String> {
+        self.items().find_map(|item| {
+            let [first, second, ..] = self.fleet.holders(item)[..] else { return None };
+            Some(format!("{} and {} both hold {item}", self.name(first), self.name(second)))
+        })
+    }
+
+    fn unserved_item(&self) -> Option<String> {
+        let is_served = |item: &&str| self.fleet.holders(item).iter().any(|at| self.replicas.contains(at));
+        self.items().find(|item| !is_served(item)).map(|item| format!("no replica holds {item}"))
+    }
+
+    fn low_token(&self) -> Option<String> {
+        for machine in self.replicas.iter().map(|at| &self.fleet.machines[*at]) {
+            for (item, token) in machine.tokens() {
+                let highest = self.judge.tokens.get(&item).copied();
+                if machine.held.contains(&item) && token < highest {
+                    return Some(format!("{} holds {item} with {token:?}, after {highest:?}", machine.name));
+                }
+            }
+        }
+        None
+    }
+
+    fn missing_voter(&self) -> Option<String> {
+        for machine in self.members().filter(|machine| machine.node.is_some()) {
+            let Some(set) = machine.voter_set().filter(|set| set.is_settled()) else {
+                return Some(format!("{} has no settled voter set", machine.name));
+            };
+            for voter in &set.voters {
+                let mut replicas = self.replicas.iter().map(|at| &self.fleet.machines[*at]);
+                let is_there = match replicas.find(|replica| replica.name == voter.name) {
+                    Some(replica) => replica.disk_id() == voter.disk,
+                    // Without `forget_after`, a server is removed only by an operator.
+                    None => self.workload == Workload::Daemons,
+                };
+                if !is_there {
+                    return Some(format!("{} of the voters {} is gone", voter.name, describe(&set.voters)));
+                }
+            }
+        }
+        None
+    }
+
+    fn missing_edit(&self) -> Option<String> {
+        self.members().find_map(|machine| {
+            let present = item_names(machine.node.as_ref()?.config(), SYSTEM);
+            let missing =
+                self.judge.acknowledged_items.iter().find(|item| !present.contains(item.as_str()))?;
+            Some(format!("{} lacks {missing}", machine.name))
+        })
+    }
+
+    fn wrong_owner(&self) -> Option<String> {
+        for machine in self.members().filter(|machine| machine.node.is_some()) {
+            let owners = machine.owners();
+            for item in self.items() {
+                // Any other number of holders breaks another promise.
+                let [holder] = self.fleet.holders(item)[..] else { continue };
+                let owner = owners.get(item).map(String::as_str);
+                if owner != Some(self.name(holder)) {
+                    return Some(format!(
+                        "{} takes {owner:?} for the owner of {item}, not {}",
+                        machine.name,
+                        self.name(holder)
+                    ));
+                }
+            }
+        }
+        None
+    }
+}

@@ -1,0 +1,163 @@
+//! Runs a cluster as Kubernetes, an autoscaler and an ordinary week do, with flip's default settings.
+//!
+//! ```text
+//!  draw ─► OrchestratorCase ─► steps ─► replicas: start, stop, replace ─► fleet ─► judge
+//! ```
+//!
+//! No assumption keeps a fault from being drawn here, and nobody helps unless a hint of flip asks for it.
+//! The [judge] checks what users were promised.
+
+mod draw;
+mod judge;
+mod replicas;
+mod steps;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+pub use self::draw::Disruption;
+use self::draw::{Step, Workload};
+use self::judge::PromiseJudge;
+use super::Violation;
+use super::fleet::{Disk, Fleet, Observation};
+
+/// A workload, and what happens to it.
+#[derive(Clone, Debug)]
+pub struct OrchestratorCase {
+    seed: u64,
+    workload: Workload,
+    /// How many replicas it begins with.
+    replicas: usize,
+    /// Each step with the pause after it, in milliseconds.
+    steps: Vec<(Step, u64)>,
+}
+
+/// What became of an [`OrchestratorCase`].
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct OrchestratorOutcome {
+    /// The first violation of each broken promise. Empty if all is well.
+    pub violations: Vec<Violation>,
+    /// The assumptions that have excused something.
+    pub excuses: BTreeSet<&'static str>,
+    /// What happened, if it was asked for.
+    pub timeline: Vec<String>,
+}
+
+impl OrchestratorCase {
+    /// Runs the case, and records its timeline if `with_timeline`.
+    #[must_use]
+    pub fn run(&self, with_timeline: bool) -> OrchestratorOutcome {
+        let mut orchestrator = Orchestrator::new(self, with_timeline);
+        orchestrator.deploy();
+        for (step, pause_ms) in &self.steps {
+            if !orchestrator.has_failed {
+                orchestrator.take_step(*step);
+                orchestrator.run_for(Duration::from_millis(*pause_ms));
+            }
+        }
+        orchestrator.rest();
+
+        let Orchestrator { fleet, outcome, .. } = orchestrator;
+        OrchestratorOutcome { timeline: fleet.timeline.unwrap_or_default(), ..outcome }
+    }
+
+    /// Returns the case without the steps that `still_fails` does not need.
+    #[must_use]
+    pub fn shrink(mut self, still_fails: impl Fn(&Self) -> bool) -> Self {
+        for at in (0..self.steps.len()).rev() {
+            // Without its rest, a step would meet a cluster that is still busy, which is another case.
+            let is_rest = |at: usize| self.steps.get(at).is_none_or(|(step, _)| matches!(step, Step::Rest));
+            if is_rest(at) && !is_rest(at + 1) {
+                continue;
+            }
+            let mut shorter = self.clone();
+            shorter.steps.remove(at);
+            if still_fails(&shorter) {
+                self = shorter;
+            }
+        }
+        self
+    }
+}
+
+struct Orchestrator {
+    fleet: Fleet,
+    workload: Workload,
+    /// How many replicas the workload began with. That decides its config.
+    first_replicas: usize,
+    /// The machines that should be members now.
+    replicas: Vec<usize>,
+    /// The machines that were told to stop, and have not yet.
+    terminating: BTreeSet<usize>,
+    /// Machines that the operator takes for gone.
+    lost: BTreeSet<usize>,
+    /// Machines that an operator has removed by force, and that run again.
+    forced_out: Vec<usize>,
+    /// The addresses of deleted pods, if new pods get those first.
+    free_addresses: Option<Vec<SocketAddr>>,
+    /// A machine and a copy of its disk, for each machine at each rest.
+    snapshots: Vec<(usize, Disk)>,
+    judge: PromiseJudge,
+    /// True once a rest has found a broken promise, which ends the case.
+    has_failed: bool,
+    outcome: OrchestratorOutcome,
+}
+
+impl Orchestrator {
+    fn new(case: &OrchestratorCase, with_timeline: bool) -> Self {
+        Self {
+            fleet: Fleet::new(case.seed, with_timeline),
+            workload: case.workload,
+            first_replicas: case.replicas,
+            replicas: Vec::new(),
+            terminating: BTreeSet::new(),
+            lost: BTreeSet::new(),
+            forced_out: Vec::new(),
+            free_addresses: None,
+            snapshots: Vec::new(),
+            judge: PromiseJudge::default(),
+            has_failed: false,
+            outcome: OrchestratorOutcome::default(),
+        }
+    }
+
+    fn run_for(&mut self, span: Duration) {
+        let end = self.fleet.now + span;
+        self.take_observations();
+        while self.fleet.advance(end) {
+            self.take_observations();
+            self.check_merge();
+        }
+    }
+
+    /// Runs until `is_done`, at most for `timeout`. Returns whether it is done.
+    fn run_until(&mut self, timeout: Duration, is_done: impl Fn(&Self) -> bool) -> bool {
+        let end = self.fleet.now + timeout;
+        self.take_observations();
+        while !is_done(self) && self.fleet.now < end {
+            self.run_for(Duration::from_millis(100));
+        }
+        is_done(self)
+    }
+
+    fn take_observations(&mut self) {
+        while let Some((at, observation)) = self.fleet.next_observation() {
+            match observation {
+                Observation::Hook(hook) => self.check_hook(at, &hook),
+                Observation::Response { request, result } => self.judge.on_response(request, result.is_ok()),
+                Observation::Exited(exit) => self.on_exit(at, &exit),
+                // Users see none of these.
+                Observation::StartedAsRemoved
+                | Observation::LateJoinRequest(_)
+                | Observation::Event(_)
+                | Observation::Released(_)
+                | Observation::VoterSet(_)
+                | Observation::VoterStateWritten => {}
+            }
+        }
+    }
+}

@@ -1,0 +1,252 @@
+//! Carries out the steps of a case.
+
+use std::time::Duration;
+
+use rand::RngExt;
+use rand::seq::SliceRandom;
+
+use super::Orchestrator;
+use super::draw::{BehindCut, Group, Step, Stop, Workload};
+use crate::catalog::Edit;
+use crate::interface::NodeInput;
+use crate::io::Command;
+use crate::report::hint::{HintStep, StepPrecondition};
+use crate::sim::fleet::Disk;
+use crate::sim::fleet::files::SYSTEM;
+
+/// No replica is added to so many.
+const MAX_REPLICAS: usize = 10;
+/// How long somebody waits for the answer to an edit.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
+
+const fn ms(millis: u64) -> Duration {
+    Duration::from_millis(millis)
+}
+
+impl Orchestrator {
+    pub(super) fn take_step(&mut self, step: Step) {
+        self.fleet.note(None, || format!("== {step:?}"));
+        match step {
+            Step::Rest => self.rest(),
+            Step::AddItem { at } => self.add_item(self.select(Group::One(at))[0]),
+            Step::RollingUpdate { stop, surge, pause_ms } => self.update(stop, surge, ms(pause_ms)),
+            Step::ScaleOut { by } => self.scale_out(by),
+            Step::ScaleToOne => self.scale_to_one(),
+            Step::Absence { group, stop, away_ms, spread_ms } => {
+                let group = self.select(group);
+                self.stop(&group, stop);
+                self.run_for(ms(away_ms));
+                self.bring_back(group, ms(spread_ms));
+            }
+            Step::Maintenance { away_ms } => self.maintain(ms(away_ms)),
+            Step::Loss { group, replaced_after_ms } => self.lose(self.select(group), ms(replaced_after_ms)),
+            Step::Cut { group, ms: span, behind } => self.cut_off(self.select(group), ms(span), behind),
+            Step::Restore { snapshot, away_ms } => self.restore(snapshot, ms(away_ms)),
+            Step::FillDisk { at } => self.fill_disk(self.select(Group::One(at))[0]),
+            Step::ForceOut { survivor } => self.force_out(self.select(Group::One(survivor))[0]),
+            Step::LateDns { ms: delay } => self.fleet.dns.add_delay = ms(delay),
+            Step::StaleDns { ms: delay } => self.fleet.dns.remove_delay = ms(delay),
+            Step::EmptyDns { ms: span } => self.fleet.dns.empty_until = self.fleet.now + ms(span),
+            Step::ReuseAddresses => drop(self.free_addresses.get_or_insert_default()),
+        }
+    }
+
+    fn add_item(&mut self, at: usize) {
+        let (request, item) = self.judge.new_item();
+        let edit = Edit::SetItem { system: SYSTEM.into(), value: item.into(), new: true };
+        self.command(at, request, Command::from_edits(vec![edit], false));
+        self.run_until(ANSWER_TIMEOUT, |orchestrator| orchestrator.judge.is_answered(request));
+    }
+
+    fn command(&mut self, at: usize, request: u64, command: Command) {
+        self.fleet.note(Some(at), || format!("$ {command}"));
+        self.fleet.feed(at, NodeInput::Command { request, command });
+    }
+
+    /// Replaces one replica after the other. The rollout stops at one that does not become ready.
+    fn update(&mut self, stop: Stop, surge: bool, pause: Duration) {
+        // A pod that keeps its name cannot run twice.
+        let surge = surge && self.workload == Workload::Deployment;
+        for old in self.replicas.clone() {
+            if !surge {
+                self.stop(&[old], stop);
+            }
+            let new = self.recreate(old);
+            if !self.await_ready(&[new]) {
+                return;
+            }
+            if surge {
+                self.stop(&[old], stop);
+            }
+            self.run_for(pause);
+        }
+    }
+
+    fn scale_out(&mut self, by: usize) {
+        let room = MAX_REPLICAS.saturating_sub(self.replicas.len());
+        let added: Vec<_> = (0..by.min(room)).map(|_| self.add_replica()).collect();
+        self.await_ready(&added);
+    }
+
+    fn scale_to_one(&mut self) {
+        let leavers = self.select(Group::All).split_off(1);
+        if self.workload == Workload::StatefulSet {
+            leavers.iter().rev().for_each(|at| self.stop(&[*at], Stop::Leave));
+        } else {
+            self.stop(&leavers, Stop::Leave);
+        }
+
+        self.rest();
+        self.bring_back(leavers, Duration::ZERO);
+    }
+
+    /// Starts machines again, in any order and within `spread`, and waits until they are ready.
+    fn bring_back(&mut self, mut machines: Vec<usize>, spread: Duration) {
+        machines.shuffle(&mut self.fleet.rng);
+        let mut started = Vec::new();
+        for at in machines {
+            if self.forced_out.contains(&at) {
+                self.fleet.machines[at].is_gone = false;
+                self.fleet.start(at);
+            } else {
+                started.push(self.recreate(at));
+            }
+            let pause = spread.mul_f64(self.fleet.rng.random());
+            self.run_for(pause);
+        }
+        self.await_ready(&started);
+    }
+
+    fn maintain(&mut self, away: Duration) {
+        // Otherwise those that return first are no majority.
+        if self.replicas.len() < 3 + self.lost.len() {
+            return;
+        }
+
+        let mut machines = self.replicas.clone();
+        machines.iter().for_each(|at| self.stop(&[*at], Stop::Leave));
+        self.run_for(away);
+
+        let last = machines.split_off(machines.len() - 1);
+        self.bring_back(machines, Duration::ZERO);
+        self.rest();
+        self.bring_back(last, Duration::ZERO);
+    }
+
+    /// Destroys machines with their disks. Only those of daemons are not replaced.
+    fn lose(&mut self, mut lost: Vec<usize>, replaced_after: Duration) {
+        if self.workload == Workload::Daemons {
+            lost.truncate(self.replicas.len() - 1);
+        }
+
+        self.stop(&lost, Stop::Kill);
+        for at in &lost {
+            self.fleet.machines[*at].disk = Disk::EMPTY;
+        }
+        self.excuse_lost_edits();
+
+        if self.workload == Workload::Daemons {
+            self.lost.extend(lost);
+        } else {
+            self.run_for(replaced_after);
+            self.bring_back(lost, Duration::ZERO);
+        }
+    }
+
+    fn cut_off(&mut self, mut group: Vec<usize>, span: Duration, behind: BehindCut) {
+        self.fleet.partition(|at| group.contains(&at), false);
+        self.judge.begin_cut();
+        let reaction = span.mul_f64(self.fleet.rng.random_range(0.0..0.3));
+        self.run_for(reaction);
+
+        match behind {
+            BehindCut::Wait => {}
+            BehindCut::Restart => {
+                self.stop(&group, Stop::Kill);
+                group = group.into_iter().map(|at| self.recreate(at)).collect();
+                self.fleet.partition(|at| group.contains(&at), false);
+            }
+            BehindCut::Replace { .. } => {
+                for at in &group {
+                    self.fleet.dns.remove(self.fleet.machines[*at].addr, self.fleet.now);
+                    self.add_replica();
+                }
+            }
+        }
+        self.run_for(span.saturating_sub(reaction));
+
+        self.fleet.note(None, || "the cut is over".into());
+        self.fleet.heal_network();
+        self.judge.end_cut(self.fleet.now);
+        match behind {
+            BehindCut::Wait | BehindCut::Restart => {}
+            BehindCut::Replace { are_deleted } if are_deleted || self.replicas.len() > MAX_REPLICAS => {
+                self.stop(&group, Stop::Leave);
+            }
+            BehindCut::Replace { .. } => {
+                for at in group {
+                    self.fleet.dns.add(self.fleet.machines[at].addr, self.fleet.now);
+                }
+            }
+        }
+    }
+
+    fn restore(&mut self, number: usize, away: Duration) {
+        self.snapshots.retain(|(at, _)| self.replicas.contains(at));
+        let Some(position) = number.checked_rem(self.snapshots.len()) else { return };
+        let (at, disk) = self.snapshots[position].clone();
+
+        self.stop(&[at], Stop::Kill);
+        self.fleet.note(Some(at), || "goes back to a snapshot".into());
+        self.fleet.machines[at].disk = disk;
+        self.excuse_lost_edits();
+        self.run_for(away);
+        self.bring_back(vec![at], Duration::ZERO);
+    }
+
+    /// Fills one disk of a case. Those of a majority could store no edit.
+    fn fill_disk(&mut self, at: usize) {
+        let is_first = self.fleet.machines.iter().all(|machine| !machine.is_disk_full());
+        if is_first && self.replicas.len() >= 3 {
+            self.fleet.note(Some(at), || "its disk is full".into());
+            self.fleet.machines[at].write_time = None;
+        }
+    }
+
+    fn force_out(&mut self, survivor: usize) {
+        let Some(set) = self.fleet.machines[survivor].voter_set() else { return };
+        let is_other_voter = |at: &usize| *at != survivor && set.involves(&self.fleet.machines[*at].name);
+        let lost: Vec<_> = self.replicas.iter().copied().filter(is_other_voter).collect();
+
+        // The cluster comes to rest only after the operator has followed the hints.
+        self.stop(&lost, Stop::Kill);
+        self.lost.extend(&lost);
+        self.rest();
+        self.lost.retain(|at| !lost.contains(at));
+
+        let members = self.fleet.machines[survivor].members();
+        self.forced_out.extend(lost.iter().filter(|at| !members.contains(&self.fleet.machines[**at].name)));
+        self.bring_back(lost, Duration::ZERO);
+    }
+
+    /// Types the first command that a hint names for servers that are gone, if they are. Only daemons
+    /// have hints and commands.
+    pub(super) fn follow_hint(&mut self) {
+        if self.workload != Workload::Daemons {
+            return;
+        }
+
+        let is_gone = |id: &String| self.lost.iter().any(|at| self.fleet.machines[*at].name == *id);
+        for at in self.replicas.iter().copied() {
+            for step in self.fleet.machines[at].hints(self.fleet.now).into_iter().flat_map(|hint| hint.steps)
+            {
+                if let HintStep::Type { premise: StepPrecondition::Gone(ids), command, .. } = step
+                    && ids.iter().all(is_gone)
+                {
+                    let request = self.judge.new_request();
+                    return self.command(at, request, command);
+                }
+            }
+        }
+    }
+}

@@ -54,10 +54,23 @@ pub fn simulate(config: &Config, kind: &str, seed: u64) -> Option<SimOutcome> {
 fn with_fixed_members(file: &ServerFile) -> ServerFile {
     let mut root: Map<String, Value> = serde_json::from_str(&file.layer.text).expect("a JSON object");
     root.remove("forget_after");
+    make_items_local(&mut root);
     let layer = FileLayer::new(file.layer.version, &root.into()).expect("it is no longer than before");
 
     let config = Config { forget_after: None, ..with_addresses(&file.config) };
     ServerFile { config, layer, ..file.clone() }
+}
+
+/// Gives the site its global items. A catalog leaves those to the federation, which is not simulated.
+fn make_items_local(root: &mut Map<String, Value>) {
+    let Some(cluster) = root.get_mut("cluster").and_then(Value::as_object_mut) else { return };
+    let spellings = cluster.iter_mut().filter(|(key, _)| ["system", "systems"].contains(&key.as_str()));
+    for system in spellings.filter_map(|(_, systems)| systems.as_object_mut()).flat_map(Map::values_mut) {
+        let items = system.get_mut("data").and_then(Value::as_array_mut).into_iter().flatten();
+        for item in items.filter_map(Value::as_object_mut) {
+            item.remove("global");
+        }
+    }
 }
 
 fn draw(config: &Config, kind: &str, seed: u64) -> Option<SimCase> {

@@ -1,5 +1,5 @@
-//! What a member of the library decides without I/O: its config, the edits that declare a system, and
-//! who owns an item. flip-cluster and the simulator both use it.
+//! The library's decisions that need no I/O: a member's config, the edits that declare a system, and
+//! the owner of each item. flip-cluster and the simulator both use them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

@@ -22,7 +22,7 @@ use crate::node::{Node, Start};
 use crate::wire::join::JOIN_MAGIC;
 use crate::wire::seal::{NEXT_WIRE_VERSION, WIRE_VERSION};
 
-/// What one run of a daemon has, besides its config and its catalog.
+/// The state with which a daemon starts, besides its config and its catalog.
 pub(super) struct DaemonRun {
     pub(super) stored: StoredNodeState,
     pub(super) generation: u64,

@@ -1,4 +1,4 @@
-//! The protocol that simulated daemons run. What ships is the default; the others are asked for by name.
+//! The protocol that simulated daemons run. The one that ships is the default; the others are asked for by name.
 
 use std::fmt;
 
@@ -9,7 +9,7 @@ use crate::node::setup::Protocol;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum SimProtocol {
-    /// What ships: a catalog, agreement on the voters, and fencing tokens.
+    /// The protocol that ships: a catalog, agreement on the voters, and fencing tokens.
     #[default]
     Agreement,
     /// A catalog whose voters change as in 0.1.0 (rule R9), as during an upgrade from that release.

@@ -19,7 +19,7 @@ pub(in crate::sim) const WRITE_TIME: Duration = Duration::from_millis(3);
 const WRITE_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 pub(super) const DISK_FULL: &str = "no space left on device";
 
-/// What survives a power cut.
+/// The state that survives a power cut.
 #[derive(Clone, Debug)]
 pub(in crate::sim) struct Disk {
     pub(super) catalog: Vec<u8>,

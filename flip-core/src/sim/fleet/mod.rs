@@ -53,7 +53,7 @@ pub(super) struct Fleet {
     pub(super) machines: Vec<Machine>,
     pub(super) network: NetworkFaults,
     pub(super) dns: Dns,
-    /// What happened, if it was asked for.
+    /// One line for each notable event, if a timeline was asked for.
     pub(super) timeline: Option<Vec<String>>,
     queue: WorldQueue<(usize, FleetEvent)>,
     /// The machine that was last started with each address.

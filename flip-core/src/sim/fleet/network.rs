@@ -20,7 +20,7 @@ const ARP_TIMEOUT: Duration = Duration::from_secs(3);
 /// A partition also covers so many machines that do not exist yet.
 const FUTURE_MACHINES: usize = 16;
 
-/// What is wrong with the network.
+/// The faults that the network has now.
 #[derive(Default)]
 pub(in crate::sim) struct NetworkFaults {
     /// Pairs of machines of which the second does not hear the first.

@@ -170,7 +170,7 @@ pub(super) enum Group {
     All,
 }
 
-/// What becomes of replicas while they are cut off.
+/// The treatment of replicas while they are cut off.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum BehindCut {
     Wait,

@@ -35,7 +35,7 @@ pub struct OrchestratorCase {
     steps: Vec<(Step, u64)>,
 }
 
-/// What became of an [`OrchestratorCase`].
+/// The result of an [`OrchestratorCase`].
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct OrchestratorOutcome {
@@ -43,7 +43,7 @@ pub struct OrchestratorOutcome {
     pub violations: Vec<Violation>,
     /// The assumptions that have excused something.
     pub excuses: BTreeSet<&'static str>,
-    /// What happened, if it was asked for.
+    /// One line for each notable event, if a timeline was asked for.
     pub timeline: Vec<String>,
 }
 

@@ -86,8 +86,20 @@ impl<'a, L: EligibilitySource> SystemRules<'a, L> {
             self.candidates.get(item).and_then(|fit| fit.get_or_init(|| self.candidates_for(at)).as_ref());
         match fit {
             Some(fit) => fit[server],
-            None => self.is_past_hold_down(server, at) && !self.cluster.is_failing(server, at),
+            None => {
+                let is_ready = self.is_past_hold_down(server, at) || self.is_hold_down_waived(server, at);
+                is_ready && !self.cluster.is_failing(server, at)
+            }
         }
+    }
+
+    /// Returns whether a server may get an item during its hold-down, because the config keeps the item
+    /// off all servers that are past theirs.
+    fn is_hold_down_waived(&self, server: usize, at: ItemRef) -> bool {
+        let item = self.config.item_at(at);
+        let is_better = |other: usize| item.may_be_on(other) && self.is_past_hold_down(other, at);
+
+        self.ready[server] && !(0..self.ready.len()).any(is_better)
     }
 
     /// A hold-down keeps items from coming to a server. It evicts none that is to stay there (`failback`).

@@ -4,6 +4,7 @@
 //! ```text
 //!  state of the peer               datagrams go on
 //!  healthy                         the best path; every few seconds a path report goes on all
+//!  healthy, but reached by TCP     all paths
 //!  suspected                       all paths, until it responds; with a report for each ping
 //!  not receiving from this node    all paths, until it reports one that works
 //! ```
@@ -193,7 +194,9 @@ impl PathTable {
         let Some(peer) = self.servers.get(&to) else { return vec![PathTarget::by_udp(to)] };
         let is_healthy =
             peer.suspected_since.is_none() && peer.await_report_until <= now && peer.reaches_peer(peer.best);
-        let by = if is_healthy { peer.best..peer.best + 1 } else { 0..peer.paths.len() };
+        // TCP may have become the best path by arriving first after a stall, while UDP works.
+        let is_on_udp = !peer.paths[peer.best].target.by_stream;
+        let by = if is_healthy && is_on_udp { peer.best..peer.best + 1 } else { 0..peer.paths.len() };
         peer.paths[by].iter().map(|path| path.target).collect()
     }
 

@@ -4,11 +4,11 @@
 use std::time::Duration;
 
 use super::config_change::sees;
-use super::world::SimWorld;
+use super::world::{SimWorld, WorldItem};
 use super::world_event::WorldEvent;
 use crate::base::limits;
 use crate::base::time::Time;
-use crate::config::IsolationPolicy;
+use crate::config::{IsolationPolicy, ReleaseMechanism};
 use crate::rules::lease::quarantine_duration;
 use crate::rules::view::Liveness;
 
@@ -145,12 +145,42 @@ impl SimWorld {
             && there.iter().any(|index| self.things[item].members[*index])
             && gone.iter().all(is_gone)
             && there.iter().all(|a| there.iter().all(|b| reach(*a, *b)));
-        if fine {
+        if fine && !gone.is_empty() && self.may_await_former_lease(item, &there) {
+            self.note_excuse("R13 (a server that has just started waits for a dead one's lease)");
+            self.queue.push(self.now + bound / 16, WorldEvent::Missing { item, since });
+        } else if fine {
             let what =
                 format!("item {item} has no holder since {since}, and n{there:?} are well, all others gone");
+            self.note_why(item);
             self.broken("P4", what);
         } else {
             self.queue.push(self.now + bound / 16, WorldEvent::Missing { item, since });
+        }
+    }
+
+    /// Returns whether one of these servers has started too recently to take a `keep` address. A server
+    /// that is gone may have had that address under a lease, by a config that the new one never saw (R13).
+    fn may_await_former_lease(&self, item: usize, hosts: &[usize]) -> bool {
+        let thing = &self.things[item];
+        let is_leased = |other: &WorldItem| other.policy == IsolationPolicy::Drop;
+        if is_leased(thing) || thing.release == ReleaseMechanism::Hook || !self.things.iter().any(is_leased) {
+            return false;
+        }
+
+        let wait = quarantine_duration(self.lease) + Duration::from_secs(1);
+        let mut starts = hosts.iter().filter_map(|host| self.checker.runs_since(*host));
+        starts.any(|start| self.now.since(start) < wait)
+    }
+
+    /// Adds to the timeline what `flip why` says about an item on each server.
+    pub(super) fn note_why(&mut self, item: usize) {
+        for index in 0..self.hosts.len() {
+            let host = &self.hosts[index];
+            let (Some(node), Some(at)) = (&host.node, self.place_at(index, item)) else { continue };
+
+            let name = &host.config.systems[at.system].items[at.item].name;
+            let why = node.explain(name, host.clock.local(self.now));
+            self.note(Some(index), || format!("{why:?}"));
         }
     }
 }

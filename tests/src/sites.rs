@@ -7,6 +7,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::Context;
+use rustix::process::Signal;
 use serde_json::{Map, Value, json};
 
 use crate::lab::{INTERFACE, Lab, Process, Scratch, Who, host_ip, vip};
@@ -17,7 +18,8 @@ use crate::until::until_ok;
 pub const LIMIT: Duration = Duration::from_secs(60);
 /// The sites with their hosts. Site `n` has the virtual address number `n`.
 pub const SITES: [(&str, &[usize]); 3] = [("a", &[0, 1, 2]), ("b", &[3, 4, 5]), ("c", &[6])];
-const HOSTS: usize = 7;
+/// The number of hosts in all sites.
+pub const HOSTS: usize = 7;
 
 /// The sites, each with running daemons. They belong to no federation yet.
 pub struct Sites {
@@ -118,6 +120,26 @@ impl Sites {
         command.stderr(self.scratch.log(&format!("{}.log", server(n)))?);
         self.daemons[n] = Some(self.lab.spawn(command)?);
         Ok(())
+    }
+
+    /// Stops the daemon of a host in order, and starts another program in its place. All commands and
+    /// later starts use that program too.
+    ///
+    /// # Errors
+    /// When the daemon does not end, or the program cannot be started.
+    pub fn restart_with(&mut self, n: usize, binary: &Path) -> anyhow::Result<()> {
+        let mut daemon = self.daemons[n].take().context("the daemon does not run")?;
+        daemon.signal(Signal::TERM)?;
+        daemon.wait(LIMIT)?;
+
+        binary.clone_into(&mut self.binary);
+        self.run(n)
+    }
+
+    /// Returns the path of a file in the state dir of a host.
+    #[must_use]
+    pub fn state_file(&self, n: usize, name: &str) -> PathBuf {
+        self.scratch.path().join(server(n)).join(name)
     }
 
     /// Kills the daemon of a host.

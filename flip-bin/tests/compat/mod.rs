@@ -3,6 +3,7 @@
 //! that are half old and half new, and how situations end. `scripts/dev/compat` runs all of it.
 
 mod ends_alike;
+mod federation;
 mod surface;
 mod voters;
 

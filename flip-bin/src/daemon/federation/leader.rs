@@ -109,6 +109,11 @@ async fn run_generation(federation: &FederationHandle, node: &Handle) -> Result<
     let mut stored = StoredSiteState::load(node).await?;
     let now = clock::wall_millis();
     stored.generation = Start::next_generation((stored.generation > 0).then_some(stored.generation), now);
+    if !is_member(&stored.site) {
+        // Outside a federation, each generation begins with a new catalog, and founds a new voter set.
+        stored.reset_voter_state();
+    }
+
     let (catalog, local, config) = site_node_config(federation, &stored)?;
     let mut registry = Registry::default();
     register(&mut registry, node);
@@ -118,6 +123,7 @@ async fn run_generation(federation: &FederationHandle, node: &Handle) -> Result<
         stored: Mutex::new(stored.clone()),
         write_lock: AsyncMutex::new(()),
         maybe_removed: AtomicBool::new(false),
+        is_node_obsolete: AtomicBool::new(false),
     });
     let longest = Duration::from_millis(stored.lease_ms);
     let builder = Flip::builder(Arc::new(config))
@@ -127,12 +133,13 @@ async fn run_generation(federation: &FederationHandle, node: &Handle) -> Result<
         .keys(stored.keys.decode().and_then(|bytes| StoredKeys::from_bytes(&bytes).ok()))
         .marks(stored.marks.decode().and_then(|bytes| StoredFlags::from_bytes(&bytes).ok()))
         .longest_lease((!longest.is_zero()).then_some(longest))
+        .voter_state(stored.voter_state())
         .program(SiteNodeHooks { state: Arc::clone(&state), requests: request_sender });
     let flip = builder.start().await.map_err(|error| error.to_string())?;
     if is_member(&stored.site) {
         // Store the new generation: the next leader's clock may be behind.
         let state = Arc::clone(&state);
-        tokio::spawn(async move { state.update(|_| ()).await });
+        tokio::spawn(async move { state.store().await });
     }
     let leader = Arc::new(SiteLeader {
         federation: federation.clone(),
@@ -218,6 +225,8 @@ struct SiteStore {
     write_lock: AsyncMutex<()>,
     /// True if a site with a quorum does not know this one.
     maybe_removed: AtomicBool,
+    /// True once the state is that of the next generation, so that the running node must not write to it.
+    is_node_obsolete: AtomicBool,
 }
 
 impl SiteStore {
@@ -227,8 +236,20 @@ impl SiteStore {
 
     async fn update(&self, change: impl FnOnce(&mut StoredSiteState)) -> Result<(), String> {
         change(&mut lock(&self.stored));
+        self.store().await
+    }
+
+    /// Writes the state as it is when earlier writes have ended.
+    async fn store(&self) -> Result<(), String> {
         let _guard = self.write_lock.lock().await;
+        lock(&self.stored).revision += 1;
         self.get().store(&self.node).await
+    }
+
+    /// Replaces the state of the running node, which has to be restarted afterwards.
+    async fn replace(&self, change: impl FnOnce(&mut StoredSiteState)) -> Result<(), String> {
+        self.is_node_obsolete.store(true, Ordering::Relaxed);
+        self.update(change).await
     }
 
     /// Changes the site's membership, together with the catalog that it starts from, if any.
@@ -250,13 +271,21 @@ struct SiteNodeHooks {
 }
 
 impl SiteNodeHooks {
-    /// Changes the saved state in the background. A site without a federation has nothing to keep.
-    fn persist(&self, change: impl FnOnce(&mut StoredSiteState) + Send + 'static, done: StoreCallback) {
-        if !is_member(&self.state.get().site) {
+    /// Changes the state, and stores it in the background. A standalone site keeps it only in memory,
+    /// from where it is stored when the site founds a federation.
+    fn persist(&self, change: impl FnOnce(&mut StoredSiteState), done: StoreCallback) {
+        let mut stored = lock(&self.state.stored);
+        if self.state.is_node_obsolete.load(Ordering::Relaxed) {
+            return done(Err("the site has joined or left a federation".to_owned()));
+        }
+
+        change(&mut stored);
+        if !is_member(&stored.site) {
             return done(Ok(()));
         }
+
         let state = Arc::clone(&self.state);
-        tokio::spawn(async move { done(state.update(change).await) });
+        tokio::spawn(async move { done(state.store().await) });
     }
 }
 
@@ -292,6 +321,10 @@ impl Program for SiteNodeHooks {
 
     fn store_catalog(&mut self, bytes: Vec<u8>, whole: bool, done: StoreCallback) {
         self.persist(move |stored| stored.write_catalog(&bytes, whole), done);
+    }
+
+    fn store_voter_state(&mut self, bytes: Vec<u8>, done: StoreCallback) {
+        self.persist(|stored| stored.voters = Some(Base64Bytes::encode(&bytes)), done);
     }
 
     fn is_global(&self) -> bool {
@@ -353,10 +386,8 @@ impl SiteLeader {
                 if let Ok(catalog) = join::catalog(members, &self.node.config(), Duration::ZERO).await
                     && catalog.value(&CatalogKey::Server(name.clone())).is_some()
                     && let Ok(site) = site.after(&SiteTransition::Admitted, name, now)
-                    && self.state.set_site(site, Some(&catalog)).await.is_ok()
                 {
-                    tracing::info!("site {name} has joined a federation");
-                    self.restart.notify_one();
+                    self.join_federation(site, &catalog).await;
                 }
             }
             SiteMembership::CandidateReview { candidate, until_ms } if *until_ms <= now => {
@@ -385,6 +416,24 @@ impl SiteLeader {
         }
     }
 
+    /// Restarts the site's node with the catalog of a federation that has admitted it.
+    async fn join_federation(&self, site: SiteMembership, catalog: &Catalog) {
+        let join = |stored: &mut StoredSiteState| {
+            // Nothing of the standalone node may remain: its voter set would compete with the federation's.
+            stored.leave();
+            stored.reset_voter_state();
+            stored.site = site;
+            stored.set_catalog(catalog);
+        };
+
+        let name = &self.federation.0.settings.site;
+        match self.state.replace(join).await {
+            Ok(()) => tracing::info!("site {name} has joined a federation"),
+            Err(why) => tracing::warn!("site {name} cannot store that it has joined a federation: {why}"),
+        }
+        self.restart.notify_one();
+    }
+
     /// Leaves the federation if another site confirms that its config does not name this one, which
     /// was off when it was removed.
     async fn leave_if_removed(&self) {
@@ -396,9 +445,9 @@ impl SiteLeader {
         self.state.maybe_removed.store(false, Ordering::Relaxed);
         if catalog.value(&CatalogKey::Server(own.clone())).is_none() {
             tracing::warn!("site {own} was removed from its federation while it was offline");
-            if self.state.update(StoredSiteState::leave).await.is_ok() {
-                self.restart.notify_one();
-            }
+            // If the write fails, the next generation finds out again.
+            let _ = self.state.replace(StoredSiteState::leave).await;
+            self.restart.notify_one();
         }
     }
 

@@ -3,6 +3,7 @@
 //! A note is a named text that the catalog replicates to all servers. The state is one JSON text, split
 //! over as many notes as it needs.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -10,10 +11,13 @@ use base64::engine::general_purpose::STANDARD;
 use flip_core::catalog::{Catalog, Edit, disk};
 use flip_core::federation::SiteMembership;
 use flip_core::limits::MAX_CATALOG_ENTRY_LEN;
-use flip_systems::Handle;
+use flip_core::stored::StoredVoterState;
+use flip_systems::{Handle, join};
 use serde::{Deserialize, Serialize};
+use tokio::task::JoinSet;
 
 use super::submit_edits;
+use crate::shared::remaining::is_up;
 
 /// The name of the first note. Further notes get a number appended.
 const NOTE_NAME: &str = "federation";
@@ -21,6 +25,8 @@ const NOTE_NAME: &str = "federation";
 const MAX_NOTE_BYTES: usize = MAX_CATALOG_ENTRY_LEN - 1024;
 /// How long a majority may take to store the state.
 const STORE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a new leader waits for another server's copy of the state.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Everything that the next site leader needs to resume.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -29,6 +35,9 @@ pub struct StoredSiteState {
     /// The largest generation of the site's node.
     #[serde(default)]
     pub generation: u64,
+    /// Counts the writes, so that the newest of several copies can be told.
+    #[serde(default)]
+    pub revision: u64,
     /// The federation's catalog in its disk format, as Base64. The keys and flags below are alike.
     #[serde(default)]
     catalog: Base64Bytes,
@@ -39,6 +48,10 @@ pub struct StoredSiteState {
     /// The longest lease that the node may have promised.
     #[serde(default)]
     pub lease_ms: u64,
+    /// The node's state as a voter; empty before its first write. A leader of an older release drops
+    /// the field, which is right, because it may change the voters without updating it.
+    #[serde(default)]
+    pub voters: Option<Base64Bytes>,
 }
 
 /// Bytes in a JSON text.
@@ -57,8 +70,24 @@ impl Base64Bytes {
 
 impl StoredSiteState {
     /// Loads the state that the previous leader stored.
+    ///
+    /// That leader waited only for a majority, which need not include this server. A voter must not
+    /// forget what it has promised, so the newest copy of all voters that are up counts.
     pub async fn load(node: &Handle) -> Result<Self, String> {
         let catalog = node.catalog().await.map_err(|refusal| refusal.to_string())?;
+        let mut newest = Self::from_notes(&catalog)?;
+
+        for catalog in catalogs_of_voters(node).await {
+            if let Ok(other) = Self::from_notes(&catalog)
+                && (other.generation, other.revision) > (newest.generation, newest.revision)
+            {
+                newest = other;
+            }
+        }
+        Ok(newest)
+    }
+
+    fn from_notes(catalog: &Catalog) -> Result<Self, String> {
         let parts = (0..).map_while(|at| catalog.note(&note_name(at)));
         let text: String = parts.map(|part| part.to_string()).collect();
         if text.is_empty() {
@@ -80,7 +109,19 @@ impl StoredSiteState {
 
     /// Forgets the federation.
     pub fn leave(&mut self) {
-        *self = Self { generation: self.generation, ..Self::default() };
+        *self = Self { generation: self.generation, revision: self.revision, ..Self::default() };
+    }
+
+    /// Makes the site a new voter, which has promised nothing.
+    pub fn reset_voter_state(&mut self) {
+        self.voters = Some(Base64Bytes::default());
+    }
+
+    pub fn voter_state(&self) -> StoredVoterState {
+        match &self.voters {
+            Some(voters) => voters.decode().map_or(StoredVoterState::Empty, StoredVoterState::Written),
+            None => StoredVoterState::OlderRelease,
+        }
     }
 
     /// Returns the catalog of the federation, if there is one.
@@ -105,6 +146,40 @@ impl StoredSiteState {
     }
 }
 
+/// Fetches the catalogs of the cluster's other voters that are up and answer.
+async fn catalogs_of_voters(node: &Handle) -> Vec<Catalog> {
+    let Some(status) = node.status().await else { return Vec::new() };
+    let config = node.config();
+
+    let mut fetches = JoinSet::new();
+    for voter in config.voters.iter().filter(|voter| **voter != config.me) {
+        let server = &config.servers[*voter];
+        if is_up(&status, &server.id) {
+            let (address, config) = (server.addr, Arc::clone(&config));
+            fetches.spawn(async move { join::catalog(&[address], &config, FETCH_TIMEOUT).await });
+        }
+    }
+    fetches.join_all().await.into_iter().flatten().collect()
+}
+
 fn note_name(at: usize) -> String {
     if at == 0 { NOTE_NAME.to_owned() } else { format!("{NOTE_NAME} {at}") }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_state_without_voters_comes_from_an_older_release() {
+        let site = serde_json::to_value(SiteMembership::Member).unwrap();
+        let older = serde_json::json!({ "site": site, "generation": 7, "lease_ms": 15000 });
+        let mut stored: StoredSiteState = serde_json::from_value(older).unwrap();
+        assert_eq!(stored.voter_state(), StoredVoterState::OlderRelease);
+
+        stored.reset_voter_state();
+        let text = serde_json::to_string(&stored).unwrap();
+        let stored: StoredSiteState = serde_json::from_str(&text).unwrap();
+        assert_eq!(stored.voter_state(), StoredVoterState::Empty);
+    }
 }

@@ -7,9 +7,9 @@ use std::path::Path;
 
 use flip_core::catalog::{Catalog, disk};
 use flip_core::config::{self, Config, ConfigProblem, ConfigSource, Interface, Severity};
-use flip_core::host::HostFinding;
+use flip_core::internal::host::HostFinding;
 use flip_systems::Registry;
-use flip_systems::files::{self, ConfigBundle, ReadError};
+use flip_systems::flip::files::{self, ConfigBundle, ReadError};
 
 use crate::cli::ConfigArgs;
 use crate::import;
@@ -81,7 +81,7 @@ fn host_warnings(source: &ConfigSource, config: &Config) -> Vec<ConfigProblem> {
         };
         ConfigProblem::at(source, Severity::Warning, &path, &finding.text, Some(&finding.help))
     };
-    flip_systems::host::findings(config).into_iter().map(problem).collect()
+    flip_systems::internal::host::findings(config).into_iter().map(problem).collect()
 }
 
 fn check_interfaces(read: Result<ConfigBundle, ReadError>) -> Result<ConfigBundle, ConfigLoadError> {
@@ -97,9 +97,9 @@ fn check_interfaces(read: Result<ConfigBundle, ReadError>) -> Result<ConfigBundl
 }
 
 fn missing_interfaces(source: &ConfigSource, config: &Config) -> Vec<ConfigProblem> {
-    let Ok(present) = flip_systems::interfaces() else { return Vec::new() };
+    let Ok(present) = flip_systems::internal::interfaces::interfaces() else { return Vec::new() };
     let names: Vec<_> = present.iter().map(|interface| interface.name.as_str()).collect();
-    let host = flip_systems::host::read().unwrap_or_default();
+    let host = flip_systems::internal::host::read().unwrap_or_default();
     let mut problems = Vec::new();
     let missing = |path: &[&str], name: &str| {
         let message =
@@ -118,7 +118,8 @@ fn missing_interfaces(source: &ConfigSource, config: &Config) -> Vec<ConfigProbl
             for part in item.ip.iter().flat_map(|ip| &ip.parts) {
                 let Interface::Name(name) = &part.interface else {
                     if auto_warning.is_none() {
-                        let matching = flip_systems::with_network_of(&present, part.net.addr());
+                        let matching =
+                            flip_systems::internal::interfaces::with_network_of(&present, part.net.addr());
                         auto_warning = auto_interface_warning(source, &matching, part.net.addr(), &item_path);
                     }
                     continue;

@@ -3,7 +3,7 @@
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use flip_core::limits::MAX_USER_MESSAGE_LEN;
+use flip_core::internal::limits::MAX_USER_MESSAGE_LEN;
 use futures_core::Stream;
 use tokio::sync::mpsc;
 

@@ -1,5 +1,6 @@
 //! What flip's own crates need of this one. **Nothing here is stable:** it may change in any release.
 
+pub use crate::base::{codec, limits};
 pub use crate::embedded::{
     Declaration, DeclarationConflict, DeclarationKind, MemberSettings, MemberTiming, item_names, item_owners,
 };
@@ -12,3 +13,11 @@ pub use crate::lifecycle::{
 };
 pub use crate::node::released::{internal_input, released_output};
 pub use crate::node::setup::{HostSetup, NodeSetup, Protocol};
+pub use crate::report::{counters, link_compat, outages, trial};
+pub use crate::rules::{federation, host, join, lan, lease, supervise, view};
+
+pub mod stored {
+    //! The small files of the state dir.
+
+    pub use crate::wire::stored::*;
+}

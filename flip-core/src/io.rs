@@ -182,7 +182,7 @@ pub enum Input<'a> {
     Say {
         /// Position of the receiver; none for all servers. Only servers that are up receive it.
         to: Option<usize>,
-        /// The subject of the message. `flip_systems::topic` lists the numbers in use.
+        /// The subject of the message. `flip_systems::system::bus::topic` lists the numbers in use.
         topic: u8,
         /// The message, of at most
         /// [`limits::MAX_USER_MESSAGE_LEN`](crate::base::limits::MAX_USER_MESSAGE_LEN) bytes. A

@@ -15,10 +15,10 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use flip_core::id::ItemRef;
+use flip_core::internal::limits::HANDOVER_TIMEOUT;
 use flip_core::internal::{
     CommandFailure, Effect, FailureKind, HostState, NodeInput, NodeOutput, StateWrite, StopReason,
 };
-use flip_core::limits::HANDOVER_TIMEOUT;
 use flip_core::wire::filter::HeaderFilter;
 use flip_core::{Command, HookAction, HookCall, Node, Time};
 use tokio::sync::{mpsc, oneshot, watch};

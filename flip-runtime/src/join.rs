@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use flip_core::config::{ClusterKey, SeedAddress};
-use flip_core::join::{InvalidResponse, ProgramQuery, ProgramQueryStep};
+use flip_core::internal::join::{InvalidResponse, ProgramQuery, ProgramQueryStep};
 use tokio::time::{Instant, sleep, timeout_at};
 
 pub use self::procedures::{catalog, catalog_by_name, join, join_by_name, join_in, join_or_bootstrap};

@@ -127,6 +127,8 @@ mod aliases;
 #[doc(hidden)]
 pub mod check;
 pub mod flip;
+#[doc(hidden)]
+pub mod internal;
 #[cfg(feature = "ip")]
 #[doc(hidden)]
 pub mod ip;

@@ -11,13 +11,15 @@ use std::sync::{Arc, OnceLock};
 
 use flip_core::catalog::{self, LocalSettings};
 use flip_core::config::{self, Config, ConfigOverrides, ConfigSource};
-use flip_core::join::Joiner;
-use flip_core::stored::{self, StoredFlags, StoredKeys};
+use flip_core::internal::codec;
+use flip_core::internal::join::Joiner;
+use flip_core::internal::limits;
+use flip_core::internal::stored::{self, StoredFlags, StoredKeys};
+use flip_core::wire::join;
 use flip_core::wire::message::{self, Hello, Message, Ping};
 use flip_core::wire::ring::KeyRing;
 use flip_core::wire::seal::{HEADER_LEN, OVERHEAD, PacketSealer, WIRE_VERSION};
-use flip_core::wire::{codec, join};
-use flip_core::{Input, Node, Output, Start, Time, limits};
+use flip_core::{Input, Node, Output, Start, Time};
 
 /// A function to fuzz.
 pub type Target = fn(&[u8]);

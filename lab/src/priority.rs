@@ -1,4 +1,4 @@
-//! The priority of threads that measure. `flip_systems::clock::raise_priority` does the same for
+//! The priority of threads that measure. `flip_systems::internal::clock::raise_priority` does the same for
 //! the daemon, but this package does not depend on that one, so that both are built side by side.
 
 use std::mem::zeroed;

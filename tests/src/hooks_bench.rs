@@ -12,8 +12,10 @@ use flip_core::event::{Event, ItemState};
 use flip_core::{Input, Node, Output, Start, Time};
 use flip_lab::local::free_port;
 use flip_systems::flip::{Flip, Program};
+use flip_systems::internal::Systems;
+use flip_systems::internal::clock;
 use flip_systems::lua::{CallReport, Engine, EngineSetup, ScriptCall, ScriptHook, Scripts};
-use flip_systems::{Registry, Systems, clock, lua};
+use flip_systems::{Registry, lua};
 use serde_json::json;
 use tokio::sync::mpsc;
 

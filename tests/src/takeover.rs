@@ -10,7 +10,7 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, ensure};
-use flip_systems::clock::raise_priority;
+use flip_systems::internal::clock::raise_priority;
 
 use crate::cluster::{ClusterSpec, name};
 use crate::lab::{Lab, Who};

@@ -9,7 +9,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use flip_core::outages::{OutageDurations, OutageReport};
+use flip_core::internal::outages::{OutageDurations, OutageReport};
 use serde_json::json;
 
 use crate::busy::BusyLoops;

@@ -17,10 +17,10 @@ use flip_core::config::{
     Severity, edition_changes,
 };
 use flip_core::placement::overloaded_server;
-use flip_systems::files::{ConfigBundle, host_name};
+use flip_systems::flip::files::{ConfigBundle, host_name};
+use flip_systems::internal::{privileges, tls};
 use flip_systems::ip::{self, HostItem};
 use flip_systems::lua::Scripts;
-use flip_systems::{privileges, tls};
 use rustls::pki_types::{ServerName, UnixTime};
 
 use crate::cli::CheckArgs;

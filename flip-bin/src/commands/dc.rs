@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use flip_core::federation::ADDITION_TIMEOUT_MS;
+use flip_core::internal::federation::ADDITION_TIMEOUT_MS;
 use flip_core::status::FederationStatus;
 use hyper::Method;
 use serde_json::json;

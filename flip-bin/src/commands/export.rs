@@ -4,7 +4,7 @@ use std::io::{self, Write};
 
 use flip_core::catalog::{FileLayer, LOCAL_KEYS, Listing};
 use flip_core::config::{self, ConfigSource, bounds};
-use flip_systems::files;
+use flip_systems::flip::files;
 
 use crate::cli::{ExportArgs, StateArgs};
 use crate::client::ApiClient;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use flip_core::catalog::Edit;
 use flip_core::config::ClusterFreeze;
-use flip_systems::clock;
+use flip_systems::internal::clock;
 
 use crate::cli::{EditArgs, FreezeArgs};
 use crate::client::ApiClient;

@@ -15,16 +15,18 @@ use flip_core::id::{CheckRef, ItemRef};
 use flip_core::io::CheckCall;
 use flip_core::status::Status;
 use flip_core::{Change, HookAction, HookCall, Lifetime, Node, PostCall};
-use flip_systems::files::ConfigBundle;
+use flip_systems::check::Checks;
+use flip_systems::flip::files::ConfigBundle;
+use flip_systems::internal::Systems;
+use flip_systems::internal::clock;
 use flip_systems::lua::host::{HostFuture, ScriptLogLine};
 use flip_systems::lua::recording::Recording;
 use flip_systems::lua::{
     CallReport, Engine, EngineSetup, Host, Log, LuaChecks, LuaPost, LuaSystem, ScriptCall, ScriptHook,
     ScriptOutcome, pool,
 };
-use flip_systems::system::Context;
 use flip_systems::system::post::Post;
-use flip_systems::{Checks, OpenError, Systems, clock};
+use flip_systems::system::{Context, OpenError};
 
 use crate::cli::{HookArg, HookRunArgs};
 use crate::commands::output::exit_with;

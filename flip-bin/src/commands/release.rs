@@ -13,7 +13,7 @@ use std::time::Duration;
 use anyhow::{Context, anyhow};
 use flip_core::catalog;
 use flip_core::config::{OnExit, ReleaseMechanism, System};
-use flip_systems::files::ConfigBundle;
+use flip_systems::flip::files::ConfigBundle;
 use flip_systems::ip;
 use rustix::fs::{FlockOperation, flock};
 

@@ -11,8 +11,8 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow};
+use flip_core::internal::trial::TrialSwitchover;
 use flip_core::status::{ItemStatus, Status};
-use flip_core::trial::TrialSwitchover;
 use serde_json::{Value, json};
 
 use crate::cli::{ClientArgs, TrialArgs, TrialCommand};

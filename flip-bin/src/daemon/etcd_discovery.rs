@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow};
 use flip_core::config::{self, ConfigOverrides, ConfigSource, DEFAULT_PORT, EtcdPool};
-use flip_systems::etcd::Etcd;
+use flip_systems::internal::etcd::Etcd;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 

@@ -10,7 +10,8 @@ use flip_core::catalog::Edit;
 use flip_core::config::ClusterFreeze;
 use flip_core::event::Event;
 use flip_core::hint::{OperatorHint, StepPrecondition};
-use flip_systems::{Handle, clock};
+use flip_systems::Handle;
+use flip_systems::internal::clock;
 use tokio::sync::broadcast::error::RecvError;
 
 use crate::shared::durations::format_minutes;

@@ -10,8 +10,8 @@ use flip_core::hint::OperatorHint;
 use flip_core::record::Record;
 use flip_core::status::Status;
 use flip_core::{Node, Time};
-use flip_systems::clock;
 use flip_systems::flip::{Program, ProgramRequest};
+use flip_systems::internal::clock;
 use flip_systems::lua::Plugins;
 use tokio::sync::watch;
 

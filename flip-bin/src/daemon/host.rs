@@ -27,7 +27,7 @@ impl HostMonitor {
             let config = node.config();
             // This reads files, and lists of thousands of interfaces.
             let check = tokio::task::spawn_blocking(move || {
-                let findings = flip_systems::host::findings(&config).into_iter();
+                let findings = flip_systems::internal::host::findings(&config).into_iter();
                 findings.map(|finding| format!("{}; {}", finding.text, finding.help)).collect::<Vec<_>>()
             });
             if let Ok(current) = check.await {

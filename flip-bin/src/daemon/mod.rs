@@ -39,10 +39,11 @@ use flip_core::config::LogLevel;
 use flip_core::wire::ring::key_id;
 use flip_runtime::environment::Host;
 use flip_runtime::internal::{StartingServer, StateStore};
-use flip_systems::files::ConfigBundle;
+use flip_systems::Handle;
+use flip_systems::flip::files::ConfigBundle;
 use flip_systems::flip::{Error, Flip, NodeExit};
+use flip_systems::internal::{children, clock};
 use flip_systems::lua::Plugins;
-use flip_systems::{Handle, children, clock};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tracing_appender::non_blocking::WorkerGuard;
@@ -296,7 +297,7 @@ impl Daemon {
             tracing::warn!(%error, "cannot reap orphaned processes of checks and hooks");
         });
 
-        flip_systems::return_memory();
+        flip_systems::internal::return_memory();
         let exit = tokio::select! {
             biased;
             error = signals => return Err(error.into()),

@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use flip_core::catalog::{LocalSettings, StartupState};
 use flip_core::config::{AUTO, Config, HostName, ResolvedHosts, is_routable};
-use flip_systems::lookup::resolve_host;
-use flip_systems::udp::is_local_address;
+use flip_systems::internal::lookup::resolve_host;
+use flip_systems::internal::udp::is_local_address;
 use tokio::time::{sleep, timeout};
 
 use super::startup_wait;

@@ -9,7 +9,7 @@ use anyhow::Context;
 use flip_core::config::Config;
 use flip_core::config::privileges::PrivilegePlan;
 use flip_core::status::PrivilegeStatus;
-use flip_systems::privileges::{self, Identity, ProcessPrivileges};
+use flip_systems::internal::privileges::{self, Identity, ProcessPrivileges};
 use rustix::fs::Mode;
 use rustix::process::geteuid;
 

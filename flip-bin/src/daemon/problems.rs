@@ -15,8 +15,9 @@ use flip_core::config::{Check, Config};
 use flip_core::event::ItemState;
 use flip_core::record::Record;
 use flip_core::status::{ExposureCause, PROBLEMS_FACT, Status};
+use flip_systems::Handle;
+use flip_systems::internal::clock;
 use flip_systems::lua::Host;
-use flip_systems::{Handle, clock};
 use tokio::sync::broadcast::error::{RecvError, TryRecvError};
 use tokio::time::{Instant, sleep_until, timeout_at};
 

@@ -10,8 +10,8 @@ use std::sync::{Arc, Mutex};
 use flip_core::Command;
 use flip_core::catalog::{self, EntryChanges, FileChange, FileLayer, LocalSettings, ResolvedScript};
 use flip_systems::Handle;
-use flip_systems::files::{ConfigFiles, ConfigReload};
 use flip_systems::flip::CommandError;
+use flip_systems::flip::files::{ConfigFiles, ConfigReload};
 use flip_systems::lua::{Engine, Plugins, Scripts};
 
 use super::api::AccessControl;

@@ -15,7 +15,7 @@ use axum::routing::get;
 use flip_core::Node;
 use flip_core::config::Config;
 use flip_core::hint::OperatorHint;
-use flip_systems::clock;
+use flip_systems::internal::clock;
 use tokio::sync::watch;
 
 use super::api::{ApiError, UnixApiListener, json};

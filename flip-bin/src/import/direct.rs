@@ -8,8 +8,8 @@ use std::path::Path;
 
 use anyhow::Context;
 use flip_core::config::{self, AUTO, is_routable};
-use flip_core::host::Nic;
-use flip_systems::files::{self, host_name};
+use flip_core::internal::host::Nic;
+use flip_systems::flip::files::{self, host_name};
 use ipnet::IpNet;
 
 use super::js_literal::{self, JsNode};
@@ -176,7 +176,7 @@ fn own_address(etcd: Vec<String>, interface: &str) -> Option<IpAddr> {
 /// Returns the address of this host on an interface, or on the only one with neighbours if that is
 /// `auto`.
 pub fn sole_local_address(interface: &str) -> Option<IpAddr> {
-    let host = flip_systems::host::read().ok()?;
+    let host = flip_systems::internal::host::read().ok()?;
     let nics = host.nics.iter().filter(|nic| interface == AUTO || host.nic(interface) == Some(nic));
     // The address of an item may be there too, mostly without a network.
     let fits = |net: &IpNet| is_routable(&net.addr()) && net.prefix_len() < net.max_prefix_len();

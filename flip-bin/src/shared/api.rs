@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use flip_core::Time;
-use flip_core::lease::Deadline;
+use flip_core::internal::lease::Deadline;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 

@@ -4,7 +4,7 @@ use std::fmt;
 use std::path::Path;
 
 use anyhow::anyhow;
-use flip_systems::tls::describe_pem_error;
+use flip_systems::internal::tls::describe_pem_error;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 

@@ -89,7 +89,7 @@ pub fn to_hex(bytes: &[u8]) -> String {
 /// Generates a random key.
 pub fn random() -> anyhow::Result<HexKey> {
     let mut key = ClusterKey([0; 32]);
-    flip_systems::entropy(&mut key.0)?;
+    flip_runtime::os::entropy(&mut key.0)?;
     Ok(HexKey(key))
 }
 

@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use flip_core::config::{Config, Executable, System};
-use flip_systems::{program, trust};
+use flip_systems::internal::{spawn_error, trust};
 
 /// Returns the programs of a system, each with its config key and the consequence if it cannot run.
 pub fn programs(system: &System) -> impl Iterator<Item = (&'static str, &Executable, &'static str)> {
@@ -43,7 +43,7 @@ pub fn check_executable(path: &Path) -> Result<(), String> {
         Err(error) => Err(format!("cannot be read: {error}")),
         Ok(metadata) if !metadata.is_file() => Err("is not a file".to_owned()),
         Ok(metadata) if metadata.permissions().mode() & 0o111 == 0 => Err("is not executable".to_owned()),
-        Ok(_) => match (trust::refusal(path), program::diagnose(path)) {
+        Ok(_) => match (trust::refusal(path), spawn_error::diagnose(path)) {
             (Some(why), _) => Err(format!("is refused: {why}")),
             (None, Some(why)) => Err(format!("cannot be run: {why}")),
             (None, None) => Ok(()),

@@ -1,4 +1,4 @@
-//! Reports the state of the daemon to the service manager (sd_notify(3)). `flip_core::supervise`
+//! Reports the state of the daemon to the service manager (sd_notify(3)). `flip_core::internal::supervise`
 //! decides when to send which message; the socket and the format are here.
 //!
 //! The crate sd-notify is not used: it does not support sockets in the abstract namespace, and its
@@ -13,7 +13,7 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use flip_core::supervise::{Supervisor, SupervisorNotice};
+use flip_core::internal::supervise::{Supervisor, SupervisorNotice};
 use flip_core::{Node, Time};
 
 /// The most bytes that are buffered while the manager does not read. More would be useless: only

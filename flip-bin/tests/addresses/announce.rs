@@ -6,7 +6,7 @@ use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use flip_core::status::{AnnouncementStatus, Status};
-use flip_systems::ip::announce;
+use flip_systems::internal::frames;
 use flip_tests::cluster::{Cluster, ClusterSpec};
 use flip_tests::lab::{Lab, Tap, Who, vip, vip6};
 use flip_tests::probe::Probe;
@@ -90,7 +90,7 @@ fn trust_the_cache(lab: &Lab) {
 fn told_of(tap: &Tap, address: IpAddr) -> (usize, usize) {
     let frames = tap.take();
     let of =
-        frames.iter().filter(|(_, frame)| announce::parse_claim(frame).is_some_and(|(ip, _)| ip == address));
+        frames.iter().filter(|(_, frame)| frames::parse_claim(frame).is_some_and(|(ip, _)| ip == address));
     let (all, one): (Vec<_>, Vec<_>) = of.partition(|(_, frame)| frame[0] & 1 == 1);
     (all.len(), one.len())
 }
@@ -182,7 +182,7 @@ fn another_host_that_answers_is_seen_and_spoken_against() {
         // one burst.
         let enough = |frames: &[(Instant, Vec<u8>)]| {
             let of =
-                frames.iter().filter(|(_, f)| announce::parse_claim(f).is_some_and(|(ip, _)| ip == address));
+                frames.iter().filter(|(_, f)| frames::parse_claim(f).is_some_and(|(ip, _)| ip == address));
             of.filter(|(_, f)| f[0] & 1 == 1).count() > 5
         };
         tap.take_until(TIMEOUT, enough).unwrap();
@@ -210,7 +210,7 @@ fn flip_announce_and_sigusr1_are_seen_on_the_wire() {
     let spoken = |address| {
         let enough = |frames: &[(Instant, Vec<u8>)]| {
             let of =
-                frames.iter().filter(|(_, f)| announce::parse_claim(f).is_some_and(|(ip, _)| ip == address));
+                frames.iter().filter(|(_, f)| frames::parse_claim(f).is_some_and(|(ip, _)| ip == address));
             of.count() >= 4
         };
         tap.take_until(TIMEOUT, enough).unwrap()
@@ -221,8 +221,8 @@ fn flip_announce_and_sigusr1_are_seen_on_the_wire() {
     assert_eq!(String::from_utf8_lossy(&done.stdout).trim(), format!("h0 is announcing {text} again"));
     let frames = spoken(vip(0));
     // Both forms of the announcement, byte by byte.
-    let mac = frames.iter().find_map(|(_, frame)| announce::parse_claim(frame)).unwrap().1;
-    for wanted in announce::announcement(vip(0), mac, false) {
+    let mac = frames.iter().find_map(|(_, frame)| frames::parse_claim(frame)).unwrap().1;
+    for wanted in frames::announcement(vip(0), mac, false) {
         assert!(frames.iter().any(|(_, frame)| frame[..42] == wanted), "{wanted:02x?}");
     }
     // A server that does not hold the address names its holder.

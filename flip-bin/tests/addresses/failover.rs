@@ -9,7 +9,7 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use flip_core::event::ItemState;
-use flip_core::outages::{Outage, OutageReport};
+use flip_core::internal::outages::{Outage, OutageReport};
 use flip_core::status::{ItemStatus, MemberState, Status};
 use flip_tests::cluster::{Cluster, ClusterSpec};
 use flip_tests::lab::{Lab, Who, vip};

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use flip_core::config::IsolationPolicy;
-use flip_systems::ip::announce;
+use flip_systems::internal::frames;
 use flip_tests::cluster::{Cluster, ClusterSpec};
 use flip_tests::lab::Who;
 use flip_tests::vip_bench::{address, start};
@@ -73,7 +73,7 @@ fn a_member_that_comes_back_raises_no_storm() {
     cluster.wait_healthy(TIMEOUT).unwrap();
     let tap = cluster.lab().tap(Who::Client).unwrap();
     let is_vip = |frame: &[u8]| {
-        let told = announce::parse_claim(frame).map(|(ip, _)| ip);
+        let told = frames::parse_claim(frame).map(|(ip, _)| ip);
         told.filter(|ip| (0..COUNT).any(|k| *ip == IpAddr::from(address(k))))
     };
     // Both forms of each address twice, and then nothing for two seconds: the announcements of the

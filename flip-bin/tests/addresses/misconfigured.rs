@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use flip_core::status::Status;
-use flip_systems::ip::announce;
+use flip_systems::internal::frames;
 use flip_tests::cluster::{Cluster, ClusterSpec};
 use flip_tests::lab::{Who, host_ip6, vip};
 use flip_tests::probe::wait_held;
@@ -54,7 +54,7 @@ fn the_holder_has_the_last_word_against_a_former_one_that_hears_nothing() {
     let tap = cluster.lab().tap(Who::Client).unwrap();
     cluster.process(0).unwrap().signal(Signal::USR1).unwrap();
     tap.take_until(TIMEOUT, |frames| {
-        let claims = frames.iter().filter_map(|(_, frame)| announce::parse_claim(frame));
+        let claims = frames.iter().filter_map(|(_, frame)| frames::parse_claim(frame));
         let senders: Vec<_> = claims.filter(|(ip, _)| *ip == vip(0)).map(|(_, mac)| mac).collect();
         senders.first() != senders.last()
     })

@@ -3,7 +3,7 @@
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use flip_core::outages::FullOutageReport;
+use flip_core::internal::outages::FullOutageReport;
 use flip_tests::cluster::{Cluster, ClusterSpec, name};
 use flip_tests::keepalived::{Keepalived, Spec};
 use flip_tests::lab::vip;

@@ -7,7 +7,7 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use flip_core::event::ItemState;
-use flip_core::link::LinkCompatState;
+use flip_core::internal::link_compat::LinkCompatState;
 use flip_core::status::{CheckHealth, Status};
 use flip_tests::cluster::{Cluster, ClusterSpec};
 use flip_tests::lab::{Lab, Process, Who, host_ip, vip};

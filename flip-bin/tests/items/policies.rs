@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use flip_core::config::IsolationPolicy;
 use flip_core::status::MemberState;
-use flip_systems::ip::announce;
+use flip_systems::internal::frames;
 use flip_tests::cluster::{Cluster, ClusterSpec, name};
 use flip_tests::lab::{Who, host_ip, vip};
 use flip_tests::matrix::{Fault, LATENESS, Run, Settings, run_all};
@@ -239,7 +239,7 @@ fn two_servers_without_a_witness_both_hold_it_until_they_meet_again() {
     let winner = host_ip(Who::Host(*after.first().unwrap())).octets()[3];
     let announced = |(at, frame): &(Instant, Vec<u8>)| {
         let to_all = frame[0] & 1 == 1 && frame[11] == winner;
-        at > released && to_all && announce::parse_claim(frame).is_some_and(|(ip, _)| ip == vip(0))
+        at > released && to_all && frames::parse_claim(frame).is_some_and(|(ip, _)| ip == vip(0))
     };
     tap.take_until(TIMEOUT, |frames| frames.iter().any(announced)).unwrap();
     let winner = name(*after.first().unwrap());

@@ -17,7 +17,7 @@ use std::time::Duration;
 use flip_core::config::IsolationPolicy;
 use flip_core::event::ItemState;
 use flip_core::status::Status;
-use flip_systems::clock;
+use flip_systems::internal::clock;
 use flip_tests::cluster::{Cluster, ClusterSpec, name};
 use flip_tests::lab::{Process, Who, host_ip, vip};
 use flip_tests::until::until;

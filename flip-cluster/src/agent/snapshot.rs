@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use flip_core::Node;
 use flip_core::id::ItemRef;
 use flip_core::internal::item_owners;
-use flip_core::view::Liveness;
+use flip_core::internal::view::Liveness;
 
 use super::Agent;
 use crate::member::{MEMBER_FACT, Member, MemberState, Membership};

@@ -8,6 +8,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::base::codec;
 use crate::base::coverage::reached;
 use crate::base::event::{Event, Refusal};
 use crate::base::id::{ItemId, ItemRef};
@@ -28,7 +29,6 @@ use crate::node::voters::VoterAgreement;
 use crate::rules::loss::PingPurpose;
 use crate::rules::swim::SwimOutput;
 use crate::rules::view::AliveOutcome;
-use crate::wire::codec;
 use crate::wire::join::JOIN_MAGIC;
 use crate::wire::message::{self, FullState, MemberId, MemberSnapshot, Message, decode_all};
 use crate::wire::voters::{MESSAGE_KIND, PART_KIND};

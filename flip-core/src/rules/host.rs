@@ -1,7 +1,7 @@
 //! Checks of a host's network configuration against the items that it may hold. They are pure
 //! functions.
 //!
-//! A program reads the [`HostNetwork`] (`flip_systems::host`) and shows the [`findings`], as
+//! A program reads the [`HostNetwork`] (`flip_systems::internal::host`) and shows the [`findings`], as
 //! `flip check`, the daemon's log and `flip status` do.
 
 use std::collections::BTreeSet;

@@ -16,11 +16,11 @@ use std::time::Duration;
 use foca::{Foca, Member, NoCustomBroadcast, Notification, Runtime, State, Timer};
 use rand::rngs::StdRng;
 
+use crate::base::codec::{SwimCodec, VerdictGate};
 use crate::base::id::Peer;
 use crate::base::limits;
 use crate::base::time::Time;
 use crate::config::Timing;
-use crate::wire::codec::{SwimCodec, VerdictGate};
 use crate::wire::seal::OVERHEAD;
 
 impl foca::Identity for Peer {
@@ -308,7 +308,7 @@ mod tests {
     struct Ungated(SwimCodec);
 
     impl foca::Codec<Peer> for Ungated {
-        type Error = crate::wire::codec::DecodeError;
+        type Error = crate::base::codec::DecodeError;
         fn encode_header(
             &mut self,
             header: &foca::Header<Peer>,

@@ -11,12 +11,12 @@ use std::sync::Arc;
 
 use foca::Codec as _;
 
-use super::codec::{self, SwimCodec, VerdictGate};
 use super::fragments::{Fragment, FragmentRequest};
 use super::join;
 use super::message::*;
 use super::ring::KeyRing;
 use super::seal::{OVERHEAD, PacketSealer, WIRE_VERSION};
+use crate::base::codec::{self, SwimCodec, VerdictGate};
 use crate::base::id::{Peer, ShortId};
 use crate::base::limits;
 use crate::catalog::{CatalogDigest, CatalogKey, CatalogRecord, LamportStamp};

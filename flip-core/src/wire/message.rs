@@ -6,10 +6,10 @@ use std::net::SocketAddr;
 
 use bincode::{Decode, Encode};
 
-use super::codec::{self, DecodeError};
 use super::fragments::{Fragment, FragmentRequest};
 use super::ring::RingStamp;
 pub use crate::aliases::wire_message::*;
+use crate::base::codec::{self, DecodeError};
 use crate::base::event::ItemState;
 use crate::base::limits;
 use crate::catalog::{Catalog, CatalogDigest, CatalogEntry, CatalogKey};

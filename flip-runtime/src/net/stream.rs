@@ -20,8 +20,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use flip_core::internal::limits::{self, MAX_FRAME_LEN};
 use flip_core::io::StreamFault;
-use flip_core::limits::{self, MAX_FRAME_LEN};
 use flip_core::wire::filter::HeaderFilter;
 use flip_core::wire::seal::HEADER_LEN;
 use socket2::Type;

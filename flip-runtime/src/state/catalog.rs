@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use super::StoreCallback;
 use flip_core::catalog::{Catalog, disk};
-use flip_core::stored::{CorruptFile, StoredFlags};
+use flip_core::internal::stored::{CorruptFile, StoredFlags};
 
 use super::disk::{replace_file, spawn_writer};
 use super::{Context, StateDir, voters};

@@ -4,7 +4,7 @@
 use std::io;
 use std::path::Path;
 
-use flip_core::stored::{MAX_FLAGS_FILE_LEN, StoredFlags};
+use flip_core::internal::stored::{MAX_FLAGS_FILE_LEN, StoredFlags};
 
 use super::StateDir;
 use super::disk::replace_file;

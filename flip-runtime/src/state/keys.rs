@@ -1,6 +1,6 @@
 //! The key ring on disk: a file that only its owner may read.
 
-use flip_core::stored::{MAX_FILE_LEN, StoredKeys};
+use flip_core::internal::stored::{MAX_FILE_LEN, StoredKeys};
 use std::io;
 
 use super::{Context, StateDir};

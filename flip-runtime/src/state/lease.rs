@@ -3,7 +3,7 @@
 use std::io;
 use std::time::Duration;
 
-use flip_core::limits;
+use flip_core::internal::limits;
 
 use super::{Context, StateDir};
 

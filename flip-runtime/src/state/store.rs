@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use flip_core::config::Config;
 use flip_core::event::Event;
+use flip_core::internal::limits::MAX_JOIN_REQUEST_LEN;
 use flip_core::internal::{StateWrite, StoredMembership, StoredNodeState};
-use flip_core::limits::MAX_JOIN_REQUEST_LEN;
 use flip_core::{Node, Time};
 
 use super::addresses::AddressCache;

@@ -5,7 +5,7 @@
 
 use std::io;
 
-use flip_core::stored::StoredVoterState;
+use flip_core::internal::stored::StoredVoterState;
 
 use super::{Context, GENERATION_FILES, StateDir};
 
@@ -58,7 +58,7 @@ mod tests {
 
         for name in GENERATION_FILES {
             let marked = state.read(name, 64).unwrap().unwrap();
-            assert_eq!(flip_core::stored::generation(&marked), Ok(2), "as older releases read it");
+            assert_eq!(flip_core::internal::stored::generation(&marked), Ok(2), "as older releases read it");
             state.write(name, b"3\n").unwrap();
         }
         assert_eq!(start(4), StoredVoterState::OlderRelease);

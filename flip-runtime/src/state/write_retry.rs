@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::clock;
 use flip_core::Time;
 use flip_core::config::{Config, IsolationPolicy};
-use flip_core::stored::StoredKeys;
+use flip_core::internal::stored::StoredKeys;
 
 use super::StateDir;
 

@@ -14,9 +14,9 @@ use std::time::Duration;
 
 use flip_core::config::Config;
 use flip_core::event::{AbstainReason, CaseCause, Event, ItemState, Reason, Refusal};
+use flip_core::internal::counters::{RTT_BUCKETS_US, RttHistogram};
 use flip_core::record::{EventLevel, Record};
 use flip_core::status::{ExposureCause, MemberState};
-use flip_core::tally::{RTT_BUCKETS_US, RttHistogram};
 use flip_core::{HookAction, Node, Time};
 use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet, text};
 use prometheus_client::metrics::MetricType;

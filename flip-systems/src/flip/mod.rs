@@ -41,9 +41,9 @@ use flip_core::config::{
     is_routable,
 };
 use flip_core::event::Event;
+use flip_core::internal::stored::{StoredFlags, StoredKeys, StoredVoterState};
 use flip_core::record::Record;
 use flip_core::status::Status;
-use flip_core::stored::{StoredFlags, StoredKeys, StoredVoterState};
 use flip_core::{Node, Time};
 use flip_runtime::environment::HostSockets;
 use flip_runtime::internal::RestoredNode;

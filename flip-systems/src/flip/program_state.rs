@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use flip_core::catalog::{Catalog, LocalSettings};
 use flip_core::config::Config;
+use flip_core::internal::stored::{StoredFlags, StoredKeys, StoredVoterState};
 use flip_core::internal::{HostSetup, NodeSetup, Protocol};
-use flip_core::stored::{StoredFlags, StoredKeys, StoredVoterState};
 
 use super::Error;
 use crate::linux::clock;

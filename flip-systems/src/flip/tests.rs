@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use flip_core::config::{ConfigOverrides, ConfigSource};
 use flip_core::event::Event;
-use flip_core::stored::StoredKeys;
+use flip_core::internal::stored::StoredKeys;
 use flip_lab::local::free_port;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::timeout;
@@ -224,9 +224,9 @@ impl crate::system::Handler for EchoHandler {
     fn open(
         &self,
         systems: &[crate::system::SystemAssignment<'_>],
-        _: &Arc<crate::Drift>,
+        _: &Arc<crate::system::Drift>,
         bus: &Arc<crate::system::bus::Bus>,
-    ) -> Result<crate::system::OpenedSystems, crate::OpenError> {
+    ) -> Result<crate::system::OpenedSystems, crate::system::OpenError> {
         self.bus.send(Arc::clone(bus)).unwrap();
         let one = || Arc::new(EchoSystem { bus: Arc::clone(bus), received: self.received.clone() }) as _;
         Ok(crate::system::OpenedSystems {

@@ -50,8 +50,9 @@ use std::io;
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
+use flip_core::Lifetime;
 use flip_core::event::Reason;
-use flip_core::{Lifetime, lease};
+use flip_core::internal::lease;
 use rustix::thread::CapabilitySet;
 use socket2::{Domain, Socket, Type};
 use tokio::sync::Notify;

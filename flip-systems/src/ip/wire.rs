@@ -3,7 +3,7 @@
 
 use std::net::IpAddr;
 
-use flip_core::limits;
+use flip_core::internal::limits;
 
 use crate::linux::interfaces::octets;
 

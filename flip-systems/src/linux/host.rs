@@ -1,10 +1,10 @@
-//! Reads the data that [`flip_core::host`] checks: the interfaces of this host, their addresses,
+//! Reads the data that [`flip_core::internal::host`] checks: the interfaces of this host, their addresses,
 //! and their ARP and IPv6 sysctls.
 
 use std::io;
 
 use flip_core::config::Config;
-use flip_core::host::{self, DadState, HostFinding, HostNetwork, Nic, NicAddress, ReadOnlySysctls};
+use flip_core::internal::host::{self, DadState, HostFinding, HostNetwork, Nic, NicAddress, ReadOnlySysctls};
 use netlink_packet_route::address::{AddressFlags, AddressMessage};
 use rustix::fs::{StatVfsMountFlags, statvfs};
 

@@ -30,8 +30,8 @@ use std::time::Duration;
 
 use flip_core::Time;
 use flip_core::id::ItemId;
-use flip_core::lease::{Deadline, LeaseStatus};
-use flip_core::limits::MAX_LEASE_TTL;
+use flip_core::internal::lease::{Deadline, LeaseStatus};
+use flip_core::internal::limits::MAX_LEASE_TTL;
 use tokio::sync::watch;
 use tokio::time::timeout;
 

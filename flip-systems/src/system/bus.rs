@@ -14,8 +14,9 @@ use std::collections::VecDeque;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, Weak};
 
+use flip_core::AddressResponder;
 use flip_core::id::ItemRef;
-use flip_core::{AddressResponder, limits};
+use flip_core::internal::limits;
 use tokio::sync::Notify;
 
 pub use crate::aliases::system_bus::*;

@@ -12,7 +12,7 @@ use flip_core::config::checks::{CheckEndpoint, CheckTls, HttpCheck};
 use flip_core::config::{Check, CheckKind, Config, Server, System};
 use flip_core::id::{CheckRef, ShortId};
 use flip_core::io::CheckCall;
-use flip_systems::{Checks, Scripts};
+use flip_systems::check::{Checks, Scripts};
 use http_body_util::Full;
 use hyper::body::Bytes;
 use hyper::server::conn::http1;

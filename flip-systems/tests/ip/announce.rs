@@ -4,9 +4,11 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use flip_systems::interfaces::Mac;
-use flip_systems::ip::announce;
-use flip_systems::{BusMessage, Systems, interfaces, topic};
+use flip_systems::internal::Systems;
+use flip_systems::internal::frames;
+use flip_systems::internal::interfaces::Mac;
+use flip_systems::internal::interfaces::interfaces;
+use flip_systems::system::bus::{BusMessage, topic};
 use serde_json::{Value, json};
 use tokio::time::{Instant as TokioInstant, timeout, timeout_at};
 
@@ -71,7 +73,7 @@ fn is_to_one(frame: &[u8]) -> bool {
 
 /// Returns whether a frame claims an address: ARP from it, or an advertisement of it.
 fn speaks_for(frame: &[u8], address: IpAddr) -> bool {
-    announce::parse_claim(frame).is_some_and(|(ip, _)| ip == address)
+    frames::parse_claim(frame).is_some_and(|(ip, _)| ip == address)
 }
 
 #[test]
@@ -96,7 +98,7 @@ fn neighbours_in_its_subnet_are_told_each() {
         }
         let me = my_mac();
         let tell = |vip: &str, to: &str, last| {
-            announce::unicast_announcement(addr(vip), me, false, addr(to), mac(last))
+            frames::unicast_announcement(addr(vip), me, false, addr(to), mac(last))
         };
         let mut wanted = tell(V4, "10.9.0.99", 0x99);
         assert_eq!(wanted.len(), 2, "as a request and as a reply");
@@ -139,10 +141,10 @@ fn the_hosts_of_a_network_are_asked_and_so_told() {
         let systems = systems(&[V4], json!({"notify": ["10.9.0.96/30", "10.7.0.0/24", "arp-cache"]}));
         alive(&systems, 0).await.unwrap();
         let me = my_mac();
-        let mut wanted = announce::unicast_announcement(addr(V4), me, false, addr("10.9.0.97"), mac(0x97));
+        let mut wanted = frames::unicast_announcement(addr(V4), me, false, addr("10.9.0.97"), mac(0x97));
         for host in [96, 98, 99] {
             let host = addr(&format!("10.9.0.{host}"));
-            wanted.push(announce::resolve_request(host, addr(V4), me).unwrap());
+            wanted.push(frames::resolve_request(host, addr(V4), me).unwrap());
         }
         let others = seen(&mut wire, &wanted).await;
         let outside = others.iter().filter(|frame| frame.get(38..41) == Some(&[10, 7, 0])).count();
@@ -280,7 +282,7 @@ fn neighbours_that_another_server_knows_are_told() {
         systems.heard(1, topic::NEIGHBOURS, b"\xffanother version");
         systems.heard(1, topic::NEIGHBOURS, &data);
         alive(&systems, 0).await.unwrap();
-        let wanted = announce::unicast_announcement(addr(V4), my_mac(), false, addr("10.9.0.99"), mac(0x99));
+        let wanted = frames::unicast_announcement(addr(V4), my_mac(), false, addr("10.9.0.99"), mac(0x99));
         seen(&mut wire, &wanted).await;
     });
 }

@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::channel;
 use std::time::{Duration, Instant};
 
-use flip_systems::interfaces::Mac;
-use flip_systems::ip::announce;
+use flip_systems::internal::frames;
+use flip_systems::internal::interfaces::Mac;
 
 use crate::support::net::hosts::*;
 use crate::support::net::*;
@@ -88,7 +88,7 @@ fn who_asks_at_the_same_time_is_heard_behind_a_switch_that_follows_mld() {
             let mac = Mac([2, 0, 0x5e, 0, 0, 0x53]);
             let nobody = IpAddr::V6(Ipv6Addr::UNSPECIFIED);
             let frames =
-                [V6, NOBODYS].map(|ip| announce::resolve_request(ip.parse().unwrap(), nobody, mac).unwrap());
+                [V6, NOBODYS].map(|ip| frames::resolve_request(ip.parse().unwrap(), nobody, mac).unwrap());
             std::thread::spawn(move || {
                 while !end.load(Ordering::Relaxed) {
                     for frame in &frames {

@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 
 use flip_core::config::IsolationPolicy;
 use flip_core::{HookAction, HookCall, Lifetime};
-use flip_systems::{Systems, clock};
+use flip_systems::internal::Systems;
+use flip_systems::internal::clock;
 
 use crate::support::net::hosts::lan;
 use crate::support::net::*;

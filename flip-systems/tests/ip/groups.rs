@@ -1,7 +1,8 @@
 //! Items with several addresses, and automatically chosen interfaces, with the real kernel.
 
 use flip_core::{HookAction, Lifetime, RefreshCall};
-use flip_systems::{Leftover, Systems};
+use flip_systems::internal::Systems;
+use flip_systems::system::Leftover;
 
 use crate::support::net::*;
 

@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use flip_core::config::{Config, IpItem, Ipv4Scope};
-use flip_systems::Systems;
+use flip_systems::internal::Systems;
 use tokio::time::timeout;
 
 use crate::support::net::hosts::*;
@@ -579,7 +579,7 @@ fn a_firewall_that_shuts_out_a_link_of_flip_is_found() {
             std::fs::write(&file, &text).unwrap();
             let output = Command::new("nft").arg("-f").arg(file.path()).output().unwrap();
             assert!(output.status.success(), "{text}{}", String::from_utf8_lossy(&output.stderr));
-            let all = flip_systems::host::findings(&config).into_iter();
+            let all = flip_systems::internal::host::findings(&config).into_iter();
             all.filter(|found| found.text.contains("firewall")).count()
         };
         for (rule, policy, expected) in [

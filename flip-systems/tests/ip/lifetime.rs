@@ -4,7 +4,9 @@
 use std::time::{Duration, Instant};
 
 use flip_core::{HookAction, HookCall, Lifetime, RefreshCall, Time};
-use flip_systems::{SystemReport, Systems, clock};
+use flip_systems::internal::Systems;
+use flip_systems::internal::clock;
+use flip_systems::system::SystemReport;
 use tokio::time::{sleep, timeout};
 
 use crate::support::net::*;

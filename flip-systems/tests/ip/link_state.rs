@@ -5,7 +5,8 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use flip_core::id::ItemRef;
-use flip_systems::{SystemReport, Systems};
+use flip_systems::internal::Systems;
+use flip_systems::system::SystemReport;
 use tokio::time::timeout;
 
 use crate::support::net::{V4, V6, Wire, alive, bound, cable, config, down, here, in_namespace, ip, item};

@@ -6,7 +6,8 @@ use std::net::IpAddr;
 
 use flip_core::config::{Config, Interface, IpItem, Item, System};
 use flip_core::id::ItemId;
-use flip_systems::{Registry, Systems};
+use flip_systems::Registry;
+use flip_systems::internal::Systems;
 use serde_json::Value;
 use socket2::{Domain, Protocol, Socket, Type};
 

@@ -10,7 +10,8 @@ use flip_core::plan::WhatIf;
 use flip_core::record::Record;
 use flip_lab::local::free_port;
 use flip_systems::flip::{CommandError, HistoryEntry, HistoryReader};
-use flip_systems::{Flip, Handle, Memory, Registry};
+use flip_systems::system::memory::Memory;
+use flip_systems::{Flip, Handle, Registry};
 use tokio::time::timeout;
 
 /// Longer than any step here takes on a busy machine.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use flip_systems::clock;
+use flip_systems::internal::clock;
 use rustix::process::Signal;
 
 use super::fleet::{Fleet, Peer};

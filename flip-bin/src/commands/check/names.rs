@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use flip_core::config::{Config, ResolvedHosts, SeedAddress, is_routable};
 use flip_core::hint::join_names;
-use flip_systems::lookup::resolve_host;
-use flip_systems::udp::is_local_address;
+use flip_systems::internal::lookup::resolve_host;
+use flip_systems::internal::udp::is_local_address;
 use tokio::time::{Instant, timeout_at};
 
 use super::HostProblem;

@@ -12,7 +12,7 @@ use std::time::Duration;
 use flip_core::plan::{Plan, WhatIf};
 use flip_core::status::Status;
 use flip_core::why::ItemExplanation;
-use flip_systems::clock;
+use flip_systems::internal::clock;
 use hyper::Method;
 use serde_json::{Value, json};
 

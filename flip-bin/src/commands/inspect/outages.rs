@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
-use flip_core::outages::{EvidenceGap, FullOutageReport, Outage, OutageDurations};
+use flip_core::internal::outages::{EvidenceGap, FullOutageReport, Outage, OutageDurations};
 
 use super::events::format_utc;
 use crate::commands::status::table::{TableCell, header_row, plain_row, write_table};
@@ -104,7 +104,7 @@ fn describe_times(times: OutageDurations) -> String {
 
 #[cfg(test)]
 mod tests {
-    use flip_core::outages::OutageReport;
+    use flip_core::internal::outages::OutageReport;
 
     use super::*;
 

@@ -8,7 +8,7 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 
 use flip_core::config::StartStopCommands;
-use flip_core::lease::{Deadline, LeaseStatus};
+use flip_core::internal::lease::{Deadline, LeaseStatus};
 use serde_json::Value;
 
 use crate::shared::api::{ErrorBody, MAX_RUN_BODY_BYTES, RUN_EXITED_BODY, RunDeadline, RunQuery};

@@ -14,7 +14,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use flip_core::Time;
 use flip_core::config::StartStopCommands;
-use flip_systems::clock;
+use flip_systems::internal::clock;
 pub use flip_systems::run::first::STOP_RETRY_DELAY;
 use flip_systems::run::first::{UndoLog, UndoOutcome};
 use flip_systems::run::supervisor::{Containment, ProcessTree};

@@ -21,12 +21,12 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
 use flip_core::Time;
-use flip_core::lease::{Deadline, KillSchedule, LeaseStatus};
+use flip_core::internal::lease::{Deadline, KillSchedule, LeaseStatus};
+use flip_systems::internal::{clock, privileges};
 use flip_systems::run::egress_fence::EgressFence;
 use flip_systems::run::supervisor::{
     self, CommandExit, CommandSpec, Containment, KillTimer, ProcessTree, ReceivedSignal, SignalFd,
 };
-use flip_systems::{clock, privileges};
 
 use crate::cli::{RunArgs, StateArgs};
 use crate::client::ApiClient;

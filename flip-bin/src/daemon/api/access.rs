@@ -16,7 +16,7 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD as BASE64;
 use flip_core::config::{AdminConfig, AdminTls};
 use flip_core::hint::shell_path;
-use flip_systems::tls::describe_pem_error;
+use flip_systems::internal::tls::describe_pem_error;
 use rustls::pki_types::PrivateKeyDer;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::server::WebPkiClientVerifier;

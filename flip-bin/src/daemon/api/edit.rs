@@ -10,8 +10,8 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use flip_core::Command;
 use flip_core::catalog::{Edit, Listing};
-use flip_core::limits::MAX_EDITS_PER_COMMAND;
-use flip_systems::privileges::why_unreadable;
+use flip_core::internal::limits::MAX_EDITS_PER_COMMAND;
+use flip_systems::internal::privileges::why_unreadable;
 use serde::Deserialize;
 use serde_json::Value;
 use utoipa::ToSchema;
@@ -94,7 +94,7 @@ fn missing_interfaces(edits: &[Edit], me: &str) -> String {
         return String::new();
     }
     // Without a list, there is nothing to warn about.
-    let Ok(host) = flip_systems::host::read() else { return String::new() };
+    let Ok(host) = flip_systems::internal::host::read() else { return String::new() };
     let missing: Vec<_> = named.into_iter().filter(|name| host.nic(name).is_none()).collect();
     if missing.is_empty() {
         return String::new();

@@ -5,11 +5,11 @@ use axum::extract::State;
 
 use axum::http::header::CONTENT_TYPE;
 use axum::response::IntoResponse;
-use flip_core::outages::FullOutageReport;
+use flip_core::internal::outages::FullOutageReport;
 use flip_core::plan::{Plan, WhatIf};
 use flip_core::why::{ItemExplanation, ItemMoveSummary};
-use flip_systems::clock;
 use flip_systems::flip::CommandError;
+use flip_systems::internal::clock;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 

@@ -241,7 +241,7 @@ fn check_host<'h>(headers: &'h HeaderMap, access: &AccessControl) -> Result<&'h 
         return Err(refuse("expected exactly one Host header with the name of this server".to_owned()));
     };
     let name = authority.host().trim_start_matches('[').trim_end_matches(']').to_ascii_lowercase();
-    let own = flip_systems::files::host_name().to_ascii_lowercase();
+    let own = flip_systems::flip::files::host_name().to_ascii_lowercase();
     let is_own = name == own || own.split('.').next() == Some(&name);
     if name.parse::<IpAddr>().is_ok() || name == "localhost" || is_own || access.admin.hosts.contains(&name) {
         return Ok(host);

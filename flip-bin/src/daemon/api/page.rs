@@ -21,7 +21,7 @@ const NONCE_PLACEHOLDER: &str = "{{nonce}}";
 )]
 pub async fn page() -> ApiResult {
     let mut random = [0; 16];
-    flip_systems::entropy(&mut random).map_err(|_| ApiError::shutting_down())?;
+    flip_runtime::os::entropy(&mut random).map_err(|_| ApiError::shutting_down())?;
     let nonce = to_hex(&random);
     let mut response = Html(PAGE.replace(NONCE_PLACEHOLDER, &nonce)).into_response();
     // The page shows names from configs. Should it ever treat one as markup, this policy prevents

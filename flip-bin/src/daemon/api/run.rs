@@ -29,8 +29,8 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::{Extension, extract::Request};
 use flip_core::Time;
-use flip_core::lease::LeaseStatus;
-use flip_systems::clock;
+use flip_core::internal::lease::LeaseStatus;
+use flip_systems::internal::clock;
 use flip_systems::run::{CommandHandle, CommandRegistration, PrerequisiteProgress};
 use http_body_util::BodyExt as _;
 

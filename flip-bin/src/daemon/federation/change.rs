@@ -10,12 +10,13 @@ use std::time::Duration;
 use flip_core::Command;
 use flip_core::catalog::Edit;
 use flip_core::config::{Config, Server};
-use flip_core::federation::{AdditionAction, SiteAddition, SiteTransition};
 use flip_core::hint::shell_operand;
 use flip_core::internal::FailureKind;
+use flip_core::internal::federation::{AdditionAction, SiteAddition, SiteTransition};
 use flip_core::status::Status;
+use flip_systems::Handle;
 use flip_systems::flip::CommandError;
-use flip_systems::{Handle, clock};
+use flip_systems::internal::clock;
 use serde_json::{Map, Value, json};
 
 use super::global_items::HANDLERS;

@@ -27,10 +27,11 @@ use anyhow::Context;
 use flip_core::Command;
 use flip_core::catalog::Edit;
 use flip_core::config::{ClusterKey, Config, FederationConfig};
-use flip_core::federation::{ADDITION_TIMEOUT_MS, SiteMembership, SiteTransition};
+use flip_core::internal::federation::{ADDITION_TIMEOUT_MS, SiteMembership, SiteTransition};
 use flip_core::record::Record;
 use flip_core::status::{FederationStatus, SiteStatus};
-use flip_systems::{Handle, clock, join};
+use flip_systems::Handle;
+use flip_systems::internal::{clock, join};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -80,7 +81,7 @@ impl FederationRequest {
     pub fn new(method: &str, path: &str, body: String) -> Self {
         let mut id = [0; 8];
         // Without random bytes, a repeated request is carried out again.
-        let _ = flip_systems::entropy(&mut id);
+        let _ = flip_runtime::os::entropy(&mut id);
         Self { id: u64::from_be_bytes(id), read_only: false, ..Self::new_read_only(method, path, body) }
     }
 

@@ -9,10 +9,11 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use flip_core::catalog::{Catalog, Edit, disk};
-use flip_core::federation::SiteMembership;
-use flip_core::limits::MAX_CATALOG_ENTRY_LEN;
-use flip_core::stored::StoredVoterState;
-use flip_systems::{Handle, join};
+use flip_core::internal::federation::SiteMembership;
+use flip_core::internal::limits::MAX_CATALOG_ENTRY_LEN;
+use flip_core::internal::stored::StoredVoterState;
+use flip_systems::Handle;
+use flip_systems::internal::join;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 

@@ -9,7 +9,7 @@ use std::fs;
 use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
-use flip_core::outages::{HOST_ONLY_SUBJECT, ObservedSpan, SpanKind};
+use flip_core::internal::outages::{HOST_ONLY_SUBJECT, ObservedSpan, SpanKind};
 use serde::{Deserialize, Serialize};
 
 use super::writer::{FILE_NAME, LogWriter, LogWriterJob};
@@ -171,7 +171,7 @@ mod tests {
     #[test]
     fn an_item_released_before_a_clean_shutdown_keeps_its_own_end_time() {
         let dir = tempfile::tempdir().unwrap();
-        let now = flip_systems::clock::wall_millis();
+        let now = flip_systems::internal::clock::wall_millis();
         let mut log = OutageLog::open(dir.path(), now - 9_000, now - 5_000, move || now);
         for item in ["ip/released", "ip/kept"] {
             log.record(SpanKind::Has, item, true, now - 5_000);

@@ -25,15 +25,16 @@ use std::time::Duration;
 use flip_core::Time;
 use flip_core::config::{Config, Server, System, SystemKind};
 use flip_core::event::ItemState;
-use flip_core::outages::{
+use flip_core::internal::outages::{
     self, FullOutageReport, ObservedSpan, PeerObservation, ReachabilityChange, ReachabilityTracker,
     ServerSpans, SpanKind,
 };
 use flip_core::record::Record;
+use flip_systems::Handle;
 use flip_systems::flip::ProgramRequest;
-use flip_systems::interfaces::AddressWatch;
-use flip_systems::witness::Witness;
-use flip_systems::{Handle, clock, interfaces, join};
+use flip_systems::internal::interfaces::AddressWatch;
+use flip_systems::internal::witness::Witness;
+use flip_systems::internal::{clock, interfaces, join};
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpStream;
 use tokio::sync::Notify;

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use flip_core::catalog::Edit;
 use flip_core::config::{Config, EtcdPool, Item};
 use flip_core::status::Status;
-use flip_systems::etcd::PoolListing;
+use flip_systems::internal::etcd::PoolListing;
 use serde_json::json;
 
 use crate::shared::remaining::is_up;

@@ -26,7 +26,7 @@ use std::fs;
 use std::io;
 use std::time::Duration;
 
-use flip_core::host::MACVLAN_NAME_PREFIX;
+use flip_core::internal::host::MACVLAN_NAME_PREFIX;
 use flip_core::{Lifetime, Time};
 use ipnet::IpNet;
 use netlink_packet_route::address::AddressMessage;

@@ -29,8 +29,8 @@ use std::fs;
 use std::time::Duration;
 
 use flip_core::Time;
-use flip_core::host::MACVLAN_NAME_PREFIX;
 use flip_core::id::ItemId;
+use flip_core::internal::host::MACVLAN_NAME_PREFIX;
 use rustix::io::Errno;
 
 use super::PROTOCOL;
@@ -257,7 +257,7 @@ fn write_sysctl(family: &str, interface: &str, key: &str, value: i64) {
     match fs::write(&path, value.to_string()) {
         Ok(()) if interface.starts_with(MACVLAN_NAME_PREFIX) => {}
         Ok(()) => tracing::info!("changed {path} to {value} because an item has a virtual MAC"),
-        // Usual in a container. `flip_core::host` reports the consequences and the remedy.
+        // Usual in a container. `flip_core::internal::host` reports the consequences and the remedy.
         Err(error) if Errno::from_io_error(&error) == Some(Errno::ROFS) => {
             tracing::debug!(%error, "cannot set {path} to {value}");
         }

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use flip_core::Time;
 use flip_core::config::Interface;
-use flip_core::lan::{LanAddresses, LanProbe, LanProblems, LanWatch};
+use flip_core::internal::lan::{LanAddresses, LanProbe, LanProblems, LanWatch};
 use ipnet::IpNet;
 
 use super::announcer::is_link_local;

@@ -140,7 +140,7 @@ pub(crate) fn is_unicast_host(ip: IpAddr, mac: Mac) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use flip_core::limits;
+    use flip_core::internal::limits;
 
     use super::*;
 

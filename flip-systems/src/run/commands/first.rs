@@ -22,7 +22,7 @@ use flip_core::config::{Config, StartStopCommands};
 use flip_core::event::Reason;
 use flip_core::hint::shell_quote;
 use flip_core::id::{ItemId, ItemRef};
-use flip_core::lease::{Deadline, LeaseStatus, fenced_lifetime, lifetime};
+use flip_core::internal::lease::{Deadline, LeaseStatus, fenced_lifetime, lifetime};
 use flip_core::{HookAction, HookCall, Lifetime, Time};
 
 use tokio::time::timeout;

@@ -5,7 +5,7 @@ use std::sync::mpsc::{Sender, channel};
 use std::time::Duration;
 
 use flip_core::config::Config;
-use flip_systems::Systems;
+use flip_systems::internal::Systems;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
 use super::{alive, down, ip, ip_json};

@@ -11,7 +11,7 @@ use flip_core::config::{Config, Interface, IpItem, Item, Server, System};
 use flip_core::event::Reason;
 use flip_core::id::{ItemRef, ShortId};
 use flip_core::{HookAction, HookCall, Lifetime};
-use flip_systems::Systems;
+use flip_systems::internal::Systems;
 use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
 use serde_json::Value;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};

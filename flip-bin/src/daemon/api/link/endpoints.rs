@@ -3,7 +3,7 @@
 
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
-use flip_core::link::LinkCompatState;
+use flip_core::internal::link_compat::LinkCompatState;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use flip_core::config::checks::{CheckEndpoint, DEFAULT_CHECK_INTERVAL};
 use flip_core::config::{CheckKind, Config, Item};
-use flip_core::link::LinkCompatState;
+use flip_core::internal::link_compat::LinkCompatState;
 use flip_core::status::Status;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};

@@ -275,7 +275,7 @@ async fn add_to_this_server(
         return Ok((item, done));
     }
     let is_on_host = tokio::task::spawn_blocking(move || {
-        let interfaces = flip_systems::interfaces().unwrap_or_default();
+        let interfaces = flip_systems::internal::interfaces::interfaces().unwrap_or_default();
         interfaces.iter().flat_map(|interface| &interface.addresses).any(|net| net.addr() == address)
     });
     if ip::is_item_address(&config, address) || is_on_host.await.unwrap_or(false) {

@@ -26,7 +26,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use flip_core::{Time, limits};
+use flip_core::Time;
+use flip_core::internal::limits;
 
 use crate::ip::arp::frame_parser::AddressUse;
 use crate::linux::interfaces::Mac;

@@ -261,7 +261,7 @@ fn decode_entries<T>(message: &[u8], decode: fn(&mut &[u8]) -> Option<T>) -> Opt
 
 #[cfg(test)]
 mod tests {
-    use flip_core::limits;
+    use flip_core::internal::limits;
 
     use super::*;
 

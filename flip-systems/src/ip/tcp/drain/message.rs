@@ -140,7 +140,7 @@ pub(super) fn unpack(datagram: &[u8]) -> Vec<DrainMessage> {
 
 #[cfg(test)]
 mod tests {
-    use flip_core::limits;
+    use flip_core::internal::limits;
 
     use super::*;
 

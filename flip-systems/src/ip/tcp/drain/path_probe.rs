@@ -18,7 +18,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
 use flip_core::Time;
-use flip_core::limits::HANDOVER_TIMEOUT;
+use flip_core::internal::limits::HANDOVER_TIMEOUT;
 
 use super::forwarder::{EthernetDevice, ForwardingPath};
 use crate::ip::tcp::reset::packet::tickle;

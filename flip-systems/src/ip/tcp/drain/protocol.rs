@@ -44,7 +44,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use flip_core::Time;
-use flip_core::limits::HANDOVER_TIMEOUT;
+use flip_core::internal::limits::HANDOVER_TIMEOUT;
 
 use super::ConnectionsByAddress;
 use super::forwarder::{EthernetDevice, ForwardingPath};

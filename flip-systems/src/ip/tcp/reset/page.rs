@@ -12,7 +12,7 @@
 
 use std::net::IpAddr;
 
-use flip_core::limits;
+use flip_core::internal::limits;
 
 use crate::ip::wire::{take, take_ip};
 use crate::linux::interfaces::octets;

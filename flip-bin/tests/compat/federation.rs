@@ -68,9 +68,11 @@ fn move_to(sites: &Sites, site: usize) {
 #[ignore = "scripts/dev/compat runs it"]
 fn sites_agree_on_their_voters_after_an_upgrade_and_can_go_back() {
     let released = released();
-    let item = json!({ "ip": format!("{}/24", vip(GLOBAL)), "global": true, "isolated": "drop" });
-    let mut sites = Sites::start(&released, &[item], &json!({})).unwrap();
+    let mut sites = Sites::start(&released, &[], &json!({})).unwrap();
     sites.join().unwrap();
+    let item = format!("{}/24", vip(GLOBAL));
+    sites.flip(0, &["item", "add", "--global", "ip", &item]).unwrap();
+    sites.flip(0, &["item", "set", "--global", "ip", &item, "isolated=drop"]).unwrap();
     sites.held(vip(GLOBAL), |held| held.len() == 1).unwrap();
     let holders = Holders::start(sites.lab()).unwrap();
 

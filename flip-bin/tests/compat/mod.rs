@@ -166,6 +166,8 @@ fn opens(release: &str) {
     let mut before: Value = serde_json::from_str(&read(release, "status.json")).unwrap();
     // The address of its site is not here.
     before.as_object_mut().unwrap().remove("federation");
+    // Which datagrams are refused depends on who starts first.
+    before["refused"] = json!({});
     let then: Status = serde_json::from_str(&read(release, "status.json")).unwrap();
     let now = std::cell::RefCell::new(None);
     let items = |status: &Status| -> BTreeSet<_> {

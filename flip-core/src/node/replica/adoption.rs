@@ -269,6 +269,14 @@ impl ReplicaManager {
         if base.cx.voters_hash != hash {
             base.gossip.send_digest_to_all(&mut base.cx, &base.members);
         }
+
+        // After `--force`, an edit may have its majority without any further acknowledgement.
+        if previous.set().zip(base.cx.voting.set()).is_some_and(|(old, new)| old.founding != new.founding) {
+            let pushes: Vec<_> = self.replica.iter().flat_map(|it| it.pushes.keys().copied()).collect();
+            for push in pushes {
+                self.check_push(base, push);
+            }
+        }
     }
 
     /// Merges the wanted config with the leftovers that are still needed, and continues with the

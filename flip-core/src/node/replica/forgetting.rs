@@ -43,11 +43,14 @@ impl ReplicaManager {
         }
     }
 
-    /// Returns whether this server's catalog says that `forget_after` has removed it.
+    /// Returns whether `forget_after` may have removed this server. Only its tombstone proves that an
+    /// operator has, and the others purge that after a while.
     pub(crate) fn is_forgotten(&self) -> bool {
-        let own =
-            self.replica.as_ref().and_then(|it| it.catalog.get(&CatalogKey::Server(it.local.id.clone())));
-        own.is_some_and(|record| record.value.is_none() && record.stamp.writer == AUTOMATIC_WRITER)
+        let Some(replica) = &self.replica else { return false };
+        match replica.catalog.get(&CatalogKey::Server(replica.local.id.clone())) {
+            Some(record) => record.value.is_none() && record.stamp.writer == AUTOMATIC_WRITER,
+            None => replica.local.joins && self.adoption.wanted.forget_after.is_some(),
+        }
     }
 
     /// Returns the entry with which this server joins again after its removal; none if it has to wait

@@ -117,11 +117,11 @@
 //! | a member dies, is paused or is cut off | its handlers are dropped, and its items move when their leases have run out: after 2 s, or 1 s with `Profile::Fast` |
 //! | a handler returns or panics by itself | it starts again a second later |
 //! | the program blocks its runtime | nothing moves, because flip has a thread of its own |
-//! | a voter leaves, or is dead for 30 s | another member gets its vote |
-//! | **two of the three voters die at once** | nobody holds a lease, and the others report `Change::Isolated`, until both are back under their ids, or one with its `state_dir`; else stop all members and start them again |
+//! | a voter leaves or dies | another member gets its vote within seconds |
+//! | **most voters die at once** | nobody holds a lease, and the others report `Change::Isolated`, until all are back under their ids, or a majority with its `state_dir`; else stop all members and start them again |
 //!
-//! Three members vote, however many there are. So it takes three members to survive a death, and two voters
-//! must not die within 30 s. Without `state_dir`, a cluster whose members all stop begins anew: it has
+//! Three members vote, and five from five members on. So three members survive one death at a time, and five
+//! survive two. The voters are spread over subnets. Without `state_dir`, a cluster whose members all stop begins anew: it has
 //! forgotten added items, and its tokens grow only if the wall clock has.
 //!
 //! ## Look at a running cluster

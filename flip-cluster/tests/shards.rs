@@ -170,6 +170,23 @@ async fn while_two_of_three_voters_are_dead_nobody_holds_a_lease() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn members_may_die_two_at_a_time_long_before_they_are_forgotten() {
+    let (net, judge) = (network(8), Judge::default());
+    let mut all = join_all((1..=9).map(|n| member(&net, n).forget_after(secs(3600)))).await;
+    judge.shards_on_all(&all, 18).await;
+    judge.until_even(18, 9).await;
+
+    // The last three vote alone, so they survive one more death.
+    for deaths in [2, 2, 2, 1] {
+        sleep(secs(10)).await;
+        all.drain(..deaths);
+
+        let is_served = || judge.served() == 18 && judge.loads().len() == all.len();
+        until(secs(5), "the others serve all shards", is_served).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_rolling_update_of_a_large_cluster_leaves_short_gaps() {
     let count = std::env::var("FLIP_MEMBERS").map_or(20, |count| count.parse().unwrap());
     let shards = std::env::var("FLIP_SHARDS").map_or(256, |count| count.parse().unwrap());

@@ -224,6 +224,8 @@ pub const HIGH_LOSS_THRESHOLD: f64 = 0.1;
 pub const PLANNED_STOP_PERIOD: Duration = Duration::from_secs(15 * 60);
 /// Servers that join are promoted to voters until there are this many: three tolerate one failure.
 pub const AUTO_VOTER_TARGET: usize = 3;
+/// A cluster of the library has this many voters if it has enough members: five tolerate two failures.
+pub(crate) const MAX_AUTO_VOTERS: usize = 5;
 /// Time for which a voter that accepted a voter set change accepts no other one.
 pub const PROPOSAL_TTL: Duration = Duration::from_secs(10);
 /// Number of edits in one command.

@@ -7,10 +7,11 @@ use crate::base::id::ShortId;
 use crate::base::time::Time;
 use crate::base::voter_set::VoterSet;
 use crate::catalog::{self, CatalogEntry, CatalogKey};
-use crate::config::Config;
+use crate::config::{Config, EMBEDDED, System};
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::{EditRequest, EditWaiter, ReplicaManager, RequestedChange};
 use crate::rules::voters::goal::VoterGoal;
+use crate::rules::voters::spread::Subnet;
 
 /// The part of a replica that only the agreement needs.
 #[derive(Default)]
@@ -61,7 +62,7 @@ impl ReplicaManager {
             if desired.unwrap_or_else(|| is_voter_of_file() || catalog.promises_vote(id) && !is_spare) {
                 goal.voters.insert(id.clone());
             } else if desired.is_none() && (is_listed || is_spare || is_spare_of_file()) {
-                goal.spares.insert(id.clone());
+                goal.spares.insert(id.clone(), Subnet::of(server.addr.ip()));
             }
         }
         if goal == VoterGoal::default() {
@@ -69,8 +70,15 @@ impl ReplicaManager {
             let present = self.replica.iter().flat_map(|it| &it.agreement.founding).flat_map(|it| &it.1);
             let present: Vec<_> = present.filter_map(|short| wanted.servers.with_short(*short)).collect();
             let servers = (0..wanted.servers.len()).filter(|at| present.is_empty() || present.contains(at));
-            goal.spares = servers.map(|at| wanted.servers[at].id.clone()).collect();
+            for server in servers.map(|at| &wanted.servers[at]) {
+                goal.spares.insert(server.id.clone(), Subnet::of(server.addr.ip()));
+            }
         }
+
+        // A daemon's config keeps its number of voters, also if programs join its cluster.
+        let is_embedded = |system: &System| system.config.contains_key(EMBEDDED);
+        let is_library = !wanted.systems.is_empty() && wanted.systems.iter().all(is_embedded);
+        goal.is_autoscaled = is_library && wanted.forget_after.is_some() && !file_lists_voters;
         Some(goal)
     }
 

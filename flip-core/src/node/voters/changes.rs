@@ -29,8 +29,11 @@ impl VoterAgreement {
             |name: &str| ready(name).filter(|_| set.involves(name) || presence(name) == Presence::Staying);
         let step = || {
             let goal = self.goal.as_ref()?;
-            let next =
-                goal.hand_over(&set.voters, presence, ready).or_else(|| goal.step(&set.voters, eligible));
+            let staying = |name: &str| ready(name).filter(|_| presence(name) == Presence::Staying);
+            let next = goal
+                .hand_over(&set.voters, presence, ready)
+                .or_else(|| goal.step(&set.voters, eligible))
+                .or_else(|| goal.improve(&set.voters, staying));
             next.filter(|_| self.has_support(base, replica))
         };
         // The same voters go on under a higher number if they have no tokens left (V10, V11).

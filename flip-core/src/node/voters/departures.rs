@@ -1,8 +1,8 @@
-//! What `forget_after` does: a voter that stops hands over its vote (rule V13), and members that stay
+//! What `forget_after` does: a spare takes the seat of a voter that stops or dies (rule V13), and members that stay
 //! away are removed (V14).
 //!
 //! ```text
-//!  voter ── stops, or is down for forget_after ──▶ a spare has its seat ── settled ──▶ non-voter
+//!  voter ── stops, or is declared down ──▶ a spare has its seat ── settled ──▶ non-voter
 //!  non-voter ── has left, or is down, for forget_after ──▶ removed ── returns ──▶ joins again
 //! ```
 //!
@@ -12,7 +12,7 @@
 use std::time::Duration;
 
 use super::{HANDOVER_TIMEOUT, POLL_INTERVAL, VoterAgreement};
-use crate::base::limits::AUTO_VOTER_TARGET;
+use crate::base::limits::MAX_AUTO_VOTERS;
 use crate::base::voter_set::{Voter, VoterSet, is_majority};
 use crate::config::Config;
 use crate::node::channel::ctx::NodeTimer;
@@ -62,9 +62,13 @@ impl VoterAgreement {
         let (me, stays) = (&base.cx.config.my().id, |name: &&str| presence(base, name) == Presence::Staying);
         let seated = set.voters.iter().map(|voter| voter.name.as_str());
         let mut asked: Vec<_> = seated.clone().filter(|_| is_leaving && self.was_voter).collect();
-        if set.involves(me) && !seated.clone().all(|name| stays(&name)) {
+        if set.involves(me) {
+            let spares = match seated.clone().all(|name| stays(&name)) {
+                true => goal.useful_spares(&set.voters),
+                false => goal.unseated(&set.voters).collect(),
+            };
             let is_unready = |name: &&str| self.ready_voter(base, replica, name).is_none();
-            asked.extend(goal.unseated(&set.voters).filter(stays).filter(is_unready).take(AUTO_VOTER_TARGET));
+            asked.extend(spares.into_iter().filter(stays).take(MAX_AUTO_VOTERS).filter(is_unready));
         }
         let is_first = seated.clone().find(stays) == Some(me);
         let asked: Vec<_> = asked.iter().filter_map(|name| base.cx.config.servers.with_id(name)).collect();

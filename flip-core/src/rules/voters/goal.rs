@@ -1,8 +1,9 @@
 //! The voters that the catalog asks for, and the next step towards them (rule V12). The safety of
 //! leases does not depend on anything here: a step takes effect only if the voters agree on it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
+use super::spread::Subnet;
 use crate::base::hash::finalize_u64;
 use crate::base::limits::AUTO_VOTER_TARGET;
 use crate::base::voter_set::{Voter, is_majority};
@@ -13,19 +14,21 @@ pub(crate) struct VoterGoal {
     /// These get a vote.
     pub(crate) voters: BTreeSet<String>,
     /// These keep their votes, and get one while there are fewer than three voters.
-    pub(crate) spares: BTreeSet<String>,
+    pub(crate) spares: BTreeMap<String, Subnet>,
+    /// True if the number of voters follows that of the members, between three and five.
+    pub(crate) is_autoscaled: bool,
 }
 
 impl VoterGoal {
     /// Returns whether a server may keep its vote.
     pub(crate) fn allows(&self, name: &str) -> bool {
-        self.voters.contains(name) || self.spares.contains(name)
+        self.voters.contains(name) || self.spares.contains_key(name)
     }
 
     pub(crate) fn hash(&self) -> u64 {
         let mut hasher = blake3::Hasher::new_derive_key("flip voter goal v1");
         hasher.update(&(self.voters.len() as u64).to_be_bytes());
-        for name in self.voters.iter().chain(&self.spares) {
+        for name in self.voters.iter().chain(self.spares.keys()) {
             hasher.update(name.as_bytes()).update(&[0]);
         }
         finalize_u64(&hasher)
@@ -34,9 +37,13 @@ impl VoterGoal {
     /// Returns the servers that should get a vote next, the best first.
     pub(crate) fn candidates(&self, current: &[Voter]) -> impl Iterator<Item = &str> {
         let has_room = current.iter().filter(|voter| self.allows(&voter.name)).count() < AUTO_VOTER_TARGET;
-        let spares = self.spares.iter().take_while(move |_| has_room);
-        let all = self.voters.iter().chain(spares).map(String::as_str);
-        all.filter(|name| current.iter().all(|voter| voter.name != *name))
+        let spares = if has_room { self.ranked_spares(current) } else { Vec::new() };
+        self.unseated_voters(current).chain(spares)
+    }
+
+    /// Returns the servers that must get a vote, and have none yet.
+    pub(super) fn unseated_voters(&self, current: &[Voter]) -> impl Iterator<Item = &str> {
+        self.voters.iter().map(String::as_str).filter(|name| current.iter().all(|voter| voter.name != *name))
     }
 
     /// Returns the voters after the next step, which adds, removes or swaps one. `ready` returns a
@@ -66,9 +73,16 @@ pub(crate) fn with_new_disks(current: &[Voter], ready: impl Fn(&str) -> Option<V
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
     use crate::base::voter_set::tests::{answers, voters};
+
+    /// Returns a goal whose servers are named by letters.
+    pub(in crate::rules::voters) fn goal(wanted: &str, spares: &str) -> VoterGoal {
+        let spares = voters(spares).into_iter().map(|spare| (spare.name, Subnet::of(spare.addr.ip())));
+        let voters = wanted.chars().map(String::from).collect();
+        VoterGoal { voters, spares: spares.collect(), is_autoscaled: false }
+    }
 
     fn ready(letters: &str) -> impl Fn(&str) -> Option<Voter> {
         move |name| Some(Voter { disk: Some(answers(letters)(name)?), ..voters(name).remove(0) })
@@ -93,9 +107,7 @@ mod tests {
             ("a", "b", "", "a", None),
         ];
         for (current, wanted, spares, up, next) in table {
-            let names = |letters: &str| letters.chars().map(String::from).collect();
-            let goal = VoterGoal { voters: names(wanted), spares: names(spares) };
-            let step = goal.step(&voters(current), ready(up));
+            let step = goal(wanted, spares).step(&voters(current), ready(up));
             assert_eq!(step, next.map(voters), "{current} to {wanted}+{spares} with {up}");
         }
     }

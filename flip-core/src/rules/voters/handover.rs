@@ -1,4 +1,4 @@
-//! Passes on the seats of voters that stop or stay down (rule V13). It applies only with `forget_after`.
+//! Passes on the seats of voters that stop or are down (rule V13). It applies only with `forget_after`.
 //!
 //! All such seats change in one step, so that a server that stops waits for one lease, however many
 //! stop with it. Leases do not depend on the size of a step (V4).
@@ -37,20 +37,31 @@ impl VoterGoal {
     ) -> Option<Vec<Voter>> {
         let stays = |name: &str| presence(name) == Presence::Staying;
         let staying = |voters: &[Voter]| voters.iter().filter(|voter| stays(&voter.name)).count();
-        let mut spares = self.unseated(current).filter(|name| stays(name)).filter_map(&ready);
         let mut next = current.to_vec();
         for (seat, voter) in current.iter().enumerate() {
             let is_vacant = match presence(&voter.name) {
-                Presence::Staying | Presence::Down => false,
+                Presence::Staying => false,
+                // One that the config names may be back soon, and would get a further seat then.
+                Presence::Down => !self.voters.contains(&voter.name),
                 // It gets its vote back when it returns, so each restart would add a voter.
                 Presence::Leaving if self.voters.contains(&voter.name) => staying(&next) < AUTO_VOTER_TARGET,
                 Presence::Leaving | Presence::Left | Presence::Dead => true,
             };
-            if is_vacant && let Some(spare) = spares.next() {
+            if !is_vacant {
+                continue;
+            }
+
+            // The subnet of a voter that is gone has room again.
+            let others: Vec<_> = next.iter().filter(|voter| stays(&voter.name)).cloned().collect();
+            if let Some(spare) = self.unseated(&others).filter(|name| stays(name)).find_map(&ready) {
                 next[seat] = spare;
             }
         }
-        // Failures alone never shrink the set.
+        if self.is_autoscaled {
+            self.shrink(&mut next, &presence);
+        }
+
+        // Failures alone leave at least three seats.
         let is_planned = next.iter().any(|voter| presence(&voter.name) == Presence::Leaving);
         if is_planned && majority(staying(&next)) < majority(next.len()) {
             next.retain(|voter| stays(&voter.name));
@@ -60,10 +71,28 @@ impl VoterGoal {
         (next != current && is_majority(&next, answer)).then_some(next)
     }
 
+    /// Gives up the seats above three that no spare has filled: at once if that lowers the quorum, or else
+    /// once their voters are dead.
+    fn shrink(&self, next: &mut Vec<Voter>, presence: impl Fn(&str) -> Presence) {
+        let is_gone = |voter: &Voter| presence(&voter.name) != Presence::Staying;
+        let remaining = next.iter().filter(|voter| !is_gone(voter)).count().max(AUTO_VOTER_TARGET);
+        let lowers_quorum = majority(remaining) < majority(next.len());
+
+        let may_go = |voter: &Voter| match presence(&voter.name) {
+            Presence::Staying => false,
+            Presence::Leaving | Presence::Down => lowers_quorum && !self.voters.contains(&voter.name),
+            Presence::Left | Presence::Dead => true,
+        };
+        while next.len() > AUTO_VOTER_TARGET
+            && let Some(seat) = next.iter().position(may_go)
+        {
+            next.remove(seat);
+        }
+    }
+
     /// Returns the servers that may vote and have no seat, the best first.
     pub(crate) fn unseated(&self, current: &[Voter]) -> impl Iterator<Item = &str> {
-        let all = self.voters.iter().chain(&self.spares).map(String::as_str);
-        all.filter(|name| current.iter().all(|voter| voter.name != *name))
+        self.unseated_voters(current).chain(self.ranked_spares(current))
     }
 }
 
@@ -71,6 +100,7 @@ impl VoterGoal {
 mod tests {
     use super::*;
     use crate::base::voter_set::tests::voters;
+    use crate::rules::voters::goal::tests::goal;
 
     #[test]
     fn seats_go_to_spares_and_only_a_planned_stop_gives_them_up() {
@@ -91,7 +121,9 @@ mod tests {
             ("ab", "", "", "l.", Some("b")),
             ("abcd", "", "", "l...", Some("bcd")),
             ("abcde", "", "", "l....", None),
-            ("abc", "d", "", "d...", None),
+            ("abc", "d", "", "d...", Some("dbc")),
+            ("abc", "d", "a", "d...", None),
+            ("abc", "", "", "d..", None),
             ("abc", "d", "", "D...", Some("dbc")),
             ("abc", "", "", "D..", None),
             ("abcde", "", "", "DD...", None),
@@ -100,19 +132,47 @@ mod tests {
             ("abcde", "f", "a", "D.....", Some("fbcde")),
         ];
         for (current, spares, wanted, states, next) in table {
-            let names = |letters: &str| letters.chars().map(String::from).collect();
-            let goal = VoterGoal { voters: names(wanted), spares: names(&format!("{current}{spares}")) };
-            let state = |name: &str| states.as_bytes()[usize::from(name.as_bytes()[0] - b'a')];
-            let presence = |name: &str| match state(name) {
-                b'l' => Presence::Leaving,
-                b'L' => Presence::Left,
-                b'd' => Presence::Down,
-                b'D' => Presence::Dead,
-                _ => Presence::Staying,
-            };
-            let ready = |name: &str| matches!(state(name), b'.' | b'l').then(|| voters(name).remove(0));
-            let step = goal.hand_over(&voters(current), presence, ready);
-            assert_eq!(step, next.map(voters), "{current}+{spares} with {states}");
+            let goal = goal(wanted, &format!("{current}{spares}"));
+            let step = hand_over(&goal, current, states);
+            assert_eq!(step, next.map(sorted), "{current}+{spares} with {states}");
         }
+    }
+
+    #[test]
+    fn five_voters_become_fewer_when_no_spare_is_left() {
+        let goal = VoterGoal { is_autoscaled: true, ..goal("", "abcde") };
+        let table = [
+            ("abcde", "d....", None),
+            ("abcde", "D....", Some("bcde")),
+            ("abcde", "dd...", Some("cde")),
+            ("abcde", "ddd..", Some("cde")),
+            ("bcde", "Dd...", Some("cde")),
+            ("cde", "DDD..", None),
+        ];
+        for (current, states, next) in table {
+            assert_eq!(hand_over(&goal, current, states), next.map(sorted), "{current} with {states}");
+        }
+    }
+
+    fn sorted(letters: &str) -> String {
+        let mut letters: Vec<_> = letters.chars().collect();
+        letters.sort_unstable();
+        letters.into_iter().collect()
+    }
+
+    /// Returns the names of the voters after a hand-over, sorted.
+    fn hand_over(goal: &VoterGoal, current: &str, states: &str) -> Option<String> {
+        let state = |name: &str| states.as_bytes()[usize::from(name.as_bytes()[0] - b'a')];
+        let presence = |name: &str| match state(name) {
+            b'l' => Presence::Leaving,
+            b'L' => Presence::Left,
+            b'd' => Presence::Down,
+            b'D' => Presence::Dead,
+            _ => Presence::Staying,
+        };
+        let ready = |name: &str| matches!(state(name), b'.' | b'l').then(|| voters(name).remove(0));
+
+        let next = goal.hand_over(&voters(current), presence, ready)?;
+        Some(sorted(&next.into_iter().map(|voter| voter.name).collect::<String>()))
     }
 }

@@ -19,8 +19,8 @@
 //! | V9 founding | After listening for a cluster, a majority of the config's voters chooses the first set. Seeds first choose these founders. After a removal or an edit of a vote, all members must first report that they have no set. | `node::voters`, `rules::join::bootstrap` |
 //! | V10 force | Without a quorum, `--force` or an edited file founds anew, and prevails. | `node::voters` |
 //! | V11 tokens | A holder begins with a token that a quorum has accepted as the highest. | `rules::lease::token` |
-//! | V12 goal | Edits only say who is to vote. A step adds, removes or swaps one voter. | [`goal`] |
-//! | V13 hand-over | A removed voter stays until a set without it is settled. With `forget_after`, spares replace voters that stop or stay down. | [`handover`] |
+//! | V12 goal | Edits only say who is to vote. A step adds, removes or swaps one voter. Spares are spread over subnets. | [`goal`], [`spread`] |
+//! | V13 hand-over | A removed voter stays until a set without it is settled. With `forget_after`, spares replace voters that stop or are down. | [`handover`] |
 //! | V14 forgetting | With `forget_after`, the first voter removes members that stay away and have no seat. | `node::replica::forgetting` |
 //! | V15 keys | Concurrent edits of different keys of an entry all count. | `catalog::patches` |
 //! | V16 answers | An answer counts only for the request whose number it repeats. | `node::replica::exchange` |
@@ -34,3 +34,4 @@ pub(crate) mod goal;
 pub(crate) mod handover;
 pub(crate) mod paxos;
 pub(crate) mod settlement;
+pub(crate) mod spread;

@@ -1,0 +1,164 @@
+//! Chooses the spares that vote, so that one failure takes as few voters as possible (rule V12).
+//!
+//! Addresses of one subnet often share a machine or a zone. So a seat goes to the subnet that has the
+//! fewest, and within it to any server but the next in alphabetical order.
+
+use std::net::IpAddr;
+
+use super::goal::VoterGoal;
+use crate::base::hash::shuffle_key;
+use crate::base::limits::MAX_AUTO_VOTERS;
+use crate::base::voter_set::{Voter, is_majority};
+
+/// The /24 or /64 of an address, which is what Kubernetes gives a node by default.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Subnet(u64);
+
+impl Subnet {
+    pub(crate) fn of(ip: IpAddr) -> Self {
+        match ip.to_canonical() {
+            IpAddr::V4(ip) => Self((ip.to_bits() >> 8).into()),
+            IpAddr::V6(ip) => Self((ip.to_bits() >> 64) as u64),
+        }
+    }
+
+    fn seats(self, voters: &[Voter]) -> usize {
+        voters.iter().filter(|voter| Self::of(voter.addr.ip()) == self).count()
+    }
+}
+
+impl VoterGoal {
+    /// Returns the spares without a seat, the best first.
+    pub(super) fn ranked_spares(&self, current: &[Voter]) -> Vec<&str> {
+        self.ranked_spares_in(current, |_| true)
+    }
+
+    fn ranked_spares_in(&self, current: &[Voter], is_wanted: impl Fn(Subnet) -> bool) -> Vec<&str> {
+        let mut ranked = Vec::new();
+        for (name, subnet) in &self.spares {
+            if is_wanted(*subnet) && current.iter().all(|voter| voter.name != *name) {
+                ranked.push((subnet.seats(current), shuffle_key(name), name.as_str()));
+            }
+        }
+
+        ranked.sort_unstable();
+        ranked.into_iter().map(|(_, _, name)| name).collect()
+    }
+
+    /// Returns the spares with which the set would tolerate more, the best first.
+    pub(crate) fn useful_spares(&self, current: &[Voter]) -> Vec<&str> {
+        if !self.is_autoscaled {
+            return Vec::new();
+        }
+        if current.len() < MAX_AUTO_VOTERS && self.voters.len() + self.spares.len() >= MAX_AUTO_VOTERS {
+            return self.ranked_spares(current);
+        }
+        self.crowded_seat(current).map_or_else(Vec::new, |seat| self.replacements(current, seat))
+    }
+
+    /// Returns five voters in place of fewer, or else voters that are spread better; none if `ready` (as in
+    /// [`Self::step`]) lacks the servers for that.
+    pub(crate) fn improve(
+        &self,
+        current: &[Voter],
+        ready: impl Fn(&str) -> Option<Voter>,
+    ) -> Option<Vec<Voter>> {
+        if !self.is_autoscaled {
+            return None;
+        }
+
+        let next = self.grow(current, &ready).or_else(|| self.rebalance(current, &ready))?;
+        is_majority(&next, |name| ready(name)?.disk).then_some(next)
+    }
+
+    /// Goes to five voters in one step, because four tolerate no more failures than three.
+    fn grow(&self, current: &[Voter], ready: impl Fn(&str) -> Option<Voter>) -> Option<Vec<Voter>> {
+        let mut next = current.to_vec();
+        while next.len() < MAX_AUTO_VOTERS {
+            let spare = self.ranked_spares(&next).into_iter().find_map(&ready)?;
+            next.push(spare);
+        }
+
+        // A voter that is down would come back into a set that has dropped it.
+        let are_all_ready = next.iter().all(|voter| ready(&voter.name).is_some());
+        (are_all_ready && next.len() > current.len()).then_some(next)
+    }
+
+    fn rebalance(&self, current: &[Voter], ready: impl Fn(&str) -> Option<Voter>) -> Option<Vec<Voter>> {
+        let seat = self.crowded_seat(current)?;
+        let spare = self.replacements(current, seat).into_iter().find_map(ready)?;
+
+        // A spare whose address has changed since the goal was made may be no better.
+        let is_better = Subnet::of(spare.addr.ip()).seats(current) + 2 <= seats_beside(current, seat);
+        let mut next = current.to_vec();
+        next[seat] = spare;
+        is_better.then_some(next)
+    }
+
+    /// Returns the seat of a spare in the subnet with the most seats.
+    fn crowded_seat(&self, current: &[Voter]) -> Option<usize> {
+        let movable = (0..current.len()).filter(|seat| self.spares.contains_key(&current[*seat].name));
+        movable.max_by_key(|seat| seats_beside(current, *seat))
+    }
+
+    /// Returns the spares that would spread the seats more evenly, if they had this one.
+    fn replacements(&self, current: &[Voter], seat: usize) -> Vec<&str> {
+        let seats = seats_beside(current, seat);
+        self.ranked_spares_in(current, |subnet| subnet.seats(current) + 2 <= seats)
+    }
+}
+
+/// Returns how many seats the subnet of a seat has.
+fn seats_beside(voters: &[Voter], seat: usize) -> usize {
+    Subnet::of(voters[seat].addr.ip()).seats(voters)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::SocketAddr;
+
+    use super::*;
+    use crate::base::voter_set::DiskId;
+
+    /// Returns the server of a name such as `a1`, which is in subnet `a`.
+    fn server(name: &str) -> Voter {
+        let [subnet, host] = *name.as_bytes() else { panic!("{name} has not two bytes") };
+        Voter {
+            name: name.into(),
+            addr: SocketAddr::from(([10, 0, subnet, host], 2200)),
+            disk: Some(DiskId(1)),
+        }
+    }
+
+    /// Improves a set until it stays, and returns the subnets of its voters.
+    fn improved(current: &str, spares: &str, down: &str) -> String {
+        let all = current.split(' ').chain(spares.split(' ')).map(server);
+        let spares = all.map(|server| (server.name, Subnet::of(server.addr.ip()))).collect();
+        let goal = VoterGoal { spares, is_autoscaled: true, ..VoterGoal::default() };
+        let ready = |name: &str| (!down.contains(name)).then(|| server(name));
+
+        let first: Vec<_> = current.split(' ').map(server).collect();
+        let sets: Vec<_> =
+            std::iter::successors(Some(first), |set| goal.improve(set, ready)).take(9).collect();
+        assert!(sets.len() < 9, "the steps must end");
+
+        let mut subnets: Vec<_> = sets.last().unwrap().iter().map(|voter| &voter.name[..1]).collect();
+        subnets.sort_unstable();
+        subnets.concat()
+    }
+
+    #[test]
+    fn five_vote_from_five_members_on() {
+        assert_eq!(improved("a1 a2 a3", "a4", ""), "aaa");
+        assert_eq!(improved("a1 a2 a3", "a4 a5", "a5"), "aaa");
+        assert_eq!(improved("a1 a2 a3", "a4 a5", ""), "aaaaa");
+        assert_eq!(improved("a1 a2 a3", "a4 a5 a6 a7", ""), "aaaaa");
+    }
+
+    #[test]
+    fn seats_are_spread_over_subnets() {
+        assert_eq!(improved("a1 a2 a3", "b1", ""), "aab");
+        assert_eq!(improved("a1 a2 a3", "a4 a5 a6 b1 b2 c1", ""), "aabbc");
+        assert_eq!(improved("a1 a2 a3 a4 a5", "b1 c1 d1 e1", "e1"), "aabcd");
+    }
+}

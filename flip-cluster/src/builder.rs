@@ -82,8 +82,8 @@ impl Builder {
     ///
     /// If no seed is in a cluster, the seeds found one by a vote. Without seeds, the process founds one
     /// alone. **Use three seeds or a [state dir](Self::state_dir) in production:** a sole seed that
-    /// restarts without one, while it is cut off, founds a second cluster. A sole seed also listens for
-    /// its former cluster first, so it starts after 1 s, and admits others after 4 s.
+    /// restarts without one, while it is cut off, founds a second cluster. Seeds listen for their
+    /// former cluster for 1 s before they found one, and a sole seed admits others after 4 s.
     pub fn seeds(mut self, seeds: impl IntoIterator<Item: Display>) -> Self {
         self.0.seeds = seeds.into_iter().map(|seed| seed.to_string().trim().to_owned()).collect();
         self.0.seeds.retain(|seed| !seed.is_empty());
@@ -118,7 +118,7 @@ impl Builder {
         self
     }
 
-    /// Sets when a new cluster forgets a dead member, and gives its vote to another; the default is 30 s.
+    /// Sets when a new cluster forgets a dead member; the default is 30 s.
     /// A forgotten member that is still running joins again by itself.
     pub const fn forget_after(mut self, delay: Duration) -> Self {
         self.0.timing.forget_after = delay;

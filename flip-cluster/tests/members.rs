@@ -3,7 +3,7 @@
 use flip::{Change, Changes, Cluster};
 use tokio::time::{sleep, timeout};
 
-use crate::support::{SEEDS, join_all, member, network, secs, until};
+use crate::support::{SEEDS, join_all, leave_all, member, network, secs, until};
 
 async fn next(changes: &mut Changes) -> String {
     timeout(secs(60), changes.next()).await.expect("a change").expect("still a member").to_string()
@@ -97,6 +97,19 @@ async fn a_seed_that_restarts_finds_its_cluster_even_if_it_is_the_only_one() {
             sleep(secs(15)).await;
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn seeds_that_return_after_they_were_forgotten_join_the_remaining_members() {
+    let net = network(4);
+    let mut all = join_all((1..=6).map(|n| member(&net, n))).await;
+    complete(&all).await;
+    sleep(secs(15)).await;
+
+    leave_all(all.drain(..SEEDS.len())).await;
+    sleep(secs(40)).await;
+    all.extend(join_all((1..=SEEDS.len()).map(|n| member(&net, n))).await);
+    complete(&all).await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -112,12 +112,13 @@ impl StartingServer {
         loop {
             let sockets = if awaits_datagram { Some(host.sockets().map_err(join_failed)?) } else { None };
             let input = tokio::select! {
+                // A flood of datagrams must not hold up the rest.
                 biased;
+                input = tasks.next_input(lifecycle.poll_timeout()) => input,
                 from = next_sender(sockets) => {
                     awaits_datagram = false;
                     LifecycleInput::Datagram { from }
                 }
-                input = tasks.next_input(lifecycle.poll_timeout()) => input,
             };
             lifecycle.handle(input, env.now(), &|addr| host.is_local(addr));
 

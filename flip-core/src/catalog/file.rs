@@ -13,7 +13,7 @@ use super::entry::CatalogKey;
 use crate::base::hash::finalize_u64;
 use crate::base::limits;
 use crate::config::{
-    self, ClusterKey, ConfigOverrides, ConfigProblem, ConfigSource, LOCAL_KEYS, ResolvedHosts,
+    self, ClusterKey, ConfigOverrides, ConfigProblem, ConfigSource, LOCAL_KEYS, ResolvedHosts, SeedAddress,
 };
 
 /// The layer of entries from a config file. The layer with the higher version replaces the other
@@ -68,8 +68,8 @@ pub struct LocalSettings {
     pub(super) address_change: Option<(SocketAddr, SocketAddr)>,
     /// Addresses at which members may be, beside those in the cluster's config.
     pub(super) seed_addresses: Vec<SocketAddr>,
-    /// The only seed, if that is another server and may found a cluster by itself.
-    pub(crate) sole_seed: Option<SocketAddr>,
+    /// The seeds that the server was started with.
+    pub(crate) seeds: Vec<SeedAddress>,
     /// The resolved addresses of the host names in the cluster's config.
     pub(super) resolved_hosts: ResolvedHosts,
     bootstrap: Option<BootstrapSettings>,
@@ -128,7 +128,7 @@ impl LocalSettings {
             scripts: Vec::new(),
             address_change: None,
             seed_addresses: Vec::new(),
-            sole_seed: None,
+            seeds: Vec::new(),
             resolved_hosts: ResolvedHosts::default(),
             bootstrap: None,
         }

@@ -40,6 +40,8 @@ pub(super) enum AttemptEnd {
         why: String,
         is_refused: bool,
     },
+    /// The peer has not shown that it has the cluster's key.
+    Unauthenticated(String),
     /// The member does not admit this server now.
     Postponed(String),
     /// No other attempt can succeed.
@@ -56,6 +58,10 @@ impl Attempt {
         let question = joiner.question(cx.rng.random());
         let step = Step::Asking(cx.exchange(member, question));
         Self { joiner, member, began: cx.now, deadline, step }
+    }
+
+    pub(super) const fn member(&self) -> SocketAddr {
+        self.member
     }
 
     pub(super) const fn timeout(&self) -> Option<Time> {
@@ -102,19 +108,23 @@ impl Attempt {
                 Some(AttemptEnd::Refused(format!("{}: {why}", self.member)))
             }
             Ok(JoinStep::Joined(catalog)) => Some(AttemptEnd::Joined(catalog)),
-            Err(InvalidResponse) => Some(self.postponed("the server sent an invalid response")),
+            Err(InvalidResponse) => Some(self.unauthenticated("the server sent an invalid response")),
         }
     }
 
     fn on_error(&self, error: ExchangeError) -> AttemptEnd {
         let is_refused = matches!(error, ExchangeError::ConnectionRefused(_));
         match error {
-            ExchangeError::Closed => self.postponed(CLOSED),
+            ExchangeError::Closed => self.unauthenticated(CLOSED),
             ExchangeError::Stuck(why) => self.postponed(&why),
             ExchangeError::ConnectionRefused(why) | ExchangeError::Unreachable(why) => {
                 AttemptEnd::Unreachable { why: format!("{} does not answer: {why}", self.member), is_refused }
             }
         }
+    }
+
+    fn unauthenticated(&self, why: &str) -> AttemptEnd {
+        AttemptEnd::Unauthenticated(format!("{}: {why}", self.member))
     }
 
     fn postponed(&self, why: &str) -> AttemptEnd {

@@ -104,9 +104,10 @@ impl Blocked {
                 self.fetch = Fetch::Pausing(cx.now + FETCH_INTERVAL);
                 match end {
                     AttemptEnd::Joined(catalog) => Some(catalog),
-                    AttemptEnd::Unreachable { .. } | AttemptEnd::Postponed(_) | AttemptEnd::Refused(_) => {
-                        None
-                    }
+                    AttemptEnd::Unreachable { .. }
+                    | AttemptEnd::Unauthenticated(_)
+                    | AttemptEnd::Postponed(_)
+                    | AttemptEnd::Refused(_) => None,
                 }
             }
         }

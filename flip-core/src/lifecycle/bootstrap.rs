@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use rand::RngExt;
 
@@ -12,6 +13,7 @@ use super::interface::{
     Context, ExchangeError, JoinError, LifecycleInput, LifecycleOutput, SeedLookup, WaitReason,
 };
 use super::join::JoinResult;
+use super::listener::BeaconListener;
 use crate::base::limits;
 use crate::base::time::Time;
 use crate::catalog::BootstrapSettings;
@@ -21,6 +23,8 @@ use crate::rules::join::{Bootstrap, BootstrapStep, Joiner};
 pub(super) struct BootstrapRounds {
     bootstrap: Bootstrap<'static>,
     deadline: Option<Time>,
+    /// None if the driver has no socket for datagrams.
+    listener: Option<BeaconListener>,
     step: Step,
 }
 
@@ -47,7 +51,17 @@ impl BootstrapRounds {
     ) -> Self {
         cx.emit(LifecycleOutput::AcceptConnections);
         let bootstrap = Bootstrap::owned(file, settings, vote, cx.rng.random());
-        Self { bootstrap, deadline, step: Step::Pausing(cx.now) }
+        Self { bootstrap, deadline, listener: None, step: Step::Pausing(cx.now) }
+    }
+
+    /// Makes this server listen for an existing cluster before it takes part in a bootstrap.
+    pub(super) fn listen_first(&mut self, cx: &mut Context) {
+        self.listener = Some(BeaconListener::start(cx));
+    }
+
+    /// Returns when the listening ends, if it still lasts.
+    fn listening_end(&self, now: Time) -> Option<Time> {
+        self.listener.as_ref().map(BeaconListener::end).filter(|end| now < *end)
     }
 
     pub(super) fn timeout(&self) -> Option<Time> {
@@ -64,12 +78,21 @@ impl BootstrapRounds {
             return Some(Err(JoinError::Failed("timed out waiting for the seeds".into())));
         }
 
+        if let (Some(listener), LifecycleInput::Datagram { from }) = (&mut self.listener, &input) {
+            listener.on_datagram(cx, *from);
+        }
+        self.bootstrap.set_listening(self.listening_end(cx.now).is_some());
+
         match (&mut self.step, input) {
             (_, LifecycleInput::Request { data }) => {
                 self.serve(cx, &data);
                 None
             }
             (Step::Pausing(until), LifecycleInput::Timeout) if *until <= cx.now => self.begin_round(cx),
+            (Step::Pausing(_), LifecycleInput::Datagram { .. }) => {
+                let sender = self.listener.as_mut()?.take_due_sender(cx.now)?;
+                self.take_step(cx, BootstrapStep::Join(sender))
+            }
             (Step::Resolving(asked), LifecycleInput::Resolved { id, result }) if id == *asked => {
                 let next =
                     result.map_or_else(BootstrapStep::Wait, |seeds| self.bootstrap.begin_round(&seeds));
@@ -86,18 +109,32 @@ impl BootstrapRounds {
                 if !pending.is_empty() {
                     return None;
                 }
-                let next = self.bootstrap.on_responses(frames);
-                self.take_step(cx, next)
+                let frames = std::mem::take(frames);
+                self.on_responses(cx, &frames)
             }
-            (Step::Joining(attempt), input) => match attempt.handle(cx, input)? {
-                AttemptEnd::Joined(catalog) => Some(Ok(catalog)),
-                AttemptEnd::Refused(why) => Some(Err(JoinError::Failed(why))),
-                AttemptEnd::Postponed(why) | AttemptEnd::Unreachable { why, .. } => {
-                    self.take_step(cx, BootstrapStep::Wait(why))
-                }
-            },
+            (Step::Joining(attempt), input) => {
+                let end = attempt.handle(cx, input)?;
+                let peer = attempt.member();
+                self.on_attempt_end(cx, peer, end)
+            }
             _ => None,
         }
+    }
+
+    fn on_attempt_end(&mut self, cx: &mut Context, peer: SocketAddr, end: AttemptEnd) -> Option<JoinResult> {
+        let (why, is_stranger) = match end {
+            AttemptEnd::Joined(catalog) => return Some(Ok(catalog)),
+            AttemptEnd::Refused(why) => return Some(Err(JoinError::Failed(why))),
+            AttemptEnd::Postponed(why) => (why, false),
+            AttemptEnd::Unauthenticated(why) => (why, true),
+            // Without any answer, it may be a member behind a firewall.
+            AttemptEnd::Unreachable { why, is_refused } => (why, is_refused),
+        };
+
+        if is_stranger && let Some(listener) = &mut self.listener {
+            listener.on_stranger(peer, cx.now);
+        }
+        self.take_step(cx, BootstrapStep::Wait(why))
     }
 
     fn serve(&mut self, cx: &mut Context, request: &[u8]) {
@@ -121,13 +158,22 @@ impl BootstrapRounds {
         }
     }
 
+    fn on_responses(&mut self, cx: &mut Context, frames: &[(SocketAddr, Vec<u8>)]) -> Option<JoinResult> {
+        let next = self.bootstrap.on_responses(frames);
+        let (BootstrapStep::Wait(_), Some(end)) = (&next, self.listening_end(cx.now)) else {
+            return self.take_step(cx, next);
+        };
+
+        // Listening is part of each start, so it is not reported. Seeds that have started together must
+        // not propose at the same time.
+        self.step = Step::Pausing(end + cx.rng.random_range(Duration::ZERO..RETRY_DELAY / 4));
+        None
+    }
+
     fn take_step(&mut self, cx: &mut Context, next: BootstrapStep) -> Option<JoinResult> {
         self.step = match next {
             BootstrapStep::Found(catalog) => return Some(Ok(catalog)),
-            BootstrapStep::Ask(requests) if requests.is_empty() => {
-                let next = self.bootstrap.on_responses(&[]);
-                return self.take_step(cx, next);
-            }
+            BootstrapStep::Ask(requests) if requests.is_empty() => return self.on_responses(cx, &[]),
             BootstrapStep::Ask(requests) => {
                 let mut pending = BTreeMap::new();
                 for (seed, frame) in requests {

@@ -146,7 +146,7 @@ impl JoinRounds {
         match end {
             AttemptEnd::Joined(catalog) => Some(Ok(catalog)),
             AttemptEnd::Refused(why) => Some(Err(JoinError::Failed(why))),
-            AttemptEnd::Postponed(why) => {
+            AttemptEnd::Postponed(why) | AttemptEnd::Unauthenticated(why) => {
                 self.has_answer = true;
                 self.last_round_was_silent = false;
                 self.retry(cx, why)

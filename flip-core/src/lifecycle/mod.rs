@@ -2,8 +2,8 @@
 //! daemon, the library and the simulator all start their nodes this way.
 //!
 //! ```text
-//!  a file for joining, and no catalog that names it ─► a sole seed listens ─┬─► bootstrap ─┐
-//!                                                                           └─► join ──────┤
+//!  a file for joining, and no catalog that names it ─┬─► listen, and bootstrap ────────────┐
+//!                                                    └─► join ─────────────────────────────┤
 //!  the sole voter of its file, with seeds and no catalog ─► fetch the catalog ─────────────┤
 //!  all others ─────────────────────────────────────────────────────────────────────────────┤
 //!      ┌───────────────────────────────────────────────────────────────────────────────────┘
@@ -19,31 +19,28 @@ mod blocked;
 mod bootstrap;
 mod interface;
 mod join;
+mod listener;
 mod procedure;
 mod server;
 #[cfg(test)]
 mod tests;
 
-use std::net::SocketAddr;
 use std::time::Duration;
 
 use self::blocked::Blocked;
 use self::bootstrap::BootstrapRounds;
-use self::interface::{Context, SeedLookup};
+use self::interface::Context;
 pub use self::interface::{ExchangeError, JoinError, LifecycleInput, LifecycleOutput, WaitReason};
 pub use self::join::JoinTarget;
 use self::join::{JoinResult, JoinRounds};
 pub use self::procedure::JoinProcedure;
 use self::procedure::Rounds;
 pub use self::server::{IsLocal, NodeRun, Server, ServerFile, StoredMembership, StoredNodeState};
-use crate::base::limits;
 use crate::base::time::Time;
 use crate::config::JoinConfig;
 
 /// The pause after an attempt that has failed.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// How long a sole seed listens for its former cluster, before it founds a new one.
-const SOLE_SEED_DELAY: Duration = limits::SEED_BEACON_INTERVAL.saturating_mul(4);
 
 /// A server on its way into its cluster. It is driven like a node: one input, then all outputs.
 pub struct Lifecycle {
@@ -57,10 +54,6 @@ pub struct Lifecycle {
 enum Phase {
     /// Decides at this time what the file and the disk require.
     Deciding(Time),
-    /// Looks up whether this server is the only seed.
-    Resolving(u64),
-    /// It is, and waits until this time for the beacon of a cluster that it was in.
-    Listening(Time),
     Joining(Rounds),
     Blocked(Blocked),
     Done,
@@ -81,11 +74,6 @@ impl Lifecycle {
 
         match (&mut self.phase, input) {
             (Phase::Deciding(_), LifecycleInput::Timeout) if is_due => self.decide(is_local),
-            (Phase::Resolving(asked), LifecycleInput::Resolved { id, result }) if id == *asked => {
-                self.on_seeds_resolved(&result.unwrap_or_default());
-            }
-            (Phase::Resolving(_) | Phase::Listening(_), LifecycleInput::Timeout) if is_due => self.join(None),
-            (Phase::Listening(_), LifecycleInput::Datagram { from }) => self.join(Some(from)),
             (Phase::Joining(rounds), input) => {
                 if let Some(result) = rounds.handle(&mut self.cx, input) {
                     self.on_join_end(result, is_local);
@@ -110,8 +98,7 @@ impl Lifecycle {
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Time> {
         match &self.phase {
-            Phase::Deciding(at) | Phase::Listening(at) => Some(*at),
-            Phase::Resolving(_) => self.deadline,
+            Phase::Deciding(at) => Some(*at),
             Phase::Joining(rounds) => rounds.timeout(),
             Phase::Blocked(blocked) => blocked.timeout(),
             Phase::Done => None,
@@ -125,49 +112,32 @@ impl Lifecycle {
     }
 
     fn decide(&mut self, is_local: IsLocal<'_>) {
-        let ServerFile { local, seeds, .. } = &self.server.file;
         if !self.server.needs_catalog() {
             self.start_unless_blocked(is_local);
-        } else if seeds.is_empty() {
+        } else if self.server.file.seeds.is_empty() {
             self.finish(Err(JoinError::NoSeeds));
-        } else if local.bootstrap().is_none() {
-            self.join(None);
         } else {
-            match self.cx.resolve(seeds) {
-                SeedLookup::Done(addresses) => self.on_seeds_resolved(&addresses),
-                SeedLookup::Pending(id) => self.phase = Phase::Resolving(id),
-            }
+            self.join();
         }
     }
 
-    fn on_seeds_resolved(&mut self, seeds: &[SocketAddr]) {
-        if seeds == [self.server.file.config.my().addr] {
-            self.cx.emit(LifecycleOutput::ReceiveDatagram);
-            self.phase = Phase::Listening(self.cx.now + SOLE_SEED_DELAY);
-        } else {
-            self.join(None);
-        }
-    }
-
-    /// Begins to get a catalog. `heard` is the sender of a beacon.
-    fn join(&mut self, heard: Option<SocketAddr>) {
+    /// Begins to get a catalog.
+    fn join(&mut self) {
         let Server { file, stored } = &self.server;
         let ServerFile { config, entry, seeds, .. } = file.clone();
-        let knows_cluster = stored.catalog.is_some() || heard.is_some();
+        let knows_cluster = stored.catalog.is_some();
 
         let rounds = match (file.local.bootstrap(), entry) {
             (Some(settings), Some(entry)) if !knows_cluster => {
                 let file = JoinConfig { config, entry, members: seeds, warnings: Vec::new() };
-                let rounds =
+                let mut rounds =
                     BootstrapRounds::start(&mut self.cx, file, settings.clone(), &stored.vote, self.deadline);
+                rounds.listen_first(&mut self.cx);
                 Rounds::Bootstrap(Box::new(rounds))
             }
             (_, entry) => {
-                let mut known = Vec::from_iter(heard);
                 // The seeds may be gone by the time that a forgotten member returns.
-                if stored.catalog.is_some() {
-                    known.extend(self.server.known_members());
-                }
+                let known = if knows_cluster { self.server.known_members() } else { Vec::new() };
                 let target = JoinTarget { config, entry, seeds, known, deadline: self.deadline };
                 Rounds::Join(Box::new(JoinRounds::new(target, self.cx.now)))
             }

@@ -193,15 +193,11 @@ impl Server {
         let NodeRun { startup, local, seed_addresses, stored, generation, entropy } = run;
         let StoredNodeState { keys, flags, longest_lease, voter_state, has_leftover_commands } = stored;
 
-        let sole_seed = match seed_addresses[..] {
-            [seed] if local.bootstrap().is_some() && seed != startup.config.my().addr => Some(seed),
-            _ => None,
-        };
         let mut members = self.others_in(&self.file.config);
         members.extend(&self.stored.members);
         members.extend(seed_addresses);
         let mut local = local.with_members(members);
-        local.sole_seed = sole_seed;
+        local.seeds.clone_from(&self.file.seeds);
 
         NodeSetup {
             config: Arc::new(startup.config),

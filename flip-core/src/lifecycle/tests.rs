@@ -1,11 +1,12 @@
 //! The decisions of a life cycle, against one member that is a real node.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use serde_json::{Value, json};
 
 use super::blocked::merge_catalogs;
 use super::*;
+use crate::base::limits;
 use crate::catalog::{self, Catalog, CatalogKey, CatalogRecord, LamportStamp};
 use crate::config::{self, ConfigOverrides, ConfigSource};
 use crate::interface::{NodeInput, NodeOutput, StateWrite};
@@ -201,10 +202,11 @@ fn a_server_asks_the_other_seeds_in_turn_until_its_time_is_over() {
 }
 
 #[test]
-fn a_sole_seed_listens_before_it_founds_a_cluster() {
+fn a_seed_listens_before_it_founds_a_cluster() {
     let mut run = Run::new(server(&seed("10.0.0.2"), None), None);
     run.run_for(900);
-    assert!(run.asked.is_empty());
+    assert_eq!(run.result, None);
+    assert!(run.reasons.is_empty(), "{:?}", run.reasons);
 
     run.run_for(5000);
     assert_eq!(run.result, Some(Ok(())));
@@ -212,30 +214,57 @@ fn a_sole_seed_listens_before_it_founds_a_cluster() {
 }
 
 #[test]
-fn a_sole_seed_joins_the_cluster_whose_beacon_it_hears() {
+fn a_seed_joins_the_cluster_whose_beacon_it_hears() {
     let alone = json!({"id": "a", "servers": {"a": {"ip": "10.0.0.1"}}});
     let mut run = Run::new(server(&seed("10.0.0.2"), None), None).with_member(&alone);
     run.run_for(500);
-    run.give(LifecycleInput::Datagram { from: addr(1) });
-    run.run_for(30_000);
+    for _ in 0..120 {
+        run.give(LifecycleInput::Datagram { from: addr(1) });
+        run.run_for(250);
+    }
 
     assert_eq!(run.result, Some(Ok(())), "{:?}", run.reasons);
     assert!(run.has_stored_server("a") && run.has_stored_server("b"));
 }
 
 #[test]
-fn a_voter_sends_beacons_to_a_sole_seed_only() {
-    for (seeds, expected) in [(vec![addr(2)], true), (vec![addr(2), addr(3)], false)] {
-        let file = json!({"id": "a", "bind": "10.0.0.1", "join": ["seeds.example"], "bootstrap_expect": 1});
-        let mut node = start_node(&server(&file, Some(catalog_of_a())), seeds);
+fn a_seed_ignores_a_sender_that_is_no_member() {
+    let stranger = json!({"id": "a", "cluster_id": "other", "servers": {"a": {"ip": "10.0.0.1"}}});
+    let mut run = Run::new(server(&seed("10.0.0.2"), None), None).with_member(&stranger);
+    for _ in 0..20 {
+        run.give(LifecycleInput::Datagram { from: addr(1) });
+        run.run_for(250);
+    }
 
-        let is_beacon = |output: &NodeOutput| matches!(output, NodeOutput::Datagram { to, data } if *to == addr(2) && data.is_empty());
-        let mut has_sent = false;
-        for step in 0..4 {
-            let now = START + limits::SEED_BEACON_INTERVAL * step;
-            has_sent |= feed(&mut node, NodeInput::Timeout, now).iter().any(is_beacon);
+    assert_eq!(run.result, Some(Ok(())), "{:?}", run.reasons);
+    assert_eq!(run.asked.iter().filter(|to| **to == addr(1)).count(), 1);
+}
+
+#[test]
+fn a_member_sends_beacons_to_the_present_addresses_of_its_seeds() {
+    let file = json!({"id": "a", "bind": "10.0.0.1", "join": ["seeds.example"], "bootstrap_expect": 1});
+    let mut node = start_node(&server(&file, Some(catalog_of_a())), Vec::new());
+    let mut now = START;
+
+    for seeds in [[2, 3], [4, 5]] {
+        let mut last_beacons = Vec::new();
+        for _ in 0..12 {
+            now += limits::SEED_BEACON_INTERVAL;
+            last_beacons.clear();
+            for output in feed(&mut node, NodeInput::Timeout, now) {
+                match output {
+                    NodeOutput::Datagram { to, data } if data.is_empty() => last_beacons.push(to),
+                    NodeOutput::Lookup { name } => {
+                        let result = Ok([1, seeds[0], seeds[1]].map(|host| addr(host).ip()).to_vec());
+                        feed(&mut node, NodeInput::LookedUp { name, result }, now);
+                    }
+                    _ => {}
+                }
+            }
         }
-        assert_eq!(has_sent, expected);
+
+        last_beacons.sort_unstable();
+        assert_eq!(last_beacons, seeds.map(addr));
     }
 }
 

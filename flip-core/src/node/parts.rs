@@ -77,6 +77,7 @@ impl NodeParts {
             NodeInput::StreamReply { data } => self.on_stream_reply(data),
             NodeInput::StreamFailed { to, fault } => base.members.on_stream_failed(&mut base.cx, to, &fault),
             NodeInput::LookedUp { name, result } => {
+                base.members.seeds.on_lookup(&mut base.cx, &name, &result);
                 if let Some(config) = replica.on_lookup_result(base, &name, result) {
                     items.apply_pending_changes(base);
                     self.adopt(config, now);
@@ -293,7 +294,7 @@ impl NodeParts {
                 gossip.repeat_first_state_request(cx, members);
                 replica.start_due_lookups(base);
             }
-            NodeTimer::SeedBeacon => members.send_seed_beacon(cx),
+            NodeTimer::Seeds => members.on_seed_timer(cx),
             NodeTimer::StallProbe => members.probe_voters_after_stall(cx),
             NodeTimer::NeverSeen => members.open_never_seen_cases(cx),
             NodeTimer::Verdict(server) => members.retransmit_verdict(cx, server),
@@ -395,6 +396,11 @@ impl NodeParts {
 impl NodeParts {
     /// Handles a datagram. Returns false if it was refused: then nothing has changed.
     fn on_datagram(&mut self, from: SocketAddr, data: &[u8]) -> bool {
+        // It is a beacon for a seed, from a member that has not heard this node yet.
+        if data.is_empty() {
+            return false;
+        }
+
         let (from, path) = self.base.cx.channel.paths.origin(from);
         let admitted = self.base.cx.admit(Some(from), data, limits::MAX_DATAGRAM_LEN);
         let done = admitted.and_then(|packet| {

@@ -14,12 +14,13 @@ use crate::config::Config;
 use crate::config::privileges::PrivilegePlan;
 use crate::interface::StateWrite;
 use crate::node::Node;
-use crate::node::channel::ctx::{Ctx, NodeTimer};
+use crate::node::channel::ctx::Ctx;
 use crate::node::gossip::Gossip;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
 use crate::node::leases::NodeLeases;
 use crate::node::membership::Membership;
+use crate::node::membership::seeds::SeedDiscovery;
 use crate::node::parts::NodeParts;
 use crate::node::replica::{Replica, ReplicaManager};
 use crate::node::voters::VoterAgreement;
@@ -183,10 +184,7 @@ impl NodeParts {
         let LowerLayers { cx, members, .. } = &mut self.base;
         cx.channel.addresses.seed_addresses = local.seed_addresses().to_vec();
         members.removal.address_changed = local.has_moved();
-        cx.channel.addresses.sole_seed = local.sole_seed;
-        if local.sole_seed.is_some() {
-            cx.timers.set(NodeTimer::SeedBeacon, cx.now);
-        }
+        members.seeds = SeedDiscovery::start(cx, local.seeds.clone(), local.bootstrap().is_some());
 
         // Whatever name the config has for this server, now or later: it stays where it listens.
         let answers = local.answers().clone().at(cx.local_addr().ip());

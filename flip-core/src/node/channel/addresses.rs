@@ -26,8 +26,8 @@ pub(crate) struct PeerAddresses {
     observed: BTreeMap<usize, ObservedAddress>,
     /// Other addresses at which members may be.
     pub(crate) seed_addresses: Vec<SocketAddr>,
-    /// The only seed, if that is another server and may found a cluster by itself.
-    pub(crate) sole_seed: Option<SocketAddr>,
+    /// The addresses of the seeds by the latest lookups.
+    pub(crate) current_seeds: Vec<SocketAddr>,
 }
 
 /// The address at which a server was found.
@@ -93,6 +93,7 @@ impl Ctx {
     pub(crate) fn may_be_at(&self, server: usize, addr: SocketAddr) -> bool {
         self.config.servers[server].has_address(addr)
             || self.channel.addresses.seed_addresses.contains(&addr)
+            || self.channel.addresses.current_seeds.contains(&addr)
             || self.addr_of(server).ip().is_unspecified()
     }
 
@@ -137,7 +138,9 @@ impl Ctx {
         let moved = missing.iter().filter(|server| self.channel.addresses.observed.contains_key(*server));
         let mut all: Vec<_> = moved.map(|server| self.config.servers[*server].addr).collect();
         all.extend(missing.iter().flat_map(|server| self.config.servers[*server].other_addresses()));
-        all.extend(&self.channel.addresses.seed_addresses);
+        let PeerAddresses { seed_addresses, current_seeds, .. } = &self.channel.addresses;
+        all.extend(seed_addresses);
+        all.extend(current_seeds.iter().filter(|addr| !seed_addresses.contains(addr)));
         for to in all {
             if to != self.local_addr() && self.server_at(to).is_none() {
                 let hello = Hello { challenge: [0; 8], proof: [0; 8], wire: self.channel.seals.newest() };

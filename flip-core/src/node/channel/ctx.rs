@@ -271,8 +271,8 @@ pub(crate) enum NodeTimer {
     ProbeTurn(usize),
     /// Greet the servers that are not up.
     Greet,
-    /// Tell a sole seed that is not up where the cluster is.
-    SeedBeacon,
+    /// Resolve the seeds again, and send beacons to those that are not up.
+    Seeds,
     /// Ask the voters after a stall whether they are alive.
     StallProbe,
     /// Open cases about servers that were never seen.
@@ -345,7 +345,7 @@ impl NodeTimer {
             Self::Check(check) => Self::Check(checks.get(check).copied().flatten()?),
             Self::Witness
             | Self::Greet
-            | Self::SeedBeacon
+            | Self::Seeds
             | Self::StallProbe
             | Self::NeverSeen
             | Self::DeferredPlacement

@@ -10,9 +10,7 @@ use std::time::Duration;
 use rand::RngExt;
 use rand::seq::IndexedRandom;
 
-use crate::base::limits;
-use crate::interface::NodeOutput;
-use crate::node::channel::ctx::{Ctx, NodeTimer};
+use crate::node::channel::ctx::Ctx;
 use crate::node::membership::Membership;
 use crate::rules::loss::PingPurpose;
 use crate::rules::view::Liveness;
@@ -20,8 +18,8 @@ use crate::wire::message::{Hello, Message};
 
 /// Number of servers at the start of the config that count as founders.
 const FOUNDERS: usize = 5;
-/// Number of members that greet founders that have left.
-const FOUNDER_GREETERS: usize = 3;
+/// Number of members that greet seeds, and founders that have left.
+const GREETERS: usize = 3;
 /// In one of this many rounds, a node greets one of the other servers that have left.
 const ROUNDS_PER_RARE_GREETING: u32 = 15;
 /// How long a node waits for news of absent servers after it was stalled or without a quorum.
@@ -45,8 +43,7 @@ impl Membership {
     /// Returns the servers to greet in this round. A node without a quorum greets all that are not
     /// up, because its view may be outdated.
     pub(super) fn draw_servers_to_greet(&self, cx: &mut Ctx) -> Vec<usize> {
-        let earlier = (0..cx.config.me).filter(|server| self.is_up_and_responsive(*server));
-        let greets_founders = earlier.take(FOUNDER_GREETERS).count() < FOUNDER_GREETERS;
+        let greets_founders = self.is_greeter(cx);
         let is_due = |server: &usize| {
             !self.has_left(*server) || self.removal.is_isolated() || greets_founders && *server < FOUNDERS
         };
@@ -58,17 +55,10 @@ impl Membership {
         due
     }
 
-    /// Tells a sole seed that is not up where the cluster is, by an empty datagram. If it has lost its
-    /// state, it would otherwise found a second one.
-    pub(crate) fn send_seed_beacon(&self, cx: &mut Ctx) {
-        let Some(seed) = cx.channel.addresses.sole_seed else { return };
-        cx.timers.set(NodeTimer::SeedBeacon, cx.now + limits::SEED_BEACON_INTERVAL);
-
-        let is_up =
-            cx.others().any(|server| cx.config.servers[server].addr == seed && self.view.is_up(server));
-        if cx.is_voter() && !is_up {
-            cx.emit(NodeOutput::Datagram { to: seed, data: Vec::new() });
-        }
+    /// Returns whether this node is one of the first few members that it hears, which greet for all.
+    pub(super) fn is_greeter(&self, cx: &Ctx) -> bool {
+        let earlier = (0..cx.config.me).filter(|server| self.is_up_and_responsive(*server));
+        earlier.take(GREETERS).count() < GREETERS
     }
 
     /// Pings a server that is not up. A founder may answer only with as many bytes as it got, so a

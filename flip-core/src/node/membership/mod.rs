@@ -19,6 +19,7 @@ pub(crate) mod probe_schedule;
 pub(crate) mod probing;
 pub(crate) mod records;
 pub(crate) mod removed;
+pub(crate) mod seeds;
 pub(crate) mod stall;
 #[cfg(any(test, feature = "sim"))]
 mod testing;
@@ -45,6 +46,7 @@ use crate::node::membership::leaving::LeaveState;
 use crate::node::membership::probe_schedule::ProbeSchedule;
 use crate::node::membership::records::ServerRecords;
 use crate::node::membership::removed::RemovalDetector;
+use crate::node::membership::seeds::SeedDiscovery;
 use crate::node::membership::stall::StallBackoff;
 use crate::node::membership::verdict_quorums::FormerVoterSets;
 use crate::node::membership::witness::WitnessPings;
@@ -79,6 +81,7 @@ impl Membership {
             quorum_since: None,
             leaving: None,
             removal: RemovalDetector::new(seed),
+            seeds: SeedDiscovery::default(),
             duplicate_reports: BTreeMap::new(),
             former_voter_sets: FormerVoterSets::default(),
         }
@@ -108,6 +111,7 @@ impl Membership {
             quorum_since: _,
             leaving,
             removal: _,
+            seeds: _,
             duplicate_reports,
             former_voter_sets: _,
         } = self;
@@ -223,6 +227,7 @@ pub(crate) struct Membership {
     quorum_since: Option<Time>,
     pub(crate) leaving: Option<LeaveState>,
     pub(crate) removal: RemovalDetector,
+    pub(crate) seeds: SeedDiscovery,
     /// By the member that sent the report.
     duplicate_reports: BTreeMap<usize, DuplicateReport>,
     pub(crate) former_voter_sets: FormerVoterSets,

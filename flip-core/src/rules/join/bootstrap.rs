@@ -20,7 +20,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 
-use crate::base::{codec, quorum::majority};
+use crate::base::{codec, hash::shuffle_key, quorum::majority};
 use crate::catalog::{BootstrapSettings, Catalog};
 use crate::config::{Config, JoinConfig, VOTES};
 use crate::wire::bootstrap::{Founder, SeedMessage, SeedVote};
@@ -37,6 +37,8 @@ pub struct Bootstrap<'a> {
     own: SeedMessage,
     /// True if the last responses had none of something that may be a member.
     may_vote: bool,
+    /// True while a cluster outside of the seeds may still make itself known.
+    is_listening: bool,
     /// The addresses of this round's lookup.
     seeds: BTreeSet<SocketAddr>,
     /// The vote that its request asks for, and the highest round that it has used or seen.
@@ -84,6 +86,11 @@ impl<'a> Bootstrap<'a> {
         &self.file
     }
 
+    /// Sets whether this server neither proposes nor votes, because it listens for an existing cluster.
+    pub(crate) const fn set_listening(&mut self, is_listening: bool) {
+        self.is_listening = is_listening;
+    }
+
     fn with(
         file: Cow<'a, JoinConfig>,
         settings: Cow<'a, BootstrapSettings>,
@@ -96,7 +103,7 @@ impl<'a> Bootstrap<'a> {
         let digest = settings.digest(&file.members);
         let own = SeedMessage { nonce: 0, session: rng.random(), digest, sender, vote };
         let (seeds, proposal) = Default::default();
-        Self { file, settings, rng, own, may_vote: false, seeds, proposal, round: 0 }
+        Self { file, settings, rng, own, may_vote: false, is_listening: false, seeds, proposal, round: 0 }
     }
 
     /// Returns the response to a frame, and this server's vote if that has changed; else nothing. The vote
@@ -109,7 +116,8 @@ impl<'a> Bootstrap<'a> {
             return Some((seal(key, cluster_id, Answer, &response, self.rng.random()), stored));
         }
         let SeedMessage { nonce, session, vote, .. } = SeedMessage::open(config, Question, frame)?;
-        if self.may_vote && session == self.own.session && vote.promised >= self.own.vote.promised {
+        let may_vote = self.may_vote && !self.is_listening;
+        if may_vote && session == self.own.session && vote.promised >= self.own.vote.promised {
             self.own.vote = SeedVote { accepted: vote.accepted.or(self.own.vote.accepted.take()), ..vote };
             codec::encode(&self.own.vote, &mut stored);
         }
@@ -136,6 +144,7 @@ impl<'a> Bootstrap<'a> {
         self.may_vote = members.is_empty();
         match members.choose(&mut self.rng) {
             Some(member) => BootstrapStep::Join(*member),
+            None if self.is_listening => BootstrapStep::Wait("listening for an existing cluster".into()),
             None if self.proposal.promised.round == 0 => self.on_queried(&waiting),
             None => self.on_votes(&waiting),
         }
@@ -152,8 +161,8 @@ impl<'a> Bootstrap<'a> {
         self.ask(SeedVote { promised, accepted: None }, sessions(waiting))
     }
 
-    /// Ends a phase of Paxos. After the first, it proposes the highest accepted founders, or else the
-    /// first seeds.
+    /// Ends a phase of Paxos. After the first, it proposes the highest accepted founders, or else its
+    /// own choice.
     fn on_votes(&mut self, waiting: &Responses) -> BootstrapStep {
         let SeedVote { promised, accepted } = self.proposal.clone();
         let votes = waiting.values().map(|response| &response.vote);
@@ -168,9 +177,20 @@ impl<'a> Bootstrap<'a> {
         let founders =
             match agreeing.filter_map(|vote| vote.accepted.as_ref()).max_by_key(|(number, _)| *number) {
                 Some((_, founders)) => founders.clone(),
-                None => waiting.values().take(self.settings.expect).map(|seed| seed.sender.clone()).collect(),
+                None => self.choose_founders(waiting),
             };
         self.ask(SeedVote { promised, accepted: Some((promised, founders)) }, sessions(waiting))
+    }
+
+    /// Returns as many of the waiting seeds as are expected. They are not those with the lowest addresses,
+    /// which often share a machine.
+    fn choose_founders(&self, waiting: &Responses) -> Vec<Founder> {
+        let mut founders: Vec<_> = waiting.values().map(|seed| seed.sender.clone()).collect();
+        if founders.len() > self.settings.expect {
+            founders.sort_by_cached_key(|founder| shuffle_key(&founder.id));
+            founders.truncate(self.settings.expect);
+        }
+        founders
     }
 
     fn quorum(&self) -> usize {

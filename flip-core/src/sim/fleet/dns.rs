@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use rand::seq::SliceRandom;
 
-use super::Fleet;
+use super::{Fleet, RunEvent};
 use crate::base::time::Time;
 use crate::config::SeedAddress;
 
@@ -52,6 +52,15 @@ impl Dns {
 }
 
 impl Fleet {
+    /// Begins a lookup for a node.
+    pub(super) fn look_up(&mut self, at: usize, name: String) {
+        let found = self.resolve(&[SeedAddress { host: name.clone(), port: 0 }]);
+        let result = found.map(|addresses| addresses.iter().map(SocketAddr::ip).collect());
+
+        let delay = self.latency();
+        self.schedule_in_run(at, delay, RunEvent::LookedUp { name, result });
+    }
+
     /// Returns the addresses of the seeds. It is an error only if there is none.
     pub(super) fn resolve(&mut self, seeds: &[SeedAddress]) -> Result<Vec<SocketAddr>, String> {
         let mut all = Vec::new();

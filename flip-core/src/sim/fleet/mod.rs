@@ -21,7 +21,7 @@ mod program;
 mod startup;
 
 use std::collections::{BTreeMap, VecDeque};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use rand::rngs::StdRng;
@@ -125,6 +125,10 @@ enum RunEvent {
     Resolved {
         id: u64,
         result: Result<Vec<SocketAddr>, String>,
+    },
+    LookedUp {
+        name: String,
+        result: Result<Vec<IpAddr>, String>,
     },
     Reply {
         connection: Connection,
@@ -234,6 +238,7 @@ impl Fleet {
             RunEvent::Resolved { id, result } => {
                 self.feed_lifecycle(at, LifecycleInput::Resolved { id, result });
             }
+            RunEvent::LookedUp { name, result } => self.feed(at, NodeInput::LookedUp { name, result }),
             RunEvent::Reply { connection, result } => self.on_reply(connection, result),
             RunEvent::HookDone { id, released, result } => self.on_hook_done(at, id, released, result),
             RunEvent::CatalogWritten { id, bytes, whole } => self.on_catalog_written(at, id, bytes, whole),

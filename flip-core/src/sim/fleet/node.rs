@@ -38,7 +38,7 @@ impl Fleet {
             NodeOutput::Datagram { to, data } => self.send_datagram(at, to, data),
             NodeOutput::Stream { to, data } => self.connect(at, to, None, data),
             NodeOutput::StreamReply { data, .. } => self.reply(Ok(data)),
-            NodeOutput::Lookup { name } => unreachable!("no server has a host name such as {name}"),
+            NodeOutput::Lookup { name } => self.look_up(at, name),
             NodeOutput::Store(write) => self.store(at, write),
             NodeOutput::Effect(effect) => self.apply_effect(at, effect),
             NodeOutput::Response { request: DECLARATION_REQUEST, result } => self.on_declared(at, result),

@@ -218,7 +218,7 @@ fn a_majority_of_listed_seeds_is_enough_but_a_name_needs_all() {
         (&listed, &[0, 3], 0..3, "", "waiting for seeds: no answer from [10.0.0.2:2200, 10.0.0.3:2200]"),
         (&named, &[0, 1, 2], 0..4, "", "waiting for seeds: no answer from [10.0.0.4:2200]"),
         (&named, &[0, 1, 2], 0..2, "", "found 2 of 3 expected seeds in `join`"),
-        (&named, &[0, 1, 2, 3], 0..4, "s0s1s2", ""),
+        (&named, &[0, 1, 2, 3], 0..4, "s0s3s2", ""),
     ] {
         let world = settled(files, up, lookup);
         assert_eq!(world.founders(), founders, "{up:?}");

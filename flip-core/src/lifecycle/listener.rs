@@ -1,0 +1,86 @@
+//! Listens for an existing cluster before a seed bootstraps one. All seeds may have lost their state while
+//! the other members go on, and these send a beacon to each seed that is not up.
+//!
+//! ```text
+//!  any datagram ─► ask its sender to admit this server ─┬─► admitted: no bootstrap
+//!                                                       ├─► no member of this cluster: ignored
+//!                                                       └─► not now, or no answer: go on listening
+//! ```
+//!
+//! A beacon is an empty datagram, and proves nothing. Only the answer is authenticated.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use super::RETRY_DELAY;
+use super::interface::{Context, LifecycleOutput};
+use crate::base::limits;
+use crate::base::time::Time;
+
+/// How long there must be no beacon before a seed bootstraps.
+const SILENCE_PERIOD: Duration = limits::SEED_BEACON_INTERVAL.saturating_mul(4);
+/// How long the datagrams of a sender that is no member are ignored.
+const STRANGER_TTL: Duration = Duration::from_secs(30);
+/// How many senders are remembered.
+const MAX_SENDERS: usize = 64;
+
+pub(super) struct BeaconListener {
+    started: Time,
+    senders: BTreeMap<SocketAddr, Sender>,
+}
+
+struct Sender {
+    heard_at: Time,
+    /// When it may be asked again.
+    ask_at: Time,
+    is_stranger: bool,
+}
+
+impl BeaconListener {
+    pub(super) fn start(cx: &mut Context) -> Self {
+        cx.emit(LifecycleOutput::ReceiveDatagram);
+        Self { started: cx.now, senders: BTreeMap::new() }
+    }
+
+    pub(super) fn on_datagram(&mut self, cx: &mut Context, from: SocketAddr) {
+        cx.emit(LifecycleOutput::ReceiveDatagram);
+
+        let now = cx.now;
+        self.senders.retain(|_, sender| match sender.is_stranger {
+            true => now < sender.ask_at,
+            false => now < sender.heard_at + SILENCE_PERIOD,
+        });
+        if let Some(sender) = self.senders.get_mut(&from) {
+            sender.heard_at = now;
+        } else if self.senders.len() < MAX_SENDERS {
+            self.senders.insert(from, Sender { heard_at: now, ask_at: now, is_stranger: false });
+        }
+    }
+
+    /// Returns when the listening ends, unless another beacon comes.
+    pub(super) fn end(&self) -> Time {
+        let members = self.senders.values().filter(|sender| !sender.is_stranger);
+        members.map(|sender| sender.heard_at).fold(self.started, Time::max) + SILENCE_PERIOD
+    }
+
+    /// Returns the sender to ask now, if there is one.
+    pub(super) fn take_due_sender(&mut self, now: Time) -> Option<SocketAddr> {
+        let is_due = |sender: &Sender| {
+            !sender.is_stranger && sender.ask_at <= now && now < sender.heard_at + SILENCE_PERIOD
+        };
+        let due = self.senders.iter_mut().filter(|(_, sender)| is_due(sender));
+        let (addr, sender) = due.min_by_key(|(_, sender)| sender.ask_at)?;
+
+        sender.ask_at = now + RETRY_DELAY;
+        Some(*addr)
+    }
+
+    /// Records that an address has no member of this cluster.
+    pub(super) fn on_stranger(&mut self, addr: SocketAddr, now: Time) {
+        if let Some(sender) = self.senders.get_mut(&addr) {
+            sender.is_stranger = true;
+            sender.ask_at = now + STRANGER_TTL;
+        }
+    }
+}

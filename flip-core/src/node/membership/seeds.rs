@@ -1,0 +1,110 @@
+//! Keeps in touch with the seeds for the whole life of a node.
+//!
+//! Their names are resolved again, because members that have all restarted may be at new addresses. And a
+//! seed that is not up gets a beacon, so that it joins when it returns without its state, and does not
+//! bootstrap a second cluster. Only a few members do this, so its cost does not grow with the cluster.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use rand::seq::IteratorRandom;
+
+use crate::base::limits;
+use crate::base::time::Time;
+use crate::config::SeedAddress;
+use crate::interface::NodeOutput;
+use crate::node::channel::ctx::{Ctx, NodeTimer};
+use crate::node::membership::Membership;
+
+/// The pause between two lookups of a name.
+const LOOKUP_INTERVAL: Duration = Duration::from_secs(2);
+/// How many addresses get a beacon at once.
+const MAX_BEACONS: usize = 16;
+
+/// The seeds of this server's own file.
+#[derive(Debug, Default)]
+pub(crate) struct SeedDiscovery {
+    seeds: Vec<SeedAddress>,
+    /// True if the seeds may bootstrap a cluster.
+    may_bootstrap: bool,
+    lookups: BTreeMap<String, SeedLookup>,
+}
+
+#[derive(Debug, Default)]
+struct SeedLookup {
+    /// The last answer. A failed lookup does not change it.
+    addresses: Vec<IpAddr>,
+    /// When the next one begins; none while one is under way.
+    due: Option<Time>,
+}
+
+impl SeedDiscovery {
+    /// The first lookups begin with the next timeout, which is due at once.
+    pub(crate) fn start(cx: &mut Ctx, seeds: Vec<SeedAddress>, may_bootstrap: bool) -> Self {
+        let names = seeds.iter().map(|seed| &seed.host).filter(|host| host.parse::<IpAddr>().is_err());
+        let first_lookup = || SeedLookup { addresses: Vec::new(), due: Some(cx.now) };
+        let lookups: BTreeMap<_, _> = names.map(|name| (name.clone(), first_lookup())).collect();
+
+        if may_bootstrap || !lookups.is_empty() {
+            cx.timers.set(NodeTimer::Seeds, cx.now);
+        }
+        Self { seeds, may_bootstrap, lookups }
+    }
+
+    fn addresses(&self) -> Vec<SocketAddr> {
+        let mut all = Vec::new();
+        for SeedAddress { host, port } in &self.seeds {
+            let resolved = self.lookups.get(host).into_iter().flat_map(|lookup| &lookup.addresses);
+            all.extend(resolved.copied().chain(host.parse().ok()).map(|ip| SocketAddr::new(ip, *port)));
+        }
+        all
+    }
+
+    fn start_due_lookups(&mut self, cx: &mut Ctx) {
+        for (name, lookup) in &mut self.lookups {
+            if lookup.due.take_if(|due| *due <= cx.now).is_some() {
+                cx.emit(NodeOutput::Lookup { name: name.clone() });
+            }
+        }
+    }
+
+    /// Handles the result of any lookup.
+    pub(crate) fn on_lookup(&mut self, cx: &mut Ctx, name: &str, result: &Result<Vec<IpAddr>, String>) {
+        let Some(lookup) = self.lookups.get_mut(name) else { return };
+        lookup.due = Some(cx.now + LOOKUP_INTERVAL);
+
+        if let Ok(addresses) = result {
+            lookup.addresses.clone_from(addresses);
+            cx.channel.addresses.current_seeds = self.addresses();
+        }
+    }
+}
+
+impl Membership {
+    pub(crate) fn on_seed_timer(&mut self, cx: &mut Ctx) {
+        let is_greeter = self.is_greeter(cx);
+        let interval = if is_greeter { limits::SEED_BEACON_INTERVAL } else { LOOKUP_INTERVAL / 2 };
+        cx.timers.set(NodeTimer::Seeds, cx.now + interval);
+
+        if is_greeter || !self.has_quorum {
+            self.seeds.start_due_lookups(cx);
+        }
+        if is_greeter && self.seeds.may_bootstrap {
+            self.send_beacons(cx);
+        }
+    }
+
+    fn send_beacons(&self, cx: &mut Ctx) {
+        let is_up = |addr: SocketAddr| {
+            addr == cx.local_addr()
+                || cx.server_at(addr).is_some_and(|server| self.is_up_and_responsive(server))
+        };
+        let mut absent = self.seeds.addresses();
+        absent.retain(|addr| addr.is_ipv4() == cx.local_addr().is_ipv4() && !is_up(*addr));
+
+        for to in absent.into_iter().sample(&mut cx.rng, MAX_BEACONS) {
+            cx.emit(NodeOutput::Datagram { to, data: Vec::new() });
+        }
+    }
+}

@@ -130,18 +130,27 @@ fn the_address_is_there_before_the_first_api_server_and_follows_them() {
     // `kubeadm init` needs the address before there is any API server. All are equally unhealthy.
     wait_held(&lab, ADDRESS.into(), TIMEOUT, |held| held.len() == 1).unwrap();
 
+    let until_unhealthy = |count: usize| {
+        until_ok("the checks have their results", TIMEOUT, || {
+            let status = Watch::get(&dir.path().join(IDS[1]).join("flip.sock"), TIMEOUT);
+            let items = status.map_err(|error| error.to_string())?.items;
+            let is_so = items.iter().all(|item| item.unhealthy_on.len() == count);
+            if is_so { Ok(()) } else { Err(format!("{items:?}")) }
+        });
+    };
+    until_unhealthy(IDS.len());
+
     // It may run on any server: the address comes to the only one that works.
     let mut servers = [None, Some(ApiServer::start(&lab, 1)), None];
+    // The address may have been there before, so it does not show that the check has passed.
+    until_unhealthy(IDS.len() - 1);
     until_on(1);
+
     // Others that join change nothing.
     for host in [0, 2] {
         servers[host] = Some(ApiServer::start(&lab, host));
     }
-    until_ok("all servers are fit", TIMEOUT, || {
-        let status = Watch::get(&dir.path().join(IDS[1]).join("flip.sock"), TIMEOUT);
-        let items = status.map_err(|error| error.to_string())?.items;
-        if items.iter().all(|item| item.unhealthy_on.is_empty()) { Ok(()) } else { Err(format!("{items:?}")) }
-    });
+    until_unhealthy(0);
     until_on(1);
 
     let until_left = |host: usize| {

@@ -1,8 +1,6 @@
 //! What flip's own crates need of this one. **Nothing here is stable:** it may change in any release.
 
 pub use crate::flip::systems::Systems;
-#[cfg(feature = "ip")]
-pub use crate::ip::arp::frames;
 pub use crate::linux::sys::return_memory;
 pub use crate::linux::{clock, privileges};
 #[cfg(feature = "ip")]
@@ -13,3 +11,9 @@ pub use crate::net::etcd;
 pub use crate::net::tls;
 pub use crate::net::{join, lookup, udp, witness};
 pub use crate::process::{children, spawn_error, trust};
+
+/// ARP and neighbour discovery.
+#[cfg(feature = "ip")]
+pub mod arp {
+    pub use crate::ip::arp::frames;
+}

@@ -6,7 +6,7 @@ use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use flip_core::status::{AnnouncementStatus, Status};
-use flip_systems::internal::frames;
+use flip_systems::internal::arp::frames;
 use flip_tests::cluster::{Cluster, ClusterSpec};
 use flip_tests::lab::{Lab, Tap, Who, vip, vip6};
 use flip_tests::probe::Probe;

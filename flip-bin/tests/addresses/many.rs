@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use flip_core::config::IsolationPolicy;
-use flip_systems::internal::frames;
+use flip_systems::internal::arp::frames;
 use flip_tests::cluster::{Cluster, ClusterSpec};
 use flip_tests::lab::Who;
 use flip_tests::vip_bench::{address, start};

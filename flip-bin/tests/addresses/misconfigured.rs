@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use flip_core::status::Status;
-use flip_systems::internal::frames;
+use flip_systems::internal::arp::frames;
 use flip_tests::cluster::{Cluster, ClusterSpec};
 use flip_tests::lab::{Who, host_ip6, vip};
 use flip_tests::probe::wait_held;

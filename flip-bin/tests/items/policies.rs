@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use flip_core::config::IsolationPolicy;
 use flip_core::status::MemberState;
-use flip_systems::internal::frames;
+use flip_systems::internal::arp::frames;
 use flip_tests::cluster::{Cluster, ClusterSpec, name};
 use flip_tests::lab::{Who, host_ip, vip};
 use flip_tests::matrix::{Fault, LATENESS, Run, Settings, run_all};

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use flip_systems::internal::Systems;
-use flip_systems::internal::frames;
+use flip_systems::internal::arp::frames;
 use flip_systems::internal::interfaces::Mac;
 use flip_systems::internal::interfaces::interfaces;
 use flip_systems::system::bus::{BusMessage, topic};

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::channel;
 use std::time::{Duration, Instant};
 
-use flip_systems::internal::frames;
+use flip_systems::internal::arp::frames;
 use flip_systems::internal::interfaces::Mac;
 
 use crate::support::net::hosts::*;

@@ -73,27 +73,31 @@ fn catch(bug: Bug, seeds: u64, directed: &[Entry]) -> Option<(String, How)> {
         Some((promise, How::Directed(protocol, name.clone())))
     };
     // A case also depends on its seed, and any change of the code changes the effect of a seed.
-    let try_dice = |protocol, seed| {
+    let try_directed = |protocol, seed: Option<u64>| {
         let mut made = directed.iter().filter(|entry| entry.name.starts_with("directed-"));
-        made.find_map(|entry| try_case(protocol, &entry.name, &SimCase { seed, ..entry.case.clone() }))
-    };
-
-    // Directed cases are quick, so they come before the long search. Some bugs are in code that only
-    // another protocol than the default runs.
-    let soon = seeds.min(50);
-    let quick_search = |protocol| {
-        (1..=soon)
-            .find_map(|seed| try_seed(protocol, seed))
-            .or_else(|| directed.iter().find_map(|entry| try_case(protocol, &entry.name, &entry.case)))
-    };
-    let protocols = || SimProtocol::ALL.into_iter();
-    protocols()
-        .find_map(quick_search)
-        .or_else(|| (1..=DICE).find_map(|seed| protocols().find_map(|protocol| try_dice(protocol, seed))))
-        .or_else(|| (1..=ADMINS).find_map(|seed| Some((fails_by_admin(bug, seed)?, How::Admin(seed)))))
-        .or_else(|| {
-            (soon + 1..=seeds).find_map(|seed| protocols().find_map(|protocol| try_seed(protocol, seed)))
+        made.find_map(|entry| {
+            let case = SimCase { seed: seed.unwrap_or(entry.case.seed), ..entry.case.clone() };
+            try_case(protocol, &entry.name, &case)
         })
+    };
+    let try_corpus =
+        |protocol| directed.iter().find_map(|entry| try_case(protocol, &entry.name, &entry.case));
+    let try_admin = |seed| Some((fails_by_admin(bug, seed)?, How::Admin(seed)));
+
+    // The cheapest searches come first. Some bugs are in code that only another protocol than the default
+    // runs, or only an admin's commands.
+    let protocols = || SimProtocol::ALL.into_iter();
+    let (soon, some_admins) = (seeds.min(50), ADMINS / 4);
+    (1..=soon)
+        .find_map(|seed| try_seed(SimProtocol::default(), seed))
+        .or_else(|| protocols().find_map(|protocol| try_directed(protocol, None)))
+        .or_else(|| (1..=some_admins).find_map(try_admin))
+        .or_else(|| protocols().find_map(try_corpus))
+        .or_else(|| {
+            (1..=DICE).find_map(|seed| protocols().find_map(|protocol| try_directed(protocol, Some(seed))))
+        })
+        .or_else(|| (some_admins + 1..=ADMINS).find_map(try_admin))
+        .or_else(|| (1..=seeds).find_map(|seed| protocols().find_map(|protocol| try_seed(protocol, seed))))
 }
 
 /// Returns the promise that a case breaks with the bug, if it breaks none without.

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flip_core::internal::MemberTiming;
+use flip_core::internal::{MemberTiming, ZONE_FACT};
 
 use crate::agent::{AgentHandle, Settings};
 use crate::cluster::Cluster;
@@ -111,6 +111,12 @@ impl Builder {
         self
     }
 
+    /// Names the zone, rack or machine of this member, as its [tag](Self::tag) `zone`. The voters are spread
+    /// over the zones. A member without one counts as being in its /24 or /64.
+    pub fn zone(self, name: impl Into<String>) -> Self {
+        self.tag(ZONE_FACT, name.into())
+    }
+
     /// Sets the timing of a new cluster. A process that joins takes the cluster's.
     pub const fn profile(mut self, profile: Profile) -> Self {
         let (profile, lease) = profile.name_and_lease();
@@ -125,8 +131,22 @@ impl Builder {
         self
     }
 
+    /// Lets the cluster get its quorum back by itself after most voters were lost for good, as the pods of a
+    /// Deployment are. If the [seeds](Self::seeds)' DNS name has not listed them for this long, and all addresses
+    /// that it does list agree, the members go on without them, with higher tokens. Set it on every member.
+    ///
+    /// **This trusts DNS as a first start does.** If voters that it no longer lists still run behind a cut, each
+    /// item has two holders until the cut ends. By default, the members wait for
+    /// [`force_quorum`](Cluster::force_quorum).
+    pub const fn recover_after(mut self, delay: Duration) -> Self {
+        self.0.recover_after = Some(delay);
+        self
+    }
+
     /// Stores the member's state in a folder below `dir`, named after its [id](Self::id). Then the
     /// cluster and its items survive a restart of all members at once. By default nothing is stored.
+    ///
+    /// A member without an `id` keeps its first one at a new address, if `dir` has no other member's folder.
     pub fn state_dir(mut self, dir: impl Into<PathBuf>) -> Self {
         self.0.state_dir = Some(dir.into());
         self

@@ -94,7 +94,8 @@ impl Cluster {
     ///
     /// # Errors
     /// If the name or an item is not valid, or this process has used the name already. A name has up to
-    /// 64 letters, digits, `.`, `_` and `-`.
+    /// 64 letters, digits, `.`, `_` and `-`. Also if the cluster lacks a part of the system, and no majority
+    /// of the voters has stored it within 30 s.
     pub async fn spread<T: Item, F: Future<Output = ()> + Send + 'static>(
         &self,
         name: &str,
@@ -119,6 +120,19 @@ impl Cluster {
         let (sender, receiver) = mpsc::channel(Messages::CAPACITY);
         self.0.send(Request::WatchMessages(sender));
         Messages(receiver)
+    }
+
+    /// Makes the cluster go on without the voters that do not answer. Call it on one member, when the log says
+    /// `no quorum` and you know that these voters are gone for good. With a quorum, it changes nothing.
+    ///
+    /// Leases are granted again after a few seconds, with higher tokens. Items that only the missing voters
+    /// knew are lost. **If those voters still run behind a cut, each item has two holders** until the cut ends.
+    ///
+    /// # Errors
+    /// If this process is leaving, or no longer a member.
+    pub async fn force_quorum(&self) -> Result<(), Error> {
+        let result = self.0.force_quorum().await;
+        result.map(drop).map_err(|error| Error::of_command(error, ErrorKind::Stopped))
     }
 
     /// Revokes all leases, waits for the handlers, hands over this member's vote, and leaves. The port is

@@ -118,11 +118,27 @@
 //! | a handler returns or panics by itself | it starts again a second later |
 //! | the program blocks its runtime | nothing moves, because flip has a thread of its own |
 //! | a voter leaves or dies | another member gets its vote within seconds |
-//! | **most voters die at once** | nobody holds a lease, and the others report `Change::Isolated`, until all are back under their ids, or a majority with its `state_dir`; else stop all members and start them again |
+//! | **most voters die at once** | nobody holds a lease, and the others report `Change::Isolated`; see below |
+//! | two clusters with one name and secret meet | they become one within 10 s, with the items of both; handlers with a lower token start again |
+//! | a member declares another number of shards | it gets `ErrorKind::Conflict`, and serves none |
 //!
 //! Three members vote, and five from five members on. So three members survive one death at a time, and five
-//! survive two. The voters are spread over subnets. Without `state_dir`, a cluster whose members all stop begins anew: it has
-//! forgotten added items, and its tokens grow only if the wall clock has.
+//! survive two. The voters are spread over the zones that `Builder::zone` names, or else over subnets. Without
+//! `state_dir`, a cluster whose members all stop begins anew: it has forgotten added items, and its tokens grow only
+//! if the wall clock has.
+//!
+//! ### Without a quorum
+//!
+//! The log names the missing voters. Leases are granted again after any of these:
+//!
+//! | way out | two holders, if |
+//! | --- | --- |
+//! | All voters return under their ids, or a majority with its `state_dir`. | never |
+//! | Your program calls `Cluster::force_quorum` on one member. | the missing voters still run behind a cut |
+//! | With `Builder::recover_after`, the seeds' DNS name has not listed them for that long, and every address that it does list agrees. | they still run behind a cut, and DNS has dropped them, as it does for pods that are not ready |
+//! | All members have left in order, and two return before the last one, whose host reports a closed port for 15 s. | that one then starts behind a cut |
+//!
+//! If the host of that last member is off, the others cannot tell it from a cut, and wait for it or for `force_quorum`.
 //!
 //! ## Look at a running cluster
 //!

@@ -118,6 +118,8 @@ impl fmt::Display for Change {
 pub(crate) struct Membership {
     pub(crate) members: BTreeMap<Arc<str>, Member>,
     pub(crate) me: Option<Member>,
+    pub(crate) has_quorum: bool,
+    /// True if it has had a quorum, and has none now.
     pub(crate) is_isolated: bool,
 }
 

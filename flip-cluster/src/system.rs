@@ -8,13 +8,12 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use flip_core::catalog::Edit;
-use flip_core::config::{self, Config, ConfigOverrides, ConfigSource, RUN_HANDLERS};
-use flip_core::internal::{self, Declaration, DeclarationKind};
-use flip_runtime::driver::CommandError;
+use flip_core::config::{self, ConfigOverrides, ConfigSource, RUN_HANDLERS};
+use flip_core::internal::{Declaration, DeclarationKind};
 use serde_json::json;
 
-use crate::agent::{AgentHandle, DeclaredSystem, Owners, Request};
-use crate::error::{Error, ErrorKind};
+use crate::agent::{AgentHandle, DeclaredSystem, Owners};
+use crate::error::Error;
 use crate::lease::{Handler, Lease};
 use crate::member::Member;
 
@@ -70,21 +69,10 @@ impl<T: Item> System<T> {
         let (count, owners) = (items.len(), Arc::<ArcSwap<Owners>>::default());
         let handler: Handler =
             Arc::new(move |item, grant| Some(Box::pin(handler(Lease { item: item.parse().ok()?, grant }))));
-        let mut declared = agent.declared.lock().await;
-        if declared.contains(name) {
-            return Err(Error::invalid(format!("this process has declared the system {name} already")));
-        }
-        let system = DeclaredSystem { handler, owners: Arc::clone(&owners) };
-        let declaration = Declaration { name, kind, items: &items };
-        let plan = |config: &Config| missing_edits(config, &declaration);
-        // A declaration that contradicts the cluster must not get items.
-        plan(&*agent.config().await?)?;
-        agent.send(Request::Declare(name.to_owned(), system));
-        match agent.edit(plan).await? {
-            // A late edit is in effect here, and reaches the others when they are back.
-            Ok(()) | Err(CommandError::Late(_)) => drop(declared.insert(name.to_owned())),
-            Err(error) => return Err(Error::of_command(error, ErrorKind::TimedOut)),
-        }
+
+        let shard_count = (kind == DeclarationKind::Shards).then_some(count);
+        let system = DeclaredSystem { handler, owners: Arc::clone(&owners), shard_count };
+        agent.declare(&Declaration { name, kind, items: &items }, system).await?;
         Ok(Self { agent: Arc::clone(agent), name: name.into(), kind, count, owners, item: PhantomData })
     }
 
@@ -96,15 +84,14 @@ impl<T: Item> System<T> {
     }
 
     /// Adds an item for the whole cluster, unless it is there. It returns when a majority of the voters
-    /// has the change.
+    /// has the item, also if it was there before.
     ///
     /// # Errors
     /// If the system does not come from [`spread`](crate::Cluster::spread), the item is not valid, or
     /// no majority answers.
     pub async fn add(&self, item: T) -> Result<(), Error> {
-        let items = item_names(&self.name, [item])?;
-        let declaration = Declaration { name: &self.name, kind: self.kind, items: &items };
-        self.change(|config| missing_edits(config, &declaration)).await
+        let item = item_names(&self.name, [item])?.remove(0);
+        self.change(vec![self.set_item(&item)]).await
     }
 
     /// Removes an item, if it is there. Its lease is revoked.
@@ -112,19 +99,28 @@ impl<T: Item> System<T> {
     /// # Errors
     /// As [`System::add`].
     pub async fn remove(&self, item: &T) -> Result<(), Error> {
-        let item = item.to_string();
-        self.change(|config| {
-            let edit = Edit::RemoveItem { system: self.name.to_string(), item: item.clone() };
-            Ok(Vec::from_iter(internal::item_names(config, &self.name).contains(&*item).then_some(edit)))
-        })
-        .await
+        // No valid item has that text.
+        let Ok(mut names) = item_names::<String>(&self.name, [item.to_string()]) else {
+            return self.change(Vec::new()).await;
+        };
+
+        // Only what is there can be removed, and the others may have it although this member does not.
+        let item = names.remove(0);
+        self.change(vec![self.set_item(&item), Edit::RemoveItem { system: self.name.to_string(), item }])
+            .await
     }
 
-    async fn change(&self, plan: impl Fn(&Config) -> Result<Vec<Edit>, Error>) -> Result<(), Error> {
+    fn set_item(&self, item: &str) -> Edit {
+        Edit::SetItem { system: self.name.to_string(), value: json!(item), new: false }
+    }
+
+    /// Makes the edits even if they seem to change nothing: this member's config may be outdated, or have an
+    /// earlier attempt that no majority has.
+    async fn change(&self, edits: Vec<Edit>) -> Result<(), Error> {
         if self.kind != DeclarationKind::Spread {
             return Err(Error::invalid(format!("the items of {} are fixed; use `spread`", self.name)));
         }
-        self.agent.edit(plan).await?.map_err(|error| Error::of_command(error, ErrorKind::TimedOut))
+        if edits.is_empty() { Ok(()) } else { self.agent.edit(edits).await }
     }
 }
 
@@ -176,11 +172,4 @@ fn item_names<T: Item>(system: &str, items: impl IntoIterator<Item = T>) -> Resu
     config::load(&ConfigSource { file: system, text: &text.to_string() }, &overrides)
         .map_err(Error::of_config)?;
     Ok(names)
-}
-
-/// Returns the edits that a declaration still needs.
-fn missing_edits(config: &Config, declaration: &Declaration<'_>) -> Result<Vec<Edit>, Error> {
-    declaration
-        .missing_edits(config)
-        .map_err(|conflict| Error::new(ErrorKind::Conflict, conflict.to_string()))
 }

@@ -3,6 +3,7 @@
 mod bad_input;
 mod handlers;
 mod members;
+mod one_cluster;
 mod scale;
 mod shards;
 mod sockets;

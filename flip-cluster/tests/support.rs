@@ -84,9 +84,13 @@ struct Tenure {
 impl Judge {
     /// Declares shards whose handlers report here, and take 20 ms to flush.
     pub async fn shards(&self, cluster: &Cluster, count: u32) -> System<Shard> {
+        self.try_shards(cluster, count).await.unwrap()
+    }
+
+    pub async fn try_shards(&self, cluster: &Cluster, count: u32) -> Result<System<Shard>, flip::Error> {
         let (judge, member) = (self.clone(), cluster.me().id().to_owned());
         let handler = move |lease| judge.clone().serve(member.clone(), lease);
-        cluster.shards("carts", count, handler).await.unwrap()
+        cluster.shards("carts", count, handler).await
     }
 
     /// Declares the shards on all members at once.

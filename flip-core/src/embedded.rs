@@ -9,8 +9,8 @@ use std::time::Duration;
 use serde_json::{Map, json};
 
 use crate::base::id::ItemRef;
-use crate::catalog::Edit;
-use crate::config::{Config, EMBEDDED, RUN_HANDLERS};
+use crate::catalog::{Edit, LibrarySettings, LocalSettings};
+use crate::config::{Config, EMBEDDED, RUN_HANDLERS, SHARD_COUNT, System};
 use crate::node::Node;
 
 /// The settings of a member that its cluster gets to see.
@@ -60,6 +60,11 @@ impl MemberSettings<'_> {
         config.to_string()
     }
 
+    /// Makes these the local settings of a member of the library.
+    pub const fn mark_as_library(local: &mut LocalSettings, recover_after: Option<Duration>) {
+        local.library = Some(LibrarySettings { recover_after });
+    }
+
     /// Returns the id of a member that was given none.
     #[must_use]
     pub fn default_id(addr: SocketAddr) -> String {
@@ -106,44 +111,98 @@ impl Declaration<'_> {
     ///
     /// # Errors
     /// If the declaration contradicts the cluster.
-    pub fn missing_edits(&self, config: &Config) -> Result<Vec<Edit>, DeclarationConflict> {
+    pub fn edits(&self, config: &Config, scope: EditScope) -> Result<Vec<Edit>, DeclarationConflict> {
         let Self { name, kind, items } = *self;
+        let system = config.systems.iter().find(|system| system.name == name);
         let present = item_names(config, name);
-        let missing: Vec<_> = items.iter().filter(|item| !present.contains(item.as_str())).collect();
-        let is_same = missing.is_empty() && present.len() == items.len();
-        if kind != DeclarationKind::Spread && !present.is_empty() && !is_same {
-            return Err(DeclarationConflict { system: name.into(), present_items: present.len() });
-        }
+        self.check(system, &present)?;
 
         let mut edits = Vec::new();
-        if !config.systems.iter().any(|system| system.name == name) {
+        if system.is_none() {
             edits.push(self.new_system());
+        } else if scope == EditScope::All {
+            let change = Map::from_iter([("config".into(), json!({EMBEDDED: true}))]);
+            edits.push(Edit::ChangeSystem { name: name.into(), change });
         }
-        for item in missing {
-            edits.push(Edit::SetItem { system: name.into(), value: json!(item), new: true });
+
+        for item in items.iter().filter(|item| scope == EditScope::All || !present.contains(item.as_str())) {
+            edits.push(Edit::SetItem { system: name.into(), value: json!(item), new: false });
+        }
+        if kind == DeclarationKind::Shards {
+            // A concurrent declaration with more shards has lost, and left them behind.
+            let surplus = present.iter().filter(|item| !is_shard_of(item, items.len()));
+            edits.extend(surplus.map(|item| Edit::RemoveItem { system: name.into(), item: (*item).into() }));
         }
 
         let me = config.my();
         let mut served: Vec<_> = me.systems.iter().map(|system| &*config.systems[*system].name).collect();
-        if !served.contains(&name) {
+        let is_served = served.contains(&name);
+        if !is_served {
             served.push(name);
+        }
+        if !is_served || scope == EditScope::All {
             let change = Map::from_iter([("systems".into(), json!(served))]);
             edits.push(Edit::ChangeServer { id: me.id.clone(), change });
         }
         Ok(edits)
     }
 
+    fn check(&self, system: Option<&System>, present: &BTreeSet<&str>) -> Result<(), DeclarationConflict> {
+        let stored_count = system.and_then(stored_shard_count);
+        let is_same = present.len() == self.items.len()
+            && self.items.iter().all(|item| present.contains(item.as_str()));
+        let fits = match (self.kind, stored_count) {
+            (DeclarationKind::Spread, _) => true,
+            (DeclarationKind::Shards, Some(count)) => count == self.items.len(),
+            (DeclarationKind::Shards | DeclarationKind::Singleton, _) => present.is_empty() || is_same,
+        };
+
+        let present_items = stored_count.unwrap_or(present.len());
+        if fits { Ok(()) } else { Err(DeclarationConflict { system: self.name.into(), present_items }) }
+    }
+
     fn new_system(&self) -> Edit {
         let failback = if self.kind == DeclarationKind::Singleton { "never" } else { "auto" };
+        let mut config = json!({EMBEDDED: true});
+        if self.kind == DeclarationKind::Shards {
+            config[SHARD_COUNT] = self.items.len().into();
+        }
+
         let settings = [
             ("alive", json!(RUN_HANDLERS.0)),
             ("down", json!(RUN_HANDLERS.1)),
             ("failback", json!(failback)),
-            ("config", json!({EMBEDDED: true})),
+            ("config", config),
         ];
         let value = settings.into_iter().map(|(key, value)| (key.into(), value)).collect();
         Edit::SetSystem { name: self.name.into(), value, new: true }
     }
+}
+
+/// Which entries a declaration writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum EditScope {
+    /// Those that this member's config lacks.
+    Missing,
+    /// All of them, because an earlier attempt may be on this member's disk alone.
+    All,
+}
+
+/// Returns the cluster's number of shards of a system.
+#[must_use]
+pub fn shard_count(system: &System) -> usize {
+    // A system from an older release has only its items.
+    stored_shard_count(system).unwrap_or_else(|| system.items.iter().filter(|item| !item.retired).count())
+}
+
+fn stored_shard_count(system: &System) -> Option<usize> {
+    usize::try_from(system.config.get(SHARD_COUNT)?.as_u64()?).ok()
+}
+
+/// Returns whether an item is one of so many shards.
+#[must_use]
+pub fn is_shard_of(item: &str, count: usize) -> bool {
+    item.parse().is_ok_and(|number: usize| number < count)
 }
 
 /// Returns the names of the items of a system; none if the config lacks it.

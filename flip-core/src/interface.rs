@@ -30,6 +30,8 @@ pub enum NodeInput<'a> {
     Leave,
     /// An authorized command. The answer is a [`NodeOutput::Response`].
     Command { request: u64, command: Command },
+    /// The program vouches that the silent voters are gone. The answer is a [`NodeOutput::Response`].
+    ForceQuorum { request: u64 },
     /// Another config of the same cluster, for a node without a catalog.
     Config(Arc<Config>),
 
@@ -123,6 +125,8 @@ pub enum NodeOutput {
     Effect(Effect),
     /// The answer to a [`NodeInput::Command`]: one line for the operator.
     Response { request: u64, result: Result<String, CommandFailure> },
+    /// Log this as an error.
+    Alert(Alert),
     /// The node has released everything, and takes no more inputs.
     Stopped(StopReason),
 }
@@ -184,6 +188,70 @@ impl From<StateWrite> for NodeOutput {
 impl From<Effect> for NodeOutput {
     fn from(effect: Effect) -> Self {
         Self::Effect(effect)
+    }
+}
+
+impl From<Alert> for NodeOutput {
+    fn from(alert: Alert) -> Self {
+        Self::Alert(alert)
+    }
+}
+
+/// Something that has happened to the cluster as a whole, and that its operator must hear of.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Alert {
+    /// Another cluster with the same name and key has a member at this address.
+    SplitBrain { other: SocketAddr, prevails: bool },
+    /// These systems of this server's former cluster make no valid config with those of its new one.
+    SystemsNotMerged { systems: Vec<String> },
+    /// A member of the library has no quorum, because these voters are missing.
+    NoQuorum { missing: Vec<String> },
+    /// This member has founded the cluster anew, without these voters.
+    Recovered { missing: Vec<String>, cause: RecoveryCause },
+}
+
+/// Why a member takes the missing voters for gone.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RecoveryCause {
+    /// Its program has called `force_quorum`.
+    Forced,
+    /// They have been absent from DNS for `recover_after`.
+    Unlisted,
+    /// The others had left their seats to one voter, and nothing listens at its address any more.
+    PortClosed,
+}
+
+impl fmt::Display for Alert {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::SplitBrain { other, prevails } => {
+                let outcome = match prevails {
+                    true => "it gives up its leases, and this cluster's holders draw new fencing tokens",
+                    false => "this server gives up its leases, and follows that cluster",
+                };
+                write!(f, "split brain: {other} is in another cluster with the same name and key; {outcome}")
+            }
+            Self::SystemsNotMerged { systems } => write!(
+                f,
+                "cannot merge the items of {} into the other cluster: they conflict with its config; add them \
+                 again",
+                systems.join(", ")
+            ),
+            Self::NoQuorum { missing } => write!(
+                f,
+                "no quorum, so no leases: waiting for the voters {}; if they are gone for good, call \
+                 `Cluster::force_quorum` on one member, or stop all members and start them without state",
+                missing.join(", ")
+            ),
+            Self::Recovered { missing, cause } => {
+                let why = match cause {
+                    RecoveryCause::Forced => "`force_quorum` was called",
+                    RecoveryCause::Unlisted => "they have been absent from DNS for `recover_after`",
+                    RecoveryCause::PortClosed => "nothing listens at that address any more",
+                };
+                write!(f, "continuing without the voters {}: {why}", missing.join(", "))
+            }
+        }
     }
 }
 

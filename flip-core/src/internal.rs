@@ -1,11 +1,13 @@
-//! What flip's own crates need of this one. **Nothing here is stable:** it may change in any release.
+//! The interface for flip's own crates. **Nothing here is stable:** it may change in any release.
 
 pub use crate::base::{codec, limits};
 pub use crate::embedded::{
-    Declaration, DeclarationConflict, DeclarationKind, MemberSettings, MemberTiming, item_names, item_owners,
+    Declaration, DeclarationConflict, DeclarationKind, EditScope, MemberSettings, MemberTiming, is_shard_of,
+    item_names, item_owners, shard_count,
 };
 pub use crate::interface::{
-    CommandFailure, Effect, FailureKind, HostState, NodeInput, NodeOutput, StateWrite, StopReason,
+    Alert, CommandFailure, Effect, FailureKind, HostState, NodeInput, NodeOutput, RecoveryCause, StateWrite,
+    StopReason,
 };
 pub use crate::lifecycle::{
     ExchangeError, IsLocal, JoinError, JoinProcedure, JoinTarget, Lifecycle, LifecycleInput, LifecycleOutput,
@@ -14,6 +16,7 @@ pub use crate::lifecycle::{
 pub use crate::node::released::{internal_input, released_output};
 pub use crate::node::setup::{HostSetup, NodeSetup, Protocol};
 pub use crate::report::{counters, link_compat, outages, trial};
+pub use crate::rules::voters::spread::ZONE_FACT;
 pub use crate::rules::{federation, host, join, lan, lease, supervise, view};
 
 pub mod stored {

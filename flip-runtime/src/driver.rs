@@ -250,12 +250,25 @@ impl Driver {
         command: Command,
         reply: oneshot::Sender<Result<String, E>>,
     ) {
+        let request = self.register(reply);
+        self.deliver(app, NodeInput::Command { request, command });
+    }
+
+    /// Makes the node go on without the voters that are silent, and later passes the result to `reply`.
+    #[doc(hidden)]
+    pub fn force_quorum(&mut self, app: &mut impl EffectHandler, reply: CommandReply) {
+        let request = self.register(reply);
+        self.deliver(app, NodeInput::ForceQuorum { request });
+    }
+
+    /// Returns the id under which the node answers a caller.
+    fn register(&mut self, requester: impl Requester + 'static) -> u64 {
         // Callers that are gone get no answer.
         self.pending_commands.retain(|_, requester| !requester.is_gone());
 
         self.last_id += 1;
-        self.pending_commands.insert(self.last_id, Box::new(reply));
-        self.deliver(app, NodeInput::Command { request: self.last_id, command });
+        self.pending_commands.insert(self.last_id, Box::new(requester));
+        self.last_id
     }
 
     /// Makes the node hand over its items and leave.
@@ -346,7 +359,8 @@ impl Driver {
                 let had_failed = std::mem::replace(&mut self.is_voter_state_unsaved, result.is_err());
                 if !had_failed && let Err(error) = &result {
                     tracing::error!(
-                        "cannot write {error}; this server cannot take part in voter changes until it can"
+                        "cannot write {error}; until it can, this server may grant no new leases, and takes no part in voter \
+                         changes"
                     );
                 }
                 self.deliver(app, NodeInput::VoterStateStored { succeeded: result.is_ok() });
@@ -422,6 +436,7 @@ impl Driver {
                         requester.respond(result);
                     }
                 }
+                NodeOutput::Alert(alert) => tracing::error!("{alert}"),
                 NodeOutput::Stopped(reason) => self.on_stopped(reason),
             }
         }

@@ -7,23 +7,31 @@ use arc_swap::ArcSwap;
 use flip_core::Command;
 use flip_core::catalog::Edit;
 use flip_core::config::Config;
-use flip_core::internal::Declaration;
+use flip_core::internal::{Declaration, EditScope};
 use flip_runtime::driver::CommandError;
 use tokio::sync::{Mutex, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep};
 
-use super::{Agent, Request, Settings, lifecycle};
-use crate::error::Error;
+use super::{Agent, DeclaredSystem, Request, Settings, lifecycle};
+use crate::error::{Error, ErrorKind};
 use crate::member::Membership;
 
 /// Dropping it aborts the agent.
 pub(crate) struct AgentHandle {
     pub(crate) membership: Arc<ArcSwap<Membership>>,
-    /// The names of this process's systems. The lock orders the edits of its own entry.
-    pub(crate) declared: Mutex<BTreeSet<String>>,
+    /// The lock orders the edits of this member's own entry.
+    declarations: Mutex<Declarations>,
     requests: mpsc::UnboundedSender<Request>,
     leave: watch::Sender<()>,
     exit: watch::Receiver<Option<Result<(), Error>>>,
+}
+
+/// The names of this process's systems.
+#[derive(Default)]
+struct Declarations {
+    done: BTreeSet<String>,
+    /// Those whose edits may have reached no majority.
+    unconfirmed: BTreeSet<String>,
 }
 
 impl AgentHandle {
@@ -34,7 +42,7 @@ impl AgentHandle {
         let agent = Agent::new(inbox, leave.subscribe(), settings.tags.clone());
         let handle = Self {
             membership: Arc::clone(&agent.membership),
-            declared: Mutex::default(),
+            declarations: Mutex::default(),
             requests,
             leave,
             exit,
@@ -77,25 +85,83 @@ impl AgentHandle {
         response.await.unwrap_or(Err(CommandError::Ended))
     }
 
-    /// Makes the edits that `plan` finds missing in the config, until it finds none. Other members may
-    /// make the same ones meanwhile. The outer error is that of `plan`.
-    pub(crate) async fn edit(
-        &self,
-        plan: impl Fn(&Config) -> Result<Vec<Edit>, Error>,
-    ) -> Result<Result<(), CommandError>, Error> {
+    pub(crate) async fn force_quorum(&self) -> Result<String, CommandError> {
+        let (reply, response) = oneshot::channel();
+        self.send(Request::ForceQuorum(reply));
+        response.await.unwrap_or(Err(CommandError::Ended))
+    }
+
+    /// Makes edits, and repeats them while the cluster refuses or overwrites them.
+    pub(crate) async fn edit(&self, edits: Vec<Edit>) -> Result<(), Error> {
         let deadline = Instant::now() + Declaration::RETRY_TIMEOUT;
         loop {
-            let edits = plan(&*self.config().await?)?;
-            if edits.is_empty() {
-                return Ok(Ok(()));
-            }
-            match self.command(Command::from_edits(edits, false)).await {
+            match self.command(Command::from_edits(edits.clone(), false)).await {
                 Err(CommandError::Refused(_) | CommandError::Ended) if Instant::now() < deadline => {
+                    // It fails if the agent has stopped for good.
+                    self.config().await?;
                     sleep(Declaration::RETRY_DELAY).await;
                 }
-                result => return Ok(result.map(drop)),
+                result => {
+                    return result.map(drop).map_err(|error| Error::of_command(error, ErrorKind::TimedOut));
+                }
             }
         }
+    }
+
+    /// Gives the agent a system, and makes the edits that the cluster lacks for it. Other members may make
+    /// the same ones meanwhile.
+    pub(crate) async fn declare(
+        &self,
+        declaration: &Declaration<'_>,
+        system: DeclaredSystem,
+    ) -> Result<(), Error> {
+        let name = declaration.name;
+        let mut declarations = self.declarations.lock().await;
+        if declarations.done.contains(name) {
+            return Err(Error::invalid(format!("this process has declared the system {name} already")));
+        }
+
+        // A declaration that contradicts the cluster must not get items.
+        self.plan(declaration, EditScope::Missing).await?;
+        self.send(Request::Declare(name.to_owned(), system));
+
+        let deadline = Instant::now() + Declaration::RETRY_TIMEOUT;
+        loop {
+            let scope =
+                if declarations.unconfirmed.contains(name) { EditScope::All } else { EditScope::Missing };
+            let edits = self.plan(declaration, scope).await?;
+            if edits.is_empty() {
+                break;
+            }
+
+            // Behind a cut, the edits could later overwrite a declaration that a majority has acknowledged.
+            let result = if self.membership.load().has_quorum {
+                declarations.unconfirmed.insert(name.to_owned());
+                self.command(Command::from_edits(edits, false)).await
+            } else {
+                Err(CommandError::Refused(format!("cannot declare {name}: this member has no quorum")))
+            };
+            match result {
+                Ok(_) => break,
+                Err(error) if Instant::now() >= deadline => {
+                    return Err(Error::of_command(error, ErrorKind::TimedOut));
+                }
+                Err(CommandError::Refused(_)) if scope == EditScope::Missing => {
+                    declarations.unconfirmed.remove(name);
+                }
+                Err(_) => {}
+            }
+            sleep(Declaration::RETRY_DELAY).await;
+        }
+
+        declarations.unconfirmed.remove(name);
+        declarations.done.insert(name.to_owned());
+        Ok(())
+    }
+
+    async fn plan(&self, declaration: &Declaration<'_>, scope: EditScope) -> Result<Vec<Edit>, Error> {
+        let config = self.config().await?;
+        declaration.edits(&config, scope).map_err(|conflict| Error::new(ErrorKind::Conflict, conflict))
     }
 
     pub(crate) async fn leave(&self) -> Result<(), Error> {

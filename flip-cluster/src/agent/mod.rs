@@ -4,6 +4,7 @@
 //! Its systems are those of `flip run` in the config: items that need a lease, and have no hooks.
 
 mod handle;
+mod identity;
 mod lifecycle;
 mod settings;
 mod snapshot;
@@ -13,11 +14,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use flip_core::config::Config;
+use flip_core::config::{Config, System};
 use flip_core::event::Reason;
 use flip_core::id::{ItemId, ItemRef};
 use flip_core::internal::lease::LeaseStatus;
-use flip_core::internal::{Effect, NodeInput, StateWrite};
+use flip_core::internal::{Effect, NodeInput, StateWrite, is_shard_of, shard_count};
 use flip_core::record::Record;
 use flip_core::{Command, HookAction, HookCall, Node, Time};
 use flip_runtime::driver::{CommandError, CommandReply, Driver};
@@ -46,6 +47,7 @@ const RENEWAL_BATCH_SIZE: usize = 100;
 pub(crate) enum Request {
     Config(oneshot::Sender<Arc<Config>>),
     Command(Command, CommandReply),
+    ForceQuorum(CommandReply),
     Declare(String, DeclaredSystem),
     Broadcast(Vec<u8>),
     WatchMembers(mpsc::Sender<()>),
@@ -59,6 +61,18 @@ pub(crate) enum Request {
 pub(crate) struct DeclaredSystem {
     pub(crate) handler: Handler,
     pub(crate) owners: Arc<ArcSwap<Owners>>,
+    /// None unless its items are shards.
+    pub(crate) shard_count: Option<usize>,
+}
+
+impl DeclaredSystem {
+    /// Returns why this process serves no item of the cluster's system; none if it does. With another
+    /// number of shards, it would give keys to other shards than the rest of the cluster.
+    fn conflict(&self, system: &System) -> Option<String> {
+        let (own, theirs) = (self.shard_count?, shard_count(system));
+        let name = &system.name;
+        (own != theirs).then(|| format!("the cluster has {theirs} shards of {name}, and this process {own}"))
+    }
 }
 
 struct Agent {
@@ -74,7 +88,7 @@ struct Agent {
     tags: BTreeMap<String, String>,
     systems: BTreeMap<String, DeclaredSystem>,
     /// The systems whose items were reported as unusable.
-    undeclared: BTreeSet<String>,
+    unserved: BTreeSet<String>,
     tasks: BTreeMap<ItemId, HandlerTask>,
     releases: JoinSet<Request>,
     membership: Arc<ArcSwap<Membership>>,
@@ -106,7 +120,7 @@ impl Agent {
             config: None,
             tags,
             systems: BTreeMap::new(),
-            undeclared: BTreeSet::new(),
+            unserved: BTreeSet::new(),
             tasks: BTreeMap::new(),
             releases: JoinSet::new(),
             membership: Arc::default(),
@@ -144,20 +158,28 @@ impl Agent {
         }
     }
 
-    /// Keeps items away whose system this member served in an earlier run, and has not declared yet.
+    /// Keeps items away whose system this member served in an earlier run and has not declared yet, or has
+    /// declared with another number of shards.
     fn report_missing_handlers(&mut self, driver: &mut Driver) {
         let Some(config) = self.config.clone() else { return };
-        for &system in &config.my().systems {
-            let name = &config.systems[system].name;
-            let is_declared = self.systems.contains_key(name);
-            if !is_declared {
-                self.undeclared.insert(name.clone());
-            } else if !self.undeclared.remove(name) {
+        for &position in &config.my().systems {
+            let system = &config.systems[position];
+            let conflict = self.systems.get(&system.name).and_then(|declared| declared.conflict(system));
+            let is_declared = self.systems.contains_key(&system.name);
+            let trouble = conflict
+                .clone()
+                .or((!is_declared).then(|| "this process has not declared the system".into()));
+
+            if trouble.is_none() && !self.unserved.remove(&system.name) {
                 continue;
             }
-            for item in 0..config.systems[system].items.len() {
-                let trouble = (!is_declared).then(|| "this process has not declared the system".to_owned());
-                driver.deliver(self, NodeInput::Usable { item: ItemRef { system, item }, trouble });
+            let is_new = trouble.is_some() && self.unserved.insert(system.name.clone());
+            if let Some(conflict) = conflict.filter(|_| is_new) {
+                tracing::error!("{conflict}, so it serves none of them; use the same count, or a new name");
+            }
+            for item in 0..system.items.len() {
+                let item = ItemRef { system: position, item };
+                driver.deliver(self, NodeInput::Usable { item, trouble: trouble.clone() });
             }
         }
     }
@@ -172,8 +194,14 @@ impl Agent {
                 else {
                     return Some(Err("this process has no handler or no fencing token for it".into()));
                 };
-                let grant = Grant::new(token, lease_expiry(node, item), Arc::clone(&self.env));
                 let name = system.items[call.item.item].name.clone();
+                if let Some(conflict) = declared.conflict(system) {
+                    return Some(Err(conflict));
+                } else if declared.shard_count.is_some_and(|count| !is_shard_of(&name, count)) {
+                    return Some(Err("it is left from a declaration with more shards".into()));
+                }
+
+                let grant = Grant::new(token, lease_expiry(node, item), Arc::clone(&self.env));
                 self.tasks
                     .insert(item, HandlerTask::spawn(&self.runtime, declared.handler.clone(), name, grant));
             }
@@ -216,6 +244,7 @@ impl EffectHandler for Agent {
         match request {
             Request::Config(reply) => self.config_readers.push(reply),
             Request::Command(command, reply) => driver.submit(self, command, reply),
+            Request::ForceQuorum(reply) => driver.force_quorum(self, reply),
             Request::Declare(name, system) => {
                 self.systems.insert(name, system);
                 (self.systems_changed, self.published_revision) = (true, None);

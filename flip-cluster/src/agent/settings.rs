@@ -14,6 +14,7 @@ use flip_runtime::environment::{Endpoint, Host, HostSockets};
 use flip_runtime::net::udp::UdpPort;
 use tokio::net::TcpListener;
 
+use super::identity;
 use crate::error::{Error, ErrorKind};
 use crate::test::Network;
 
@@ -33,6 +34,7 @@ pub(crate) struct Settings {
     pub(crate) id: Option<String>,
     pub(crate) tags: BTreeMap<String, String>,
     pub(crate) timing: MemberTiming,
+    pub(crate) recover_after: Option<Duration>,
     pub(crate) state_dir: Option<PathBuf>,
     pub(crate) network: Option<Network>,
 }
@@ -80,9 +82,13 @@ impl Settings {
             return Err(Error::invalid(format!("expect: only {} seeds are listed", seeds.len())));
         }
 
+        if !has_names && self.recover_after.is_some() {
+            return Err(Error::invalid("recover_after: the seeds must have a DNS name"));
+        }
+
         let most = MemberSettings::DEFAULT_EXPECT;
         let expect = self.expect.unwrap_or(if has_names { most } else { seeds.len().min(most) });
-        let id = self.id.clone().unwrap_or_else(|| MemberSettings::default_id(addr));
+        let id = self.id.clone().unwrap_or_else(|| identity::default_id(self, addr));
         let settings =
             MemberSettings { id: &id, cluster: &self.name, addr, seeds: &seeds, expect, timing: self.timing };
 
@@ -97,7 +103,8 @@ impl Settings {
         }
         self.check_tags(&file.config)?;
 
-        let (layer, local) = catalog::open(source.text, &file.config, &[]);
+        let (layer, mut local) = catalog::open(source.text, &file.config, &[]);
+        MemberSettings::mark_as_library(&mut local, self.recover_after);
         Ok(ServerFile { config: file.config, layer, local, entry: Some(file.entry), seeds: file.members })
     }
 

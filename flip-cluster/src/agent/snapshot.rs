@@ -32,12 +32,18 @@ impl Agent {
                 .map(|member| (member.0.id.clone(), member.clone()))
                 .collect(),
             me: by_position[config.me].clone().or_else(|| known.me.clone()),
+            has_quorum: node.has_quorum(),
             is_isolated: !node.has_quorum() && self.has_seen_quorum,
         });
 
         let holders = item_owners(node, |server| by_position[server].is_some());
         for (position, system) in config.systems.iter().enumerate() {
             let Some(declared) = self.systems.get(&system.name) else { continue };
+            if declared.conflict(system).is_some() {
+                declared.owners.store(Arc::default());
+                continue;
+            }
+
             let mut owners = Owners { by_name: HashMap::new(), by_number: vec![None; system.items.len()] };
             let first_of = |system| ItemRef { system, item: 0 };
             for (at, server) in holders.range(first_of(position)..first_of(position + 1)) {

@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use serde_json::{Map, Value};
 
@@ -73,6 +74,15 @@ pub struct LocalSettings {
     /// The resolved addresses of the host names in the cluster's config.
     pub(super) resolved_hosts: ResolvedHosts,
     bootstrap: Option<BootstrapSettings>,
+    /// None in a daemon.
+    pub(crate) library: Option<LibrarySettings>,
+}
+
+/// The local settings that only the library has.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LibrarySettings {
+    /// How long missing voters must be absent from DNS before the others go on without them.
+    pub(crate) recover_after: Option<Duration>,
 }
 
 /// A script name and the file that was found for it.
@@ -131,6 +141,7 @@ impl LocalSettings {
             seeds: Vec::new(),
             resolved_hosts: ResolvedHosts::default(),
             bootstrap: None,
+            library: None,
         }
     }
 

@@ -17,6 +17,7 @@
 //! are merged (`patches`).
 
 mod bootstrap;
+mod carry_over;
 mod change;
 mod compare;
 mod compose;
@@ -27,6 +28,7 @@ pub mod disk;
 mod edit;
 mod entry;
 mod file;
+mod forgotten;
 #[doc(hidden)]
 pub mod homes;
 mod list;
@@ -45,6 +47,7 @@ pub const FEATURE_VERSION: u16 = 3;
 pub use crate::aliases::catalog::*;
 pub use crate::config::{LOCAL_KEYS, VOTES};
 pub use bootstrap::BootstrapSettings;
+pub(crate) use carry_over::History;
 pub use change::{CatalogTransaction, HOME};
 pub use compare::{EntryChanges, FileChange};
 pub(crate) use compare::{PER_HOST_INTERFACE_HINT, describe_changes_by_server};
@@ -54,7 +57,9 @@ pub use composed::ComposedConfig;
 pub use edit::Edit;
 pub(crate) use entry::HomeKey;
 pub use entry::{COUNT_MAX, CatalogEntry, CatalogKey, CatalogRecord, LamportStamp};
+pub(crate) use file::LibrarySettings;
 pub use file::{FileLayer, LocalSettings, ResolvedScript, open};
+pub(crate) use forgotten::{AUTOMATIC_WRITER, joining_entry};
 pub use list::{
     ConflictingEntry, EntryOrigin, ListedFileConflict, ListedItem, ListedServer, ListedSystem, ListedValue,
     Listing,

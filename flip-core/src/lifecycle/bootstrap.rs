@@ -20,11 +20,16 @@ use crate::catalog::BootstrapSettings;
 use crate::config::JoinConfig;
 use crate::rules::join::{Bootstrap, BootstrapStep, Joiner};
 
+/// How long the others wait for an address that DNS lists, and at which nobody answers.
+const DEAD_SEED_TIMEOUT: Duration = Duration::from_secs(20);
+
 pub(super) struct BootstrapRounds {
     bootstrap: Bootstrap<'static>,
     deadline: Option<Time>,
     /// None if the driver has no socket for datagrams.
     listener: Option<BeaconListener>,
+    /// The seeds that have accepted no connection, and since when.
+    silent_since: BTreeMap<SocketAddr, Time>,
     step: Step,
 }
 
@@ -51,7 +56,13 @@ impl BootstrapRounds {
     ) -> Self {
         cx.emit(LifecycleOutput::AcceptConnections);
         let bootstrap = Bootstrap::owned(file, settings, vote, cx.rng.random());
-        Self { bootstrap, deadline, listener: None, step: Step::Pausing(cx.now) }
+        Self {
+            bootstrap,
+            deadline,
+            listener: None,
+            silent_since: BTreeMap::new(),
+            step: Step::Pausing(cx.now),
+        }
     }
 
     /// Makes this server listen for an existing cluster before it takes part in a bootstrap.
@@ -93,11 +104,11 @@ impl BootstrapRounds {
                 let sender = self.listener.as_mut()?.take_due_sender(cx.now)?;
                 self.take_step(cx, BootstrapStep::Join(sender))
             }
-            (Step::Resolving(asked), LifecycleInput::Resolved { id, result }) if id == *asked => {
-                let next =
-                    result.map_or_else(BootstrapStep::Wait, |seeds| self.bootstrap.begin_round(&seeds));
-                self.take_step(cx, next)
-            }
+            (Step::Resolving(asked), LifecycleInput::Resolved { id, result }) if id == *asked => match result
+            {
+                Ok(seeds) => self.query(cx, &seeds),
+                Err(why) => self.take_step(cx, BootstrapStep::Wait(why)),
+            },
             (Step::Querying { pending, frames }, LifecycleInput::Response { id, result }) => {
                 let seed = pending.remove(&id)?;
                 match result {
@@ -147,10 +158,7 @@ impl BootstrapRounds {
 
     fn begin_round(&mut self, cx: &mut Context) -> Option<JoinResult> {
         match cx.resolve(&self.bootstrap.file().members) {
-            SeedLookup::Done(seeds) => {
-                let next = self.bootstrap.begin_round(&seeds);
-                self.take_step(cx, next)
-            }
+            SeedLookup::Done(seeds) => self.query(cx, &seeds),
             SeedLookup::Pending(id) => {
                 self.step = Step::Resolving(id);
                 None
@@ -158,7 +166,23 @@ impl BootstrapRounds {
         }
     }
 
+    fn query(&mut self, cx: &mut Context, seeds: &[SocketAddr]) -> Option<JoinResult> {
+        self.silent_since.retain(|seed, _| seeds.contains(seed));
+        for seed in seeds {
+            self.silent_since.entry(*seed).or_insert(cx.now);
+        }
+
+        let next = self.bootstrap.begin_round(seeds);
+        self.take_step(cx, next)
+    }
+
     fn on_responses(&mut self, cx: &mut Context, frames: &[(SocketAddr, Vec<u8>)]) -> Option<JoinResult> {
+        for (seed, _) in frames {
+            self.silent_since.remove(seed);
+        }
+        let dead = self.silent_since.iter().filter(|(_, since)| cx.now.since(**since) >= DEAD_SEED_TIMEOUT);
+        self.bootstrap.set_dead(dead.map(|(seed, _)| *seed).collect());
+
         let next = self.bootstrap.on_responses(frames);
         let (BootstrapStep::Wait(_), Some(end)) = (&next, self.listening_end(cx.now)) else {
             return self.take_step(cx, next);

@@ -114,7 +114,7 @@ impl Lifecycle {
     fn decide(&mut self, is_local: IsLocal<'_>) {
         if !self.server.needs_catalog() {
             self.start_unless_blocked(is_local);
-        } else if self.server.file.seeds.is_empty() {
+        } else if self.server.file.seeds.is_empty() && self.server.forgotten_entry().is_none() {
             self.finish(Err(JoinError::NoSeeds));
         } else {
             self.join();
@@ -138,6 +138,7 @@ impl Lifecycle {
             (_, entry) => {
                 // The seeds may be gone by the time that a forgotten member returns.
                 let known = if knows_cluster { self.server.known_members() } else { Vec::new() };
+                let entry = entry.or_else(|| self.server.forgotten_entry());
                 let target = JoinTarget { config, entry, seeds, known, deadline: self.deadline };
                 Rounds::Join(Box::new(JoinRounds::new(target, self.cx.now)))
             }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde_json::{Map, Value};
 
 use super::interface::WaitReason;
-use crate::catalog::{self, Catalog, FileLayer, InvalidCatalog, LocalSettings, StartupState};
+use crate::catalog::{self, Catalog, CatalogKey, FileLayer, InvalidCatalog, LocalSettings, StartupState};
 use crate::config::{Config, ResolvedHosts, SeedAddress};
 use crate::node::setup::{HostSetup, NodeSetup, Protocol};
 use crate::wire::stored::{StoredFlags, StoredKeys, StoredVoterState};
@@ -116,6 +116,7 @@ impl Server {
         let ServerFile { config, entry, seeds, .. } = &self.file;
         match entry {
             Some(_) => self.stored.catalog.is_none() || self.is_removed(),
+            None if self.forgotten_entry().is_some() => true,
             // By its file it is a majority alone. Its seeds say that it has only lost its disk.
             None => self.stored.catalog.is_none() && !seeds.is_empty() && config.voters == [config.me],
         }
@@ -129,6 +130,14 @@ impl Server {
             .catalog
             .as_ref()
             .is_some_and(|stored| catalog::is_removed_from_cluster(layer, local, stored))
+    }
+
+    /// Returns the entry with which a server that its file lists joins again, if `forget_after` has removed it.
+    pub(super) fn forgotten_entry(&self) -> Option<Map<String, Value>> {
+        let ServerFile { config, layer, local, .. } = &self.file;
+        let key = CatalogKey::Server(local.id.clone());
+        let is_forgotten = self.stored.catalog.as_ref()?.get(&key)?.is_forgotten() && self.is_removed();
+        catalog::joining_entry(&layer.value(&key).filter(|_| is_forgotten)?, config.my().addr)
     }
 
     pub(super) fn blocker(&self, is_local: IsLocal<'_>) -> Option<StartBlocker> {

@@ -21,6 +21,7 @@ use crate::node::channel::admission::OpenedPacket;
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::channel::fragmentation::ReassembledMessage;
 use crate::node::channel::sessions::{ProofOutcome, SessionStatus};
+use crate::node::discovery::{ClusterParts, Discovery};
 use crate::node::gossip::script_facts::ScriptFactUpdate;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
@@ -40,6 +41,7 @@ pub(crate) struct NodeParts {
     pub(crate) replica: ReplicaManager,
     /// None in a node whose driver does not store a voter's state. Such a node follows rule R9.
     pub(crate) voters: Option<VoterAgreement>,
+    pub(super) discovery: Discovery,
     pub(super) was_asked_to_leave: bool,
 }
 
@@ -58,6 +60,12 @@ impl NodeParts {
             NodeInput::Suspended { by } => items.on_suspended(base, by),
             NodeInput::Leave => self.on_leave(),
             NodeInput::Command { request, command } => self.on_command(request, &command),
+            NodeInput::ForceQuorum { request } => {
+                if self.with_discovery(|discovery, parts| discovery.on_force_quorum(parts, request)).is_none()
+                {
+                    self.base.cx.complete_command(request, Err("this node has no voter set".into()));
+                }
+            }
             NodeInput::Config(config) => {
                 let config = replica.with_resolved_hosts(config);
                 return self.switch_config(config);
@@ -72,6 +80,7 @@ impl NodeParts {
             NodeInput::Unreachable { addr } => {
                 let (addr, _) = base.cx.channel.paths.origin(addr);
                 base.members.on_unreachable(&mut base.cx, addr);
+                self.discovery.on_port_closed(addr, now);
             }
             NodeInput::StreamRequest { conn, data } => self.on_stream_request(conn, data),
             NodeInput::StreamReply { data } => self.on_stream_reply(data),
@@ -293,7 +302,9 @@ impl NodeParts {
                 members.discover_peers(cx);
                 gossip.repeat_first_state_request(cx, members);
                 replica.start_due_lookups(base);
+                self.with_discovery(Discovery::advance);
             }
+            NodeTimer::Discovery => drop(self.with_discovery(Discovery::advance)),
             NodeTimer::Seeds => members.on_seed_timer(cx),
             NodeTimer::StallProbe => members.probe_voters_after_stall(cx),
             NodeTimer::NeverSeen => members.open_never_seen_cases(cx),
@@ -426,6 +437,7 @@ impl NodeParts {
             }
             if why == Refusal::Sender {
                 self.replica.on_unknown_sender(&mut self.base, from, data);
+                self.with_discovery(|discovery, parts| discovery.on_unknown_sender(parts, from, data.len()));
             }
         }
         done.is_ok()
@@ -520,6 +532,7 @@ impl NodeParts {
         }
         let LowerLayers { cx, members, gossip, leases } = base;
         match message {
+            Message::Catalog(_) | Message::Entries(_) if replica.is_replaced() => {}
             Message::Swim(data) => {
                 let source = codec::swim_source(&data);
                 let source = source.filter(|peer| peer.id == cx.config.servers[server].short);
@@ -622,10 +635,13 @@ impl NodeParts {
 
     /// Handles the frame with which a peer, or a server that wants to join, opened a stream.
     fn on_stream_request(&mut self, conn: u64, data: &[u8]) {
-        let Self { base, items, replica, .. } = self;
         if data.first() == Some(&JOIN_MAGIC) {
-            return replica.on_join(base, items, conn, data);
+            if self.with_discovery(|discovery, parts| discovery.on_request(parts, conn, data)) != Some(true) {
+                self.replica.on_join(&mut self.base, &mut self.items, conn, data);
+            }
+            return;
         }
+        let base = &mut self.base;
         let Ok(packet) = base.cx.admit(None, data, limits::MAX_FRAME_LEN) else { return };
         if !message::is_long(&packet.body) {
             // It is a datagram tunnelled over TCP, because UDP is blocked.
@@ -649,21 +665,32 @@ impl NodeParts {
         if data.is_empty() {
             return;
         }
-        let LowerLayers { cx, members, .. } = &mut self.base;
         if data.first() == Some(&JOIN_MAGIC) {
-            if let Some((by, page)) = members.on_removal_response(cx, data)
-                && self.replica.replica.as_ref().is_some_and(|own| own.was_removed(&cx.config.my().id, &page))
-            {
-                members.removal.rejoin_entry = self.replica.rejoin_entry(cx);
-                members.note_removal(cx, by);
-            }
-            return self.replica.on_recovery_response(&mut self.base, data);
+            return self.on_join_response(data);
         }
+        let LowerLayers { cx, members, .. } = &mut self.base;
         if let Some((server, message)) = members.open_frame(cx, data) {
             members.on_stream_succeeded(cx, server, data.len());
             cx.channel.long_messages.end_request(server, message.kind());
             self.on_response(server, message);
         }
+    }
+
+    /// Hands an answer in the join protocol to the parts. Each one knows its own by a random number.
+    fn on_join_response(&mut self, frame: &[u8]) {
+        if self.with_discovery(|discovery, parts| discovery.on_reply(parts, frame)) == Some(true) {
+            return;
+        }
+
+        let LowerLayers { cx, members, .. } = &mut self.base;
+        if let Some((by, page)) = members.on_removal_response(cx, frame)
+            && self.replica.replica.as_ref().is_some_and(|own| own.was_removed(&cx.config.my().id, &page))
+        {
+            members.removal.rejoin_entry = self.replica.rejoin_entry(cx, &page);
+            members.note_removal(cx, by);
+        }
+        self.replica.on_recovery_response(&mut self.base, frame);
+        self.replica.on_rejoin_response(&mut self.base, frame);
     }
 
     /// Handles a long message that may want an answer.
@@ -678,7 +705,7 @@ impl NodeParts {
                     cx.send_long_response(conn, server, &state);
                 }
             }
-            Message::Exchange(exchange) => {
+            Message::Exchange(exchange) if !self.replica.is_replaced() => {
                 self.replica.on_exchange_request(&mut self.base, conn, server, exchange);
             }
             _ => {}
@@ -692,7 +719,7 @@ impl NodeParts {
                 self.base.gossip.sync.on_state_response(server);
                 self.on_full_state(server, state);
             }
-            Message::Exchange(exchange) => {
+            Message::Exchange(exchange) if !self.replica.is_replaced() => {
                 let is_due = self.replica.on_exchange_reply(&mut self.base, server, exchange);
                 if is_due {
                     self.adopt_due_config();
@@ -734,7 +761,8 @@ impl NodeParts {
         let Some(server) = cx.server_of(record.about) else { return };
         members.merge_flaps(cx, server, &record.flaps);
         if let Some(verdict) = record.verdict
-            && members.is_valid_verdict(cx, &verdict)
+            && (members.is_valid_verdict(cx, &verdict)
+                || members.takes_verdict_on_trust(cx, from, server, &verdict))
             && verdict.about.id == record.about.id
         {
             members.accept_verdict(cx, server, verdict);
@@ -876,6 +904,16 @@ impl NodeParts {
             voters.send_status(&mut self.base, &self.replica, to, false);
             voters.is_due = true;
         }
+    }
+
+    /// Returns none in a node that greets no strangers: it has no voter set, or an operator links its sites.
+    fn with_discovery<T>(
+        &mut self,
+        run: impl FnOnce(&mut Discovery, &mut ClusterParts<'_>) -> T,
+    ) -> Option<T> {
+        let Self { base, replica, voters, discovery, .. } = self;
+        let voters = voters.as_mut().filter(|_| !base.cx.is_federation)?;
+        Some(run(discovery, &mut ClusterParts { base, replica, voters }))
     }
 
     const fn wake_voters(&mut self) {

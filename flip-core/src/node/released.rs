@@ -229,7 +229,7 @@ pub fn released_output(output: NodeOutput) -> Option<Output> {
         NodeOutput::Datagram { to, data } => Output::Datagram { to, data },
         NodeOutput::Stream { to, data } => Output::Stream { to, data },
         NodeOutput::StreamReply { conn, data } => Output::StreamReply { conn, data },
-        NodeOutput::Lookup { .. } => return None,
+        NodeOutput::Lookup { .. } | NodeOutput::Alert(_) => return None,
         NodeOutput::Store(write) => released_write(write)?,
         NodeOutput::Effect(effect) => released_effect(effect)?,
         NodeOutput::Response { request, result } => match result {

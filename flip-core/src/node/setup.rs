@@ -15,6 +15,7 @@ use crate::config::privileges::PrivilegePlan;
 use crate::interface::StateWrite;
 use crate::node::Node;
 use crate::node::channel::ctx::Ctx;
+use crate::node::discovery::Discovery;
 use crate::node::gossip::Gossip;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
@@ -177,7 +178,8 @@ impl NodeParts {
         let mut base = LowerLayers { cx, members, gossip, leases };
         items.initialize(&mut base);
         base.cx.event(Event::Started { generation });
-        Self { base, items, replica, voters: None, was_asked_to_leave: false }
+        let discovery = Discovery::new(&seed, now);
+        Self { base, items, replica, voters: None, discovery, was_asked_to_leave: false }
     }
 
     pub(super) fn restore_catalog(&mut self, catalog: Catalog, mut local: LocalSettings) {

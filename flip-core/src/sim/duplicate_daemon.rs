@@ -277,6 +277,7 @@ impl SimWorld {
             NodeOutput::Stream { .. }
             | NodeOutput::StreamReply { .. }
             | NodeOutput::Lookup { .. }
+            | NodeOutput::Alert(_)
             | NodeOutput::Store(
                 StateWrite::Generation(_)
                 | StateWrite::LongestLease(_)

@@ -6,6 +6,7 @@ pub mod filter;
 pub mod fragments;
 #[cfg(test)]
 mod golden_tests;
+pub(crate) mod greeting;
 pub mod join;
 pub mod message;
 pub mod replay;

@@ -38,6 +38,8 @@ pub(crate) enum VoterMessage {
     Ack(SetId, EntriesAck),
     /// Follows the grant of a claim that proposes a token.
     TokenVote(TokenVote),
+    /// Another cluster has used the tokens below this one, so their holders draw new ones (V18).
+    MinToken(u64),
 }
 
 /// A voter's answer to a proposed fencing token (rule V11).

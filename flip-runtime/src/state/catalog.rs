@@ -14,7 +14,7 @@ use super::StoreCallback;
 use flip_core::catalog::{Catalog, disk};
 use flip_core::internal::stored::{CorruptFile, StoredFlags};
 
-use super::disk::{replace_file, spawn_writer};
+use super::disk::{replace_file, replace_in_place, spawn_writer};
 use super::{Context, StateDir, voters};
 use crate::os::lock;
 
@@ -118,7 +118,8 @@ impl StateDir {
                 done(result.map_err(|error| format!("{}: {error}", dir.join(FILE_NAME).display())));
             }
             Some(WriteJob::Voters { bytes, done }) => {
-                let written = replace_file(&dir, voters::FILE_NAME, &bytes).map(drop);
+                // A failover may have to raise the ceiling of tokens, also on a full disk.
+                let written = replace_in_place(&dir, voters::FILE_NAME, &bytes);
                 done(written.map_err(|error| format!("{}: {error}", dir.join(voters::FILE_NAME).display())));
             }
             Some(WriteJob::Flags) => {

@@ -63,7 +63,7 @@ const FOLDERS: [Folder; 10] = [
             "items",
             "replica",
             "voters",
-            "explain",
+            "discovery explain",
             "parts",
         ],
     },

@@ -273,6 +273,8 @@ pub(crate) enum NodeTimer {
     Greet,
     /// Resolve the seeds again, and send beacons to those that are not up.
     Seeds,
+    /// Greet strangers, and take the next step towards another cluster or a new quorum.
+    Discovery,
     /// Ask the voters after a stall whether they are alive.
     StallProbe,
     /// Open cases about servers that were never seen.
@@ -346,6 +348,7 @@ impl NodeTimer {
             Self::Witness
             | Self::Greet
             | Self::Seeds
+            | Self::Discovery
             | Self::StallProbe
             | Self::NeverSeen
             | Self::DeferredPlacement

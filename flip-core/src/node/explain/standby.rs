@@ -89,24 +89,33 @@ impl Observer<'_> {
         }
         let exposures = groups.iter().map(|((by, why), items)| self.exposure(*by, why, items));
         let named: BTreeSet<_> = groups.values().flatten().copied().collect();
-        Some(exposures.chain(self.voter_change_exposure(&named)).collect())
+        Some(exposures.chain(self.voter_exposure(&named)).collect())
     }
 
-    /// Returns the leased items beyond those `named`, while the voters change. Both the former and the
-    /// new voters are needed then, so the next step of a rolling update or a downgrade has to wait.
-    fn voter_change_exposure(&self, named: &BTreeSet<ItemRef>) -> Option<ExposureStatus> {
-        let config = &self.base.cx.config;
-        if !self.voters?.is_changing(self.base, &self.cluster.adoption.wanted) {
+    /// Returns the leased items beyond those `named`, while the voters change or some cannot grant leases.
+    /// The next step of a rolling update or a downgrade has to wait then.
+    fn voter_exposure(&self, named: &BTreeSet<ItemRef>) -> Option<ExposureStatus> {
+        let (config, voters) = (&self.base.cx.config, self.voters?);
+        let mut unready = voters.unready_voters(self.base, self.cluster);
+        // The status has a line of its own for this server's quarantine.
+        unready.retain(|name| *name != config.my().id || !voters.is_listening(self.base));
+
+        let problem = if voters.is_changing(self.base, &self.cluster.adoption.wanted) {
+            "the voters are changing: stopping one now".to_owned()
+        } else if !unready.is_empty() {
+            let names = join_first_names(&unready);
+            format!(
+                "{names} cannot grant leases (just started, or cannot write to the state dir): losing another voter"
+            )
+        } else {
             return None;
-        }
+        };
+
         let leased = config.item_refs().filter(|at| self.base.needs_lease(*at) && !named.contains(at));
         let names: Vec<_> = leased.map(|at| config.item_at(at).name.as_str()).collect();
         (!names.is_empty()).then(|| ExposureStatus {
             by: ExposureCause::Trouble,
-            text: format!(
-                "the voters are changing: stopping one now may interrupt {}",
-                join_first_names(&names)
-            ),
+            text: format!("{problem} may interrupt {}", join_first_names(&names)),
             items: names.into_iter().map(str::to_owned).collect(),
         })
     }

@@ -20,6 +20,15 @@ use crate::rules::lease::{ClaimDecision, ClaimEpoch, ClaimResponse, max_requeste
 use crate::wire::message::{Claim, Grant, LeaseRelease, Message};
 use crate::wire::voters::VoterMessage;
 
+/// Where a claimant runs, compared with the earlier process of its name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Succession {
+    /// It has the same disk and address, so it has taken over whatever that one left.
+    SameHost,
+    /// The earlier host may still have the items.
+    OtherHost,
+}
+
 impl NodeLeases {
     /// Sends a pending claim at once and a few times more, because the former holder released the
     /// item.
@@ -196,12 +205,20 @@ impl NodeLeases {
             return members.report_config_skew(cx, from);
         }
         if cx.grants_leases(cx.config.me) {
-            self.grant(cx, members, from, claim);
+            // An older release shows no disk.
+            self.grant(cx, members, from, claim, Succession::SameHost);
         }
     }
 
     /// Answers a claim that this node may grant.
-    pub(crate) fn grant(&mut self, cx: &mut Ctx, members: &Membership, from: usize, claim: &Claim) {
+    pub(crate) fn grant(
+        &mut self,
+        cx: &mut Ctx,
+        members: &Membership,
+        from: usize,
+        claim: &Claim,
+        succession: Succession,
+    ) {
         if claim.items.len() > limits::CLAIMS_PER_DATAGRAM {
             return;
         }
@@ -219,7 +236,13 @@ impl NodeLeases {
             let epoch = ClaimEpoch { session: claim.session, counter: *counter };
             let addresses = addresses.iter().map(|(address, _)| *address).collect();
             let item = ItemClaim { position: at, by: from, epoch, lease, addresses };
-            match self.decide_claim(cx, members, item) {
+            let must_wait = succession == Succession::OtherHost
+                && self.voter.is_promised_to_earlier_run(at, from, claim.session, cx.now);
+            let decision = match must_wait {
+                true => ClaimDecision::Refused(self.voter.promised_for(at, cx.now)),
+                false => self.decide_claim(cx, members, item),
+            };
+            match decision {
                 ClaimDecision::Granted => {
                     cx.counters.leases.granted += 1;
                     grant.granted.push((*id, *counter));

@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use crate::base::id::ItemId;
 use crate::base::time::Time;
-use crate::node::channel::ctx::Ctx;
+use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::leases::NodeLeases;
+use crate::rules::lease::token::first_token_of;
 use crate::rules::lease::{ClaimEpoch, promise_duration};
 use crate::wire::message::Claim;
 use crate::wire::voters::{TokenVote, VoterMessage};
@@ -28,6 +29,35 @@ impl NodeLeases {
             if token.confirmed.or(token.proposed).is_none() {
                 drawn = drawn.or_else(|| self.token_counter.draw(cx.voting.set()?.number));
                 token.proposed = drawn;
+            }
+        }
+    }
+
+    /// Records that another cluster may have used the tokens below this one. Returns false if that was known.
+    pub(crate) fn raise_min_token(&mut self, cx: &mut Ctx, token: u64) -> bool {
+        if token <= self.token_counter.min_token {
+            return false;
+        }
+
+        self.token_counter.min_token = token;
+        self.token_counter.observe(token);
+        self.end_outdated_leases(cx);
+        true
+    }
+
+    /// Ends the leases whose token is too low, once the voter set has higher ones. A token never changes
+    /// during a lease, so the item is released and claimed again.
+    pub(super) fn end_outdated_leases(&mut self, cx: &mut Ctx) {
+        let min_token = self.token_counter.min_token;
+        if cx.voting.set().is_none_or(|set| first_token_of(set.number) < min_token) {
+            return;
+        }
+
+        for token in &mut self.tokens {
+            if token.confirmed.is_some_and(|confirmed| confirmed < min_token) {
+                token.held_until = token.held_until.min(Some(cx.now));
+                cx.changes.step_all_items = true;
+                cx.timers.set_earlier(NodeTimer::Lease, cx.now);
             }
         }
     }

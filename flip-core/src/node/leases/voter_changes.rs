@@ -1,9 +1,12 @@
 //! Carries leases across a change of the voter set (rules V4, V5 and V7).
 
+use std::time::Duration;
+
 use crate::base::time::Time;
 use crate::base::voter_set::VoterSet;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::leases::{NodeLeases, PendingClaim};
+use crate::rules::lease::promise_duration;
 use crate::wire::voters::VoterSource;
 
 impl NodeLeases {
@@ -52,6 +55,7 @@ impl NodeLeases {
             self.tokens[position].withdraw();
             self.pending_claims.insert(position, PendingClaim::new(cx.now));
         }
+        self.end_outdated_leases(cx);
         cx.timers.set_earlier(NodeTimer::Lease, cx.now);
     }
 
@@ -65,6 +69,10 @@ impl NodeLeases {
     /// Returns when this voter's last promise so far ends.
     pub(crate) fn promises_end(&self) -> Time {
         self.longest_promise.end()
+    }
+
+    pub(crate) fn longest_promise_duration(&self) -> Duration {
+        promise_duration(self.longest_promise.lease().max(self.lease))
     }
 
     /// Returns when the promises of this server's earlier runs have ended (R4).

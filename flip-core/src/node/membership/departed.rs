@@ -56,7 +56,7 @@ impl Membership {
     }
 
     /// Returns whether this node is one of the first few members that it hears, which greet for all.
-    pub(super) fn is_greeter(&self, cx: &Ctx) -> bool {
+    pub(crate) fn is_greeter(&self, cx: &Ctx) -> bool {
         let earlier = (0..cx.config.me).filter(|server| self.is_up_and_responsive(*server));
         earlier.take(GREETERS).count() < GREETERS
     }

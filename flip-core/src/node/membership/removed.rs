@@ -273,6 +273,14 @@ impl Membership {
         self.report_removal(cx, was_removed);
     }
 
+    /// Drops all evidence of a removal, because this server has a new catalog or a new founding.
+    pub(crate) fn forget_removal(&mut self, cx: &mut Ctx) {
+        cx.changes.reachability_changed |= self.is_removed();
+        self.removal.proven_by = None;
+        self.removal.reported_unknown_at = None;
+        self.removal.rejoin_entry = None;
+    }
+
     /// Reports that the cluster continues without this server. `was_removed` is true if that was
     /// known before.
     pub(crate) fn report_removal(&mut self, cx: &mut Ctx, was_removed: bool) {

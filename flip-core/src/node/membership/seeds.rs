@@ -29,12 +29,15 @@ pub(crate) struct SeedDiscovery {
     /// True if the seeds may bootstrap a cluster.
     may_bootstrap: bool,
     lookups: BTreeMap<String, SeedLookup>,
+    /// True while this node watches DNS for voters that are missing.
+    pub(crate) is_needed_for_recovery: bool,
 }
 
 #[derive(Debug, Default)]
 struct SeedLookup {
     /// The last answer. A failed lookup does not change it.
     addresses: Vec<IpAddr>,
+    has_failed: bool,
     /// When the next one begins; none while one is under way.
     due: Option<Time>,
 }
@@ -43,16 +46,30 @@ impl SeedDiscovery {
     /// The first lookups begin with the next timeout, which is due at once.
     pub(crate) fn start(cx: &mut Ctx, seeds: Vec<SeedAddress>, may_bootstrap: bool) -> Self {
         let names = seeds.iter().map(|seed| &seed.host).filter(|host| host.parse::<IpAddr>().is_err());
-        let first_lookup = || SeedLookup { addresses: Vec::new(), due: Some(cx.now) };
+        let first_lookup = || SeedLookup { due: Some(cx.now), ..SeedLookup::default() };
         let lookups: BTreeMap<_, _> = names.map(|name| (name.clone(), first_lookup())).collect();
 
         if may_bootstrap || !lookups.is_empty() {
             cx.timers.set(NodeTimer::Seeds, cx.now);
         }
-        Self { seeds, may_bootstrap, lookups }
+        Self { seeds, may_bootstrap, lookups, is_needed_for_recovery: false }
     }
 
-    fn addresses(&self) -> Vec<SocketAddr> {
+    /// Returns whether the seeds have a DNS name, and the last lookups of all names have succeeded.
+    pub(crate) fn is_dns_current(&self) -> bool {
+        let is_current = |lookup: &SeedLookup| !lookup.has_failed && !lookup.addresses.is_empty();
+        !self.lookups.is_empty() && self.lookups.values().all(is_current)
+    }
+
+    /// Returns the addresses of the seeds that this node could be in one cluster with, but for its own.
+    pub(crate) fn other_addresses(&self, cx: &Ctx) -> Vec<SocketAddr> {
+        let own = cx.local_addr();
+        let mut all = self.addresses();
+        all.retain(|addr| addr.is_ipv4() == own.is_ipv4() && *addr != own);
+        all
+    }
+
+    pub(crate) fn addresses(&self) -> Vec<SocketAddr> {
         let mut all = Vec::new();
         for SeedAddress { host, port } in &self.seeds {
             let resolved = self.lookups.get(host).into_iter().flat_map(|lookup| &lookup.addresses);
@@ -73,6 +90,7 @@ impl SeedDiscovery {
     pub(crate) fn on_lookup(&mut self, cx: &mut Ctx, name: &str, result: &Result<Vec<IpAddr>, String>) {
         let Some(lookup) = self.lookups.get_mut(name) else { return };
         lookup.due = Some(cx.now + LOOKUP_INTERVAL);
+        lookup.has_failed = result.is_err();
 
         if let Ok(addresses) = result {
             lookup.addresses.clone_from(addresses);
@@ -87,7 +105,7 @@ impl Membership {
         let interval = if is_greeter { limits::SEED_BEACON_INTERVAL } else { LOOKUP_INTERVAL / 2 };
         cx.timers.set(NodeTimer::Seeds, cx.now + interval);
 
-        if is_greeter || !self.has_quorum {
+        if is_greeter || !self.has_quorum || self.seeds.is_needed_for_recovery {
             self.seeds.start_due_lookups(cx);
         }
         if is_greeter && self.seeds.may_bootstrap {
@@ -95,15 +113,15 @@ impl Membership {
         }
     }
 
-    fn send_beacons(&self, cx: &mut Ctx) {
-        let is_up = |addr: SocketAddr| {
-            addr == cx.local_addr()
-                || cx.server_at(addr).is_some_and(|server| self.is_up_and_responsive(server))
-        };
-        let mut absent = self.seeds.addresses();
-        absent.retain(|addr| addr.is_ipv4() == cx.local_addr().is_ipv4() && !is_up(*addr));
+    /// Returns the addresses of the seeds at which no member answers.
+    pub(crate) fn absent_seeds(&self, cx: &Ctx) -> Vec<SocketAddr> {
+        let mut absent = self.seeds.other_addresses(cx);
+        absent.retain(|addr| cx.server_at(*addr).is_none_or(|server| !self.is_up_and_responsive(server)));
+        absent
+    }
 
-        for to in absent.into_iter().sample(&mut cx.rng, MAX_BEACONS) {
+    fn send_beacons(&self, cx: &mut Ctx) {
+        for to in self.absent_seeds(cx).into_iter().sample(&mut cx.rng, MAX_BEACONS) {
             cx.emit(NodeOutput::Datagram { to, data: Vec::new() });
         }
     }

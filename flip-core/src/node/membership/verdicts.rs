@@ -12,6 +12,7 @@ use crate::base::limits;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::membership::Membership;
 use crate::node::membership::records::VerdictBroadcast;
+use crate::rules::view::Liveness;
 use crate::wire::message::{MemberId, Message, Verdict};
 
 impl Membership {
@@ -46,6 +47,22 @@ impl Membership {
             cx.send(from, &Message::VerdictAck(verdict.about));
         }
         self.accept_verdict(cx, cx.server_of(verdict.about).unwrap_or(cx.config.me), verdict);
+    }
+
+    /// Returns whether this node believes a member's verdict on `server` whose voters it has never known. A
+    /// spare takes a dead voter's seat at once, so most verdicts that a newcomer hears of are of that kind,
+    /// and the present voters do not repeat them.
+    pub(crate) fn takes_verdict_on_trust(
+        &self,
+        cx: &Ctx,
+        from: usize,
+        server: usize,
+        verdict: &Verdict,
+    ) -> bool {
+        if cx.voting.is_legacy() || server == cx.config.me || self.knows_voter_set(cx, verdict.electorate) {
+            return false;
+        }
+        self.view.get(server).life == Liveness::Unknown || self.has_same_voter_set(cx, from) == Some(true)
     }
 
     /// Applies a valid verdict of this node or of others. It is applied once, passed on, and never

@@ -11,7 +11,7 @@ use crate::config::{Config, EMBEDDED, System};
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::{EditRequest, EditWaiter, ReplicaManager, RequestedChange};
 use crate::rules::voters::goal::VoterGoal;
-use crate::rules::voters::spread::Subnet;
+use crate::rules::voters::spread::FailureDomain;
 
 /// The part of a replica that only the agreement needs.
 #[derive(Default)]
@@ -26,6 +26,15 @@ pub(super) struct AgreementState {
     pub(super) is_forced: bool,
     /// By server, when the last pull began that has brought all its differences.
     pub(super) pulled_at: BTreeMap<ShortId, Time>,
+}
+
+/// How far the voters have come towards the catalog's goal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum VoterChangeProgress {
+    Done,
+    UnderWay,
+    /// Too few of them answer from their disks.
+    Stuck,
 }
 
 /// Returns whether an entry may take a vote from a server, or give it one.
@@ -62,7 +71,7 @@ impl ReplicaManager {
             if desired.unwrap_or_else(|| is_voter_of_file() || catalog.promises_vote(id) && !is_spare) {
                 goal.voters.insert(id.clone());
             } else if desired.is_none() && (is_listed || is_spare || is_spare_of_file()) {
-                goal.spares.insert(id.clone(), Subnet::of(server.addr.ip()));
+                goal.spares.insert(id.clone(), FailureDomain::of_address(server.addr.ip()));
             }
         }
         if goal == VoterGoal::default() {
@@ -71,7 +80,7 @@ impl ReplicaManager {
             let present: Vec<_> = present.filter_map(|short| wanted.servers.with_short(*short)).collect();
             let servers = (0..wanted.servers.len()).filter(|at| present.is_empty() || present.contains(at));
             for server in servers.map(|at| &wanted.servers[at]) {
-                goal.spares.insert(server.id.clone(), Subnet::of(server.addr.ip()));
+                goal.spares.insert(server.id.clone(), FailureDomain::of_address(server.addr.ip()));
             }
         }
 
@@ -155,17 +164,29 @@ impl ReplicaManager {
         self.replica.as_ref().is_some_and(|replica| !replica.agreement.waiters.is_empty())
     }
 
-    /// Answers all edits that wait for the voters if `is_done`, else those whose deadline has passed.
-    pub(crate) fn answer_voter_edits(&mut self, base: &mut LowerLayers, is_done: bool) {
+    /// Answers all edits that wait for the voters if the change is done, else those whose deadline has passed.
+    pub(crate) fn answer_voter_edits(&mut self, base: &mut LowerLayers, progress: VoterChangeProgress) {
         let Some(replica) = &mut self.replica else { return };
-        let is_due = |waiter: &mut EditWaiter| is_done || waiter.deadline <= base.cx.now;
+        let is_due =
+            |waiter: &mut EditWaiter| progress == VoterChangeProgress::Done || waiter.deadline <= base.cx.now;
         let due: Vec<_> = replica.agreement.waiters.extract_if(.., is_due).collect();
+
         for EditWaiter { requester, description, .. } in due {
-            let voters = match is_done {
-                true => describe_voters(&base.cx.config),
-                false => "the voter change is still in progress: keep all voters running".to_owned(),
-            };
-            self.answer_edit(base, requester, Ok(format!("{description}; {voters}")));
+            match progress {
+                VoterChangeProgress::Done => {
+                    let voters = describe_voters(&base.cx.config);
+                    self.answer_edit(base, requester, Ok(format!("{description}; {voters}")));
+                }
+                // With a long lease, that is the usual answer.
+                VoterChangeProgress::UnderWay => {
+                    let voters = "the voter change is still in progress: keep all voters running";
+                    self.answer_edit(base, requester, Ok(format!("{description}; {voters}")));
+                }
+                VoterChangeProgress::Stuck => {
+                    let voters = "the voters cannot agree on the change; see `flip status`";
+                    self.answer_late(base, requester, format!("{description}, but {voters}"));
+                }
+            }
         }
     }
 }

@@ -61,6 +61,7 @@ impl ReplicaManager {
         command: &Command,
     ) -> Result<(), CommandFailure> {
         let (command, force) = command.split_force();
+        let is_replaced = self.is_replaced();
         let Some(replica) = &mut self.replica else {
             return Err(
                 "this server does not support runtime changes; edit its config file and restart it".into()
@@ -68,6 +69,9 @@ impl ReplicaManager {
         };
         if base.members.leaving.is_some() {
             return Err("this server is shutting down; try another server".into());
+        }
+        if is_replaced {
+            return Err("this server is joining another cluster; try again in a moment".into());
         }
         // A server without others is a majority by itself.
         if self.adoption.wanted.servers.len() == 1 {
@@ -603,7 +607,7 @@ impl Replica {
             RequestedChange::Forget(ids, after) => {
                 for id in ids {
                     let stamp =
-                        LamportStamp { writer: forgetting::AUTOMATIC_WRITER, ..self.next_stamp(changes) };
+                        LamportStamp { writer: catalog::AUTOMATIC_WRITER, ..self.next_stamp(changes) };
                     changes.apply(&mut self.catalog, &Edit::RemoveServer { id: id.clone() }, stamp)?;
                 }
                 Ok(format!(

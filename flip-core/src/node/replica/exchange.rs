@@ -118,9 +118,9 @@ const fn disk_busy_delay(busy: bool) -> Duration {
 }
 
 impl ReplicaManager {
-    /// Returns the digest as a message; none in a node without a catalog.
+    /// Returns the digest as a message; none in a node that has no catalog to offer.
     pub(crate) fn digest_message(&self) -> Option<Message> {
-        self.catalog_digest().map(Message::Catalog)
+        self.catalog_digest().filter(|_| !self.is_replaced()).map(Message::Catalog)
     }
 
     /// Sends the digest to all servers that are up, unless the cluster is too large for that.

@@ -9,17 +9,16 @@ use serde_json::{Map, Value};
 
 use crate::base::event::Event;
 use crate::base::voter_set::VoterSet;
-use crate::catalog::CatalogKey;
+use crate::catalog::{self, CatalogKey};
 use crate::config::{self, VOTES};
 use crate::node::channel::ctx::Ctx;
 use crate::node::items::base::LowerLayers;
-use crate::node::replica::{EditRequest, ReplicaManager, RequestedChange};
+use crate::node::replica::{EditRequest, Replica, ReplicaManager, RequestedChange};
 use crate::report::hint::join_names;
+use crate::wire::message::CatalogExchange;
 use crate::wire::voters::AGREEMENT_VERSION;
 
-/// The writer in the stamp of a removal by `forget_after`.
-pub(super) const AUTOMATIC_WRITER: u16 = 0;
-/// The requester of such a removal, whose answer is logged.
+/// The requester of a removal by `forget_after`, whose answer is logged.
 pub(super) const FORGET_REQUESTER: u64 = u64::MAX - 1;
 
 impl ReplicaManager {
@@ -48,23 +47,37 @@ impl ReplicaManager {
     pub(crate) fn is_forgotten(&self) -> bool {
         let Some(replica) = &self.replica else { return false };
         match replica.catalog.get(&CatalogKey::Server(replica.local.id.clone())) {
-            Some(record) => record.value.is_none() && record.stamp.writer == AUTOMATIC_WRITER,
+            Some(record) => record.is_forgotten(),
             None => replica.local.joins && self.adoption.wanted.forget_after.is_some(),
         }
     }
 
-    /// Returns the entry with which this server joins again after its removal; none if it has to wait
-    /// for an operator.
-    pub(crate) fn rejoin_entry(&self, cx: &Ctx) -> Option<String> {
-        let replica =
-            self.replica.as_ref().filter(|it| it.local.joins && cx.config.forget_after.is_some())?;
-        let (id, here) = (&replica.local.id, cx.local_addr());
-        let entry = replica.catalog.value(&CatalogKey::Server(id.clone()))?;
-        let mut entry: Map<String, Value> = serde_json::from_str(&entry).ok()?;
-        entry.extend([("ip".into(), here.ip().to_string().into()), ("port".into(), here.port().into())]);
-        let goal = cx.voting.set().and_then(|set| self.voter_goal(set.founding.id));
-        entry.extend(goal.filter(|goal| !goal.allows(id)).map(|_| (VOTES.into(), false.into())));
-        Some(Value::Object(entry).to_string())
+    /// Returns the entry with which this server joins again after the removal that a page of another
+    /// catalog has shown; none if it has to wait for an operator.
+    pub(crate) fn rejoin_entry(&self, cx: &Ctx, page: &CatalogExchange) -> Option<String> {
+        let key = CatalogKey::Server(cx.config.my().id.clone());
+        let is_forgotten = page.entries.iter().any(|(entry, record)| *entry == key && record.is_forgotten());
+        if self.is_replaced() || !is_forgotten && !self.may_rejoin(cx) {
+            return None;
+        }
+        Some(Value::Object(self.own_entry(cx)?).to_string())
+    }
+
+    /// Returns this server's entry with its present address, for a request to join.
+    pub(super) fn own_entry(&self, cx: &Ctx) -> Option<Map<String, Value>> {
+        let Replica { catalog, local, .. } = self.replica.as_ref()?;
+        let mut entry =
+            catalog::joining_entry(&catalog.value(&CatalogKey::Server(local.id.clone()))?, cx.local_addr())?;
+
+        // Otherwise the cluster decides whether it votes.
+        if let Some(goal) = cx.voting.set().and_then(|set| self.voter_goal(set.founding.id)) {
+            if !goal.allows(&local.id) {
+                entry.insert(VOTES.into(), false.into());
+            } else if goal.voters.contains(&local.id) && catalog.file().lists_voters() {
+                entry.insert(VOTES.into(), true.into());
+            }
+        }
+        Some(entry)
     }
 }
 

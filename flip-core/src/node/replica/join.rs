@@ -6,6 +6,7 @@
 //! one edit, however often its request is repeated.
 
 mod recovery;
+mod rejoin;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, SocketAddr};
@@ -25,6 +26,7 @@ use crate::io::Command;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::{ReplicaManager, forgetting};
+use crate::rules::loss::PingPurpose;
 use crate::wire::join::{
     JoinDirection, JoinRequest, JoinRequestFrame, JoinResponse, JoinResponseFrame, open, seal,
 };
@@ -48,11 +50,14 @@ pub(crate) struct JoinTable {
     /// The secret behind the challenges. It is drawn when the first one is needed.
     secret: Option<[u8; 32]>,
     attempts: BTreeMap<[u8; 16], JoinProgress>,
+    /// The attempts whose id or address belongs to a member that seems to run, each with its beginning.
+    contested: BTreeMap<[u8; 16], Time>,
     queries: BTreeMap<[u8; 16], PendingProgramQuery>,
     /// Requests that the program has not taken yet, with their ids.
     pub(crate) new_queries: VecDeque<(u64, String)>,
     last_id: u64,
     recovery: recovery::Recovery,
+    rejoin: rejoin::Rejoin,
 }
 
 /// A request to the program that runs this node.
@@ -84,6 +89,9 @@ impl ReplicaManager {
         // Without a valid challenge, the request may be a replay.
         let response = match request {
             _ if !valid.contains(&challenge) => JoinResponse::Challenge(valid[0]),
+            JoinRequest::Enter { .. } | JoinRequest::Page(_) if self.is_replaced() => {
+                JoinResponse::Refused { why: "it is joining another cluster".into(), again: true }
+            }
             JoinRequest::Enter { id, entry } => self.admit_server(base, attempt, id, &entry),
             JoinRequest::Page(after) => self.page_for_non_member(after),
             JoinRequest::Known { id, let_go } => self.answer_membership_query(base, items, &id, let_go),
@@ -153,6 +161,9 @@ impl ReplicaManager {
         if self.awaits_greetings(base) {
             return JoinResponse::Wait;
         }
+        if self.awaits_sign_of_life(base, attempt, &id, addr) {
+            return JoinResponse::Wait;
+        }
         let servers = &self.adoption.wanted.servers;
         if let Some(known) = servers.iter().find(|server| server.id == id && !server.retired) {
             // An operator added the server, or it has lost its state dir.
@@ -220,6 +231,37 @@ impl ReplicaManager {
         JoinResponse::Wait
     }
 
+    /// Returns whether a member that seems to run has the id or the address of a joining server, and has not
+    /// answered since the attempt began. It may have died a moment ago, so a refusal for good has to wait.
+    fn awaits_sign_of_life(
+        &mut self,
+        base: &mut LowerLayers,
+        attempt: [u8; 16],
+        id: &str,
+        addr: SocketAddr,
+    ) -> bool {
+        let LowerLayers { cx, members, .. } = base;
+        let (by_id, by_addr) = (cx.config.servers.with_id(id), cx.config.servers.with_addr(addr));
+        let seems_to_run =
+            |server: &usize| *server != cx.config.me && members.may_be_up(cx, *server) == Some(false);
+        let Some(rival) = by_id.into_iter().chain(by_addr).filter(|_| by_id != by_addr).find(seems_to_run)
+        else {
+            return false;
+        };
+
+        let contested = &mut self.joins.contested;
+        contested.retain(|_, since| cx.now.since(*since) < CHALLENGE_PERIOD);
+        if contested.len() >= MAX_REMEMBERED_REQUESTS {
+            return true;
+        }
+        let since = *contested.entry(attempt).or_insert(cx.now);
+        let has_answered = members.last_proven_alive(rival).is_some_and(|at| at >= since);
+        if !has_answered {
+            members.ping(cx, rival, PingPurpose::Probe);
+        }
+        !has_answered
+    }
+
     /// Writes the new address of this server or of `server` into the catalog if it has moved, so
     /// that all others use it.
     pub(crate) fn record_address_changes(&mut self, base: &mut LowerLayers, server: usize) {
@@ -264,6 +306,14 @@ impl ReplicaManager {
         mut value: Map<String, Value>,
         previous: Option<&Server>,
     ) -> Vec<Edit> {
+        // A request has one address, but the file may give the server a host name or a second network.
+        let in_file =
+            self.replica.as_ref().and_then(|it| it.catalog.file().value(&CatalogKey::Server(id.into())));
+        let in_file = in_file.and_then(|entry| serde_json::from_str::<Map<String, Value>>(&entry).ok());
+        if let Some(mut entry) = in_file.filter(|entry| entry_address(entry).is_none()) {
+            value.extend(entry.remove_entry("ip"));
+        }
+
         let mut edits = Vec::new();
         if !value.contains_key(VOTES) {
             let listed = self.replica.as_ref().is_some_and(|replica| replica.catalog.file().lists_voters());

@@ -16,7 +16,7 @@
 //! many items and some of them change shortly after others.
 
 pub(crate) mod adoption;
-mod agreement;
+pub(crate) mod agreement;
 pub(crate) mod edits;
 pub(crate) mod exchange;
 mod forgetting;
@@ -40,7 +40,7 @@ use crate::base::time::Time;
 use crate::base::{limits, quorum};
 use crate::catalog::{
     self, Catalog, CatalogDigest, CatalogEntry, CatalogKey, CatalogRecord, ComposedConfig, Edit, FileLayer,
-    LocalSettings, ResolvedScript,
+    LibrarySettings, LocalSettings, ResolvedScript,
 };
 use crate::config::privileges::PrivilegePlan;
 use crate::config::{Config, ResolvedHosts};
@@ -241,9 +241,12 @@ struct WriteBatch {
     composed: Option<ComposedConfig>,
     /// The previous voters, if the batch changes them.
     former_voters: Option<BTreeSet<ShortId>>,
+    /// The catalog that takes the place of the present one. The batch has nothing else then.
+    replacement: Option<Box<Catalog>>,
 }
 
 /// A stored batch that has yet to be acknowledged and replicated.
+#[derive(Default)]
 pub(crate) struct WrittenBatch {
     acks: Vec<(ShortId, u64)>,
     own_entries: Vec<CatalogEntry>,
@@ -293,6 +296,23 @@ impl ReplicaManager {
         self.replica.as_ref().map(|replica| replica.catalog.digest())
     }
 
+    /// Returns the highest stamp in the catalog.
+    pub(crate) fn catalog_count(&self) -> u64 {
+        self.replica.as_ref().map_or(0, |replica| replica.catalog.count())
+    }
+
+    /// Returns whether the others have entries that this node has failed to store.
+    pub(crate) fn cannot_keep_up(&self) -> bool {
+        self.replica
+            .as_ref()
+            .is_some_and(|replica| replica.write_error.is_some() && !replica.out_of_sync.is_empty())
+    }
+
+    /// Returns none in a daemon.
+    pub(crate) fn library_settings(&self) -> Option<LibrarySettings> {
+        self.replica.as_ref()?.local.library
+    }
+
     /// Returns whether the catalog of this member differs, so that its other config may only mean
     /// that a change is on its way.
     pub(crate) fn catalog_differs(&self, cx: &Ctx, server: usize) -> bool {
@@ -310,6 +330,7 @@ impl ReplicaManager {
 
     /// Begins to write the changes that wait, unless a write is under way.
     pub(crate) fn write_next(&mut self, base: &mut LowerLayers) {
+        self.store_fetched_catalog(&mut base.cx);
         let Some(mut replica) = self.replica.take() else { return };
         if replica.storing.is_none() && replica.joins_due(base) <= Some(base.cx.now) {
             replica.agreement.is_unfounded = base.cx.voting.is_unfounded();
@@ -362,6 +383,9 @@ impl ReplicaManager {
                 replica.completeness_unsaved |= batch.saves_completeness;
             }
             return None;
+        }
+        if let Some(catalog) = batch.replacement {
+            return self.switch_catalog(base, *catalog);
         }
         replica.write_error = None;
         replica.push_pending = true;

@@ -9,10 +9,17 @@ use crate::base::voter_set::{ClusterFounding, Voter, VoterSet};
 use crate::node::channel::ctx::Ctx;
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::ReplicaManager;
+use crate::node::replica::agreement::VoterChangeProgress;
 use crate::rules::lease::token::MAX_FOUNDING_NUMBER;
 use crate::rules::voters::goal::with_new_disks;
 use crate::rules::voters::handover::Presence;
 use crate::wire::voters::{VoterSource, VoterStatus};
+
+/// Returns the seconds since 1970, as far as they can be the number of a set.
+pub(super) fn wall_clock_seconds(cx: &Ctx) -> u64 {
+    // A generation is at least the wall clock at the start, in milliseconds.
+    (cx.generation / 1000 + cx.now.since(cx.started).as_secs()).min(MAX_FOUNDING_NUMBER)
+}
 
 impl VoterAgreement {
     /// Returns the set that this node would propose now.
@@ -40,7 +47,9 @@ impl VoterAgreement {
         let counter = &base.leases.token_counter;
         let same = || counter.is_full(set.number).then(|| set.voters.clone());
         let next = set.successor(with_new_disks(&set.voters, ready).or_else(step).or_else(same)?);
-        Some(VoterSet { number: next.number.max(counter.next_set_number()), ..next })
+        // A sole voter that stays has nobody to wait for.
+        let former = next.former.filter(|former| former.len() > 1 || *former != next.voters);
+        Some(VoterSet { number: next.number.max(counter.next_set_number()), former, ..next })
     }
 
     /// Returns the members that must report that they have no set before this node founds one. All must
@@ -57,9 +66,13 @@ impl VoterAgreement {
         self.founding_of(cx, &cx.config.voters.clone(), replaced)
     }
 
-    fn founding_of(&self, cx: &mut Ctx, servers: &[usize], replaced: Option<ClusterFounding>) -> VoterSet {
-        // A generation is at least the wall clock at the start, in milliseconds.
-        let now = (cx.generation / 1000 + cx.now.since(cx.started).as_secs()).min(MAX_FOUNDING_NUMBER);
+    pub(super) fn founding_of(
+        &self,
+        cx: &mut Ctx,
+        servers: &[usize],
+        replaced: Option<ClusterFounding>,
+    ) -> VoterSet {
+        let now = wall_clock_seconds(cx);
         let founding = ClusterFounding::new(cx.random_number(), now, replaced);
         let voters = servers.iter().map(|server| self.as_voter(cx, *server)).collect();
         let number = self.set().map_or(now, |set| now.max(set.number + 1));
@@ -67,7 +80,12 @@ impl VoterAgreement {
     }
 
     /// Returns the status of this server, or of another one that is up and answers.
-    fn status_of(&self, base: &LowerLayers, replica: &ReplicaManager, name: &str) -> Option<VoterStatus> {
+    pub(super) fn status_of(
+        &self,
+        base: &LowerLayers,
+        replica: &ReplicaManager,
+        name: &str,
+    ) -> Option<VoterStatus> {
         if name == base.cx.config.my().id {
             Some(self.status(base, replica))
         } else {
@@ -122,7 +140,7 @@ impl VoterAgreement {
     /// for older releases (V17), once the goal is reached as far as servers are up.
     pub(super) fn finish_edits(&self, base: &mut LowerLayers, replica: &mut ReplicaManager) {
         let (Some(set), Some(goal)) = (self.set(), &self.goal) else {
-            return replica.answer_voter_edits(base, self.set().is_none());
+            return replica.answer_voter_edits(base, self.progress(base, self.set().is_none()));
         };
         let config = &base.cx.config;
         let is_up =
@@ -137,7 +155,17 @@ impl VoterAgreement {
         if is_reached && is_done && is_first && self.has_support(base, replica) {
             replica.copy_voters(base, replica.intended_voters(set, goal));
         }
-        replica.answer_voter_edits(base, is_done);
+        replica.answer_voter_edits(base, self.progress(base, is_done));
+    }
+
+    fn progress(&self, base: &LowerLayers, is_done: bool) -> VoterChangeProgress {
+        if is_done {
+            VoterChangeProgress::Done
+        } else if self.could_agree_with(base, |_| false) {
+            VoterChangeProgress::UnderWay
+        } else {
+            VoterChangeProgress::Stuck
+        }
     }
 
     /// Returns whether a majority of the voters has this node's set and goal. A goal that only this

@@ -1,5 +1,5 @@
-//! What `forget_after` does: a spare takes the seat of a voter that stops or dies (rule V13), and members that stay
-//! away are removed (V14).
+//! Gives a spare the seat of a voter that stops or dies (rule V13), and with `forget_after` removes members
+//! that stay away (V14).
 //!
 //! ```text
 //!  voter ── stops, or is declared down ──▶ a spare has its seat ── settled ──▶ non-voter
@@ -20,6 +20,7 @@ use crate::node::items::base::LowerLayers;
 use crate::node::replica::ReplicaManager;
 use crate::rules::lease::quarantine_duration;
 use crate::rules::voters::handover::Presence;
+use crate::rules::voters::spread::{FailureDomain, ZONE_FACT};
 
 /// How often a node looks for members that have stayed away.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -31,12 +32,14 @@ pub(crate) fn handover_timeout(config: &Config) -> Duration {
     2 * quarantine_duration(config.lease) + HANDOVER_TIMEOUT
 }
 
-/// Returns whether a member can be counted on. Without `forget_after`, all can.
+/// Returns whether a member can be counted on. Without `forget_after`, a stop is like a death.
 pub(super) fn presence(base: &LowerLayers, name: &str) -> Presence {
     let LowerLayers { cx, members, gossip, .. } = base;
-    let Some(server) = cx.config.forget_after.and(cx.config.servers.with_id(name)) else {
-        return Presence::Staying;
-    };
+    let Some(server) = cx.config.servers.with_id(name) else { return Presence::Staying };
+    if cx.config.forget_after.is_none() {
+        return if members.is_gone(server) { Presence::Down } else { Presence::Staying };
+    }
+
     match (members.has_left(server), members.is_overdue(cx, server)) {
         (true, true) => Presence::Left,
         (true, false) => Presence::Leaving,
@@ -51,13 +54,16 @@ impl VoterAgreement {
     /// Asks for the statuses that a hand-over needs, and removes members that have stayed away.
     pub(super) fn check_departures(&mut self, base: &mut LowerLayers, replica: &mut ReplicaManager) {
         let (forget_after, is_leaving) = (base.cx.config.forget_after, base.members.leaving.is_some());
-        if forget_after.is_none() && !self.is_handing_over(base) {
+        if forget_after.is_none() && !self.is_handing_over(base) && !self.has_vacant_seat(base) {
             return;
         }
         let next = base.cx.now + if is_leaving { POLL_INTERVAL } else { CHECK_INTERVAL };
         let is_due = self.departures_due <= base.cx.now;
         self.departures_due = if is_due { next } else { next.min(self.departures_due) };
         base.cx.timers.set_earlier(NodeTimer::Voters, self.departures_due);
+        if is_due && base.cx.is_voter() {
+            self.update_zones(base);
+        }
         let (Some(set), Some(goal), true) = (self.set(), &self.goal, is_due) else { return };
         let (me, stays) = (&base.cx.config.my().id, |name: &&str| presence(base, name) == Presence::Staying);
         let seated = set.voters.iter().map(|voter| voter.name.as_str());
@@ -82,16 +88,42 @@ impl VoterAgreement {
         }
     }
 
+    /// Returns whether a spare that votes is gone, and another one could take its seat.
+    fn has_vacant_seat(&self, base: &LowerLayers) -> bool {
+        let (Some(set), Some(goal)) = (self.set(), &self.goal) else { return false };
+        let stays = |name: &str| presence(base, name) == Presence::Staying;
+        let is_vacant = |voter: &Voter| goal.spares.contains_key(&voter.name) && !stays(&voter.name);
+        set.voters.iter().any(is_vacant) && goal.unseated(&set.voters).any(stays)
+    }
+
+    /// Replaces the subnets of the goal by the zones that members name.
+    pub(super) fn update_zones(&mut self, base: &LowerLayers) {
+        let LowerLayers { cx, members, gossip, .. } = base;
+        for (name, domain) in self.goal.iter_mut().flat_map(|goal| &mut goal.spares) {
+            let facts = cx.config.servers.with_id(name).and_then(|at| gossip.script_facts_of(members, at));
+            if let Some(zone) = facts.and_then(|published| published.facts.get(ZONE_FACT)) {
+                *domain = FailureDomain::of_zone(zone);
+            }
+        }
+    }
+
     /// Returns whether a server that was told to stop has to stay, because that helps the others.
     pub(crate) fn delays_stop(&self, base: &LowerLayers, replica: &ReplicaManager) -> bool {
-        let (cx, Some(set), Some(leaving)) = (&base.cx, self.set(), &base.members.leaving) else {
+        let (cx, Some(leaving)) = (&base.cx, &base.members.leaving) else { return false };
+        let waited = cx.now.since(leaving.since);
+        if cx.config.forget_after.is_none() || waited >= handover_timeout(&cx.config) {
             return false;
+        }
+        let Some(set) = self.set() else {
+            // The others may need it to choose their first set, or be about to get a seat from it.
+            let has_peers = !base.members.up_others(cx).is_empty() || base.members.is_in_startup_grace(cx);
+            return !self.is_legacy() && has_peers && cx.config.servers.len() > 1;
         };
+
         // A stop cannot be taken back, and may cost the others their quorum for good.
         let can_agree = base.members.has_just_lost_quorum(cx)
             || std::iter::once(&set.voters).chain(&set.former).all(|it| self.may_have_quorum(base, it));
-        let waited = cx.now.since(leaving.since);
-        if cx.config.forget_after.is_none() || !can_agree || waited >= handover_timeout(&cx.config) {
+        if !can_agree {
             return false;
         }
         if set.involves(&cx.config.my().id) {

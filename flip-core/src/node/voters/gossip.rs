@@ -1,17 +1,22 @@
 //! Spreads the voter set. Servers send each other their status: with each digest, and while a change
 //! is under way. A server that finds another one behind sends it the set.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use rand::seq::IndexedRandom;
 
 use super::{POLL_INTERVAL, VoterAgreement};
 use crate::base::limits::AUTO_VOTER_TARGET;
-use crate::base::time::millis;
+use crate::base::time::{Time, millis};
 use crate::base::voter_set::{DiskId, VoterSet, is_majority};
+use crate::config::Config;
+use crate::interface::Alert;
 use crate::node::items::base::LowerLayers;
+use crate::node::leases::claims::Succession;
 use crate::node::replica::ReplicaManager;
 use crate::rules::voters::goal::VoterGoal;
+use crate::rules::voters::split_brain::Side;
 use crate::wire::voters::{
     AGREEMENT_VERSION, MESSAGE_KIND, Reassembly, VoterMessage, VoterSource, VoterStatus,
 };
@@ -31,6 +36,8 @@ pub(super) struct PeerRecord {
     pub(super) status: Option<VoterStatus>,
     /// Its last disk, and the highest revision that it has shown of it.
     pub(super) seen: Option<(DiskId, u64)>,
+    /// The disk and the address of its last status, and since when it has had both.
+    host: Option<(DiskId, SocketAddr, Time)>,
     reassembly: Reassembly,
 }
 
@@ -48,6 +55,24 @@ impl VoterAgreement {
         if let Some(peer) = self.peers.get_mut(name) {
             peer.status = None;
         }
+    }
+
+    /// Returns whether a server has run on one host for as long as any promise to its name can last.
+    pub(super) fn succession(&self, base: &LowerLayers, server: usize) -> Succession {
+        let peer = self.peers.get(&base.cx.config.servers[server].id).filter(|peer| peer.status.is_some());
+        let is_same = |(_, addr, since): (DiskId, SocketAddr, Time)| {
+            addr == base.cx.addr_of(server)
+                && base.cx.now.since(since) >= base.leases.longest_promise_duration()
+        };
+        match peer.and_then(|peer| peer.host).is_some_and(is_same) {
+            true => Succession::SameHost,
+            false => Succession::OtherHost,
+        }
+    }
+
+    /// Drops the records of servers that the config no longer has.
+    pub(super) fn drop_former_peers(&mut self, config: &Config) {
+        self.peers.retain(|name, _| config.servers.with_id(name).is_some());
     }
 
     /// Returns whether a member answers, and takes no part in the agreement.
@@ -68,6 +93,7 @@ impl VoterAgreement {
         let promises = self.promises_end.max(base.leases.quarantine_end()).since(now);
         let promises_ms =
             u32::try_from(millis(promises) + u64::from(!promises.is_zero())).unwrap_or(u32::MAX);
+        let is_disk_failing = self.writer.is_failing || replica.cannot_keep_up();
         VoterStatus {
             disk: self.state.disk,
             revision: stored.map_or(0, |stored| stored.revision),
@@ -75,7 +101,7 @@ impl VoterAgreement {
             source: self.state.source.summary(),
             promises_ms: (is_stored && has_catalog).then_some(promises_ms),
             is_caught_up: self.set().is_some_and(|set| self.settlement.is_caught_up(set)),
-            can_vote: has_catalog && stored.is_some() && base.leases.can_grant(now),
+            can_vote: has_catalog && stored.is_some() && !is_disk_failing && base.leases.can_grant(now),
             highest_token: base.leases.token_counter.highest,
             catalog: catalog.map_or(0, |catalog| catalog.records),
             goal: self.goal.as_ref().filter(|_| has_catalog).map_or(0, VoterGoal::hash),
@@ -92,6 +118,7 @@ impl VoterAgreement {
         let seen = self.peers.get(&base.cx.config.servers[to].id).and_then(|peer| peer.seen);
         let status = VoterStatus { seen, ..self.status(base, replica) };
         base.cx.send_to_voter(to, &VoterMessage::Status { status, want });
+        Self::send_min_token(base, to);
     }
 
     /// Sends this node's status to the voters if it has changed, and repeats it while there is no
@@ -178,6 +205,10 @@ impl VoterAgreement {
         let known = peer.seen.filter(|(disk, _)| *disk == status.disk).map_or(0, |(_, revision)| revision);
         peer.seen = Some((status.disk, status.revision.max(known)));
         peer.status = Some(status);
+        let addr = base.cx.addr_of(from);
+        if peer.host.is_none_or(|(disk, known, _)| (disk, known) != (status.disk, addr)) {
+            peer.host = Some((status.disk, addr, base.cx.now));
+        }
         base.leases.token_counter.observe(status.highest_token);
         if status
             .seen
@@ -225,19 +256,19 @@ impl VoterAgreement {
     }
 
     /// Returns whether this node sees a majority of its voters.
-    fn sees_majority(&self, base: &LowerLayers) -> bool {
+    pub(crate) fn sees_majority(&self, base: &LowerLayers) -> bool {
         self.set().is_some_and(|set| is_majority(&set.voters, |name| self.live_disk(base, name)))
     }
 
     pub(crate) fn send_set(&self, base: &mut LowerLayers, to: usize) {
         if let Some(set) = self.set() {
-            let message = VoterMessage::Set { set: set.clone(), has_quorum: self.sees_majority(base) };
+            let message = VoterMessage::Set { set: set.clone(), has_quorum: self.knows_majority(base) };
             base.cx.send_to_voter(to, &message);
         }
     }
 
     /// Sends a set that this node has chosen or settled to all servers that are up.
-    pub(super) fn broadcast_set(&self, base: &mut LowerLayers) {
+    pub(crate) fn broadcast_set(&self, base: &mut LowerLayers) {
         for server in base.members.up_others(&base.cx) {
             self.send_set(base, server);
         }
@@ -247,7 +278,7 @@ impl VoterAgreement {
     pub(super) fn on_set(
         &mut self,
         base: &mut LowerLayers,
-        replica: &ReplicaManager,
+        replica: &mut ReplicaManager,
         from: usize,
         set: VoterSet,
         has_quorum: bool,
@@ -265,16 +296,23 @@ impl VoterAgreement {
                 }
             }
             VoterSource::Member(own)
-                if own.founding.beats(self.sees_majority(base), &set.founding, has_quorum) =>
+                if own.founding.beats(self.knows_majority(base), &set.founding, has_quorum) =>
             {
+                if has_quorum && own.founding.root != set.founding.root && self.note_rival(&set) {
+                    base.cx.emit(Alert::SplitBrain { other: base.cx.addr_of(from), prevails: true });
+                }
                 self.send_set(base, from);
+            }
+            VoterSource::Member(_) => {
+                let addr = base.cx.addr_of(from);
+                self.adopt_set(base, replica, addr, Side { set: &set, has_majority: has_quorum });
             }
             VoterSource::Legacy { abandoned: Some(abandoned) }
                 if *abandoned == set.founding || abandoned.replaces(&set.founding) =>
             {
                 self.send_status(base, replica, from, false);
             }
-            VoterSource::Member(_) | VoterSource::Legacy { .. } | VoterSource::Unfounded => {
+            VoterSource::Legacy { .. } | VoterSource::Unfounded => {
                 self.change_source(base, VoterSource::Member(set));
             }
         }

@@ -3,11 +3,13 @@
 use serde_json::Map;
 
 use super::VoterAgreement;
+use crate::base::quorum::majority;
 use crate::base::voter_set::Voter;
 use crate::catalog::Edit;
 use crate::config::{Config, VOTES};
 use crate::io::Command;
 use crate::node::items::base::LowerLayers;
+use crate::node::replica::ReplicaManager;
 use crate::report::hint::{OperatorHint, StepPrecondition, join_names};
 
 impl VoterAgreement {
@@ -19,6 +21,21 @@ impl VoterAgreement {
         self.set().is_some_and(|set| {
             !set.is_settled() || set.voters.iter().any(has_new_disk) || base.cx.config.voters != wanted.voters
         })
+    }
+
+    /// Returns the voters that run and cannot grant a lease now, if the others could not spare one more. Only
+    /// voters hear of that at once.
+    pub(crate) fn unready_voters(&self, base: &LowerLayers, replica: &ReplicaManager) -> Vec<&str> {
+        let Some(set) = self.set().filter(|_| base.cx.is_voter()) else { return Vec::new() };
+        let (mut ready, mut unready) = (0, Vec::new());
+        for voter in &set.voters {
+            match self.status_of(base, replica, &voter.name) {
+                Some(status) if status.can_vote => ready += 1,
+                Some(_) => unready.push(voter.name.as_str()),
+                None => {}
+            }
+        }
+        if ready > majority(set.voters.len()) { Vec::new() } else { unready }
     }
 
     /// Returns a hint if the voters that answer are no quorum, although their names suggest one: some

@@ -16,6 +16,7 @@
 mod changes;
 mod consensus;
 pub(crate) mod departures;
+mod foundings;
 mod gossip;
 mod hints;
 mod storage;
@@ -46,6 +47,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a removed voter stays beyond two leases, so that the others can choose a set without it.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// How long before the end of its quarantine a sole voter chooses its next set.
+const RENUMBER_LEAD_TIME: Duration = Duration::from_millis(500);
+
 /// The state of the agreement in one node.
 pub(crate) struct VoterAgreement {
     state: VoterState,
@@ -63,6 +67,12 @@ pub(crate) struct VoterAgreement {
     listens_until: Time,
     /// Until when the operator's word allows a founding without a quorum (V10).
     forced_until: Time,
+    /// Until when another member's word counts that this node's set has a majority (V18).
+    majority_reported_until: Time,
+    /// The founding of the last cluster that was reported as having to yield to this one.
+    last_rival: Option<u64>,
+    /// When a restarted server looks whether it is the only voter.
+    renumber_at: Option<Time>,
     /// True if its own file has changed the voters, and it has not looked for a quorum yet (V10).
     has_edited_file: bool,
     /// True if the disk id was drawn in this run, and no set has named it yet.
@@ -96,6 +106,7 @@ impl VoterAgreement {
         let state = stored.clone().unwrap_or(blank);
         base.leases.token_counter.restore(state.token_ceiling);
         let listens_until = base.leases.quarantine_end();
+        let renumber_at = state.source.set().map(|_| listens_until - RENUMBER_LEAD_TIME);
         // The first input applies the set. Until then, this node counts no voters.
         base.cx.voting = ActiveVoters::new(Some(state.disk), VoterSource::Unfounded);
         base.cx.pending_voters.clear();
@@ -111,6 +122,9 @@ impl VoterAgreement {
             promises_end: Time::ZERO,
             listens_until,
             forced_until: Time::ZERO,
+            majority_reported_until: Time::ZERO,
+            last_rival: None,
+            renumber_at,
             has_edited_file: replica.has_edited_voters(),
             has_unused_disk,
             announced: None,
@@ -158,11 +172,13 @@ impl VoterAgreement {
             VoterMessage::Vote(instance, disk, vote) => self.on_vote(base, from, instance, disk, vote),
             VoterMessage::Claim(set, disk, token, claim) => {
                 if self.may_grant(base, replica, from, set, disk) {
-                    base.leases.grant(&mut base.cx, &base.members, from, &claim);
+                    let succession = self.succession(base, from);
+                    base.leases.grant(&mut base.cx, &base.members, from, &claim, succession);
                     base.leases.vote_on_token(&mut base.cx, from, &claim, token);
                 }
             }
             VoterMessage::TokenVote(vote) => base.leases.on_token_vote(&mut base.cx, from, &vote),
+            VoterMessage::MinToken(token) => self.on_min_token(base, replica, token),
             VoterMessage::Renew(set, disk, renewal) => {
                 if self.may_grant(base, replica, from, set, disk) {
                     base.leases.grant_renewal(&mut base.cx, from, &renewal);
@@ -210,12 +226,16 @@ impl VoterAgreement {
         let inputs = replica.catalog_digest().map(|catalog| (catalog, base.cx.config_digest()));
         if std::mem::replace(&mut self.goal_inputs, inputs) != inputs || self.goal.is_none() {
             let goal = self.set().and_then(|set| replica.voter_goal(set.founding.id));
-            if std::mem::replace(&mut self.goal, goal) != self.goal {
+            let before = std::mem::replace(&mut self.goal, goal);
+            self.update_zones(base);
+            self.drop_former_peers(&base.cx.config);
+            if before != self.goal {
                 (self.poll_at, self.poll_delay) = (base.cx.now, POLL_INTERVAL);
             }
         }
         self.settle(base, replica);
         self.found_by_force(base, replica);
+        self.outdo_own_snapshot(base);
         let is_proposing = self.propose(base, replica);
         self.finish_edits(base, replica);
         self.check_departures(base, replica);
@@ -289,6 +309,7 @@ impl VoterAgreement {
         self.promises_end = base.leases.promises_end();
         self.settlement = Settlement::default();
         self.attempt.reset();
+        self.majority_reported_until = Time::ZERO;
         (self.goal, self.goal_inputs, self.poll_delay) = (None, None, POLL_INTERVAL);
         self.update(|state| (state.source, state.acceptor) = (source, Acceptor::default()));
     }

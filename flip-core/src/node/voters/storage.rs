@@ -17,11 +17,13 @@ pub(super) struct StateWriter {
     /// The bytes of `writing`, until the driver has taken them.
     queued: Option<Vec<u8>>,
     retry_at: Time,
+    /// True if the last write has failed.
+    pub(super) is_failing: bool,
 }
 
 impl StateWriter {
     pub(super) const fn new(stored: Option<VoterState>) -> Self {
-        Self { stored, writing: None, queued: None, retry_at: Time::ZERO }
+        Self { stored, writing: None, queued: None, retry_at: Time::ZERO, is_failing: false }
     }
 
     pub(super) fn has_stored(&self, state: &VoterState) -> bool {
@@ -55,6 +57,7 @@ impl VoterAgreement {
     /// Handles the end of a write.
     pub(crate) fn on_written(&mut self, base: &mut LowerLayers, succeeded: bool) {
         let written = self.writer.writing.take();
+        self.writer.is_failing = !succeeded;
         self.is_due = true;
         if let Some(written) = written.filter(|_| succeeded) {
             base.leases.set_stored_ceiling(&mut base.cx, written.token_ceiling);

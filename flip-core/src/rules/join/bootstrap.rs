@@ -9,7 +9,8 @@
 //! ```
 //!
 //! A quorum is a majority of the seeds if `join` lists addresses. A name may show only a part of them, so
-//! then it is all addresses of one lookup. Either way two quorums share a seed (assumption A7).
+//! then it is all addresses of one lookup, but for a minority that has been silent for long. Either way two
+//! quorums share a seed (assumption A7).
 //!
 //! Each waiting seed is proposer and acceptor, and asks itself like the others. It stores its vote before
 //! it answers. It does not vote while it sees something that may be a member, nor once it has a catalog.
@@ -24,6 +25,7 @@ use crate::base::{codec, hash::shuffle_key, quorum::majority};
 use crate::catalog::{BootstrapSettings, Catalog};
 use crate::config::{Config, JoinConfig, VOTES};
 use crate::wire::bootstrap::{Founder, SeedMessage, SeedVote};
+use crate::wire::greeting::{Greeting, GreetingReply};
 use crate::wire::join::JoinDirection::{Answer, Question};
 use crate::wire::join::{JoinRequestFrame, JoinResponse, JoinResponseFrame, open, seal};
 use crate::wire::voters::ProposalNumber;
@@ -41,6 +43,8 @@ pub struct Bootstrap<'a> {
     is_listening: bool,
     /// The addresses of this round's lookup.
     seeds: BTreeSet<SocketAddr>,
+    /// The addresses that have been silent for so long that nobody waits for them.
+    dead: BTreeSet<SocketAddr>,
     /// The vote that its request asks for, and the highest round that it has used or seen.
     proposal: SeedVote,
     round: u64,
@@ -91,6 +95,10 @@ impl<'a> Bootstrap<'a> {
         self.is_listening = is_listening;
     }
 
+    pub(crate) fn set_dead(&mut self, dead: BTreeSet<SocketAddr>) {
+        self.dead = dead;
+    }
+
     fn with(
         file: Cow<'a, JoinConfig>,
         settings: Cow<'a, BootstrapSettings>,
@@ -102,8 +110,19 @@ impl<'a> Bootstrap<'a> {
         let (mut rng, vote) = (StdRng::from_seed(seed), codec::decode(stored).unwrap_or_default());
         let digest = settings.digest(&file.members);
         let own = SeedMessage { nonce: 0, session: rng.random(), digest, sender, vote };
-        let (seeds, proposal) = Default::default();
-        Self { file, settings, rng, own, may_vote: false, is_listening: false, seeds, proposal, round: 0 }
+        let (seeds, dead, proposal) = Default::default();
+        Self {
+            file,
+            settings,
+            rng,
+            own,
+            may_vote: false,
+            is_listening: false,
+            seeds,
+            dead,
+            proposal,
+            round: 0,
+        }
     }
 
     /// Returns the response to a frame, and this server's vote if that has changed; else nothing. The vote
@@ -114,6 +133,10 @@ impl<'a> Bootstrap<'a> {
             let said = JoinResponse::Refused { why: "it has not joined a cluster yet".into(), again: true };
             let response = JoinResponseFrame { attempt, said };
             return Some((seal(key, cluster_id, Answer, &response, self.rng.random()), stored));
+        }
+        if let Some((_, Greeting { nonce, .. })) = Greeting::open([key], cluster_id, frame) {
+            let reply = GreetingReply { nonce, member: None };
+            return Some((reply.seal(key, cluster_id, self.rng.random()), stored));
         }
         let SeedMessage { nonce, session, vote, .. } = SeedMessage::open(config, Question, frame)?;
         let may_vote = self.may_vote && !self.is_listening;
@@ -195,7 +218,8 @@ impl<'a> Bootstrap<'a> {
 
     fn quorum(&self) -> usize {
         let is_listed = self.file.members.iter().all(|seed| seed.host.parse::<IpAddr>().is_ok());
-        if is_listed { majority(self.seeds.len()) } else { self.seeds.len() }
+        let awaited = if is_listed { 0 } else { self.seeds.difference(&self.dead).count() };
+        awaited.max(majority(self.seeds.len()))
     }
 
     /// Returns why this server does not propose, given the seeds that have answered its query.

@@ -27,6 +27,11 @@ const COUNTER_RESERVE: u64 = 1 << 24;
 /// The highest number of a first set, whatever the wall clock says. It leaves room for changes.
 pub(crate) const MAX_FOUNDING_NUMBER: u64 = (1 << 33) - (1 << 28);
 
+/// Returns a token below all that are drawn under the set of this number, and above those of earlier sets.
+pub(crate) const fn first_token_of(number: u64) -> u64 {
+    number << COUNTER_BITS
+}
+
 /// The tokens that a node knows of, as a claimant and as a voter.
 #[derive(Debug, Default)]
 pub(crate) struct TokenCounter {
@@ -38,6 +43,8 @@ pub(crate) struct TokenCounter {
     accepted: BTreeMap<ItemId, (u64, ClaimEpoch)>,
     /// No token that it has accepted and forgotten is higher.
     floor: u64,
+    /// Another cluster may have used the tokens below this one (V18).
+    pub(crate) min_token: u64,
 }
 
 impl TokenCounter {
@@ -52,7 +59,7 @@ impl TokenCounter {
 
     /// Records that tokens of this set may be in use.
     pub(crate) fn enter_set(&mut self, number: u64) {
-        self.observe(number << COUNTER_BITS);
+        self.observe(first_token_of(number));
     }
 
     /// Forgets the items. From now on, only tokens above all known ones are accepted.

@@ -29,6 +29,8 @@ pub struct LeaseVoter {
     /// The newest release of each item. A claim from before it that arrives late is not granted.
     released: Vec<Option<(usize, ClaimEpoch)>>,
     sets: BTreeMap<usize, PromiseSet>,
+    /// The ends of promises to servers that the config has dropped. Only time ends them.
+    orphaned: BTreeMap<ItemId, Time>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -72,6 +74,7 @@ impl LeaseVoter {
             promises: vec![None; items],
             released: vec![None; items],
             sets: BTreeMap::new(),
+            orphaned: BTreeMap::new(),
         }
     }
 
@@ -86,8 +89,7 @@ impl LeaseVoter {
     }
 
     /// Remaps positions after a change to a config with `items` items; `at` maps an old position to
-    /// the new one, and `id` to the item's id. Promises for items that are gone, or to servers that
-    /// are gone, must be over.
+    /// the new one, and `id` to the item's id. Promises for items that are gone must be over.
     pub fn reindex(
         &mut self,
         to: &IndexMap,
@@ -95,8 +97,14 @@ impl LeaseVoter {
         id: impl Fn(usize) -> ItemId,
     ) {
         for before in 0..self.promises.len() {
-            let gone = self.promises[before].is_some_and(|promised| to.server(promised.to).is_none());
-            if at(before).is_none() || gone {
+            let orphan = self.promises[before].filter(|promised| to.server(promised.to).is_none());
+            if let Some(promised) = orphan {
+                self.orphaned.insert(id(before), self.until(&promised));
+            }
+            if at(before).is_none() {
+                self.orphaned.remove(&id(before));
+            }
+            if at(before).is_none() || orphan.is_some() {
                 self.forget(before, id(before));
             }
         }
@@ -108,6 +116,7 @@ impl LeaseVoter {
             promises,
             released,
             sets,
+            orphaned: _,
         } = self;
         reindex_item_vec(promises, items, at);
         for promised in promises {
@@ -174,6 +183,9 @@ impl LeaseVoter {
         }
         if !self.silent_for(now).is_zero() {
             return ClaimDecision::Refused(self.silent_for(now));
+        }
+        if let Some(until) = self.orphaned.get(&id).filter(|until| now < **until) {
+            return ClaimDecision::Refused(until.since(now));
         }
         let mut until = now + promise_duration(lease);
         let older = |known: ClaimEpoch| known.session == epoch.session && known.counter >= epoch.counter;
@@ -255,6 +267,12 @@ impl LeaseVoter {
     pub fn promised_to(&self, at: usize, now: Time) -> Option<usize> {
         let promised = self.promises[at].as_ref()?;
         (now < self.until(promised)).then_some(promised.to)
+    }
+
+    /// Returns whether an item is promised now to another process of this node than that of `session`.
+    pub(crate) fn is_promised_to_earlier_run(&self, at: usize, to: usize, session: u64, now: Time) -> bool {
+        self.promised_to(at, now) == Some(to)
+            && self.promises[at].is_some_and(|it| it.epoch.session != session)
     }
 
     /// For how much longer an item is promised.

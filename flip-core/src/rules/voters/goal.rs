@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::spread::Subnet;
+use super::spread::FailureDomain;
 use crate::base::hash::finalize_u64;
 use crate::base::limits::AUTO_VOTER_TARGET;
 use crate::base::voter_set::{Voter, is_majority};
@@ -14,7 +14,7 @@ pub(crate) struct VoterGoal {
     /// These get a vote.
     pub(crate) voters: BTreeSet<String>,
     /// These keep their votes, and get one while there are fewer than three voters.
-    pub(crate) spares: BTreeMap<String, Subnet>,
+    pub(crate) spares: BTreeMap<String, FailureDomain>,
     /// True if the number of voters follows that of the members, between three and five.
     pub(crate) is_autoscaled: bool,
 }
@@ -79,7 +79,8 @@ pub(super) mod tests {
 
     /// Returns a goal whose servers are named by letters.
     pub(in crate::rules::voters) fn goal(wanted: &str, spares: &str) -> VoterGoal {
-        let spares = voters(spares).into_iter().map(|spare| (spare.name, Subnet::of(spare.addr.ip())));
+        let spares =
+            voters(spares).into_iter().map(|spare| (spare.name, FailureDomain::of_address(spare.addr.ip())));
         let voters = wanted.chars().map(String::from).collect();
         VoterGoal { voters, spares: spares.collect(), is_autoscaled: false }
     }

@@ -1,4 +1,4 @@
-//! Passes on the seats of voters that stop or are down (rule V13). It applies only with `forget_after`.
+//! Passes on the seats of voters that stop or are down (rule V13).
 //!
 //! All such seats change in one step, so that a server that stops waits for one lease, however many
 //! stop with it. Leases do not depend on the size of a step (V4).
@@ -51,7 +51,7 @@ impl VoterGoal {
                 continue;
             }
 
-            // The subnet of a voter that is gone has room again.
+            // The failure domain of a voter that is gone has room again.
             let others: Vec<_> = next.iter().filter(|voter| stays(&voter.name)).cloned().collect();
             if let Some(spare) = self.unseated(&others).filter(|name| stays(name)).find_map(&ready) {
                 next[seat] = spare;
@@ -109,7 +109,7 @@ mod tests {
         let table = [
             ("abc", "d", "", "....", None),
             ("abc", "d", "", "l...", Some("dbc")),
-            ("abc", "def", "", "lll...", Some("def")),
+            ("abc", "def", "", "lll...", Some("efd")),
             ("abc", "def", "", "l..l?.", Some("fbc")),
             ("abc", "d", "", "lll.", Some("d")),
             ("abc", "d", "", "llll", None),
@@ -134,7 +134,7 @@ mod tests {
         for (current, spares, wanted, states, next) in table {
             let goal = goal(wanted, &format!("{current}{spares}"));
             let step = hand_over(&goal, current, states);
-            assert_eq!(step, next.map(sorted), "{current}+{spares} with {states}");
+            assert_eq!(step, next.map(String::from), "{current}+{spares} with {states}");
         }
     }
 
@@ -150,17 +150,11 @@ mod tests {
             ("cde", "DDD..", None),
         ];
         for (current, states, next) in table {
-            assert_eq!(hand_over(&goal, current, states), next.map(sorted), "{current} with {states}");
+            assert_eq!(hand_over(&goal, current, states), next.map(String::from), "{current} with {states}");
         }
     }
 
-    fn sorted(letters: &str) -> String {
-        let mut letters: Vec<_> = letters.chars().collect();
-        letters.sort_unstable();
-        letters.into_iter().collect()
-    }
-
-    /// Returns the names of the voters after a hand-over, sorted.
+    /// Returns the names of the voters after a hand-over, seat by seat.
     fn hand_over(goal: &VoterGoal, current: &str, states: &str) -> Option<String> {
         let state = |name: &str| states.as_bytes()[usize::from(name.as_bytes()[0] - b'a')];
         let presence = |name: &str| match state(name) {
@@ -173,6 +167,6 @@ mod tests {
         let ready = |name: &str| matches!(state(name), b'.' | b'l').then(|| voters(name).remove(0));
 
         let next = goal.hand_over(&voters(current), presence, ready)?;
-        Some(sorted(&next.into_iter().map(|voter| voter.name).collect::<String>()))
+        Some(next.into_iter().map(|voter| voter.name).collect())
     }
 }

@@ -19,12 +19,14 @@
 //! | V9 founding | After listening for a cluster, a majority of the config's voters chooses the first set. Seeds first choose these founders. After a removal or an edit of a vote, all members must first report that they have no set. | `node::voters`, `rules::join::bootstrap` |
 //! | V10 force | Without a quorum, `--force` or an edited file founds anew, and prevails. | `node::voters` |
 //! | V11 tokens | A holder begins with a token that a quorum has accepted as the highest. | `rules::lease::token` |
-//! | V12 goal | Edits only say who is to vote. A step adds, removes or swaps one voter. Spares are spread over subnets. | [`goal`], [`spread`] |
-//! | V13 hand-over | A removed voter stays until a set without it is settled. With `forget_after`, spares replace voters that stop or are down. | [`handover`] |
+//! | V12 goal | Edits only say who is to vote. A step adds, removes or swaps one voter. Spares are spread over zones or subnets. | [`goal`], [`spread`] |
+//! | V13 hand-over | A removed voter stays until a set without it is settled. Spares replace voters that are down, and with `forget_after` those that stop. | [`handover`] |
 //! | V14 forgetting | With `forget_after`, the first voter removes members that stay away and have no seat. | `node::replica::forgetting` |
 //! | V15 keys | Concurrent edits of different keys of an entry all count. | `catalog::patches` |
 //! | V16 answers | An answer counts only for the request whose number it repeats. | `node::replica::exchange` |
 //! | V17 upgrade | Beside an older release, all follow rule R9. The catalog has a copy of the voters for that. | `node::voters` |
+//! | V18 split brain | Of two clusters that meet, one takes the other's set, and joins with its items. Holders draw tokens above those of both. | [`split_brain`], `node::discovery` |
+//! | V19 recovery | A member of the library founds anew if the missing voters are gone: by its program's word, by DNS, or by a closed port. | `node::discovery::recovery` |
 //!
 //! Two claimants that count a common set share a voter, which has promised the item to one of them.
 //! Otherwise a settled set lies between theirs: a majority has stopped granting the older claims (V5),
@@ -34,4 +36,5 @@ pub(crate) mod goal;
 pub(crate) mod handover;
 pub(crate) mod paxos;
 pub(crate) mod settlement;
+pub(crate) mod split_brain;
 pub(crate) mod spread;

@@ -1,7 +1,7 @@
 //! Chooses the spares that vote, so that one failure takes as few voters as possible (rule V12).
 //!
-//! Addresses of one subnet often share a machine or a zone. So a seat goes to the subnet that has the
-//! fewest, and within it to any server but the next in alphabetical order.
+//! A seat goes to the failure domain that has the fewest, and within it to any server but the next in
+//! alphabetical order. That domain is the zone that a member names, or else its subnet.
 
 use std::net::IpAddr;
 
@@ -10,20 +10,28 @@ use crate::base::hash::shuffle_key;
 use crate::base::limits::MAX_AUTO_VOTERS;
 use crate::base::voter_set::{Voter, is_majority};
 
-/// The /24 or /64 of an address, which is what Kubernetes gives a node by default.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Subnet(u64);
+/// The fact, or the library's tag, in which a member names its zone.
+pub const ZONE_FACT: &str = "zone";
 
-impl Subnet {
-    pub(crate) fn of(ip: IpAddr) -> Self {
+/// Servers that may fail together.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum FailureDomain {
+    /// The /24 or /64 of an address, which is what Kubernetes gives a node by default.
+    Subnet(u64),
+    /// The hash of a zone's name.
+    Zone(u64),
+}
+
+impl FailureDomain {
+    pub(crate) fn of_address(ip: IpAddr) -> Self {
         match ip.to_canonical() {
-            IpAddr::V4(ip) => Self((ip.to_bits() >> 8).into()),
-            IpAddr::V6(ip) => Self((ip.to_bits() >> 64) as u64),
+            IpAddr::V4(ip) => Self::Subnet((ip.to_bits() >> 8).into()),
+            IpAddr::V6(ip) => Self::Subnet((ip.to_bits() >> 64) as u64),
         }
     }
 
-    fn seats(self, voters: &[Voter]) -> usize {
-        voters.iter().filter(|voter| Self::of(voter.addr.ip()) == self).count()
+    pub(crate) fn of_zone(name: &str) -> Self {
+        Self::Zone(shuffle_key(name))
     }
 }
 
@@ -33,11 +41,12 @@ impl VoterGoal {
         self.ranked_spares_in(current, |_| true)
     }
 
-    fn ranked_spares_in(&self, current: &[Voter], is_wanted: impl Fn(Subnet) -> bool) -> Vec<&str> {
+    fn ranked_spares_in(&self, current: &[Voter], is_wanted: impl Fn(FailureDomain) -> bool) -> Vec<&str> {
         let mut ranked = Vec::new();
-        for (name, subnet) in &self.spares {
-            if is_wanted(*subnet) && current.iter().all(|voter| voter.name != *name) {
-                ranked.push((subnet.seats(current), shuffle_key(name), name.as_str()));
+        let seated: Vec<_> = current.iter().map(|voter| self.domain_of(voter)).collect();
+        for (name, domain) in &self.spares {
+            if is_wanted(*domain) && current.iter().all(|voter| voter.name != *name) {
+                ranked.push((count(&seated, *domain), shuffle_key(name), name.as_str()));
             }
         }
 
@@ -63,7 +72,8 @@ impl VoterGoal {
         current: &[Voter],
         ready: impl Fn(&str) -> Option<Voter>,
     ) -> Option<Vec<Voter>> {
-        if !self.is_autoscaled {
+        // In a large cluster this spares the sorting, in nearly every call.
+        if !self.useful_spares(current).into_iter().any(|name| ready(name).is_some()) {
             return None;
         }
 
@@ -88,29 +98,32 @@ impl VoterGoal {
         let seat = self.crowded_seat(current)?;
         let spare = self.replacements(current, seat).into_iter().find_map(ready)?;
 
-        // A spare whose address has changed since the goal was made may be no better.
-        let is_better = Subnet::of(spare.addr.ip()).seats(current) + 2 <= seats_beside(current, seat);
         let mut next = current.to_vec();
         next[seat] = spare;
-        is_better.then_some(next)
+        Some(next)
     }
 
-    /// Returns the seat of a spare in the subnet with the most seats.
+    /// Returns the seat of a spare in the domain with the most seats.
     fn crowded_seat(&self, current: &[Voter]) -> Option<usize> {
+        let seated: Vec<_> = current.iter().map(|voter| self.domain_of(voter)).collect();
         let movable = (0..current.len()).filter(|seat| self.spares.contains_key(&current[*seat].name));
-        movable.max_by_key(|seat| seats_beside(current, *seat))
+        movable.max_by_key(|seat| count(&seated, seated[*seat]))
     }
 
     /// Returns the spares that would spread the seats more evenly, if they had this one.
     fn replacements(&self, current: &[Voter], seat: usize) -> Vec<&str> {
-        let seats = seats_beside(current, seat);
-        self.ranked_spares_in(current, |subnet| subnet.seats(current) + 2 <= seats)
+        let seated: Vec<_> = current.iter().map(|voter| self.domain_of(voter)).collect();
+        let seats = count(&seated, seated[seat]);
+        self.ranked_spares_in(current, |domain| count(&seated, domain) + 2 <= seats)
+    }
+
+    fn domain_of(&self, voter: &Voter) -> FailureDomain {
+        self.spares.get(&voter.name).copied().unwrap_or_else(|| FailureDomain::of_address(voter.addr.ip()))
     }
 }
 
-/// Returns how many seats the subnet of a seat has.
-fn seats_beside(voters: &[Voter], seat: usize) -> usize {
-    Subnet::of(voters[seat].addr.ip()).seats(voters)
+fn count(seated: &[FailureDomain], domain: FailureDomain) -> usize {
+    seated.iter().filter(|other| **other == domain).count()
 }
 
 #[cfg(test)]
@@ -133,7 +146,7 @@ mod tests {
     /// Improves a set until it stays, and returns the subnets of its voters.
     fn improved(current: &str, spares: &str, down: &str) -> String {
         let all = current.split(' ').chain(spares.split(' ')).map(server);
-        let spares = all.map(|server| (server.name, Subnet::of(server.addr.ip()))).collect();
+        let spares = all.map(|server| (server.name, FailureDomain::of_address(server.addr.ip()))).collect();
         let goal = VoterGoal { spares, is_autoscaled: true, ..VoterGoal::default() };
         let ready = |name: &str| (!down.contains(name)).then(|| server(name));
 
@@ -153,6 +166,16 @@ mod tests {
         assert_eq!(improved("a1 a2 a3", "a4 a5", "a5"), "aaa");
         assert_eq!(improved("a1 a2 a3", "a4 a5", ""), "aaaaa");
         assert_eq!(improved("a1 a2 a3", "a4 a5 a6 a7", ""), "aaaaa");
+    }
+
+    #[test]
+    fn a_zone_counts_in_place_of_the_subnet() {
+        let zones = [("a1", "east"), ("b1", "east"), ("c1", "east"), ("a2", "west")];
+        let spares = zones.map(|(name, zone)| (name.to_owned(), FailureDomain::of_zone(zone))).into();
+        let goal = VoterGoal { spares, is_autoscaled: true, ..VoterGoal::default() };
+
+        let next = goal.improve(&["a1", "b1", "c1"].map(server), |name| Some(server(name)));
+        assert_eq!(next, Some(["a1", "b1", "a2"].map(server).into()));
     }
 
     #[test]

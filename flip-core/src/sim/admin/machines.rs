@@ -125,6 +125,7 @@ impl AdminCluster {
                 Observation::StartedAsRemoved
                 | Observation::LateJoinRequest(_)
                 | Observation::Event(_)
+                | Observation::Alert(_)
                 | Observation::Released(_)
                 | Observation::VoterSet(_)
                 | Observation::VoterStateWritten

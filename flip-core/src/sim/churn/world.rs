@@ -83,6 +83,8 @@ impl ChurnWorld {
                 Observation::StartedAsRemoved => self.decommission_if_removed(at),
                 Observation::LateJoinRequest(from) => self.judge.note_late_join_request(name_of(from)),
                 Observation::Event(event) => self.check_forgetting(&event),
+                // Its operator reads only hints.
+                Observation::Alert(_) => {}
                 Observation::Hook(hook) => self.check_hook(at, &hook),
                 Observation::Released(item) => self.on_released(item),
                 Observation::Response { request, result } => self.on_answer(request, &result),

@@ -154,7 +154,8 @@ impl Fleet {
 
     pub(super) fn on_voter_state_written(&mut self, at: usize, bytes: Vec<u8>) {
         let machine = &mut self.machines[at];
-        let succeeded = !machine.is_disk_full();
+        let has_spare_file = matches!(machine.disk.voter, StoredVoterState::Written(_));
+        let succeeded = !machine.is_disk_full() || machine.can_overwrite && has_spare_file;
         if succeeded {
             machine.disk.voter = StoredVoterState::Written(bytes);
         }

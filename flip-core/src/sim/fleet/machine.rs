@@ -11,6 +11,7 @@ use super::startup::Startup;
 use crate::base::time::Time;
 use crate::base::voter_set::{DiskId, SetId, VoterSet};
 use crate::config::Config;
+use crate::interface::Alert;
 use crate::lifecycle::WaitReason;
 use crate::node::Node;
 use crate::report::hint::OperatorHint;
@@ -35,6 +36,8 @@ pub(in crate::sim) struct Machine {
     pub(in crate::sim) has_state_dir: bool,
     /// The longest time that a write takes; none if writes fail.
     pub(in crate::sim) write_time: Option<Duration>,
+    /// True if writes fail only for lack of space, so that a voter's state can still be overwritten.
+    pub(in crate::sim) can_overwrite: bool,
     /// True if a voter's state still fits on the disk, but no change of the catalog.
     pub(in crate::sim) is_catalog_full: bool,
 
@@ -54,6 +57,8 @@ pub(in crate::sim) struct Machine {
     /// When its timer is due, by the clock of the world.
     pub(super) wake_at: Option<Time>,
     pub(in crate::sim) held: BTreeSet<String>,
+    /// The last error that its node has logged about the cluster.
+    pub(in crate::sim) last_alert: Option<Alert>,
 }
 
 impl Machine {
@@ -68,6 +73,7 @@ impl Machine {
             disk: Disk::EMPTY,
             has_state_dir: true,
             write_time: Some(WRITE_TIME),
+            can_overwrite: false,
             is_catalog_full: false,
             is_gone: false,
             is_powered: false,
@@ -79,6 +85,7 @@ impl Machine {
             last_set: None,
             wake_at: None,
             held: BTreeSet::new(),
+            last_alert: None,
         }
     }
 
@@ -104,6 +111,12 @@ impl Machine {
 
     pub(in crate::sim) const fn is_disk_full(&self) -> bool {
         self.write_time.is_none()
+    }
+
+    /// Returns whether its node reports that it cannot write the catalog.
+    pub(in crate::sim) fn has_catalog_write_error(&self) -> bool {
+        let replica = self.node.as_ref().and_then(|node| node.parts.replica.replica.as_ref());
+        replica.is_some_and(|replica| replica.write_error.is_some())
     }
 
     pub(super) fn poll_timeout(&self) -> Option<Time> {

@@ -39,7 +39,7 @@ use super::queue::WorldQueue;
 use crate::base::event::{Event, Reason};
 use crate::base::time::Time;
 use crate::base::voter_set::VoterSet;
-use crate::interface::{CommandFailure, NodeInput, StopReason};
+use crate::interface::{Alert, CommandFailure, NodeInput, StopReason};
 use crate::io::HookAction;
 use crate::lifecycle::{ExchangeError, LifecycleInput};
 
@@ -70,6 +70,7 @@ pub(super) enum Observation {
     /// It has got a request to join from a process of this machine that has ended since.
     LateJoinRequest(usize),
     Event(Event),
+    Alert(Alert),
     Hook(ObservedHook),
     /// It no longer holds this item.
     Released(String),
@@ -145,6 +146,8 @@ enum RunEvent {
         whole: bool,
     },
     VoterStateWritten(Vec<u8>),
+    /// The host at this address has answered a datagram with ICMP "port unreachable".
+    PortClosed(SocketAddr),
     RetryLeaseWrite(Duration),
     Declare,
 }
@@ -243,6 +246,7 @@ impl Fleet {
             RunEvent::HookDone { id, released, result } => self.on_hook_done(at, id, released, result),
             RunEvent::CatalogWritten { id, bytes, whole } => self.on_catalog_written(at, id, bytes, whole),
             RunEvent::VoterStateWritten(bytes) => self.on_voter_state_written(at, bytes),
+            RunEvent::PortClosed(addr) => self.feed(at, NodeInput::Unreachable { addr }),
             RunEvent::RetryLeaseWrite(lease) => self.retry_lease_write(at, lease),
             RunEvent::Declare => self.declare(at),
         }

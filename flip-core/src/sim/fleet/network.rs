@@ -91,6 +91,9 @@ impl Fleet {
         }
 
         let delay = self.latency();
+        if !self.machines[to].has_process() && !self.network.cuts.contains(&(to, from)) {
+            self.schedule_in_run(from, 2 * delay, RunEvent::PortClosed(self.machines[to].addr));
+        }
         self.schedule(to, delay, FleetEvent::Datagram { from: self.machines[from].addr, data });
     }
 

@@ -46,6 +46,11 @@ impl Fleet {
                 self.note(Some(at), || format!("answers request {request}: {result:?}"));
                 self.observe(at, Observation::Response { request, result });
             }
+            NodeOutput::Alert(alert) => {
+                self.note(Some(at), || format!("ERROR {alert}"));
+                self.machines[at].last_alert = Some(alert.clone());
+                self.observe(at, Observation::Alert(alert));
+            }
             NodeOutput::Stopped(StopReason::Forgotten) if self.machines[at].program.is_some() => {
                 self.rejoin(at)
             }

@@ -9,7 +9,7 @@ use serde_json::json;
 use super::startup::read_file;
 use super::{Exit, Fleet, Machine, RunEvent};
 use crate::base::time::Time;
-use crate::embedded::{Declaration, DeclarationKind, item_owners};
+use crate::embedded::{Declaration, DeclarationKind, EditScope, item_owners};
 use crate::interface::{CommandFailure, FailureKind, NodeInput};
 use crate::io::Command;
 use crate::node::Node;
@@ -21,6 +21,10 @@ pub(in crate::sim) struct Program {
     systems: Vec<ProgramSystem>,
     /// How many of the systems this process has declared.
     declared: usize,
+    /// As the builder's setting.
+    pub(super) recover_after: Option<Duration>,
+    /// Which entries the next declaration writes.
+    scope: EditScope,
     /// When the next declaration gives up, once it has begun.
     deadline: Option<Time>,
     /// By item, the member that `owner` returns.
@@ -36,7 +40,12 @@ struct ProgramSystem {
 }
 
 impl Program {
-    pub(in crate::sim) fn new(singleton: &str, spread: &str, items: &[&str]) -> Self {
+    pub(in crate::sim) fn new(
+        singleton: &str,
+        spread: &str,
+        items: &[&str],
+        recover_after: Option<Duration>,
+    ) -> Self {
         let items = items.iter().map(ToString::to_string).collect();
         let systems = vec![
             ProgramSystem {
@@ -46,11 +55,20 @@ impl Program {
             },
             ProgramSystem { name: spread.into(), kind: DeclarationKind::Spread, items },
         ];
-        Self { systems, declared: 0, deadline: None, owners: BTreeMap::new(), published_revision: None }
+        Self {
+            systems,
+            declared: 0,
+            recover_after,
+            scope: EditScope::Missing,
+            deadline: None,
+            owners: BTreeMap::new(),
+            published_revision: None,
+        }
     }
 
     pub(super) const fn restart(&mut self) {
         self.declared = 0;
+        self.scope = EditScope::Missing;
         self.deadline = None;
     }
 
@@ -60,6 +78,7 @@ impl Program {
 
     const fn finish_declaration(&mut self) {
         self.declared += 1;
+        self.scope = EditScope::Missing;
         self.deadline = None;
     }
 }
@@ -105,13 +124,16 @@ impl Fleet {
         let Machine { program: Some(program), node: Some(node), .. } = &mut self.machines[at] else { return };
         while let Some(ProgramSystem { name, kind, items }) = program.systems.get(program.declared) {
             let declaration = Declaration { name, kind: *kind, items };
-            let edits = declaration.missing_edits(node.config()).expect("all programs are the same");
+            let edits = declaration.edits(node.config(), program.scope).expect("all programs are the same");
             if edits.is_empty() {
                 program.finish_declaration();
                 continue;
             }
 
             program.deadline.get_or_insert(self.now + Declaration::RETRY_TIMEOUT);
+            if !node.has_quorum() {
+                return self.on_declared(at, Err("this member has no quorum".into()));
+            }
             let command = Command::from_edits(edits, false);
             return self.feed(at, NodeInput::Command { request: DECLARATION_REQUEST, command });
         }
@@ -119,10 +141,12 @@ impl Fleet {
 
     pub(super) fn on_declared(&mut self, at: usize, result: Result<String, CommandFailure>) {
         let Some(program) = &mut self.machines[at].program else { return };
+        if result.as_ref().is_err_and(|failure| failure.kind == FailureKind::Late) {
+            program.scope = EditScope::All;
+        }
+
         let delay = match result {
-            Ok(_) => Duration::ZERO,
-            // It is in effect here, and reaches the others when they are back.
-            Err(failure) if failure.kind == FailureKind::Late => {
+            Ok(_) => {
                 program.finish_declaration();
                 Duration::ZERO
             }

@@ -9,6 +9,7 @@ use super::disk::{DISK_FULL, Disk};
 use super::{Exit, Fleet, Observation, RunEvent};
 use crate::catalog::{self, Catalog};
 use crate::config::{self, ClusterKey, ConfigOverrides, ConfigSource};
+use crate::embedded::MemberSettings;
 use crate::interface::NodeInput;
 use crate::lifecycle::{Lifecycle, LifecycleInput, LifecycleOutput, NodeRun, Server, ServerFile, WaitReason};
 use crate::node::setup::NodeSetup;
@@ -73,6 +74,11 @@ impl Fleet {
         }
     }
 
+    /// Switches a machine on, but does not start its process.
+    pub(in crate::sim) fn power_on(&mut self, at: usize) {
+        self.machines[at].is_powered = true;
+    }
+
     pub(super) fn exit(&mut self, at: usize, exit: Exit) {
         self.note(Some(at), || format!("exits: {exit:?}"));
         self.end_run(at);
@@ -87,6 +93,7 @@ impl Fleet {
         machine.node = None;
         machine.config = None;
         machine.wake_at = None;
+        machine.last_alert = None;
         if !machine.has_state_dir {
             machine.disk = Disk::EMPTY;
         }
@@ -97,7 +104,11 @@ impl Fleet {
     }
 
     /// `last_catalog` is that of a node of this process that was forgotten.
-    pub(super) fn begin_lifecycle(&mut self, at: usize, file: ServerFile, last_catalog: Option<Catalog>) {
+    pub(super) fn begin_lifecycle(&mut self, at: usize, mut file: ServerFile, last_catalog: Option<Catalog>) {
+        if let Some(program) = &self.machines[at].program {
+            MemberSettings::mark_as_library(&mut file.local, program.recover_after);
+        }
+
         let mut server = Server::new(file, self.machines[at].disk.membership());
         if last_catalog.is_some() {
             server.stored.catalog = last_catalog;

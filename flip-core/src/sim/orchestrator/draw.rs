@@ -10,7 +10,7 @@ use super::OrchestratorCase;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Workload {
     /// The library in pods without disks. Each pod has another address and id. The seeds are a DNS name.
-    Deployment,
+    Deployment { has_recover_after: bool },
     /// The library in pods that keep name and disk, but not their address. The seeds are a DNS name.
     StatefulSet,
     /// The library on machines with fixed addresses. The first three are listed as seeds.
@@ -20,12 +20,16 @@ pub(super) enum Workload {
 }
 
 impl Workload {
+    pub(super) const fn is_deployment(self) -> bool {
+        matches!(self, Self::Deployment { .. })
+    }
+
     pub(super) const fn has_pods(self) -> bool {
-        matches!(self, Self::Deployment | Self::StatefulSet)
+        matches!(self, Self::Deployment { .. } | Self::StatefulSet)
     }
 
     pub(super) const fn has_disks(self) -> bool {
-        !matches!(self, Self::Deployment | Self::ListedSeeds { has_state_dir: false })
+        !matches!(self, Self::Deployment { .. } | Self::ListedSeeds { has_state_dir: false })
     }
 }
 
@@ -112,27 +116,6 @@ impl Disruption {
         Self::NoRest,
     ];
 
-    /// The kinds under which flip is known to break promises, alone or beside others. CI draws all other
-    /// kinds. The list is meant to become empty.
-    pub const KNOWN_FAILURES: &[Self] = &[
-        Self::UpdateWithoutLeave,
-        Self::ScaleToZero,
-        Self::ShortAbsence,
-        Self::LongAbsence,
-        Self::GroupAbsence,
-        Self::Maintenance,
-        Self::LostReplica,
-        Self::LostZone,
-        Self::CutOffGroup,
-        Self::RestartBehindCut,
-        Self::ReplacementBehindCut,
-        Self::Snapshot,
-        Self::FullDisk,
-        Self::ForcedOut,
-        Self::ReusedAddresses,
-        Self::NoRest,
-    ];
-
     /// Returns whether it lasts to the end of a case, so that it happens once and before the others.
     const fn is_lasting(self) -> bool {
         matches!(self, Self::FullDisk | Self::LateDns | Self::StaleDns | Self::ReusedAddresses | Self::NoRest)
@@ -142,7 +125,7 @@ impl Disruption {
         match self {
             Self::ScaleToOne => !matches!(workload, Workload::Daemons),
             Self::ForcedOut => matches!(workload, Workload::Daemons),
-            Self::ReplacementBehindCut => matches!(workload, Workload::Deployment),
+            Self::ReplacementBehindCut => workload.is_deployment(),
             Self::Maintenance | Self::Snapshot | Self::FullDisk => workload.has_disks(),
             Self::LateDns | Self::StaleDns | Self::EmptyDns | Self::ReusedAddresses => workload.has_pods(),
             _ => true,
@@ -246,7 +229,8 @@ impl OrchestratorCase {
     pub fn draw(seed: u64, left_out: &[Disruption]) -> Self {
         let mut rng = StdRng::seed_from_u64(seed ^ 0x6f72_6368);
         let workload = match seed % 8 {
-            0 | 1 => Workload::Deployment,
+            0 => Workload::Deployment { has_recover_after: false },
+            1 => Workload::Deployment { has_recover_after: true },
             2 => Workload::StatefulSet,
             3 | 4 => Workload::ListedSeeds { has_state_dir: false },
             5 => Workload::ListedSeeds { has_state_dir: true },

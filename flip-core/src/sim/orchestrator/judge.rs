@@ -12,6 +12,7 @@ use super::replicas::LEADER;
 use crate::base::time::Time;
 use crate::catalog::{Catalog, CatalogKey};
 use crate::embedded::item_names;
+use crate::interface::{Alert, RecoveryCause};
 use crate::io::HookAction;
 use crate::node::Node;
 use crate::sim::Violation;
@@ -30,6 +31,8 @@ const HINT_INTERVAL_S: u32 = 30;
 #[derive(Default)]
 pub(super) struct PromiseJudge {
     cut: Cut,
+    /// True if there was a crash, a cut or a stop of all replicas since the last rest.
+    pub(super) may_lose_quorum: bool,
     /// By item, the highest fencing token that a holder has had.
     tokens: BTreeMap<String, u64>,
     last_request: u64,
@@ -142,6 +145,19 @@ impl Orchestrator {
         }
     }
 
+    pub(super) fn check_alert(&mut self, at: usize, alert: &Alert) {
+        let Alert::Recovered { cause, .. } = alert else { return };
+        self.outcome.excuses.insert(match cause {
+            RecoveryCause::Forced => "most voters were gone, and the log asked for `force_quorum`",
+            RecoveryCause::Unlisted => "most voters were gone, until `recover_after`",
+            RecoveryCause::PortClosed => "the last voter to stop stayed away, until its port showed that",
+        });
+
+        if !self.judge.may_lose_quorum {
+            self.broken("quorum", format!("{} has lost its quorum by orderly stops alone", self.name(at)));
+        }
+    }
+
     pub(super) fn check_exit(&mut self, at: usize, exit: &Exit) {
         // A start that fails is an error that the program sees, and the process is started again.
         if let Exit::Stopped(reason) = exit
@@ -193,6 +209,7 @@ impl Orchestrator {
 
             calm_seconds = 0;
             if second >= REST_TIMEOUT_S {
+                self.note_why_unserved();
                 unkept.into_iter().for_each(|(promise, what)| self.broken(promise, what));
                 break;
             }
@@ -202,6 +219,7 @@ impl Orchestrator {
         }
 
         self.has_failed = !self.outcome.violations.is_empty();
+        self.judge.may_lose_quorum = false;
         for at in self.replicas.iter().copied() {
             let machine = &self.fleet.machines[at];
             self.snapshots.push((at, machine.disk.clone()));
@@ -215,10 +233,11 @@ impl Orchestrator {
         let promises = [
             ("one cluster", self.second_cluster()),
             ("one holder", self.item_with_two_holders()),
-            ("served", self.unserved_item()),
+            ("served", self.unserved_item().map(|item| format!("no replica holds {item}"))),
             ("highest token", self.low_token()),
             ("voters", self.missing_voter()),
             ("edits", self.missing_edit()),
+            ("candidates", self.idle_member()),
             ("owner", self.wrong_owner()),
         ];
         promises.into_iter().filter_map(|(promise, what)| Some((promise, what?))).collect()
@@ -263,9 +282,19 @@ impl Orchestrator {
         })
     }
 
-    fn unserved_item(&self) -> Option<String> {
-        let is_served = |item: &&str| self.fleet.holders(item).iter().any(|at| self.replicas.contains(at));
-        self.items().find(|item| !is_served(item)).map(|item| format!("no replica holds {item}"))
+    fn unserved_item(&self) -> Option<&str> {
+        self.items().find(|item| !self.fleet.holders(item).iter().any(|at| self.replicas.contains(at)))
+    }
+
+    /// Adds to the timeline what `flip why` says on each replica about an item that none holds.
+    fn note_why_unserved(&mut self) {
+        let Some(item) = self.unserved_item().map(str::to_owned) else { return };
+        for at in self.replicas.clone() {
+            let machine = &self.fleet.machines[at];
+            let why =
+                machine.node.as_ref().map(|node| node.explain(&item, machine.clock.local(self.fleet.now)));
+            self.fleet.note(Some(at), || format!("{why:?}"));
+        }
     }
 
     fn low_token(&self) -> Option<String> {
@@ -307,6 +336,14 @@ impl Orchestrator {
                 self.judge.acknowledged_items.iter().find(|item| !present.contains(item.as_str()))?;
             Some(format!("{} lacks {missing}", machine.name))
         })
+    }
+
+    fn idle_member(&self) -> Option<String> {
+        let is_idle = |machine: &&Machine| {
+            let config = machine.node.as_ref().map(Node::config);
+            config.is_some_and(|config| config.my().systems.len() < config.systems.len())
+        };
+        self.members().find(is_idle).map(|machine| format!("{} takes no part in a system", machine.name))
     }
 
     fn wrong_owner(&self) -> Option<String> {

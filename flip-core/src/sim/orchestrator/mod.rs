@@ -150,6 +150,7 @@ impl Orchestrator {
                 Observation::Hook(hook) => self.check_hook(at, &hook),
                 Observation::Response { request, result } => self.judge.on_response(request, result.is_ok()),
                 Observation::Exited(exit) => self.on_exit(at, &exit),
+                Observation::Alert(alert) => self.check_alert(at, &alert),
                 // Users see none of these.
                 Observation::StartedAsRemoved
                 | Observation::LateJoinRequest(_)

@@ -18,6 +18,8 @@ use crate::sim::fleet::{Exit, Program, SERVICE_NAME};
 /// The singleton of the programs.
 pub(super) const LEADER: &str = "leader";
 const ZONES: u8 = 3;
+/// As the manual has it.
+const RECOVER_AFTER: Duration = Duration::from_secs(30);
 /// As `terminationGracePeriodSeconds`.
 const TERMINATION_GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// How long the kubelet waits before it restarts a container that has failed.
@@ -40,7 +42,7 @@ impl Orchestrator {
     /// Starts one more replica. Returns its machine.
     pub(super) fn add_replica(&mut self) -> usize {
         let at = match self.workload {
-            Workload::Deployment => self.new_pod(),
+            Workload::Deployment { .. } => self.new_pod(),
             Workload::StatefulSet | Workload::ListedSeeds { .. } => {
                 let next = self.fleet.machines.len();
                 self.add_library_machine(name_of(next), address_of(next))
@@ -53,7 +55,7 @@ impl Orchestrator {
 
     /// Brings back a replica that has stopped. A Deployment makes a new pod instead. Returns the machine.
     pub(super) fn recreate(&mut self, at: usize) -> usize {
-        if self.workload == Workload::Deployment {
+        if self.workload.is_deployment() {
             return self.add_replica();
         }
         self.start_replica(at);
@@ -83,9 +85,11 @@ impl Orchestrator {
     }
 
     fn add_library_machine(&mut self, name: String, addr: SocketAddr) -> usize {
+        let has_recover_after = self.workload == Workload::Deployment { has_recover_after: true };
         let at = self.fleet.add_machine(name, addr, String::new());
         let machine = &mut self.fleet.machines[at];
-        machine.program = Some(Program::new(LEADER, SYSTEM, &ITEMS));
+        machine.program =
+            Some(Program::new(LEADER, SYSTEM, &ITEMS, has_recover_after.then_some(RECOVER_AFTER)));
         machine.has_state_dir = self.workload.has_disks();
         at
     }
@@ -131,6 +135,7 @@ impl Orchestrator {
     /// Stops these machines at once, and waits until they are off.
     pub(super) fn stop(&mut self, machines: &[usize], stop: Stop) {
         self.replicas.retain(|at| !machines.contains(at));
+        self.judge.may_lose_quorum |= stop == Stop::Kill || self.replicas.is_empty();
         for at in machines.iter().copied() {
             self.fleet.machines[at].is_gone = true;
             if stop == Stop::Leave && self.fleet.machines[at].node.is_some() {

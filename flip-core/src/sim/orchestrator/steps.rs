@@ -8,11 +8,11 @@ use rand::seq::SliceRandom;
 use super::Orchestrator;
 use super::draw::{BehindCut, Group, Step, Stop, Workload};
 use crate::catalog::Edit;
-use crate::interface::NodeInput;
+use crate::interface::{Alert, NodeInput};
 use crate::io::Command;
 use crate::report::hint::{HintStep, StepPrecondition};
-use crate::sim::fleet::Disk;
 use crate::sim::fleet::files::SYSTEM;
+use crate::sim::fleet::{Disk, WRITE_TIME};
 
 /// No replica is added to so many.
 const MAX_REPLICAS: usize = 10;
@@ -66,7 +66,7 @@ impl Orchestrator {
     /// Replaces one replica after the other. The rollout stops at one that does not become ready.
     fn update(&mut self, stop: Stop, surge: bool, pause: Duration) {
         // A pod that keeps its name cannot run twice.
-        let surge = surge && self.workload == Workload::Deployment;
+        let surge = surge && self.workload.is_deployment();
         for old in self.replicas.clone() {
             if !surge {
                 self.stop(&[old], stop);
@@ -128,6 +128,9 @@ impl Orchestrator {
         self.run_for(away);
 
         let last = machines.split_off(machines.len() - 1);
+        if !self.workload.has_pods() && self.fleet.rng.random() {
+            self.fleet.power_on(last[0]);
+        }
         self.bring_back(machines, Duration::ZERO);
         self.rest();
         self.bring_back(last, Duration::ZERO);
@@ -156,6 +159,7 @@ impl Orchestrator {
     fn cut_off(&mut self, mut group: Vec<usize>, span: Duration, behind: BehindCut) {
         self.fleet.partition(|at| group.contains(&at), false);
         self.judge.begin_cut();
+        self.judge.may_lose_quorum = true;
         let reaction = span.mul_f64(self.fleet.rng.random_range(0.0..0.3));
         self.run_for(reaction);
 
@@ -210,6 +214,7 @@ impl Orchestrator {
         if is_first && self.replicas.len() >= 3 {
             self.fleet.note(Some(at), || "its disk is full".into());
             self.fleet.machines[at].write_time = None;
+            self.fleet.machines[at].can_overwrite = true;
         }
     }
 
@@ -229,13 +234,43 @@ impl Orchestrator {
         self.bring_back(lost, Duration::ZERO);
     }
 
-    /// Types the first command that a hint names for servers that are gone, if they are. Only daemons
-    /// have hints and commands.
+    /// Does what flip asks for about servers that are gone, if they are.
     pub(super) fn follow_hint(&mut self) {
-        if self.workload != Workload::Daemons {
-            return;
+        match self.workload {
+            Workload::Daemons => self.type_hinted_command(),
+            // It needs nobody.
+            Workload::Deployment { has_recover_after: true } => {}
+            Workload::Deployment { .. } | Workload::StatefulSet | Workload::ListedSeeds { .. } => {
+                self.force_quorum()
+            }
         }
+    }
 
+    /// Calls `force_quorum` on the first member whose log names it.
+    fn force_quorum(&mut self) {
+        let machines = &self.fleet.machines;
+        let asking = self
+            .replicas
+            .iter()
+            .filter(|at| matches!(machines[**at].last_alert, Some(Alert::NoQuorum { .. })));
+        let Some(&at) = asking.min_by_key(|at| machines[**at].is_disk_full()) else { return };
+
+        self.fleet.note(Some(at), || "$ force_quorum".into());
+        self.fleet.machines[at].last_alert = None;
+        let request = self.judge.new_request();
+        self.fleet.feed(at, NodeInput::ForceQuorum { request });
+    }
+
+    /// Makes room on a full disk, if the last command there was refused for lack of space.
+    fn free_disk_if_asked(&mut self, at: usize) {
+        let machine = &mut self.fleet.machines[at];
+        if machine.is_disk_full() && machine.has_catalog_write_error() {
+            machine.write_time = Some(WRITE_TIME);
+            self.fleet.note(Some(at), || "its disk is freed".into());
+        }
+    }
+
+    fn type_hinted_command(&mut self) {
         let is_gone = |id: &String| self.lost.iter().any(|at| self.fleet.machines[*at].name == *id);
         for at in self.replicas.iter().copied() {
             for step in self.fleet.machines[at].hints(self.fleet.now).into_iter().flat_map(|hint| hint.steps)
@@ -243,6 +278,7 @@ impl Orchestrator {
                 if let HintStep::Type { premise: StepPrecondition::Gone(ids), command, .. } = step
                     && ids.iter().all(is_gone)
                 {
+                    self.free_disk_if_asked(at);
                     let request = self.judge.new_request();
                     return self.command(at, request, command);
                 }

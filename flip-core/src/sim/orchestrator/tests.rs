@@ -1,12 +1,21 @@
-use super::draw::{BehindCut, Group, Step, Workload};
+use super::draw::{BehindCut, Group, Step, Stop, Workload};
 use super::{Disruption, OrchestratorCase};
 
 #[test]
-fn each_workload_keeps_all_promises_without_the_known_failures() {
-    for seed in [1, 2, 3, 5, 6] {
-        let outcome = OrchestratorCase::draw(seed, Disruption::KNOWN_FAILURES).run(true);
+fn each_workload_keeps_all_promises() {
+    for seed in [1, 2, 3, 5, 6, 8] {
+        let outcome = OrchestratorCase::draw(seed, &[]).run(true);
         assert!(outcome.violations.is_empty(), "seed {seed}:\n{}", outcome.timeline.join("\n"));
     }
+}
+
+#[test]
+fn a_kind_that_is_left_out_is_not_drawn() {
+    let draws_update = |left_out| {
+        let mut steps = (0..100).flat_map(|seed| OrchestratorCase::draw(seed, left_out).steps);
+        steps.any(|(step, _)| matches!(step, Step::RollingUpdate { stop: Stop::Leave, .. }))
+    };
+    assert!(draws_update(&[]) && !draws_update(&[Disruption::Update]));
 }
 
 #[test]
@@ -20,17 +29,78 @@ fn the_same_case_gives_the_same_timeline() {
 fn a_second_cluster_behind_a_cut_is_excused_and_counted() {
     let behind = BehindCut::Replace { are_deleted: true };
     let steps = vec![(Step::Rest, 0), (Step::Cut { group: Group::All, ms: 60_000, behind }, 0)];
-    let outcome = OrchestratorCase { seed: 1, workload: Workload::Deployment, replicas: 3, steps }.run(true);
+    let outcome = OrchestratorCase {
+        seed: 1,
+        workload: Workload::Deployment { has_recover_after: false },
+        replicas: 3,
+        steps,
+    }
+    .run(true);
 
     assert!(outcome.violations.is_empty(), "{}", outcome.timeline.join("\n"));
     assert_eq!(outcome.excuses.len(), 1);
+}
+
+/// Runs steps, each after a rest, and returns the timeline. No promise may be broken.
+fn run(workload: Workload, replicas: usize, steps: &[Step]) -> String {
+    let steps = steps.iter().flat_map(|step| [(Step::Rest, 0), (*step, 0)]).collect();
+    let outcome = OrchestratorCase { seed: 1, workload, replicas, steps }.run(true);
+
+    let timeline = outcome.timeline.join("\n");
+    assert!(outcome.violations.is_empty(), "{timeline}");
+    timeline
+}
+
+#[test]
+fn both_sides_of_a_split_brain_log_an_error() {
+    let cut = Step::Cut { group: Group::All, ms: 30_000, behind: BehindCut::Replace { are_deleted: false } };
+    let timeline = run(Workload::Deployment { has_recover_after: false }, 3, &[Step::AddItem { at: 0 }, cut]);
+
+    assert!(timeline.contains("holders draw new fencing tokens"), "{timeline}");
+    assert!(timeline.contains("this server gives up its leases"), "{timeline}");
+}
+
+#[test]
+fn a_deployment_that_loses_most_voters_recovers_by_dns_or_by_force() {
+    let loss = Step::Loss { group: Group::Seeds, replaced_after_ms: 1000 };
+    for (has_recover_after, cause) in [(true, "absent from DNS"), (false, "`force_quorum` was called")] {
+        let timeline = run(Workload::Deployment { has_recover_after }, 5, &[Step::AddItem { at: 0 }, loss]);
+        assert!(timeline.contains(cause), "{timeline}");
+    }
+}
+
+#[test]
+fn a_dead_address_in_dns_does_not_block_a_first_start() {
+    let stop_all = Step::Absence { group: Group::All, stop: Stop::Kill, away_ms: 0, spread_ms: 0 };
+    let steps = [Step::StaleDns { ms: 3_600_000 }, stop_all, Step::ScaleOut { by: 1 }];
+    let steps = [(Step::Rest, 0)].into_iter().chain(steps.map(|step| (step, 0))).collect();
+    let workload = Workload::Deployment { has_recover_after: false };
+
+    let outcome = OrchestratorCase { seed: 1, workload, replicas: 1, steps }.run(true);
+    assert!(outcome.violations.is_empty(), "{}", outcome.timeline.join("\n"));
+}
+
+#[test]
+fn snapshots_of_a_sole_voter_repeat_no_token() {
+    let restore = Step::Restore { snapshot: 0, away_ms: 100 };
+    run(Workload::Daemons, 1, &[restore, restore]);
+}
+
+#[test]
+fn a_snapshot_of_the_first_server_takes_nothing_from_the_cluster_that_it_has_become() {
+    run(Workload::Daemons, 1, &[Step::ScaleOut { by: 2 }, Step::Restore { snapshot: 0, away_ms: 3000 }]);
 }
 
 #[test]
 fn shrinking_keeps_the_rest_before_a_step_that_is_needed() {
     let steps = [Step::Rest, Step::AddItem { at: 0 }, Step::Rest, Step::ScaleToOne, Step::Rest];
     let steps = steps.map(|step| (step, 0)).into();
-    let case = OrchestratorCase { seed: 1, workload: Workload::Deployment, replicas: 3, steps };
+    let case = OrchestratorCase {
+        seed: 1,
+        workload: Workload::Deployment { has_recover_after: false },
+        replicas: 3,
+        steps,
+    };
 
     let shrunk = case.shrink(|case| case.steps.iter().any(|(step, _)| matches!(step, Step::ScaleToOne)));
     assert!(matches!(shrunk.steps[..], [(Step::Rest, _), (Step::ScaleToOne, _)]), "{shrunk:?}");

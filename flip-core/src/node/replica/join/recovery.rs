@@ -80,7 +80,7 @@ impl ReplicaManager {
     /// Returns the replica if it may lack members: its disk was lost, or those that it has are no quorum.
     fn recovering_replica(&self, base: &LowerLayers) -> Option<&Replica> {
         let may_be_lost = |replica: &&Replica| replica.count_at_start == 0 || !replica.catalog.is_complete();
-        let may_recover = !base.cx.is_federation && base.members.leaving.is_none();
+        let may_recover = !base.cx.is_federation && base.members.leaving.is_none() && !self.is_replaced();
         self.replica.as_ref().filter(|it| may_recover && (may_be_lost(it) || !base.members.has_quorum))
     }
 

@@ -1,0 +1,333 @@
+//! Finds the cluster again: a member greets the addresses at which it has no peer, and acts on who answers.
+//!
+//! ```text
+//!  seeds, silent servers,              ┌─ a later set ─────────► adopt it ─┐
+//!  unknown senders ──► greeting ──► reply ─ a rival that prevails ─► yield ─┴─► join it, if need be
+//!                                      ├─ a rival that yields ──► draw higher tokens
+//!                                      └─ nobody with a quorum ─► [recovery]
+//! ```
+//!
+//! While the cluster has its quorum, only three members greet, so the cost does not grow with its size.
+
+mod recovery;
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use rand::rngs::StdRng;
+use rand::seq::IteratorRandom;
+use rand::{RngExt, SeedableRng};
+
+use self::recovery::QuorumRecovery;
+use crate::base::limits;
+use crate::base::time::Time;
+use crate::base::voter_set::VoterSet;
+use crate::interface::{Alert, NodeOutput};
+use crate::node::channel::ctx::{Ctx, NodeTimer};
+use crate::node::items::base::LowerLayers;
+use crate::node::replica::ReplicaManager;
+use crate::node::voters::VoterAgreement;
+use crate::rules::voters::split_brain::{Encounter, Side};
+use crate::wire::greeting::{Greeting, GreetingReply, MemberSummary};
+
+/// The shortest time between two rounds of greetings.
+const ROUND_INTERVAL: Duration = Duration::from_secs(1);
+/// By the first round, the peers that run have answered.
+const FIRST_ROUND_DELAY: Duration = Duration::from_millis(400);
+/// How many addresses of one kind are greeted in a round.
+const MAX_GREETINGS: usize = 16;
+/// For how long an address is greeted at which another cluster may be.
+const STRANGER_TTL: Duration = Duration::from_secs(4);
+/// For how long two clusters must compare alike. Right after a heal, a side may be about to get its quorum.
+const CONFIRMATION_PERIOD: Duration = Duration::from_millis(900);
+/// How long a member hears no majority before it believes that it was forgotten. One that has just joined
+/// is unknown to some, too.
+const REJOIN_DELAY: Duration = Duration::from_secs(2);
+/// An upper bound for the length of a greeting.
+const MAX_GREETING_LEN: usize = 256;
+
+/// The parts of a node that discovery works on.
+pub(crate) struct ClusterParts<'a> {
+    pub(crate) base: &'a mut LowerLayers,
+    pub(crate) replica: &'a mut ReplicaManager,
+    pub(crate) voters: &'a mut VoterAgreement,
+}
+
+pub(crate) struct Discovery {
+    rng: StdRng,
+    next_round: Time,
+    /// By nonce, the greetings without a reply: where each went, and when.
+    pending: BTreeMap<u64, (SocketAddr, Time)>,
+    /// Addresses at which another cluster may be, and until when each is greeted.
+    strangers: BTreeMap<SocketAddr, Time>,
+    /// By founding and outcome, the encounters that wait for their confirmation.
+    encounters: BTreeMap<(u64, Encounter), Period>,
+    /// Bytes that unknown senders have sent since one of them was greeted, and when that was.
+    unknown_sender_credit: usize,
+    unknown_sender_greeted_at: Option<Time>,
+    /// When this node last heard a majority of its voters, or started.
+    majority_heard_at: Time,
+    recovery: QuorumRecovery,
+}
+
+/// The first and the last time at which something was observed.
+#[derive(Clone, Copy)]
+struct Period {
+    first: Time,
+    last: Time,
+}
+
+impl Discovery {
+    /// Its random numbers are derived from the node's `seed`, and do not advance the node's own generator.
+    pub(crate) fn new(seed: &[u8; 32], now: Time) -> Self {
+        Self {
+            rng: StdRng::from_seed(blake3::derive_key("flip greetings v1", seed)),
+            next_round: now + FIRST_ROUND_DELAY,
+            pending: BTreeMap::new(),
+            strangers: BTreeMap::new(),
+            encounters: BTreeMap::new(),
+            unknown_sender_credit: 0,
+            unknown_sender_greeted_at: None,
+            majority_heard_at: now,
+            recovery: QuorumRecovery::default(),
+        }
+    }
+
+    /// Does what is due. A cluster at rest sets no timer for that, and is served by that of the pings.
+    pub(crate) fn advance(&mut self, parts: &mut ClusterParts<'_>) {
+        let now = parts.base.cx.now;
+        parts.replica.poll_rejoin(&mut parts.base.cx);
+        self.recovery.answer_forced(parts);
+        if parts.voters.is_legacy() || parts.base.members.leaving.is_some() {
+            return;
+        }
+
+        let has_majority = parts.voters.sees_majority(parts.base);
+        if has_majority {
+            self.majority_heard_at = now;
+        }
+        if self.next_round <= now {
+            self.next_round = now + ROUND_INTERVAL;
+            self.run_round(parts);
+        }
+
+        let is_at_rest = has_majority
+            && self.strangers.is_empty()
+            && !self.recovery.is_under_way()
+            && !parts.replica.is_replaced()
+            && !parts.voters.is_listening(parts.base);
+        if !is_at_rest {
+            parts.base.cx.timers.set_earlier(NodeTimer::Discovery, self.next_round);
+        }
+    }
+
+    fn run_round(&mut self, parts: &mut ClusterParts<'_>) {
+        let now = parts.base.cx.now;
+        self.pending.retain(|_, (_, sent)| now.since(*sent) <= limits::STREAM_TIMEOUT);
+        self.strangers.retain(|_, until| now < *until);
+        self.encounters.retain(|_, period| now.since(period.last) < STRANGER_TTL);
+
+        let mut addresses = self.addresses_to_greet(parts);
+        addresses.extend(self.recovery.advance(parts));
+        addresses.sort_unstable();
+        addresses.dedup();
+        for to in addresses {
+            self.greet(parts, to);
+        }
+    }
+
+    fn addresses_to_greet(&mut self, parts: &ClusterParts<'_>) -> Vec<SocketAddr> {
+        let LowerLayers { cx, members, .. } = &*parts.base;
+        let mut addresses: Vec<_> = self.strangers.keys().copied().collect();
+
+        if members.is_greeter(cx) {
+            addresses.extend(members.absent_seeds(cx).into_iter().sample(&mut self.rng, MAX_GREETINGS));
+
+            // Servers that were removed by force may be a quorum among themselves. They must hear of
+            // that before they grant a lease.
+            let count = if parts.voters.is_listening(parts.base) { MAX_GREETINGS } else { 1 };
+            let silent =
+                cx.others().filter(|server| !members.view.is_up(*server) && !members.has_left(*server));
+            addresses
+                .extend(silent.sample(&mut self.rng, count).into_iter().map(|server| cx.addr_of(server)));
+        }
+
+        if parts.replica.is_replaced() || self.majority_heard_at + REJOIN_DELAY <= cx.now {
+            addresses.extend(cx.other_voters().choose(&mut self.rng).map(|voter| cx.addr_of(voter)));
+        }
+        addresses
+    }
+
+    fn greet(&mut self, parts: &mut ClusterParts<'_>, to: SocketAddr) {
+        if to.ip().is_unspecified() || to == parts.base.cx.local_addr() {
+            return;
+        }
+
+        let greeting = Greeting {
+            nonce: self.rng.random(),
+            id: parts.base.cx.config.my().id.clone(),
+            addr: parts.base.cx.local_addr(),
+            set: parts.voters.set().map(VoterSet::id),
+            has_majority: parts.voters.sees_majority(parts.base),
+        };
+        let cx = &mut parts.base.cx;
+        self.pending.insert(greeting.nonce, (to, cx.now));
+
+        let data =
+            greeting.seal(cx.channel.seals.ring().active_key(), &cx.config.cluster_id, self.rng.random());
+        cx.emit(NodeOutput::Stream { to, data });
+    }
+
+    /// Handles a datagram with a valid header MAC whose sender is not in the config. It may be a replay from
+    /// any address, so a greeting is never longer than the datagrams that have caused it (P10).
+    pub(crate) fn on_unknown_sender(&mut self, parts: &mut ClusterParts<'_>, from: SocketAddr, len: usize) {
+        let LowerLayers { cx, members, .. } = &*parts.base;
+        self.unknown_sender_credit = (self.unknown_sender_credit + len).min(MAX_GREETING_LEN);
+
+        let is_due = self.unknown_sender_greeted_at.is_none_or(|at| cx.now.since(at) >= ROUND_INTERVAL / 2);
+        let may_greet = members.is_greeter(cx) && members.leaving.is_none() && !parts.voters.is_legacy();
+        if is_due && may_greet && self.unknown_sender_credit == MAX_GREETING_LEN {
+            self.unknown_sender_credit = 0;
+            self.unknown_sender_greeted_at = Some(cx.now);
+            self.greet(parts, from);
+        }
+    }
+
+    /// Handles the report of a host that nothing listens at an address.
+    pub(crate) fn on_port_closed(&mut self, addr: SocketAddr, now: Time) {
+        self.recovery.on_port_closed(addr, now);
+    }
+
+    pub(crate) fn on_force_quorum(&mut self, parts: &mut ClusterParts<'_>, request: u64) {
+        self.recovery.on_force_quorum(parts, request);
+    }
+
+    /// Answers a frame, if it is a greeting. Returns whether it is one.
+    pub(crate) fn on_request(&mut self, parts: &mut ClusterParts<'_>, conn: u64, frame: &[u8]) -> bool {
+        let cx = &parts.base.cx;
+        let opened = Greeting::open(cx.channel.seals.ring().keys(), &cx.config.cluster_id, frame);
+        let Some((key, greeting)) = opened else { return false };
+
+        let summary = self.summary(parts, &greeting.id);
+        let is_other_set = greeting.set.is_some() && greeting.set != summary.set.as_ref().map(VoterSet::id);
+        let may_matter = is_other_set && (greeting.has_majority || !summary.has_majority);
+
+        let reply = GreetingReply { nonce: greeting.nonce, member: Some(summary) };
+        let data = reply.seal(key, &cx.config.cluster_id, self.rng.random());
+        parts.base.cx.emit(NodeOutput::StreamReply { conn, data });
+
+        if may_matter && self.note_stranger(&mut parts.base.cx, greeting.addr) {
+            self.greet(parts, greeting.addr);
+        }
+        true
+    }
+
+    fn summary(&self, parts: &ClusterParts<'_>, asker: &str) -> MemberSummary {
+        let ClusterParts { base, replica, voters } = parts;
+        let can_admit = base.members.leaving.is_none() && !replica.is_replaced();
+        let servers = &replica.adoption.wanted.servers;
+
+        MemberSummary {
+            disk: voters.disk(),
+            set: voters.set().cloned(),
+            has_majority: can_admit && voters.sees_majority(base),
+            knows_sender: servers.with_id(asker).is_some_and(|server| !servers[server].retired),
+            catalog_count: replica.catalog_count(),
+            agrees_to_recover: self.recovery.is_due(),
+        }
+    }
+
+    /// Greets an address for a while. Returns true if that is new.
+    fn note_stranger(&mut self, cx: &mut Ctx, addr: SocketAddr) -> bool {
+        if self.strangers.len() >= MAX_GREETINGS && !self.strangers.contains_key(&addr) {
+            return false;
+        }
+        cx.timers.set_earlier(NodeTimer::Discovery, self.next_round.max(cx.now));
+        self.strangers.insert(addr, cx.now + STRANGER_TTL).is_none()
+    }
+
+    /// Handles a frame, if it is the reply to a greeting. Returns whether it is one.
+    pub(crate) fn on_reply(&mut self, parts: &mut ClusterParts<'_>, frame: &[u8]) -> bool {
+        let cx = &parts.base.cx;
+        let opened = GreetingReply::open(cx.channel.seals.ring().keys(), &cx.config.cluster_id, frame);
+        let Some(reply) = opened else { return false };
+        let Some((from, _)) = self.pending.remove(&reply.nonce) else { return true };
+
+        self.recovery.on_reply(from, reply.member.as_ref(), cx.now);
+        if let Some(member) = &reply.member
+            && let Some(set) = &member.set
+            && parts.base.members.leaving.is_none()
+            && !parts.voters.is_legacy()
+        {
+            self.compare_clusters(parts, from, Side { set, has_majority: member.has_majority });
+            self.rejoin_if_needed(parts, from, member);
+        }
+        true
+    }
+
+    fn compare_clusters(&mut self, parts: &mut ClusterParts<'_>, from: SocketAddr, theirs: Side<'_>) {
+        let ClusterParts { base, replica, voters } = parts;
+        let encounter = match voters.set() {
+            Some(set) => Side { set, has_majority: voters.knows_majority(base) }.meet(theirs),
+            // Its own founders have failed to choose a set.
+            None if theirs.has_majority && !voters.is_listening(base) => Encounter::Yields,
+            None => Encounter::Harmless,
+        };
+
+        let is_certain = match encounter {
+            Encounter::Harmless => false,
+            Encounter::Outdated => true,
+            Encounter::Prevails | Encounter::Yields => {
+                self.confirm(&mut base.cx, from, theirs.set, encounter)
+            }
+        };
+
+        // The other cluster may have yielded before this one is certain.
+        let is_other_founding = voters.set().is_some_and(|set| set.founding != theirs.set.founding);
+        if encounter == Encounter::Prevails
+            && (is_certain || is_other_founding)
+            && voters.note_rival(theirs.set)
+        {
+            base.cx.emit(Alert::SplitBrain { other: from, prevails: true });
+        }
+        if !is_certain {
+            return;
+        }
+
+        if encounter == Encounter::Prevails {
+            voters.outdo_tokens_of(base, replica, theirs.set);
+        } else {
+            voters.adopt_set(base, replica, from, theirs);
+            voters.broadcast_set(base);
+            self.note_stranger(&mut base.cx, from);
+        }
+    }
+
+    /// Records an encounter. Returns whether it has had this outcome for long enough.
+    fn confirm(&mut self, cx: &mut Ctx, from: SocketAddr, theirs: &VoterSet, encounter: Encounter) -> bool {
+        self.note_stranger(cx, from);
+
+        let founding = theirs.founding.id;
+        self.encounters.retain(|(other, outcome), _| *other != founding || *outcome == encounter);
+        let period =
+            self.encounters.entry((founding, encounter)).or_insert(Period { first: cx.now, last: cx.now });
+        period.last = cx.now;
+        cx.now.since(period.first) >= CONFIRMATION_PERIOD
+    }
+
+    fn rejoin_if_needed(&self, parts: &mut ClusterParts<'_>, from: SocketAddr, member: &MemberSummary) {
+        let ClusterParts { base, replica, voters } = parts;
+        let is_own_founding =
+            voters.set().zip(member.set.as_ref()).is_some_and(|(own, set)| own.founding == set.founding);
+        if !is_own_founding || !member.has_majority {
+            return;
+        }
+
+        voters.note_reported_majority(base);
+        let is_forgotten = !member.knows_sender && self.majority_heard_at + REJOIN_DELAY <= base.cx.now;
+        if replica.is_replaced() || is_forgotten && replica.may_rejoin(&base.cx) {
+            replica.rejoin(&mut base.cx, from);
+        }
+    }
+}

@@ -1,0 +1,271 @@
+//! The library's ways out of a lost quorum (rule V19). One member founds the cluster anew, once it has
+//! reason to take the missing voters for gone:
+//!
+//! | cause | evidence | who must agree |
+//! | --- | --- | --- |
+//! | `force_quorum` | the program's word | nobody |
+//! | `recover_after` | DNS has listed too few of the voters for that long | all addresses that it lists |
+//! | a closed port | the others had left their seats to one voter, whose host says that it does not run | all seeds and peers |
+//!
+//! If the evidence is wrong, there are two clusters until they meet (V18).
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use super::{ClusterParts, Period};
+use crate::base::time::Time;
+use crate::base::voter_set::{DiskId, Voter};
+use crate::interface::{Alert, RecoveryCause};
+use crate::node::channel::ctx::{Ctx, NodeTimer};
+use crate::wire::greeting::MemberSummary;
+
+/// How long the quorum is lost before that is logged.
+const REPORT_DELAY: Duration = Duration::from_secs(5);
+/// How long the port of the only voter must be closed. That is more than a restart of its process takes.
+const CLOSED_PORT_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long a report of a closed port counts. Missing servers are pinged about every two seconds.
+const CLOSED_PORT_TTL: Duration = Duration::from_secs(6);
+/// How long a reply counts.
+const REPLY_TTL: Duration = Duration::from_secs(30);
+/// How many addresses are asked for their agreement in a round.
+const MAX_POLLED_ADDRESSES: usize = 64;
+/// How often a forced recovery looks whether the quorum is lost.
+const FORCE_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+#[derive(Default)]
+pub(super) struct QuorumRecovery {
+    /// None while the voters can agree.
+    outage: Option<Outage>,
+    /// The calls of `force_quorum`, each with the time after which the quorum is taken to be sound.
+    forced: Vec<(u64, Time)>,
+}
+
+struct Outage {
+    since: Time,
+    /// The voters that the log has named.
+    reported: Vec<String>,
+    /// Since when DNS has listed too few of the voters.
+    unlisted_since: Option<Time>,
+    closed_ports: BTreeMap<SocketAddr, Period>,
+    replies: BTreeMap<SocketAddr, Reply>,
+    /// The evidence that the last round has found.
+    cause: Option<RecoveryCause>,
+}
+
+/// The last reply from an address.
+#[derive(Clone, Copy)]
+struct Reply {
+    at: Time,
+    /// None from a server that waits to get into a cluster.
+    member: Option<RepliedMember>,
+}
+
+#[derive(Clone, Copy)]
+struct RepliedMember {
+    disk: DiskId,
+    catalog_count: u64,
+    agrees: bool,
+}
+
+impl QuorumRecovery {
+    pub(super) const fn is_under_way(&self) -> bool {
+        self.outage.is_some()
+    }
+
+    /// Returns whether this member takes the missing voters for gone.
+    pub(super) fn is_due(&self) -> bool {
+        self.outage.as_ref().is_some_and(|outage| outage.cause.is_some())
+    }
+
+    pub(super) fn on_reply(&mut self, from: SocketAddr, member: Option<&MemberSummary>, now: Time) {
+        let Some(outage) = &mut self.outage else { return };
+        let member = member.map(|member| RepliedMember {
+            disk: member.disk,
+            catalog_count: member.catalog_count,
+            agrees: member.agrees_to_recover,
+        });
+        outage.replies.insert(from, Reply { at: now, member });
+        outage.closed_ports.remove(&from);
+    }
+
+    pub(super) fn on_port_closed(&mut self, addr: SocketAddr, now: Time) {
+        if let Some(outage) = &mut self.outage {
+            outage.closed_ports.entry(addr).or_insert(Period { first: now, last: now }).last = now;
+        }
+    }
+
+    pub(super) fn on_force_quorum(&mut self, parts: &mut ClusterParts<'_>, request: u64) {
+        // The voters may have fallen silent only a moment ago.
+        let cx = &parts.base.cx;
+        self.forced.push((request, cx.now + 2 * cx.startup_grace()));
+        self.answer_forced(parts);
+    }
+
+    /// Carries out the calls of `force_quorum`, or answers that there is nothing to do.
+    pub(super) fn answer_forced(&mut self, parts: &mut ClusterParts<'_>) {
+        if self.forced.is_empty() {
+            return;
+        }
+
+        let now = parts.base.cx.now;
+        let is_leaving = parts.base.members.leaving.is_some();
+        let missing = missing_voters(parts).filter(|_| !is_leaving);
+        if let Some(missing) = &missing {
+            self.recover(parts, missing, RecoveryCause::Forced);
+        }
+
+        let cx = &mut parts.base.cx;
+        let is_done = |(_, deadline): &mut (u64, Time)| missing.is_some() || is_leaving || *deadline <= now;
+        for (request, _) in self.forced.extract_if(.., is_done) {
+            let result =
+                if is_leaving { Err("this member is leaving".to_owned()) } else { Ok(String::new()) };
+            cx.complete_command(request, result);
+        }
+        cx.timers.set_earlier(NodeTimer::Discovery, now + FORCE_POLL_INTERVAL);
+    }
+
+    /// Takes a step in each round of greetings. Returns the addresses whose agreement is missing.
+    pub(super) fn advance(&mut self, parts: &mut ClusterParts<'_>) -> Vec<SocketAddr> {
+        let settings = parts.replica.library_settings();
+        let missing = settings.and_then(|_| missing_voters(parts));
+        let recover_after = settings.and_then(|settings| settings.recover_after);
+        parts.base.members.seeds.is_needed_for_recovery = missing.is_some() && recover_after.is_some();
+        let Some(missing) = missing else {
+            self.outage = None;
+            return Vec::new();
+        };
+
+        let now = parts.base.cx.now;
+        let outage = self.outage.get_or_insert_with(|| Outage::new(now));
+        outage.closed_ports.retain(|_, closed| now.since(closed.last) <= CLOSED_PORT_TTL);
+        outage.replies.retain(|_, reply| now.since(reply.at) <= REPLY_TTL);
+        outage.report(&mut parts.base.cx, &missing);
+
+        outage.watch_dns(parts);
+        outage.cause = outage.find_cause(parts, recover_after);
+        let Some(cause) = outage.cause else { return Vec::new() };
+
+        match outage.poll(parts, cause) {
+            Poll::Awaits(addresses) => addresses,
+            Poll::Agreed => {
+                self.recover(parts, &missing, cause);
+                Vec::new()
+            }
+        }
+    }
+
+    fn recover(&mut self, parts: &mut ClusterParts<'_>, missing: &[Voter], cause: RecoveryCause) {
+        self.outage = None;
+        parts.base.cx.emit(Alert::Recovered { missing: names(missing), cause });
+        parts.voters.found_alone(parts.base, parts.replica);
+    }
+}
+
+/// How far the others have agreed to a recovery by this member.
+enum Poll {
+    /// These addresses are asked again.
+    Awaits(Vec<SocketAddr>),
+    Agreed,
+}
+
+impl Outage {
+    const fn new(since: Time) -> Self {
+        Self {
+            since,
+            reported: Vec::new(),
+            unlisted_since: None,
+            closed_ports: BTreeMap::new(),
+            replies: BTreeMap::new(),
+            cause: None,
+        }
+    }
+
+    fn report(&mut self, cx: &mut Ctx, missing: &[Voter]) {
+        let missing = names(missing);
+        if cx.now.since(self.since) >= REPORT_DELAY && missing != self.reported {
+            self.reported.clone_from(&missing);
+            cx.emit(Alert::NoQuorum { missing });
+        }
+    }
+
+    /// Records whether DNS lists too few of the voters. An answer without this member shows nothing.
+    fn watch_dns(&mut self, parts: &ClusterParts<'_>) {
+        let (cx, seeds) = (&parts.base.cx, &parts.base.members.seeds);
+        let listed = seeds.addresses();
+        let may_run = |voter: &Voter| {
+            let addr = address_of(cx, voter);
+            // Another pod may have got its address.
+            let is_other = |reply: &Reply| reply.member.is_none_or(|member| Some(member.disk) != voter.disk);
+            addr != cx.local_addr()
+                && listed.contains(&addr)
+                && !self.replies.get(&addr).is_some_and(is_other)
+        };
+
+        let is_usable = seeds.is_dns_current() && listed.contains(&cx.local_addr());
+        if is_usable && !parts.voters.could_agree_with(parts.base, may_run) {
+            self.unlisted_since.get_or_insert(cx.now);
+        } else {
+            self.unlisted_since = None;
+        }
+    }
+
+    fn find_cause(&self, parts: &ClusterParts<'_>, recover_after: Option<Duration>) -> Option<RecoveryCause> {
+        let cx = &parts.base.cx;
+        if self.unlisted_since.zip(recover_after).is_some_and(|(since, delay)| cx.now.since(since) >= delay) {
+            return Some(RecoveryCause::Unlisted);
+        }
+
+        let [voter] = &parts.voters.set()?.voters[..] else { return None };
+        let closed = self.closed_ports.get(&address_of(cx, voter))?;
+        (cx.now.since(closed.first) >= CLOSED_PORT_TIMEOUT).then_some(RecoveryCause::PortClosed)
+    }
+
+    /// Counts the agreements. Of all members that agree, the one with the newest catalog goes ahead.
+    fn poll(&self, parts: &ClusterParts<'_>, cause: RecoveryCause) -> Poll {
+        let (cx, members) = (&parts.base.cx, &parts.base.members);
+        let mut asked = members.seeds.other_addresses(cx);
+        if cause == RecoveryCause::PortClosed {
+            let peers = cx.others().filter(|server| members.is_up_and_responsive(*server));
+            asked.extend(peers.map(|server| cx.addr_of(server)));
+            asked.retain(|addr| !self.closed_ports.contains_key(addr));
+        }
+
+        let own_rank = (parts.replica.catalog_count(), cx.local_addr());
+        let mut awaited = Vec::new();
+        let mut has_second_member = false;
+        for addr in asked {
+            match self.replies.get(&addr).map(|reply| reply.member) {
+                // It waits for any cluster.
+                Some(None) => {}
+                Some(Some(member)) if member.agrees && (member.catalog_count, addr) > own_rank => {
+                    return Poll::Awaits(vec![addr]);
+                }
+                Some(Some(member)) if member.agrees => has_second_member = true,
+                Some(Some(_)) | None => awaited.push(addr),
+            }
+        }
+
+        // One member does not outvote another one.
+        if awaited.is_empty() && (has_second_member || cause != RecoveryCause::PortClosed) {
+            return Poll::Agreed;
+        }
+        awaited.truncate(MAX_POLLED_ADDRESSES);
+        Poll::Awaits(awaited)
+    }
+}
+
+/// Returns the voters without which there is no quorum, once this node has had the time to hear them.
+fn missing_voters(parts: &ClusterParts<'_>) -> Option<Vec<Voter>> {
+    let cx = &parts.base.cx;
+    let has_looked = cx.now.since(cx.started) >= cx.startup_grace();
+    parts.voters.missing_voters(parts.base).filter(|_| has_looked)
+}
+
+fn address_of(cx: &Ctx, voter: &Voter) -> SocketAddr {
+    cx.config.servers.with_id(&voter.name).map_or(voter.addr, |server| cx.addr_of(server))
+}
+
+fn names(voters: &[Voter]) -> Vec<String> {
+    voters.iter().map(|voter| voter.name.clone()).collect()
+}

@@ -1,0 +1,197 @@
+//! Takes a running server into a cluster that has forgotten it, or to which its own has yielded (rule V18).
+//!
+//! ```text
+//!  ask a member to admit it ─► fetch the catalog ─► add the own items ─► store it ─► run it
+//! ```
+//!
+//! The node does not stop for that. It holds no lease meanwhile, because it hears none of its voters.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use rand::RngExt;
+
+use crate::base::event::Event;
+use crate::base::limits;
+use crate::base::time::Time;
+use crate::catalog::{self, Catalog, History};
+use crate::interface::{Alert, NodeOutput, StateWrite};
+use crate::node::channel::ctx::{Ctx, NodeTimer};
+use crate::node::items::base::LowerLayers;
+use crate::node::replica::{ApplyUrgency, Replica, ReplicaManager, WriteBatch, WrittenBatch};
+use crate::rules::join::{JoinStep, Joiner};
+
+/// The pause before a request is repeated on which the member is still working.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+#[derive(Default)]
+pub(in crate::node::replica) struct Rejoin {
+    /// True from the moment that this server's cluster has yielded until it has the other one's catalog.
+    is_replaced: bool,
+    attempt: Option<Attempt>,
+    /// The member's catalog, while it waits for the disk.
+    fetched: Option<Box<Catalog>>,
+    last_refusal: Option<String>,
+}
+
+struct Attempt {
+    joiner: Joiner,
+    member: SocketAddr,
+    /// When the request is repeated; none while it waits for its answer.
+    ask_at: Option<Time>,
+    /// When another member may be asked instead.
+    expires: Time,
+}
+
+impl Attempt {
+    fn ask(&mut self, cx: &mut Ctx) {
+        self.ask_at = None;
+        self.expires = cx.now + limits::STREAM_TIMEOUT;
+        let data = self.joiner.question(cx.rng.random());
+        cx.emit(NodeOutput::Stream { to: self.member, data });
+    }
+}
+
+impl ReplicaManager {
+    /// Records that this server's cluster has yielded to another one. A server that its own file lists
+    /// keeps its catalog, because only an operator can say where it belongs.
+    pub(crate) fn note_replaced(&mut self) {
+        self.joins.rejoin.is_replaced |= self.replica.as_ref().is_some_and(|replica| replica.local.joins);
+    }
+
+    /// Returns whether the catalog belongs to a cluster that has yielded. It is exchanged with nobody then.
+    pub(crate) const fn is_replaced(&self) -> bool {
+        self.joins.rejoin.is_replaced
+    }
+
+    /// Makes this catalog the cluster's, because no better one is to be had.
+    pub(crate) fn trust_own_catalog(&mut self, base: &mut LowerLayers) {
+        self.joins.rejoin = Rejoin::default();
+        if let Some(replica) = &mut self.replica {
+            replica.set_complete(true);
+        }
+        self.write_next(base);
+    }
+
+    /// Returns whether this server enters a cluster by itself that does not know it.
+    pub(crate) fn may_rejoin(&self, cx: &Ctx) -> bool {
+        let joins = self.replica.as_ref().is_some_and(|replica| replica.local.joins);
+        self.is_replaced() || joins && cx.config.forget_after.is_some()
+    }
+
+    /// Asks the member at an address to admit this server, unless another one is being asked.
+    pub(crate) fn rejoin(&mut self, cx: &mut Ctx, member: SocketAddr) {
+        let Rejoin { attempt, fetched, .. } = &self.joins.rejoin;
+        let is_storing = self.replica.as_ref().is_some_and(Replica::is_being_replaced);
+        if is_storing || fetched.is_some() || attempt.as_ref().is_some_and(|attempt| cx.now < attempt.expires)
+        {
+            return;
+        }
+        let Some(mut entry) = self.own_entry(cx) else { return };
+        if self.is_replaced() {
+            // The other cluster may not have them yet.
+            entry.remove("systems");
+        }
+
+        let joiner = Joiner::new(&cx.config, &entry, cx.rng.random());
+        self.joins.rejoin.attempt.insert(Attempt { joiner, member, ask_at: None, expires: cx.now }).ask(cx);
+    }
+
+    /// Repeats the request, if that is due.
+    pub(crate) fn poll_rejoin(&mut self, cx: &mut Ctx) {
+        let Some(attempt) = &mut self.joins.rejoin.attempt else { return };
+        match attempt.ask_at {
+            Some(at) if at <= cx.now => attempt.ask(cx),
+            Some(at) => cx.timers.set_earlier(NodeTimer::Discovery, at),
+            None => {}
+        }
+    }
+
+    /// Handles a frame of the join protocol, if it answers this server's attempt.
+    pub(crate) fn on_rejoin_response(&mut self, base: &mut LowerLayers, frame: &[u8]) {
+        let (cx, rejoin) = (&mut base.cx, &mut self.joins.rejoin);
+        let Some(attempt) = &mut rejoin.attempt else { return };
+        let Ok(step) = attempt.joiner.answer(frame) else { return };
+
+        match step {
+            JoinStep::Ask => attempt.ask(cx),
+            JoinStep::Wait => {
+                attempt.ask_at = Some(cx.now + POLL_INTERVAL);
+                self.poll_rejoin(cx);
+            }
+            JoinStep::Refused { why, .. } => {
+                let from = attempt.member.to_string();
+                rejoin.attempt = None;
+                if rejoin.last_refusal.replace(why.clone()).as_ref() != Some(&why) {
+                    let by = format!("server {}", cx.config.my().id);
+                    cx.event(Event::Asked { by, from, what: "join".into(), result: Err(why) });
+                }
+            }
+            JoinStep::Joined(catalog) => {
+                rejoin.attempt = None;
+                rejoin.fetched = Some(catalog);
+                self.write_next(base);
+            }
+        }
+    }
+
+    /// Begins to write the fetched catalog, if there is one and the disk is free.
+    pub(in crate::node::replica) fn store_fetched_catalog(&mut self, cx: &mut Ctx) {
+        let Some(replica) = self.replica.as_mut().filter(|replica| replica.storing.is_none()) else { return };
+        let Some(mut catalog) = self.joins.rejoin.fetched.take() else { return };
+
+        catalog.set_file(catalog.file().localized(&replica.local));
+        let history = if self.joins.rejoin.is_replaced { History::Separate } else { History::Shared };
+        let systems = catalog.carry_over(&replica.catalog, history, &replica.local);
+
+        // It may have been removed again while it fetched the catalog.
+        let config = catalog::config(&catalog, &replica.local);
+        if !config.is_ok_and(|config| config.me < config.servers.len()) {
+            return;
+        }
+        if !systems.is_empty() {
+            cx.emit(Alert::SystemsNotMerged { systems });
+        }
+
+        let id = replica.next_id;
+        replica.next_id += 1;
+        cx.emit(StateWrite::Catalog { id, bytes: catalog::disk::encode_file(&catalog), whole: true });
+        replica.storing = Some(WriteBatch { id, replacement: Some(catalog), ..WriteBatch::default() });
+    }
+
+    /// Goes on with a catalog that has replaced the former one on the disk.
+    pub(in crate::node::replica) fn switch_catalog(
+        &mut self,
+        base: &mut LowerLayers,
+        catalog: Catalog,
+    ) -> Option<WrittenBatch> {
+        let former = self.replica.take()?;
+        let mut replica = Replica::new(catalog, former.local, former.generation);
+        replica.next_id = former.next_id;
+        replica.retained_privileges = former.retained_privileges;
+        replica.queued.requests = former.queued.requests;
+        replica.agreement = former.agreement;
+        replica.agreement.pulled_at.clear();
+        replica.apply_pending = true;
+        replica.urgency = ApplyUrgency::Immediate;
+        replica.digest_due = Some(base.cx.now);
+
+        let count = replica.catalog.count();
+        self.replica = Some(replica);
+        self.joins.rejoin = Rejoin::default();
+        base.members.forget_removal(&mut base.cx);
+
+        for waiter in former.pushes.into_values().flat_map(|push| push.waiters) {
+            let how_far =
+                format!("{}, but this server has had to join its cluster again", waiter.description);
+            self.answer_late(base, waiter.requester, how_far);
+        }
+        Some(WrittenBatch { count, apply_now: true, ..WrittenBatch::default() })
+    }
+}
+
+impl Replica {
+    fn is_being_replaced(&self) -> bool {
+        self.storing.as_ref().is_some_and(|batch| batch.replacement.is_some())
+    }
+}

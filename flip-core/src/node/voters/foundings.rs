@@ -1,0 +1,186 @@
+//! Changes this node's founding: it yields to another cluster (rule V18), or founds anew alone (V19).
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use super::VoterAgreement;
+use crate::base::quorum::majority;
+use crate::base::voter_set::{DiskId, Voter, VoterSet};
+use crate::interface::Alert;
+use crate::node::items::base::LowerLayers;
+use crate::node::replica::ReplicaManager;
+use crate::rules::lease::token::first_token_of;
+use crate::rules::voters::split_brain::Side;
+use crate::wire::voters::{VoterMessage, VoterSource};
+
+/// How long this node repeats another member's word that its set has a majority.
+const REPORTED_MAJORITY_TTL: Duration = Duration::from_secs(3);
+
+impl VoterAgreement {
+    pub(crate) const fn disk(&self) -> DiskId {
+        self.state.disk
+    }
+
+    /// Returns whether this node still listens for an existing cluster, and grants nothing.
+    pub(crate) fn is_listening(&self, base: &LowerLayers) -> bool {
+        base.cx.now < self.listens_until
+    }
+
+    /// Returns whether this node's set has a majority, as far as it knows. Members that have just yielded
+    /// hear none of their new voters, and would otherwise win each other back.
+    pub(crate) fn knows_majority(&self, base: &LowerLayers) -> bool {
+        self.sees_majority(base) || base.cx.now < self.majority_reported_until
+    }
+
+    /// Records another member's word that this node's set has a majority.
+    pub(crate) fn note_reported_majority(&mut self, base: &LowerLayers) {
+        self.majority_reported_until = base.cx.now + REPORTED_MAJORITY_TTL;
+    }
+
+    /// Goes on with the set of a cluster that prevails, or that has moved on. `from` has shown it.
+    pub(crate) fn adopt_set(
+        &mut self,
+        base: &mut LowerLayers,
+        replica: &mut ReplicaManager,
+        from: SocketAddr,
+        theirs: Side<'_>,
+    ) {
+        let set = theirs.set;
+        if let Some(own) = self.set().cloned() {
+            let is_same_founding = own.founding == set.founding;
+            let is_unrelated = own.founding.root != set.founding.root;
+            let may_have_holders = self.sees_majority(base) && base.leases.can_grant(base.cx.now);
+
+            if is_unrelated || may_have_holders {
+                base.cx.emit(Alert::SplitBrain { other: from, prevails: false });
+                self.outdo_tokens_of(base, replica, &own);
+            }
+            if !is_same_founding && (is_unrelated || may_have_holders) {
+                replica.note_replaced();
+            }
+            if is_same_founding && self.sees_majority(base) && set.number <= own.number {
+                // It has voted in sets that the others never had.
+                self.replace_disk(base);
+            }
+        }
+
+        self.change_source(base, VoterSource::Member(set.clone()));
+        if theirs.has_majority {
+            self.note_reported_majority(base);
+        }
+    }
+
+    /// Records a cluster over which this one prevails. Returns false if it was the last one too.
+    pub(crate) fn note_rival(&mut self, set: &VoterSet) -> bool {
+        self.last_rival.replace(set.founding.id) != Some(set.founding.id)
+    }
+
+    /// Makes all holders draw tokens above those of a set that has yielded.
+    pub(crate) fn outdo_tokens_of(
+        &mut self,
+        base: &mut LowerLayers,
+        replica: &ReplicaManager,
+        set: &VoterSet,
+    ) {
+        if base.leases.raise_min_token(&mut base.cx, first_token_of(set.number + 1)) {
+            self.spread_min_token(base, replica);
+        }
+    }
+
+    pub(super) fn on_min_token(&mut self, base: &mut LowerLayers, replica: &ReplicaManager, token: u64) {
+        let is_new = base.leases.raise_min_token(&mut base.cx, token);
+        self.is_due |= is_new;
+        if is_new && base.cx.is_voter() {
+            self.spread_min_token(base, replica);
+        }
+    }
+
+    fn spread_min_token(&mut self, base: &mut LowerLayers, replica: &ReplicaManager) {
+        self.is_due = true;
+        for server in base.members.up_others(&base.cx) {
+            self.send_status(base, replica, server, false);
+        }
+    }
+
+    /// Adds the lowest valid token to a status, if clusters have ever merged.
+    pub(super) fn send_min_token(base: &mut LowerLayers, to: usize) {
+        let token = base.leases.token_counter.min_token;
+        if token > 0 {
+            base.cx.send_to_voter(to, &VoterMessage::MinToken(token));
+        }
+    }
+
+    /// Returns the voters that do not answer from their disks, if the others cannot agree without them.
+    pub(crate) fn missing_voters(&self, base: &LowerLayers) -> Option<Vec<Voter>> {
+        let Some(set) = self.set() else { return self.missing_founders(base) };
+        if self.could_agree_with(base, |_| false) {
+            return None;
+        }
+
+        let mut missing: Vec<Voter> = Vec::new();
+        for voter in set.all_voters() {
+            if !self.has_disk_of(base, voter) && missing.iter().all(|known| known.name != voter.name) {
+                missing.push(voter.clone());
+            }
+        }
+        Some(missing)
+    }
+
+    fn missing_founders(&self, base: &LowerLayers) -> Option<Vec<Voter>> {
+        let LowerLayers { cx, members, .. } = base;
+        let silent = cx.other_voters().filter(|server| !members.is_up_and_responsive(*server));
+        let silent: Vec<_> = silent.map(|server| self.as_voter(cx, server)).collect();
+
+        let total = cx.config.voters.len();
+        (!self.is_legacy() && total - silent.len() < majority(total)).then_some(silent)
+    }
+
+    /// Returns whether the voters could agree if those answered too that `may_run` selects.
+    pub(crate) fn could_agree_with(&self, base: &LowerLayers, may_run: impl Fn(&Voter) -> bool) -> bool {
+        let Some(set) = self.set() else {
+            return self.missing_founders(base).is_none_or(|missing| missing.iter().any(may_run));
+        };
+
+        std::iter::once(&set.voters).chain(&set.former).all(|voters| {
+            let is_there = |voter: &&Voter| may_run(voter) || self.has_disk_of(base, voter);
+            self.may_have_quorum(base, voters)
+                || voters.iter().filter(is_there).count() >= majority(voters.len())
+        })
+    }
+
+    /// Returns whether a voter answers from its disk. One whose status is still missing is presumed to.
+    fn has_disk_of(&self, base: &LowerLayers, voter: &Voter) -> bool {
+        let is_up = || {
+            base.cx
+                .config
+                .servers
+                .with_id(&voter.name)
+                .is_some_and(|at| base.members.is_up_and_responsive(at))
+        };
+        self.live_disk(base, &voter.name).map_or_else(is_up, |disk| Some(disk) == voter.disk)
+    }
+
+    /// Founds the cluster anew with this server as its only voter. The other members get seats as spares do.
+    pub(crate) fn found_alone(&mut self, base: &mut LowerLayers, replica: &mut ReplicaManager) {
+        let (me, replaced) = (base.cx.config.me, self.set().map(|set| set.founding));
+        let set = self.founding_of(&mut base.cx, &[me], replaced);
+
+        base.members.forget_removal(&mut base.cx);
+        // A set that was chosen without this node's knowledge may have granted leases.
+        base.leases.voter_set_changed(&base.cx.config, base.cx.now);
+        replica.trust_own_catalog(base);
+        self.change_source(base, VoterSource::Member(set));
+        self.broadcast_set(base);
+    }
+
+    /// Makes a sole voter go on under a number from the wall clock, shortly before its first lease. Nobody
+    /// could tell it that its disk is a snapshot, and which tokens it has used since.
+    pub(super) fn outdo_own_snapshot(&mut self, base: &mut LowerLayers) {
+        if self.renumber_at.take_if(|at| *at <= base.cx.now).is_none() {
+            return;
+        }
+        if self.set().is_some_and(|set| set.all_voters().all(|voter| voter.disk == Some(self.state.disk))) {
+            base.leases.token_counter.enter_set(super::changes::wall_clock_seconds(&base.cx));
+        }
+    }
+}

@@ -1,0 +1,106 @@
+//! Decides which of two clusters with one name and key goes on when they meet (rule V18).
+//!
+//! Both sides compare the same two sets by the same order, so at most one of them yields.
+
+use crate::base::voter_set::{VoterSet, names};
+
+/// One member's view of its cluster.
+#[derive(Clone, Copy)]
+pub(crate) struct Side<'a> {
+    pub(crate) set: &'a VoterSet,
+    pub(crate) has_majority: bool,
+}
+
+/// The relation of this member's cluster to that of a stranger.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Encounter {
+    /// The stranger has the same set, or one that can do no harm.
+    Harmless,
+    /// The stranger's set has followed this one.
+    Outdated,
+    /// Both may have holders, and the stranger's cluster has to yield.
+    Prevails,
+    /// This member has to yield to the stranger's cluster.
+    Yields,
+}
+
+impl Side<'_> {
+    pub(crate) fn meet(self, theirs: Self) -> Encounter {
+        if self.set.founding == theirs.set.founding {
+            return self.meet_in_same_founding(theirs);
+        }
+
+        let (own_founding, their_founding) = (&self.set.founding, &theirs.set.founding);
+        if their_founding.replaces(own_founding) {
+            Encounter::Outdated
+        } else if !theirs.has_majority {
+            Encounter::Harmless
+        } else if own_founding.beats(self.has_majority, their_founding, true) {
+            Encounter::Prevails
+        } else {
+            Encounter::Yields
+        }
+    }
+
+    fn meet_in_same_founding(self, theirs: Self) -> Encounter {
+        let is_newer = theirs.set.number > self.set.number;
+        if !self.has_majority {
+            return if is_newer { Encounter::Outdated } else { Encounter::Harmless };
+        }
+        if !theirs.has_majority || self.set.voters == theirs.set.voters {
+            return Encounter::Harmless;
+        }
+
+        // Two sets of one founding have majorities only if a disk went back to a snapshot. Its server may
+        // have chosen sets since, so the number alone does not decide.
+        if self.rank() > theirs.rank() {
+            Encounter::Prevails
+        } else if is_newer {
+            Encounter::Outdated
+        } else if self.set.is_settled() {
+            Encounter::Yields
+        } else {
+            // The others may just not have heard of this set yet.
+            Encounter::Harmless
+        }
+    }
+
+    fn rank(&self) -> impl Ord {
+        (self.set.voters.len(), self.set.number, names(&self.set.voters))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Encounter::{Harmless, Outdated, Prevails, Yields};
+    use super::*;
+    use crate::base::voter_set::ClusterFounding;
+    use crate::base::voter_set::tests::voters;
+
+    #[test]
+    fn of_two_clusters_with_holders_exactly_one_goes_on() {
+        let first = ClusterFounding::new(1, 100, None);
+        let (later, forced) = (ClusterFounding::new(2, 200, None), ClusterFounding::new(3, 300, Some(first)));
+        let set =
+            |founding, number, names| VoterSet { founding, number, voters: voters(names), former: None };
+
+        // Each side's set and whether it has a majority, then what each of them finds.
+        let table = [
+            (set(first, 5, "abc"), true, set(first, 5, "abc"), true, Harmless, Harmless),
+            (set(first, 5, "abc"), false, set(first, 7, "def"), true, Outdated, Harmless),
+            (set(first, 5, "abc"), true, set(later, 9, "def"), true, Prevails, Yields),
+            (set(first, 5, "abc"), false, set(later, 9, "def"), true, Yields, Harmless),
+            (set(first, 5, "abc"), false, set(later, 9, "def"), false, Harmless, Harmless),
+            (set(first, 5, "abc"), true, set(forced, 9, "d"), true, Outdated, Prevails),
+            // A snapshot of the first server, before and after it has chosen a set of its own.
+            (set(first, 5, "a"), true, set(first, 7, "abc"), true, Outdated, Prevails),
+            (set(first, 99, "a"), true, set(first, 7, "abc"), true, Yields, Prevails),
+        ];
+        for (left, left_has_majority, right, right_has_majority, left_finds, right_finds) in table {
+            let left = Side { set: &left, has_majority: left_has_majority };
+            let right = Side { set: &right, has_majority: right_has_majority };
+            let found = (left.meet(right), right.meet(left));
+            assert_eq!(found, (left_finds, right_finds), "{:?} and {:?}", left.set, right.set);
+        }
+    }
+}

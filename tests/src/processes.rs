@@ -1,4 +1,4 @@
-//! Named processes on one host of a lab, whose lines of output arrive in one queue.
+//! Named processes in a lab, whose lines of output arrive in one queue.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -45,12 +45,15 @@ impl Processes {
     /// # Errors
     /// As [`Lab::new`].
     pub fn new() -> anyhow::Result<Self> {
-        Ok(Self {
-            running: BTreeMap::new(),
-            lab: Lab::new(1)?,
-            scratch: Scratch::new()?,
-            lines: mpsc::channel(),
-        })
+        Self::in_lab(Lab::new(1)?)
+    }
+
+    /// Uses a lab that may have more hosts.
+    ///
+    /// # Errors
+    /// When there is no room for the logs.
+    pub fn in_lab(lab: Lab) -> anyhow::Result<Self> {
+        Ok(Self { running: BTreeMap::new(), lab, scratch: Scratch::new()?, lines: mpsc::channel() })
     }
 
     /// Returns a command with the variables `SECRET`, `ADDR` and `SEEDS`. Members are numbered by address.

@@ -2,7 +2,7 @@
 //! on SIGINT.
 //!
 //! Its environment has `SECRET`, `ID`, `ADDR` and `SEEDS`. With `SHARDS` it serves that many, and prints when each
-//! begins and ends. With `FAST` it takes that profile.
+//! begins and ends. With `FAST` it takes that profile, and with `STATE` that state dir.
 
 use std::env::var;
 use std::hint::black_box;
@@ -31,13 +31,16 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     tracing_subscriber::fmt().with_ansi(false).with_writer(std::io::stderr).init();
     let (mut interrupt, mut measure) =
         (signal(SignalKind::interrupt())?, signal(SignalKind::user_defined1())?);
-    let cluster = Cluster::builder("bench", var("SECRET")?)
+    let mut builder = Cluster::builder("bench", var("SECRET")?)
         .id(var("ID")?)
         .bind(var("ADDR")?)
         .seeds(var("SEEDS")?.split(','))
-        .profile(if var("FAST").is_ok() { Profile::Fast } else { Profile::default() })
-        .join()
-        .await?;
+        .profile(if var("FAST").is_ok() { Profile::Fast } else { Profile::default() });
+    if let Ok(dir) = var("STATE") {
+        builder = builder.state_dir(dir);
+    }
+
+    let cluster = builder.join().await?;
     let shards = match var("SHARDS") {
         Ok(count) => Some(cluster.shards("carts", count.parse()?, serve).await?),
         Err(_) => None,

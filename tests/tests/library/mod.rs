@@ -3,5 +3,8 @@
 mod daemon;
 mod leader;
 mod released;
+mod replacement;
 mod service;
 mod singleton;
+mod tenures;
+mod upgrade;

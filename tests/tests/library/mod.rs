@@ -2,6 +2,7 @@
 
 mod daemon;
 mod leader;
+mod recovery;
 mod released;
 mod replacement;
 mod service;

@@ -3,6 +3,7 @@
 use std::{fmt, io};
 
 use flip_core::config::{ConfigProblem, Severity};
+use flip_core::internal::DeclarationConflict;
 use flip_runtime::driver::CommandError;
 
 /// Why an operation has failed. Its text says what to do; `Debug` prints that text too, for a `main` that
@@ -60,6 +61,10 @@ impl Error {
             path => path.strip_prefix("cluster.").unwrap_or(path),
         };
         Self::invalid(format!("{setting}: {message}"))
+    }
+
+    pub(crate) fn of_conflict(conflict: DeclarationConflict) -> Self {
+        Self::new(ErrorKind::Conflict, conflict)
     }
 
     /// `refused` is the kind for a command that the node has refused.

@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use flip_core::catalog::Edit;
-use flip_core::config::{self, ConfigOverrides, ConfigSource, RUN_HANDLERS};
-use flip_core::internal::{Declaration, DeclarationKind};
+use flip_core::config::{self, Config, ConfigOverrides, ConfigSource, RUN_HANDLERS};
+use flip_core::internal::{Declaration, DeclarationKind, EditScope};
 use serde_json::json;
 
 use crate::agent::{AgentHandle, DeclaredSystem, Owners};
@@ -90,8 +90,9 @@ impl<T: Item> System<T> {
     /// If the system does not come from [`spread`](crate::Cluster::spread), the item is not valid, or
     /// no majority answers.
     pub async fn add(&self, item: T) -> Result<(), Error> {
-        let item = item_names(&self.name, [item])?.remove(0);
-        self.change(vec![self.set_item(&item)]).await
+        let items = item_names(&self.name, [item])?;
+        let declaration = Declaration { name: &self.name, kind: self.kind, items: &items };
+        self.change(|config| declaration.edits(config, EditScope::Items).map_err(Error::of_conflict)).await
     }
 
     /// Removes an item, if it is there. Its lease is revoked.
@@ -99,28 +100,24 @@ impl<T: Item> System<T> {
     /// # Errors
     /// As [`System::add`].
     pub async fn remove(&self, item: &T) -> Result<(), Error> {
-        // No valid item has that text.
-        let Ok(mut names) = item_names::<String>(&self.name, [item.to_string()]) else {
-            return self.change(Vec::new()).await;
-        };
+        let (system, item) = (self.name.to_string(), item.to_string());
+        let is_valid = item_names(&system, [item.clone()]).is_ok();
 
-        // Only what is there can be removed, and the others may have it although this member does not.
-        let item = names.remove(0);
-        self.change(vec![self.set_item(&item), Edit::RemoveItem { system: self.name.to_string(), item }])
-            .await
+        // The others may have it although this member does not, and only what is there can be removed.
+        let set = Edit::SetItem { system: system.clone(), value: json!(item), new: false };
+        let edits = vec![set, Edit::RemoveItem { system, item }];
+        self.change(|config| {
+            let may_exist = is_valid && config.systems.iter().any(|system| *system.name == *self.name);
+            Ok(if may_exist { edits.clone() } else { Vec::new() })
+        })
+        .await
     }
 
-    fn set_item(&self, item: &str) -> Edit {
-        Edit::SetItem { system: self.name.to_string(), value: json!(item), new: false }
-    }
-
-    /// Makes the edits even if they seem to change nothing: this member's config may be outdated, or have an
-    /// earlier attempt that no majority has.
-    async fn change(&self, edits: Vec<Edit>) -> Result<(), Error> {
+    async fn change(&self, plan: impl Fn(&Config) -> Result<Vec<Edit>, Error>) -> Result<(), Error> {
         if self.kind != DeclarationKind::Spread {
             return Err(Error::invalid(format!("the items of {} are fixed; use `spread`", self.name)));
         }
-        if edits.is_empty() { Ok(()) } else { self.agent.edit(edits).await }
+        self.agent.edit(plan).await
     }
 }
 

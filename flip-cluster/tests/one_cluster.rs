@@ -124,6 +124,32 @@ async fn those_that_left_first_go_on_without_the_last_one_only_if_it_does_not_ru
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_item_that_only_the_last_member_had_comes_back_with_it() {
+    let (net, tenants, dir) = (network(9), Tenants::default(), tempfile::tempdir().unwrap());
+    let start = async |numbers: &[usize]| {
+        join_all(numbers.iter().map(|n| member(&net, *n).state_dir(dir.path()))).await
+    };
+    let all = start(&[1, 2, 3]).await;
+    let systems = tenants.serve_all(&all).await;
+    until(secs(30), "served", || tenants.sound() == [1].into()).await;
+
+    all[0].leave().await.unwrap();
+    all[1].leave().await.unwrap();
+    systems[2].add(2).await.unwrap();
+    all[2].leave().await.unwrap();
+
+    let returned = start(&[1, 2]).await;
+    let _systems = tenants.serve_all(&returned).await;
+    until(secs(60), "a recovery", || tenants.sound() == [1].into()).await;
+    // By then they have forgotten the last one, and purged its tombstone.
+    sleep(secs(60)).await;
+
+    let last = start(&[3]).await;
+    let _system = tenants.serve(&last[0]).await;
+    until(secs(30), "both items", || tenants.sound() == [1, 2].into()).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_founder_that_leaves_at_once_does_not_take_the_quorum_along() {
     let (net, judge) = (network(4), Judge::default());
     let mut all = join_all((1..=2).map(|n| member(&net, n))).await;

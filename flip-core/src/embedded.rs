@@ -121,12 +121,16 @@ impl Declaration<'_> {
         if system.is_none() {
             edits.push(self.new_system());
         } else if scope == EditScope::All {
-            let change = Map::from_iter([("config".into(), json!({EMBEDDED: true}))]);
-            edits.push(Edit::ChangeSystem { name: name.into(), change });
+            edits.push(Edit::ChangeSystem { name: name.into(), change: Map::new() });
         }
 
-        for item in items.iter().filter(|item| scope == EditScope::All || !present.contains(item.as_str())) {
-            edits.push(Edit::SetItem { system: name.into(), value: json!(item), new: false });
+        for item in items {
+            if !present.contains(item.as_str()) {
+                edits.push(Edit::SetItem { system: name.into(), value: json!(item), new: true });
+            } else if scope != EditScope::Missing {
+                // An empty change keeps the settings that an operator has given it.
+                edits.push(Edit::ChangeItem { system: name.into(), item: item.clone(), change: Map::new() });
+            }
         }
         if kind == DeclarationKind::Shards {
             // A concurrent declaration with more shards has lost, and left them behind.
@@ -184,7 +188,9 @@ impl Declaration<'_> {
 pub enum EditScope {
     /// Those that this member's config lacks.
     Missing,
-    /// All of them, because an earlier attempt may be on this member's disk alone.
+    /// Those and the items. This member's config may be outdated, or have an earlier attempt that no majority has.
+    Items,
+    /// All of them.
     All,
 }
 

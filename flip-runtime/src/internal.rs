@@ -1,4 +1,4 @@
-//! What flip's own crates need of this one. **Nothing here is stable:** it may change in any release.
+//! The interface for flip's own crates. **Nothing here is stable:** it may change in any release.
 
 pub use crate::driver::handler::EffectHandler;
 pub use crate::lifecycle::{EnterError, LifecycleHost, RestoredNode, StartingServer};

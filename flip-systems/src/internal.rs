@@ -1,4 +1,4 @@
-//! What flip's own crates need of this one. **Nothing here is stable:** it may change in any release.
+//! The interface for flip's own crates. **Nothing here is stable:** it may change in any release.
 
 pub use crate::flip::systems::Systems;
 pub use crate::linux::sys::return_memory;

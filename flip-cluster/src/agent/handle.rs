@@ -91,19 +91,22 @@ impl AgentHandle {
         response.await.unwrap_or(Err(CommandError::Ended))
     }
 
-    /// Makes edits, and repeats them while the cluster refuses or overwrites them.
-    pub(crate) async fn edit(&self, edits: Vec<Edit>) -> Result<(), Error> {
+    /// Makes the edits that `plan` returns for the config, and plans anew while the cluster refuses or
+    /// overwrites them.
+    pub(crate) async fn edit(&self, plan: impl Fn(&Config) -> Result<Vec<Edit>, Error>) -> Result<(), Error> {
         let deadline = Instant::now() + Declaration::RETRY_TIMEOUT;
         loop {
-            match self.command(Command::from_edits(edits.clone(), false)).await {
+            let edits = plan(&*self.config().await?)?;
+            if edits.is_empty() {
+                return Ok(());
+            }
+
+            match self.command(Command::from_edits(edits, false)).await {
+                Ok(_) => return Ok(()),
                 Err(CommandError::Refused(_) | CommandError::Ended) if Instant::now() < deadline => {
-                    // It fails if the agent has stopped for good.
-                    self.config().await?;
                     sleep(Declaration::RETRY_DELAY).await;
                 }
-                result => {
-                    return result.map(drop).map_err(|error| Error::of_command(error, ErrorKind::TimedOut));
-                }
+                Err(error) => return Err(Error::of_command(error, ErrorKind::TimedOut)),
             }
         }
     }
@@ -161,7 +164,7 @@ impl AgentHandle {
 
     async fn plan(&self, declaration: &Declaration<'_>, scope: EditScope) -> Result<Vec<Edit>, Error> {
         let config = self.config().await?;
-        declaration.edits(&config, scope).map_err(|conflict| Error::new(ErrorKind::Conflict, conflict))
+        declaration.edits(&config, scope).map_err(Error::of_conflict)
     }
 
     pub(crate) async fn leave(&self) -> Result<(), Error> {

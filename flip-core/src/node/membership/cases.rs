@@ -361,7 +361,7 @@ impl Membership {
     /// Handles the ballot of another voter, and opens a case about the same server.
     pub(crate) fn on_ballot(&mut self, cx: &mut Ctx, voter: usize, ballot: Ballot) {
         let Some(server) = cx.server_of(ballot.about) else { return };
-        if ballot.electorate != cx.voters_hash {
+        if ballot.electorate != cx.voters_hash && !self.has_agreed_on_same_voters(cx, voter) {
             return self.report_config_skew(cx, voter);
         }
         if cx.config.voters.binary_search(&voter).is_err() || server == cx.config.me {

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 
 use crate::base::time::Time;
+use crate::base::voter_set::SetId;
 use crate::config::index_map::IndexMap;
 
 /// One record for each server of which there is something to remember.
@@ -30,6 +31,8 @@ pub(crate) struct ServerRecord {
     /// The newest verdict on it, while voters have not acknowledged that.
     pub(super) verdict_broadcast: Option<VerdictBroadcast>,
     pub(super) config: PeerConfigState,
+    /// The voter set of its last status.
+    pub(super) voter_set: Option<SetId>,
 }
 
 /// How far a verdict has spread.

@@ -9,6 +9,7 @@ use crate::base::coverage::reached;
 use crate::base::event::Event;
 use crate::base::id::{Peer, ShortId};
 use crate::base::limits;
+use crate::base::voter_set::SetId;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::membership::Membership;
 use crate::node::membership::records::VerdictBroadcast;
@@ -25,8 +26,11 @@ impl Membership {
 
     /// Handles a verdict from another server.
     pub(crate) fn on_verdict(&mut self, cx: &mut Ctx, from: usize, verdict: Verdict) {
-        if !self.knows_voter_set(cx, verdict.electorate) {
-            let own = cx.server_of(verdict.about) == Some(cx.config.me);
+        let subject = cx.server_of(verdict.about);
+        let is_trusted =
+            subject.is_some_and(|server| self.takes_verdict_on_trust(cx, from, server, &verdict));
+        if !is_trusted && !self.knows_voter_set(cx, verdict.electorate) {
+            let own = subject == Some(cx.config.me);
             if own && verdict.ballots.len() + 1 >= cx.config.quorum {
                 // This node was declared down because it was stopped, and the voters have changed
                 // meanwhile. Accepting the verdict only costs a new generation; rejecting it would
@@ -39,14 +43,14 @@ impl Membership {
             }
             return;
         }
-        if !self.is_valid_verdict(cx, &verdict) {
+        if !is_trusted && !self.is_valid_verdict(cx, &verdict) {
             return;
         }
         reached!("verdict: received from another");
         if verdict.ack {
             cx.send(from, &Message::VerdictAck(verdict.about));
         }
-        self.accept_verdict(cx, cx.server_of(verdict.about).unwrap_or(cx.config.me), verdict);
+        self.accept_verdict(cx, subject.unwrap_or(cx.config.me), verdict);
     }
 
     /// Returns whether this node believes a member's verdict on `server` whose voters it has never known. A
@@ -62,7 +66,17 @@ impl Membership {
         if cx.voting.is_legacy() || server == cx.config.me || self.knows_voter_set(cx, verdict.electorate) {
             return false;
         }
-        self.view.get(server).life == Liveness::Unknown || self.has_same_voter_set(cx, from) == Some(true)
+        self.view.get(server).life == Liveness::Unknown || self.has_agreed_on_same_voters(cx, from)
+    }
+
+    pub(crate) fn note_voter_set(&mut self, server: usize, set: Option<SetId>) {
+        self.records.get_mut(server).voter_set = set;
+    }
+
+    /// Returns whether a member has this node's voter set. Its ballots count then, although the hash in them
+    /// differs if its config has other servers. A voter with a full disk does not hear of new ones.
+    pub(super) fn has_agreed_on_same_voters(&self, cx: &Ctx, server: usize) -> bool {
+        cx.voting.set().is_some_and(|set| self.records.get(server).voter_set == Some(set.id()))
     }
 
     /// Applies a valid verdict of this node or of others. It is applied once, passed on, and never

@@ -137,6 +137,10 @@ impl ReplicaManager {
     /// Compares another server's catalog with this one, and asks for its records if they differ.
     pub(crate) fn on_catalog_digest(&mut self, base: &mut LowerLayers, server: usize, theirs: CatalogDigest) {
         self.record_address_changes(base, server);
+        if base.members.has_quorum && self.catalog_digest().is_some_and(|own| own.records == theirs.records) {
+            self.set_missed_recovery(false);
+        }
+
         let short = base.cx.config.servers[server].short;
         let Some(replica) = &mut self.replica else { return };
         let own = replica.catalog.digest();

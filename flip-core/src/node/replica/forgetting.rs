@@ -9,7 +9,7 @@ use serde_json::{Map, Value};
 
 use crate::base::event::Event;
 use crate::base::voter_set::VoterSet;
-use crate::catalog::{self, CatalogKey};
+use crate::catalog::{self, CatalogKey, History};
 use crate::config::{self, VOTES};
 use crate::node::channel::ctx::Ctx;
 use crate::node::items::base::LowerLayers;
@@ -57,7 +57,7 @@ impl ReplicaManager {
     pub(crate) fn rejoin_entry(&self, cx: &Ctx, page: &CatalogExchange) -> Option<String> {
         let key = CatalogKey::Server(cx.config.my().id.clone());
         let is_forgotten = page.entries.iter().any(|(entry, record)| *entry == key && record.is_forgotten());
-        if self.is_replaced() || !is_forgotten && !self.may_rejoin(cx) {
+        if self.history() == History::Separate || !is_forgotten && !self.may_rejoin(cx) {
             return None;
         }
         Some(Value::Object(self.own_entry(cx)?).to_string())

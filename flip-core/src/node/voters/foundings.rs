@@ -57,6 +57,8 @@ impl VoterAgreement {
             }
             if !is_same_founding && (is_unrelated || may_have_holders) {
                 replica.note_replaced();
+            } else if !is_same_founding {
+                replica.set_missed_recovery(true);
             }
             if is_same_founding && self.sees_majority(base) && set.number <= own.number {
                 // It has voted in sets that the others never had.

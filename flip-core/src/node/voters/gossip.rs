@@ -209,6 +209,7 @@ impl VoterAgreement {
         if peer.host.is_none_or(|(disk, known, _)| (disk, known) != (status.disk, addr)) {
             peer.host = Some((status.disk, addr, base.cx.now));
         }
+        base.members.note_voter_set(from, status.source.set().map(|set| set.id));
         base.leases.token_counter.observe(status.highest_token);
         if status
             .seen

@@ -9,6 +9,7 @@ use std::time::Duration;
 use super::Orchestrator;
 use super::draw::Workload;
 use super::replicas::LEADER;
+use crate::base::limits::{AUTO_VOTER_TARGET, MAX_AUTO_VOTERS};
 use crate::base::time::Time;
 use crate::catalog::{Catalog, CatalogKey};
 use crate::embedded::item_names;
@@ -213,7 +214,11 @@ impl Orchestrator {
                 unkept.into_iter().for_each(|(promise, what)| self.broken(promise, what));
                 break;
             }
+            if second == 2 * HINT_INTERVAL_S {
+                self.free_disks();
+            }
             if second % HINT_INTERVAL_S == 0 {
+                self.readmit_forced_out();
                 self.follow_hint();
             }
         }
@@ -236,6 +241,7 @@ impl Orchestrator {
             ("served", self.unserved_item().map(|item| format!("no replica holds {item}"))),
             ("highest token", self.low_token()),
             ("voters", self.missing_voter()),
+            ("fault tolerance", self.missing_seat()),
             ("edits", self.missing_edit()),
             ("candidates", self.idle_member()),
             ("owner", self.wrong_owner()),
@@ -250,7 +256,20 @@ impl Orchestrator {
 
     fn items(&self) -> impl Iterator<Item = &str> {
         let leader = (self.workload != Workload::Daemons).then_some(LEADER);
-        leader.into_iter().chain(ITEMS).chain(self.judge.acknowledged_items.iter().map(String::as_str))
+        leader.into_iter().chain(ITEMS).chain(self.available_items())
+    }
+
+    /// Returns the acknowledged items, but for those whose copies are all on stopped machines for now.
+    fn available_items(&self) -> impl Iterator<Item = &str> {
+        let machines = &self.fleet.machines;
+        self.judge.acknowledged_items.iter().map(String::as_str).filter(move |item| {
+            let key = CatalogKey::Item(SYSTEM.into(), (*item).into());
+            let has_it = |catalog: &Catalog| catalog.value(&key).is_some();
+            let mut running = machines.iter().filter_map(|machine| machine.node.as_ref()?.catalog());
+            let mut stopped =
+                machines.iter().filter(|machine| machine.is_gone).filter_map(|it| it.disk.catalog());
+            running.any(has_it) || !stopped.any(|catalog| has_it(&catalog))
+        })
     }
 
     fn second_cluster(&self) -> Option<String> {
@@ -317,7 +336,7 @@ impl Orchestrator {
             for voter in &set.voters {
                 let mut replicas = self.replicas.iter().map(|at| &self.fleet.machines[*at]);
                 let is_there = match replicas.find(|replica| replica.name == voter.name) {
-                    Some(replica) => replica.disk_id() == voter.disk,
+                    Some(replica) => replica.disk_id() == voter.disk || replica.is_disk_full(),
                     // Without `forget_after`, a server is removed only by an operator.
                     None => self.workload == Workload::Daemons,
                 };
@@ -329,11 +348,20 @@ impl Orchestrator {
         None
     }
 
+    /// A daemon's config decides how many vote. In the library, the number of members does.
+    fn missing_seat(&self) -> Option<String> {
+        let members = self.members().count();
+        let wanted =
+            if members >= MAX_AUTO_VOTERS { MAX_AUTO_VOTERS } else { members.min(AUTO_VOTER_TARGET) };
+        let seats = self.members().filter_map(|machine| Some(machine.voter_set()?.voters.len())).min()?;
+        (self.workload != Workload::Daemons && seats < wanted)
+            .then(|| format!("only {seats} of {members} members vote"))
+    }
+
     fn missing_edit(&self) -> Option<String> {
         self.members().find_map(|machine| {
             let present = item_names(machine.node.as_ref()?.config(), SYSTEM);
-            let missing =
-                self.judge.acknowledged_items.iter().find(|item| !present.contains(item.as_str()))?;
+            let missing = self.available_items().find(|item| !present.contains(item))?;
             Some(format!("{} lacks {missing}", machine.name))
         })
     }

@@ -90,6 +90,8 @@ impl Orchestrator {
 
     fn scale_to_one(&mut self) {
         let leavers = self.select(Group::All).split_off(1);
+        // A server that cannot store the catalog cannot take over the seats.
+        self.judge.may_lose_quorum |= self.fleet.machines[self.select(Group::All)[0]].is_disk_full();
         if self.workload == Workload::StatefulSet {
             leavers.iter().rev().for_each(|at| self.stop(&[*at], Stop::Leave));
         } else {
@@ -261,12 +263,33 @@ impl Orchestrator {
         self.fleet.feed(at, NodeInput::ForceQuorum { request });
     }
 
-    /// Makes room on a full disk, if the last command there was refused for lack of space.
-    fn free_disk_if_asked(&mut self, at: usize) {
-        let machine = &mut self.fleet.machines[at];
-        if machine.is_disk_full() && machine.has_catalog_write_error() {
-            machine.write_time = Some(WRITE_TIME);
-            self.fleet.note(Some(at), || "its disk is freed".into());
+    /// Makes room on the full disks about which flip complains, because they lack edits.
+    pub(super) fn free_disks(&mut self) {
+        for at in self.replicas.iter().copied() {
+            let machine = &mut self.fleet.machines[at];
+            if machine.is_disk_full() && machine.has_catalog_write_error() {
+                machine.write_time = Some(WRITE_TIME);
+                self.fleet.note(Some(at), || "its disk is freed".into());
+                self.outcome
+                    .excuses
+                    .insert("a full disk that lacked edits was needed, and was freed after 60 s");
+            }
+        }
+    }
+
+    /// Counts servers as replicas again whose removal was lost with the last disk that had it.
+    pub(super) fn readmit_forced_out(&mut self) {
+        let machines = &self.fleet.machines;
+        let is_member = |at: &mut usize| {
+            let name = &machines[*at].name;
+            machines[*at].node.is_some()
+                && self.replicas.iter().all(|other| machines[*other].members().contains(name))
+        };
+        let returned: Vec<_> = self.forced_out.extract_if(.., is_member).collect();
+
+        if !returned.is_empty() {
+            self.outcome.excuses.insert("A7 (an edit was lost with its last copy)");
+            self.replicas.extend(returned);
         }
     }
 
@@ -278,7 +301,6 @@ impl Orchestrator {
                 if let HintStep::Type { premise: StepPrecondition::Gone(ids), command, .. } = step
                     && ids.iter().all(is_gone)
                 {
-                    self.free_disk_if_asked(at);
                     let request = self.judge.new_request();
                     return self.command(at, request, command);
                 }

@@ -81,6 +81,15 @@ fn a_dead_address_in_dns_does_not_block_a_first_start() {
 }
 
 #[test]
+fn a_voter_whose_full_disk_lacks_a_new_server_still_takes_part_in_verdicts() {
+    let loss = Step::Loss { group: Group::One(0), replaced_after_ms: 0 };
+    let timeline = run(Workload::Daemons, 3, &[Step::FillDisk { at: 1 }, Step::ScaleOut { by: 1 }, loss]);
+
+    let failover = timeline.find("Failover").expect("an item moves");
+    assert!(timeline.find("its disk is freed").is_none_or(|freed| failover < freed), "{timeline}");
+}
+
+#[test]
 fn snapshots_of_a_sole_voter_repeat_no_token() {
     let restore = Step::Restore { snapshot: 0, away_ms: 100 };
     run(Workload::Daemons, 1, &[restore, restore]);

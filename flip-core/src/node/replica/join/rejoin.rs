@@ -28,6 +28,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(in crate::node::replica) struct Rejoin {
     /// True from the moment that this server's cluster has yielded until it has the other one's catalog.
     is_replaced: bool,
+    /// True from a recovery of the quorum until this server is known to be part of it.
+    has_missed_recovery: bool,
     attempt: Option<Attempt>,
     /// The member's catalog, while it waits for the disk.
     fetched: Option<Box<Catalog>>,
@@ -59,6 +61,17 @@ impl ReplicaManager {
         self.joins.rejoin.is_replaced |= self.replica.as_ref().is_some_and(|replica| replica.local.joins);
     }
 
+    /// Records whether others may have recovered the quorum without this member of the library. They may lack
+    /// edits that it has acknowledged, and take these for removed ones once they have forgotten it.
+    pub(crate) fn set_missed_recovery(&mut self, has_missed: bool) {
+        self.joins.rejoin.has_missed_recovery = has_missed && self.library_settings().is_some();
+    }
+
+    pub(in crate::node::replica) const fn history(&self) -> History {
+        let Rejoin { is_replaced, has_missed_recovery, .. } = self.joins.rejoin;
+        if is_replaced || has_missed_recovery { History::Separate } else { History::Shared }
+    }
+
     /// Returns whether the catalog belongs to a cluster that has yielded. It is exchanged with nobody then.
     pub(crate) const fn is_replaced(&self) -> bool {
         self.joins.rejoin.is_replaced
@@ -88,12 +101,14 @@ impl ReplicaManager {
             return;
         }
         let Some(mut entry) = self.own_entry(cx) else { return };
-        if self.is_replaced() {
+        if self.history() == History::Separate {
             // The other cluster may not have them yet.
             entry.remove("systems");
         }
 
         let joiner = Joiner::new(&cx.config, &entry, cx.rng.random());
+        // Once it is admitted, the members would send it entries of the catalog that it is about to fetch.
+        self.joins.rejoin.is_replaced = self.history() == History::Separate;
         self.joins.rejoin.attempt.insert(Attempt { joiner, member, ask_at: None, expires: cx.now }).ask(cx);
     }
 
@@ -137,11 +152,11 @@ impl ReplicaManager {
 
     /// Begins to write the fetched catalog, if there is one and the disk is free.
     pub(in crate::node::replica) fn store_fetched_catalog(&mut self, cx: &mut Ctx) {
+        let history = self.history();
         let Some(replica) = self.replica.as_mut().filter(|replica| replica.storing.is_none()) else { return };
         let Some(mut catalog) = self.joins.rejoin.fetched.take() else { return };
 
         catalog.set_file(catalog.file().localized(&replica.local));
-        let history = if self.joins.rejoin.is_replaced { History::Separate } else { History::Shared };
         let systems = catalog.carry_over(&replica.catalog, history, &replica.local);
 
         // It may have been removed again while it fetched the catalog.

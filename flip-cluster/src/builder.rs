@@ -132,11 +132,12 @@ impl Builder {
     }
 
     /// Lets the cluster get its quorum back by itself after most voters were lost for good, as the pods of a
-    /// Deployment are. If the [seeds](Self::seeds)' DNS name has not listed them for this long, and all addresses
-    /// that it does list agree, the members go on without them, with higher tokens. Set it on every member.
+    /// Deployment are. If the [seeds](Self::seeds)' DNS name has not listed them for this long, and all
+    /// addresses that it does list agree, the members go on without them, with higher tokens. Set it on
+    /// every member.
     ///
-    /// **This trusts DNS as a first start does.** If voters that it no longer lists still run behind a cut, each
-    /// item has two holders until the cut ends. By default, the members wait for
+    /// **This trusts DNS as a first start does.** If voters that it no longer lists still run behind a cut,
+    /// each item has two holders until the cut ends. By default, the members wait for
     /// [`force_quorum`](Cluster::force_quorum).
     pub const fn recover_after(mut self, delay: Duration) -> Self {
         self.0.recover_after = Some(delay);

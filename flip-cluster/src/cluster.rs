@@ -126,7 +126,8 @@ impl Cluster {
     /// `no quorum` and you know that these voters are gone for good. With a quorum, it changes nothing.
     ///
     /// Leases are granted again after a few seconds, with higher tokens. Items that only the missing voters
-    /// knew are missing until one of them returns. **If those voters still run behind a cut, each item has two holders** until the cut ends.
+    /// knew are missing until one of them returns. **If those voters still run behind a cut, each item has
+    /// two holders** until the cut ends.
     ///
     /// # Errors
     /// If this process is leaving, or no longer a member.

@@ -188,7 +188,8 @@ impl Declaration<'_> {
 pub enum EditScope {
     /// Those that this member's config lacks.
     Missing,
-    /// Those and the items. This member's config may be outdated, or have an earlier attempt that no majority has.
+    /// Those and the items. This member's config may be outdated, or have an earlier attempt
+    /// that no majority has.
     Items,
     /// All of them.
     All,

@@ -4,6 +4,7 @@
 //! its floor for removed ones. So the missing entries are written again, with stamps of the new catalog.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use serde_json::{Map, json};
 
@@ -33,11 +34,21 @@ impl Catalog {
         let writer = ShortId::of(&local.id).0;
         let mut left_out = Vec::new();
         for system in own.effective().systems {
+            let missing = self.missing_entries(own, &system, history);
+            if missing.is_empty() {
+                continue;
+            }
+
             let mut merged = self.clone();
-            let has_changed = merged.carry_system(own, &system, history, writer);
-            if has_changed && compose::config(&merged, local).is_ok() {
+            for (key, value) in missing {
+                let stamp = merged.next_stamp(writer);
+                CatalogTransaction::default().set(&mut merged, key, value, stamp);
+                merged.count_stamp(stamp.count);
+            }
+
+            if compose::config(&merged, local).is_ok() {
                 *self = merged;
-            } else if has_changed {
+            } else {
                 left_out.push(system.name);
             }
         }
@@ -46,13 +57,18 @@ impl Catalog {
         left_out
     }
 
-    /// Returns whether anything was missing.
-    fn carry_system(&mut self, own: &Self, system: &EffectiveSystem, history: History, writer: u16) -> bool {
+    /// Returns the entries of a system of `own` that this catalog has to take over.
+    fn missing_entries(
+        &self,
+        own: &Self,
+        system: &EffectiveSystem,
+        history: History,
+    ) -> Vec<(CatalogKey, Arc<str>)> {
         let system_key = CatalogKey::System(system.name.clone());
         // A system has one number of shards.
         let present = self.value(&system_key).map(|value| parse_value(&value));
         if present.is_some_and(|settings| !settings["config"][SHARD_COUNT].is_null()) {
-            return false;
+            return Vec::new();
         }
 
         let mut missing = vec![(system_key.clone(), &system.value)];
@@ -61,16 +77,10 @@ impl Catalog {
         }
         missing.retain(|(key, _)| self.lacks(own, key, history));
         if self.value(&system_key).is_none() && missing.first().is_none_or(|(key, _)| *key != system_key) {
-            return false;
+            return Vec::new();
         }
 
-        let mut changes = CatalogTransaction::default();
-        for (key, value) in missing {
-            let stamp = self.next_stamp(writer);
-            changes.set(self, key, value.clone(), stamp);
-            self.count_stamp(stamp.count);
-        }
-        !changes.is_empty()
+        missing.into_iter().map(|(key, value)| (key, value.clone())).collect()
     }
 
     /// Returns whether an entry of `own` is missing here, and was not removed.

@@ -132,7 +132,8 @@ impl Server {
             .is_some_and(|stored| catalog::is_removed_from_cluster(layer, local, stored))
     }
 
-    /// Returns the entry with which a server that its file lists joins again, if `forget_after` has removed it.
+    /// Returns the entry with which a server that its file lists joins again, if `forget_after` has
+    /// removed it.
     pub(super) fn forgotten_entry(&self) -> Option<Map<String, Value>> {
         let ServerFile { config, layer, local, .. } = &self.file;
         let key = CatalogKey::Server(local.id.clone());

@@ -99,7 +99,7 @@ impl Discovery {
         let now = parts.base.cx.now;
         parts.replica.poll_rejoin(&mut parts.base.cx);
         self.recovery.answer_forced(parts);
-        if parts.voters.is_legacy() || parts.base.members.leaving.is_some() {
+        if !may_merge(parts) {
             return;
         }
 
@@ -186,8 +186,8 @@ impl Discovery {
         self.unknown_sender_credit = (self.unknown_sender_credit + len).min(MAX_GREETING_LEN);
 
         let is_due = self.unknown_sender_greeted_at.is_none_or(|at| cx.now.since(at) >= ROUND_INTERVAL / 2);
-        let may_greet = members.is_greeter(cx) && members.leaving.is_none() && !parts.voters.is_legacy();
-        if is_due && may_greet && self.unknown_sender_credit == MAX_GREETING_LEN {
+        let has_credit = self.unknown_sender_credit == MAX_GREETING_LEN;
+        if is_due && has_credit && may_merge(parts) && members.is_greeter(cx) {
             self.unknown_sender_credit = 0;
             self.unknown_sender_greeted_at = Some(cx.now);
             self.greet(parts, from);
@@ -257,8 +257,7 @@ impl Discovery {
         self.recovery.on_reply(from, reply.member.as_ref(), cx.now);
         if let Some(member) = &reply.member
             && let Some(set) = &member.set
-            && parts.base.members.leaving.is_none()
-            && !parts.voters.is_legacy()
+            && may_merge(parts)
         {
             self.compare_clusters(parts, from, Side { set, has_majority: member.has_majority });
             self.rejoin_if_needed(parts, from, member);
@@ -330,4 +329,10 @@ impl Discovery {
             replica.rejoin(&mut base.cx, from);
         }
     }
+}
+
+/// Returns whether this node looks for other clusters: not while it leaves, or has no voter set since its
+/// upgrade (V17).
+fn may_merge(parts: &ClusterParts<'_>) -> bool {
+    parts.base.members.leaving.is_none() && !parts.voters.is_legacy()
 }

@@ -119,7 +119,7 @@ impl VoterAgreement {
         }
         let is_allowed = std::mem::take(&mut self.has_edited_file) || now < self.forced_until;
         let Some(set) = self.set().filter(|_| is_allowed) else { return };
-        if std::iter::once(&set.voters).chain(&set.former).all(|voters| self.may_have_quorum(base, voters)) {
+        if self.may_have_joint_quorum(base, set) {
             return;
         }
         let Some(goal) = &self.goal else { return };
@@ -140,7 +140,7 @@ impl VoterAgreement {
     /// for older releases (V17), once the goal is reached as far as servers are up.
     pub(super) fn finish_edits(&self, base: &mut LowerLayers, replica: &mut ReplicaManager) {
         let (Some(set), Some(goal)) = (self.set(), &self.goal) else {
-            return replica.answer_voter_edits(base, self.progress(base, self.set().is_none()));
+            return self.answer_edits(base, replica, self.set().is_none());
         };
         let config = &base.cx.config;
         let is_up =
@@ -155,17 +155,22 @@ impl VoterAgreement {
         if is_reached && is_done && is_first && self.has_support(base, replica) {
             replica.copy_voters(base, replica.intended_voters(set, goal));
         }
-        replica.answer_voter_edits(base, self.progress(base, is_done));
+        self.answer_edits(base, replica, is_done);
     }
 
-    fn progress(&self, base: &LowerLayers, is_done: bool) -> VoterChangeProgress {
-        if is_done {
+    fn answer_edits(&self, base: &mut LowerLayers, replica: &mut ReplicaManager, is_done: bool) {
+        if !replica.awaits_voters() {
+            return;
+        }
+
+        let progress = if is_done {
             VoterChangeProgress::Done
         } else if self.could_agree_with(base, |_| false) {
             VoterChangeProgress::UnderWay
         } else {
             VoterChangeProgress::Stuck
-        }
+        };
+        replica.answer_voter_edits(base, progress);
     }
 
     /// Returns whether a majority of the voters has this node's set and goal. A goal that only this

@@ -121,8 +121,7 @@ impl VoterAgreement {
         };
 
         // A stop cannot be taken back, and may cost the others their quorum for good.
-        let can_agree = base.members.has_just_lost_quorum(cx)
-            || std::iter::once(&set.voters).chain(&set.former).all(|it| self.may_have_quorum(base, it));
+        let can_agree = base.members.has_just_lost_quorum(cx) || self.may_have_joint_quorum(base, set);
         if !can_agree {
             return false;
         }

@@ -50,12 +50,13 @@ impl VoterAgreement {
             let is_same_founding = own.founding == set.founding;
             let is_unrelated = own.founding.root != set.founding.root;
             let may_have_holders = self.sees_majority(base) && base.leases.can_grant(base.cx.now);
+            let is_split_brain = is_unrelated || may_have_holders;
 
-            if is_unrelated || may_have_holders {
+            if is_split_brain {
                 base.cx.emit(Alert::SplitBrain { other: from, prevails: false });
                 self.outdo_tokens_of(base, replica, &own);
             }
-            if !is_same_founding && (is_unrelated || may_have_holders) {
+            if is_split_brain && !is_same_founding {
                 replica.note_replaced();
             } else if !is_same_founding {
                 replica.set_missed_recovery(true);

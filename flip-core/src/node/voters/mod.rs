@@ -403,6 +403,11 @@ impl VoterAgreement {
         is_quorum(voters, |name| self.live_disk(base, name).or_else(|| presumed(name)))
     }
 
+    /// Returns whether the voters of a set may be able to agree, and so may its former voters.
+    fn may_have_joint_quorum(&self, base: &LowerLayers, set: &VoterSet) -> bool {
+        std::iter::once(&set.voters).chain(&set.former).all(|voters| self.may_have_quorum(base, voters))
+    }
+
     /// Returns the last status of another server that is up and answers.
     fn live_status(&self, base: &LowerLayers, name: &str) -> Option<VoterStatus> {
         let server = base.cx.config.servers.with_id(name)?;

@@ -43,7 +43,7 @@ impl VoterGoal {
 
     fn ranked_spares_in(&self, current: &[Voter], is_wanted: impl Fn(FailureDomain) -> bool) -> Vec<&str> {
         let mut ranked = Vec::new();
-        let seated: Vec<_> = current.iter().map(|voter| self.domain_of(voter)).collect();
+        let seated = self.domains_of(current);
         for (name, domain) in &self.spares {
             if is_wanted(*domain) && current.iter().all(|voter| voter.name != *name) {
                 ranked.push((count(&seated, *domain), shuffle_key(name), name.as_str()));
@@ -72,7 +72,7 @@ impl VoterGoal {
         current: &[Voter],
         ready: impl Fn(&str) -> Option<Voter>,
     ) -> Option<Vec<Voter>> {
-        // In a large cluster this spares the sorting, in nearly every call.
+        // A set that is full and well spread has no useful spares, so nearly every call ends here.
         if !self.useful_spares(current).into_iter().any(|name| ready(name).is_some()) {
             return None;
         }
@@ -105,16 +105,20 @@ impl VoterGoal {
 
     /// Returns the seat of a spare in the domain with the most seats.
     fn crowded_seat(&self, current: &[Voter]) -> Option<usize> {
-        let seated: Vec<_> = current.iter().map(|voter| self.domain_of(voter)).collect();
+        let seated = self.domains_of(current);
         let movable = (0..current.len()).filter(|seat| self.spares.contains_key(&current[*seat].name));
         movable.max_by_key(|seat| count(&seated, seated[*seat]))
     }
 
     /// Returns the spares that would spread the seats more evenly, if they had this one.
     fn replacements(&self, current: &[Voter], seat: usize) -> Vec<&str> {
-        let seated: Vec<_> = current.iter().map(|voter| self.domain_of(voter)).collect();
+        let seated = self.domains_of(current);
         let seats = count(&seated, seated[seat]);
         self.ranked_spares_in(current, |domain| count(&seated, domain) + 2 <= seats)
+    }
+
+    fn domains_of(&self, voters: &[Voter]) -> Vec<FailureDomain> {
+        voters.iter().map(|voter| self.domain_of(voter)).collect()
     }
 
     fn domain_of(&self, voter: &Voter) -> FailureDomain {

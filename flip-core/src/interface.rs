@@ -229,7 +229,11 @@ impl fmt::Display for Alert {
                     true => "it gives up its leases, and this cluster's holders draw new fencing tokens",
                     false => "this server gives up its leases, and follows that cluster",
                 };
-                write!(f, "split brain: {other} is in another cluster with the same name and key; {outcome}")
+                write!(
+                    f,
+                    "split brain: {other} is in another cluster with the same name and key; {outcome}; \
+                     check what the holders on both sides wrote while they were apart"
+                )
             }
             Self::SystemsNotMerged { systems } => write!(
                 f,
@@ -247,7 +251,7 @@ impl fmt::Display for Alert {
                 let why = match cause {
                     RecoveryCause::Forced => "`force_quorum` was called",
                     RecoveryCause::Unlisted => "they have been absent from DNS for `recover_after`",
-                    RecoveryCause::PortClosed => "nothing listens at that address any more",
+                    RecoveryCause::PortClosed => "the port of the last voter to stop is closed",
                 };
                 write!(f, "continuing without the voters {}: {why}", missing.join(", "))
             }

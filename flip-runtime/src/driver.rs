@@ -359,8 +359,8 @@ impl Driver {
                 let had_failed = std::mem::replace(&mut self.is_voter_state_unsaved, result.is_err());
                 if !had_failed && let Err(error) = &result {
                     tracing::error!(
-                        "cannot write {error}; until it can, this server may grant no new leases, and takes no part in voter \
-                         changes"
+                        "cannot write {error}; until it can, this server may grant no new leases, and takes \
+                         no part in voter changes; check the free space and permissions of the state dir"
                     );
                 }
                 self.deliver(app, NodeInput::VoterStateStored { succeeded: result.is_ok() });

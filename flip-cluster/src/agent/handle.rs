@@ -142,7 +142,10 @@ impl AgentHandle {
                 declarations.unconfirmed.insert(name.to_owned());
                 self.command(Command::from_edits(edits, false)).await
             } else {
-                Err(CommandError::Refused(format!("cannot declare {name}: this member has no quorum")))
+                Err(CommandError::Refused(format!(
+                    "cannot declare {name}: this member has no quorum; try again when most voters are \
+                     reachable"
+                )))
             };
             match result {
                 Ok(_) => break,

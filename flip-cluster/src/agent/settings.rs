@@ -83,7 +83,9 @@ impl Settings {
         }
 
         if !has_names && self.recover_after.is_some() {
-            return Err(Error::invalid("recover_after: the seeds must have a DNS name"));
+            return Err(Error::invalid(
+                "recover_after needs a DNS name among the seeds; add one, or use `force_quorum` instead",
+            ));
         }
 
         let most = MemberSettings::DEFAULT_EXPECT;

@@ -197,8 +197,11 @@ impl ReplicaManager {
         base.members.forget_removal(&mut base.cx);
 
         for waiter in former.pushes.into_values().flat_map(|push| push.waiters) {
-            let how_far =
-                format!("{}, but this server has had to join its cluster again", waiter.description);
+            let how_far = format!(
+                "{}, but this server had to rejoin its cluster; check the config, and repeat the edit \
+                 if it is missing",
+                waiter.description
+            );
             self.answer_late(base, waiter.requester, how_far);
         }
         Some(WrittenBatch { count, apply_now: true, ..WrittenBatch::default() })

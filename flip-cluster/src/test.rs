@@ -189,6 +189,10 @@ impl Environment for VirtualHost {
         WALL_CLOCK_MS + self.network.epoch.elapsed().as_millis() as u64 + state.counter
     }
 
+    fn has_virtual_clock(&self) -> bool {
+        true
+    }
+
     fn random(&self, buffer: &mut [u8]) -> io::Result<()> {
         lock(&self.network.state).random.fill(buffer);
         Ok(())

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
 use flip::{Cluster, ErrorKind, Lease, Shard, System};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
-use crate::support::{Judge, SEEDS, join_all, member, network, secs, until};
+use crate::support::{Judge, SEEDS, join_all, leave_all, member, network, secs, until};
 
 /// All leases on tenants that any member has had. Unlike the [`Judge`], it allows for two holders.
 #[derive(Clone, Default)]
@@ -121,6 +121,27 @@ async fn those_that_left_first_go_on_without_the_last_one_only_if_it_does_not_ru
         let holders = Vec::from_iter(judge.loads().into_keys());
         assert_eq!(holders, if is_cut_off { vec!["m3"] } else { vec!["m1", "m2"] });
     }
+}
+
+#[test]
+fn a_seed_repeats_with_state_dirs_too() {
+    let restart = async || {
+        let (net, judge, dir) = (network(3), Judge::default(), tempfile::tempdir().unwrap());
+        let began = Instant::now();
+        for _ in 0..2 {
+            let all = join_all((1..=3).map(|n| member(&net, n).state_dir(dir.path()))).await;
+            judge.shards_on_all(&all, 6).await;
+            judge.until_even(6, 3).await;
+            leave_all(all).await;
+        }
+        (began.elapsed(), judge.tokens())
+    };
+
+    let run = || {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
+        runtime.unwrap().block_on(restart())
+    };
+    assert_eq!(run(), run());
 }
 
 #[tokio::test(start_paused = true)]

@@ -463,9 +463,12 @@ impl Driver {
             | StateWrite::Keys(_)
             | StateWrite::Flags(_) => Box::new(drop),
         };
-        match &mut self.store {
-            Some(store) => store.write(write, done),
-            None => app.store(&self.node, write, done),
+        let Some(store) = &mut self.store else { return app.store(&self.node, write, done) };
+        store.write(write, done);
+
+        // A virtual clock does not wait for the writer's thread, so a write could seem to take minutes.
+        if self.env.has_virtual_clock() {
+            store.flush();
         }
     }
 

@@ -32,6 +32,11 @@ pub trait Environment: Send + Sync {
     fn resolve<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Vec<IpAddr>, String>>;
     /// As [`stream::exchange`].
     fn exchange(&self, to: SocketAddr, data: Vec<u8>) -> BoxFuture<'static, io::Result<Vec<u8>>>;
+    /// Returns whether the clock jumps ahead whenever all tasks wait, as tokio's paused one does.
+    #[doc(hidden)]
+    fn has_virtual_clock(&self) -> bool {
+        false
+    }
 }
 
 /// The ports of one node, and the timer on which it waits with them.

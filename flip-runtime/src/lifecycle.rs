@@ -173,7 +173,7 @@ impl StartingServer {
         let (stored, generation, store) = match dir {
             Some(dir) => {
                 let stored = dir.load_node_state()?;
-                let generation = dir.next_generation()?;
+                let generation = dir.next_generation_at(env.generation())?;
                 let store =
                     StateStore::open(dir, &server.stored, &startup.config, generation, stored.longest_lease)?;
                 (stored, generation, Some(store))

@@ -29,6 +29,8 @@ enum WriteJob {
     Voters { bytes: Vec<u8>, done: StoreCallback },
     /// A write of the newest flags.
     Flags,
+    /// Answered once all earlier jobs are done.
+    Barrier(mpsc::Sender<()>),
 }
 
 /// Passes writes to the thread that does them.
@@ -61,6 +63,14 @@ impl StateWriter {
             // The thread exits only when this writer is dropped.
             let _ = self.jobs.send(WriteJob::Flags);
         }
+    }
+
+    /// Blocks until all queued writes are done.
+    pub(crate) fn flush(&self) {
+        let (done, barrier) = mpsc::channel();
+        // Both calls fail only if the thread has exited, and then there is nothing to wait for.
+        let _ = self.jobs.send(WriteJob::Barrier(done));
+        let _ = barrier.recv();
     }
 }
 
@@ -128,6 +138,7 @@ impl StateDir {
                     super::flags::write(&dir, &flags);
                 }
             }
+            Some(WriteJob::Barrier(done)) => drop(done.send(())),
             None => {}
         });
         let jobs = jobs.with_context(|| "cannot start the catalog writer thread".into())?;

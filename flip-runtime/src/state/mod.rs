@@ -120,7 +120,7 @@ impl StateDir {
     }
 
     /// Like [`StateDir::next_generation`], at the time `wall` in milliseconds.
-    fn next_generation_at(&self, wall: u64) -> io::Result<u64> {
+    pub(crate) fn next_generation_at(&self, wall: u64) -> io::Result<u64> {
         let [file, copy] = GENERATION_FILES.map(|name| self.read_generation(name));
         Ok(Start::next_generation(file?.max(copy?), wall))
     }

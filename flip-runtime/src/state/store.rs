@@ -110,6 +110,11 @@ impl StateStore {
         self.publish_problems();
     }
 
+    /// Blocks until all writes are done.
+    pub(crate) fn flush(&self) {
+        self.writer.flush();
+    }
+
     pub(crate) const fn note_event(&mut self, event: &Event) {
         self.has_new_addresses |= matches!(event, Event::ConfigChanged { .. } | Event::MemberUp { .. });
     }

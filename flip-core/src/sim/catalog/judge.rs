@@ -190,6 +190,10 @@ impl SimWorld {
         {
             return Some(format!("nobody knows whether something is missing in the catalogs of {bereft:?}"));
         }
+        if let Some((host, _)) = whole.iter().find(|(host, _)| !catalogs.shelves[*host].read().is_complete())
+        {
+            return Some(format!("after a restart, the catalog of n{host} would look lost"));
+        }
         // Its catalog may also remember records that the others have forgotten, or the reverse.
         let same = |one: &CatalogDigest, other: &CatalogDigest| match one.complete && other.complete {
             true => one == other,

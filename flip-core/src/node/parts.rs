@@ -180,7 +180,7 @@ impl NodeParts {
     fn leave_reason(&self) -> StopReason {
         if self.was_asked_to_leave {
             StopReason::Left
-        } else if self.replica.is_forgotten() {
+        } else if self.replica.adoption.was_forgotten {
             StopReason::Forgotten
         } else {
             StopReason::Removed
@@ -226,8 +226,10 @@ impl NodeParts {
 
     /// Switches to another config. Only what has changed is touched.
     fn switch_config(&mut self, config: Arc<Config>) {
+        let previous = Arc::clone(&self.replica.adoption.wanted);
         let what = self.replica.set_wanted_config(config);
         self.replica.apply_config(&mut self.base, &mut self.items);
+        self.replica.restore_participation(&mut self.base, &previous);
         self.wake_voters();
         self.base.cx.event(Event::ConfigChanged { what });
         self.base.gossip.send_digest_to_all(&mut self.base.cx, &self.base.members);
@@ -683,11 +685,8 @@ impl NodeParts {
         }
 
         let LowerLayers { cx, members, .. } = &mut self.base;
-        if let Some((by, page)) = members.on_removal_response(cx, frame)
-            && self.replica.replica.as_ref().is_some_and(|own| own.was_removed(&cx.config.my().id, &page))
-        {
-            members.removal.rejoin_entry = self.replica.rejoin_entry(cx, &page);
-            members.note_removal(cx, by);
+        if let Some((by, page)) = members.on_removal_response(cx, frame) {
+            self.replica.on_removal_page(&mut self.base, by, &page);
         }
         self.replica.on_recovery_response(&mut self.base, frame);
         self.replica.on_rejoin_response(&mut self.base, frame);
@@ -821,6 +820,13 @@ impl NodeParts {
     fn on_member_up(&mut self, server: usize) {
         let LowerLayers { cx, members, gossip, .. } = &mut self.base;
         members.note_up(cx, server);
+        // Known only by gossip, it may run on another disk than its last status names.
+        if members.last_heard(server) != Some(cx.now)
+            && let Some(voters) = &mut self.voters
+        {
+            voters.forget_status(&cx.config.servers[server].id);
+        }
+
         if gossip.sync.take_first_contact() {
             gossip.request_state(cx, members, server);
         }

@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use crate::clock;
 use flip_core::Time;
-use flip_core::config::{Config, IsolationPolicy};
+use flip_core::config::Config;
+use flip_core::internal::lease::must_store_lease;
 use flip_core::internal::stored::StoredKeys;
 
 use super::StateDir;
@@ -30,14 +31,14 @@ pub struct PendingStateWrites {
 }
 
 impl PendingStateWrites {
-    /// Stores the generation of this run. If that fails, the disk must at least have the duration
-    /// of this run's leases, because the next run has to wait until they have expired (rule R4).
+    /// Stores the generation of this run. The disk must also have the duration of this run's leases,
+    /// because the next run has to wait until they have expired (rule R4).
     pub fn start(state: &StateDir, generation: u64, stored: Option<Duration>, config: &Config) -> Self {
         let mut writes = Self::default();
         writes.store_generation(state, generation);
-        let is_drop = |item: &flip_core::config::Item| item.policy.isolated == IsolationPolicy::Drop;
-        let needs_leases = config.systems.iter().flat_map(|system| &system.items).any(is_drop);
-        if writes.generation.is_some() && needs_leases && stored.is_none_or(|stored| stored < config.lease) {
+
+        // The disk may be full by the time of the first promise.
+        if must_store_lease(stored, config) {
             writes.store_lease(state, config.lease);
             writes.lease_not_persisted = writes.lease.is_some();
         }
@@ -129,9 +130,9 @@ mod tests {
 
     use super::*;
 
-    fn config(isolated: &str) -> Config {
+    fn config(isolated: &str, lease_ms: u64) -> Config {
         let text = format!(
-            r#"{{"servers": {{"a": {{"ip": "127.0.0.1", "systems": ["x"]}}}},
+            r#"{{"lease": {lease_ms}, "servers": {{"a": {{"ip": "127.0.0.1", "systems": ["x"]}}}},
                 "cluster": {{"system": {{"x": {{"alive": "memory_up", "down": "memory_down", "isolated": "{isolated}", "data": ["1"]}}}}}}}}"#
         );
         load(
@@ -146,18 +147,19 @@ mod tests {
     #[test]
     fn a_start_on_a_full_disk_grants_only_leases_that_the_disk_covers() {
         let long = Duration::from_secs(60);
-        for (isolated, stored, remembers) in [
-            ("keep", None, true),
-            ("drop", None, false),
-            ("drop", Some(long), true),
-            ("drop", Some(long / 100), false),
+        for (isolated, lease_ms, stored, remembers) in [
+            ("keep", 10_000, None, true),
+            ("drop", 10_000, None, false),
+            ("drop", 4000, None, true),
+            ("drop", 10_000, Some(long), true),
+            ("drop", 4000, Some(long / 100), false),
         ] {
             let dir = tempfile::tempdir().unwrap();
             let state = StateDir::open(dir.path()).unwrap();
             for name in ["generation.new", "lease.new"] {
                 std::fs::create_dir(dir.path().join(name)).unwrap();
             }
-            let mut writes = PendingStateWrites::start(&state, 7, stored, &config(isolated));
+            let mut writes = PendingStateWrites::start(&state, 7, stored, &config(isolated, lease_ms));
             assert_eq!(writes.remembers_leases(), remembers, "{isolated} {stored:?}");
             let hints: Vec<_> = writes.hints().collect();
             assert!(hints[0].contains("do not set the system clock back"), "{hints:?}");

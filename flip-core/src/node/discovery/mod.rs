@@ -156,6 +156,11 @@ impl Discovery {
         if parts.replica.is_replaced() || self.majority_heard_at + REJOIN_DELAY <= cx.now {
             addresses.extend(cx.other_voters().choose(&mut self.rng).map(|voter| cx.addr_of(voter)));
         }
+        if parts.replica.is_replaced() {
+            // All voters may lack the catalog too.
+            let peer = members.up_others(cx).into_iter().choose(&mut self.rng);
+            addresses.extend(peer.map(|server| cx.addr_of(server)));
+        }
         addresses
     }
 
@@ -267,6 +272,10 @@ impl Discovery {
 
     fn compare_clusters(&mut self, parts: &mut ClusterParts<'_>, from: SocketAddr, theirs: Side<'_>) {
         let ClusterParts { base, replica, voters } = parts;
+        if voters.set().is_none() && theirs.has_majority {
+            voters.postpone_founding(base);
+        }
+
         let encounter = match voters.set() {
             Some(set) => Side { set, has_majority: voters.knows_majority(base) }.meet(theirs),
             // Its own founders have failed to choose a set.
@@ -319,13 +328,19 @@ impl Discovery {
         let ClusterParts { base, replica, voters } = parts;
         let is_own_founding =
             voters.set().zip(member.set.as_ref()).is_some_and(|(own, set)| own.founding == set.founding);
-        if !is_own_founding || !member.has_majority {
+        if !is_own_founding {
             return;
         }
+        if member.has_majority {
+            voters.note_reported_majority(base);
+        }
 
-        voters.note_reported_majority(base);
-        let is_forgotten = !member.knows_sender && self.majority_heard_at + REJOIN_DELAY <= base.cx.now;
-        if replica.is_replaced() || is_forgotten && replica.may_rejoin(&base.cx) {
+        // A member that knows this server may have a majority only once this server has the catalog.
+        let needs_catalog = replica.is_replaced() && (member.has_majority || member.knows_sender);
+        let is_forgotten = member.has_majority
+            && !member.knows_sender
+            && self.majority_heard_at + REJOIN_DELAY <= base.cx.now;
+        if needs_catalog || is_forgotten && replica.may_rejoin(&base.cx) {
             replica.rejoin(&mut base.cx, from);
         }
     }

@@ -43,6 +43,8 @@ pub(super) struct QuorumRecovery {
 
 struct Outage {
     since: Time,
+    /// The founding whose voters are missing, if this node has a set.
+    founding: Option<u64>,
     /// The voters that the log has named.
     reported: Vec<String>,
     /// Since when DNS has listed too few of the voters.
@@ -137,7 +139,9 @@ impl QuorumRecovery {
         };
 
         let now = parts.base.cx.now;
-        let outage = self.outage.get_or_insert_with(|| Outage::new(now));
+        let founding = parts.voters.set().map(|set| set.founding.id);
+        self.outage.take_if(|outage| outage.founding != founding);
+        let outage = self.outage.get_or_insert_with(|| Outage::new(now, founding));
         outage.closed_ports.retain(|_, closed| now.since(closed.last) <= CLOSED_PORT_TTL);
         outage.replies.retain(|_, reply| now.since(reply.at) <= REPLY_TTL);
         outage.report(&mut parts.base.cx, &missing);
@@ -170,9 +174,10 @@ enum Poll {
 }
 
 impl Outage {
-    const fn new(since: Time) -> Self {
+    const fn new(since: Time, founding: Option<u64>) -> Self {
         Self {
             since,
+            founding,
             reported: Vec::new(),
             unlisted_since: None,
             closed_ports: BTreeMap::new(),

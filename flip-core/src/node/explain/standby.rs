@@ -105,7 +105,8 @@ impl Observer<'_> {
         } else if !unready.is_empty() {
             let names = join_first_names(&unready);
             format!(
-                "{names} cannot grant leases (just started, or cannot write to the state dir): losing another voter"
+                "{names} cannot grant leases (normal after a start; if it lasts, check the state dir): losing \
+                 another voter"
             )
         } else {
             return None;

@@ -16,6 +16,7 @@
 //!
 //! A removed server keeps running: it may have been started before the others have the config that
 //! names it. With `forget_after`, one that has joined asks the server with the proof to let it in again.
+//! So does one whose join the others have lost, which nobody has removed.
 //!
 //! The others may also know this server but still send to its old address. Then it asks them to
 //! change its address in the config.
@@ -75,6 +76,8 @@ struct RemovalQuery {
     is_known: bool,
     /// True if the next query asks for the edit that removed this server.
     wants_proof: bool,
+    /// The entry with which the next query asks to join, because the server has never had it.
+    lost_entry: Option<String>,
     /// When this node asked last while it saw a quorum.
     last_sent: Option<Time>,
 }
@@ -178,6 +181,8 @@ impl Membership {
         let may_rejoin = self.removal.proven_by == Some(short) && self.leaving.is_none() && !let_go;
         let request = if let Some(entry) = self.removal.rejoin_entry.clone().filter(|_| may_rejoin) {
             JoinRequest::Enter { id, entry }
+        } else if let Some(entry) = query.lost_entry.clone().filter(|_| self.leaving.is_none() && !let_go) {
+            JoinRequest::Enter { id, entry }
         } else if query.wants_proof && !let_go {
             JoinRequest::Page(Some((catalog::bucket(CatalogKey::Server(id).hash()), None)))
         } else if query.is_known && !let_go && self.removal.address_changed {
@@ -205,6 +210,9 @@ impl Membership {
         let mut all = self.removal.queries.iter_mut();
         let (short, query) = all.find(|(_, query)| query.attempt == attempt)?;
         let (short, release_reported) = (*short, query.release_reported);
+        if !matches!(response, JoinResponse::Challenge(_) | JoinResponse::Wait) {
+            query.lost_entry = None;
+        }
         match response {
             JoinResponse::Challenge(challenge) => {
                 if std::mem::replace(&mut query.challenge, challenge) != challenge {
@@ -271,6 +279,16 @@ impl Membership {
             self.removal.rejoin_until = cx.now + 2 * limits::MEMBERSHIP_RESPONSE_TTL;
         }
         self.report_removal(cx, was_removed);
+    }
+
+    /// Asks a server that has never had this one's entry to let it in. That proves no removal: the server
+    /// may only be behind.
+    pub(crate) fn repeat_join(&mut self, cx: &mut Ctx, to: ShortId, entry: String) {
+        let attempt = self.removal.rng.random();
+        self.removal
+            .queries
+            .insert(to, RemovalQuery { attempt, lost_entry: Some(entry), ..RemovalQuery::default() });
+        self.send_removal_query(cx, to);
     }
 
     /// Drops all evidence of a removal, because this server has a new catalog or a new founding.

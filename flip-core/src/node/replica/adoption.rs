@@ -61,13 +61,16 @@ pub(crate) struct ConfigAdoption {
     pub(crate) wanted: Arc<Config>,
     /// The retired servers, and since when they are retired.
     retired: BTreeMap<ShortId, Time>,
+    /// True if this server began to leave because `forget_after` had removed it. A request to join that was
+    /// under way may have replaced the tombstone since.
+    pub(crate) was_forgotten: bool,
     /// Earliest time for the next search for leftovers.
     next_cleanup: Time,
 }
 
 impl ConfigAdoption {
     pub(crate) const fn new(config: Arc<Config>) -> Self {
-        Self { wanted: config, retired: BTreeMap::new(), next_cleanup: Time::ZERO }
+        Self { wanted: config, retired: BTreeMap::new(), was_forgotten: false, next_cleanup: Time::ZERO }
     }
 }
 
@@ -270,12 +273,10 @@ impl ReplicaManager {
             base.gossip.send_digest_to_all(&mut base.cx, &base.members);
         }
 
-        // After `--force`, an edit may have its majority without any further acknowledgement.
-        if previous.set().zip(base.cx.voting.set()).is_some_and(|(old, new)| old.founding != new.founding) {
-            let pushes: Vec<_> = self.replica.iter().flat_map(|it| it.pushes.keys().copied()).collect();
-            for push in pushes {
-                self.check_push(base, push);
-            }
+        // With other voters, or without the former ones, an edit may need no further acknowledgement.
+        let pushes: Vec<_> = self.replica.iter().flat_map(|it| it.pushes.keys().copied()).collect();
+        for push in pushes {
+            self.check_push(base, push);
         }
     }
 
@@ -298,6 +299,7 @@ impl ReplicaManager {
         if merged.is_self_removed && base.members.leaving.is_none() {
             reached!("config: the local server was removed");
             base.cx.event(Event::Outcast);
+            self.adoption.was_forgotten = self.is_forgotten();
             items.leave(base);
         }
     }

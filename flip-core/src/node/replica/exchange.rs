@@ -13,7 +13,9 @@ use crate::base::id::ShortId;
 use crate::base::time::Time;
 use crate::base::{limits, quorum};
 use crate::catalog::disk::size_of_entry;
-use crate::catalog::{BUCKETS, Catalog, CatalogDigest, CatalogEntry, CatalogKey, FileLayer, bucket};
+use crate::catalog::{
+    BUCKETS, Catalog, CatalogDigest, CatalogEntry, CatalogKey, CatalogRecord, FileLayer, bucket,
+};
 use crate::node::channel::ctx::Ctx;
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::{Replica, ReplicaManager};
@@ -528,6 +530,16 @@ impl Replica {
                 page.brief.complete && own.is_some_and(|own| own.stamp.count <= page.brief.floor)
             }
         }
+    }
+
+    /// Returns whether a page of another catalog shows that it has never had this server's entry. The
+    /// voters that had it are gone then, and the others went on by force.
+    pub(crate) fn was_join_lost(&self, page: &CatalogExchange) -> bool {
+        let key = CatalogKey::Server(self.local.id.clone());
+        let is_missing = page.brief.complete && page.entries.iter().all(|(entry, _)| *entry != key);
+        // A tombstone is purged only below the floor.
+        let is_above_floor = |own: &CatalogRecord| own.value.is_some() && own.stamp.count > page.brief.floor;
+        self.local.joins && is_missing && self.catalog.get(&key).is_some_and(is_above_floor)
     }
 
     /// Returns the records that the requester does not have, up to the length of a page.

@@ -8,6 +8,7 @@ use std::time::Duration;
 use serde_json::{Map, Value};
 
 use crate::base::event::Event;
+use crate::base::id::ShortId;
 use crate::base::voter_set::VoterSet;
 use crate::catalog::{self, CatalogKey, History};
 use crate::config::{self, VOTES};
@@ -52,9 +53,26 @@ impl ReplicaManager {
         }
     }
 
+    /// Handles the page with this server's entry, from the catalog of a member that does not know it.
+    pub(crate) fn on_removal_page(&self, base: &mut LowerLayers, by: ShortId, page: &CatalogExchange) {
+        let LowerLayers { cx, members, .. } = base;
+        let Some(replica) = &self.replica else { return };
+
+        if replica.was_removed(&cx.config.my().id, page) {
+            members.removal.rejoin_entry = self.rejoin_entry(cx, page);
+            members.note_removal(cx, by);
+        } else if members.is_removed()
+            && !self.may_rejoin(cx)
+            && replica.was_join_lost(page)
+            && let Some(entry) = self.own_entry(cx)
+        {
+            members.repeat_join(cx, by, Value::Object(entry).to_string());
+        }
+    }
+
     /// Returns the entry with which this server joins again after the removal that a page of another
     /// catalog has shown; none if it has to wait for an operator.
-    pub(crate) fn rejoin_entry(&self, cx: &Ctx, page: &CatalogExchange) -> Option<String> {
+    fn rejoin_entry(&self, cx: &Ctx, page: &CatalogExchange) -> Option<String> {
         let key = CatalogKey::Server(cx.config.my().id.clone());
         let is_forgotten = page.entries.iter().any(|(entry, record)| *entry == key && record.is_forgotten());
         if self.history() == History::Separate || !is_forgotten && !self.may_rejoin(cx) {

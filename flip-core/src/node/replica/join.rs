@@ -173,9 +173,12 @@ impl ReplicaManager {
             let is_member = |at| {
                 was_voter || base.cx.config.voters.contains(&at) || base.members.view.get(at).generation > 0
             };
-            if known.addr == addr && !base.members.has_quorum && !running.is_some_and(is_member) {
+            // A member that rejoins may answer from a new address, which its entry does not have yet.
+            let answers_there = |at| base.members.is_up_and_responsive(at) && base.cx.addr_of(at) == addr;
+            let is_same_server = known.addr == addr || running.is_some_and(answers_there);
+            if is_same_server && !base.members.has_quorum && !running.is_some_and(is_member) {
                 return refused("this member has no quorum".into(), true);
-            } else if known.addr == addr {
+            } else if is_same_server {
                 return JoinResponse::Entered;
             }
             if let Some(again) = running.and_then(|server| base.members.may_be_up(&base.cx, server)) {
@@ -207,6 +210,8 @@ impl ReplicaManager {
             result: None,
         };
         let previous = servers.iter().find(|server| server.addr == addr && !server.retired);
+        let correction = previous.and_then(|previous| correct_address(base, previous));
+        let previous = previous.filter(|_| correction.is_none());
         if let Some(previous) = previous
             && let Some(again) = keeps_address(base, previous)
         {
@@ -225,6 +230,7 @@ impl ReplicaManager {
         };
         // If that server votes, the voters have to agree (R9).
         edits.extend(previous.map(|previous| Edit::RemoveServer { id: previous.id.clone() }));
+        edits.extend(correction);
         self.joins.attempts.insert(attempt, progress);
         let command = Command::Edit { edits, local: false, force: false, timeout: limits::PROPOSAL_TTL };
         self.on_edit_command(base, requester, &command);
@@ -399,6 +405,15 @@ impl ReplicaManager {
             base.members.has_quorum && base.members.leaving.is_none() && !self.awaits_greetings(base);
         JoinResponse::Unknown { quorum }
     }
+}
+
+/// Returns the edit for a server that answers from another address than its entry has. It records that
+/// itself, unless it cannot: with a full disk, for example.
+fn correct_address(base: &LowerLayers, server: &Server) -> Option<Edit> {
+    let at = base.cx.config.servers.with_id(&server.id)?;
+    let addr = base.cx.addr_of(at);
+    let has_moved = addr != server.addr && server.host.is_none() && base.members.is_up_and_responsive(at);
+    has_moved.then(|| Edit::set_server_address(&server.id, addr))
 }
 
 /// Returns none if a joining server may replace this one at its address: a quorum knows that it has

@@ -24,6 +24,7 @@ pub(crate) mod hints;
 pub(crate) mod join;
 mod legacy_voters;
 pub(crate) mod lookups;
+mod participation;
 mod privileges;
 mod rebalance;
 #[cfg(test)]

@@ -37,10 +37,14 @@ impl VoterAgreement {
         let step = || {
             let goal = self.goal.as_ref()?;
             let staying = |name: &str| ready(name).filter(|_| presence(name) == Presence::Staying);
-            let next = goal
-                .hand_over(&set.voters, presence, ready)
-                .or_else(|| goal.step(&set.voters, eligible))
-                .or_else(|| goal.improve(&set.voters, staying));
+            if let Some(next) = goal.hand_over(&set.voters, presence, ready) {
+                // A voter that stops undoes nothing, and with a full disk it may never get this goal.
+                let is_leaving = |name: &str| presence(name) == Presence::Leaving;
+                return self.has_support_with(base, replica, is_leaving).then_some(next);
+            }
+            // With outdated addresses, this node would undo how the others have spread the seats.
+            let improve = || if replica.cannot_keep_up() { None } else { goal.improve(&set.voters, staying) };
+            let next = goal.step(&set.voters, eligible).or_else(improve);
             next.filter(|_| self.has_support(base, replica))
         };
         // The same voters go on under a higher number if they have no tokens left (V10, V11).
@@ -49,7 +53,13 @@ impl VoterAgreement {
         let next = set.successor(with_new_disks(&set.voters, ready).or_else(step).or_else(same)?);
         // A sole voter that stays has nobody to wait for.
         let former = next.former.filter(|former| former.len() > 1 || *former != next.voters);
-        Some(VoterSet { number: next.number.max(counter.next_set_number()), former, ..next })
+
+        let mut number = next.number.max(counter.next_set_number());
+        if !self.sees_majority(base) {
+            // Most voters have new disks. On those in between, they may have been a cluster of their own (A7).
+            number = number.max(wall_clock_seconds(&base.cx));
+        }
+        Some(VoterSet { number, former, ..next })
     }
 
     /// Returns the members that must report that they have no set before this node founds one. All must
@@ -176,11 +186,24 @@ impl VoterAgreement {
     /// Returns whether a majority of the voters has this node's set and goal. A goal that only this
     /// server has would be undone by the next proposer.
     pub(super) fn has_support(&self, base: &LowerLayers, replica: &ReplicaManager) -> bool {
+        self.has_support_with(base, replica, |_| false)
+    }
+
+    /// Like [`Self::has_support`], but the voters that `may_differ` selects need only have the set.
+    fn has_support_with(
+        &self,
+        base: &LowerLayers,
+        replica: &ReplicaManager,
+        may_differ: impl Fn(&str) -> bool,
+    ) -> bool {
         let (Some(set), Some(goal)) = (self.set(), &self.goal) else { return false };
-        let own = (goal.hash(), Some(set.id()));
-        let statuses = set.voters.iter().filter_map(|voter| self.status_of(base, replica, &voter.name));
-        let supporters =
-            statuses.filter(|status| (status.goal, status.source.set().map(|set| set.id)) == own);
+        let hash = goal.hash();
+
+        let supporters = set.voters.iter().filter(|voter| {
+            let Some(status) = self.status_of(base, replica, &voter.name) else { return false };
+            let has_set = status.source.set().is_some_and(|theirs| theirs.id == set.id());
+            has_set && (status.goal == hash || may_differ(&voter.name))
+        });
         supporters.count() >= majority(set.voters.len())
     }
 }

@@ -50,7 +50,7 @@ impl VoterAgreement {
         let instance = match &self.state.source {
             VoterSource::Member(set) if set.is_settled() => Instance::After(set.id()),
             VoterSource::Member(_) => return None,
-            VoterSource::Unfounded if cx.now < self.listens_until => return None,
+            VoterSource::Unfounded if cx.now < self.earliest_founding() => return None,
             VoterSource::Unfounded | VoterSource::Legacy { .. } => Instance::Founding(cx.voters_hash),
         };
         self.acceptors(cx).contains(&cx.config.me).then_some(instance)

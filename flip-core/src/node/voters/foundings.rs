@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::VoterAgreement;
 use crate::base::quorum::majority;
+use crate::base::time::Time;
 use crate::base::voter_set::{DiskId, Voter, VoterSet};
 use crate::interface::Alert;
 use crate::node::items::base::LowerLayers;
@@ -37,6 +38,15 @@ impl VoterAgreement {
         self.majority_reported_until = base.cx.now + REPORTED_MAJORITY_TTL;
     }
 
+    pub(super) fn earliest_founding(&self) -> Time {
+        self.listens_until.max(self.founding_postponed_until)
+    }
+
+    /// Keeps this node from founding a cluster, because another one has just answered (V9).
+    pub(crate) fn postpone_founding(&mut self, base: &LowerLayers) {
+        self.founding_postponed_until = base.cx.now + REPORTED_MAJORITY_TTL;
+    }
+
     /// Goes on with the set of a cluster that prevails, or that has moved on. `from` has shown it.
     pub(crate) fn adopt_set(
         &mut self,
@@ -50,17 +60,21 @@ impl VoterAgreement {
             let is_same_founding = own.founding == set.founding;
             let is_unrelated = own.founding.root != set.founding.root;
             let may_have_holders = self.sees_majority(base) && base.leases.can_grant(base.cx.now);
-            let is_split_brain = is_unrelated || may_have_holders;
+            // The leases of a set's successor need a majority of that set too (V4).
+            let is_successor = is_same_founding && set.former.as_ref() == Some(&own.voters);
+            let is_split_brain = is_unrelated || may_have_holders && !is_successor;
 
             if is_split_brain {
                 base.cx.emit(Alert::SplitBrain { other: from, prevails: false });
                 self.outdo_tokens_of(base, replica, &own);
             }
             if is_split_brain && !is_same_founding {
-                replica.note_replaced();
+                replica.note_replaced(own.founding.id);
             } else if !is_same_founding {
                 replica.set_missed_recovery(true);
             }
+            replica.note_founding(set.founding.id);
+
             if is_same_founding && self.sees_majority(base) && set.number <= own.number {
                 // It has voted in sets that the others never had.
                 self.replace_disk(base);

@@ -89,7 +89,7 @@ impl VoterAgreement {
         let stored = self.writer.stored.as_ref().filter(|stored| stored.disk == self.state.disk);
         let is_stored = stored.is_some_and(|stored| stored.source.summary() == self.state.source.summary());
         // Without the catalog, it lacks edits that it has acknowledged, and the length of leases.
-        let has_catalog = catalog.is_some_and(|catalog| catalog.complete);
+        let has_catalog = catalog.is_some_and(|catalog| catalog.complete) && !replica.is_replaced();
         let promises = self.promises_end.max(base.leases.quarantine_end()).since(now);
         let promises_ms =
             u32::try_from(millis(promises) + u64::from(!promises.is_zero())).unwrap_or(u32::MAX);

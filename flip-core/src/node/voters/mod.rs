@@ -65,6 +65,8 @@ pub(crate) struct VoterAgreement {
     promises_end: Time,
     /// Until when this node listens for an existing cluster before it founds one (V9).
     listens_until: Time,
+    /// Until when it founds none after that, because it has heard of one.
+    founding_postponed_until: Time,
     /// Until when the operator's word allows a founding without a quorum (V10).
     forced_until: Time,
     /// Until when another member's word counts that this node's set has a majority (V18).
@@ -121,6 +123,7 @@ impl VoterAgreement {
             settlement: Settlement::default(),
             promises_end: Time::ZERO,
             listens_until,
+            founding_postponed_until: Time::ZERO,
             forced_until: Time::ZERO,
             majority_reported_until: Time::ZERO,
             last_rival: None,
@@ -248,7 +251,7 @@ impl VoterAgreement {
             || self.set().is_some_and(|set| !set.is_settled())
             || self.has_edited_file
             || replica.has_forced_change()
-            || base.cx.now < self.listens_until.max(self.forced_until)
+            || base.cx.now < self.earliest_founding().max(self.forced_until)
             || !self.writer.has_stored(&self.state)
             || replica.awaits_voters()
             || base.cx.config.my().retired;

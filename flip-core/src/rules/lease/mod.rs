@@ -32,7 +32,7 @@ pub use voter::{ClaimDecision, LeaseVoter};
 use crate::base::hash::finalize_u64;
 use crate::base::id::{ItemId, ItemRef};
 use crate::base::time::Time;
-use crate::config::Config;
+use crate::config::{Config, System};
 use crate::io::Lifetime;
 
 /// How far a clock may run from real time, in either direction (assumption A1).
@@ -78,6 +78,14 @@ impl ClaimEpoch {
 #[must_use]
 pub fn max_requested_lease(config: &Config) -> Duration {
     config.lease.max(UNFENCED_LEASE_TTL)
+}
+
+/// Returns whether a voter has to store the length of its leases before it grants one. Without a `stored`
+/// length, its next run waits for [`UNFENCED_LEASE_TTL`] at least.
+#[must_use]
+pub fn must_store_lease(stored: Option<Duration>, config: &Config) -> bool {
+    let needs_leases = config.systems.iter().any(System::has_leases);
+    needs_leases && stored.unwrap_or(UNFENCED_LEASE_TTL) < config.lease
 }
 
 /// How long a voter keeps a promise: L(1+δ) by its own clock.

@@ -7,9 +7,10 @@ use rand::RngExt;
 
 use super::{Fleet, Observation, RunEvent};
 use crate::catalog::{self, Catalog};
-use crate::config::{IsolationPolicy, ResolvedHosts};
+use crate::config::ResolvedHosts;
 use crate::interface::{HostState, NodeInput, StateWrite};
 use crate::lifecycle::{StoredMembership, StoredNodeState};
+use crate::rules::lease::must_store_lease;
 use crate::wire::stored::{StoredFlags, StoredKeys, StoredVoterState};
 use crate::wire::voters::VoterState;
 
@@ -82,17 +83,15 @@ impl Fleet {
     pub(super) fn store_start(&mut self, at: usize, generation: u64) {
         let machine = &mut self.machines[at];
         let Some(config) = machine.config.clone() else { return };
-        if !machine.is_disk_full() {
+        let is_full = machine.is_disk_full();
+        if !is_full {
             machine.disk.generation = Some(generation);
             machine.disk.address = Some(config.my().addr);
-            return;
         }
 
-        let mut items = config.systems.iter().flat_map(|system| &system.items);
-        let needs_leases = items.any(|item| item.policy.isolated == IsolationPolicy::Drop);
-        if needs_leases && machine.disk.lease.is_none_or(|stored| stored < config.lease) {
-            self.feed(at, NodeInput::Host(HostState::LeaseStored(false)));
-            self.schedule_in_run(at, WRITE_RETRY_INTERVAL, RunEvent::RetryLeaseWrite(config.lease));
+        if must_store_lease(machine.disk.lease, &config) {
+            self.store(at, StateWrite::LongestLease(config.lease));
+            self.feed(at, NodeInput::Host(HostState::LeaseStored(!is_full)));
         }
     }
 

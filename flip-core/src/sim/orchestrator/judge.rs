@@ -13,7 +13,7 @@ use crate::base::limits::{AUTO_VOTER_TARGET, MAX_AUTO_VOTERS};
 use crate::base::time::Time;
 use crate::catalog::{Catalog, CatalogKey};
 use crate::embedded::item_names;
-use crate::interface::{Alert, RecoveryCause};
+use crate::interface::{Alert, RecoveryCause, StopReason};
 use crate::io::HookAction;
 use crate::node::Node;
 use crate::sim::Violation;
@@ -36,6 +36,8 @@ pub(super) struct PromiseJudge {
     pub(super) may_lose_quorum: bool,
     /// By item, the highest fencing token that a holder has had.
     tokens: BTreeMap<String, u64>,
+    /// By machine and item, the founding under which it took the item last.
+    foundings: BTreeMap<(usize, String), Option<u64>>,
     last_request: u64,
     /// The items that were asked for without an answer so far, by request.
     requested_items: BTreeMap<u64, String>,
@@ -99,10 +101,14 @@ impl Orchestrator {
     }
 
     /// Returns whether a cut hides another cluster from this machine, or did so until just now.
-    fn is_split_by_cut(&self, at: usize) -> bool {
+    fn is_split_by_cut(&self, at: usize, hook: &ObservedHook) -> bool {
         let own = founding(&self.fleet.machines[at]);
-        self.judge.cut != Cut::None
-            && self.fleet.machines.iter().filter_map(founding).any(|it| Some(it) != own)
+        let has_rival = self.fleet.machines.iter().filter_map(founding).any(|it| Some(it) != own);
+        // A holder of the cluster that has yielded may still run its `down` hook.
+        let is_from_rival =
+            |other: &usize| self.judge.foundings.get(&(*other, hook.item.clone())) != Some(&own);
+
+        self.judge.cut != Cut::None && (has_rival || hook.other_holders.iter().any(is_from_rival))
     }
 
     pub(super) fn check_hook(&mut self, at: usize, hook: &ObservedHook) {
@@ -113,9 +119,10 @@ impl Orchestrator {
             return;
         }
 
+        self.judge.foundings.insert((at, item.clone()), founding(&self.fleet.machines[at]));
         let other = hook.other_holders.first();
         let is_token_low = *token <= highest;
-        if (other.is_some() || is_token_low) && self.is_split_by_cut(at) {
+        if (other.is_some() || is_token_low) && self.is_split_by_cut(at, hook) {
             self.outcome.excuses.insert("A7 (a second cluster behind a cut, until it heals)");
             return;
         }
@@ -160,6 +167,11 @@ impl Orchestrator {
     }
 
     pub(super) fn check_exit(&mut self, at: usize, exit: &Exit) {
+        // The operator has asked for that. The edit was lost, and a snapshot has brought it back.
+        if matches!(exit, Exit::Stopped(StopReason::Removed)) && self.readmitted.remove(&at) {
+            self.replicas.retain(|replica| *replica != at);
+        }
+
         // A start that fails is an error that the program sees, and the process is started again.
         if let Exit::Stopped(reason) = exit
             && self.replicas.contains(&at)
@@ -225,6 +237,9 @@ impl Orchestrator {
 
         self.has_failed = !self.outcome.violations.is_empty();
         self.judge.may_lose_quorum = false;
+        if self.available_items().count() < self.judge.acknowledged_items.len() {
+            self.outcome.excuses.insert("all copies of an edit were on stopped machines, until one returned");
+        }
         for at in self.replicas.iter().copied() {
             let machine = &self.fleet.machines[at];
             self.snapshots.push((at, machine.disk.clone()));
@@ -338,7 +353,12 @@ impl Orchestrator {
                 let is_there = match replicas.find(|replica| replica.name == voter.name) {
                     Some(replica) => replica.disk_id() == voter.disk || replica.is_disk_full(),
                     // Without `forget_after`, a server is removed only by an operator.
-                    None => self.workload == Workload::Daemons,
+                    None if self.workload == Workload::Daemons => true,
+                    // Failures leave three seats, in case the voter returns (V13).
+                    None => {
+                        set.voters.len() <= AUTO_VOTER_TARGET
+                            && self.members().all(|it| set.involves(&it.name))
+                    }
                 };
                 if !is_there {
                     return Some(format!("{} of the voters {} is gone", voter.name, describe(&set.voters)));

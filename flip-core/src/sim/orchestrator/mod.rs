@@ -97,6 +97,8 @@ struct Orchestrator {
     lost: BTreeSet<usize>,
     /// Machines that an operator has removed by force, and that run again.
     forced_out: Vec<usize>,
+    /// Those of them that are members again, because their removal was lost.
+    readmitted: BTreeSet<usize>,
     /// The addresses of deleted pods, if new pods get those first.
     free_addresses: Option<Vec<SocketAddr>>,
     /// A machine and a copy of its disk, for each machine at each rest.
@@ -117,6 +119,7 @@ impl Orchestrator {
             terminating: BTreeSet::new(),
             lost: BTreeSet::new(),
             forced_out: Vec::new(),
+            readmitted: BTreeSet::new(),
             free_addresses: None,
             snapshots: Vec::new(),
             judge: PromiseJudge::default(),

@@ -7,6 +7,8 @@ use rand::seq::SliceRandom;
 
 use super::Orchestrator;
 use super::draw::{BehindCut, Group, Step, Stop, Workload};
+use crate::base::quorum::majority;
+use crate::base::voter_set::Voter;
 use crate::catalog::Edit;
 use crate::interface::{Alert, NodeInput};
 use crate::io::Command;
@@ -91,14 +93,19 @@ impl Orchestrator {
     fn scale_to_one(&mut self) {
         let leavers = self.select(Group::All).split_off(1);
         // A server that cannot store the catalog cannot take over the seats.
-        self.judge.may_lose_quorum |= self.fleet.machines[self.select(Group::All)[0]].is_disk_full();
+        let survivor = &self.fleet.machines[self.select(Group::All)[0]];
+        let cannot_start = survivor.is_disk_full() && survivor.node.is_none();
+        self.judge.may_lose_quorum |= survivor.is_disk_full();
         if self.workload == Workload::StatefulSet {
             leavers.iter().rev().for_each(|at| self.stop(&[*at], Stop::Leave));
         } else {
             self.stop(&leavers, Stop::Leave);
         }
 
-        self.rest();
+        // Otherwise this is a scale to zero.
+        if !cannot_start {
+            self.rest();
+        }
         self.bring_back(leavers, Duration::ZERO);
     }
 
@@ -130,6 +137,10 @@ impl Orchestrator {
         self.run_for(away);
 
         let last = machines.split_off(machines.len() - 1);
+        if self.workload == Workload::Daemons && !self.hold_majority(&machines) {
+            self.outcome.excuses.insert("daemons stopped before new ones had seats, and all had to return");
+            return self.bring_back([machines, last].concat(), Duration::ZERO);
+        }
         if !self.workload.has_pods() && self.fleet.rng.random() {
             self.fleet.power_on(last[0]);
         }
@@ -138,10 +149,29 @@ impl Orchestrator {
         self.bring_back(last, Duration::ZERO);
     }
 
+    /// Returns whether these machines are a quorum of the newest voter set on any disk.
+    fn hold_majority(&self, group: &[usize]) -> bool {
+        let machines = &self.fleet.machines;
+        let is_in_group = |voter: &&Voter| group.iter().any(|at| machines[*at].name == voter.name);
+
+        let states: Vec<_> = machines.iter().filter_map(|machine| machine.disk.voter_state()).collect();
+        let sets = states.iter().filter_map(|state| state.source.set());
+        let Some(newest) = sets.max_by_key(|set| set.number) else { return true };
+        std::iter::once(&newest.voters)
+            .chain(&newest.former)
+            .all(|voters| voters.iter().filter(is_in_group).count() >= majority(voters.len()))
+    }
+
     /// Destroys machines with their disks. Only those of daemons are not replaced.
     fn lose(&mut self, mut lost: Vec<usize>, replaced_after: Duration) {
         if self.workload == Workload::Daemons {
             lost.truncate(self.replicas.len() - 1);
+            // Servers that still wait to join would have no cluster to go on with.
+            let is_member = |at: &usize| self.fleet.machines[*at].node.is_some();
+            if !self.replicas.iter().any(|at| is_member(at) && !lost.contains(at)) {
+                let survivor = lost.iter().copied().rfind(is_member);
+                lost.retain(|at| Some(*at) != survivor);
+            }
         }
 
         self.stop(&lost, Stop::Kill);
@@ -231,8 +261,12 @@ impl Orchestrator {
         self.rest();
         self.lost.retain(|at| !lost.contains(at));
 
-        let members = self.fleet.machines[survivor].members();
-        self.forced_out.extend(lost.iter().filter(|at| !members.contains(&self.fleet.machines[**at].name)));
+        // A survivor with a full disk could not store the removal.
+        let machines = &self.fleet.machines;
+        let informed = std::iter::once(&survivor).chain(&self.replicas).map(|at| &machines[*at]);
+        let informed = informed.min_by_key(|machine| machine.is_disk_full()).unwrap_or(&machines[survivor]);
+        let members = informed.members();
+        self.forced_out.extend(lost.iter().filter(|at| !members.contains(&machines[**at].name)));
         self.bring_back(lost, Duration::ZERO);
     }
 
@@ -263,16 +297,16 @@ impl Orchestrator {
         self.fleet.feed(at, NodeInput::ForceQuorum { request });
     }
 
-    /// Makes room on the full disks about which flip complains, because they lack edits.
+    /// Makes room on the full disks about which flip complains, because they lack edits or fail a start.
     pub(super) fn free_disks(&mut self) {
         for at in self.replicas.iter().copied() {
             let machine = &mut self.fleet.machines[at];
-            if machine.is_disk_full() && machine.has_catalog_write_error() {
+            if machine.is_disk_full() && (machine.has_catalog_write_error() || machine.node.is_none()) {
                 machine.write_time = Some(WRITE_TIME);
                 self.fleet.note(Some(at), || "its disk is freed".into());
                 self.outcome
                     .excuses
-                    .insert("a full disk that lacked edits was needed, and was freed after 60 s");
+                    .insert("a member with a full disk was needed, and the disk was freed after 60 s");
             }
         }
     }
@@ -289,6 +323,7 @@ impl Orchestrator {
 
         if !returned.is_empty() {
             self.outcome.excuses.insert("A7 (an edit was lost with its last copy)");
+            self.readmitted.extend(&returned);
             self.replicas.extend(returned);
         }
     }

@@ -114,3 +114,39 @@ fn shrinking_keeps_the_rest_before_a_step_that_is_needed() {
     let shrunk = case.shrink(|case| case.steps.iter().any(|(step, _)| matches!(step, Step::ScaleToOne)));
     assert!(matches!(shrunk.steps[..], [(Step::Rest, _), (Step::ScaleToOne, _)]), "{shrunk:?}");
 }
+
+/// A snapshot from before both disks were lost makes a member of an earlier cluster.
+#[test]
+fn a_pair_of_which_one_has_yielded_needs_no_majority_to_share_the_catalog() {
+    let loss = Step::Loss { group: Group::All, replaced_after_ms: 1000 };
+    let restore = Step::Restore { snapshot: 0, away_ms: 1000 };
+    let timeline = run(Workload::ListedSeeds { has_state_dir: true }, 2, &[loss, restore]);
+
+    assert!(timeline.contains("this server gives up its leases"), "{timeline}");
+    assert!(!timeline.contains("$ force_quorum"), "{timeline}");
+}
+
+#[test]
+fn new_pods_found_no_cluster_if_dns_shows_them_the_old_one_late() {
+    let cut = Step::Cut { group: Group::All, ms: 2000, behind: BehindCut::Replace { are_deleted: false } };
+    for delay in (8000..10_000).step_by(500) {
+        run(Workload::Deployment { has_recover_after: false }, 3, &[Step::LateDns { ms: delay }, cut]);
+    }
+}
+
+#[test]
+fn a_voter_whose_disk_was_full_before_its_first_lease_grants_after_a_restart() {
+    let steps = vec![(Step::FillDisk { at: 1 }, 1000), (Step::Maintenance { away_ms: 1000 }, 0)];
+    let outcome = OrchestratorCase { seed: 1, workload: Workload::Daemons, replicas: 3, steps }.run(true);
+
+    assert!(outcome.violations.is_empty(), "{}", outcome.timeline.join("\n"));
+}
+
+/// Each of these has found a fault that needs its exact timing.
+#[test]
+fn seeds_that_have_failed_keep_all_promises() {
+    for seed in [100_358, 100_826, 102_253, 102_586, 104_101, 109_300, 111_610, 119_994, 120_011, 120_857] {
+        let outcome = OrchestratorCase::draw(seed, &[]).run(false);
+        assert!(outcome.violations.is_empty(), "seed {seed}: {:?}", outcome.violations);
+    }
+}

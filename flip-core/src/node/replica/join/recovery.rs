@@ -79,7 +79,11 @@ impl Recovery {
 impl ReplicaManager {
     /// Returns the replica if it may lack members: its disk was lost, or those that it has are no quorum.
     fn recovering_replica(&self, base: &LowerLayers) -> Option<&Replica> {
-        let may_be_lost = |replica: &&Replica| replica.count_at_start == 0 || !replica.catalog.is_complete();
+        let may_be_lost = |replica: &&Replica| {
+            // Seeds that have founded a cluster meet another one by rule V18, which mixes no servers.
+            let has_bootstrapped = replica.local.joins && base.cx.voting.set().is_some();
+            replica.count_at_start == 0 && !has_bootstrapped || !replica.catalog.is_complete()
+        };
         let may_recover = !base.cx.is_federation && base.members.leaving.is_none() && !self.is_replaced();
         self.replica.as_ref().filter(|it| may_recover && (may_be_lost(it) || !base.members.has_quorum))
     }

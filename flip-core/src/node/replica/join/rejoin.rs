@@ -28,6 +28,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(in crate::node::replica) struct Rejoin {
     /// True from the moment that this server's cluster has yielded until it has the other one's catalog.
     is_replaced: bool,
+    /// The founding to which the catalog belongs, if that has yielded.
+    yielded_founding: Option<u64>,
     /// True from a recovery of the quorum until this server is known to be part of it.
     has_missed_recovery: bool,
     attempt: Option<Attempt>,
@@ -57,8 +59,19 @@ impl Attempt {
 impl ReplicaManager {
     /// Records that this server's cluster has yielded to another one. A server that its own file lists
     /// keeps its catalog, because only an operator can say where it belongs.
-    pub(crate) fn note_replaced(&mut self) {
-        self.joins.rejoin.is_replaced |= self.replica.as_ref().is_some_and(|replica| replica.local.joins);
+    pub(crate) fn note_replaced(&mut self, own_founding: u64) {
+        if self.replica.as_ref().is_some_and(|replica| replica.local.joins) {
+            self.joins.rejoin.is_replaced = true;
+            self.joins.rejoin.yielded_founding.get_or_insert(own_founding);
+        }
+    }
+
+    /// Ends the rejoin if this server has come back to the founding of its catalog. All members may have
+    /// done so, and then none could admit another.
+    pub(crate) fn note_founding(&mut self, founding: u64) {
+        if self.joins.rejoin.yielded_founding == Some(founding) {
+            self.joins.rejoin = Rejoin::default();
+        }
     }
 
     /// Records whether others may have recovered the quorum without this member of the library. They may lack

@@ -1,0 +1,44 @@
+//! Keeps a member of the library in the systems that its program has declared.
+//!
+//! A server's entry is one record. Another member may overwrite it with an older copy, when it records a new
+//! address or a late request to join.
+
+use std::collections::BTreeSet;
+
+use serde_json::{Map, json};
+
+use crate::base::limits;
+use crate::catalog::Edit;
+use crate::config::Config;
+use crate::io::Command;
+use crate::node::items::base::LowerLayers;
+use crate::node::replica::ReplicaManager;
+use crate::node::replica::join::NO_REQUESTER;
+
+impl ReplicaManager {
+    /// Adds the systems to this member's entry again that it has lost since the `previous` config.
+    pub(crate) fn restore_participation(&mut self, base: &mut LowerLayers, previous: &Config) {
+        if self.library_settings().is_none() || base.members.leaving.is_some() {
+            return;
+        }
+
+        let config = &self.adoption.wanted;
+        let (Some(before), Some(present)) = (own_systems(previous), own_systems(config)) else { return };
+        let exists = |name: &&str| config.systems.iter().any(|system| system.name == *name);
+        let wanted: BTreeSet<_> = before.union(&present).copied().filter(exists).collect();
+        if wanted == present {
+            return;
+        }
+
+        let change = Map::from_iter([("systems".to_owned(), json!(wanted))]);
+        let edits = vec![Edit::ChangeServer { id: config.my().id.clone(), change }];
+        let command = Command::Edit { edits, local: true, force: false, timeout: limits::PROPOSAL_TTL };
+        self.on_edit_command(base, NO_REQUESTER, &command);
+    }
+}
+
+/// Returns none if the config has removed this server.
+fn own_systems(config: &Config) -> Option<BTreeSet<&str>> {
+    let me = config.servers.get(config.me)?;
+    Some(me.systems.iter().map(|system| config.systems[*system].name.as_str()).collect())
+}

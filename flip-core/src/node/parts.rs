@@ -226,10 +226,10 @@ impl NodeParts {
 
     /// Switches to another config. Only what has changed is touched.
     fn switch_config(&mut self, config: Arc<Config>) {
-        let previous = Arc::clone(&self.replica.adoption.wanted);
+        self.replica.note_participation();
         let what = self.replica.set_wanted_config(config);
         self.replica.apply_config(&mut self.base, &mut self.items);
-        self.replica.restore_participation(&mut self.base, &previous);
+        self.replica.restore_participation(&mut self.base);
         self.wake_voters();
         self.base.cx.event(Event::ConfigChanged { what });
         self.base.gossip.send_digest_to_all(&mut self.base.cx, &self.base.members);
@@ -532,9 +532,10 @@ impl NodeParts {
             // It names no set, so its sender is behind (V5).
             return voters.send_status(base, replica, server, true);
         }
+        let shares_catalog = replica.shares_catalog_with(base, server);
         let LowerLayers { cx, members, gossip, leases } = base;
         match message {
-            Message::Catalog(_) | Message::Entries(_) if replica.is_replaced() => {}
+            Message::Catalog(_) | Message::Entries(_) if !shares_catalog => {}
             Message::Swim(data) => {
                 let source = codec::swim_source(&data);
                 let source = source.filter(|peer| peer.id == cx.config.servers[server].short);
@@ -704,7 +705,7 @@ impl NodeParts {
                     cx.send_long_response(conn, server, &state);
                 }
             }
-            Message::Exchange(exchange) if !self.replica.is_replaced() => {
+            Message::Exchange(exchange) if self.replica.shares_catalog_with(&self.base, server) => {
                 self.replica.on_exchange_request(&mut self.base, conn, server, exchange);
             }
             _ => {}
@@ -718,7 +719,7 @@ impl NodeParts {
                 self.base.gossip.sync.on_state_response(server);
                 self.on_full_state(server, state);
             }
-            Message::Exchange(exchange) if !self.replica.is_replaced() => {
+            Message::Exchange(exchange) if self.replica.shares_catalog_with(&self.base, server) => {
                 let is_due = self.replica.on_exchange_reply(&mut self.base, server, exchange);
                 if is_due {
                     self.adopt_due_config();

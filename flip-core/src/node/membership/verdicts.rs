@@ -73,6 +73,12 @@ impl Membership {
         self.records.get_mut(server).voter_set = set;
     }
 
+    /// Returns whether the last voter set that a member has shown is of another founding than this node's.
+    pub(crate) fn has_other_founding(&self, cx: &Ctx, server: usize) -> bool {
+        let sets = cx.voting.set().zip(self.records.get(server).voter_set);
+        sets.is_some_and(|(own, theirs)| own.founding.id != theirs.founding)
+    }
+
     /// Returns whether a member has this node's voter set. Its ballots count then, although the hash in them
     /// differs if its config has other servers. A voter with a full disk does not hear of new ones.
     pub(super) fn has_agreed_on_same_voters(&self, cx: &Ctx, server: usize) -> bool {

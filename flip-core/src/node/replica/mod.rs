@@ -60,6 +60,8 @@ pub(crate) struct ReplicaManager {
     pub(crate) replica: Option<Replica>,
     pub(crate) joins: JoinTable,
     pub(crate) lookups: HostLookups,
+    /// The systems in which this member of the library has taken part since its start.
+    served_systems: BTreeSet<String>,
     /// True if this server had a vote when it started. Otherwise it has accepted no change of the
     /// voters recently.
     was_voter_at_start: bool,
@@ -289,6 +291,7 @@ impl ReplicaManager {
             replica: None,
             joins: JoinTable::default(),
             lookups: HostLookups::new(&config),
+            served_systems: BTreeSet::new(),
             adoption: ConfigAdoption::new(config),
         }
     }

@@ -16,16 +16,25 @@ use crate::node::replica::ReplicaManager;
 use crate::node::replica::join::NO_REQUESTER;
 
 impl ReplicaManager {
-    /// Adds the systems to this member's entry again that it has lost since the `previous` config.
-    pub(crate) fn restore_participation(&mut self, base: &mut LowerLayers, previous: &Config) {
-        if self.library_settings().is_none() || base.members.leaving.is_some() {
+    /// Remembers this member's systems, before the config changes.
+    pub(crate) fn note_participation(&mut self) {
+        if self.library_settings().is_some() {
+            let present = own_systems(&self.adoption.wanted).unwrap_or_default();
+            self.served_systems.extend(present.into_iter().map(str::to_owned));
+        }
+    }
+
+    /// Adds the systems to this member's entry again that it has lost.
+    pub(crate) fn restore_participation(&mut self, base: &mut LowerLayers) {
+        if self.served_systems.is_empty() || base.members.leaving.is_some() {
             return;
         }
 
         let config = &self.adoption.wanted;
-        let (Some(before), Some(present)) = (own_systems(previous), own_systems(config)) else { return };
-        let exists = |name: &&str| config.systems.iter().any(|system| system.name == *name);
-        let wanted: BTreeSet<_> = before.union(&present).copied().filter(exists).collect();
+        let Some(present) = own_systems(config) else { return };
+        let names = config.systems.iter().map(|system| system.name.as_str());
+        let wanted: BTreeSet<_> =
+            names.filter(|name| present.contains(name) || self.served_systems.contains(*name)).collect();
         if wanted == present {
             return;
         }

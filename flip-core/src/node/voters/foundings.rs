@@ -69,7 +69,7 @@ impl VoterAgreement {
                 self.outdo_tokens_of(base, replica, &own);
             }
             if is_split_brain && !is_same_founding {
-                replica.note_replaced(own.founding.id);
+                replica.note_replaced(Some(own.founding.id));
             } else if !is_same_founding {
                 replica.set_missed_recovery(true);
             }
@@ -79,11 +79,20 @@ impl VoterAgreement {
                 // It has voted in sets that the others never had.
                 self.replace_disk(base);
             }
+        } else {
+            Self::check_first_set(base, replica, set);
         }
 
         self.change_source(base, VoterSource::Member(set.clone()));
         if theirs.has_majority {
             self.note_reported_majority(base);
+        }
+    }
+
+    /// Starts a rejoin if this node's first set has only strangers. Its catalog is another cluster's then.
+    pub(super) fn check_first_set(base: &LowerLayers, replica: &mut ReplicaManager, set: &VoterSet) {
+        if set.all_voters().all(|voter| base.cx.config.servers.with_id(&voter.name).is_none()) {
+            replica.note_replaced(None);
         }
     }
 

@@ -313,7 +313,9 @@ impl VoterAgreement {
             {
                 self.send_status(base, replica, from, false);
             }
-            VoterSource::Legacy { .. } | VoterSource::Unfounded => {
+            VoterSource::Legacy { .. } => self.change_source(base, VoterSource::Member(set)),
+            VoterSource::Unfounded => {
+                Self::check_first_set(base, replica, &set);
                 self.change_source(base, VoterSource::Member(set));
             }
         }

@@ -238,7 +238,7 @@ impl Orchestrator {
         self.has_failed = !self.outcome.violations.is_empty();
         self.judge.may_lose_quorum = false;
         if self.available_items().count() < self.judge.acknowledged_items.len() {
-            self.outcome.excuses.insert("all copies of an edit were on stopped machines, until one returned");
+            self.outcome.excuses.insert("all copies of an edit were on stopped or forced-out machines");
         }
         for at in self.replicas.iter().copied() {
             let machine = &self.fleet.machines[at];
@@ -274,16 +274,19 @@ impl Orchestrator {
         leader.into_iter().chain(ITEMS).chain(self.available_items())
     }
 
-    /// Returns the acknowledged items, but for those whose copies are all on stopped machines for now.
+    /// Returns the acknowledged items, but for those whose copies are all on machines that are stopped, or
+    /// that an operator has removed by force.
     fn available_items(&self) -> impl Iterator<Item = &str> {
         let machines = &self.fleet.machines;
         self.judge.acknowledged_items.iter().map(String::as_str).filter(move |item| {
             let key = CatalogKey::Item(SYSTEM.into(), (*item).into());
             let has_it = |catalog: &Catalog| catalog.value(&key).is_some();
-            let mut running = machines.iter().filter_map(|machine| machine.node.as_ref()?.catalog());
-            let mut stopped =
-                machines.iter().filter(|machine| machine.is_gone).filter_map(|it| it.disk.catalog());
-            running.any(has_it) || !stopped.any(|catalog| has_it(&catalog))
+            let is_away = |at: &usize| machines[*at].is_gone || self.forced_out.contains(at);
+
+            let present = (0..machines.len()).filter(|at| !self.forced_out.contains(at));
+            let mut running = present.filter_map(|at| machines[at].node.as_ref()?.catalog());
+            let mut away = (0..machines.len()).filter(is_away).filter_map(|at| machines[at].disk.catalog());
+            running.any(has_it) || !away.any(|catalog| has_it(&catalog))
         })
     }
 

@@ -59,10 +59,11 @@ impl Attempt {
 impl ReplicaManager {
     /// Records that this server's cluster has yielded to another one. A server that its own file lists
     /// keeps its catalog, because only an operator can say where it belongs.
-    pub(crate) fn note_replaced(&mut self, own_founding: u64) {
-        if self.replica.as_ref().is_some_and(|replica| replica.local.joins) {
-            self.joins.rejoin.is_replaced = true;
-            self.joins.rejoin.yielded_founding.get_or_insert(own_founding);
+    pub(crate) fn note_replaced(&mut self, own_founding: Option<u64>) {
+        let rejoin = &mut self.joins.rejoin;
+        if !rejoin.is_replaced && self.replica.as_ref().is_some_and(|replica| replica.local.joins) {
+            rejoin.is_replaced = true;
+            rejoin.yielded_founding = own_founding;
         }
     }
 
@@ -88,6 +89,14 @@ impl ReplicaManager {
     /// Returns whether the catalog belongs to a cluster that has yielded. It is exchanged with nobody then.
     pub(crate) const fn is_replaced(&self) -> bool {
         self.joins.rejoin.is_replaced
+    }
+
+    /// Returns whether this node exchanges catalog entries with a server. After a rejoin, its config still has
+    /// the members of its former cluster for a while, whose catalog has another history.
+    pub(crate) fn shares_catalog_with(&self, base: &LowerLayers, server: usize) -> bool {
+        let LowerLayers { cx, members, .. } = base;
+        let is_left_behind = cx.config.servers[server].retired && members.has_other_founding(cx, server);
+        !self.is_replaced() && !is_left_behind
     }
 
     /// Makes this catalog the cluster's, because no better one is to be had.

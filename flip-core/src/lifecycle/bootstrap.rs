@@ -20,7 +20,8 @@ use crate::catalog::BootstrapSettings;
 use crate::config::JoinConfig;
 use crate::rules::join::{Bootstrap, BootstrapStep, Joiner};
 
-/// How long the others wait for an address that DNS lists, and at which nobody answers.
+/// How long the others wait for an address that DNS lists, and at which nobody answers. They wait as long for
+/// founders that it no longer lists.
 const DEAD_SEED_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(super) struct BootstrapRounds {
@@ -30,6 +31,8 @@ pub(super) struct BootstrapRounds {
     listener: Option<BeaconListener>,
     /// The seeds that have accepted no connection, and since when.
     silent_since: BTreeMap<SocketAddr, Time>,
+    /// Since when the seeds have lacked most of the founders for which this server has voted.
+    lacks_founders_since: Option<Time>,
     step: Step,
 }
 
@@ -61,6 +64,7 @@ impl BootstrapRounds {
             deadline,
             listener: None,
             silent_since: BTreeMap::new(),
+            lacks_founders_since: None,
             step: Step::Pausing(cx.now),
         }
     }
@@ -184,6 +188,8 @@ impl BootstrapRounds {
         self.bootstrap.set_dead(dead.map(|(seed, _)| *seed).collect());
 
         let next = self.bootstrap.on_responses(frames);
+        self.watch_founders(cx.now);
+
         let (BootstrapStep::Wait(_), Some(end)) = (&next, self.listening_end(cx.now)) else {
             return self.take_step(cx, next);
         };
@@ -192,6 +198,15 @@ impl BootstrapRounds {
         // not propose at the same time.
         self.step = Step::Pausing(end + cx.rng.random_range(Duration::ZERO..RETRY_DELAY / 4));
         None
+    }
+
+    fn watch_founders(&mut self, now: Time) {
+        if !self.bootstrap.lacks_founders() {
+            self.lacks_founders_since = None;
+        } else if now.since(*self.lacks_founders_since.get_or_insert(now)) >= DEAD_SEED_TIMEOUT {
+            self.bootstrap.forget_founders();
+            self.lacks_founders_since = None;
+        }
     }
 
     fn take_step(&mut self, cx: &mut Context, next: BootstrapStep) -> Option<JoinResult> {

@@ -14,6 +14,7 @@
 //!
 //! Each waiting seed is proposer and acceptor, and asks itself like the others. It stores its vote before
 //! it answers. It does not vote while it sees something that may be a member, nor once it has a catalog.
+//! It withdraws its vote for founders of which the name has long shown too few, or all would wait for ever.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -45,6 +46,8 @@ pub struct Bootstrap<'a> {
     seeds: BTreeSet<SocketAddr>,
     /// The addresses that have been silent for so long that nobody waits for them.
     dead: BTreeSet<SocketAddr>,
+    /// True if the last query has shown that the seeds lack most of the founders for which this server voted.
+    lacks_founders: bool,
     /// The vote that its request asks for, and the highest round that it has used or seen.
     proposal: SeedVote,
     round: u64,
@@ -99,6 +102,16 @@ impl<'a> Bootstrap<'a> {
         self.dead = dead;
     }
 
+    pub(crate) const fn lacks_founders(&self) -> bool {
+        self.lacks_founders
+    }
+
+    /// Withdraws the vote for founders that are gone, so that others can be chosen.
+    pub(crate) fn forget_founders(&mut self) {
+        self.own.vote.accepted = None;
+        self.lacks_founders = false;
+    }
+
     fn with(
         file: Cow<'a, JoinConfig>,
         settings: Cow<'a, BootstrapSettings>,
@@ -120,6 +133,7 @@ impl<'a> Bootstrap<'a> {
             is_listening: false,
             seeds,
             dead,
+            lacks_founders: false,
             proposal,
             round: 0,
         }
@@ -165,12 +179,27 @@ impl<'a> Bootstrap<'a> {
             }
         }
         self.may_vote = members.is_empty();
+        if self.proposal.promised.round == 0 {
+            self.lacks_founders = self.are_founders_unlisted(&waiting);
+        }
+
         match members.choose(&mut self.rng) {
             Some(member) => BootstrapStep::Join(*member),
             None if self.is_listening => BootstrapStep::Wait("listening for an existing cluster".into()),
             None if self.proposal.promised.round == 0 => self.on_queried(&waiting),
             None => self.on_votes(&waiting),
         }
+    }
+
+    /// Returns whether too few of the accepted founders can be among the seeds. A lookup without this server
+    /// shows nothing.
+    fn are_founders_unlisted(&self, waiting: &Responses) -> bool {
+        let Some((_, founders)) = &self.own.vote.accepted else { return false };
+        let is_seed = waiting.values().any(|seed| seed.session == self.own.session);
+
+        let waiting_founders = waiting.values().filter(|seed| founders.contains(&seed.sender)).count();
+        let unknown_seeds = self.seeds.len().saturating_sub(waiting.len());
+        is_seed && waiting_founders + unknown_seeds < majority(founders.len())
     }
 
     /// Begins phase 1 of Paxos, with a round above all that the seeds have promised.

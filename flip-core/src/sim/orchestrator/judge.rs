@@ -1,7 +1,7 @@
 //! Checks what users were promised. `flip-sim/README.md` has the table of these promises.
 //!
 //! An assumption excuses a second holder or a lower token only while a cut lasts between two clusters. It
-//! excuses nothing that remains after the heal.
+//! excuses nothing that remains after the heal, unless one of the two has ended before they could meet.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -36,6 +36,8 @@ pub(super) struct PromiseJudge {
     pub(super) may_lose_quorum: bool,
     /// By item, the highest fencing token that a holder has had.
     tokens: BTreeMap<String, u64>,
+    /// By item, the founding under which that token was drawn.
+    token_foundings: BTreeMap<String, Option<u64>>,
     /// By machine and item, the founding under which it took the item last.
     foundings: BTreeMap<(usize, String), Option<u64>>,
     last_request: u64,
@@ -114,7 +116,11 @@ impl Orchestrator {
     pub(super) fn check_hook(&mut self, at: usize, hook: &ObservedHook) {
         let ObservedHook { item, token, .. } = hook;
         let highest = self.judge.tokens.get(item).copied();
-        self.judge.tokens.extend(highest.max(*token).map(|token| (item.clone(), token)));
+        // The token of a `down` hook is known already, or was excused.
+        if let Some(token) = token.filter(|token| hook.action != HookAction::Down && Some(*token) > highest) {
+            self.judge.tokens.insert(item.clone(), token);
+            self.judge.token_foundings.insert(item.clone(), founding(&self.fleet.machines[at]));
+        }
         if hook.action != HookAction::Alive || hook.was_held {
             return;
         }
@@ -177,6 +183,25 @@ impl Orchestrator {
             && self.replicas.contains(&at)
         {
             self.broken("no exit", format!("{} ends unasked: {reason:?}", self.name(at)));
+        }
+    }
+
+    /// Forgets the tokens of a second cluster that stops before it can have met the first. Nobody is left to
+    /// tell of them.
+    pub(super) fn excuse_unknown_tokens(&mut self, stopping: &[usize]) {
+        let machines = &self.fleet.machines;
+        let ending: BTreeSet<_> = stopping.iter().filter_map(|at| founding(&machines[*at])).collect();
+        let others = (0..machines.len()).filter(|at| !stopping.contains(at));
+        let remaining: BTreeSet<_> = others.filter_map(|at| founding(&machines[at])).collect();
+        if self.judge.cut == Cut::None || remaining.is_empty() {
+            return;
+        }
+
+        let ends = |founding: u64| ending.contains(&founding) && !remaining.contains(&founding);
+        for (item, founding) in &self.judge.token_foundings {
+            if founding.is_some_and(ends) && self.judge.tokens.remove(item).is_some() {
+                self.outcome.excuses.insert("P14 (a second cluster ended before it met the first)");
+            }
         }
     }
 

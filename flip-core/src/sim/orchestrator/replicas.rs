@@ -136,6 +136,7 @@ impl Orchestrator {
     pub(super) fn stop(&mut self, machines: &[usize], stop: Stop) {
         self.replicas.retain(|at| !machines.contains(at));
         self.judge.may_lose_quorum |= stop == Stop::Kill || self.replicas.is_empty();
+        self.excuse_unknown_tokens(machines);
         for at in machines.iter().copied() {
             self.fleet.machines[at].is_gone = true;
             if stop == Stop::Leave && self.fleet.machines[at].node.is_some() {

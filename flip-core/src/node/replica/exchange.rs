@@ -242,23 +242,6 @@ impl ReplicaManager {
         }
     }
 
-    /// Purges tombstones when all configured servers have the same catalog. A removed server counts
-    /// while it is up or votes: it has yet to learn of its removal, or may have acknowledged edits.
-    pub(crate) fn purge_tombstones(&mut self, base: &mut LowerLayers) {
-        let active = base.members.up_others(&base.cx).into_iter().chain(base.cx.other_voters());
-        let active = active.map(|server| &base.cx.config.servers[server]);
-        let servers: Vec<_> = self.adoption.wanted.servers.iter().chain(active).collect();
-        let me = base.cx.config.my().short;
-        let Some(replica) = &mut self.replica else { return };
-        if let Some(floor) = replica.catalog.to_forget()
-            && replica.storing.is_none()
-            && servers.iter().all(|server| server.short == me || replica.in_sync.contains(&server.short))
-        {
-            replica.catalog.raise_floor(floor);
-            self.broadcast_digest(base);
-        }
-    }
-
     /// Starts the next pull or retransmits the current request, if that is due.
     pub(crate) fn drive_pull(&mut self, base: &mut LowerLayers) {
         let Some(replica) = &mut self.replica else { return };

@@ -29,6 +29,7 @@ mod privileges;
 mod rebalance;
 #[cfg(test)]
 pub(crate) mod tests;
+mod tombstones;
 mod voter_edits;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -96,6 +97,7 @@ pub(crate) struct Replica {
     pulls: PullSchedule,
     /// Servers that were seen to have the same catalog since it last changed.
     in_sync: BTreeSet<ShortId>,
+    pending_floor: Option<tombstones::PendingFloor>,
     /// Servers whose last digest showed another catalog.
     out_of_sync: BTreeSet<ShortId>,
     /// When a digest of the present catalog goes to all servers.
@@ -534,6 +536,7 @@ impl Replica {
             push_pending: false,
             pulls: PullSchedule::default(),
             in_sync: BTreeSet::new(),
+            pending_floor: None,
             out_of_sync: BTreeSet::new(),
             digest_due: None,
             rebalance_due: None,

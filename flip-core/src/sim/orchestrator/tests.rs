@@ -1,5 +1,7 @@
+use std::time::Duration;
+
 use super::draw::{BehindCut, Group, Step, Stop, Workload};
-use super::{Disruption, OrchestratorCase};
+use super::{Disruption, Orchestrator, OrchestratorCase};
 
 #[test]
 fn each_workload_keeps_all_promises() {
@@ -152,4 +154,25 @@ fn seeds_that_have_failed_keep_all_promises() {
         let outcome = OrchestratorCase::draw(seed, &[]).run(false);
         assert!(outcome.violations.is_empty(), "seed {seed}: {:?}", outcome.violations);
     }
+}
+
+#[test]
+fn the_catalog_does_not_grow_while_some_member_is_always_dead() {
+    let workload = Workload::Deployment { has_recover_after: false };
+    let case = OrchestratorCase { seed: 1, workload, replicas: 5, steps: Vec::new() };
+    let mut orchestrator = Orchestrator::new(&case, false);
+    orchestrator.deploy();
+    orchestrator.rest();
+
+    let mut sizes = Vec::new();
+    for _ in 0..30 {
+        orchestrator.take_step(Step::Loss { group: Group::One(1), replaced_after_ms: 0 });
+        orchestrator.run_for(Duration::from_secs(10));
+        let node = orchestrator.fleet.machines[0].node.as_ref().unwrap();
+        sizes.push(node.catalog().unwrap().len());
+    }
+
+    assert!(orchestrator.outcome.violations.is_empty(), "{:?}", orchestrator.outcome.violations);
+    let (early, late) = sizes.split_at(15);
+    assert!(*late.iter().max().unwrap() <= early.iter().max().unwrap() * 5 / 4, "{sizes:?}");
 }

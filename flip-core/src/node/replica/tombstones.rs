@@ -1,0 +1,68 @@
+//! Decides when the tombstones of the catalog are purged: once no server can still need them.
+//!
+//! With `forget_after`, some member may be missing at any moment. The tombstones that all others have had
+//! are then purged as soon as those that were missing at that time are removed, or have caught up.
+
+use std::collections::BTreeSet;
+
+use crate::base::id::ShortId;
+use crate::node::items::base::LowerLayers;
+use crate::node::replica::ReplicaManager;
+
+/// A floor that waits for servers that were gone when all others had the same catalog.
+pub(super) struct PendingFloor {
+    floor: u64,
+    absent: BTreeSet<ShortId>,
+}
+
+impl ReplicaManager {
+    /// Purges the tombstones that all servers have.
+    pub(crate) fn purge_tombstones(&mut self, base: &mut LowerLayers) {
+        let Some(replica) = self.replica.as_ref().filter(|replica| replica.storing.is_none()) else { return };
+        let Some(newest) = replica.catalog.to_forget() else { return };
+        let Some(absent) = self.absent_servers(base, &replica.in_sync) else { return };
+        let Some(replica) = &mut self.replica else { return };
+
+        let floor = if absent.is_empty() {
+            newest
+        } else {
+            let pending = replica
+                .pending_floor
+                .get_or_insert_with(|| PendingFloor { floor: newest, absent: absent.clone() });
+            if !pending.absent.is_disjoint(&absent) {
+                pending.absent.retain(|server| absent.contains(server));
+                return;
+            }
+            pending.floor
+        };
+
+        replica.pending_floor = None;
+        if replica.catalog.raise_floor(floor) {
+            self.broadcast_digest(base);
+        }
+    }
+
+    /// Returns the servers that are not `in_sync`, if `forget_after` is going to remove all of them.
+    ///
+    /// A removed server counts while it is up or votes: it has yet to learn of its removal, or may have
+    /// acknowledged edits.
+    fn absent_servers(&self, base: &LowerLayers, in_sync: &BTreeSet<ShortId>) -> Option<BTreeSet<ShortId>> {
+        let LowerLayers { cx, members, .. } = base;
+        let active = members.up_others(cx).into_iter().chain(cx.other_voters());
+        let active = active.map(|server| &cx.config.servers[server]);
+        let may_forget = cx.config.forget_after.is_some() && members.has_quorum;
+
+        let mut absent = BTreeSet::new();
+        for server in self.adoption.wanted.servers.iter().chain(active) {
+            if server.short == cx.config.my().short || in_sync.contains(&server.short) {
+                continue;
+            }
+            let is_gone = cx.config.server_index(server.short).is_some_and(|at| members.is_gone(at));
+            if !may_forget || !is_gone {
+                return None;
+            }
+            absent.insert(server.short);
+        }
+        Some(absent)
+    }
+}

@@ -568,8 +568,15 @@ impl Replica {
     ) -> Result<String, String> {
         match &request.change {
             RequestedChange::Edits(edits) => {
+                let is_join = request.requester >= join::FIRST_JOIN_REQUESTER;
+                let forgets = self.composed.as_ref().is_some_and(|it| it.config().forget_after.is_some());
+
                 for edit in edits {
-                    let stamp = self.next_stamp(changes);
+                    let mut stamp = self.next_stamp(changes);
+                    if is_join && forgets && matches!(edit, Edit::RemoveServer { .. }) {
+                        // It has only lost its address to the joining server, and may return at another one.
+                        stamp.writer = catalog::AUTOMATIC_WRITER;
+                    }
                     let desired = self.agreement.founding.as_ref().zip(self.catalog.vote_in(edit));
                     changes.apply(&mut self.catalog, edit, stamp)?;
                     if let Some(((founding, _), (id, votes))) = desired {

@@ -8,13 +8,13 @@ use rand::seq::SliceRandom;
 use super::Orchestrator;
 use super::draw::{BehindCut, Group, Step, Stop, Workload};
 use crate::base::quorum::majority;
-use crate::base::voter_set::Voter;
+use crate::base::voter_set::{Voter, VoterSet};
 use crate::catalog::Edit;
 use crate::interface::{Alert, NodeInput};
 use crate::io::Command;
 use crate::report::hint::{HintStep, StepPrecondition};
 use crate::sim::fleet::files::SYSTEM;
-use crate::sim::fleet::{Disk, WRITE_TIME};
+use crate::sim::fleet::{Disk, Machine, WRITE_TIME};
 
 /// No replica is added to so many.
 const MAX_REPLICAS: usize = 10;
@@ -282,19 +282,27 @@ impl Orchestrator {
         }
     }
 
-    /// Calls `force_quorum` on the first member whose log names it.
+    /// Calls `force_quorum` on the first member whose log names it, if the voters that it names are gone.
     fn force_quorum(&mut self) {
         let machines = &self.fleet.machines;
-        let asking = self
-            .replicas
-            .iter()
-            .filter(|at| matches!(machines[**at].last_alert, Some(Alert::NoQuorum { .. })));
+        let asking = self.replicas.iter().filter(|at| self.waits_for_gone_voters(&machines[**at]));
         let Some(&at) = asking.min_by_key(|at| machines[**at].is_disk_full()) else { return };
 
         self.fleet.note(Some(at), || "$ force_quorum".into());
         self.fleet.machines[at].last_alert = None;
         let request = self.judge.new_request();
         self.fleet.feed(at, NodeInput::ForceQuorum { request });
+    }
+
+    fn waits_for_gone_voters(&self, member: &Machine) -> bool {
+        let Some(Alert::NoQuorum { missing }) = &member.last_alert else { return false };
+        let runs = |voter: &Voter| {
+            let mut running = self.fleet.machines.iter().filter(|machine| machine.node.is_some());
+            running.any(|machine| machine.name == voter.name && machine.disk_id() == voter.disk)
+        };
+
+        let mut voters = member.voter_set().into_iter().flat_map(VoterSet::all_voters);
+        !voters.any(|voter| missing.contains(&voter.name) && runs(voter))
     }
 
     /// Makes room on the full disks about which flip complains, because they lack edits or fail a start.

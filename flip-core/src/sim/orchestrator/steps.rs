@@ -93,18 +93,20 @@ impl Orchestrator {
     fn scale_to_one(&mut self) {
         let leavers = self.select(Group::All).split_off(1);
         // A server that cannot store the catalog cannot take over the seats.
-        let survivor = &self.fleet.machines[self.select(Group::All)[0]];
-        let cannot_start = survivor.is_disk_full() && survivor.node.is_none();
-        self.judge.may_lose_quorum |= survivor.is_disk_full();
+        let survivor = self.select(Group::All)[0];
+        self.judge.may_lose_quorum |= self.fleet.machines[survivor].is_disk_full();
         if self.workload == Workload::StatefulSet {
             leavers.iter().rev().for_each(|at| self.stop(&[*at], Stop::Leave));
         } else {
             self.stop(&leavers, Stop::Leave);
         }
 
-        // Otherwise this is a scale to zero.
-        if !cannot_start {
+        if self.fleet.machines[survivor].node.is_some() {
             self.rest();
+        } else {
+            self.outcome
+                .excuses
+                .insert("the one replica that stayed had not joined yet, and waited for seeds");
         }
         self.bring_back(leavers, Duration::ZERO);
     }

@@ -170,6 +170,7 @@ fn parse_event(event: &str) -> Option<Option<RunEvent>> {
 
 #[cfg(test)]
 mod tests {
+    use std::net::Shutdown;
     use std::time::Duration;
 
     use flip_core::Time;
@@ -201,7 +202,7 @@ mod tests {
                 RunEvent::LeaseStatus(LeaseStatus::Here(deadline), None)
             ]
         );
-        drop(daemon);
+        daemon.shutdown(Shutdown::Write).unwrap();
         assert_eq!(line.receive().unwrap_err().kind(), ErrorKind::UnexpectedEof);
     }
 
@@ -211,7 +212,7 @@ mod tests {
         let body = r#"{"error":{"code":"not_found","message":"there is no item x","hint":"look"}}"#;
         write!(daemon, "HTTP/1.0 404 Not Found\r\n\r\n{body}").unwrap();
         assert_eq!(line.receive().unwrap(), []);
-        drop(daemon);
+        daemon.shutdown(Shutdown::Write).unwrap();
         let why = "there is no item x; look".to_owned();
         assert_eq!(line.receive().unwrap(), [RunEvent::Refused { status: 404, why }]);
     }

@@ -168,7 +168,10 @@ impl VoterAgreement {
         };
 
         std::iter::once(&set.voters).chain(&set.former).all(|voters| {
-            let is_there = |voter: &&Voter| may_run(voter) || self.has_disk_of(base, voter);
+            // One whose name answers from another disk is gone, whatever `may_run` says of its address.
+            let is_silent = |voter: &Voter| self.live_disk(base, &voter.name).is_none();
+            let is_there =
+                |voter: &&Voter| self.has_disk_of(base, voter) || is_silent(voter) && may_run(voter);
             self.may_have_quorum(base, voters)
                 || voters.iter().filter(is_there).count() >= majority(voters.len())
         })

@@ -133,6 +133,8 @@ impl ReplicaManager {
             for server in base.members.up_others(&base.cx) {
                 base.cx.send(server, &digest);
             }
+        } else if let Some(server) = self.tombstone_collector(base) {
+            base.cx.send(server, &digest);
         }
     }
 

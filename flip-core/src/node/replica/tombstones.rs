@@ -42,6 +42,21 @@ impl ReplicaManager {
         }
     }
 
+    /// Returns the server that gets all digests in a large cluster whose members come and go. Otherwise none
+    /// would hear from all others between two changes.
+    pub(super) fn tombstone_collector(&self, base: &LowerLayers) -> Option<usize> {
+        let LowerLayers { cx, members, .. } = base;
+        let has_tombstones = self.replica.as_ref()?.catalog.to_forget().is_some();
+        if !has_tombstones || cx.config.forget_after.is_none() {
+            return None;
+        }
+
+        // Positions in the config may differ between servers, but ids do not.
+        let up_voters = cx.config.voters.iter().copied().filter(|voter| members.view.is_up(*voter));
+        let first = up_voters.min_by_key(|voter| &cx.config.servers[*voter].id)?;
+        (first != cx.config.me).then_some(first)
+    }
+
     /// Returns the servers that are not `in_sync`, if `forget_after` is going to remove all of them.
     ///
     /// A removed server counts while it is up or votes: it has yet to learn of its removal, or may have

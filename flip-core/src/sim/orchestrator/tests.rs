@@ -149,7 +149,7 @@ fn a_voter_whose_disk_was_full_before_its_first_lease_grants_after_a_restart() {
 fn seeds_that_have_failed_keep_all_promises() {
     for seed in [
         100_358, 100_826, 102_253, 102_586, 104_101, 109_300, 111_610, 119_994, 120_011, 120_857, 201_914,
-        209_224, 214_035, 302_297, 500_314,
+        209_224, 214_035, 302_297, 500_314, 603_841,
     ] {
         let outcome = OrchestratorCase::draw(seed, &[]).run(false);
         assert!(outcome.violations.is_empty(), "seed {seed}: {:?}", outcome.violations);
@@ -159,7 +159,7 @@ fn seeds_that_have_failed_keep_all_promises() {
 #[test]
 fn the_catalog_does_not_grow_while_some_member_is_always_dead() {
     let workload = Workload::Deployment { has_recover_after: false };
-    let case = OrchestratorCase { seed: 1, workload, replicas: 5, steps: Vec::new() };
+    let case = OrchestratorCase { seed: 1, workload, replicas: 10, steps: Vec::new() };
     let mut orchestrator = Orchestrator::new(&case, false);
     orchestrator.deploy();
     orchestrator.rest();

@@ -25,9 +25,6 @@ use crate::wire::message::Hello;
 use crate::wire::replay::ReplayWindow;
 use crate::wire::seal::PacketHeader;
 
-/// For how long datagrams of a process that has ended may still arrive. They prove no second daemon.
-const IN_FLIGHT_PERIOD: Duration = Duration::from_millis(50);
-
 /// The sessions of all other servers, by position in the config.
 #[derive(Debug, Default)]
 pub(crate) struct Sessions {
@@ -42,7 +39,7 @@ struct PeerSessions {
     /// The session that was live before; most servers have none.
     former: Option<Box<ProvenSession>>,
     /// The session of a second daemon with this id, which is refused while the first one is alive,
-    /// and from when on a datagram of the first one proves that both run.
+    /// and since when it is known.
     duplicate: Option<(u64, Time)>,
     /// The address from which such a session last answered a challenge.
     duplicate_addr: Option<SocketAddr>,
@@ -329,7 +326,7 @@ impl Sessions {
                 && peer.duplicate.is_some_and(|(session, _)| session != header.session);
             let recent =
                 known.filter(|since| !is_restart && now.since(*since) <= limits::DUPLICATE_ID_WINDOW);
-            peer.duplicate = Some((header.session, recent.unwrap_or(now + IN_FLIGHT_PERIOD)));
+            peer.duplicate = Some((header.session, recent.unwrap_or(now)));
         }
         proves
     }

@@ -25,6 +25,9 @@ use crate::wire::message::Hello;
 use crate::wire::replay::ReplayWindow;
 use crate::wire::seal::PacketHeader;
 
+/// For how long datagrams of a process that has ended may still arrive.
+const MAX_DATAGRAM_LIFETIME: Duration = Duration::from_millis(500);
+
 /// The sessions of all other servers, by position in the config.
 #[derive(Debug, Default)]
 pub(crate) struct Sessions {
@@ -120,7 +123,17 @@ pub(crate) struct ProvenSession {
     /// When it first proved itself.
     since: Time,
     last_heard: Time,
+    /// When the last ping or challenge was sent that it has answered.
+    last_answered: Time,
     from: Option<SocketAddr>,
+}
+
+impl ProvenSession {
+    /// Returns whether the process was still running at that time. A datagram that arrives a moment later
+    /// may have been in flight, unless it is an answer.
+    fn was_running_at(&self, time: Time) -> bool {
+        self.last_answered >= time || self.last_heard >= time + MAX_DATAGRAM_LIFETIME
+    }
 }
 
 /// A token bucket that limits the work on datagrams.
@@ -241,8 +254,15 @@ impl Sessions {
         if is_duplicate { SessionStatus::Duplicate } else { SessionStatus::Unproven }
     }
 
+    /// Records that the live session of a server has answered a ping.
+    pub(crate) fn note_answer(&mut self, server: usize, ping_sent: Time) {
+        if let Some(live) = &mut self.peer_mut(server).live {
+            live.last_answered = live.last_answered.max(ping_sent);
+        }
+    }
+
     /// Returns whether this session is the second of two that are alive. The first one must have
-    /// been heard recently, and after the second one became known. If a server was restarted at
+    /// been heard recently, and have run when the second one became known. If a server was restarted at
     /// another address, only one is alive.
     pub(crate) fn is_duplicate_session(&self, header: &PacketHeader, now: Time) -> bool {
         let Some(PeerSessions { live: Some(live), duplicate: Some((second, since)), .. }) =
@@ -251,7 +271,7 @@ impl Sessions {
             return false;
         };
         *second == header.session
-            && live.last_heard >= *since
+            && live.was_running_at(*since)
             && now.since(live.last_heard) <= limits::DUPLICATE_ID_WINDOW
     }
 
@@ -275,6 +295,7 @@ impl Sessions {
         }
         if let Some(mut first) = peer.former.take_if(|former| former.id == header.session) {
             first.last_heard = now;
+            first.last_answered = now;
             let second = peer.live.replace(*first);
             peer.duplicate = second.as_ref().map(|second| (second.id, now));
             // A second daemon that has long been silent has ended, or is reported when it returns.
@@ -284,7 +305,14 @@ impl Sessions {
             };
         }
         let window = ReplayWindow::after(header.counter);
-        let session = ProvenSession { id: header.session, window, since: now, last_heard: now, from };
+        let session = ProvenSession {
+            id: header.session,
+            window,
+            since: now,
+            last_heard: now,
+            last_answered: now,
+            from,
+        };
         peer.former = peer.live.replace(session).map(Box::new);
         debug_assert!(
             peer.former.as_ref().is_none_or(|former| former.id != header.session),
@@ -505,6 +533,41 @@ mod tests {
         let later = AT + limits::DUPLICATE_ID_WINDOW + Duration::from_nanos(1);
         assert!(matches!(live(&mut sessions, 7, later), ProofOutcome::NewSession));
         assert_eq!(sessions.mark_received(&header(8, 2), later), SessionStatus::Duplicate, "if it returns");
+    }
+
+    /// Returns the sessions when session 8 has proven itself at another address, while 7 is the live one.
+    fn with_second_address(now: Time) -> Sessions {
+        let mut sessions = Sessions::default();
+        live(&mut sessions, 7, AT);
+
+        let elsewhere = SocketAddr::from(([10, 0, 0, 2], 2301));
+        let challenge = sessions.challenge_address(1, 5, now).unwrap();
+        assert!(sessions.verify_other_address(&header(8, 1), elsewhere, Some(hello(challenge)), now));
+        sessions
+    }
+
+    #[test]
+    fn a_datagram_in_flight_makes_no_successor_a_duplicate() {
+        let proven = AT + Duration::from_secs(1);
+        let soon = proven + Duration::from_millis(5);
+        let mut sessions = with_second_address(proven);
+
+        sessions.mark_received(&header(7, 2), soon);
+        sessions.note_answer(1, proven - Duration::from_millis(1));
+        assert!(!sessions.is_duplicate_session(&header(8, 2), soon));
+
+        sessions.note_answer(1, proven);
+        assert!(sessions.is_duplicate_session(&header(8, 2), soon), "it has answered a later ping");
+    }
+
+    #[test]
+    fn a_first_daemon_that_only_sends_makes_the_second_a_duplicate() {
+        let proven = AT + Duration::from_secs(1);
+        let later = proven + MAX_DATAGRAM_LIFETIME;
+        let mut sessions = with_second_address(proven);
+
+        sessions.mark_received(&header(7, 2), later);
+        assert!(sessions.is_duplicate_session(&header(8, 2), later));
     }
 
     #[test]

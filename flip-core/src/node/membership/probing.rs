@@ -163,6 +163,7 @@ impl Membership {
     pub(crate) fn on_pong(&mut self, cx: &mut Ctx, server: usize, pong: Ping) {
         let Some(ping) = self.pings.answered(pong.nonce, server, cx.now) else { return };
         cx.counters.round_trips.add(cx.now.since(ping.sent));
+        cx.channel.sessions.note_answer(server, ping.sent);
         if self.probe_schedule.on_pong(server, ping.sent) {
             cx.timers.cancel(NodeTimer::ProbeTimeout(server));
         }

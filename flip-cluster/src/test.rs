@@ -43,8 +43,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use std::{fmt, io};
 
-use flip_core::Time;
 use flip_core::io::StreamFault;
+use flip_core::{Node, Time};
 use flip_runtime::environment::{BoxFuture, Endpoint, Environment, FilterWatch, Sockets};
 use flip_runtime::net::stream::{EXCHANGE_TIMEOUT, StreamEvent};
 use flip_runtime::net::udp::UdpEvent;
@@ -68,6 +68,20 @@ const WALL_CLOCK_MS: u64 = 1_700_000_000_000;
 pub struct Network {
     epoch: Instant,
     state: Arc<Mutex<NetworkState>>,
+    pub(crate) instrumentation: Option<Arc<dyn Instrumentation>>,
+}
+
+/// The task that runs a member.
+#[doc(hidden)]
+pub type MemberTask = BoxFuture<'static, Result<(), Error>>;
+
+/// The hooks by which flip's own benchmark measures each member. They may change in any release.
+#[doc(hidden)]
+pub trait Instrumentation: Send + Sync {
+    fn wrap_task(&self, task: MemberTask) -> MemberTask;
+    /// This and the next one are called within the member's task.
+    fn wrap_endpoint(&self, endpoint: Endpoint) -> Endpoint;
+    fn on_turn_end(&self, node: &Node);
 }
 
 struct NetworkState {
@@ -94,7 +108,20 @@ impl Network {
     pub fn new(seed: u64) -> Self {
         let random = blake3::Hasher::new().update(&seed.to_le_bytes()).finalize_xof();
         let state = NetworkState { random, ports: [].into(), partitions: [].into(), loss: 0.0, counter: 0 };
-        Self { epoch: Instant::now(), state: Arc::new(Mutex::new(state)) }
+        Self { epoch: Instant::now(), state: Arc::new(Mutex::new(state)), instrumentation: None }
+    }
+
+    #[doc(hidden)]
+    #[must_use]
+    pub fn instrumented(self, instrumentation: Arc<dyn Instrumentation>) -> Self {
+        Self { instrumentation: Some(instrumentation), ..self }
+    }
+
+    pub(crate) fn wrap_task(&self, task: MemberTask) -> MemberTask {
+        match &self.instrumentation {
+            Some(instrumentation) => instrumentation.wrap_task(task),
+            None => task,
+        }
     }
 
     /// Cuts one member off from all others.
@@ -134,11 +161,14 @@ impl Network {
             return Err(Error::new(ErrorKind::Io, format!("cannot listen on {addr}: another member has it")));
         }
         let arrival = Arc::clone(&state.ports.entry(addr).or_default().arrival);
+        drop(state);
+
         let host = VirtualHost { network: self.clone(), addr };
-        Ok(Endpoint {
-            env: Arc::new(host.clone()),
-            sockets: Box::new(VirtualSockets { host, arrival }),
-            addr,
+        let env = Arc::new(host.clone());
+        let endpoint = Endpoint { env, sockets: Box::new(VirtualSockets { host, arrival }), addr };
+        Ok(match &self.instrumentation {
+            Some(instrumentation) => instrumentation.wrap_endpoint(endpoint),
+            None => endpoint,
         })
     }
 }

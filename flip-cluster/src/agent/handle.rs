@@ -39,7 +39,7 @@ impl AgentHandle {
     pub(crate) async fn spawn(settings: Settings) -> Result<Self, Error> {
         let (requests, inbox) = mpsc::unbounded_channel();
         let (leave, (exit_sender, exit)) = (watch::Sender::new(()), watch::channel(None));
-        let agent = Agent::new(inbox, leave.subscribe(), settings.tags.clone());
+        let agent = Agent::new(inbox, leave.subscribe(), &settings);
         let handle = Self {
             membership: Arc::clone(&agent.membership),
             declarations: Mutex::default(),
@@ -47,9 +47,10 @@ impl AgentHandle {
             leave,
             exit,
         };
-        let is_virtual = settings.network.is_some();
+        let network = settings.network.clone();
         let run = lifecycle::run(agent, settings);
-        if is_virtual {
+        if let Some(network) = network {
+            let run = network.wrap_task(Box::pin(run));
             tokio::spawn(async move { exit_sender.send_replace(Some(run.await)) });
         } else {
             let thread = std::thread::Builder::new().name("flip".into()).spawn(move || {

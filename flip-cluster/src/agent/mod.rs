@@ -35,6 +35,7 @@ pub(crate) use self::snapshot::Owners;
 use crate::lease::{Grant, Handler, HandlerTask};
 use crate::member::Membership;
 use crate::message::{BROADCAST_TOPIC, Message};
+use crate::test::Instrumentation;
 
 /// The time between two snapshots, for each member, because a snapshot goes through all of them.
 const PER_MEMBER_SNAPSHOT_DELAY: Duration = Duration::from_micros(100);
@@ -103,13 +104,14 @@ struct Agent {
     /// True if the config or the declared systems have changed in this turn.
     systems_changed: bool,
     has_seen_quorum: bool,
+    instrumentation: Option<Arc<dyn Instrumentation>>,
 }
 
 impl Agent {
     fn new(
         requests: mpsc::UnboundedReceiver<Request>,
         leave: watch::Receiver<()>,
-        tags: BTreeMap<String, String>,
+        settings: &Settings,
     ) -> Self {
         Self {
             requests,
@@ -118,7 +120,7 @@ impl Agent {
             env: Arc::new(Host::default()),
             log: EventLogger::default(),
             config: None,
-            tags,
+            tags: settings.tags.clone(),
             systems: BTreeMap::new(),
             unserved: BTreeSet::new(),
             tasks: BTreeMap::new(),
@@ -132,6 +134,7 @@ impl Agent {
             next_renewal: Time::ZERO,
             systems_changed: false,
             has_seen_quorum: false,
+            instrumentation: settings.network.as_ref().and_then(|network| network.instrumentation.clone()),
         }
     }
 
@@ -329,6 +332,9 @@ impl EffectHandler for Agent {
         for reply in self.config_readers.drain(..) {
             // The caller may be gone.
             let _ = reply.send(self.config.clone()?);
+        }
+        if let Some(instrumentation) = &self.instrumentation {
+            instrumentation.on_turn_end(node);
         }
         let deferred = [is_stale.then_some(self.next_snapshot), defers_renewal.then_some(self.next_renewal)];
         deferred.into_iter().flatten().min()

@@ -1,0 +1,211 @@
+//! Keeps an account for each member, and models a finite number of cores.
+//!
+//! Under a [`CpuLimit`], a member's clock runs ahead of the virtual one by the processor time that it uses.
+//! Its datagrams leave at that clock, and it is not polled again before virtual time has caught up. So
+//! queues build up as on a real host.
+
+use std::future::poll_fn;
+use std::net::SocketAddr;
+use std::pin::pin;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use flip::test::{Instrumentation, MemberTask};
+use flip_core::Node;
+use flip_core::tally::Counters;
+use flip_runtime::environment::Endpoint;
+use flip_runtime::os::lock;
+use rustix::time::{ClockId, clock_gettime};
+use tokio::time::{Instant, sleep};
+
+use crate::network;
+
+/// What a kernel is taken to need for one system call.
+const SYSCALL_TIME: Duration = Duration::from_micros(5);
+/// The resolution of tokio's timers. A member may be ahead of virtual time by this much.
+pub(crate) const TICK: Duration = Duration::from_millis(1);
+
+/// How much processor time the members get.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub enum CpuLimit {
+    /// Work takes no virtual time.
+    #[default]
+    Unlimited,
+    /// Each member has this share of a core.
+    Each(f64),
+    /// The busy members share this many cores.
+    Shared(f64),
+}
+
+/// What a member has used since its start.
+#[derive(Clone, Default)]
+pub(crate) struct Account {
+    pub(crate) addr: Option<SocketAddr>,
+    pub(crate) is_voter: bool,
+    pub(crate) generation: u64,
+    pub(crate) cpu_time: Duration,
+    /// Since the last [`Meter::reset_longest_turns`].
+    pub(crate) longest_turn: Duration,
+    /// The datagrams that it sent, and the exchanges that it began on streams.
+    pub(crate) messages: u64,
+    pub(crate) streams: u64,
+    pub(crate) bytes: u64,
+    /// The datagrams for which its socket had no room.
+    pub(crate) dropped: u64,
+    pub(crate) counters: Counters,
+    busy_until: Option<Instant>,
+}
+
+/// The poll of a member's task that is in progress.
+struct RunningPoll {
+    member: usize,
+    /// The thread's processor time when the poll began, and when the present turn did.
+    began: Duration,
+    turn_began: Duration,
+    /// The member's clock when the poll began.
+    clock: Instant,
+    /// Virtual time for each second of processor time; none without a limit.
+    slowdown: Option<f64>,
+    syscalls: u32,
+}
+
+#[derive(Default)]
+pub(crate) struct MeterState {
+    pub(crate) accounts: Vec<Account>,
+    pub(crate) limit: CpuLimit,
+    /// Added to the transit time of each datagram.
+    pub(crate) delay: Duration,
+    running: Option<RunningPoll>,
+}
+
+impl MeterState {
+    /// Returns the time on a member's clock.
+    pub(crate) fn clock(&self, member: usize) -> Instant {
+        if let Some(poll) = self.running.as_ref().filter(|poll| poll.member == member)
+            && let Some(slowdown) = poll.slowdown
+        {
+            let used = thread_cpu_time() - poll.began + SYSCALL_TIME * poll.syscalls;
+            return poll.clock + used.mul_f64(slowdown);
+        }
+
+        let now = Instant::now();
+        self.accounts[member].busy_until.map_or(now, |busy_until| busy_until.max(now))
+    }
+
+    /// Charges the running member for work that a real kernel would have done.
+    pub(crate) const fn charge_syscalls(&mut self, count: u32) {
+        if let Some(poll) = &mut self.running {
+            poll.syscalls += count;
+        }
+    }
+
+    fn slowdown(&self) -> Option<f64> {
+        match self.limit {
+            CpuLimit::Unlimited => None,
+            CpuLimit::Each(share) => Some(1.0 / share),
+            CpuLimit::Shared(cores) => {
+                let now = Some(Instant::now());
+                let busy = self.accounts.iter().filter(|account| account.busy_until > now).count();
+                Some(((busy + 1) as f64 / cores).max(1.0))
+            }
+        }
+    }
+
+    fn begin_poll(&mut self, member: usize) {
+        let clock = self.clock(member);
+        let slowdown = self.slowdown();
+        let began = thread_cpu_time();
+        self.running = Some(RunningPoll { member, began, turn_began: began, clock, slowdown, syscalls: 0 });
+    }
+
+    fn end_poll(&mut self, member: usize) {
+        let busy_until = self.clock(member);
+        let Some(poll) = self.running.take() else { return };
+
+        let account = &mut self.accounts[member];
+        account.cpu_time += thread_cpu_time() - poll.began;
+        account.busy_until = Some(busy_until);
+    }
+}
+
+/// The accounts of all members. Cheap to clone.
+#[derive(Clone, Default)]
+pub(crate) struct Meter(Arc<Mutex<MeterState>>);
+
+impl Meter {
+    pub(crate) fn state(&self) -> MutexGuard<'_, MeterState> {
+        lock(&self.0)
+    }
+
+    pub(crate) fn reset_longest_turns(&self) {
+        for account in &mut self.state().accounts {
+            account.longest_turn = Duration::ZERO;
+        }
+    }
+
+    async fn run(self, mut task: MemberTask) -> Result<(), flip::Error> {
+        let member = self.open_account();
+        let mut pause = pin!(sleep(Duration::ZERO));
+
+        poll_fn(|cx| {
+            let clock = self.state().clock(member);
+            if clock > Instant::now() + TICK {
+                pause.as_mut().reset(clock - TICK);
+                ready!(pause.as_mut().poll(cx));
+            }
+            self.poll_task(member, &mut task, cx)
+        })
+        .await
+    }
+
+    fn open_account(&self) -> usize {
+        let accounts = &mut self.state().accounts;
+        accounts.push(Account::default());
+        accounts.len() - 1
+    }
+
+    fn poll_task(
+        &self,
+        member: usize,
+        task: &mut MemberTask,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<(), flip::Error>> {
+        self.state().begin_poll(member);
+        let result = task.as_mut().poll(cx);
+        self.state().end_poll(member);
+        result
+    }
+}
+
+impl Instrumentation for Meter {
+    fn wrap_task(&self, task: MemberTask) -> MemberTask {
+        Box::pin(self.clone().run(task))
+    }
+
+    fn wrap_endpoint(&self, endpoint: Endpoint) -> Endpoint {
+        let mut state = self.state();
+        let member = state.running.as_ref().expect("a member binds its ports in its own task").member;
+        state.accounts[member].addr = Some(endpoint.addr);
+        network::metered(endpoint, self, member)
+    }
+
+    fn on_turn_end(&self, node: &Node) {
+        let MeterState { accounts, running: Some(poll), .. } = &mut *self.state() else { return };
+        let now = thread_cpu_time();
+        let turn = now - poll.turn_began;
+        poll.turn_began = now;
+
+        let account = &mut accounts[poll.member];
+        account.longest_turn = account.longest_turn.max(turn);
+        account.is_voter = node.config().voters.contains(&node.config().me);
+        account.generation = node.generation();
+        account.counters.clone_from(node.counters());
+    }
+}
+
+/// Returns the processor time that this thread has used.
+#[must_use]
+pub fn thread_cpu_time() -> Duration {
+    Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
+}

@@ -1,0 +1,149 @@
+//! The results of a step.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use serde::{Serialize, Serializer};
+
+use crate::meter::Account;
+
+/// The result of an event, or of a time at rest.
+#[derive(Clone, Debug, Serialize)]
+#[serde(untagged)]
+pub enum Report {
+    Event(EventReport),
+    Rest(RestReport),
+}
+
+/// Processor time and traffic.
+#[derive(Clone, Copy, Debug, Default, Serialize)]
+pub struct Cost {
+    pub cpu_ms: f64,
+    /// Datagrams, and exchanges on streams.
+    pub messages: f64,
+    pub kb: f64,
+}
+
+impl Cost {
+    pub(crate) fn scaled(self, factor: f64) -> Self {
+        Self { cpu_ms: self.cpu_ms * factor, messages: self.messages * factor, kb: self.kb * factor }
+    }
+
+    pub(crate) fn rounded_excess_over(self, other: Self) -> Self {
+        Self {
+            cpu_ms: (self.cpu_ms - other.cpu_ms).round(),
+            messages: (self.messages - other.messages).round(),
+            kb: (self.kb - other.kb).round(),
+        }
+    }
+
+    fn serialize_as_list<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        [self.cpu_ms, self.messages, self.kb].map(rounded).serialize(serializer)
+    }
+}
+
+#[derive(Clone, Debug, Serialize)]
+pub struct RestReport {
+    pub members: usize,
+    /// For one second of a voter, and of another member.
+    #[serde(serialize_with = "Cost::serialize_as_list")]
+    pub voter: Cost,
+    #[serde(serialize_with = "Cost::serialize_as_list")]
+    pub plain: Cost,
+    /// For each member.
+    pub heap_kb: usize,
+    pub moved: u64,
+    pub lost: u64,
+    pub violations: u64,
+    pub kinds: BTreeMap<&'static str, u64>,
+}
+
+#[derive(Clone, Debug, Serialize)]
+pub struct EventReport {
+    pub members: usize,
+    /// For all members together, above their cost at rest.
+    #[serde(flatten)]
+    pub cost: Cost,
+    pub streams: u64,
+    /// The datagrams for which a socket had no room.
+    pub dropped: u64,
+    pub longest_turn_ms: f64,
+    /// The handlers that were started, and the fewest that the event needs.
+    pub moved: u64,
+    pub minimum: u64,
+    /// The fewest and the most shards of a member.
+    pub load: [u64; 2],
+    /// When the last handler was started.
+    pub served_s: Option<f64>,
+    /// When all members saw each other, and named the right owner of each shard that has moved.
+    pub known_s: Option<f64>,
+    /// The longest time between two handlers of a shard.
+    pub gap_s: f64,
+    /// The handlers of live members that were dropped before they returned.
+    pub lost: u64,
+    /// How often a shard had two owners, or its token did not grow.
+    pub violations: u64,
+    /// The live members that were declared down.
+    pub declared_down: usize,
+    /// Those of `join` and `leave`.
+    pub errors: BTreeSet<String>,
+    /// For each second.
+    pub percent_served: Vec<usize>,
+    pub kinds: BTreeMap<&'static str, u64>,
+}
+
+/// The accounts of all members before and after a step.
+pub(crate) struct AccountChanges(Vec<(Account, Account)>);
+
+impl AccountChanges {
+    pub(crate) fn new(mut before: Vec<Account>, after: Vec<Account>) -> Self {
+        before.resize(after.len(), Account::default());
+        Self(before.into_iter().zip(after).collect())
+    }
+
+    pub(crate) fn sum(&self, field: impl Fn(&Account) -> u64) -> u64 {
+        self.0.iter().map(|(before, after)| field(after) - field(before)).sum()
+    }
+
+    /// Returns the cost of the selected members together, and their number.
+    pub(crate) fn cost(&self, is_selected: impl Fn(&Account) -> bool) -> (Cost, usize) {
+        let mut cost = Cost::default();
+        let mut count = 0;
+        for (before, after) in self.0.iter().filter(|(_, after)| is_selected(after)) {
+            cost.cpu_ms += (after.cpu_time - before.cpu_time).as_secs_f64() * 1e3;
+            cost.messages += (after.messages - before.messages) as f64;
+            cost.kb += (after.bytes - before.bytes) as f64 / 1e3;
+            count += 1;
+        }
+        (cost, count)
+    }
+
+    pub(crate) fn longest_turn(&self) -> Duration {
+        self.0.iter().map(|(_, after)| after.longest_turn).max().unwrap_or_default()
+    }
+
+    pub(crate) fn new_generations(&self) -> usize {
+        let is_new =
+            |(before, after): &&(Account, Account)| ![0, after.generation].contains(&before.generation);
+        self.0.iter().filter(is_new).count()
+    }
+
+    /// Returns the kinds that make more than 2 % of the messages, with their numbers.
+    pub(crate) fn frequent_kinds(&self) -> BTreeMap<&'static str, u64> {
+        let mut kinds = BTreeMap::new();
+        for (before, after) in &self.0 {
+            for ((kind, old), (_, new)) in before.counters.sent.iter().zip(after.counters.sent.iter()) {
+                // A member that joins again counts from zero.
+                *kinds.entry(kind).or_default() += new.count.saturating_sub(old.count);
+            }
+        }
+
+        let total: u64 = kinds.values().sum();
+        kinds.retain(|_, count| *count * 50 > total);
+        kinds
+    }
+}
+
+pub(crate) fn rounded(value: f64) -> f64 {
+    (value * 1e3).round() / 1e3
+}

@@ -1,0 +1,315 @@
+//! Runs steps on a cluster, and waits until each has had its effect.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use anyhow::Context as _;
+use flip::test::Network;
+use flip::{Builder, Cluster, Profile, Shard, System};
+use flip_runtime::os::lock;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+
+use crate::ledger::{self, Ledger, StepLedger};
+use crate::meter::{Account, Meter, thread_cpu_time};
+use crate::report::{AccountChanges, Cost, EventReport, Report, RestReport, rounded};
+use crate::step::Step;
+
+pub const SECRET: &str = "000102030405060708090a0b0c0d0e0f101112131415161718191a1b1c1d1e1f";
+const SEEDS: [&str; 3] = ["10.0.0.1", "10.0.0.2", "10.0.0.3"];
+/// The most shards of one system. More take several.
+const SHARDS_PER_SYSTEM: u32 = 10_000;
+/// An event is over when all is well, and nothing has moved for this long.
+const QUIET_PERIOD: Duration = Duration::from_secs(4);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// A cluster whose members all serve the same shards. It needs a runtime with a paused clock.
+pub struct Scenario {
+    shards: u32,
+    network: Network,
+    meter: Meter,
+    ledger: Arc<Mutex<Ledger>>,
+    members: BTreeMap<SocketAddr, Member>,
+    /// The calls of `join`, which return a member, and those of `leave`.
+    calls: JoinSet<Result<Option<Member>, flip::Error>>,
+    started: usize,
+    profile: Profile,
+    patience: Duration,
+    /// The thread's processor time at which all waiting ends.
+    cpu_deadline: Duration,
+    /// For one member and second.
+    cost_at_rest: Cost,
+}
+
+struct Member {
+    cluster: Cluster,
+    systems: Vec<System<Shard>>,
+}
+
+/// How far the members have followed an event.
+#[derive(Default)]
+struct Progress {
+    /// The handlers that were started, and the members, at the last look.
+    seen: (u64, usize),
+    /// How many members have been found to know everything since then.
+    informed: usize,
+    known_after: Option<Duration>,
+    percent_served: Vec<usize>,
+}
+
+impl Scenario {
+    #[must_use]
+    pub fn new(shards: u32, seed: u64) -> Self {
+        let meter = Meter::default();
+        let mut ledger = Ledger::default();
+        ledger.flush_time = Duration::from_millis(20);
+
+        Self {
+            shards,
+            network: Network::new(seed).instrumented(Arc::new(meter.clone())),
+            meter,
+            ledger: Arc::new(Mutex::new(ledger)),
+            members: BTreeMap::new(),
+            calls: JoinSet::new(),
+            started: 0,
+            profile: Profile::default(),
+            patience: Duration::from_secs(60),
+            cpu_deadline: Duration::MAX,
+            cost_at_rest: Cost::default(),
+        }
+    }
+
+    /// Takes a step. A setting has no report.
+    ///
+    /// # Errors
+    /// If the cluster lacks a member that the step needs.
+    pub async fn take(&mut self, step: Step) -> anyhow::Result<Option<Report>> {
+        match step {
+            Step::FastProfile => self.profile = Profile::Fast,
+            Step::FlushTime(time) => lock(&self.ledger).flush_time = time,
+            Step::Patience(time) => self.patience = time,
+            Step::Budget(time) => self.cpu_deadline = thread_cpu_time() + time,
+            Step::Limit(limit) => self.meter.state().limit = limit,
+            Step::Delay(delay) => self.meter.state().delay = delay,
+            event => return self.measure(event).await.map(Some),
+        }
+        Ok(None)
+    }
+
+    #[must_use]
+    pub fn is_over_budget(&self) -> bool {
+        thread_cpu_time() > self.cpu_deadline
+    }
+
+    async fn measure(&mut self, event: Step) -> anyhow::Result<Report> {
+        self.meter.reset_longest_turns();
+        lock(&self.ledger).step = StepLedger::default();
+        let before = self.meter.state().accounts.clone();
+        let start = Instant::now();
+
+        let minimum = self.begin(event)?;
+        let progress = self.follow(event, start).await;
+
+        let changes = AccountChanges::new(before, self.meter.state().accounts.clone());
+        Ok(match event {
+            Step::Rest(_) => Report::Rest(self.rest_report(&changes, start.elapsed())),
+            _ => Report::Event(self.event_report(&changes, start, minimum, progress)),
+        })
+    }
+
+    /// Returns the fewest moves that the event needs.
+    fn begin(&mut self, event: Step) -> anyhow::Result<u64> {
+        let count = match event {
+            Step::Join(count) => return Ok(self.start_members(count)),
+            Step::Leave(count) | Step::Kill(count) | Step::KillVoter(count) => count,
+            _ => 0,
+        };
+
+        let loads = self.loads();
+        let mut minimum = 0;
+        for _ in 0..count {
+            let (addr, member) = self.remove_oldest(matches!(event, Step::KillVoter(_)))?;
+            minimum += loads[&addr];
+
+            if matches!(event, Step::Leave(_)) {
+                self.calls.spawn(async move { member.cluster.leave().await.map(|()| None) });
+            } else {
+                self.network.isolate(addr);
+                lock(&self.ledger).killed.insert(addr);
+            }
+        }
+        Ok(minimum)
+    }
+
+    fn start_members(&mut self, count: usize) -> u64 {
+        for number in self.started..self.started + count {
+            let builder = Cluster::builder("bench", SECRET)
+                .bind(format!("10.0.{}.{}", number / 250, number % 250 + 1))
+                .id(format!("m{}", number + 1))
+                .seeds(SEEDS)
+                .profile(self.profile)
+                .network(&self.network);
+            self.calls.spawn(join(builder, self.shards, Arc::clone(&self.ledger)));
+        }
+
+        self.started += count;
+        u64::from(self.shards) * count as u64 / (self.members.len() + count).max(1) as u64
+    }
+
+    /// Prefers a voter, or another member. In a small cluster all may be the same.
+    fn remove_oldest(&mut self, is_voter: bool) -> anyhow::Result<(SocketAddr, Member)> {
+        let state = self.meter.state();
+        let preferred = state.accounts.iter().filter(|account| account.is_voter == is_voter);
+        let mut candidates = preferred.chain(&state.accounts).filter_map(|account| account.addr);
+        candidates.find_map(|addr| self.members.remove_entry(&addr)).context("no member is left")
+    }
+
+    /// Waits for the time that the event names, or else until the cluster is at rest.
+    async fn follow(&mut self, event: Step, start: Instant) -> Progress {
+        let fixed_time = match event {
+            Step::Wait(time) | Step::Rest(time) => Some(time),
+            _ => None,
+        };
+
+        let mut progress = Progress::default();
+        while start.elapsed() < fixed_time.unwrap_or(self.patience) && !self.is_over_budget() {
+            sleep(POLL_INTERVAL).await;
+            self.collect_calls();
+            self.update(&mut progress, start.elapsed());
+
+            let is_quiet = progress.known_after.is_some_and(|known| start.elapsed() >= known + QUIET_PERIOD);
+            if is_quiet && fixed_time.is_none() {
+                break;
+            }
+        }
+        progress
+    }
+
+    fn collect_calls(&mut self) {
+        while let Some(result) = self.calls.try_join_next() {
+            match result.expect("no call panics") {
+                Ok(Some(member)) => drop(self.members.insert(member.cluster.me().addr(), member)),
+                Ok(None) => {}
+                Err(error) => drop(lock(&self.ledger).step.errors.insert(error.to_string())),
+            }
+        }
+    }
+
+    fn update(&self, progress: &mut Progress, elapsed: Duration) {
+        let ledger = lock(&self.ledger);
+        let is_served = self.calls.is_empty() && ledger.owners.len() == self.shards as usize;
+        let seen = (ledger.step.starts, self.members.len());
+        if seen != progress.seen || !is_served {
+            progress.seen = seen;
+            progress.informed = 0;
+            progress.known_after = None;
+        }
+
+        if is_served {
+            let unchecked = self.members.values().skip(progress.informed);
+            progress.informed += unchecked.take_while(|member| self.is_informed(member, &ledger)).count();
+            if progress.informed == self.members.len() {
+                progress.known_after.get_or_insert(elapsed);
+            }
+        }
+
+        if self.shards > 0 && elapsed.as_secs() > progress.percent_served.len() as u64 {
+            let held = ledger.owners.values().filter(|(_, lease)| lease.is_held()).count();
+            progress.percent_served.push(held * 100 / self.shards as usize);
+        }
+    }
+
+    /// Returns whether a member sees all others, and names the right owner of each shard that has moved.
+    fn is_informed(&self, member: &Member, ledger: &Ledger) -> bool {
+        let knows_owner = |shard: &u32| {
+            let system = &member.systems[(shard / SHARDS_PER_SYSTEM) as usize];
+            let owner = system.owner(&Shard(shard % SHARDS_PER_SYSTEM));
+            owner.is_some_and(|owner| owner.addr() == ledger.owners[shard].0)
+        };
+        member.cluster.members().len() == self.members.len() && ledger.step.moved.iter().all(knows_owner)
+    }
+
+    fn loads(&self) -> BTreeMap<SocketAddr, u64> {
+        let mut loads: BTreeMap<_, _> = self.members.keys().map(|addr| (*addr, 0)).collect();
+        for (owner, _) in lock(&self.ledger).owners.values() {
+            if let Some(load) = loads.get_mut(owner) {
+                *load += 1;
+            }
+        }
+        loads
+    }
+
+    fn rest_report(&mut self, changes: &AccountChanges, elapsed: Duration) -> RestReport {
+        let is_member = |account: &Account| account.addr.is_some_and(|addr| self.members.contains_key(&addr));
+        let average =
+            |(cost, count): (Cost, usize)| cost.scaled(1.0 / elapsed.as_secs_f64() / count.max(1) as f64);
+        let voter = average(changes.cost(|account| is_member(account) && account.is_voter));
+        let plain = average(changes.cost(|account| is_member(account) && !account.is_voter));
+        self.cost_at_rest = average(changes.cost(is_member));
+
+        let step = &lock(&self.ledger).step;
+        RestReport {
+            members: self.members.len(),
+            voter,
+            plain,
+            heap_kb: crate::heap::allocated() / 1000 / self.members.len().max(1),
+            moved: step.starts,
+            lost: step.lost,
+            violations: step.violations,
+            kinds: changes.frequent_kinds(),
+        }
+    }
+
+    fn event_report(
+        &self,
+        changes: &AccountChanges,
+        start: Instant,
+        minimum: u64,
+        progress: Progress,
+    ) -> EventReport {
+        let (total, _) = changes.cost(|_| true);
+        let at_rest = self.cost_at_rest.scaled(start.elapsed().as_secs_f64() * self.members.len() as f64);
+        let loads = self.loads();
+
+        let step = &lock(&self.ledger).step;
+        EventReport {
+            members: self.members.len(),
+            cost: total.rounded_excess_over(at_rest),
+            streams: changes.sum(|account| account.streams),
+            dropped: changes.sum(|account| account.dropped),
+            longest_turn_ms: rounded(changes.longest_turn().as_secs_f64() * 1e3),
+            moved: step.starts,
+            minimum,
+            load: [loads.values().min(), loads.values().max()].map(|load| load.copied().unwrap_or_default()),
+            served_s: step.last_start.map(|at| rounded((at - start).as_secs_f64())),
+            known_s: progress.known_after.map(|after| rounded(after.as_secs_f64())),
+            gap_s: rounded(step.longest_gap.as_secs_f64()),
+            lost: step.lost,
+            violations: step.violations,
+            declared_down: changes.new_generations(),
+            errors: step.errors.clone(),
+            percent_served: progress.percent_served,
+            kinds: changes.frequent_kinds(),
+        }
+    }
+}
+
+async fn join(
+    builder: Builder,
+    shards: u32,
+    ledger: Arc<Mutex<Ledger>>,
+) -> Result<Option<Member>, flip::Error> {
+    let cluster = builder.join().await?;
+    let addr = cluster.me().addr();
+
+    let mut systems = Vec::new();
+    for first in (0..shards).step_by(SHARDS_PER_SYSTEM as usize) {
+        let ledger = Arc::clone(&ledger);
+        let handler = move |lease| ledger::serve(Arc::clone(&ledger), addr, first, lease);
+        let count = SHARDS_PER_SYSTEM.min(shards - first);
+        systems.push(cluster.shards(&format!("s{first}"), count, handler).await?);
+    }
+    Ok(Some(Member { cluster, systems }))
+}

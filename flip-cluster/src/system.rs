@@ -80,7 +80,7 @@ impl<T: Item> System<T> {
     ///
     /// The answer may be a moment old, so the receiver of a request has to check its own [`Lease`].
     pub fn owner(&self, item: &T) -> Option<Member> {
-        self.owners.load().by_name.get(&item.to_string()).cloned()
+        self.owners.load().of_name(&item.to_string())
     }
 
     /// Adds an item for the whole cluster, unless it is there. It returns when a majority of the voters
@@ -134,7 +134,7 @@ impl System<Shard> {
 
     /// Returns the [owner](Self::owner) of a key's shard.
     pub fn owner_of(&self, key: impl AsRef<[u8]>) -> Option<Member> {
-        self.owners.load().by_number.get(self.shard_of(key).0 as usize)?.clone()
+        self.owners.load().of_number(self.shard_of(key).0)
     }
 }
 

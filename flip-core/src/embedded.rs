@@ -1,14 +1,14 @@
 //! The library's decisions that need no I/O: a member's config, the edits that declare a system, and
 //! the owner of each item. flip-cluster and the simulator both use them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fmt;
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use serde_json::{Map, json};
 
-use crate::base::id::ItemRef;
+use crate::base::id::ItemId;
 use crate::catalog::{Edit, LibrarySettings, LocalSettings};
 use crate::config::{Config, EMBEDDED, RUN_HANDLERS, SHARD_COUNT, System};
 use crate::node::Node;
@@ -219,16 +219,10 @@ pub fn item_names<'a>(config: &'a Config, system: &str) -> BTreeSet<&'a str> {
     items.filter(|item| !item.retired).map(|item| &*item.name).collect()
 }
 
-/// Returns the position of the server that owns each item, among those that `is_member` accepts.
+/// Returns the position of the server that owns an item, among those that `is_member` accepts.
 #[must_use]
-pub fn item_owners(node: &Node, is_member: impl Fn(usize) -> bool) -> BTreeMap<ItemRef, usize> {
+pub fn item_owner(node: &Node, item: ItemId, is_member: impl Fn(usize) -> bool) -> Option<usize> {
     // If the news of a release is late, two members seem to hold an item. The newer one does.
-    let mut holders = BTreeMap::new();
-    for server in (0..node.config().servers.len()).filter(|server| is_member(*server)) {
-        for (item, since) in node.active_items(server) {
-            let newest = holders.entry(item).or_insert((since, server));
-            *newest = (since, server).max(*newest);
-        }
-    }
-    holders.into_iter().map(|(item, (_, server))| (item, server)).collect()
+    let holders = node.active_holders(item).filter(|(server, _)| is_member(*server));
+    holders.max_by_key(|(server, since)| (*since, *server)).map(|(server, _)| server)
 }

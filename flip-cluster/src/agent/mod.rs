@@ -6,6 +6,7 @@
 mod handle;
 mod identity;
 mod lifecycle;
+mod owners;
 mod settings;
 mod snapshot;
 
@@ -30,8 +31,9 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 
 pub(crate) use self::handle::AgentHandle;
+use self::owners::OwnerTable;
+pub(crate) use self::owners::Owners;
 pub(crate) use self::settings::Settings;
-pub(crate) use self::snapshot::Owners;
 use crate::lease::{Grant, Handler, HandlerTask};
 use crate::member::Membership;
 use crate::message::{BROADCAST_TOPIC, Message};
@@ -93,6 +95,7 @@ struct Agent {
     tasks: BTreeMap<ItemId, HandlerTask>,
     releases: JoinSet<Request>,
     membership: Arc<ArcSwap<Membership>>,
+    owners: OwnerTable,
     member_watchers: Vec<mpsc::Sender<()>>,
     message_watchers: Vec<mpsc::Sender<Message>>,
     /// The callers that wait for the end of this turn.
@@ -126,6 +129,7 @@ impl Agent {
             tasks: BTreeMap::new(),
             releases: JoinSet::new(),
             membership: Arc::default(),
+            owners: OwnerTable::default(),
             member_watchers: Vec::new(),
             message_watchers: Vec::new(),
             config_readers: Vec::new(),
@@ -154,6 +158,7 @@ impl Agent {
     fn detach(&mut self, node: &Node) {
         self.publish(node);
         self.tasks.clear();
+        self.owners = OwnerTable::default();
         self.releases = JoinSet::new();
         self.systems.values().for_each(|system| system.owners.store(Arc::default()));
         if let Some(me) = &self.membership.load().me {

@@ -1,29 +1,21 @@
 //! Publishes the members and the owners of items, for readers that never wait for the node.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use flip_core::Node;
-use flip_core::id::ItemRef;
-use flip_core::internal::item_owners;
 use flip_core::internal::view::Liveness;
 
 use super::Agent;
+use super::owners::{MembersByPosition, Owners};
 use crate::member::{MEMBER_FACT, Member, MemberState, Membership};
-
-/// The owners of one system's items.
-#[derive(Default)]
-pub(crate) struct Owners {
-    pub(crate) by_name: HashMap<String, Member>,
-    /// The same, for items whose name is a number below their count.
-    pub(crate) by_number: Vec<Option<Member>>,
-}
 
 impl Agent {
     pub(super) fn publish(&mut self, node: &Node) {
-        let (config, known) = (node.config(), self.membership.load_full());
-        let by_position: Vec<_> = (0..config.servers.len()).map(|at| member_at(node, at, &known)).collect();
+        let Some(config) = self.config.clone() else { return };
+        let known = self.membership.load_full();
+        let by_position: MembersByPosition =
+            (0..config.servers.len()).map(|at| member_at(node, at, &known)).collect();
         self.has_seen_quorum |= node.has_quorum();
         self.set_membership(Membership {
             members: by_position
@@ -36,25 +28,13 @@ impl Agent {
             is_isolated: !node.has_quorum() && self.has_seen_quorum,
         });
 
-        let holders = item_owners(node, |server| by_position[server].is_some());
+        self.owners.update(node, &config, &by_position);
         for (position, system) in config.systems.iter().enumerate() {
             let Some(declared) = self.systems.get(&system.name) else { continue };
-            if declared.conflict(system).is_some() {
-                declared.owners.store(Arc::default());
-                continue;
-            }
-
-            let mut owners = Owners { by_name: HashMap::new(), by_number: vec![None; system.items.len()] };
-            let first_of = |system| ItemRef { system, item: 0 };
-            for (at, server) in holders.range(first_of(position)..first_of(position + 1)) {
-                let (name, owner) = (&system.items[at.item].name, &by_position[*server]);
-                if let Some(slot) =
-                    name.parse().ok().and_then(|number: usize| owners.by_number.get_mut(number))
-                {
-                    slot.clone_from(owner);
-                }
-                owners.by_name.extend(owner.clone().map(|owner| (name.clone(), owner)));
-            }
+            let owners = match declared.conflict(system) {
+                Some(_) => Owners::default(),
+                None => self.owners.snapshot(position, &by_position),
+            };
             declared.owners.store(Arc::new(owners));
         }
     }

@@ -156,6 +156,14 @@ pub const HANDOVER_LINGER_PERIOD: Duration = Duration::from_millis(100);
 pub const MIN_LONG_FACTS_INTERVAL: Duration = Duration::from_millis(50);
 /// That interval per item. It applies if the total for all items is longer.
 pub const PER_ITEM_FACTS_INTERVAL: Duration = Duration::from_micros(5);
+/// That interval per server of a large cluster, if the total for all servers is longer.
+pub(crate) const PER_SERVER_FACTS_INTERVAL: Duration = Duration::from_micros(250);
+/// The same after a stall, and the limit of the total.
+pub(crate) const PER_SERVER_OVERLOAD_FACTS_INTERVAL: Duration = Duration::from_millis(20);
+pub(crate) const MAX_FACTS_INTERVAL: Duration = Duration::from_secs(3);
+/// The pause per item between two passes over all of them, if there are more than
+/// [`MAX_SMALL_CONFIG_ITEMS`]. It is many times what a pass takes, so that passes cannot saturate a node.
+pub(crate) const PER_ITEM_SWEEP_INTERVAL: Duration = Duration::from_micros(5);
 /// Initial backoff before a failed hook is retried. It doubles up to [`MAX_HOOK_BACKOFF`].
 pub const INITIAL_HOOK_BACKOFF: Duration = Duration::from_millis(250);
 /// Initial backoff before a server retries a failed item that no other server may hold. It doubles

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::base::id::ItemRef;
-use crate::config::{Config, item_positions};
+use crate::config::{Config, System, item_positions};
 
 /// The new position for each old one; none if the new config does not have it.
 #[derive(Debug)]
@@ -15,6 +15,7 @@ pub struct IndexMap {
     servers: Vec<Option<usize>>,
     systems: Vec<Option<usize>>,
     items: Vec<Vec<Option<ItemRef>>>,
+    keeps_items: bool,
     /// Number of servers in the new config, and number of those that are not retired.
     server_counts: (usize, usize),
 }
@@ -36,6 +37,8 @@ impl IndexMap {
         Self {
             servers: old.servers.iter().map(|before| new.servers.with_id(&before.id)).collect(),
             items: items.collect(),
+            keeps_items: old.systems.len() == new.systems.len()
+                && old.systems.iter().zip(&new.systems).all(|(old, new)| has_same_items(old, new)),
             systems,
             server_counts: (new.servers.len(), new.named_servers()),
         }
@@ -57,6 +60,16 @@ impl IndexMap {
     #[must_use]
     pub fn item(&self, before: ItemRef) -> Option<ItemRef> {
         self.items.get(before.system)?.get(before.item).copied().flatten()
+    }
+
+    /// Returns whether each old server has the same position. New ones may follow them.
+    pub(crate) fn keeps_servers(&self) -> bool {
+        self.servers.iter().enumerate().all(|(before, after)| *after == Some(before))
+    }
+
+    /// Returns whether both configs have the same items, at the same positions.
+    pub(crate) const fn keeps_items(&self) -> bool {
+        self.keeps_items
     }
 
     /// Returns the number of servers in the new config.
@@ -92,6 +105,10 @@ impl IndexMap {
         let kept = servers.filter_map(|(entry, at)| Some(((*at)?, entry)));
         *vector = vec_from_positions(self.servers(), kept, fresh);
     }
+}
+
+fn has_same_items(old: &System, new: &System) -> bool {
+    old.name == new.name && old.items.iter().map(|item| item.id).eq(new.items.iter().map(|item| item.id))
 }
 
 /// Changes the keys of a table, and drops the entries that get none.

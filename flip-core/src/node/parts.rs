@@ -30,6 +30,7 @@ use crate::node::voters::VoterAgreement;
 use crate::rules::loss::PingPurpose;
 use crate::rules::swim::SwimOutput;
 use crate::rules::view::AliveOutcome;
+use crate::wire::items::{ITEM_MESSAGE_KIND, ItemMessage};
 use crate::wire::join::JOIN_MAGIC;
 use crate::wire::message::{self, FullState, MemberId, MemberSnapshot, Message, decode_all};
 use crate::wire::voters::{MESSAGE_KIND, PART_KIND};
@@ -312,7 +313,8 @@ impl NodeParts {
             NodeTimer::NeverSeen => members.open_never_seen_cases(cx),
             NodeTimer::Verdict(server) => members.retransmit_verdict(cx, server),
             NodeTimer::Leave => members.retransmit_leave(cx),
-            NodeTimer::Facts => gossip.send_facts_to_all(cx, members),
+            NodeTimer::Facts => gossip.repeat_facts(cx, members),
+            NodeTimer::MissingFacts => gossip.fetch_missing_facts(cx, members),
             NodeTimer::PathReport => cx.send_path_reports(|server| members.has_left(server)),
             NodeTimer::TransportProbe => gossip.run_path_timer(cx, members),
             NodeTimer::Flags => gossip.send_flags(cx, members),
@@ -326,10 +328,9 @@ impl NodeParts {
                 }
             }
             NodeTimer::DeferredPlacement | NodeTimer::HoldDownEnd => items.compute_placement(base),
-            // Facts are published once all items have had a step.
-            NodeTimer::PublishFacts | NodeTimer::Handover | NodeTimer::OwnAddress => {
-                items.table.schedule_all()
-            }
+            // Facts are published at the end of each input.
+            NodeTimer::PublishFacts => {}
+            NodeTimer::Handover | NodeTimer::OwnAddress => items.table.schedule_all(),
             NodeTimer::Lease => items.on_lease_timer(base),
             NodeTimer::Item(item) => items.on_item_timer(item, base.cx.now),
             NodeTimer::ContinueSteps => items.table.queue.allow_next_batch(),
@@ -513,6 +514,10 @@ impl NodeParts {
         for (kind, content) in message::contents(body) {
             if matches!(kind, MESSAGE_KIND | PART_KIND) {
                 self.on_voter_message(server, kind, content);
+            } else if kind == ITEM_MESSAGE_KIND
+                && let Some(message) = ItemMessage::decode(content)
+            {
+                self.on_item_message(server, message);
             } else if message::name(kind).is_some()
                 && let Some(message) = messages.next()
             {
@@ -532,10 +537,14 @@ impl NodeParts {
             // It names no set, so its sender is behind (V5).
             return voters.send_status(base, replica, server, true);
         }
-        let shares_catalog = replica.shares_catalog_with(base, server);
+        if matches!(message, Message::Catalog(_) | Message::Entries(_))
+            && !replica.shares_catalog_with(base, server)
+        {
+            return;
+        }
+
         let LowerLayers { cx, members, gossip, leases } = base;
         match message {
-            Message::Catalog(_) | Message::Entries(_) if !shares_catalog => {}
             Message::Swim(data) => {
                 let source = codec::swim_source(&data);
                 let source = source.filter(|peer| peer.id == cx.config.servers[server].short);
@@ -594,7 +603,7 @@ impl NodeParts {
                     gossip.on_facts(cx, members, server, &facts);
                 }
             }
-            Message::FactsWanted => gossip.send_facts(cx, server),
+            Message::FactsWanted => gossip.on_facts_wanted(cx, members, server),
             Message::Digest(digest) => {
                 let changing = replica.catalog_differs(cx, server);
                 gossip.on_digest(cx, members, server, digest, changing);
@@ -633,6 +642,18 @@ impl NodeParts {
             Message::State(_) | Message::Exchange(_) => {}
             // These were handled when the datagram was opened.
             Message::Hello(_) | Message::Duplicate(_) => {}
+        }
+    }
+
+    fn on_item_message(&mut self, server: usize, message: ItemMessage) {
+        match message {
+            ItemMessage::Delta(delta) => {
+                let known = self.accept_sender(server, delta.generation);
+                let LowerLayers { cx, members, gossip, .. } = &mut self.base;
+                if known {
+                    gossip.on_delta(cx, members, server, &delta);
+                }
+            }
         }
     }
 

@@ -1,6 +1,6 @@
 //! Facts: the state that each member publishes about itself, such as the items that it holds and the
 //! items whose health checks fail there. A member's facts are versioned by its generation and a sequence
-//! number, and a newer version replaces the older one as a whole.
+//! number. A newer version replaces the older one as a whole, or follows from it by a delta.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
@@ -13,6 +13,7 @@ use crate::base::id::ItemId;
 use crate::base::limits;
 use crate::base::time::Time;
 use crate::config::index_map::IndexMap;
+use crate::wire::items::FactsDelta;
 use crate::wire::message::{self, FactsMessage, ItemFact, STATES};
 
 /// The newest facts of each server.
@@ -23,6 +24,10 @@ pub struct FactStore {
     configured_count: usize,
     /// The servers that have published facts.
     servers: BTreeMap<usize, MemberFacts>,
+    /// Each item in [`MemberFacts::held`] with its server, to find the holders of an item at once.
+    reporters: BTreeSet<(ItemId, usize)>,
+    /// The servers with a [`MemberFacts::host_has`] that is not empty.
+    with_host_items: BTreeSet<usize>,
     /// The digest, cached until something changes.
     digest: OnceLock<u64>,
 }
@@ -95,6 +100,10 @@ fn pack(state: Option<ItemState>, fitness: Fitness) -> Option<u8> {
     })
 }
 
+fn age_ms(since: Time, now: Time) -> u32 {
+    u32::try_from(now.since(since).as_millis()).unwrap_or(u32::MAX)
+}
+
 /// The items that an update changed, with their states before and after.
 pub type ItemStateChanges = Vec<(ItemId, Option<ItemState>, Option<ItemState>)>;
 
@@ -102,14 +111,25 @@ impl FactStore {
     /// Returns empty facts for that many servers.
     #[must_use]
     pub fn new(servers: usize) -> Self {
-        let digest = OnceLock::new();
-        Self { server_count: servers, configured_count: servers, servers: BTreeMap::new(), digest }
+        Self {
+            server_count: servers,
+            configured_count: servers,
+            servers: BTreeMap::new(),
+            reporters: BTreeSet::new(),
+            with_host_items: BTreeSet::new(),
+            digest: OnceLock::new(),
+        }
     }
 
     /// Remaps the indices for a new config.
     pub fn reindex(&mut self, to: &IndexMap) {
-        let Self { server_count, configured_count, servers, digest } = self;
-        to.by_server(servers);
+        let Self { server_count, configured_count, servers, reporters, with_host_items, digest } = self;
+        if !to.keeps_servers() {
+            to.by_server(servers);
+            to.set_of_servers(with_host_items);
+            *reporters =
+                reporters.iter().filter_map(|(item, server)| Some((*item, to.server(*server)?))).collect();
+        }
         (*server_count, *configured_count) = (to.servers(), to.named_servers());
         *digest = OnceLock::new();
     }
@@ -119,6 +139,16 @@ impl FactStore {
     pub fn of(&self, server: usize) -> &MemberFacts {
         debug_assert!(server < self.server_count, "server {server} of {}", self.server_count);
         self.servers.get(&server).unwrap_or(&EMPTY_FACTS)
+    }
+
+    /// Returns the servers whose last facts have a state for an item, in ascending order.
+    pub(crate) fn reporters(&self, item: ItemId) -> impl Iterator<Item = usize> {
+        self.reporters.range((item, 0)..=(item, usize::MAX)).map(|(_, server)| *server)
+    }
+
+    /// Returns the servers whose last facts name items that their host has outside of flip.
+    pub(crate) fn with_host_items(&self) -> impl Iterator<Item = usize> {
+        self.with_host_items.iter().copied()
     }
 
     /// Returns whether `(generation, seq)` is newer than the known facts of the server.
@@ -154,15 +184,88 @@ impl FactStore {
         Some(self.replace(server, new))
     }
 
-    /// Replaces the facts of a server without comparing them.
-    pub fn put(&mut self, server: usize, facts: MemberFacts) {
+    /// Applies a delta if it follows the known facts of the server. Returns what changed.
+    pub(crate) fn apply_delta(
+        &mut self,
+        server: usize,
+        delta: &FactsDelta,
+        now: Time,
+    ) -> Option<ItemStateChanges> {
+        let known = self.servers.get_mut(&server)?;
+        let is_next = known.generation == delta.generation && known.seq.checked_add(1) == Some(delta.seq);
+        if !is_next || known.held.len() + delta.changes.len() > 2 * limits::MAX_FACTS_PER_MEMBER {
+            return None;
+        }
+        known.seq = delta.seq;
+        known.departing = delta.departing;
         self.digest = OnceLock::new();
-        self.servers.insert(server, facts);
+
+        let mut changes = ItemStateChanges::new();
+        for fact in &delta.changes {
+            let Some((state, _)) = unpack(fact.state) else { continue };
+            let item = ItemId(fact.item);
+            let before = match state {
+                Some(state) => {
+                    known.held.insert(item, (state, now - Duration::from_millis(fact.age_ms.into())))
+                }
+                None => known.held.remove(&item),
+            };
+
+            let before = before.map(|(state, _)| state);
+            if before != state {
+                changes.push((item, before, state));
+            }
+        }
+        self.index(server, &changes);
+        Some(changes)
+    }
+
+    /// Returns the deltas that lead from the known facts of a server to `new`, one for each datagram. There
+    /// are none if more than the states of items has changed.
+    pub(crate) fn deltas(&self, server: usize, new: &MemberFacts, now: Time) -> Vec<FactsDelta> {
+        let old = self.of(server);
+        if old.generation != new.generation || old.unfit != new.unfit || old.host_has != new.host_has {
+            return Vec::new();
+        }
+
+        let mut changes = Vec::new();
+        for item in old.held.keys().filter(|item| !new.held.contains_key(item)) {
+            changes.push(ItemFact { item: item.0, state: WIRE_STANDBY, age_ms: 0 });
+        }
+        for (item, &(state, since)) in &new.held {
+            if old.held.get(item) != Some(&(state, since))
+                && let Some(state) = pack(Some(state), Fitness::Fit)
+            {
+                changes.push(ItemFact { item: item.0, state, age_ms: age_ms(since, now) });
+            }
+        }
+
+        let mut parts: Vec<_> = changes.chunks(limits::FACTS_PER_DATAGRAM).collect();
+        if parts.is_empty() {
+            // Only `departing` may have changed.
+            parts.push(&[]);
+        }
+        let MemberFacts { generation, departing, .. } = *new;
+        let numbered = (old.seq + 1..).zip(parts);
+        numbered
+            .map(|(seq, part)| FactsDelta { generation, seq, departing, changes: part.to_vec() })
+            .collect()
+    }
+
+    /// Replaces the facts of a server.
+    pub fn put(&mut self, server: usize, facts: MemberFacts) {
+        self.replace(server, facts);
     }
 
     /// Replaces the facts of a server. Returns what changed.
     pub fn replace(&mut self, server: usize, facts: MemberFacts) -> ItemStateChanges {
         self.digest = OnceLock::new();
+        if facts.host_has.is_empty() {
+            self.with_host_items.remove(&server);
+        } else {
+            self.with_host_items.insert(server);
+        }
+
         let old = self.servers.insert(server, facts).unwrap_or_default();
         let new = &self.of(server).held;
         let state = |map: &BTreeMap<ItemId, (ItemState, Time)>, item| map.get(item).map(|(state, _)| *state);
@@ -170,7 +273,18 @@ impl FactStore {
         let mut changes: ItemStateChanges = held.filter(|(_, was, is)| was != is).collect();
         let added = new.iter().filter(|(item, _)| !old.held.contains_key(item));
         changes.extend(added.map(|(item, (is, _))| (*item, None, Some(*is))));
+
+        self.index(server, &changes);
         changes
+    }
+
+    fn index(&mut self, server: usize, changes: &ItemStateChanges) {
+        for (item, _, state) in changes {
+            match state {
+                Some(_) => self.reporters.insert((*item, server)),
+                None => self.reporters.remove(&(*item, server)),
+            };
+        }
     }
 
     /// Returns the facts of a server for the wire. The list of items is missing if it is too long
@@ -181,11 +295,10 @@ impl FactStore {
         let standby = facts.unfit.keys().filter(|item| !facts.held.contains_key(item));
         let count = facts.held.len() + standby.clone().count() + facts.host_has.len();
         let held = (by_stream || message::facts_fit(count)).then(|| {
-            let age = |since: Time| u32::try_from(now.since(since).as_millis()).unwrap_or(u32::MAX);
             let fitness = |item| facts.unfit.get(item).copied().unwrap_or_default();
             let fact = |item: &ItemId, state, age_ms| ItemFact { item: item.0, state, age_ms };
             let held = facts.held.iter().filter_map(|(item, (state, since))| {
-                Some(fact(item, pack(Some(*state), fitness(item))?, age(*since)))
+                Some(fact(item, pack(Some(*state), fitness(item))?, age_ms(*since, now)))
             });
             let standby = standby.filter_map(|item| Some(fact(item, pack(None, fitness(item))?, 0)));
             let of_host = facts.host_has.iter().map(|item| fact(item, WIRE_HOST_OWNED, 0));
@@ -246,6 +359,53 @@ mod tests {
         assert_eq!(unpack(1), Some((Some(ItemState::Active), Fitness::Fit)), "as before there were checks");
         assert_eq!(unpack(0x2f), Some((None, Fitness::Young)));
         assert_eq!((unpack(0x10), unpack(0xc1), unpack(0x07)), (None, None, None));
+    }
+
+    fn holding(items: impl Iterator<Item = u64>, state: ItemState, since: Time) -> MemberFacts {
+        let held = items.map(|item| (ItemId(item), (state, since))).collect();
+        MemberFacts { generation: 3, seq: 1, held, ..MemberFacts::default() }
+    }
+
+    #[test]
+    fn deltas_lead_to_the_same_facts_and_only_in_their_order() {
+        let now = Time::from_millis(900);
+        let old = holding(0..100, ItemState::Acquiring, Time::from_millis(100));
+        let mut new = holding(50..150, ItemState::Active, Time::from_millis(500));
+        new.held.insert(ItemId(0), old.held[&ItemId(0)]);
+        let mut store = FactStore::new(2);
+        store.put(1, old);
+
+        let deltas = store.deltas(1, &new, now);
+        assert_eq!(
+            deltas.iter().map(|delta| (delta.seq, delta.changes.len())).collect::<Vec<_>>(),
+            [(2, 64), (3, 64), (4, 21)]
+        );
+        assert_eq!(store.apply_delta(1, &deltas[1], now), None, "a gap");
+        for delta in &deltas {
+            assert_eq!(
+                store.apply_delta(1, delta, now).map(|changes| changes.len()),
+                Some(delta.changes.len())
+            );
+            assert_eq!(store.apply_delta(1, delta, now), None, "the same again");
+        }
+
+        assert_eq!(store.of(1).held, new.held);
+        let reported: Vec<_> = (0..200).filter(|item| store.reporters(ItemId(*item)).eq([1])).collect();
+        assert_eq!(reported, Vec::from_iter([0].into_iter().chain(50..150)));
+    }
+
+    #[test]
+    fn only_states_go_as_deltas() {
+        let now = Time::from_millis(900);
+        let old = holding(0..3, ItemState::Active, now);
+        let mut store = FactStore::new(1);
+        store.put(0, old.clone());
+
+        let unfit = [(ItemId(1), Fitness::Unhealthy)].into();
+        assert_eq!(store.deltas(0, &MemberFacts { unfit, ..old.clone() }, now), []);
+        assert_eq!(store.deltas(0, &MemberFacts { generation: 4, ..old.clone() }, now), []);
+        let departure = FactsDelta { generation: 3, seq: 2, departing: true, changes: Vec::new() };
+        assert_eq!(store.deltas(0, &MemberFacts { departing: true, ..old }, now), [departure]);
     }
 
     #[test]

@@ -7,6 +7,7 @@ pub mod fragments;
 #[cfg(test)]
 mod golden_tests;
 pub(crate) mod greeting;
+pub(crate) mod items;
 pub mod join;
 pub mod message;
 pub mod replay;

@@ -287,6 +287,8 @@ pub(crate) enum NodeTimer {
     Facts,
     /// Publish a long list of facts that changed shortly after it was last published.
     PublishFacts,
+    /// Ask again for the facts of other servers that are missing.
+    MissingFacts,
     /// Compare digests with a random member.
     Digest,
     /// Repeat or give up long messages.
@@ -354,6 +356,7 @@ impl NodeTimer {
             | Self::DeferredPlacement
             | Self::Facts
             | Self::PublishFacts
+            | Self::MissingFacts
             | Self::Digest
             | Self::Fragments
             | Self::TransportProbe
@@ -387,6 +390,10 @@ pub(crate) struct PendingChanges {
     pub(crate) peer_config_changed: bool,
     /// True if every item needs a step.
     pub(crate) step_all_items: bool,
+    /// Single items that need a step.
+    pub(crate) step_items: Vec<ItemId>,
+    /// Servers whose items need a step: those that they have, and those that are assigned to them.
+    pub(crate) step_servers: Vec<usize>,
     /// True if a server is up, which may be a neighbour of items and a place for them.
     pub(crate) server_came_up: bool,
     /// True if all items that are here must be announced to their neighbours again.
@@ -400,6 +407,8 @@ pub(crate) struct PendingChanges {
     pub(crate) placement_deadline: Option<Time>,
     /// Changes in the facts of other servers, by server.
     pub(crate) fact_changes: Vec<(usize, ItemStateChanges)>,
+    /// Servers whose facts were replaced as a whole.
+    pub(crate) replaced_facts: Vec<usize>,
     /// Items that must be announced to their neighbours again.
     pub(crate) reannounce: Vec<ItemId>,
     /// Items that another server released.

@@ -1,6 +1,7 @@
 //! Recent moves of items and recent lease refusals, recorded for `flip why` and the status. No decision
 //! depends on them.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
@@ -10,13 +11,19 @@ use crate::base::limits;
 use crate::base::time::Time;
 use crate::report::why::MoveKind;
 
+/// The shortest pause between two searches for refusals that are over.
+const PRUNING_INTERVAL: Duration = Duration::from_millis(100);
+
 /// The history. It has ids instead of positions, because the config may have changed before it is
 /// read.
 #[derive(Debug, Default)]
 pub(crate) struct OperatorHistory {
     pub(crate) moves: VecDeque<PastMove>,
+    /// How many of them there are, by item and server.
+    move_counts: BTreeMap<(ItemId, ShortId), u32>,
     /// Refused leases by item and voter, and until when another claim would be refused.
     pub(crate) refused_leases: BTreeMap<(ItemId, ShortId), Time>,
+    next_pruning: Time,
     /// Servers whose digest differs from this node's, and since when.
     pub(crate) diverged: BTreeMap<ShortId, Time>,
 }
@@ -34,10 +41,24 @@ pub(crate) struct PastMove {
 impl OperatorHistory {
     /// Adds a move, and drops the oldest one if there are too many.
     pub(crate) fn record_move(&mut self, moved: PastMove) {
-        if self.moves.len() >= limits::MOVE_HISTORY_LEN {
-            self.moves.pop_front();
+        if self.moves.len() >= limits::MOVE_HISTORY_LEN
+            && let Some(oldest) = self.moves.pop_front()
+            && let Entry::Occupied(mut count) = self.move_counts.entry((oldest.item, oldest.server))
+        {
+            *count.get_mut() -= 1;
+            if *count.get() == 0 {
+                count.remove();
+            }
         }
+
         self.moves.push_back(moved);
+        *self.move_counts.entry((moved.item, moved.server)).or_default() += 1;
+    }
+
+    /// Returns whether a move of an item on another server than this one is remembered.
+    pub(crate) fn has_move_elsewhere(&self, item: ItemId, server: ShortId) -> bool {
+        let mut known = self.move_counts.range((item, ShortId(0))..=(item, ShortId(u16::MAX)));
+        known.any(|((_, other), _)| *other != server)
     }
 
     /// Records a voter's answer to a claim. `refuses` is the time for which it refuses; none if it
@@ -53,8 +74,9 @@ impl OperatorHistory {
             self.refused_leases.remove(&(item, voter));
             return;
         };
-        if self.refused_leases.len() >= limits::LEASE_REFUSAL_HISTORY_LEN {
+        if self.refused_leases.len() >= limits::LEASE_REFUSAL_HISTORY_LEN && now >= self.next_pruning {
             self.refused_leases.retain(|_, until| *until > now);
+            self.next_pruning = now + PRUNING_INTERVAL;
         }
         let has_room = self.refused_leases.len() < limits::LEASE_REFUSAL_HISTORY_LEN;
         if has_room || self.refused_leases.contains_key(&(item, voter)) {

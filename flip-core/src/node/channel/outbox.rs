@@ -8,6 +8,7 @@ use crate::base::limits;
 use crate::interface::NodeOutput;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::channel::paths::{PATH_REPORT_INTERVAL, PathTarget};
+use crate::wire::items::{ITEM_MESSAGE_KIND, ItemMessage};
 use crate::wire::message::{self, Hello, Message};
 use crate::wire::seal::OVERHEAD;
 
@@ -99,8 +100,22 @@ impl Ctx {
         self.send_encoded(to, message.kind(), |body| message.encode(body));
     }
 
+    /// Queues a message for a server of feature version 5 or later.
+    pub(crate) fn send_item_message(&mut self, to: usize, message: &ItemMessage) {
+        self.send_content(to, ITEM_MESSAGE_KIND, &message.encode());
+    }
+
+    /// Queues a message of a kind that [`Message`] does not have.
+    pub(super) fn send_content(&mut self, to: usize, kind: u8, content: &[u8]) {
+        self.send_encoded(to, kind, |body| {
+            body.push(kind);
+            body.extend(u16::try_from(content.len()).unwrap_or_default().to_be_bytes());
+            body.extend(content);
+        });
+    }
+
     /// Queues the message of this kind that `append` adds to a body.
-    pub(super) fn send_encoded(&mut self, to: usize, kind: u8, append: impl FnOnce(&mut Vec<u8>)) {
+    fn send_encoded(&mut self, to: usize, kind: u8, append: impl FnOnce(&mut Vec<u8>)) {
         if !self.channel.sessions.is_live(to) && !self.channel.outbox.has(to) {
             // If the server does not know this session either, it ignores all messages but the
             // hello.

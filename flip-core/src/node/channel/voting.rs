@@ -8,7 +8,8 @@ use crate::base::voter_set::{DiskId, SetId, Voter, VoterSet, names};
 use crate::catalog::FEATURE_VERSION;
 use crate::config::{Config, Server};
 use crate::node::channel::ctx::Ctx;
-use crate::wire::voters::{AGREEMENT_VERSION, VoterMessage, VoterSource};
+use crate::wire::items::ITEM_MESSAGE_VERSION;
+use crate::wire::voters::{VoterMessage, VoterSource};
 
 /// The voters that a node counts.
 #[derive(Debug)]
@@ -64,7 +65,7 @@ impl ActiveVoters {
 
     /// Returns the feature version that this node states.
     pub(crate) const fn feature_version(&self) -> u16 {
-        if self.disk.is_some() { AGREEMENT_VERSION } else { FEATURE_VERSION }
+        if self.disk.is_some() { ITEM_MESSAGE_VERSION } else { FEATURE_VERSION }
     }
 
     /// Returns the set that claims name, and the disk that has to answer for a server.
@@ -159,11 +160,7 @@ impl Ctx {
     /// Queues a message of the agreement, like [`Ctx::send`].
     pub(crate) fn send_to_voter(&mut self, to: usize, message: &VoterMessage) {
         for (kind, content) in message.encode() {
-            self.send_encoded(to, kind, |body| {
-                body.push(kind);
-                body.extend(u16::try_from(content.len()).unwrap_or_default().to_be_bytes());
-                body.extend(&content);
-            });
+            self.send_content(to, kind, &content);
         }
     }
 }

@@ -58,7 +58,7 @@ impl Observer<'_> {
     }
 
     fn addresses_settled(&self) -> bool {
-        self.items.table.is_settled(&self.base.cx.config, |at| {
+        self.items.table.is_settled(|at| {
             let system = &self.base.cx.config.systems[at.system];
             system.release == ReleaseMechanism::Kernel && system.items[at.item].first.is_empty()
         })

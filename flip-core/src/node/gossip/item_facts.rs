@@ -7,7 +7,6 @@ use std::time::Duration;
 use rand::RngExt;
 use rand::seq::IndexedRandom;
 
-use crate::base::coverage::reached;
 use crate::base::event::ItemState;
 use crate::base::id::{ItemId, ItemRef};
 use crate::base::limits;
@@ -19,9 +18,10 @@ use crate::node::channel::history::PastMove;
 use crate::node::gossip::Gossip;
 use crate::node::membership::Membership;
 use crate::report::why::MoveKind;
-use crate::rules::facts::MemberFacts;
+use crate::rules::facts::{ItemStateChanges, MemberFacts};
 use crate::rules::view::Liveness;
-use crate::wire::message::{FactsMessage, FullState, Message, Ping, StateDigest};
+use crate::wire::items::FactsDelta;
+use crate::wire::message::{FactsMessage, FullState, Message, StateDigest};
 
 /// How long a node that has just started waits for a state before it asks again.
 const FIRST_STATE_TIMEOUT: Duration = Duration::from_millis(100);
@@ -37,7 +37,16 @@ impl Gossip {
         let spec = &cx.config.systems[at.system];
         let id = spec.items[at.item].id;
         let holds = |server: &usize| self.is_active_on(members, *server, id);
-        if spec.kind == SystemKind::Shard { cx.others().filter(holds).collect() } else { Vec::new() }
+        if spec.kind == SystemKind::Shard {
+            self.other_reporters(cx, id).filter(holds).collect()
+        } else {
+            Vec::new()
+        }
+    }
+
+    /// Returns the other servers that may have published a state of an item. All the rest have not.
+    pub(crate) fn other_reporters(&self, cx: &Ctx, item: ItemId) -> impl Iterator<Item = usize> {
+        self.facts.reporters(item).filter(|server| *server != cx.config.me)
     }
 
     /// Returns whether a server is up and reports that it holds an item.
@@ -84,42 +93,6 @@ impl Gossip {
         members.report_all_transports(cx);
     }
 
-    /// Sends this node's facts to all servers that are up, and schedules the next repetition.
-    pub(crate) fn send_facts_to_all(&mut self, cx: &mut Ctx, members: &Membership) {
-        let facts = self.facts.to_wire(cx.config.me, cx.now, false);
-        for server in members.up_others(cx) {
-            cx.send(server, &Message::Facts(facts.clone()));
-        }
-        if self.sync.facts_retransmits_left > 0 {
-            let pause = if self.sync.facts_retransmits_left == 2 { 30 } else { 120 };
-            self.sync.facts_retransmits_left -= 1;
-            cx.timers.set(NodeTimer::Facts, cx.now + Duration::from_millis(pause));
-        }
-    }
-
-    /// Sends this node's facts to one server, if it has published any.
-    pub(crate) fn send_facts(&mut self, cx: &mut Ctx, to: usize) {
-        if self.facts.of(cx.config.me).seq > 0 {
-            cx.send(to, &Message::Facts(self.facts.to_wire(cx.config.me, cx.now, false)));
-        }
-    }
-
-    /// Handles a server's own facts. If their list was too long for the datagram, requests the
-    /// whole state.
-    pub(crate) fn on_facts(
-        &mut self,
-        cx: &mut Ctx,
-        members: &Membership,
-        server: usize,
-        facts: &FactsMessage,
-    ) {
-        if facts.held.is_some() {
-            self.merge_facts(cx, server, facts);
-        } else if self.note_facts_version(server, facts.generation, facts.seq, cx.now) {
-            self.request_state(cx, members, server);
-        }
-    }
-
     /// Merges the facts of a server if they are newer, and queues the resulting changes for the
     /// items.
     pub(crate) fn merge_facts(&mut self, cx: &mut Ctx, server: usize, facts: &FactsMessage) {
@@ -128,10 +101,6 @@ impl Gossip {
         let (old_generation, was_departing) = (old.generation, old.departing);
         let (old_unfit, host_had) = (old.unfit.clone(), old.host_has.clone());
         let Some(changes) = self.facts.update(server, facts, cx.now) else { return };
-        self.note_facts_received(server, cx.now);
-        self.revision += 1;
-        // A successor may have confirmed an item that this node was keeping until then.
-        cx.changes.step_all_items = true;
         let published = self.facts.of(server);
         let may_differ = cx.has_health_checks || !published.unfit.is_empty();
         let unfit_changed =
@@ -142,6 +111,28 @@ impl Gossip {
             || unfit_changed
             || host_had != published.host_has
             || has_adopted;
+        cx.changes.fitness_changed |= unfit_changed;
+        cx.changes.replaced_facts.push(server);
+        self.note_changed_facts(cx, server, changes);
+    }
+
+    /// Merges a delta of a server's facts. Returns false if it does not follow those that are known.
+    pub(super) fn merge_delta(&mut self, cx: &mut Ctx, server: usize, delta: &FactsDelta) -> bool {
+        let was_departing = self.facts.of(server).departing;
+        let Some(changes) = self.facts.apply_delta(server, delta, cx.now) else { return false };
+
+        cx.changes.needs_placement |= was_departing != delta.departing;
+        self.note_changed_facts(cx, server, changes);
+        true
+    }
+
+    /// Queues the changes in a server's facts for the items.
+    fn note_changed_facts(&mut self, cx: &mut Ctx, server: usize, changes: ItemStateChanges) {
+        // Any item may have waited for facts that were missing.
+        cx.changes.step_all_items |= self.facts_missing_for(server, cx.now).is_some();
+        self.note_facts_received(server, cx.now);
+        self.revision += 1;
+
         for (id, before, after) in &changes {
             cx.changes.needs_placement |= [before, after].contains(&&Some(ItemState::Failing));
             // A server that was about to take the item may have announced it meanwhile, even if its
@@ -155,27 +146,7 @@ impl Gossip {
                 cx.changes.released.push(*id);
             }
         }
-        cx.changes.fitness_changed |= unfit_changed;
         cx.changes.fact_changes.push((server, changes));
-    }
-
-    /// Compares the sequence number of a server's newest facts, from a ping or a pong, with the
-    /// facts that are here. Requests them if they were lost.
-    pub(crate) fn compare_facts(&mut self, cx: &mut Ctx, members: &Membership, server: usize, ping: Ping) {
-        if !self.note_facts_version(server, ping.generation, ping.facts, cx.now) {
-            return;
-        }
-        let pause = Duration::from_millis(20);
-        if self.sync.facts_requested_at.get(&server).is_none_or(|asked| cx.now.since(*asked) >= pause) {
-            self.sync.facts_requested_at.insert(server, cx.now);
-            reached!("gossip: a member's item list was requested again");
-            cx.send(server, &Message::FactsWanted);
-            // Datagrams of that length may get lost on this path.
-            let missing_for = self.facts_missing_for(server, cx.now);
-            if missing_for.is_some_and(|span| span >= limits::STREAM_FALLBACK_DELAY) {
-                self.request_state(cx, members, server);
-            }
-        }
     }
 
     /// Sends a digest to all servers that are up, so that they learn which config this node runs.
@@ -213,8 +184,14 @@ impl Gossip {
         members.on_config_hashes(cx, server, digest.electorate, digest.content, changing);
         let differs = digest.members != own.members || digest.facts != own.facts || digest.marks != own.marks;
         cx.history.record_digest_comparison(cx.config.servers[server].short, differs, cx.now);
+        // In a large cluster some news is nearly always on its way, and the whole state is long.
+        let patience = if cx.is_large_cluster() { limits::STALE_FACTS_TIMEOUT } else { Duration::ZERO };
+        let keeps_differing = self.sync.has_differed_for(differs, patience, cx.now);
+
         // No digest covers flaps. Who has missed this node's would leave items to it during its hold-down.
-        if differs || members.is_full_mesh(cx) && cx.now < members.hold_down_end(cx, cx.config.me, cx.now) {
+        if keeps_differing
+            || members.is_full_mesh(cx) && cx.now < members.hold_down_end(cx, cx.config.me, cx.now)
+        {
             self.request_state(cx, members, server);
         }
     }
@@ -269,19 +246,6 @@ impl Gossip {
         })
     }
 
-    /// Publishes which items this node holds, which it is unfit for, and which its host has outside
-    /// of flip.
-    pub(crate) fn publish_own_facts(&mut self, cx: &mut Ctx, members: &Membership, items: MemberFacts) {
-        let me = cx.config.me;
-        let (generation, seq) = (cx.generation, self.facts.of(me).seq + 1);
-        let departing = members.leaving.is_some();
-        cx.facts_seq = seq;
-        self.facts.put(me, MemberFacts { generation, seq, departing, ..items });
-        self.revision += 1;
-        self.sync.facts_retransmits_left = 2;
-        self.send_facts_to_all(cx, members);
-    }
-
     /// Returns the server that gets a digest now, and schedules the next one. If SWIM probes the
     /// servers, the digest is piggybacked on its next datagram instead.
     pub(crate) fn on_digest_timer(&mut self, cx: &mut Ctx, members: &Membership) -> Option<usize> {
@@ -312,7 +276,7 @@ impl Gossip {
 #[derive(Debug, Default, Hash)]
 pub(crate) struct SyncState {
     /// Number of times that the newest facts are still to be sent again.
-    facts_retransmits_left: u32,
+    pub(super) facts_retransmits_left: usize,
     /// True if another server was up since this generation began.
     contacted: bool,
     /// When a full state was last requested.
@@ -324,10 +288,18 @@ pub(crate) struct SyncState {
     /// True if a digest waits to be piggybacked on a datagram.
     digest_due: bool,
     /// When lost facts were last requested, by server.
-    facts_requested_at: BTreeMap<usize, Time>,
+    pub(super) facts_requested_at: BTreeMap<usize, Time>,
+    /// Since when all digests of other servers have differed from this node's.
+    differs_since: Option<Time>,
 }
 
 impl SyncState {
+    /// Records the comparison of a digest. Returns true if all have differed for so long, and starts anew then.
+    fn has_differed_for(&mut self, differs: bool, patience: Duration, now: Time) -> bool {
+        self.differs_since = differs.then(|| self.differs_since.unwrap_or(now));
+        self.differs_since.take_if(|since| now.since(*since) >= patience).is_some()
+    }
+
     /// Records that a server has sent its state.
     pub(crate) fn on_state_response(&mut self, server: usize) {
         self.state_requested_from.take_if(|asked| *asked == server);
@@ -342,6 +314,7 @@ impl SyncState {
             has_repeated_request: _,
             digest_due: _,
             facts_requested_at,
+            differs_since: _,
         } = self;
         *state_requested_from = state_requested_from.and_then(|server| to.server(server));
         to.by_server(facts_requested_at);

@@ -5,6 +5,7 @@ pub(crate) mod flags;
 pub(crate) mod item_facts;
 pub(crate) mod keys;
 pub(crate) mod missing;
+mod publication;
 pub(crate) mod script_facts;
 
 use std::collections::BTreeMap;

@@ -126,5 +126,5 @@ fn stop_wait(base: &LowerLayers, at: ItemRef) -> Option<TakeWait> {
             && !base.members.answers_below_version(*server, AGREEMENT_VERSION)
             && matches!(base.published_state(*server, at), Some(ItemState::Active | ItemState::Releasing))
     };
-    is_exclusive.then(|| base.cx.others().find(runs_it))?.map(TakeWait::Stop)
+    is_exclusive.then(|| base.other_reporters(at).find(runs_it))?.map(TakeWait::Stop)
 }

@@ -5,16 +5,18 @@
 //! the reachable servers ([`ReachablePlacement`]) applies to items with `"isolated": "take"`.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use crate::base::event::ItemState;
 use crate::base::fitness::Fitness;
 use crate::base::id::ItemRef;
 use crate::base::time::Time;
 use crate::config::{IsolationPolicy, SystemKind};
-use crate::node::channel::ctx::NodeTimer;
+use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
 use crate::node::items::host_items::HostItemOwners;
+use crate::node::items::queue::sweep_interval;
 use crate::placement::Holders;
 use crate::placement::eligible::{EligibilitySource, SystemRules};
 use crate::placement::plan::{ClusterSnapshot, ClusterState, ItemCondition, ServerCondition};
@@ -30,7 +32,7 @@ impl Items {
     pub(crate) fn finish_member_batch(&mut self, base: &mut LowerLayers) {
         if self.table.member_batch.take() == Some(true) {
             self.reannounce_all(base);
-            self.compute_placement(base);
+            self.request_placement(base);
         }
     }
 
@@ -42,17 +44,28 @@ impl Items {
             return;
         }
         self.reannounce_all(base);
-        self.compute_placement(base);
+        self.request_placement(base);
+    }
+
+    /// Computes placement now or, if it was a moment ago, once for all reasons that come until then.
+    pub(crate) fn request_placement(&mut self, base: &mut LowerLayers) {
+        if base.cx.now < self.table.next_placement {
+            base.cx.timers.set_earlier(NodeTimer::DeferredPlacement, self.table.next_placement);
+        } else {
+            self.compute_placement(base);
+        }
     }
 
     /// Computes placement from the present view.
     pub(crate) fn compute_placement(&mut self, base: &mut LowerLayers) {
         base.cx.timers.cancel(NodeTimer::DeferredPlacement);
         self.table.stale = false;
+        self.table.next_placement = base.cx.now + placement_interval(&base.cx);
+
         let live = base.members.usable_servers(&base.cx, true);
         for system in 0..base.cx.config.systems.len() {
             let placed = self.place_over(base, system, &live);
-            let before = std::mem::replace(&mut self.table.placement[system], placed);
+            let before = self.table.replace_placement(system, placed);
             self.note_previous_owners(base, system, &before);
         }
         self.on_reachability_changed();
@@ -203,6 +216,13 @@ impl Items {
             present: ClusterSnapshot { servers: servers.map(condition).collect(), items },
         }
     }
+}
+
+/// Returns the shortest pause between two placements that are not urgent.
+fn placement_interval(cx: &Ctx) -> Duration {
+    // A server costs about as much as ten items.
+    let servers = if cx.is_large_cluster() { cx.config.servers.len() } else { 0 };
+    sweep_interval(cx.item_index.len() + 10 * servers)
 }
 
 /// Returns whether another server has started, and has not published the results of its checks yet.

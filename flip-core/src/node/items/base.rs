@@ -30,6 +30,11 @@ impl LowerLayers {
         self.gossip.published_state(&self.members, server, self.cx.item_id(at)).map(|(state, _)| state)
     }
 
+    /// Returns the other servers for which [`Self::published_state`] may be some.
+    pub(crate) fn other_reporters(&self, at: ItemRef) -> impl Iterator<Item = usize> {
+        self.gossip.other_reporters(&self.cx, self.cx.item_id(at))
+    }
+
     /// Returns whether an item may be here now: it needs no lease, has one, or may wait for its
     /// first one.
     pub(crate) fn may_hold(&self, at: ItemRef, now: Time) -> bool {

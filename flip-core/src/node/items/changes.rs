@@ -73,6 +73,9 @@ impl Items {
         item.holding.unwanted_since = None;
         if to == ItemState::Standby {
             (item.holding.duplicate_holder, item.holding.maybe_displaced) = (None, false);
+            self.table.not_in_standby.remove(&at);
+        } else {
+            self.table.not_in_standby.insert(at);
         }
 
         if (from, to) == (ItemState::Releasing, ItemState::Standby) {

@@ -35,7 +35,7 @@ impl Items {
 
     /// Returns whether another server has an item, and may keep it.
     pub(crate) fn is_held_by_another(&self, base: &LowerLayers, at: ItemRef) -> bool {
-        base.cx.others().any(|server| {
+        base.other_reporters(at).any(|server| {
             let state = base.published_state(server, at);
             base.members.view.is_up(server)
                 && (base.members.has_quorum || base.members.is_responsive(server))
@@ -90,11 +90,11 @@ impl Items {
                 let published = base.gossip.published_state(&base.members, server, id);
                 matches!(published, Some((ItemState::Active, since)) if Some(since) > began)
             };
-            self.table.at_mut(at).holding.maybe_displaced |= base.cx.others().any(came_later);
+            self.table.at_mut(at).holding.maybe_displaced |= base.other_reporters(at).any(came_later);
         }
     }
 
-    /// Records the items here that a server reports to hold too.
+    /// Records the items here that a server reports to hold too, after it has sent its whole list.
     pub(crate) fn note_duplicates_on(&mut self, base: &LowerLayers, server: usize) {
         for (id, (state, _)) in &base.gossip.facts.of(server).held {
             if *state == ItemState::Active {
@@ -112,7 +112,7 @@ impl Items {
         let id = base.cx.item_id(at);
         let holds = |server: &usize| base.gossip.is_active_on(&base.members, *server, id);
         let (rivals, unheard): (Vec<_>, Vec<_>) =
-            base.cx.others().filter(holds).partition(|server| base.members.is_responsive(*server));
+            base.other_reporters(at).filter(holds).partition(|server| base.members.is_responsive(*server));
         if rivals.is_empty() {
             return (!unheard.is_empty()).then_some(DuplicateHolderOutcome::Undecided);
         }

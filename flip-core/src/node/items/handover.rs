@@ -28,7 +28,13 @@ impl Items {
         let me = base.cx.config.me;
         for (item, before) in before.iter().enumerate() {
             let at = ItemRef { system, item };
-            if !self.table.holders(at).contains(&me) {
+            let is_here = self.table.holders(at).contains(&me);
+            if is_here != before.contains(&me) {
+                // It does not wait for the next pass over all items.
+                self.table.schedule(at);
+            }
+
+            if !is_here {
                 self.table.at_mut(at).previous_owner = None;
             } else if !before.contains(&me)
                 && let Some(former) = before.first()

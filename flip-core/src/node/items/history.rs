@@ -53,9 +53,8 @@ impl Items {
 
     /// Returns whether this node knows of another server than `server` that has or had an item.
     fn was_elsewhere(&self, base: &LowerLayers, at: ItemRef, server: usize) -> bool {
-        let (id, short) = (base.cx.item_id(at), base.cx.config.servers[server].short);
         self.table.is_engaged(at)
             || base.gossip.other_holders(&base.cx, &base.members, at).iter().any(|other| *other != server)
-            || base.cx.history.moves.iter().any(|moved| moved.item == id && moved.server != short)
+            || base.cx.history.has_move_elsewhere(base.cx.item_id(at), base.cx.short_of(server))
     }
 }

@@ -92,7 +92,7 @@ impl HostItemOwners {
 impl Items {
     /// Collects the items that hosts have outside of flip.
     pub(crate) fn host_item_owners(&self, base: &LowerLayers) -> HostItemOwners {
-        let servers = (0..base.cx.config.servers.len()).filter(|server| *server != base.cx.config.me);
+        let servers = base.gossip.facts.with_host_items().filter(|server| *server != base.cx.config.me);
         let others = servers.flat_map(|server| {
             let published = base.gossip.facts.of(server).host_has.iter();
             published.filter(move |id| self.host_has(base, server, **id)).map(move |id| (*id, server))
@@ -133,7 +133,7 @@ impl Items {
     /// Updates [`HostItems::relevant`]. Runs once before a round of steps, which may be very many.
     pub(crate) fn update_host_item_relevance(&mut self, base: &LowerLayers) {
         self.host_items.relevant = !self.host_items.ever_present.is_empty()
-            || base.cx.others().any(|server| !base.gossip.facts.of(server).host_has.is_empty());
+            || base.gossip.facts.with_host_items().any(|server| server != base.cx.config.me);
     }
 
     /// Returns the first server with an external copy of a sharded item; none in a trial.

@@ -122,7 +122,7 @@ impl Items {
 fn is_reported_elsewhere(base: &LowerLayers, at: ItemRef, state: ItemState) -> bool {
     let reports =
         |server| base.members.view.is_live(server) && base.published_state(server, at) == Some(state);
-    base.cx.config.systems[at.system].kind == SystemKind::Shard && base.cx.others().any(reports)
+    base.cx.config.systems[at.system].kind == SystemKind::Shard && base.other_reporters(at).any(reports)
 }
 
 #[cfg(test)]

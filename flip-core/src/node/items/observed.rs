@@ -5,6 +5,7 @@ use crate::base::event::{Event, ItemState, Reason};
 use crate::base::id::{ItemId, ItemRef};
 use crate::base::limits;
 use crate::base::time::Time;
+use crate::config::System;
 use crate::io::HookAction;
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
@@ -165,9 +166,13 @@ impl Items {
 
     /// Announces an item again if it is here.
     pub(crate) fn reannounce(&mut self, base: &LowerLayers, id: ItemId) {
-        if let Some(at) = base.cx.find_item(id)
-            && self.table.at(at).state == ItemState::Active
-        {
+        if let Some(at) = base.cx.find_item(id) {
+            self.schedule_announcement(base, at);
+        }
+    }
+
+    fn schedule_announcement(&mut self, base: &LowerLayers, at: ItemRef) {
+        if self.table.at(at).state == ItemState::Active && !base.cx.config.systems[at.system].is_embedded() {
             self.table.at_mut(at).announcement.due = true;
             self.table.schedule(at);
         }
@@ -175,8 +180,11 @@ impl Items {
 
     /// Announces all items that are here again.
     pub(crate) fn reannounce_all(&mut self, base: &LowerLayers) {
-        for at in 0..base.cx.item_index.len() {
-            self.reannounce(base, base.cx.item_index.id(at));
+        if base.cx.config.systems.iter().all(System::is_embedded) {
+            return;
+        }
+        for at in self.table.not_in_standby.clone() {
+            self.schedule_announcement(base, at);
         }
     }
 }

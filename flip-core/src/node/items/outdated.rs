@@ -34,7 +34,7 @@ impl Items {
         };
         self.table.post_hooks.has_pending_change(at)
             || base.leases.is_promised(base.cx.item_index.at(at), now)
-            || base.cx.others().any(holds)
+            || base.other_reporters(at).any(holds)
     }
 
     /// Returns why an item has to go from here whatever placement says; none if it does not.

@@ -30,7 +30,14 @@ impl Items {
                 let Some(at) = base.cx.find_item(id) else { continue };
                 self.table.at_mut(at).was_held |= state == Some(ItemState::Active);
                 misplaced |= self.outdates_placement(server, at, state);
+                // A successor may have confirmed an item that this node was keeping until then.
+                self.table.schedule(at);
+                if state == Some(ItemState::Active) {
+                    self.note_duplicate_holder(base, id);
+                }
             }
+        }
+        for server in pending.replaced_facts {
             self.note_duplicates_on(base, server);
         }
         for item in pending.confirmed {
@@ -45,7 +52,12 @@ impl Items {
         }
         if pending.peer_config_changed {
             self.same_config_placement.clear();
-            self.table.schedule_all();
+        }
+        for at in pending.step_items.into_iter().filter_map(|id| base.cx.find_item(id)) {
+            self.table.schedule(at);
+        }
+        for server in pending.step_servers {
+            self.schedule_items_of(base, server);
         }
         if pending.step_all_items {
             self.table.schedule_all();
@@ -64,7 +76,7 @@ impl Items {
             self.schedule_stay_check(base);
         }
         if pending.needs_placement || misplaced || pending.cases_settled && self.table.stale {
-            self.compute_placement(base);
+            self.request_placement(base);
         }
         if let Some(until) = pending.placement_deadline {
             self.table.stale = true;
@@ -72,6 +84,19 @@ impl Items {
         }
         if let Some(generation) = pending.declared_down {
             self.start_generation(base, generation);
+        }
+    }
+
+    /// Schedules a step of the items that a server has, and of those that are assigned to it.
+    fn schedule_items_of(&mut self, base: &LowerLayers, server: usize) {
+        // Without a quorum, another placement counts.
+        if !base.members.has_quorum {
+            return self.table.schedule_all();
+        }
+
+        self.table.schedule_assigned_to(server);
+        for at in base.gossip.facts.of(server).held.keys().filter_map(|id| base.cx.find_item(*id)) {
+            self.table.schedule(at);
         }
     }
 

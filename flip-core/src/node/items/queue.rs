@@ -2,6 +2,7 @@
 //! until another hook of their system has ended.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::time::Duration;
 
 use crate::base::event::ItemState;
 use crate::base::id::ItemRef;
@@ -25,6 +26,9 @@ pub(crate) struct StepQueue {
     sweep_remaining: VecDeque<ItemRef>,
     /// The next batch of a large sweep may run.
     next_batch_due: bool,
+    /// The time of the present turn, and the earliest time for the next round over all items.
+    now: Time,
+    next_sweep: Time,
     systems: Vec<SystemHookQueue>,
 }
 
@@ -49,7 +53,15 @@ impl StepQueue {
 
     /// Remaps positions after a config change. All items have a step again, so none has to wait.
     pub(crate) fn reindex(&mut self, to: &IndexMap, systems: usize) {
-        let Self { all_due, due, sweep_remaining, next_batch_due: _, systems: system_queues } = self;
+        let Self {
+            all_due,
+            due,
+            sweep_remaining,
+            next_batch_due: _,
+            now: _,
+            next_sweep,
+            systems: system_queues,
+        } = self;
         let before = std::mem::replace(system_queues, vec![SystemHookQueue::default(); systems]);
         for (system, queue) in before.into_iter().enumerate() {
             let Some(after) = to.system(system) else { continue };
@@ -59,6 +71,7 @@ impl StepQueue {
         due.clear();
         sweep_remaining.clear();
         *all_due = true;
+        *next_sweep = Time::ZERO;
     }
 
     pub(crate) const fn schedule_all(&mut self) {
@@ -69,6 +82,19 @@ impl StepQueue {
         self.due.insert(at);
     }
 
+    pub(crate) const fn begin_turn(&mut self, now: Time) {
+        self.now = now;
+    }
+
+    fn is_sweep_due(&self) -> bool {
+        self.all_due && self.now >= self.next_sweep
+    }
+
+    /// Returns when the round over all items begins that waits for the end of a pause.
+    fn postponed_sweep(&self) -> Option<Time> {
+        (self.all_due && self.now < self.next_sweep).then_some(self.next_sweep)
+    }
+
     /// Allows the next batch of a large sweep.
     pub(crate) const fn allow_next_batch(&mut self) {
         self.next_batch_due = true;
@@ -76,26 +102,27 @@ impl StepQueue {
 
     /// Returns the number of steps that are needed if there are this many items.
     fn pending_steps(&self, items: usize) -> usize {
-        self.due.len() + self.sweep_remaining.len() + if self.all_due { items } else { 0 }
+        self.due.len() + self.sweep_remaining.len() + if self.is_sweep_due() { items } else { 0 }
     }
 
     /// Returns whether steps are due in this turn of the event loop.
     pub(crate) fn is_due(&self, items: usize) -> bool {
         let steps = self.pending_steps(items);
-        (self.all_due || steps > 0) && (steps <= limits::MAX_ITEMS_PER_TURN || self.next_batch_due)
+        (self.is_sweep_due() || steps > 0) && (steps <= limits::MAX_ITEMS_PER_TURN || self.next_batch_due)
     }
 
     /// Returns whether the last round over all items has ended.
     pub(crate) fn is_sweep_done(&self) -> bool {
-        self.sweep_remaining.is_empty()
+        self.sweep_remaining.is_empty() && self.postponed_sweep().is_none()
     }
 
     /// Returns the items that have their step in this turn. `all` are the items of the config.
     fn next_batch(&mut self, all: impl Iterator<Item = ItemRef>) -> Vec<ItemRef> {
         self.next_batch_due = false;
-        if self.all_due && self.sweep_remaining.is_empty() {
+        if self.is_sweep_due() && self.sweep_remaining.is_empty() {
             self.all_due = false;
             self.sweep_remaining = all.collect();
+            self.next_sweep = self.now + sweep_interval(self.sweep_remaining.len());
             // A short round includes the items that are due by themselves. In a long one they come
             // first.
             if self.sweep_remaining.len() <= limits::MAX_ITEMS_PER_TURN {
@@ -159,6 +186,14 @@ impl StepQueue {
     }
 }
 
+/// Returns the shortest pause between two passes over so many items.
+pub(super) fn sweep_interval(items: usize) -> Duration {
+    if items <= limits::MAX_SMALL_CONFIG_ITEMS {
+        return Duration::ZERO;
+    }
+    limits::PER_ITEM_SWEEP_INTERVAL * u32::try_from(items).unwrap_or(u32::MAX)
+}
+
 impl SystemHookQueue {
     const fn may_announce(&self) -> bool {
         self.announcing < limits::REANNOUNCE_BATCH_SIZE
@@ -194,6 +229,8 @@ impl Items {
     pub(crate) fn schedule_next_batch(&mut self, base: &mut LowerLayers) {
         if self.table.queue.pending_steps(base.cx.config.item_count()) > 0 {
             base.cx.timers.set_earlier(NodeTimer::ContinueSteps, base.cx.now);
+        } else if let Some(at) = self.table.queue.postponed_sweep() {
+            base.cx.timers.set_earlier(NodeTimer::ContinueSteps, at);
         }
     }
 
@@ -285,7 +322,9 @@ mod tests {
         stepped.extend(&next[1..]);
         queue.allow_next_batch();
         stepped.extend(queue.next_batch(all()));
-        assert!(queue.is_sweep_done() && stepped.into_iter().eq(all()));
+        assert!(stepped.into_iter().eq(all()) && !queue.is_due(many));
+        assert_eq!(queue.postponed_sweep(), Some(Time::ZERO + sweep_interval(many)));
+        queue.begin_turn(Time::ZERO + sweep_interval(many));
         let last = ItemRef { system: 0, item: many - 1 };
         queue.schedule(last);
         queue.allow_next_batch();

@@ -1,6 +1,8 @@
 //! The reconciliation loop. A step compares an item's state with what is demanded of it, and
 //! carries out the result of [`next`].
 
+use std::time::Duration;
+
 use crate::base::coverage::reached;
 use crate::base::event::{ItemState, Reason};
 use crate::base::id::ItemRef;
@@ -12,22 +14,27 @@ use crate::node::items::Items;
 use crate::node::items::acquisition::TakeWait;
 use crate::node::items::base::LowerLayers;
 use crate::node::items::next::{ItemDemand, NextStep, next};
+use crate::wire::message::facts_fit;
 
 impl Items {
-    /// Returns whether changed facts may be published now. Facts that fit into a datagram are
-    /// published at once. Longer ones are fetched over TCP, so they wait until they can contain
-    /// many changes.
-    pub(crate) fn may_publish_facts(&mut self, base: &mut LowerLayers) -> bool {
-        let items = base.cx.item_index.len();
-        // Every server that receives them takes a step of each item.
-        let pause = limits::PER_ITEM_FACTS_INTERVAL * u32::try_from(items).unwrap_or(u32::MAX);
-        let next = self.table.facts_published_at.map(|at| at + limits::MIN_LONG_FACTS_INTERVAL.max(pause));
-        match next {
-            Some(next) if next > base.cx.now && !crate::wire::message::facts_fit(items) => {
-                base.cx.timers.set_earlier(NodeTimer::PublishFacts, next);
-                false
-            }
-            _ => true,
+    /// Publishes the facts if they have changed. With many items or servers, that waits until one
+    /// publication can have many changes.
+    fn publish_changed_facts(&mut self, base: &mut LowerLayers) {
+        if !self.table.facts_dirty {
+            return;
+        }
+        let next = self.table.facts_published_at.map(|at| at + facts_interval(base));
+        if let Some(next) = next.filter(|next| *next > base.cx.now) {
+            return base.cx.timers.set_earlier(NodeTimer::PublishFacts, next);
+        }
+
+        self.table.facts_dirty = false;
+        self.table.facts_published_at = Some(base.cx.now);
+        self.publish_facts(base);
+
+        // This node places `Failing` items elsewhere, as do all that receive its facts.
+        if std::mem::take(&mut self.table.placement_dirty) && !self.table.stale {
+            self.request_placement(base);
         }
     }
 
@@ -38,27 +45,25 @@ impl Items {
             self.compute_placement(base);
         }
         self.update_host_item_relevance(base);
-        while self.has_due_items(base) {
-            self.place_over_reachable(base);
-            self.step_due_items(base);
-            self.table.placed |= base.members.has_quorum && self.table.queue.is_sweep_done();
-            if self.table.facts_dirty && self.may_publish_facts(base) {
-                self.table.facts_dirty = false;
-                self.table.facts_published_at = Some(base.cx.now);
-                self.publish_facts(base);
-                // This node places `Failing` items elsewhere, as do all that receive its facts.
-                if std::mem::take(&mut self.table.placement_dirty) && !self.table.stale {
-                    self.compute_placement(base);
-                }
+        self.table.queue.begin_turn(base.cx.now);
+        loop {
+            if self.has_due_items(base) {
+                self.place_over_reachable(base);
+                self.step_due_items(base);
+                self.table.placed |= base.members.has_quorum && self.table.queue.is_sweep_done();
+            }
+            self.publish_changed_facts(base);
+            if !self.has_due_items(base) {
+                break;
             }
         }
         self.schedule_next_batch(base);
         self.call_post_hooks(base);
         if base.members.leaving.is_some() && self.table.hooks.is_empty() && self.table.post_hooks.is_idle() {
-            let released = base.cx.item_refs().all(|at| {
+            let released = self.table.not_in_standby.iter().copied().all(|at| {
                 let item = self.table.at(at);
                 let hooks = &base.cx.config.systems[at.system].hooks;
-                matches!(item.state, ItemState::Standby | ItemState::Failing)
+                item.state == ItemState::Failing
                     || hooks.on_exit == OnExit::Keep
                     || self.outlives_node(base, at)
                     || item.hooks.failures >= hooks.fall
@@ -205,6 +210,19 @@ impl Items {
         self.table.at_mut(at).hooks.failures = 0;
         self.start_transition(base, at, HookAction::Down, Reason::Shutdown);
     }
+}
+
+/// Returns the shortest pause between two publications of facts.
+fn facts_interval(base: &LowerLayers) -> Duration {
+    let items = base.cx.item_index.len();
+    let for_servers = base.members.broadcast_interval(&base.cx);
+    if facts_fit(items) {
+        return for_servers;
+    }
+
+    // A server of an older release that receives them takes a step of each item.
+    let for_items = limits::PER_ITEM_FACTS_INTERVAL * u32::try_from(items).unwrap_or(u32::MAX);
+    limits::MIN_LONG_FACTS_INTERVAL.max(for_items).max(for_servers)
 }
 
 /// Returns whether the next step of an item in this state is more likely to take it down.

@@ -3,6 +3,7 @@
 //! make the decisions. "Here" means on this node.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use crate::base::event::{ItemState, Reason};
@@ -28,6 +29,12 @@ pub(crate) struct ItemTable {
     pub(crate) items: Vec<Vec<LocalItem>>,
     /// The servers to which placement assigns each item. Follows the view after it has settled.
     pub(crate) placement: Vec<Vec<Holders>>,
+    /// The reverse of `placement`: the items of each server. Computed when needed.
+    assignments: OnceLock<Vec<Vec<ItemRef>>>,
+    /// The earliest time at which placement is computed again, unless that is urgent.
+    pub(crate) next_placement: Time,
+    /// The items that are not in standby here.
+    pub(crate) not_in_standby: BTreeSet<ItemRef>,
     /// The homes of each system's items ([`placement::homes`]).
     homes: Vec<Vec<usize>>,
     pub(crate) hooks: BTreeMap<u64, (ItemRef, HookAction)>,
@@ -185,7 +192,7 @@ impl LocalItem {
         }
     }
 
-    fn reindex(mut self, to: &IndexMap) -> Self {
+    fn reindex(&mut self, to: &IndexMap) {
         let Self {
             state: _,
             since: _,
@@ -200,10 +207,30 @@ impl LocalItem {
             decided: _,
             newly_added: _,
             was_held: _,
-        } = &mut self;
+        } = self;
         announcement.confirmation = announcement.confirmation.and_then(|report| report.reindex(to));
-        self
     }
+}
+
+/// Moves the items to their positions in a new config, and adds those that are new.
+fn reindex_items(
+    before: Vec<Vec<LocalItem>>,
+    to: &IndexMap,
+    config: &Config,
+    now: Time,
+) -> Vec<Vec<LocalItem>> {
+    let fresh = || LocalItem { newly_added: true, ..LocalItem::new(now) };
+    let rows = config.systems.iter().map(|system| system.items.iter().map(|_| fresh()).collect());
+    let mut items: Vec<Vec<_>> = rows.collect();
+
+    for (system, row) in before.into_iter().enumerate() {
+        for (item, known) in row.into_iter().enumerate() {
+            if let Some(at) = to.item(ItemRef { system, item }) {
+                items[at.system][at.item] = known;
+            }
+        }
+    }
+    items
 }
 
 impl ItemTable {
@@ -228,6 +255,9 @@ impl ItemTable {
         let Self {
             items,
             placement,
+            assignments,
+            next_placement: _,
+            not_in_standby,
             homes,
             hooks,
             next_hook_id: _,
@@ -243,15 +273,15 @@ impl ItemTable {
             adopting: _,
             member_batch: _,
         } = self;
-        let fresh = || LocalItem { newly_added: true, ..LocalItem::new(now) };
-        let rows = config.systems.iter().map(|system| system.items.iter().map(|_| fresh()).collect());
-        let before = std::mem::replace(items, rows.collect());
-        for (system, row) in before.into_iter().enumerate() {
-            for (item, known) in row.into_iter().enumerate() {
-                let Some(at) = to.item(ItemRef { system, item }) else { continue };
-                items[at.system][at.item] = known.reindex(to);
-            }
+        if !to.keeps_items() {
+            *items = reindex_items(std::mem::take(items), to, config, now);
+            *not_in_standby = not_in_standby.iter().filter_map(|at| to.item(*at)).collect();
         }
+        if !to.keeps_servers() {
+            items.iter_mut().flatten().for_each(|item| item.reindex(to));
+        }
+
+        assignments.take();
         *placement = config.systems.iter().map(|system| vec![Vec::new(); system.items.len()]).collect();
         *homes = (0..config.systems.len()).map(|system| placement::homes(config, system)).collect();
         debug_assert!(
@@ -302,13 +332,24 @@ impl ItemTable {
         self.queue.schedule(at);
     }
 
+    /// Schedules a step of the items that placement assigns to a server.
+    pub(crate) fn schedule_assigned_to(&mut self, server: usize) {
+        let assignments = self.assignments.get_or_init(|| items_by_server(&self.placement));
+        for at in assignments.get(server).into_iter().flatten() {
+            self.queue.schedule(*at);
+        }
+    }
+
+    /// Stores the placement of a system, and returns the one before.
+    pub(crate) fn replace_placement(&mut self, system: usize, placed: Vec<Holders>) -> Vec<Holders> {
+        self.assignments.take();
+        std::mem::replace(&mut self.placement[system], placed)
+    }
+
     /// Returns the items that are not in standby here, with their states and when these began.
     pub(crate) fn held(&self, config: &Config) -> BTreeMap<ItemId, (ItemState, Time)> {
-        config
-            .item_refs()
-            .filter(|at| self.at(*at).state != ItemState::Standby)
-            .map(|at| (config.item_at(at).id, (self.at(at).state, self.at(at).since)))
-            .collect()
+        let items = self.not_in_standby.iter();
+        items.map(|at| (config.item_at(*at).id, (self.at(*at).state, self.at(*at).since))).collect()
     }
 
     /// Returns the states of all items of the config here.
@@ -318,13 +359,13 @@ impl ItemTable {
 
     /// Returns whether everything that is wanted here was placed and tried, and no hook runs. Only
     /// the items for which `counts` is true matter.
-    pub(crate) fn is_settled(&self, config: &Config, counts: impl Fn(ItemRef) -> bool) -> bool {
+    pub(crate) fn is_settled(&self, counts: impl Fn(ItemRef) -> bool) -> bool {
         let untried = |item: &LocalItem| item.state == ItemState::Acquiring && item.hooks.failures == 0;
 
         self.placed
             && !self.stale
             && !self.hooks.values().any(|(item, _)| counts(*item))
-            && !config.item_refs().any(|at| untried(self.at(at)) && counts(at))
+            && !self.not_in_standby.iter().any(|at| untried(self.at(*at)) && counts(*at))
     }
 
     /// Returns the hook that runs on an item.
@@ -362,4 +403,17 @@ impl ItemTable {
     pub(crate) fn responder(&self, at: ItemRef) -> Option<ObservedHolder> {
         self.at(at).acquisition.holder_probe?.responder
     }
+}
+
+fn items_by_server(placement: &[Vec<Holders>]) -> Vec<Vec<ItemRef>> {
+    let mut by_server: Vec<Vec<ItemRef>> = Vec::new();
+    for (system, placed) in placement.iter().enumerate() {
+        for (item, holders) in placed.iter().enumerate() {
+            for &server in holders {
+                by_server.resize(by_server.len().max(server + 1), Vec::new());
+                by_server[server].push(ItemRef { system, item });
+            }
+        }
+    }
+    by_server
 }

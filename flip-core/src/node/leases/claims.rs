@@ -164,8 +164,8 @@ impl NodeLeases {
             if let Some((pending, wait)) = self.pending_claims.get_mut(at).zip(retry_after) {
                 pending.note_refusal(wait, cx.now);
             }
+            cx.changes.step_items.push(id);
         }
-        cx.changes.step_all_items = true;
     }
 
     /// Records when a claim got its first grant.
@@ -272,6 +272,7 @@ impl NodeLeases {
             self.follow_token(cx, at);
             cx.history.record_claim_response(ItemId(id), cx.short_of(voter), None, cx.now);
             cx.counters.leases.got += 1;
+            cx.changes.step_items.push(ItemId(id));
             let awaits_new_voters = cx.voting.former.is_some() && self.holder.deadline(at) <= Some(cx.now);
             if awaits_new_voters && self.holder.has_former_quorum(at, cx.now) {
                 self.expedite_claim(cx, ItemId(id));
@@ -281,6 +282,7 @@ impl NodeLeases {
             let Some(at) = cx.item_index.find(ItemId(id)) else { continue };
             self.holder.answered(voter, (at, ItemId(id)), counter, sent, ClaimResponse::Refused, cx.now);
             cx.counters.leases.denied += 1;
+            cx.changes.step_items.push(ItemId(id));
             let wait = Duration::from_millis(wait_ms.into());
             cx.history.record_claim_response(ItemId(id), cx.short_of(voter), Some(wait), cx.now);
             if self.holder.epoch(at).is_some() {
@@ -294,7 +296,6 @@ impl NodeLeases {
                 cx.timers.set_earlier(NodeTimer::Lease, pending.retry_at);
             }
         }
-        cx.changes.step_all_items = true;
     }
 
     /// Handles another server's message that it has released items: ends its claims on them, and

@@ -18,7 +18,9 @@ const MAX_DEFERRED_VOTES: usize = 256;
 impl NodeLeases {
     /// Confirms the token of a claim, or extends it with the lease.
     pub(crate) fn follow_token(&mut self, cx: &mut Ctx, position: usize) {
-        cx.changes.step_all_items |= self.tokens[position].follow(&self.holder, position, cx.now);
+        if self.tokens[position].follow(&self.holder, position, cx.now) {
+            cx.changes.step_items.push(cx.item_index.id(position));
+        }
     }
 
     /// Proposes a token for those of these claims that need one. They share it, and so their messages.

@@ -36,7 +36,10 @@ impl Membership {
         } else {
             self.skewed_servers.insert(server)
         };
-        cx.changes.peer_config_changed |= changed;
+        if changed {
+            cx.changes.peer_config_changed = true;
+            cx.changes.step_servers.push(server);
+        }
     }
 
     /// Returns the digest of this node's config in the format of that server's release.

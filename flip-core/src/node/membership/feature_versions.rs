@@ -9,6 +9,7 @@ use crate::node::membership::Membership;
 use crate::node::membership::records::ServerRecord;
 #[cfg(doc)]
 use crate::placement;
+use crate::wire::items::ITEM_MESSAGE_VERSION;
 use crate::wire::message::{FeatureVersion, Message};
 
 /// The first feature version at which servers leave items with their holders.
@@ -34,9 +35,11 @@ impl Membership {
     }
 
     pub(crate) fn on_feature_version(&mut self, cx: &mut Ctx, server: usize, received: FeatureVersion) {
-        if self.records.get_mut(server).feature_version.replace(received.level) != Some(received.level) {
-            cx.changes.needs_placement = true;
-        }
+        let was_steady = self.places_steadily(cx, server);
+        let previous = self.records.get_mut(server).feature_version.replace(received.level);
+        let stays_steady = was_steady && self.places_steadily(cx, server);
+        cx.changes.needs_placement |= previous != Some(received.level) && !stays_steady;
+
         if received.want {
             cx.send(
                 server,
@@ -48,12 +51,14 @@ impl Membership {
     /// Returns whether all members leave items with their holders ([`placement::place_steadily`]).
     /// A member that has just come up and has not sent its version yet is assumed to support it.
     pub(crate) fn uses_steady_placement(&self, cx: &Ctx) -> bool {
-        cx.others().filter(|server| self.view.is_up(*server)).all(|server| {
-            match self.records.get(server).feature_version {
-                Some(level) => level >= STEADY_PLACEMENT_VERSION,
-                None => cx.now.since(self.view.get(server).since) < FEATURE_VERSION_TIMEOUT,
-            }
-        })
+        cx.others().filter(|server| self.view.is_up(*server)).all(|server| self.places_steadily(cx, server))
+    }
+
+    fn places_steadily(&self, cx: &Ctx, server: usize) -> bool {
+        match self.records.get(server).feature_version {
+            Some(level) => level >= STEADY_PLACEMENT_VERSION,
+            None => cx.now.since(self.view.get(server).since) < FEATURE_VERSION_TIMEOUT,
+        }
     }
 
     /// Returns whether a server answers, and has a feature version below this one. The oldest releases
@@ -64,6 +69,11 @@ impl Membership {
         let states_none = || asked_until.is_some() && record.last_proven_alive > asked_until;
         self.is_up_and_responsive(server)
             && record.feature_version.map_or_else(states_none, |level| level < version)
+    }
+
+    /// Returns whether a server is known to read and send the messages of [`crate::wire::items`].
+    pub(crate) fn reads_item_messages(&self, server: usize) -> bool {
+        self.records.get(server).feature_version >= Some(ITEM_MESSAGE_VERSION)
     }
 
     /// Returns whether a server is up and runs an older release than this node.

@@ -169,7 +169,9 @@ impl Membership {
         }
         let record = self.records.get_mut(server);
         record.last_proven_alive = record.last_proven_alive.max(Some(ping.sent));
-        cx.changes.step_all_items |= record.holder_pinged_at.take().is_some();
+        if record.holder_pinged_at.take().is_some() {
+            cx.changes.step_servers.push(server);
+        }
         // The server may have lost its vote since it got a contact ping.
         if let PingPurpose::Contact(subject) = ping.purpose
             && cx.config.voters.contains(&server)

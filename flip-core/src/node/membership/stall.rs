@@ -81,6 +81,19 @@ impl Membership {
         if cx.is_large_cluster() && self.has_recent_stall(cx.now) { 8 } else { 1 }
     }
 
+    /// Returns the shortest pause between two publications of facts, which cost a datagram for each member.
+    pub(crate) fn broadcast_interval(&self, cx: &Ctx) -> Duration {
+        if !cx.is_large_cluster() {
+            return Duration::ZERO;
+        }
+        let each = if self.has_recent_stall(cx.now) {
+            limits::PER_SERVER_OVERLOAD_FACTS_INTERVAL
+        } else {
+            limits::PER_SERVER_FACTS_INTERVAL
+        };
+        (each * cx.config.servers.len() as u32).min(limits::MAX_FACTS_INTERVAL)
+    }
+
     /// Returns how much longer a case waits for its subject. The more often this node has just
     /// stalled, the more likely the subject is only starved too (local health awareness, as in
     /// Lifeguard).

@@ -110,6 +110,7 @@ impl ReplicaManager {
         // The pending changes contain positions in the old config.
         debug_assert!(
             cx.changes.fact_changes.is_empty()
+                && cx.changes.step_servers.is_empty()
                 && cx.changes.confirmed.is_empty()
                 && cx.changes.servers_down.is_empty(),
             "pending changes must be applied before positions change"

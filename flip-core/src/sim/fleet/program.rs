@@ -9,7 +9,7 @@ use serde_json::json;
 use super::startup::read_file;
 use super::{Exit, Fleet, Machine, RunEvent};
 use crate::base::time::Time;
-use crate::embedded::{Declaration, DeclarationKind, EditScope, item_owners};
+use crate::embedded::{Declaration, DeclarationKind, EditScope, item_owner};
 use crate::interface::{CommandFailure, FailureKind, NodeInput};
 use crate::io::Command;
 use crate::node::Node;
@@ -86,9 +86,10 @@ impl Program {
 fn owners_by_name(node: &Node) -> BTreeMap<String, String> {
     let config = node.config();
     let mut owners = BTreeMap::new();
-    for (at, server) in item_owners(node, |server| node.view().is_up(server)) {
-        owners
-            .insert(config.systems[at.system].items[at.item].name.clone(), config.servers[server].id.clone());
+    for item in config.systems.iter().flat_map(|system| &system.items) {
+        if let Some(server) = item_owner(node, item.id, |server| node.view().is_up(server)) {
+            owners.insert(item.name.clone(), config.servers[server].id.clone());
+        }
     }
     owners
 }

@@ -1,0 +1,145 @@
+//! The owner of each item, for readers that never wait for the node. An update costs what has changed.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use flip_core::Node;
+use flip_core::config::{Config, System};
+use flip_core::id::{ItemId, ItemRef};
+use flip_core::internal::item_owner;
+
+use crate::member::Member;
+
+/// The members that are up, by their position in the config.
+pub(super) type MembersByPosition = Arc<[Option<Member>]>;
+
+/// A snapshot of the owners of one system's items.
+#[derive(Default)]
+pub(crate) struct Owners {
+    names: Arc<ItemNames>,
+    /// By the position of the item, that of its owner.
+    servers: Vec<Option<u32>>,
+    members: MembersByPosition,
+}
+
+impl Owners {
+    pub(crate) fn of_name(&self, name: &str) -> Option<Member> {
+        self.at(*self.names.by_name.get(name)?)
+    }
+
+    /// Returns the owner of the item whose name is this number.
+    pub(crate) fn of_number(&self, number: u32) -> Option<Member> {
+        self.at((*self.names.by_number.get(number as usize)?)?)
+    }
+
+    fn at(&self, item: u32) -> Option<Member> {
+        self.members[self.servers[item as usize]? as usize].clone()
+    }
+}
+
+/// The positions of a system's items. Snapshots share them.
+#[derive(Default)]
+struct ItemNames {
+    ids: Vec<ItemId>,
+    by_name: HashMap<Box<str>, u32>,
+    /// For names that are a number below the count of items.
+    by_number: Vec<Option<u32>>,
+}
+
+impl ItemNames {
+    fn new(system: &System) -> Self {
+        let mut names = Self { by_number: vec![None; system.items.len()], ..Self::default() };
+        for (position, item) in (0..).zip(&system.items) {
+            names.ids.push(item.id);
+            names.by_name.insert(item.name.as_str().into(), position);
+
+            if let Some(slot) =
+                item.name.parse().ok().and_then(|number: usize| names.by_number.get_mut(number))
+            {
+                *slot = Some(position);
+            }
+        }
+        names
+    }
+
+    fn fit(&self, system: &System) -> bool {
+        self.ids.iter().eq(system.items.iter().map(|item| &item.id))
+    }
+}
+
+/// The owners of all items, as of the last update.
+#[derive(Default)]
+pub(super) struct OwnerTable {
+    /// The config that the positions refer to.
+    config: Option<Arc<Config>>,
+    systems: Vec<SystemOwners>,
+    /// By the position of the server.
+    reports: Vec<ServerReport>,
+}
+
+struct SystemOwners {
+    names: Arc<ItemNames>,
+    servers: Vec<Option<u32>>,
+}
+
+/// The items that a server has reported as active.
+#[derive(Default)]
+struct ServerReport {
+    /// None unless the server is a member.
+    version: Option<(u64, u32)>,
+    items: Vec<ItemRef>,
+}
+
+impl OwnerTable {
+    /// Follows the node, which runs `config`.
+    pub(super) fn update(&mut self, node: &Node, config: &Arc<Config>, members: &[Option<Member>]) {
+        if self.config.as_ref().is_none_or(|known| !Arc::ptr_eq(known, config)) {
+            self.follow_config(config);
+        }
+
+        let is_member = |server: usize| members[server].is_some();
+        for (server, report) in self.reports.iter_mut().enumerate() {
+            let version = if is_member(server) { node.facts_version(server) } else { None };
+            if version == report.version {
+                continue;
+            }
+
+            let items =
+                version.into_iter().flat_map(|_| node.active_items(server)).map(|(at, _)| at).collect();
+            let previous = std::mem::replace(report, ServerReport { version, items });
+            for at in previous.items.iter().chain(&report.items) {
+                let system = &mut self.systems[at.system];
+                let owner = item_owner(node, system.names.ids[at.item], is_member);
+                system.servers[at.item] = owner.map(|server| server as u32);
+            }
+        }
+    }
+
+    pub(super) fn snapshot(&self, system: usize, members: &MembersByPosition) -> Owners {
+        let SystemOwners { names, servers } = &self.systems[system];
+        Owners { names: Arc::clone(names), servers: servers.clone(), members: Arc::clone(members) }
+    }
+
+    /// Forgets all owners, unless the new config only appends servers.
+    fn follow_config(&mut self, config: &Arc<Config>) {
+        let has_same_items = self.systems.len() == config.systems.len()
+            && self.systems.iter().zip(&config.systems).all(|(known, system)| known.names.fit(system));
+        let previous = self.config.replace(Arc::clone(config));
+        let keeps_servers = previous.is_some_and(|previous| {
+            let servers = config.servers.iter().take(previous.servers.len());
+            servers.map(|server| &server.id).eq(previous.servers.iter().map(|server| &server.id))
+        });
+
+        if !has_same_items {
+            let new = |system| SystemOwners { names: Arc::new(ItemNames::new(system)), servers: Vec::new() };
+            self.systems = config.systems.iter().map(new).collect();
+        }
+        if !has_same_items || !keeps_servers {
+            self.reports.clear();
+            for system in &mut self.systems {
+                system.servers = vec![None; system.names.ids.len()];
+            }
+        }
+        self.reports.resize_with(config.servers.len(), ServerReport::default);
+    }
+}

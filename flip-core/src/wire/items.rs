@@ -1,0 +1,39 @@
+//! The messages about items that feature version 5 has added. Older releases would skip them, and get none.
+
+use bincode::{Decode, Encode};
+
+use super::message::ItemFact;
+use crate::base::codec;
+
+/// The first feature version that reads an [`ItemMessage`].
+pub(crate) const ITEM_MESSAGE_VERSION: u16 = 5;
+/// The kind of an [`ItemMessage`] on the wire.
+pub(crate) const ITEM_MESSAGE_KIND: u8 = 40;
+
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub(crate) enum ItemMessage {
+    Delta(FactsDelta),
+}
+
+/// The changes of a member's facts from sequence number `seq - 1` to `seq`.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub(crate) struct FactsDelta {
+    pub(crate) generation: u64,
+    pub(crate) seq: u32,
+    pub(crate) departing: bool,
+    /// The items whose state has changed. Their fitness has not, and is left out.
+    pub(crate) changes: Vec<ItemFact>,
+}
+
+impl ItemMessage {
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let mut content = Vec::new();
+        codec::encode(self, &mut content);
+        content
+    }
+
+    /// Returns none for anything that is malformed, or that a later release has added.
+    pub(crate) fn decode(content: &[u8]) -> Option<Self> {
+        codec::decode(content).ok()
+    }
+}

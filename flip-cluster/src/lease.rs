@@ -11,7 +11,7 @@ use std::fmt;
 use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -94,17 +94,39 @@ pub(crate) struct Grant {
     token: u64,
     /// The expiry, in nanoseconds on the clock of `env`.
     until: AtomicU64,
+    /// The expiry of all leases of this member that are settled, and whether this is one of them.
+    shared_until: Arc<AtomicU64>,
+    is_shared: AtomicBool,
     is_revoked: watch::Sender<bool>,
     env: Arc<dyn Environment>,
 }
 
 impl Grant {
-    pub(crate) fn new(token: u64, until: Time, env: Arc<dyn Environment>) -> Self {
-        Self { token, until: until.as_nanos().into(), is_revoked: watch::Sender::new(false), env }
+    pub(crate) fn new(
+        token: u64,
+        until: Time,
+        shared_until: Arc<AtomicU64>,
+        env: Arc<dyn Environment>,
+    ) -> Self {
+        Self {
+            token,
+            until: until.as_nanos().into(),
+            shared_until,
+            is_shared: AtomicBool::new(false),
+            is_revoked: watch::Sender::new(false),
+            env,
+        }
     }
 
     fn is_held(&self) -> bool {
-        self.until.load(Ordering::Acquire) > self.env.now().as_nanos()
+        // In the reverse order of the node's stores, so that no later extension counts for a lease that has
+        // ceased to share it.
+        let shared_until = self.shared_until.load(Ordering::Acquire);
+        let is_shared = self.is_shared.load(Ordering::Acquire);
+        let own_until = self.until.load(Ordering::Acquire);
+
+        let until = if is_shared { own_until.max(shared_until) } else { own_until };
+        until > self.env.now().as_nanos()
     }
 
     async fn revoked(&self) {
@@ -136,8 +158,9 @@ impl HandlerTask {
     }
 
     /// Sets the expiry, and drops a revoked handler whose lease has run out.
-    pub(crate) fn renew(&self, until: Time) {
+    pub(crate) fn renew(&self, until: Time, is_shared: bool) {
         self.grant.until.store(until.as_nanos(), Ordering::Release);
+        self.grant.is_shared.store(is_shared, Ordering::Release);
         if *self.grant.is_revoked.borrow() && !self.grant.is_held() {
             self.abort.abort();
         }
@@ -161,7 +184,7 @@ impl HandlerTask {
 impl Drop for HandlerTask {
     fn drop(&mut self) {
         self.grant.is_revoked.send_replace(true);
-        self.renew(Time::ZERO);
+        self.renew(Time::ZERO, false);
     }
 }
 

@@ -33,6 +33,8 @@ use crate::state::store::StateStore;
 
 /// How many datagrams are taken in one turn, so that a flood does not delay the timers.
 pub const MAX_DATAGRAMS_PER_TURN: usize = 256;
+/// How long a turn takes datagrams, however few they are.
+const MAX_RECEIVE_TIME: Duration = Duration::from_millis(20);
 /// The time that a leaving node gets beyond its handover and hooks, before the loop gives up.
 const SHUTDOWN_MARGIN: Duration = Duration::from_secs(5);
 
@@ -378,8 +380,10 @@ impl Driver {
         }
     }
 
-    /// Takes at most [`MAX_DATAGRAMS_PER_TURN`] datagrams. Returns whether there may be more.
+    /// Takes at most [`MAX_DATAGRAMS_PER_TURN`] datagrams, within [`MAX_RECEIVE_TIME`]. Returns whether
+    /// there may be more.
     fn receive_datagrams(&mut self, app: &mut impl EffectHandler, buffer: &mut [u8]) -> bool {
+        let deadline = self.env.now() + MAX_RECEIVE_TIME;
         for _ in 0..MAX_DATAGRAMS_PER_TURN {
             match self.sockets.try_recv(buffer) {
                 Some(UdpEvent::Datagram { from, len }) => {
@@ -387,6 +391,9 @@ impl Driver {
                 }
                 Some(UdpEvent::Unreachable { addr }) => self.deliver(app, NodeInput::Unreachable { addr }),
                 None => return false,
+            }
+            if self.env.now() >= deadline {
+                break;
             }
         }
         true

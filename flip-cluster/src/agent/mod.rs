@@ -4,6 +4,7 @@
 //! Its systems are those of `flip run` in the config: items that need a lease, and have no hooks.
 
 mod handle;
+mod handlers;
 mod identity;
 mod lifecycle;
 mod owners;
@@ -18,7 +19,6 @@ use arc_swap::ArcSwap;
 use flip_core::config::{Config, System};
 use flip_core::event::Reason;
 use flip_core::id::{ItemId, ItemRef};
-use flip_core::internal::lease::LeaseStatus;
 use flip_core::internal::{Effect, NodeInput, StateWrite, is_shard_of, shard_count};
 use flip_core::record::Record;
 use flip_core::{Command, HookAction, HookCall, Node, Time};
@@ -31,20 +31,17 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 
 pub(crate) use self::handle::AgentHandle;
+use self::handlers::RunningHandlers;
 use self::owners::OwnerTable;
 pub(crate) use self::owners::Owners;
 pub(crate) use self::settings::Settings;
-use crate::lease::{Grant, Handler, HandlerTask};
+use crate::lease::{Handler, HandlerTask};
 use crate::member::Membership;
 use crate::message::{BROADCAST_TOPIC, Message};
 use crate::test::Instrumentation;
 
 /// The time between two snapshots, for each member, because a snapshot goes through all of them.
 const PER_MEMBER_SNAPSHOT_DELAY: Duration = Duration::from_micros(100);
-
-/// Handlers learn of renewals this much later for each batch of leases. An older expiry is always safe.
-const RENEWAL_BATCH_DELAY: Duration = Duration::from_millis(1);
-const RENEWAL_BATCH_SIZE: usize = 100;
 
 /// An event that ends the agent's wait.
 pub(crate) enum Request {
@@ -92,7 +89,7 @@ struct Agent {
     systems: BTreeMap<String, DeclaredSystem>,
     /// The systems whose items were reported as unusable.
     unserved: BTreeSet<String>,
-    tasks: BTreeMap<ItemId, HandlerTask>,
+    handlers: RunningHandlers,
     releases: JoinSet<Request>,
     membership: Arc<ArcSwap<Membership>>,
     owners: OwnerTable,
@@ -103,7 +100,6 @@ struct Agent {
     /// The node's revision of facts at the last snapshot; none if an event has happened since.
     published_revision: Option<u64>,
     next_snapshot: Time,
-    next_renewal: Time,
     /// True if the config or the declared systems have changed in this turn.
     systems_changed: bool,
     has_seen_quorum: bool,
@@ -126,7 +122,7 @@ impl Agent {
             tags: settings.tags.clone(),
             systems: BTreeMap::new(),
             unserved: BTreeSet::new(),
-            tasks: BTreeMap::new(),
+            handlers: RunningHandlers::default(),
             releases: JoinSet::new(),
             membership: Arc::default(),
             owners: OwnerTable::default(),
@@ -135,7 +131,6 @@ impl Agent {
             config_readers: Vec::new(),
             published_revision: None,
             next_snapshot: Time::ZERO,
-            next_renewal: Time::ZERO,
             systems_changed: false,
             has_seen_quorum: false,
             instrumentation: settings.network.as_ref().and_then(|network| network.instrumentation.clone()),
@@ -157,7 +152,7 @@ impl Agent {
     /// Ends all that belongs to a node that has stopped, but keeps its tags for the next one.
     fn detach(&mut self, node: &Node) {
         self.publish(node);
-        self.tasks.clear();
+        self.handlers = RunningHandlers::default();
         self.owners = OwnerTable::default();
         self.releases = JoinSet::new();
         self.systems.values().for_each(|system| system.owners.store(Arc::default()));
@@ -196,7 +191,7 @@ impl Agent {
     fn run_hook(&mut self, node: &Node, config: &Config, call: &HookCall) -> Option<Result<(), String>> {
         let system = &config.systems[call.item.system];
         let (item, hook) = (system.items[call.item.item].id, call.id);
-        match (call.action, self.tasks.get_mut(&item)) {
+        match (call.action, self.handlers.get_mut(item)) {
             (HookAction::Alive, None) => {
                 let Some((declared, token)) = self.systems.get(&system.name).zip(node.fencing_token(item))
                 else {
@@ -209,9 +204,9 @@ impl Agent {
                     return Some(Err("it is left from a declaration with more shards".into()));
                 }
 
-                let grant = Grant::new(token, lease_expiry(node, item), Arc::clone(&self.env));
-                self.tasks
-                    .insert(item, HandlerTask::spawn(&self.runtime, declared.handler.clone(), name, grant));
+                let grant = self.handlers.grant(node, item, token, Arc::clone(&self.env));
+                let task = HandlerTask::spawn(&self.runtime, declared.handler.clone(), name, grant);
+                self.handlers.insert(item, task);
             }
             (HookAction::Down, Some(task)) => {
                 let is_planned = call.reason != Reason::LeaseLost;
@@ -267,7 +262,7 @@ impl EffectHandler for Agent {
             }
             Request::WatchMessages(watcher) => self.message_watchers.push(watcher),
             Request::Released(item, hook) => {
-                self.tasks.remove(&item);
+                self.handlers.remove(item);
                 driver.deliver(self, NodeInput::HookDone { hook, result: Ok(()), delay: None });
             }
             Request::Leave => driver.begin_leave(self),
@@ -280,6 +275,7 @@ impl EffectHandler for Agent {
         match effect {
             Effect::Config(config) => {
                 self.config = Some(config);
+                self.handlers.unshare_all();
                 self.systems_changed = true;
                 self.published_revision = None;
             }
@@ -323,11 +319,8 @@ impl EffectHandler for Agent {
             self.report_missing_handlers(driver);
         }
         let (node, now) = (&driver.node, self.env.now());
-        let defers_renewal = now < self.next_renewal;
-        if !defers_renewal {
-            self.tasks.iter().for_each(|(item, task)| task.renew(lease_expiry(node, *item)));
-            self.next_renewal = now + RENEWAL_BATCH_DELAY * (self.tasks.len() / RENEWAL_BATCH_SIZE) as u32;
-        }
+        let next_renewal = self.handlers.renew(node, now);
+
         let is_stale = self.published_revision != Some(node.facts_revision());
         if is_stale && (self.next_snapshot <= now || !self.config_readers.is_empty()) {
             self.published_revision = Some(node.facts_revision());
@@ -341,16 +334,7 @@ impl EffectHandler for Agent {
         if let Some(instrumentation) = &self.instrumentation {
             instrumentation.on_turn_end(node);
         }
-        let deferred = [is_stale.then_some(self.next_snapshot), defers_renewal.then_some(self.next_renewal)];
+        let deferred = [is_stale.then_some(self.next_snapshot), next_renewal];
         deferred.into_iter().flatten().min()
     }
-}
-
-/// Returns when this node's lease on an item ends; a time in the past if it has none.
-fn lease_expiry(node: &Node, item: ItemId) -> Time {
-    match node.lease_status(item) {
-        LeaseStatus::Coming(lease) | LeaseStatus::Here(lease) | LeaseStatus::Leaving(lease) => lease.until,
-        LeaseStatus::Away | LeaseStatus::Unknown => None,
-    }
-    .unwrap_or(Time::ZERO)
 }

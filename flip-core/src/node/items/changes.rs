@@ -81,6 +81,7 @@ impl Items {
         if (from, to) == (ItemState::Releasing, ItemState::Standby) {
             base.members.note_release(&mut base.cx);
         }
+        base.leases.detach(base.cx.item_index.at(at));
         self.note_change_for_post(base, at, from);
         self.table.facts_dirty = true;
         self.table.placement_dirty |= from == ItemState::Failing || to == ItemState::Failing;

@@ -44,7 +44,8 @@ impl Items {
             HookAction::Down | HookAction::Announce => None,
         };
         let lifetime = lifetime.unwrap_or(Lifetime::ENDLESS);
-        if action == HookAction::Alive && base.cx.released_by_kernel(at) {
+        let has_lifetime = base.cx.released_by_kernel(at) && !base.cx.config.systems[at.system].is_embedded();
+        if action == HookAction::Alive && has_lifetime {
             base.leases.note_lifetime(&mut base.cx, at, lifetime);
         }
         let timeout = self.hook_timeout(base, at, action);

@@ -56,10 +56,10 @@ impl Items {
     pub(crate) fn on_suspended(&mut self, base: &mut LowerLayers, by: Duration) {
         base.cx.event(Event::Suspended { by });
         self.invalidate_running_checks();
-        for position in 0..base.leases.kernel_lifetimes.len() {
-            let Some(KernelLifetime::Until(until)) = base.leases.kernel_lifetimes[position] else { continue };
+        for (position, lifetime) in base.leases.kernel_lifetimes.clone() {
+            let KernelLifetime::Until(until) = lifetime else { continue };
             let until = until + by;
-            base.leases.kernel_lifetimes[position] = Some(KernelLifetime::Until(until));
+            base.leases.kernel_lifetimes.insert(position, KernelLifetime::Until(until));
             let at = base.cx.item_index.item(position);
             let outlives = |deadline| until + MAX_KERNEL_EXPIRY_DELAY > deadline;
             if base.needs_lease(at) && base.leases.lease_deadline(&base.cx, at).is_none_or(outlives) {
@@ -80,8 +80,9 @@ impl Items {
         let mut active_count = 0;
         let many = base.leases.holder.count() > SLOW_REFRESH_THRESHOLD;
         let min_gain = if many { Duration::from_millis(900) } else { base.leases.tick_interval() };
-        for position in 0..base.leases.kernel_lifetimes.len() {
-            let Some(expiry) = base.leases.kernel_lifetimes[position] else { continue };
+        let lifetimes: Vec<_> =
+            base.leases.kernel_lifetimes.iter().map(|(at, expiry)| (*at, *expiry)).collect();
+        for (position, expiry) in lifetimes {
             let at = base.cx.item_index.item(position);
             // The address is on its interface while the script under `via` runs.
             let has_via = base.cx.config.systems[at.system].hooks.via.is_some();
@@ -176,7 +177,7 @@ impl Items {
                 // Its hook may not have added it yet.
                 continue;
             }
-            base.leases.kernel_lifetimes[base.cx.item_index.at(at)] = None;
+            base.leases.kernel_lifetimes.remove(&base.cx.item_index.at(at));
             self.on_observed(base, at, false);
         }
     }
@@ -185,9 +186,8 @@ impl Items {
     /// addresses. The timer is set for the next of these, at least one tick later.
     pub(crate) fn on_lease_timer(&mut self, base: &mut LowerLayers) {
         // Without leases, addresses that still have a lifetime need an infinite one.
-        let has_lifetimes = || {
-            base.leases.kernel_lifetimes.iter().any(|expiry| matches!(expiry, Some(KernelLifetime::Until(_))))
-        };
+        let has_lifetimes =
+            || base.leases.kernel_lifetimes.values().any(|expiry| matches!(expiry, KernelLifetime::Until(_)));
         if !base.leases.in_use && base.leases.pending_releases.is_empty() && !has_lifetimes() {
             return;
         }
@@ -198,14 +198,17 @@ impl Items {
         for granter in &granters {
             base.leases.resync_new_voter(&base.members, *granter, me, base.cx.now);
         }
-        base.leases.send_claims(&mut base.cx, &base.members);
-        base.leases.renew_own(&mut base.cx, &base.members);
+
+        // Renewals come first: a voter that falls behind has to keep the leases that exist.
         let others = || granters.iter().copied().filter(|granter| *granter != me);
         for voter in others() {
             if base.leases.renewal_due(&base.members, voter, base.cx.now) {
                 base.leases.renew(&mut base.cx, voter);
             }
         }
+        base.leases.send_claims(&mut base.cx, &base.members);
+        base.leases.renew_own(&mut base.cx, &base.members);
+
         let is_settled = self.check_leases(base);
         let refresh = self.refresh_addresses(base);
         let LowerLayers { cx, members, leases, .. } = base;
@@ -236,9 +239,9 @@ impl Items {
     /// claimed items are up and leased.
     pub(crate) fn check_leases(&mut self, base: &mut LowerLayers) -> bool {
         let mut is_settled = true;
-        let mut next_expiry: Option<Time> = None;
-        let claimed: Vec<_> = base.leases.holder.claimed().collect();
-        for position in claimed {
+        let mut next_expiry = base.leases.follow_shared_deadline(base.cx.now);
+        let detached: Vec<_> = base.leases.shared.detached().iter().copied().collect();
+        for position in detached {
             let at = base.cx.item_index.item(position);
             base.leases.follow_token(&mut base.cx, position);
             let leased = base.leases.is_leased(&base.cx, at, base.cx.now);
@@ -250,7 +253,11 @@ impl Items {
             let may_hold = leased
                 || base.leases.awaits_first_lease(&base.cx, &base.members, &base.gossip, at, base.cx.now);
             let state = self.item_state(at).0;
-            is_settled &= leased && state == ItemState::Active;
+            if leased && state == ItemState::Active {
+                base.leases.try_attach(position, base.cx.now);
+            } else {
+                is_settled = false;
+            }
             if state == ItemState::Standby && may_hold {
                 // It may have waited for other hooks, and meanwhile for a renewal of its lease.
                 self.table.schedule(at);
@@ -263,8 +270,6 @@ impl Items {
                 let end = deadline.map(|end| end - base.leases.release_margin(&base.cx, at, base.cx.now));
                 next_expiry = [next_expiry, end].into_iter().flatten().min();
             } else {
-                self.table.schedule_all();
-                // It does not wait for the steps of all other items.
                 self.table.schedule(at);
                 // A hook that runs on the item would delay its `down` hook.
                 if let Some((hook, HookAction::Alive | HookAction::Announce)) = self.table.running_hook(at) {
@@ -302,7 +307,7 @@ impl Items {
                     base.leases.first_lease_deadlines.insert(position, base.cx.now + wait);
                     // The lease will give the address a lifetime, however long the kernel was
                     // to keep it before.
-                    if let Some(expiry) = &mut base.leases.kernel_lifetimes[position] {
+                    if let Some(expiry) = base.leases.kernel_lifetimes.get_mut(&position) {
                         *expiry = KernelLifetime::Forever;
                     }
                 }
@@ -360,7 +365,7 @@ mod tests {
             assert!(count <= batch_size, "{count} a second with {items} of {isolated:?}");
             assert_eq!(cluster.events, []);
             let soon = cluster.now + if isolated == IsolationPolicy::Keep { MS(39_000) } else { MS(200) };
-            for expiry in cluster.nodes[holder].parts.base.leases.kernel_lifetimes.iter().flatten() {
+            for expiry in cluster.nodes[holder].parts.base.leases.kernel_lifetimes.values() {
                 assert!(matches!(expiry, KernelLifetime::Until(until) if *until > soon), "{expiry:?}");
             }
         }
@@ -373,7 +378,7 @@ mod tests {
         for alone in [true, false] {
             (0..3).for_each(|node| cluster.cut[node] = alone);
             cluster.run(MS(2000));
-            let expiry = cluster.nodes[holder].parts.base.leases.kernel_lifetimes[0];
+            let expiry = cluster.nodes[holder].parts.base.leases.kernel_lifetimes.get(&0).copied();
             assert_eq!(expiry.map(|expiry| expiry == KernelLifetime::Forever), Some(alone));
         }
     }
@@ -420,7 +425,7 @@ mod tests {
         for _ in 0..500 {
             cluster.run(MS(10));
             for node in &cluster.nodes {
-                let expiry = node.parts.base.leases.kernel_lifetimes.iter().flatten();
+                let expiry = node.parts.base.leases.kernel_lifetimes.values();
                 let ends = expiry.map(|expiry| match expiry {
                     KernelLifetime::Until(until) => *until,
                     KernelLifetime::Forever => panic!("an address without an end"),

@@ -20,6 +20,10 @@ use crate::rules::lease::{ClaimDecision, ClaimEpoch, ClaimResponse, max_requeste
 use crate::wire::message::{Claim, Grant, LeaseRelease, Message};
 use crate::wire::voters::VoterMessage;
 
+/// The pause between two attempts of a claim doubles after this many, from a tick to a quarter of a lease.
+const ATTEMPTS_PER_DOUBLING: u32 = 4;
+const MAX_DOUBLINGS: u32 = 3;
+
 /// Where a claimant runs, compared with the earlier process of its name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Succession {
@@ -37,6 +41,7 @@ impl NodeLeases {
         if let Some(pending) = self.pending_claims.get_mut(&at) {
             pending.retry_at = cx.now;
             pending.fast_retries = 4;
+            pending.attempts = 0;
             cx.timers.set(NodeTimer::Lease, cx.now);
         }
     }
@@ -78,15 +83,7 @@ impl NodeLeases {
     /// Sends the claims that are due to the voters that have not granted them, and all claims to
     /// voters that disagreed with a renewal.
     pub(crate) fn send_claims(&mut self, cx: &mut Ctx, members: &Membership) {
-        let tick = self.tick_interval();
-        let mut due = Vec::new();
-        for (at, pending) in &mut self.pending_claims {
-            if pending.retry_at <= cx.now && self.holder.epoch(*at).is_some() {
-                pending.retry_at = cx.now + if pending.fast_retries > 0 { FAST_RETRY_INTERVAL } else { tick };
-                pending.fast_retries = pending.fast_retries.saturating_sub(1);
-                due.push(*at);
-            }
-        }
+        let due = self.take_due_claims(cx);
         self.draw_token(cx, &due);
         let claimed: Vec<_> =
             if self.voters_to_resync.is_empty() { Vec::new() } else { self.holder.claimed().collect() };
@@ -115,6 +112,40 @@ impl NodeLeases {
                 pending.retry_at = pending.retry_at.max(retry_at);
             }
         }
+    }
+
+    /// Returns the claims that are to be sent now, and schedules their next attempts.
+    fn take_due_claims(&mut self, cx: &mut Ctx) -> Vec<usize> {
+        if self.pending_claims.is_empty() {
+            return Vec::new();
+        }
+
+        let tick = self.tick_interval();
+        let timeout = (2 * self.quorum_round_trip(cx)).min(self.lease / 4);
+        // Claims share it, so that they stay in the same datagrams.
+        let mut jitter = None;
+
+        let mut due = Vec::new();
+        for (at, pending) in &mut self.pending_claims {
+            if pending.retry_at > cx.now || self.holder.epoch(*at).is_none() {
+                continue;
+            }
+            due.push(*at);
+
+            let doublings = (pending.attempts / ATTEMPTS_PER_DOUBLING).min(MAX_DOUBLINGS);
+            let pause = if pending.fast_retries > 0 {
+                pending.fast_retries -= 1;
+                FAST_RETRY_INTERVAL
+            } else if doublings == 0 {
+                tick
+            } else {
+                let jitter = *jitter.get_or_insert_with(|| cx.rng.random_range(0.75..1.0));
+                (tick * 2u32.pow(doublings)).mul_f64(jitter)
+            };
+            pending.attempts = pending.attempts.saturating_add(1);
+            pending.retry_at = cx.now + pause.max(timeout);
+        }
+        due
     }
 
     /// Claims items from a voter, which may be this node.
@@ -149,6 +180,8 @@ impl NodeLeases {
         }
         for at in items {
             let Some(epoch) = self.holder.epoch(*at) else { continue };
+            self.detach(*at);
+
             let id = cx.item_index.id(*at);
             let addresses = self.addresses.ids(cx, *at);
             let claim = ItemClaim { position: *at, by: me, epoch, lease: self.lease, addresses };
@@ -180,15 +213,18 @@ impl NodeLeases {
     /// Returns the claims that some voters granted a while ago, but no quorum, and those whose
     /// token has lapsed.
     pub(crate) fn split_votes(&self, now: Time) -> Vec<usize> {
-        let timeout = self.lease / 4;
+        // The other grants may be on their way.
+        let slowest = self.renewals.values().map(|renewal| renewal.round_trip).max().unwrap_or_default();
+        let timeout = self.lease / 4 + 2 * slowest;
         let is_split = |at: usize, pending: &PendingClaim| {
             pending.first_granted_at.is_some_and(|since| now.since(since) > timeout)
-                && self.kernel_lifetimes[at].is_none()
+                && !self.kernel_lifetimes.contains_key(&at)
                 && self.holder.epoch(at).is_some()
                 && self.holder.deadline(at).is_none_or(|deadline| deadline <= now)
         };
         let split = self.pending_claims.iter().filter_map(|(at, claim)| is_split(*at, claim).then_some(*at));
-        split.chain(self.holder.claimed().filter(|at| self.tokens[*at].has_lapsed(now))).collect()
+        let lapsed = self.shared.detached().iter().copied().filter(|at| self.tokens[*at].has_lapsed(now));
+        split.chain(lapsed).collect()
     }
 
     /// Gives up a claim, and claims the item again after a random pause.
@@ -263,10 +299,13 @@ impl NodeLeases {
         if grant.session != self.holder.session() || Time::from_nanos(grant.sent) < self.disks_changed_at {
             return;
         }
-        self.renewals.entry(voter).or_default().claims_sent_at = None;
         let sent = Time::from_nanos(grant.sent);
+        self.note_round_trip(voter, sent, cx.now);
+        self.renewals.entry(voter).or_default().claims_sent_at = None;
+
         for &(id, counter) in &grant.granted {
             let Some(at) = cx.item_index.find(ItemId(id)) else { continue };
+            self.detach(at);
             self.holder.answered(voter, (at, ItemId(id)), counter, sent, ClaimResponse::Granted, cx.now);
             self.note_grant(at, ClaimResponse::Granted, cx.now);
             self.follow_token(cx, at);
@@ -280,6 +319,7 @@ impl NodeLeases {
         }
         for &(id, counter, wait_ms) in &grant.refused {
             let Some(at) = cx.item_index.find(ItemId(id)) else { continue };
+            self.detach(at);
             self.holder.answered(voter, (at, ItemId(id)), counter, sent, ClaimResponse::Refused, cx.now);
             cx.counters.leases.denied += 1;
             cx.changes.step_items.push(ItemId(id));

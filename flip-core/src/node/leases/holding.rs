@@ -19,7 +19,7 @@ impl NodeLeases {
     pub(crate) fn lease_deadline(&self, cx: &Ctx, at: ItemRef) -> Option<Time> {
         let position = cx.item_index.at(at);
         // Under a voter set, a lease begins with its token and ends with its first gap (V11).
-        let is_held = self.tokens[position].held_until.map_or(cx.voting.set().is_none(), |end| cx.now < end);
+        let is_held = self.held_until(position).map_or(cx.voting.set().is_none(), |end| cx.now < end);
         self.holder.deadline(position).filter(|_| is_held)
     }
 
@@ -57,6 +57,7 @@ impl NodeLeases {
             return cx.timers.set_earlier(NodeTimer::Item(at), claim.retry_at);
         }
         self.holder.claim(position);
+        self.shared.insert(position);
         self.pending_claims.insert(position, PendingClaim::new(cx.now));
         cx.timers.set(NodeTimer::Lease, cx.now);
     }
@@ -85,7 +86,7 @@ impl NodeLeases {
     /// its release would free the item for other servers; the item's step tries again.
     pub(crate) fn release_lease(&mut self, cx: &mut Ctx, at: ItemRef) {
         let position = cx.item_index.at(at);
-        self.kernel_lifetimes[position] = None;
+        self.kernel_lifetimes.remove(&position);
         if cx.now < self.commands_until && self.holder.epoch(position).is_some() {
             return cx.timers.set_earlier(NodeTimer::Item(at), self.commands_until);
         }
@@ -98,7 +99,8 @@ impl NodeLeases {
         self.pending_claims.remove(&position);
         self.first_lease_deadlines.remove(&position);
         self.note_held(cx, position, false);
-        std::mem::take(&mut self.tokens[position]);
+        self.tokens.0.remove(&position);
+        self.shared.remove(position);
         let Some(epoch) = self.holder.give_up(position, id) else { return };
         self.voter.release((position, id), cx.config.me, epoch);
         self.queue_release(cx, id, epoch.counter);

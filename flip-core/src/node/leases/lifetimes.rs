@@ -91,7 +91,7 @@ impl NodeLeases {
             0 => KernelLifetime::Until(given.latest.unwrap_or(cx.now)),
             seconds => KernelLifetime::Until(cx.now + Duration::from_secs(u64::from(seconds))),
         };
-        self.kernel_lifetimes[cx.item_index.at(at)] = Some(expiry);
+        self.kernel_lifetimes.insert(cx.item_index.at(at), expiry);
     }
 
     /// Gives items of one system a new lifetime.

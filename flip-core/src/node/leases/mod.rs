@@ -7,6 +7,7 @@ pub(crate) mod holding;
 pub(crate) mod lifetimes;
 mod quarantine;
 pub(crate) mod renewals;
+mod shared;
 mod tokens;
 mod voter_changes;
 
@@ -16,14 +17,15 @@ use std::time::Duration;
 use crate::base::id::{ItemId, ItemRef, ShortId};
 use crate::base::time::{Time, millis};
 use crate::base::{limits, quorum};
-use crate::config::index_map::{IndexMap, reindex_item_vec, rekey, vec_from_positions};
+use crate::config::index_map::{IndexMap, rekey};
 use crate::config::{Config, ReleaseMechanism, System};
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::gossip::Gossip;
 use crate::node::leases::addresses::LeasedAddresses;
 use crate::node::membership::Membership;
 use crate::report::why::{LeaseExplanation, RefusedLease};
-use crate::rules::lease::token::{ClaimToken, TokenCounter};
+use crate::rules::lease::shared::SharedDeadline;
+use crate::rules::lease::token::{ClaimTokens, TokenCounter};
 use crate::rules::lease::{
     ClockDriftMonitor, ItemIndex, LeaseHolder, LeaseVoter, LongestPromise, MIN_UNFENCED_LEASE_TTL,
     UNFENCED_LEASE_TTL, max_requested_lease,
@@ -51,6 +53,7 @@ pub(crate) struct NodeLeases {
     addresses: LeasedAddresses,
     clock_drift: ClockDriftMonitor,
     pub(crate) holder: LeaseHolder,
+    pub(crate) shared: SharedDeadline,
     /// Claims that not all voters have granted.
     pub(crate) pending_claims: BTreeMap<usize, PendingClaim>,
     /// By voter.
@@ -60,8 +63,8 @@ pub(crate) struct NodeLeases {
     /// Release messages to send: the item ids with the counters of their claims, and the remaining
     /// transmissions.
     pub(crate) pending_releases: Vec<(Vec<(u64, u32)>, u32)>,
-    /// How long the kernel keeps each address without a refresh; none if it is not here.
-    pub(crate) kernel_lifetimes: Vec<Option<KernelLifetime>>,
+    /// How long the kernel keeps each address that is here without a refresh.
+    pub(crate) kernel_lifetimes: BTreeMap<usize, KernelLifetime>,
     /// Items whose lease was reported as held.
     held: BTreeSet<usize>,
     /// Items that were here when the config changed them to `"isolated": "drop"`, and until when
@@ -81,6 +84,8 @@ pub(crate) struct NodeLeases {
     commands_until: Time,
     /// True if a fence cuts addresses off when their lease expires.
     fenced: bool,
+    /// True if the voters have so many holders that these renew less often.
+    has_many_holders: bool,
     /// True if some item needs a lease or has an address with a lifetime.
     pub(crate) in_use: bool,
     /// Whether this node saw a quorum after the last input, and the digest of its view.
@@ -88,7 +93,7 @@ pub(crate) struct NodeLeases {
     /// When a voter last got another disk. Grants of earlier claims may be from the old one.
     disks_changed_at: Time,
     /// The fencing token of each item's claim (rule V11).
-    pub(crate) tokens: Vec<ClaimToken>,
+    pub(crate) tokens: ClaimTokens,
     pub(crate) token_counter: TokenCounter,
     /// Votes that wait for a higher ceiling, each with its claimant.
     deferred_votes: Vec<(ShortId, TokenVote)>,
@@ -104,13 +109,15 @@ pub(crate) struct PendingClaim {
     /// How many more times it is sent after [`FAST_RETRY_INTERVAL`]. The former holder has released
     /// the item, but its release may reach a voter after the claim.
     fast_retries: u32,
+    /// How often it was sent since the last sign that it may be granted.
+    attempts: u32,
     /// The next time at which a voter that has refused it may grant it.
     refused_until: Option<Time>,
 }
 
 impl PendingClaim {
     const fn new(retry_at: Time) -> Self {
-        Self { first_granted_at: None, retry_at, fast_retries: 0, refused_until: None }
+        Self { first_granted_at: None, retry_at, fast_retries: 0, attempts: 0, refused_until: None }
     }
 
     /// Records a voter's refusal, which lasts for `wait`.
@@ -136,6 +143,8 @@ struct RenewalState {
     claims_sent_at: Option<Time>,
     /// When it last got all claims because it had granted none.
     resynced_at: Option<Time>,
+    /// How long its last answer to a claim or a renewal took.
+    round_trip: Duration,
 }
 
 impl RenewalState {
@@ -189,11 +198,12 @@ impl NodeLeases {
             addresses: LeasedAddresses::new(config),
             clock_drift: ClockDriftMonitor::default(),
             holder: LeaseHolder::new(items, &config.voters, lease_quorum(config), lease, session),
+            shared: SharedDeadline::default(),
             pending_claims: BTreeMap::new(),
             renewals: BTreeMap::new(),
             voters_to_resync: BTreeSet::new(),
             pending_releases: Vec::new(),
-            kernel_lifetimes: vec![None; items],
+            kernel_lifetimes: BTreeMap::new(),
             held: BTreeSet::new(),
             first_lease_deadlines: BTreeMap::new(),
             next_expiry: None,
@@ -203,10 +213,11 @@ impl NodeLeases {
             commands: BTreeMap::new(),
             commands_until: Time::ZERO,
             fenced: false,
+            has_many_holders: config.servers.len() > limits::MAX_SMALL_CONFIG_SERVERS,
             in_use: is_used(config),
             membership: (false, 0),
             disks_changed_at: Time::ZERO,
-            tokens: vec![ClaimToken::default(); items],
+            tokens: ClaimTokens::default(),
             token_counter: TokenCounter::default(),
             deferred_votes: Vec::new(),
         }
@@ -255,8 +266,11 @@ impl NodeLeases {
         (config, granters): (&Config, &[usize]),
         now: Time,
     ) {
+        self.detach_all();
+
         let items = new.len();
-        let new_position = |before: usize| new.find(old.id(before));
+        let new_position =
+            |before: usize| if to.keeps_items() { Some(before) } else { new.find(old.id(before)) };
         let lease = requested_lease(config, self.fenced);
         let Self {
             voter,
@@ -265,6 +279,7 @@ impl NodeLeases {
             addresses: _,
             clock_drift,
             holder,
+            shared,
             pending_claims,
             renewals,
             voters_to_resync,
@@ -279,6 +294,7 @@ impl NodeLeases {
             commands: _,
             commands_until: _,
             fenced: _,
+            has_many_holders,
             in_use,
             membership: _,
             disks_changed_at: _,
@@ -286,9 +302,8 @@ impl NodeLeases {
             token_counter,
             deferred_votes: _,
         } = self;
-        let kept = tokens.drain(..).enumerate().filter_map(|(at, token)| Some((new_position(at)?, token)));
-        *tokens = vec_from_positions(items, kept, ClaimToken::default);
-        tokens.iter_mut().for_each(|token| to.by_server(&mut token.votes));
+        rekey(&mut tokens.0, new_position);
+        tokens.0.values_mut().for_each(|token| to.by_server(&mut token.votes));
         token_counter.forget_items();
         voter.reindex(to, (items, &new_position), |before| old.id(before));
         clock_drift.reindex(to);
@@ -296,10 +311,11 @@ impl NodeLeases {
         let voters = ((&config.voters[..], granters), lease_quorum(config));
         holder.reindex(to, (items, &new_position), voters, lease, now);
         debug_assert_eq!(holder.count(), claims, "a claimed item must stay in the config");
+        shared.reset(holder);
         rekey(pending_claims, new_position);
         to.by_server(renewals);
         to.set_of_servers(voters_to_resync);
-        reindex_item_vec(kernel_lifetimes, items, new_position);
+        rekey(kernel_lifetimes, new_position);
         *held = std::mem::take(held).into_iter().filter_map(new_position).collect();
         rekey(first_lease_deadlines, new_position);
         for call in refreshes.values_mut() {
@@ -307,6 +323,7 @@ impl NodeLeases {
             *call = known.collect();
         }
         *in_use = is_used(config);
+        *has_many_holders = config.servers.len() > limits::MAX_SMALL_CONFIG_SERVERS;
         self.set_length(lease);
     }
 
@@ -380,6 +397,7 @@ impl NodeLeases {
             return;
         }
         let lease = requested_lease(&cx.config, fenced);
+        self.detach_all();
         self.holder.set_lease(lease, cx.now);
         self.set_length(lease);
         cx.timers.set_earlier(NodeTimer::Lease, cx.now);

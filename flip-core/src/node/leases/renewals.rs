@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::base::limits;
 use crate::base::time::Time;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
-use crate::node::leases::{NodeLeases, SLOW_REFRESH_THRESHOLD};
+use crate::node::leases::{NodeLeases, RenewalState, SLOW_REFRESH_THRESHOLD};
 use crate::node::membership::Membership;
 use crate::wire::message::{Message, RenewRequest, RenewResponse};
 use crate::wire::voters::VoterMessage;
@@ -33,7 +33,23 @@ impl NodeLeases {
     /// Returns the time between two renewals. A voter gets several within a lease, but only a few
     /// per second, unless the lease is very short.
     pub(crate) fn renewal_interval(&self) -> Duration {
+        if self.has_many_holders {
+            return self.lease / 4;
+        }
         (self.lease / 8).max(MIN_RENEWAL_INTERVAL.min(self.lease / 4))
+    }
+
+    /// Records how long a voter took to answer a message that was sent at `sent`.
+    pub(super) fn note_round_trip(&mut self, voter: usize, sent: Time, now: Time) {
+        self.renewals.entry(voter).or_default().round_trip = now.since(sent).min(self.lease / 2);
+    }
+
+    /// Returns how long a majority of the voters has lately taken to answer.
+    pub(super) fn quorum_round_trip(&self, cx: &Ctx) -> Duration {
+        let of_voter = |voter| self.renewals.get(voter).map_or(Duration::ZERO, |renewal| renewal.round_trip);
+        let mut round_trips: Vec<_> = cx.config.voters.iter().map(of_voter).collect();
+        round_trips.sort_unstable();
+        round_trips.get(round_trips.len() / 2).copied().unwrap_or_default()
     }
 
     /// Returns whether a voter has to get a renewal now, even if nothing else is sent to it.
@@ -59,15 +75,26 @@ impl NodeLeases {
         }
     }
 
-    /// Returns when a voter gets its next renewal: `pause` after the newest one, or a tick after it
-    /// while that has no answer. It waits for the answer to claims that were sent a moment ago.
-    /// None if there is nothing to renew.
+    /// Returns when a voter gets its next renewal: `pause` after the newest one, or sooner if that is
+    /// overdue. None if there is nothing to renew.
     pub(crate) fn next_renewal(&self, members: &Membership, voter: usize, pause: Duration) -> Option<Time> {
         self.holder.digest(voter)?;
         let Some(renewal) = self.renewals.get(&voter) else { return Some(Time::ZERO) };
         let retries_soon = !renewal.is_acknowledged() && renewal.unanswered < 16 && members.view.is_up(voter);
-        let due = renewal.sent.map(|sent| sent + if retries_soon { self.tick_interval() } else { pause });
-        Some(due.max(renewal.claims_sent_at.map(|at| at + 2 * self.tick_interval())).unwrap_or(Time::ZERO))
+        let pause = if retries_soon { self.renewal_timeout(renewal) } else { pause };
+        let due = renewal.sent.map(|sent| sent + pause);
+
+        // A voter of an older release refuses a renewal that crosses its grants. So claims postpone it, but
+        // only once, however often they are repeated.
+        let claims_sent_at = renewal.claims_sent_at.map(|sent| due.map_or(sent, |due| due.min(sent)));
+        let postponed = claims_sent_at.map(|sent| sent + 2 * self.tick_interval());
+        Some(due.max(postponed).unwrap_or(Time::ZERO))
+    }
+
+    /// Returns after how long an unanswered renewal is repeated. Late answers must not raise a voter's load.
+    fn renewal_timeout(&self, renewal: &RenewalState) -> Duration {
+        let ticks = if self.has_many_holders { 2 + renewal.unanswered } else { 1 };
+        (self.tick_interval() * ticks).max(2 * renewal.round_trip).min(self.renewal_interval())
     }
 
     /// Sends a renewal that is nearly due along with something else for the same server.
@@ -132,12 +159,14 @@ impl NodeLeases {
         let renewal = self.renewals.entry(voter).or_default();
         if sent <= cx.now {
             renewal.acknowledged = renewal.acknowledged.max(Some(sent));
+            self.note_round_trip(voter, sent, cx.now);
         }
         if renewed.done {
             self.holder.renewed(voter, sent, cx.now);
             // The lease timer passes the new deadline on to the fence. With few items that is
             // cheap, so it runs at once, while the process is awake anyway.
-            let has_many = self.holder.count() > SLOW_REFRESH_THRESHOLD;
+            let has_many =
+                self.shared.detached().len().max(self.kernel_lifetimes.len()) > SLOW_REFRESH_THRESHOLD;
             let pause = if has_many { self.tick_interval() } else { Duration::ZERO };
             cx.timers.set_earlier(NodeTimer::Lease, cx.now + pause);
         } else if self.voters_to_resync.insert(voter) {

@@ -55,7 +55,8 @@ impl NodeLeases {
             return;
         }
 
-        for token in &mut self.tokens {
+        self.detach_all();
+        for token in self.tokens.0.values_mut() {
             if token.confirmed.is_some_and(|confirmed| confirmed < min_token) {
                 token.held_until = token.held_until.min(Some(cx.now));
                 cx.changes.step_all_items = true;
@@ -105,10 +106,11 @@ impl NodeLeases {
         self.token_counter.observe(vote.highest);
         for &(id, is_accepted) in &vote.items {
             let Some(position) = cx.item_index.find(ItemId(id)) else { continue };
-            let token = &mut self.tokens[position];
-            if vote.session != self.holder.session() || token.proposed != Some(vote.token) {
+            if vote.session != self.holder.session() || self.tokens[position].proposed != Some(vote.token) {
                 continue;
             }
+
+            let token = &mut self.tokens[position];
             if is_accepted {
                 token.votes.insert(voter, Time::from_nanos(vote.until));
                 self.follow_token(cx, position);

@@ -12,6 +12,8 @@ use crate::wire::voters::VoterSource;
 impl NodeLeases {
     /// Gives the holder the voters whose grants count, unless those of the config do.
     pub(crate) fn follow_voters(&mut self, cx: &Ctx) {
+        self.detach_all();
+
         let voting = &cx.voting;
         let former = voting.former.as_ref().map(|former| (&former.granters[..], former.majority));
         self.holder.set_former_voters(former);
@@ -24,6 +26,8 @@ impl NodeLeases {
     /// Keeps the present deadlines before the voters change from `previous` (V7). No rival gets a lease
     /// before they end: it needs a majority of these voters, or a set that has waited for them.
     pub(crate) fn keep_deadlines(&mut self, cx: &Ctx, previous: &VoterSource<VoterSet>) {
+        self.detach_all();
+
         let Some(set) = cx.voting.set() else { return };
         if previous.set().is_none_or(|previous| previous.founding == set.founding) {
             self.holder.keep_deadlines();

@@ -127,7 +127,8 @@ impl ReplicaManager {
                 cx.pending_voters = replica.pending_voters(&config);
             }
         }
-        let old_index = std::mem::replace(&mut cx.item_index, ItemIndex::new(&config));
+        let old_index =
+            (!to.keeps_items()).then(|| std::mem::replace(&mut cx.item_index, ItemIndex::new(&config)));
         if cx.voting.is_legacy() && VerdictQuorum::of(old) != VerdictQuorum::of(&config) {
             reached!("config: the voter set changed");
             leases.voter_set_changed(&config, cx.now);
@@ -142,7 +143,8 @@ impl ReplicaManager {
             members.discard_ballots(cx);
         }
         gossip.reindex(to, &config, &cx.item_index);
-        leases.reindex(to, (&old_index, &cx.item_index), (&config, &cx.lease_granters()), cx.now);
+        let old_index = old_index.as_ref().unwrap_or(&cx.item_index);
+        leases.reindex(to, (old_index, &cx.item_index), (&config, &cx.lease_granters()), cx.now);
         leases.follow_voters(cx);
         leases.track_addresses(cx, old, &self.adoption.wanted);
         leases.extend_quarantine(cx, config.lease);

@@ -3,13 +3,14 @@
 //! of a voter, and identifies them by a digest. R1 to R10 are in `docs/internals/guarantees.md`.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::time::Duration;
 
 use super::ClaimEpoch;
 use crate::base::id::ItemId;
 use crate::base::limits;
 use crate::base::time::Time;
-use crate::config::index_map::{IndexMap, reindex_item_vec};
+use crate::config::index_map::{IndexMap, rekey};
 
 /// All claims of one node. Items are positions in an [`ItemIndex`](super::ItemIndex), voters are
 /// positions in the server list.
@@ -24,25 +25,25 @@ pub struct LeaseHolder {
     previous_lease: Duration,
     /// How many grants a lease needs.
     quorum: usize,
-    claims: Vec<Option<u32>>,
+    /// By item, the counter of its claim.
+    claims: BTreeMap<usize, u32>,
     /// The voters that count, ascending.
     voters: Vec<usize>,
     /// The former voters and their quorum, while a lease needs both (rule V4).
     former: Option<(Vec<usize>, usize)>,
     /// By item, its deadline at the last change of the voters (rule V7).
-    kept_deadlines: Vec<Option<Time>>,
+    kept_deadlines: BTreeMap<usize, Time>,
     /// The grants of each voter, and of servers that are about to become voters.
     grants: BTreeMap<usize, VoterGrants>,
     count: usize,
 }
 
 /// The grants of one voter.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 struct VoterGrants {
-    items: Vec<Option<HeldGrant>>,
+    items: BTreeMap<usize, HeldGrant>,
     /// Sum of the digests of all current grants: each renewal carries it.
     digest: u64,
-    count: usize,
     /// When the newest renewal that it acknowledged was sent, and the length that was asked for.
     renewed: Option<(Time, Duration)>,
 }
@@ -71,8 +72,7 @@ impl LeaseHolder {
     /// A node without claims. `session` is random and new; `quorum` is more than half of the
     /// voters.
     #[must_use]
-    pub fn new(items: usize, voters: &[usize], quorum: usize, lease: Duration, session: u64) -> Self {
-        let none = VoterGrants { items: vec![None; items], digest: 0, count: 0, renewed: None };
+    pub fn new(_items: usize, voters: &[usize], quorum: usize, lease: Duration, session: u64) -> Self {
         Self {
             session,
             counter: 0,
@@ -80,22 +80,22 @@ impl LeaseHolder {
             lengthened_at: Time::ZERO,
             previous_lease: lease,
             quorum,
-            claims: vec![None; items],
+            claims: BTreeMap::new(),
             voters: voters.to_vec(),
             former: None,
-            kept_deadlines: vec![None; items],
-            grants: voters.iter().map(|voter| (*voter, none.clone())).collect(),
+            kept_deadlines: BTreeMap::new(),
+            grants: voters.iter().map(|voter| (*voter, VoterGrants::default())).collect(),
             count: 0,
         }
     }
 
-    /// Remaps positions after a change to a config with `items` items; `at` maps an old position to
+    /// Remaps positions after a change of the config; `at` maps an old position to
     /// the new one. An item that is gone must not be claimed. Grants of servers that still grant
     /// leases (`granters`) remain valid.
     pub fn reindex(
         &mut self,
         to: &IndexMap,
-        (items, at): (usize, &impl Fn(usize) -> Option<usize>),
+        (_items, at): (usize, &impl Fn(usize) -> Option<usize>),
         ((voters, granters), quorum): ((&[usize], &[usize]), usize),
         lease: Duration,
         now: Time,
@@ -116,17 +116,16 @@ impl LeaseHolder {
         } = self;
         *own_quorum = quorum;
         *own_voters = voters.to_vec();
-        reindex_item_vec(claims, items, at);
-        reindex_item_vec(kept_deadlines, items, at);
-        *count = claims.iter().flatten().count();
+        rekey(claims, at);
+        rekey(kept_deadlines, at);
+        *count = claims.len();
         to.by_server(grants);
         grants.retain(|voter, _| granters.contains(voter));
-        for VoterGrants { items: held, digest: _, count: _, renewed: _ } in grants.values_mut() {
-            reindex_item_vec(held, items, at);
+        for VoterGrants { items: held, digest: _, renewed: _ } in grants.values_mut() {
+            rekey(held, at);
         }
         for voter in granters {
-            let none = VoterGrants { items: vec![None; items], digest: 0, count: 0, renewed: None };
-            grants.entry(*voter).or_insert(none);
+            grants.entry(*voter).or_default();
         }
         self.set_lease(lease, now);
     }
@@ -166,9 +165,9 @@ impl LeaseHolder {
 
     /// Claims an item under a new epoch, unless it is claimed already (R1: no epoch is used twice).
     pub fn claim(&mut self, at: usize) {
-        if self.claims[at].is_none() {
+        if let Entry::Vacant(claim) = self.claims.entry(at) {
             self.counter += 1;
-            self.claims[at] = Some(self.counter);
+            claim.insert(self.counter);
             self.count += 1;
         }
     }
@@ -176,20 +175,20 @@ impl LeaseHolder {
     /// The epoch under which an item is claimed.
     #[must_use]
     pub fn epoch(&self, at: usize) -> Option<ClaimEpoch> {
-        self.claims[at].map(|counter| ClaimEpoch { session: self.session, counter })
+        self.claims.get(&at).map(|&counter| ClaimEpoch { session: self.session, counter })
     }
 
     /// Positions of all claimed items.
     pub fn claimed(&self) -> impl Iterator<Item = usize> + '_ {
-        self.claims.iter().enumerate().filter(|(_, claim)| claim.is_some()).map(|(at, _)| at)
+        self.claims.keys().copied()
     }
 
     /// Gives a claim up and returns its epoch, which is to be released. The item must already be
     /// down (R8: first the item goes, then the claim).
     pub fn give_up(&mut self, at: usize, id: ItemId) -> Option<ClaimEpoch> {
         let epoch = self.epoch(at)?;
-        self.claims[at] = None;
-        self.kept_deadlines[at] = None;
+        self.claims.remove(&at);
+        self.kept_deadlines.remove(&at);
         self.count -= 1;
         for granted in self.grants.values_mut() {
             granted.drop_item(at, id, self.session);
@@ -209,32 +208,29 @@ impl LeaseHolder {
     ) {
         // After the lease became longer, claims are sent again: an answer to an earlier one does
         // not count.
-        if self.claims[at] != Some(counter) || sent > now || sent < self.lengthened_at {
+        if self.claims.get(&at) != Some(&counter) || sent > now || sent < self.lengthened_at {
             return;
         }
         let session = self.session;
-        let items = self.claims.len();
-        let none = || VoterGrants { items: vec![None; items], digest: 0, count: 0, renewed: None };
-        let grants = self.grants.entry(voter).or_insert_with(none);
+        let grants = self.grants.entry(voter).or_default();
         match answer {
             // A refusal may be overtaken by the grant of a later claim.
             ClaimResponse::Refused if grants.sent(at).is_some_and(|newer| newer > sent) => {}
             // So may the claim that was refused, by an earlier one that was granted.
-            ClaimResponse::Refused if grants.items[at].is_some_and(|grant| grant.received > sent) => {}
+            ClaimResponse::Refused if grants.items.get(&at).is_some_and(|grant| grant.received > sent) => {}
             ClaimResponse::Refused => grants.drop_item(at, id, session),
             // A grant that arrives after its end is worthless.
             ClaimResponse::Granted if now.since(sent) >= self.lease => {}
             ClaimResponse::Granted => {
                 let (mut sent, mut received) = (sent, now);
-                if let Some(existing) = grants.items[at].filter(|existing| existing.counter == counter) {
+                if let Some(existing) = grants.items.get(&at).filter(|existing| existing.counter == counter) {
                     sent = sent.max(existing.sent);
                     received = existing.received;
                 } else {
                     grants.drop_item(at, id, session);
                     grants.digest = grants.digest.wrapping_add(ClaimEpoch { session, counter }.digest(id));
-                    grants.count += 1;
                 }
-                grants.items[at] = Some(HeldGrant { counter, sent, received, lease: self.lease });
+                grants.items.insert(at, HeldGrant { counter, sent, received, lease: self.lease });
             }
         }
     }
@@ -243,7 +239,7 @@ impl LeaseHolder {
     #[must_use]
     pub fn digest(&self, voter: usize) -> Option<u64> {
         let granted = self.grants.get(&voter)?;
-        (granted.count > 0).then_some(granted.digest)
+        (!granted.items.is_empty()).then_some(granted.digest)
     }
 
     /// Records that a voter accepted the renewal that was sent at `sent`.
@@ -261,7 +257,7 @@ impl LeaseHolder {
     /// Returns whether a voter has granted the present claim on an item.
     #[must_use]
     pub fn has(&self, voter: usize, at: usize) -> bool {
-        self.grants.get(&voter).is_some_and(|granted| granted.items[at].is_some())
+        self.grants.get(&voter).is_some_and(|granted| granted.items.contains_key(&at))
     }
 
     /// How many grants a lease needs.
@@ -279,17 +275,38 @@ impl LeaseHolder {
     /// valid, each counted from when its claim or renewal was sent.
     #[must_use]
     pub fn deadline(&self, at: usize) -> Option<Time> {
-        self.claims[at]?;
-        let mut deadline = self.quorum_until(at, &self.voters, self.quorum);
+        self.claims.get(&at)?;
+        self.joint_quorum_until(|granted| granted.until(at)).max(self.kept_deadlines.get(&at).copied())
+    }
+
+    /// Returns whether the newest renewal of every voter includes an item. All later ones then do too.
+    pub(crate) fn is_renewed_by_all(&self, at: usize) -> bool {
+        let former = self.former.iter().flat_map(|(voters, _)| voters);
+        self.voters.iter().chain(former).all(|voter| {
+            let granted = self.grants.get(voter);
+            granted.is_some_and(|granted| {
+                granted.items.get(&at).and_then(|grant| granted.renewal(grant)).is_some()
+            })
+        })
+    }
+
+    /// Returns a time until which each item may be held that [`Self::is_renewed_by_all`].
+    pub(crate) fn renewed_until(&self) -> Option<Time> {
+        self.joint_quorum_until(|granted| granted.renewed.map(|(sent, lease)| sent + lease))
+    }
+
+    fn joint_quorum_until(&self, until: impl Fn(&VoterGrants) -> Option<Time>) -> Option<Time> {
+        let mut deadline = self.quorum_until(&until, &self.voters, self.quorum);
         if let Some((voters, quorum)) = &self.former {
-            deadline = deadline.min(self.quorum_until(at, voters, *quorum));
+            deadline = deadline.min(self.quorum_until(&until, voters, *quorum));
         }
-        deadline.max(self.kept_deadlines[at])
+        deadline
     }
 
     /// Returns whether a quorum of the former voters has granted an item, or there are none.
     pub(crate) fn has_former_quorum(&self, at: usize, now: Time) -> bool {
-        self.former.as_ref().is_none_or(|(voters, quorum)| self.quorum_until(at, voters, *quorum) > Some(now))
+        let Some((voters, quorum)) = &self.former else { return true };
+        self.quorum_until(|granted| granted.until(at), voters, *quorum) > Some(now)
     }
 
     pub(crate) fn set_voters(&mut self, voters: &[usize], quorum: usize) {
@@ -309,7 +326,7 @@ impl LeaseHolder {
 
     /// Makes the present deadlines hold, whatever voters count from now on.
     pub(crate) fn keep_deadlines(&mut self) {
-        self.kept_deadlines = (0..self.claims.len()).map(|at| self.deadline(at)).collect();
+        self.kept_deadlines = self.claimed().filter_map(|at| Some((at, self.deadline(at)?))).collect();
     }
 
     /// Forgets everything that a voter has granted.
@@ -317,8 +334,13 @@ impl LeaseHolder {
         self.grants.remove(&voter);
     }
 
-    /// Returns until when `quorum` of these voters have promised an item.
-    fn quorum_until(&self, at: usize, voters: &[usize], quorum: usize) -> Option<Time> {
+    /// Returns the latest time that `until` gives for `quorum` of these voters.
+    fn quorum_until(
+        &self,
+        until: impl Fn(&VoterGrants) -> Option<Time>,
+        voters: &[usize],
+        quorum: usize,
+    ) -> Option<Time> {
         // Runs for every item several times a second, so it allocates only for a long list of `voters`.
         let mut on_stack = [Time::ZERO; limits::MAX_ALL_VOTING_SERVERS];
         let mut on_heap;
@@ -329,7 +351,7 @@ impl LeaseHolder {
             &mut on_heap[..]
         };
         let mut count = 0;
-        for until in voters.iter().filter_map(|voter| self.grants.get(voter)?.until(at)) {
+        for until in voters.iter().filter_map(|voter| until(self.grants.get(voter)?)) {
             times[count] = until;
             count += 1;
         }
@@ -344,15 +366,15 @@ impl LeaseHolder {
 impl VoterGrants {
     /// When the newest claim or renewal that covers this item was sent.
     fn sent(&self, at: usize) -> Option<Time> {
-        let grant = self.items[at]?;
-        Some(self.renewal(&grant).map_or(grant.sent, |(renewed, _)| renewed.max(grant.sent)))
+        let grant = self.items.get(&at)?;
+        Some(self.renewal(grant).map_or(grant.sent, |(renewed, _)| renewed.max(grant.sent)))
     }
 
     /// Until when this voter's promise for an item is certain.
     fn until(&self, at: usize) -> Option<Time> {
-        let grant = self.items[at]?;
+        let grant = self.items.get(&at)?;
         let until = grant.sent + grant.lease;
-        Some(self.renewal(&grant).map_or(until, |(renewed, lease)| until.max(renewed + lease)))
+        Some(self.renewal(grant).map_or(until, |(renewed, lease)| until.max(renewed + lease)))
     }
 
     /// The newest renewal, if it was sent after the grant had arrived.
@@ -361,10 +383,9 @@ impl VoterGrants {
     }
 
     fn drop_item(&mut self, at: usize, id: ItemId, session: u64) {
-        if let Some(HeldGrant { counter, .. }) = self.items[at].take() {
+        if let Some(HeldGrant { counter, .. }) = self.items.remove(&at) {
             self.digest = self.digest.wrapping_sub(ClaimEpoch { session, counter }.digest(id));
-            self.count -= 1;
-            debug_assert!(self.count > 0 || self.digest == 0, "the digest of no grants must be zero");
+            debug_assert!(!self.items.is_empty() || self.digest == 0, "the digest of no grants must be zero");
         }
     }
 }

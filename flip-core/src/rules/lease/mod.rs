@@ -18,6 +18,7 @@ mod clock_drift;
 mod holder;
 mod kill_timer;
 mod longest;
+pub(crate) mod shared;
 pub(crate) mod token;
 mod voter;
 

@@ -14,6 +14,7 @@
 //! and a lost disk returns only in a later set (V3).
 
 use std::collections::BTreeMap;
+use std::ops::{Index, IndexMut};
 
 use super::{ClaimEpoch, LeaseHolder};
 use crate::base::id::ItemId;
@@ -114,6 +115,26 @@ pub(crate) struct ClaimToken {
     pub(crate) confirmed: Option<u64>,
     /// Until when the lease has no gap. After a gap, another server may have held the item.
     pub(crate) held_until: Option<Time>,
+}
+
+/// The tokens of a node's claims, by the position of the item. An item without a claim has an empty one.
+#[derive(Debug, Default)]
+pub(crate) struct ClaimTokens(pub(crate) BTreeMap<usize, ClaimToken>);
+
+impl Index<usize> for ClaimTokens {
+    type Output = ClaimToken;
+
+    fn index(&self, at: usize) -> &ClaimToken {
+        static EMPTY: ClaimToken =
+            ClaimToken { proposed: None, votes: BTreeMap::new(), confirmed: None, held_until: None };
+        self.0.get(&at).unwrap_or(&EMPTY)
+    }
+}
+
+impl IndexMut<usize> for ClaimTokens {
+    fn index_mut(&mut self, at: usize) -> &mut ClaimToken {
+        self.0.entry(at).or_default()
+    }
 }
 
 impl ClaimToken {

@@ -3,7 +3,7 @@
 //! grants nothing for the length of a lease (*quarantine*). R1 to R10 are in
 //! `docs/internals/guarantees.md`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use super::{ClaimEpoch, promise_duration, quarantine_duration};
@@ -41,12 +41,32 @@ struct LeasePromise {
 }
 
 /// The promises to one node as a whole.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 struct PromiseSet {
     /// Sum of the digests of its claims.
     digest: u64,
     /// The end that renewals gave all of them.
     until: Time,
+    /// The digests of the claims whose grants may be on their way, with their times, the oldest first.
+    recent: VecDeque<(u64, Time)>,
+}
+
+impl PromiseSet {
+    /// Returns whether a digest is that of these claims, or of all but the newest ones: a renewal may have
+    /// crossed their grants. Either way, all that it names is promised.
+    fn includes(&self, digest: u64) -> bool {
+        let mut subsets = self.recent.iter().rev().scan(self.digest, |sum, (share, _)| {
+            *sum = sum.wrapping_sub(*share);
+            Some(*sum)
+        });
+        self.digest == digest || subsets.any(|subset| subset == digest)
+    }
+
+    /// Drops the recent claims whose grants are worthless by now.
+    fn prune_recent(&mut self, lease: Duration, now: Time) {
+        let expired = self.recent.partition_point(|(_, granted_at)| now.since(*granted_at) >= lease);
+        self.recent.drain(..expired);
+    }
 }
 
 /// A voter's answer to a claim.
@@ -146,7 +166,8 @@ impl LeaseVoter {
     /// True if anything is promised to a node now.
     #[must_use]
     pub fn owes(&self, to: usize, now: Time) -> bool {
-        self.promises.iter().flatten().any(|promised| promised.to == to && now < self.until(promised))
+        self.sets.get(&to).is_some_and(|set| set.digest != 0)
+            && self.promises.iter().flatten().any(|promised| promised.to == to && now < self.until(promised))
     }
 
     /// For how much longer nothing is promised.
@@ -211,18 +232,25 @@ impl LeaseVoter {
                 promised.to == to || now >= promised_until,
                 "R2: an item is promised to one node at a time"
             );
+            if (promised.to, promised.epoch) == (to, epoch) {
+                self.promises[at] = Some(LeasePromise { until, ..promised });
+                return ClaimDecision::Granted;
+            }
             self.forget(at, id);
         } else if now < self.no_new_grants_until {
             return ClaimDecision::Refused(self.no_new_grants_until.since(now));
         }
         self.promises[at] = Some(LeasePromise { to, epoch, until });
         let set = self.sets.entry(to).or_default();
-        set.digest = set.digest.wrapping_add(epoch.digest(id));
+        let share = epoch.digest(id);
+        set.digest = set.digest.wrapping_add(share);
+        set.prune_recent(lease, now);
+        set.recent.push_back((share, now));
         ClaimDecision::Granted
     }
 
     /// Node `to` renews everything that it believes to be promised to it. Returns true if this
-    /// voter agrees about the set. Otherwise nothing is renewed, and expired promises to the node
+    /// voter has promised all of that. Otherwise nothing is renewed, and expired promises to the node
     /// are forgotten, so that both agree again after its next claims.
     pub fn renew(
         &mut self,
@@ -236,7 +264,8 @@ impl LeaseVoter {
             return false;
         }
         let Some(set) = self.sets.get_mut(&to) else { return digest == 0 };
-        if set.digest == digest {
+        set.prune_recent(lease, now);
+        if set.includes(digest) {
             set.until = set.until.max(now + promise_duration(lease));
             return true;
         }
@@ -289,7 +318,9 @@ impl LeaseVoter {
         if let Some(promised) = self.promises[at].take()
             && let Some(set) = self.sets.get_mut(&promised.to)
         {
-            set.digest = set.digest.wrapping_sub(promised.epoch.digest(id));
+            let share = promised.epoch.digest(id);
+            set.digest = set.digest.wrapping_sub(share);
+            set.recent.retain(|(recent, _)| *recent != share);
         }
     }
 }

@@ -1,0 +1,88 @@
+//! The handlers that run, and the expiry of their leases. At rest, a renewal of all of them is one store.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use flip_core::id::ItemId;
+use flip_core::internal::lease::LeaseStatus;
+use flip_core::{Node, Time};
+use flip_runtime::environment::Environment;
+
+use crate::lease::{Grant, HandlerTask};
+
+/// Handlers learn of renewals this much later for each batch of leases that have their own expiry. An older
+/// expiry is always safe.
+const RENEWAL_BATCH_DELAY: Duration = Duration::from_millis(1);
+const RENEWAL_BATCH_SIZE: usize = 100;
+
+/// Dropping it ends all leases and tasks.
+#[derive(Default)]
+pub(super) struct RunningHandlers {
+    tasks: BTreeMap<ItemId, HandlerTask>,
+    /// The items whose leases do not use `shared_until`.
+    unshared: BTreeSet<ItemId>,
+    /// The node's shared deadline, in nanoseconds.
+    shared_until: Arc<AtomicU64>,
+    next_renewal: Time,
+}
+
+impl RunningHandlers {
+    pub(super) fn get_mut(&mut self, item: ItemId) -> Option<&mut HandlerTask> {
+        self.tasks.get_mut(&item)
+    }
+
+    /// Returns the lease for a new handler.
+    pub(super) fn grant(&self, node: &Node, item: ItemId, token: u64, env: Arc<dyn Environment>) -> Grant {
+        Grant::new(token, lease_expiry(node, item), Arc::clone(&self.shared_until), env)
+    }
+
+    pub(super) fn insert(&mut self, item: ItemId, task: HandlerTask) {
+        self.tasks.insert(item, task);
+        self.unshared.insert(item);
+    }
+
+    pub(super) fn remove(&mut self, item: ItemId) {
+        self.tasks.remove(&item);
+        self.unshared.remove(&item);
+    }
+
+    /// Makes the next renewal look at each lease, because a new config may have ended any claim.
+    pub(super) fn unshare_all(&mut self) {
+        self.unshared.extend(self.tasks.keys());
+    }
+
+    /// Gives the leases the node's deadlines. Returns when to call it again, if it has waited.
+    pub(super) fn renew(&mut self, node: &Node, now: Time) -> Option<Time> {
+        if now < self.next_renewal {
+            return Some(self.next_renewal);
+        }
+
+        let claims: Vec<_> = node.unshared_claims().collect();
+        self.unshared.extend(claims.iter().filter(|item| self.tasks.contains_key(item)));
+        let batches = claims.len().max(self.unshared.len()) / RENEWAL_BATCH_SIZE;
+        self.next_renewal = now + RENEWAL_BATCH_DELAY * batches as u32;
+
+        for item in std::mem::take(&mut self.unshared) {
+            let is_shared = node.shares_deadline(item);
+            self.tasks[&item].renew(lease_expiry(node, item), is_shared);
+            if !is_shared {
+                self.unshared.insert(item);
+            }
+        }
+
+        // Only now, when the leases that it does not cover have stopped using it.
+        self.shared_until.store(node.shared_deadline().as_nanos(), Ordering::Release);
+        None
+    }
+}
+
+/// Returns when this node's lease on an item ends; a time in the past if it has none.
+fn lease_expiry(node: &Node, item: ItemId) -> Time {
+    match node.lease_status(item) {
+        LeaseStatus::Coming(lease) | LeaseStatus::Here(lease) | LeaseStatus::Leaving(lease) => lease.until,
+        LeaseStatus::Away | LeaseStatus::Unknown => None,
+    }
+    .unwrap_or(Time::ZERO)
+}

@@ -11,7 +11,7 @@ use std::time::Duration;
 use crate::base::codec;
 use crate::base::coverage::reached;
 use crate::base::event::{Event, Refusal};
-use crate::base::id::{ItemId, ItemRef};
+use crate::base::id::{ItemId, ItemRef, ShortId};
 use crate::base::limits;
 use crate::base::time::Time;
 use crate::config::Config;
@@ -69,7 +69,7 @@ impl NodeParts {
             }
             NodeInput::Config(config) => {
                 let config = replica.with_resolved_hosts(config);
-                return self.switch_config(config);
+                return self.switch_config(config, None);
             }
 
             NodeInput::Datagram { from, data } => {
@@ -90,7 +90,8 @@ impl NodeParts {
                 base.members.seeds.on_lookup(&mut base.cx, &name, &result);
                 if let Some(config) = replica.on_lookup_result(base, &name, result) {
                     items.apply_pending_changes(base);
-                    self.adopt(config, now);
+                    self.prepare_input(now);
+                    self.switch_config(config, None);
                 }
             }
 
@@ -219,21 +220,16 @@ impl NodeParts {
         self.wake_voters();
     }
 
-    /// Switches to another config while an input is being handled.
-    fn adopt(&mut self, config: Arc<Config>, now: Time) {
-        self.prepare_input(now);
-        self.switch_config(config);
-    }
-
-    /// Switches to another config. Only what has changed is touched.
-    fn switch_config(&mut self, config: Arc<Config>) {
+    /// Switches to another config. Only what has changed is touched. All servers are told, or those of
+    /// `to_tell`.
+    fn switch_config(&mut self, config: Arc<Config>, to_tell: Option<Vec<ShortId>>) {
         self.replica.note_participation();
         let what = self.replica.set_wanted_config(config);
         self.replica.apply_config(&mut self.base, &mut self.items);
         self.replica.restore_participation(&mut self.base);
         self.wake_voters();
         self.base.cx.event(Event::ConfigChanged { what });
-        self.base.gossip.send_digest_to_all(&mut self.base.cx, &self.base.members);
+        self.base.gossip.announce_config(&mut self.base.cx, &self.base.members, to_tell);
         self.settle();
     }
 
@@ -323,6 +319,10 @@ impl NodeParts {
             NodeTimer::RetireKeys => cx.channel.seals.retire(),
             NodeTimer::Fragments => cx.run_fragment_timer(),
             NodeTimer::Digest => {
+                // In a large cluster, the others presume that this node has followed each change.
+                if cx.is_large_cluster() && replica.is_left_behind() {
+                    gossip.send_digest_to_all(cx, members);
+                }
                 if let Some(server) = gossip.on_digest_timer(cx, members) {
                     self.send_digest(server);
                 }
@@ -356,9 +356,12 @@ impl NodeParts {
 
     /// Switches to the config that follows from the catalog, once it is due.
     fn adopt_due_config(&mut self) {
-        if let Some(config) = self.replica.due_config(&mut self.base) {
-            self.adopt(config, self.base.cx.now);
-        }
+        let Some(config) = self.replica.due_config(&mut self.base) else { return };
+        self.prepare_input(self.base.cx.now);
+
+        let is_shared = !self.replica.take_file_change();
+        let to_tell = if is_shared { self.base.members.expect_shared_change(&self.base.cx) } else { None };
+        self.switch_config(config, to_tell);
     }
 
     /// Runs a command and answers it. Key changes and edits are answered later, by their parts.

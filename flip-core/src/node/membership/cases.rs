@@ -36,6 +36,9 @@ pub(crate) const PINGS_BEFORE_SUSPICION: u32 = 1;
 /// until these have had a window.
 const MAX_NEVER_SEEN_CASES: usize = 64;
 
+/// The budget of pings in a large cluster, in cases.
+const CASES_AT_FULL_RATE: usize = 2;
+
 /// An open case about one server.
 #[derive(Debug, Hash)]
 pub(crate) struct Case {
@@ -159,6 +162,7 @@ impl Membership {
             self.view.get(*server).life == Liveness::Unknown
                 && !self.cases.contains_key(server)
                 && !has_no_address(*server)
+                && (cx.is_voter() || !cx.is_large_cluster() || cx.config.voters.contains(server))
         };
         let mut unseen: Vec<_> = cx.others().filter(unseen).collect();
         // In a large cluster that starts, only voters examine the missing servers, a few at a time.
@@ -250,9 +254,10 @@ impl Membership {
         let suspect_after =
             if self.is_full_mesh(cx) { PINGS_BEFORE_SUSPICION } else { cx.config.timing.case_pings / 4 };
         let others = if cx.is_voter() { self.contact_candidates(cx, server) } else { Vec::new() };
+        let min_pause = interval * self.case_stretch(cx);
         let Some(case) = self.cases.get_mut(&server) else { return };
         // The pauses grow while the subject stays silent without a verdict.
-        let pause = (interval * 2u32.pow(case.silent_windows.min(6))).min(window);
+        let pause = (interval * 2u32.pow(case.silent_windows.min(6))).min(window).max(min_pause);
         case.window.pings_sent += 1;
         let sends_suspicion = !case.suspicion_sent && case.window.pings_sent >= suspect_after.max(1);
         case.suspicion_sent |= sends_suspicion;
@@ -277,6 +282,15 @@ impl Membership {
             self.cast_ballot(cx, server, true);
         }
         self.check_for_verdict(cx, server);
+    }
+
+    /// Returns by how much the pings of each case are slowed down, so that all cases share one budget. Late
+    /// answers open many at once. Only a voter that keeps up has no limit, because verdicts wait for it.
+    fn case_stretch(&self, cx: &Ctx) -> u32 {
+        if !cx.is_large_cluster() || cx.is_voter() && !self.has_recent_stall(cx.now) {
+            return 1;
+        }
+        self.cases.len().div_ceil(CASES_AT_FULL_RATE) as u32
     }
 
     /// Ends a window without an answer: this node casts a ballot, or abstains if it may be cut off

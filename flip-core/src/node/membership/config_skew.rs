@@ -8,6 +8,7 @@
 use std::collections::BTreeSet;
 
 use crate::base::event::Event;
+use crate::base::id::ShortId;
 use crate::base::limits::CONFIG_SKEW_DELAY;
 use crate::base::time::Time;
 use crate::node::channel::ctx::{Ctx, fold_config_digest};
@@ -78,6 +79,28 @@ impl Membership {
         let config = &mut self.records.get_mut(server).config;
         *config = PeerConfigState { is_reported: config.is_reported, ..PeerConfigState::default() };
         self.skewed_servers.remove(&server);
+    }
+
+    /// Prepares for a change of the config that all servers make. Returns those that are to be told of it;
+    /// none for all.
+    ///
+    /// In a large cluster, a datagram from every server to every other one would cost too much. So the config
+    /// of a server that ran this node's becomes unknown instead of different, and who depends on it asks.
+    pub(crate) fn expect_shared_change(&mut self, cx: &Ctx) -> Option<Vec<ShortId>> {
+        if !cx.is_large_cluster() {
+            return None;
+        }
+
+        let mut to_tell = Vec::new();
+        for server in cx.others() {
+            let are_voters = cx.is_voter() && cx.config.voters.contains(&server);
+            if are_voters || self.has_other_config(server) || !self.reads_item_messages(server) {
+                to_tell.push(cx.short_of(server));
+            } else {
+                self.records.get_mut(server).config.digest = None;
+            }
+        }
+        Some(to_tell)
     }
 
     /// Pings a server to learn its config, unless it has answered or was asked a moment ago.

@@ -265,6 +265,7 @@ impl ReplicaManager {
         // Renewals that wait name the present set.
         base.flush();
         let (hash, before) = (base.cx.voters_hash, Arc::clone(&base.cx.config));
+        let to_tell = base.members.expect_shared_change(&base.cx);
         let previous = std::mem::replace(&mut base.cx.voting, voting).source;
         base.leases.keep_deadlines(&base.cx, &previous);
         self.apply_config(base, items);
@@ -273,7 +274,7 @@ impl ReplicaManager {
             base.cx.event(Event::ConfigChanged { what: agreement::describe_voters(&base.cx.config) });
         }
         if base.cx.voters_hash != hash {
-            base.gossip.send_digest_to_all(&mut base.cx, &base.members);
+            base.gossip.announce_config(&mut base.cx, &base.members, to_tell);
         }
 
         // With other voters, or without the former ones, an edit may need no further acknowledgement.

@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::base::id::ShortId;
 use crate::base::voter_set::VoterSet;
@@ -33,6 +34,9 @@ type EditResults = Vec<(u64, Result<String, String>)>;
 
 /// An upper bound for the average number of edits in a cluster per increment of a generation.
 const MAX_EDITS_PER_GENERATION: u64 = 1_000;
+
+/// How often a push goes to all servers of a large cluster. After that it goes only to the voters.
+const MAX_BROADCAST_ATTEMPTS: u32 = 2;
 
 /// Number of warnings in the answer to a change.
 const MAX_WARNINGS: usize = 3;
@@ -193,7 +197,7 @@ impl ReplicaManager {
             }
             if push.attempts < MAX_PUSH_ATTEMPTS && push.retransmit_at <= base.cx.now {
                 push.attempts += 1;
-                push.retransmit_at = base.cx.now + PUSH_BACKOFF * push.attempts;
+                push.retransmit_at = base.cx.now + push_backoff(base, push.attempts);
                 due.push(*id);
             }
         }
@@ -213,6 +217,11 @@ impl ReplicaManager {
         let Some(push) = self.replica.as_ref().and_then(|replica| replica.pushes.get(&id)) else { return };
         let mut missing = base.members.up_others(&base.cx);
         missing.retain(|server| !push.acked_by.contains(&base.cx.config.servers[*server].short));
+        if base.cx.is_large_cluster() && push.attempts > MAX_BROADCAST_ATTEMPTS {
+            // The others fetch what they lack, once a digest shows that.
+            missing.retain(|server| base.cx.grants_leases(*server));
+        }
+
         let entries = push.entries.clone();
         let size: usize = entries.iter().map(catalog::disk::size_of_entry).sum();
         if size > limits::MAX_CATALOG_DATAGRAM_LEN {
@@ -356,6 +365,13 @@ impl ReplicaManager {
         }
         self.schedule_catalog_timer(base);
     }
+}
+
+/// Returns the pause after a push was sent for this time. In a large cluster it doubles: an answer is more
+/// likely to be late there than lost.
+fn push_backoff(base: &LowerLayers, attempts: u32) -> Duration {
+    let factor = if base.cx.is_large_cluster() { 2 << attempts.min(3) } else { attempts };
+    PUSH_BACKOFF * factor
 }
 
 /// Returns a warning if a change leaves more items without any server that may hold them.
@@ -612,11 +628,9 @@ impl Replica {
                 Ok(String::new())
             }
             RequestedChange::Forget(ids, after) => {
-                for id in ids {
-                    let stamp =
-                        LamportStamp { writer: catalog::AUTOMATIC_WRITER, ..self.next_stamp(changes) };
-                    changes.apply(&mut self.catalog, &Edit::RemoveServer { id: id.clone() }, stamp)?;
-                }
+                let stamp = LamportStamp { writer: catalog::AUTOMATIC_WRITER, ..self.next_stamp(changes) };
+                let removals: Vec<_> = ids.iter().map(|id| Edit::RemoveServer { id: id.clone() }).collect();
+                changes.apply_removals(&mut self.catalog, &removals, stamp)?;
                 Ok(format!(
                     "removed {}: stopped or down for more than {after:?} (forget_after)",
                     ids.join(", ")

@@ -108,6 +108,8 @@ pub(crate) struct Replica {
     composed: Option<ComposedConfig>,
     /// True if the stored catalog has not been applied yet.
     apply_pending: bool,
+    /// True if it has another config file or other local settings than the running config.
+    has_new_file: bool,
     /// How urgently it must be applied.
     urgency: ApplyUrgency,
     /// When a config was last applied.
@@ -312,6 +314,16 @@ impl ReplicaManager {
         self.replica
             .as_ref()
             .is_some_and(|replica| replica.write_error.is_some() && !replica.out_of_sync.is_empty())
+    }
+
+    /// Returns whether this node cannot store or apply a change that the others have made.
+    pub(crate) fn is_left_behind(&self) -> bool {
+        self.cannot_keep_up() || self.replica.as_ref().is_some_and(|replica| replica.config_error.is_some())
+    }
+
+    /// Returns true once after a config file was stored, which may apply to this server alone.
+    pub(crate) fn take_file_change(&mut self) -> bool {
+        self.replica.as_mut().is_some_and(|replica| std::mem::take(&mut replica.has_new_file))
     }
 
     /// Returns none in a daemon.
@@ -542,6 +554,7 @@ impl Replica {
             rebalance_due: None,
             composed,
             apply_pending: false,
+            has_new_file: false,
             urgency: ApplyUrgency::default(),
             last_applied: None,
             completeness_unsaved: false,
@@ -707,6 +720,7 @@ impl Replica {
             ApplyUrgency::AfterPull
         };
         self.urgency = self.urgency.max(urgency);
+        self.has_new_file |= batch.file.is_some() || batch.local.is_some();
         // More servers may be about to join.
         self.rebalance_due.take_if(|_| beyond_items);
         self.apply_pending |= beyond_items || !batch.entries.is_empty() || batch.composed.is_some();

@@ -1,0 +1,131 @@
+//! Patches the config of a library's cluster when servers come and go. Only the servers are loaded again,
+//! because no item of such a cluster depends on them, except by its home.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use super::{ComposedConfig, Keys};
+use crate::catalog::compose::{self, EffectiveEntries};
+use crate::catalog::entry::CatalogKey;
+use crate::catalog::file::LocalSettings;
+use crate::catalog::store::Catalog;
+use crate::config::{Failback, Item, System, bounds};
+
+impl ComposedConfig {
+    /// Returns the config after a change of servers and homes; none if a full rebuild is required.
+    pub(super) fn try_patch_servers(
+        &self,
+        catalog: &Catalog,
+        local: &LocalSettings,
+        changed: &Keys<'_>,
+    ) -> Option<Self> {
+        if self.config.frozen.is_some() || !self.has_file_of(catalog) || !self.has_only_plain_items() {
+            return None;
+        }
+        let (servers, homes): (Keys<'_>, Keys<'_>) =
+            changed.iter().partition(|key| matches!(key, CatalogKey::Server(_)));
+        let patches = self.plan_patches(catalog, &homes)?;
+        if patches.values().any(|patch| !patch.items.is_empty()) {
+            return None;
+        }
+
+        let entries = EffectiveEntries {
+            servers: self.servers_after(catalog, &servers),
+            ..EffectiveEntries::clone(&self.without_items)
+        };
+        let (config, _, mut warnings) = compose::load_effective(&entries, local).ok()?;
+        warnings.retain(|warning| matches!(warning.key, CatalogKey::Server(_)));
+        let about_others =
+            self.warnings.iter().filter(|warning| !matches!(warning.key, CatalogKey::Server(_)));
+        warnings.extend(about_others.cloned());
+
+        // The estimate only grows, until a full rebuild corrects it.
+        let added_len: usize = servers.iter().filter_map(|key| server_line_len(catalog, key)).sum();
+        let max_text_len = Some(self.max_text_len + added_len).filter(|len| *len <= bounds::CATALOG_BYTES)?;
+
+        let mut patched = Self {
+            config: Arc::new(config),
+            file: Arc::clone(&self.file),
+            without_items: Arc::new(entries),
+            created_stamps: self.created_stamps.clone(),
+            max_text_len,
+            stale_keys: BTreeSet::new(),
+            warnings: Arc::new(warnings),
+        };
+        for at in 0..self.config.systems.len() {
+            let has_new_home =
+                |item: &Item| patches.get(&at).is_some_and(|patch| patch.homes.contains_key(&item.id));
+            let items = self.items_for(&patched, catalog, at, has_new_home);
+            patched.config_mut().systems.get_mut(at)?.items = items;
+        }
+        Some(patched)
+    }
+
+    /// Returns whether all items are a program's, and none names a server, not even one that is missing.
+    fn has_only_plain_items(&self) -> bool {
+        let is_plain =
+            |item: &Item| item.prefer.is_none() && item.placing.is_none() && item.checks.is_empty();
+        let has_plain_items = |system: &System| system.is_embedded() && system.items.iter().all(is_plain);
+
+        self.config.lease_is_given
+            && self.config.systems.iter().all(has_plain_items)
+            && !self
+                .warnings
+                .iter()
+                .any(|warning| warning.is_dangling && !matches!(warning.key, CatalogKey::Server(_)))
+    }
+
+    /// Returns the entries of the servers in listed order: those of the file, then the added ones, the
+    /// oldest first.
+    fn servers_after(&self, catalog: &Catalog, changed: &Keys<'_>) -> Vec<(String, Arc<str>)> {
+        let known = self.without_items.servers.iter().map(|(id, _)| CatalogKey::Server(id.clone()));
+        let mut added = BTreeSet::new();
+        for key in known.chain(changed.iter().copied().cloned()) {
+            if !self.file.by_key.contains_key(&key)
+                && let Some(record) = catalog.active(&key)
+                && let (CatalogKey::Server(id), Some(value)) = (key, &record.value)
+            {
+                added.insert((record.born, id, Arc::clone(value)));
+            }
+        }
+
+        let listed = self
+            .file
+            .servers
+            .iter()
+            .filter_map(|(id, _)| Some((id.clone(), catalog.value(&CatalogKey::Server(id.clone()))?)));
+        listed.chain(added.into_iter().map(|(_, id, value)| (id, value))).collect()
+    }
+
+    /// Returns the items of a system, with their homes among the servers of the `patched` config.
+    fn items_for(
+        &self,
+        patched: &Self,
+        catalog: &Catalog,
+        at: usize,
+        has_new_home: impl Fn(&Item) -> bool,
+    ) -> Vec<Item> {
+        let servers = self.config.servers.iter();
+        let positions: Vec<_> =
+            servers.map(|server| compose::home_index(&patched.config.servers, at, &server.id)).collect();
+
+        let mut items = self.config.systems[at].items.clone();
+        for item in &mut items {
+            match item.home {
+                Some(home) if item.policy.failback == Failback::Auto && !has_new_home(item) => {
+                    item.home = positions[home]
+                }
+                // The catalog may name a server that was missing until now.
+                _ => patched.update_home(catalog, at, item),
+            }
+        }
+        items
+    }
+}
+
+/// Returns an upper bound for the length of a server's line in the rendered config; none if it was removed.
+fn server_line_len(catalog: &Catalog, key: &CatalogKey) -> Option<usize> {
+    let CatalogKey::Server(id) = key else { return None };
+    // Its id may be escaped, and its own interface added.
+    Some(catalog.value(key)?.len() + 2 * id.len() + 64)
+}

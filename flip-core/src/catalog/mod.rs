@@ -16,6 +16,7 @@
 //! an edit added stays until an edit removes it. Concurrent changes of different settings of one entry
 //! are merged (`patches`).
 
+pub(crate) mod balance;
 mod bootstrap;
 mod carry_over;
 mod change;

@@ -268,6 +268,10 @@ impl NodeParts {
             }
             replica.apply_config(base, items);
         }
+        if std::mem::take(&mut items.table.has_new_placement) {
+            replica.schedule_balancing(&mut base.cx);
+        }
+
         items.send_new_releases(base);
         base.gossip.store_flags(&mut base.cx);
         base.flush();
@@ -343,6 +347,7 @@ impl NodeParts {
                     replica.record_stays(base, &stays);
                 }
             }
+            NodeTimer::Balance => replica.balance_homes(base, items),
             NodeTimer::Voters => self.wake_voters(),
             NodeTimer::DropLeftovers => replica.run_adoption_timer(base, items),
             NodeTimer::Catalog => {
@@ -657,6 +662,7 @@ impl NodeParts {
                     gossip.on_delta(cx, members, server, &delta);
                 }
             }
+            ItemMessage::HandoverRequest(ids) => self.items.on_handover_request(&self.base, server, &ids),
         }
     }
 

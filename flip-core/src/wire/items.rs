@@ -1,4 +1,4 @@
-//! The messages about items that feature version 5 has added. Older releases would skip them, and get none.
+//! The messages about items that feature version 5 has added. Older releases skip them.
 
 use bincode::{Decode, Encode};
 
@@ -13,6 +13,8 @@ pub(crate) const ITEM_MESSAGE_KIND: u8 = 40;
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub(crate) enum ItemMessage {
     Delta(FactsDelta),
+    /// The sender claims these items, which are assigned to it, and asks their holder to release them.
+    HandoverRequest(Vec<u64>),
 }
 
 /// The changes of a member's facts from sequence number `seq - 1` to `seq`.

@@ -332,6 +332,8 @@ pub(crate) enum NodeTimer {
     Catalog,
     /// Write to the catalog which items stay on this node (`failback`).
     Stay,
+    /// Even out the homes of programs' items.
+    Balance,
     /// The next step of the agreement on the voters.
     Voters,
 }
@@ -376,6 +378,7 @@ impl NodeTimer {
             | Self::DropLeftovers
             | Self::Catalog
             | Self::Stay
+            | Self::Balance
             | Self::Voters => self,
         })
     }

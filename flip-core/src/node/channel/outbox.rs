@@ -100,7 +100,7 @@ impl Ctx {
         self.send_encoded(to, message.kind(), |body| message.encode(body));
     }
 
-    /// Queues a message for a server of feature version 5 or later.
+    /// Queues a message that servers below feature version 5 skip.
     pub(crate) fn send_item_message(&mut self, to: usize, message: &ItemMessage) {
         self.send_content(to, ITEM_MESSAGE_KIND, &message.encode());
     }

@@ -96,7 +96,12 @@ impl Items {
             }
             let until = base.leases.no_new_grants_until();
             let voters = (now < until).then_some(ReleaseWait::VoterSetChange { until });
-            return self.successor_config_wait(base, at).or(voters);
+            let successor = match self.is_handover_requested(base, at, now) {
+                Some(true) => None,
+                Some(false) => self.successor_config_wait(base, at).or(Some(ReleaseWait::Request)),
+                None => self.successor_config_wait(base, at),
+            };
+            return successor.or(voters);
         }
         if !spec.items[at.item].first.is_empty() {
             let has_successor = self.may_be_taken(base, at) && self.has_successor_up(base, at);
@@ -147,7 +152,7 @@ impl Items {
             self.table.at_mut(at).holding.unwanted_since.get_or_insert(base.cx.now);
         }
         match wait {
-            ReleaseWait::Quorum => {}
+            ReleaseWait::Quorum | ReleaseWait::Request => {}
             // A silent successor may answer again in a moment, which causes no step of the item.
             ReleaseWait::Successor => {
                 base.cx.timers.set_earlier(NodeTimer::Item(at), base.cx.now + base.cx.item_retry_interval());
@@ -227,6 +232,8 @@ pub(crate) enum ReleaseWait {
     Quorum,
     /// No successor reports yet that it has the item.
     Successor,
+    /// The successor has not asked for the item yet.
+    Request,
     /// This successor has not answered since the last stall.
     SuccessorPong(usize),
     /// All successors run another config.

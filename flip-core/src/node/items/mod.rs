@@ -23,6 +23,7 @@ pub(crate) mod config_skew;
 pub(crate) mod demand;
 pub(crate) mod failback;
 pub(crate) mod handover;
+mod handover_requests;
 pub(crate) mod health;
 pub(crate) mod history;
 pub(crate) mod holder_probe;
@@ -73,6 +74,8 @@ pub(crate) struct Items {
     pub(crate) same_config_placement: BTreeMap<usize, Vec<crate::placement::Holders>>,
     /// For each item that stays here, the time since which its home has been eligible for it.
     failback: BTreeMap<ItemId, Time>,
+    /// By holder, the ids of the items that it is asked for at the end of the present steps.
+    handover_requests: BTreeMap<usize, Vec<u64>>,
 }
 
 impl Items {
@@ -99,6 +102,7 @@ impl Items {
             reachable,
             same_config_placement,
             failback: _,
+            handover_requests: _,
         } = self;
         table.reindex(to, new, now);
         let forgot = [links.reindex(to, old, new), host_items.reindex(to, old, new)];

@@ -57,6 +57,7 @@ impl Items {
                 break;
             }
         }
+        self.send_handover_requests(base);
         self.schedule_next_batch(base);
         self.call_post_hooks(base);
         if base.members.leaving.is_some() && self.table.hooks.is_empty() && self.table.post_hooks.is_idle() {
@@ -154,6 +155,9 @@ impl Items {
             let is_kept = matches!(wait, TakeWait::Holder(_) | TakeWait::OtherConfig(_));
             if is_kept && self.table.at(at).drift.stray {
                 return self.start_transition(base, at, HookAction::Down, Reason::Drift);
+            }
+            if base.needs_lease(at) {
+                self.request_handover(base, at);
             }
             return self.wait_to_take(base, at, wait);
         }

@@ -33,6 +33,8 @@ pub(crate) struct ItemTable {
     assignments: OnceLock<Vec<Vec<ItemRef>>>,
     /// The earliest time at which placement is computed again, unless that is urgent.
     pub(crate) next_placement: Time,
+    /// True if placement was computed during the present input.
+    pub(crate) has_new_placement: bool,
     /// The items that are not in standby here.
     pub(crate) not_in_standby: BTreeSet<ItemRef>,
     /// The homes of each system's items ([`placement::homes`]).
@@ -116,6 +118,8 @@ pub(crate) struct HookRuns {
 pub(crate) struct AcquisitionState {
     /// Since when this node has wanted to take the item from a live holder.
     pub(crate) wanted_since: Option<Time>,
+    /// When it may next ask that holder to release the item.
+    pub(crate) next_request: Time,
     /// The probe whether another host still answers for the item.
     pub(crate) holder_probe: Option<HolderProbe>,
     /// Since when no server has had the item, because it belongs only to servers with another
@@ -133,6 +137,8 @@ pub(crate) struct HoldingState {
     pub(crate) had_host_copy: bool,
     /// Since when the item has belonged elsewhere.
     pub(crate) unwanted_since: Option<Time>,
+    /// The server that last asked for the item, and when.
+    pub(crate) requested_by: Option<(ShortId, Time)>,
     /// Some if another server has the item too, with the time since which such a server has been
     /// heard.
     pub(crate) duplicate_holder: Option<Option<Time>>,
@@ -257,6 +263,7 @@ impl ItemTable {
             placement,
             assignments,
             next_placement: _,
+            has_new_placement: _,
             not_in_standby,
             homes,
             hooks,
@@ -343,6 +350,7 @@ impl ItemTable {
     /// Stores the placement of a system, and returns the one before.
     pub(crate) fn replace_placement(&mut self, system: usize, placed: Vec<Holders>) -> Vec<Holders> {
         self.assignments.take();
+        self.has_new_placement = true;
         std::mem::replace(&mut self.placement[system], placed)
     }
 

@@ -11,11 +11,13 @@ use std::time::Duration;
 use crate::base::id::ShortId;
 use crate::base::voter_set::VoterSet;
 use crate::base::{limits, quorum};
+use crate::catalog::balance::is_balanced_in_rounds;
+use crate::catalog::homes::Receivers;
 use crate::catalog::{
     self, CatalogEntry, CatalogKey, CatalogTransaction, ComposedConfig, Edit, EntryWarning, FileLayer,
     HomeKey, LamportStamp, LocalSettings, ResolvedScript, VoterSnapshot, homes,
 };
-use crate::config::{Config, ConfigSource, Severity};
+use crate::config::{Config, ConfigSource, Severity, System};
 use crate::interface::{CommandFailure, FailureKind};
 use crate::io::Command;
 use crate::node::items::base::LowerLayers;
@@ -778,7 +780,13 @@ impl Replica {
         {
             return Err(dangling.text.clone());
         }
-        let mut new_homes = homes::preserve_homes(running, composed.config_mut(), &self.catalog);
+
+        let receivers = |system: &System| match self.has_balancer && is_balanced_in_rounds(system) {
+            true => Receivers::Nobody,
+            false => Receivers::NewMembers,
+        };
+        let mut new_homes =
+            homes::preserve_homes_with(running, composed.config_mut(), &self.catalog, receivers);
         new_homes.extend(homes::members_notes(running, composed.config(), &self.catalog));
         let stamp = self.next_stamp(changes);
         for (key, home) in new_homes {

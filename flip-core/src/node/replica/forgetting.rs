@@ -3,6 +3,7 @@
 //! The removal is an ordinary one, but for the writer in its stamp. So it loses against a concurrent
 //! edit, and a server that returns just in time to get it can tell it from an operator's.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde_json::{Map, Value};
@@ -10,6 +11,7 @@ use serde_json::{Map, Value};
 use crate::base::event::Event;
 use crate::base::id::ShortId;
 use crate::base::voter_set::VoterSet;
+use crate::catalog::balance::homes_after_removal;
 use crate::catalog::{self, CatalogKey, History};
 use crate::config::{self, VOTES};
 use crate::node::channel::ctx::Ctx;
@@ -33,10 +35,20 @@ impl ReplicaManager {
                 && !(spec.retired || set.involves(&spec.id) || leases.has_promised_to(*server, cx.now))
                 && !gossip.has_unclean_item(cx, *server)
         };
-        let ids: Vec<_> =
-            cx.others().filter(may_go).map(|server| cx.config.servers[server].id.clone()).collect();
+        let overdue: BTreeSet<_> = cx.others().filter(may_go).collect();
         let is_idle = !replica.is_busy() && !replica.apply_pending && replica.write_error.is_none();
-        if !ids.is_empty() && is_idle && replica.catalog.is_complete() {
+        if !overdue.is_empty() && is_idle && replica.catalog.is_complete() {
+            // Their items have moved once, and stay where they are.
+            let holder = |at| {
+                gossip
+                    .facts
+                    .reporters(cx.item_id(at))
+                    .find(|server| gossip.is_active_on(members, *server, cx.item_id(at)))
+            };
+            replica.queued.homes =
+                homes_after_removal(&cx.config, |server| overdue.contains(&server), holder);
+
+            let ids = overdue.iter().map(|server| cx.server_name(*server)).collect();
             let request = EditRequest::internal(RequestedChange::Forget(ids, forget_after), cx.now);
             replica.queued.requests.push_back(EditRequest { requester: FORGET_REQUESTER, ..request });
             self.write_next(base);

@@ -17,6 +17,7 @@
 
 pub(crate) mod adoption;
 pub(crate) mod agreement;
+mod balancer;
 pub(crate) mod edits;
 pub(crate) mod exchange;
 mod forgetting;
@@ -42,7 +43,7 @@ use crate::base::time::Time;
 use crate::base::{limits, quorum};
 use crate::catalog::{
     self, Catalog, CatalogDigest, CatalogEntry, CatalogKey, CatalogRecord, ComposedConfig, Edit, FileLayer,
-    LibrarySettings, LocalSettings, ResolvedScript,
+    HomeKey, LibrarySettings, LocalSettings, ResolvedScript,
 };
 use crate::config::privileges::PrivilegePlan;
 use crate::config::{Config, ResolvedHosts};
@@ -104,6 +105,9 @@ pub(crate) struct Replica {
     digest_due: Option<Time>,
     /// When it is this server's turn to rebalance homes.
     rebalance_due: Option<Time>,
+    /// True if a voter gives new members their share of the items of programs.
+    has_balancer: bool,
+    balancer: balancer::Balancer,
     /// The last config that was composed from the catalog.
     composed: Option<ComposedConfig>,
     /// True if the stored catalog has not been applied yet.
@@ -352,6 +356,7 @@ impl ReplicaManager {
         let Some(mut replica) = self.replica.take() else { return };
         if replica.storing.is_none() && replica.joins_due(base) <= Some(base.cx.now) {
             replica.agreement.is_unfounded = base.cx.voting.is_unfounded();
+            replica.has_balancer = balancer::balancers(base).next().is_some();
             let answers = replica.start_batch(&self.adoption.wanted);
             for (requester, result) in answers {
                 self.answer_edit(base, requester, result.map_err(CommandFailure::from));
@@ -552,6 +557,8 @@ impl Replica {
             out_of_sync: BTreeSet::new(),
             digest_due: None,
             rebalance_due: None,
+            has_balancer: false,
+            balancer: balancer::Balancer::default(),
             composed,
             apply_pending: false,
             has_new_file: false,
@@ -721,6 +728,9 @@ impl Replica {
         };
         self.urgency = self.urgency.max(urgency);
         self.has_new_file |= batch.file.is_some() || batch.local.is_some();
+        if batch.entries.iter().any(|(key, _)| matches!(key.as_home(), Some(HomeKey::Home { .. }))) {
+            self.balancer.note_new_homes();
+        }
         // More servers may be about to join.
         self.rebalance_due.take_if(|_| beyond_items);
         self.apply_pending |= beyond_items || !batch.entries.is_empty() || batch.composed.is_some();

@@ -3,12 +3,16 @@
 //! Each of those changes assigns homes without knowing the others, and leaves a note for which members
 //! it did so. If the note that wins names other members than the system has, one server rebalances the
 //! homes and corrects the note. Only a change of the members outdates the note, so this cannot loop.
+//!
+//! The items of programs are left to the [`balancer`](super::balancer), unless all voters run an older release.
 
 use std::time::Duration;
 
+use crate::catalog::balance::is_balanced_in_rounds;
 use crate::catalog::homes;
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::ReplicaManager;
+use crate::node::replica::balancer::balancers;
 
 /// How long the servers must be unchanged before the first one rebalances. Each other server waits this
 /// much longer than the one before it, which may run an older release or have a full disk.
@@ -18,7 +22,11 @@ impl ReplicaManager {
     /// Schedules a rebalance if one is needed. Called when another server has the same catalog.
     pub(crate) fn schedule_rebalance(&mut self, base: &mut LowerLayers) {
         let (Some(replica), config) = (&mut self.replica, &self.adoption.wanted) else { return };
-        if !(0..config.systems.len()).any(|system| homes::needs_rebalance(config, system, &replica.catalog)) {
+        let has_balancer = balancers(base).next().is_some();
+        let mut systems = (0..config.systems.len())
+            .filter(|at| !has_balancer || !is_balanced_in_rounds(&config.systems[*at]));
+
+        if !systems.any(|system| homes::needs_rebalance(config, system, &replica.catalog)) {
             replica.rebalance_due = None;
         } else if replica.rebalance_due.is_none() {
             let ahead = base.members.up_others(&base.cx).into_iter().filter(|at| *at < base.cx.config.me);

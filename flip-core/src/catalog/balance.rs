@@ -1,0 +1,202 @@
+//! Evens out the items of programs over the members that can have them now, in rounds.
+//!
+//! A round starts from where the items are: a member's items become its own, also those of one that is gone,
+//! and then the fewest move. Homes grant nothing, so a wrong round costs moves, and never safety.
+
+use super::entry::{CatalogKey, HomeKey};
+use super::homes::{SystemChange, rehome};
+use super::store::Catalog;
+use crate::base::id::ItemRef;
+use crate::config::{Config, Failback, System, SystemKind};
+use crate::placement;
+
+/// A round moves at most a tenth of a system's items, or this many if that is more.
+const MIN_ROUND_SIZE: usize = 64;
+const ROUNDS_FOR_ALL_ITEMS: usize = 10;
+
+/// What a node knows of the cluster.
+pub(crate) trait BalanceSource {
+    /// Returns whether a server is up and may get items.
+    fn is_available(&self, server: usize) -> bool;
+    /// Returns the server to which placement assigns an item.
+    fn assignee(&self, at: ItemRef) -> Option<usize>;
+    /// Returns whether no server has had an item yet, so that another home moves nothing.
+    fn is_unserved(&self, at: ItemRef) -> bool;
+}
+
+/// Returns whether rounds give a system's new members their items. Otherwise the edit that adds one does.
+pub(crate) fn is_balanced_in_rounds(system: &System) -> bool {
+    system.kind == SystemKind::Shard && system.is_embedded()
+}
+
+/// Returns the homes that the next round stores, with the ids of their servers; none if all is even.
+pub(crate) fn next_round(
+    config: &Config,
+    catalog: &Catalog,
+    source: &impl BalanceSource,
+) -> Vec<(CatalogKey, String)> {
+    if config.frozen.is_some() {
+        return Vec::new();
+    }
+
+    let mut total_loads = vec![0; config.servers.len()];
+    for server in config.item_refs().filter_map(|at| source.assignee(at)) {
+        total_loads[server] += 1;
+    }
+
+    let mut to_store = Vec::new();
+    for (system, spec) in config.systems.iter().enumerate().filter(|(_, spec)| is_balanced_in_rounds(spec)) {
+        let mut members = placement::members(config, system);
+        members.retain(|server| source.is_available(*server));
+        if members.is_empty() {
+            continue;
+        }
+
+        let mut round =
+            Round { config, catalog, source, system, homes: placement::homes(config, system), members };
+        if round.is_uneven() {
+            round.even_out();
+        }
+        round.spread_unserved(&mut total_loads);
+
+        // All homes are stored, so that none shifts when a member joins.
+        for (item, home) in spec.items.iter().zip(round.homes) {
+            if item.prefer.is_none() && item.home != Some(home) && item.may_be_on(home) {
+                let key = HomeKey::Home { system: &spec.name, item: &item.name }.encode();
+                to_store.push((key, config.servers[home].id.clone()));
+            }
+        }
+    }
+    to_store
+}
+
+/// The round of one system.
+struct Round<'a, S> {
+    config: &'a Config,
+    catalog: &'a Catalog,
+    source: &'a S,
+    system: usize,
+    /// The available ones.
+    members: Vec<usize>,
+    /// By item.
+    homes: Vec<usize>,
+}
+
+impl<S: BalanceSource> Round<'_, S> {
+    const fn item_ref(&self, item: usize) -> ItemRef {
+        ItemRef { system: self.system, item }
+    }
+
+    /// Returns the number of homes, by server.
+    fn loads(&self) -> Vec<usize> {
+        let mut loads = vec![0; self.config.servers.len()];
+        for home in &self.homes {
+            loads[*home] += 1;
+        }
+        loads
+    }
+
+    /// A member that is gone leaves the others even. Its items come back if it does.
+    fn is_uneven(&self) -> bool {
+        let loads = self.loads();
+        let of_members = || self.members.iter().map(|member| loads[*member]);
+        of_members().max() > of_members().min().map(|fewest| fewest + 1)
+    }
+
+    /// Returns false for an item that an operator has placed, or that stays where it is served.
+    fn may_move(&self, item: usize) -> bool {
+        let system = &self.config.systems[self.system];
+        let spec = &system.items[item];
+        let stays = spec.policy.failback != Failback::Auto
+            && (spec.stay.is_some() || !self.source.is_unserved(self.item_ref(item)));
+        let is_chosen = || {
+            let chosen = self.catalog.value(&CatalogKey::chosen(&system.name, &spec.name));
+            chosen.is_some_and(|id| *id == *self.config.servers[self.homes[item]].id)
+        };
+
+        spec.prefer.is_none() && spec.placing.is_none() && !stays && !is_chosen()
+    }
+
+    fn even_out(&mut self) {
+        let count = self.homes.len();
+        let places: Vec<_> = (0..count).map(|item| self.source.assignee(self.item_ref(item))).collect();
+        let fixed: Vec<_> = (0..count)
+            .map(|item| (!self.may_move(item)).then(|| places[item].unwrap_or(self.homes[item])))
+            .collect();
+
+        // For each item that counts as removed, one may move to the member with the fewest.
+        let change = SystemChange {
+            members: self.members.clone(),
+            before: places,
+            fixed,
+            removed: count,
+            ..SystemChange::default()
+        };
+        let mut moves_left = MIN_ROUND_SIZE.max(count.div_ceil(ROUNDS_FOR_ALL_ITEMS));
+
+        for (item, target) in rehome(&change).into_iter().enumerate() {
+            if change.fixed[item].is_some() {
+                continue;
+            }
+
+            let is_served = !self.source.is_unserved(self.item_ref(item));
+            self.homes[item] = match change.before[item].filter(|place| is_served && *place != target) {
+                Some(place) if moves_left == 0 => place,
+                Some(_) => {
+                    moves_left -= 1;
+                    target
+                }
+                None => target,
+            };
+        }
+    }
+
+    /// In a system that has too few items for all members, such as a singleton, gives those that nobody has
+    /// served yet to the members with the fewest items of all systems.
+    fn spread_unserved(&mut self, total_loads: &mut [usize]) {
+        if self.homes.len() >= self.members.len() {
+            return;
+        }
+
+        let mut loads = self.loads();
+        for item in 0..self.homes.len() {
+            let (at, home) = (self.item_ref(item), self.homes[item]);
+            if !self.source.is_unserved(at) || self.source.assignee(at) != Some(home) || !self.may_move(item)
+            {
+                continue;
+            }
+
+            let without_item = self.members.iter().copied().filter(|member| loads[*member] == 0);
+            let Some(target) = without_item.min_by_key(|member| total_loads[*member]) else { return };
+            if total_loads[target] + 1 < total_loads[home] {
+                for counts in [&mut loads[..], &mut *total_loads] {
+                    counts[home] -= 1;
+                    counts[target] += 1;
+                }
+                self.homes[item] = target;
+            }
+        }
+    }
+}
+
+/// Returns the homes that leave the items of servers that are removed with their present holders.
+pub(crate) fn homes_after_removal(
+    config: &Config,
+    is_removed: impl Fn(usize) -> bool,
+    holder: impl Fn(ItemRef) -> Option<usize>,
+) -> Vec<(CatalogKey, String)> {
+    let mut to_store = Vec::new();
+    for (system, spec) in config.systems.iter().enumerate() {
+        for (item, home) in placement::homes(config, system).into_iter().enumerate() {
+            if is_removed(home)
+                && spec.items[item].prefer.is_none()
+                && let Some(holder) =
+                    holder(ItemRef { system, item }).filter(|holder| config.takes_part(*holder, system))
+            {
+                let key = HomeKey::Home { system: &spec.name, item: &spec.items[item].name }.encode();
+                to_store.push((key, config.servers[holder].id.clone()));
+            }
+        }
+    }
+    to_store
+}

@@ -1,0 +1,69 @@
+//! A planned move of an item that needs a lease has a gap: the holder releases it before its successor gets
+//! the lease. So the holder waits until the successor asks for the item, and is therefore claiming it. Until
+//! then the two may place it differently, and nobody would take it.
+//!
+//! A holder that must release all its items does not wait, and neither does one whose successor runs an
+//! older release.
+
+use std::time::Duration;
+
+use crate::base::id::{ItemId, ItemRef};
+use crate::base::limits;
+use crate::base::time::Time;
+use crate::node::channel::ctx::NodeTimer;
+use crate::node::items::Items;
+use crate::node::items::base::LowerLayers;
+use crate::wire::items::ItemMessage;
+
+/// The pause between two requests for an item, unless this node is overloaded.
+const REQUEST_INTERVAL: Duration = Duration::from_millis(200);
+/// For how long a request counts. The successor may have ceased to want the item since.
+const REQUEST_TTL: Duration = Duration::from_millis(500);
+
+impl Items {
+    /// Asks the holder of an item that is assigned here to release it, again and again until it does.
+    pub(super) fn request_handover(&mut self, base: &mut LowerLayers, at: ItemRef) {
+        let holders = base.gossip.other_holders(&base.cx, &base.members, at);
+        if holders.is_empty() {
+            return;
+        }
+
+        let next_request = &mut self.table.at_mut(at).acquisition.next_request;
+        if *next_request <= base.cx.now {
+            *next_request = base.cx.now + REQUEST_INTERVAL * base.members.overload_factor(&base.cx);
+            for holder in holders {
+                self.handover_requests.entry(holder).or_default().push(base.cx.item_id(at).0);
+            }
+        }
+        base.cx.timers.set_earlier(NodeTimer::Item(at), *next_request);
+    }
+
+    /// Sends the requests that the steps of this input have made. An older release skips them.
+    pub(super) fn send_handover_requests(&mut self, base: &mut LowerLayers) {
+        for (holder, ids) in std::mem::take(&mut self.handover_requests) {
+            for part in ids.chunks(limits::CLAIMS_PER_DATAGRAM) {
+                base.cx.send_item_message(holder, &ItemMessage::HandoverRequest(part.to_vec()));
+            }
+        }
+    }
+
+    pub(crate) fn on_handover_request(&mut self, base: &LowerLayers, from: usize, ids: &[u64]) {
+        for at in ids.iter().filter_map(|id| base.cx.find_item(ItemId(*id))) {
+            self.table.at_mut(at).holding.requested_by = Some((base.cx.short_of(from), base.cx.now));
+            self.table.schedule(at);
+        }
+    }
+
+    /// Returns whether the server to which an item is assigned has just asked for it; none if this node does
+    /// not wait for that.
+    pub(super) fn is_handover_requested(&self, base: &LowerLayers, at: ItemRef, now: Time) -> Option<bool> {
+        let LowerLayers { cx, members, gossip, .. } = base;
+        let successor = *self.assigned_holders(base, at).first()?;
+        if !members.reads_item_messages(successor) || gossip.must_release_all(cx, members, cx.config.me) {
+            return None;
+        }
+
+        let request = self.table.at(at).holding.requested_by;
+        Some(request.is_some_and(|(by, at)| by == cx.short_of(successor) && now.since(at) <= REQUEST_TTL))
+    }
+}

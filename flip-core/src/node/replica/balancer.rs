@@ -1,0 +1,145 @@
+//! The one writer of the homes of programs' items ([`crate::catalog::balance`]).
+//!
+//! ```text
+//!  placement ─▶ a pause collects further changes ─▶ the last round has ended ─▶ the next round, if any
+//! ```
+//!
+//! A member that joins writes only its own entry. The first voter writes the homes; each other one waits
+//! longer, in case those before it cannot write. No failover waits for any of this.
+
+use std::time::Duration;
+
+use crate::base::event::ItemState;
+use crate::base::id::ItemRef;
+use crate::base::time::Time;
+use crate::catalog::balance::{self, BalanceSource, is_balanced_in_rounds};
+use crate::node::channel::ctx::{Ctx, NodeTimer};
+use crate::node::items::Items;
+use crate::node::items::base::LowerLayers;
+use crate::node::replica::ReplicaManager;
+
+/// The pause that collects changes, and what each server adds to it.
+const COLLECT_DELAY: Duration = Duration::from_millis(100);
+const PER_SERVER_COLLECT_DELAY: Duration = Duration::from_millis(1);
+/// How much longer a voter waits than the one before it.
+const BACKUP_DELAY: Duration = Duration::from_secs(5);
+/// How long a round waits for moves that are under way. A handler has 10 s to return.
+const MOVE_TIMEOUT: Duration = Duration::from_secs(15);
+
+#[derive(Default)]
+pub(super) struct Balancer {
+    /// Since when a round has been needed, and no server has written one.
+    needed_since: Option<Time>,
+}
+
+impl Balancer {
+    pub(super) const fn note_new_homes(&mut self) {
+        self.needed_since = None;
+    }
+}
+
+/// Returns the voters that write rounds.
+pub(super) fn balancers(base: &LowerLayers) -> impl Iterator<Item = usize> {
+    let LowerLayers { cx, members, gossip, .. } = base;
+    cx.config.voters.iter().copied().filter(|voter| {
+        let is_able = match *voter == cx.config.me {
+            true => cx.voting.disk.is_some(),
+            false => members.view.is_up(*voter) && members.reads_item_messages(*voter),
+        };
+        is_able && !gossip.is_departing(cx, members, *voter)
+    })
+}
+
+fn collect_delay(cx: &Ctx) -> Duration {
+    COLLECT_DELAY + PER_SERVER_COLLECT_DELAY * cx.config.servers.len() as u32
+}
+
+impl ReplicaManager {
+    /// Schedules a look at the homes, because placement was computed.
+    pub(crate) fn schedule_balancing(&self, cx: &mut Ctx) {
+        if self.replica.is_some() && cx.is_voter() && cx.config.systems.iter().any(is_balanced_in_rounds) {
+            cx.timers.set_earlier(NodeTimer::Balance, cx.now + collect_delay(cx));
+        }
+    }
+
+    /// Writes the next round, or looks again later if one is needed and has to wait.
+    pub(crate) fn balance_homes(&mut self, base: &mut LowerLayers, items: &Items) {
+        let Some(replica) = &mut self.replica else { return };
+        let (cx, now) = (&base.cx, base.cx.now);
+        if !balancers(base).any(|voter| voter == cx.config.me) {
+            return;
+        }
+
+        let is_current = !replica.is_busy() && !replica.apply_pending && replica.config_error.is_none();
+        let is_informed =
+            base.members.has_quorum && replica.catalog.is_complete() && !base.members.is_in_startup_grace(cx);
+        if !is_current || !is_informed || items.table.stale {
+            return self.schedule_balancing(&mut base.cx);
+        }
+
+        let source = NodeBalanceSource { base, items };
+        let round = balance::next_round(&cx.config, &replica.catalog, &source);
+        if round.is_empty() {
+            replica.balancer.needed_since = None;
+            return;
+        }
+
+        // Positions in the config may differ between servers, but ids do not.
+        let rank =
+            balancers(base).filter(|voter| cx.config.servers[*voter].id < cx.config.my().id).count() as u32;
+        let is_moving = source.has_move_under_way();
+        let patience = BACKUP_DELAY * rank + if is_moving { MOVE_TIMEOUT } else { Duration::ZERO };
+        let due = *replica.balancer.needed_since.get_or_insert(now) + patience;
+
+        if now >= due {
+            replica.balancer.needed_since = None;
+            replica.queued.homes = round;
+            self.write_next(base);
+        }
+
+        // A write that fails causes no placement.
+        let pause = if rank == 0 && is_moving { collect_delay(&base.cx) } else { BACKUP_DELAY };
+        base.cx.timers.set_earlier(NodeTimer::Balance, now + pause);
+    }
+}
+
+struct NodeBalanceSource<'a> {
+    base: &'a LowerLayers,
+    items: &'a Items,
+}
+
+impl NodeBalanceSource<'_> {
+    /// Returns whether a server that is up has an item of a program that is assigned to another one.
+    fn has_move_under_way(&self) -> bool {
+        let LowerLayers { cx, members, gossip, .. } = self.base;
+        let systems = cx.config.systems.iter().enumerate().filter(|(_, spec)| is_balanced_in_rounds(spec));
+        let mut items = systems
+            .flat_map(|(system, spec)| (0..spec.items.len()).map(move |item| ItemRef { system, item }));
+
+        items.any(|at| {
+            let others =
+                gossip.facts.reporters(cx.item_id(at)).filter(|server| Some(*server) != self.assignee(at));
+            let mut states = others
+                .filter(|server| members.view.is_up(*server))
+                .map(|server| self.base.published_state(server, at));
+            states.any(|state| matches!(state, Some(ItemState::Active | ItemState::Releasing)))
+        })
+    }
+}
+
+impl BalanceSource for NodeBalanceSource<'_> {
+    fn is_available(&self, server: usize) -> bool {
+        let LowerLayers { cx, members, gossip, .. } = self.base;
+        members.view.is_up(server)
+            && !gossip.must_release_all(cx, members, server)
+            && members.hold_down_end(cx, server, cx.now) <= cx.now
+    }
+
+    fn assignee(&self, at: ItemRef) -> Option<usize> {
+        self.items.table.holders(at).first().copied()
+    }
+
+    fn is_unserved(&self, at: ItemRef) -> bool {
+        !self.items.table.at(at).was_held
+    }
+}

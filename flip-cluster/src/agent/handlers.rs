@@ -12,10 +12,10 @@ use flip_runtime::environment::Environment;
 
 use crate::lease::{Grant, HandlerTask};
 
-/// Handlers learn of renewals this much later for each batch of leases that have their own expiry. An older
+/// Handlers learn of renewals this much later for each lease that has its own expiry, up to a limit. An older
 /// expiry is always safe.
-const RENEWAL_BATCH_DELAY: Duration = Duration::from_millis(1);
-const RENEWAL_BATCH_SIZE: usize = 100;
+const PER_LEASE_RENEWAL_DELAY: Duration = Duration::from_micros(100);
+const MAX_RENEWAL_DELAY: Duration = Duration::from_millis(50);
 
 /// Dropping it ends all leases and tasks.
 #[derive(Default)]
@@ -61,8 +61,8 @@ impl RunningHandlers {
 
         let claims: Vec<_> = node.unshared_claims().collect();
         self.unshared.extend(claims.iter().filter(|item| self.tasks.contains_key(item)));
-        let batches = claims.len().max(self.unshared.len()) / RENEWAL_BATCH_SIZE;
-        self.next_renewal = now + RENEWAL_BATCH_DELAY * batches as u32;
+        let count = claims.len().max(self.unshared.len());
+        self.next_renewal = now + (PER_LEASE_RENEWAL_DELAY * count as u32).min(MAX_RENEWAL_DELAY);
 
         for item in std::mem::take(&mut self.unshared) {
             let is_shared = node.shares_deadline(item);

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use flip_core::config::{Config, System};
-use flip_core::event::Reason;
+use flip_core::event::{Event, Reason};
 use flip_core::id::{ItemId, ItemRef};
 use flip_core::internal::{Effect, NodeInput, StateWrite, is_shard_of, shard_count};
 use flip_core::record::Record;
@@ -32,16 +32,13 @@ use tokio::task::JoinSet;
 
 pub(crate) use self::handle::AgentHandle;
 use self::handlers::RunningHandlers;
-use self::owners::OwnerTable;
 pub(crate) use self::owners::Owners;
 pub(crate) use self::settings::Settings;
+use self::snapshot::SnapshotState;
 use crate::lease::{Handler, HandlerTask};
 use crate::member::Membership;
 use crate::message::{BROADCAST_TOPIC, Message};
 use crate::test::Instrumentation;
-
-/// The time between two snapshots, for each member, because a snapshot goes through all of them.
-const PER_MEMBER_SNAPSHOT_DELAY: Duration = Duration::from_micros(100);
 
 /// An event that ends the agent's wait.
 pub(crate) enum Request {
@@ -92,14 +89,11 @@ struct Agent {
     handlers: RunningHandlers,
     releases: JoinSet<Request>,
     membership: Arc<ArcSwap<Membership>>,
-    owners: OwnerTable,
+    snapshot: SnapshotState,
     member_watchers: Vec<mpsc::Sender<()>>,
     message_watchers: Vec<mpsc::Sender<Message>>,
     /// The callers that wait for the end of this turn.
     config_readers: Vec<oneshot::Sender<Arc<Config>>>,
-    /// The node's revision of facts at the last snapshot; none if an event has happened since.
-    published_revision: Option<u64>,
-    next_snapshot: Time,
     /// True if the config or the declared systems have changed in this turn.
     systems_changed: bool,
     has_seen_quorum: bool,
@@ -125,12 +119,10 @@ impl Agent {
             handlers: RunningHandlers::default(),
             releases: JoinSet::new(),
             membership: Arc::default(),
-            owners: OwnerTable::default(),
+            snapshot: SnapshotState::default(),
             member_watchers: Vec::new(),
             message_watchers: Vec::new(),
             config_readers: Vec::new(),
-            published_revision: None,
-            next_snapshot: Time::ZERO,
             systems_changed: false,
             has_seen_quorum: false,
             instrumentation: settings.network.as_ref().and_then(|network| network.instrumentation.clone()),
@@ -153,7 +145,7 @@ impl Agent {
     fn detach(&mut self, node: &Node) {
         self.publish(node);
         self.handlers = RunningHandlers::default();
-        self.owners = OwnerTable::default();
+        self.snapshot = SnapshotState::default();
         self.releases = JoinSet::new();
         self.systems.values().for_each(|system| system.owners.store(Arc::default()));
         if let Some(me) = &self.membership.load().me {
@@ -250,7 +242,8 @@ impl EffectHandler for Agent {
             Request::ForceQuorum(reply) => driver.force_quorum(self, reply),
             Request::Declare(name, system) => {
                 self.systems.insert(name, system);
-                (self.systems_changed, self.published_revision) = (true, None);
+                self.systems_changed = true;
+                self.snapshot.outdate();
             }
             Request::Broadcast(data) => {
                 driver.deliver(self, NodeInput::SendMessage { to: None, topic: BROADCAST_TOPIC, data })
@@ -277,10 +270,13 @@ impl EffectHandler for Agent {
                 self.config = Some(config);
                 self.handlers.unshare_all();
                 self.systems_changed = true;
-                self.published_revision = None;
+                self.snapshot.outdate();
             }
             Effect::Event(event) => {
-                self.published_revision = None;
+                // Readers learn of this node's items as they do of the others': by its facts.
+                if !matches!(event, Event::Item { .. } | Event::Lease { .. }) {
+                    self.snapshot.outdate();
+                }
                 self.log.record(&Record::new(&event, &config, 0, 0), self.env.now());
             }
             Effect::Hook(call) => {
@@ -320,13 +316,8 @@ impl EffectHandler for Agent {
         }
         let (node, now) = (&driver.node, self.env.now());
         let next_renewal = self.handlers.renew(node, now);
+        let next_snapshot = self.publish_changes(node, now);
 
-        let is_stale = self.published_revision != Some(node.facts_revision());
-        if is_stale && (self.next_snapshot <= now || !self.config_readers.is_empty()) {
-            self.published_revision = Some(node.facts_revision());
-            self.next_snapshot = now + PER_MEMBER_SNAPSHOT_DELAY * node.config().servers.len() as u32;
-            self.publish(node);
-        }
         for reply in self.config_readers.drain(..) {
             // The caller may be gone.
             let _ = reply.send(self.config.clone()?);
@@ -334,7 +325,6 @@ impl EffectHandler for Agent {
         if let Some(instrumentation) = &self.instrumentation {
             instrumentation.on_turn_end(node);
         }
-        let deferred = [is_stale.then_some(self.next_snapshot), next_renewal];
-        deferred.into_iter().flatten().min()
+        next_snapshot.into_iter().chain(next_renewal).min()
     }
 }

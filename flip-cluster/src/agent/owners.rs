@@ -3,10 +3,10 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use flip_core::Node;
 use flip_core::config::{Config, System};
-use flip_core::id::{ItemId, ItemRef};
+use flip_core::id::ItemId;
 use flip_core::internal::item_owner;
+use flip_core::{Node, Time};
 
 use crate::member::Member;
 
@@ -87,7 +87,15 @@ struct SystemOwners {
 struct ServerReport {
     /// None unless the server is a member.
     version: Option<(u64, u32)>,
-    items: Vec<ItemRef>,
+    /// Each with the time at which that began, in ascending order.
+    items: Vec<(ItemId, Time)>,
+}
+
+impl ServerReport {
+    /// Returns the items that another report lacks, or has with another time.
+    fn difference(&self, other: &Self) -> impl Iterator<Item = ItemId> {
+        self.items.iter().filter(|item| other.items.binary_search(item).is_err()).map(|(id, _)| *id)
+    }
 }
 
 impl OwnerTable {
@@ -104,13 +112,12 @@ impl OwnerTable {
                 continue;
             }
 
-            let items =
-                version.into_iter().flat_map(|_| node.active_items(server)).map(|(at, _)| at).collect();
+            let items = if version.is_some() { node.active_item_ids(server).collect() } else { Vec::new() };
             let previous = std::mem::replace(report, ServerReport { version, items });
-            for at in previous.items.iter().chain(&report.items) {
-                let system = &mut self.systems[at.system];
-                let owner = item_owner(node, system.names.ids[at.item], is_member);
-                system.servers[at.item] = owner.map(|server| server as u32);
+            for item in previous.difference(report).chain(report.difference(&previous)) {
+                let Some(at) = node.item_ref(item) else { continue };
+                let owner = item_owner(node, item, is_member);
+                self.systems[at.system].servers[at.item] = owner.map(|server| server as u32);
             }
         }
     }

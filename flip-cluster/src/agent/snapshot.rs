@@ -2,20 +2,80 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
-use flip_core::Node;
 use flip_core::internal::view::Liveness;
+use flip_core::{Node, Time};
 
 use super::Agent;
-use super::owners::{MembersByPosition, Owners};
+use super::owners::{MembersByPosition, OwnerTable, Owners};
 use crate::member::{MEMBER_FACT, Member, MemberState, Membership};
 
+/// The time between two snapshots, for each member, because a snapshot goes through all of them.
+const PER_MEMBER_SNAPSHOT_DELAY: Duration = Duration::from_micros(100);
+
+/// What the last snapshots show, and when the next may be taken.
+#[derive(Default)]
+pub(super) struct SnapshotState {
+    /// The node's revision of all facts; none if the owners are outdated for another reason.
+    owners_revision: Option<u64>,
+    /// The digest of its view, and its revision of script facts; likewise for the members.
+    members_revision: Option<(u64, u64)>,
+    members: MembersByPosition,
+    owners: OwnerTable,
+    next: Time,
+}
+
+impl SnapshotState {
+    pub(super) const fn outdate(&mut self) {
+        self.owners_revision = None;
+        self.members_revision = None;
+    }
+}
+
 impl Agent {
+    /// Takes a snapshot if something has changed. Returns when to call it again, if that has to wait.
+    pub(super) fn publish_changes(&mut self, node: &Node, now: Time) -> Option<Time> {
+        if self.snapshot.owners_revision == Some(node.facts_revision()) {
+            return None;
+        }
+        // A caller that waits for the config relies on the snapshots then.
+        if now < self.snapshot.next && self.config_readers.is_empty() {
+            return Some(self.snapshot.next);
+        }
+
+        self.snapshot.next = now + PER_MEMBER_SNAPSHOT_DELAY * node.config().servers.len() as u32;
+        self.publish(node);
+        None
+    }
+
     pub(super) fn publish(&mut self, node: &Node) {
         let Some(config) = self.config.clone() else { return };
-        let known = self.membership.load_full();
+        let members_revision = Some((node.view().digest(), node.script_facts_revision()));
+        if self.snapshot.members_revision != members_revision {
+            self.snapshot.members_revision = members_revision;
+            self.publish_members(node);
+        }
+
+        let SnapshotState { owners_revision, members, owners, .. } = &mut self.snapshot;
+        *owners_revision = Some(node.facts_revision());
+        owners.update(node, &config, members);
+
+        for (position, system) in config.systems.iter().enumerate() {
+            let Some(declared) = self.systems.get(&system.name) else { continue };
+            let snapshot = match declared.conflict(system) {
+                Some(_) => Owners::default(),
+                None => owners.snapshot(position, members),
+            };
+            declared.owners.store(Arc::new(snapshot));
+        }
+    }
+
+    fn publish_members(&mut self, node: &Node) {
+        let (config, known) = (node.config(), self.membership.load_full());
         let by_position: MembersByPosition =
             (0..config.servers.len()).map(|at| member_at(node, at, &known)).collect();
+
         self.has_seen_quorum |= node.has_quorum();
         self.set_membership(Membership {
             members: by_position
@@ -27,16 +87,7 @@ impl Agent {
             has_quorum: node.has_quorum(),
             is_isolated: !node.has_quorum() && self.has_seen_quorum,
         });
-
-        self.owners.update(node, &config, &by_position);
-        for (position, system) in config.systems.iter().enumerate() {
-            let Some(declared) = self.systems.get(&system.name) else { continue };
-            let owners = match declared.conflict(system) {
-                Some(_) => Owners::default(),
-                None => self.owners.snapshot(position, &by_position),
-            };
-            declared.owners.store(Arc::new(owners));
-        }
+        self.snapshot.members = by_position;
     }
 
     pub(super) fn set_membership(&mut self, membership: Membership) {

@@ -20,6 +20,8 @@ pub(crate) trait BalanceSource {
     fn is_available(&self, server: usize) -> bool;
     /// Returns the server to which placement assigns an item.
     fn assignee(&self, at: ItemRef) -> Option<usize>;
+    /// Returns the home that an item had until that server became unavailable.
+    fn former_home(&self, at: ItemRef) -> Option<usize>;
     /// Returns whether no server has had an item yet, so that another home moves nothing.
     fn is_unserved(&self, at: ItemRef) -> bool;
 }
@@ -54,7 +56,7 @@ pub(crate) fn next_round(
 
         let mut round =
             Round { config, catalog, source, system, homes: placement::homes(config, system), members };
-        if round.is_uneven() {
+        if round.is_uneven() || round.has_orphans() {
             round.even_out();
         }
         round.spread_unserved(&mut total_loads);
@@ -96,11 +98,19 @@ impl<S: BalanceSource> Round<'_, S> {
         loads
     }
 
-    /// A member that is gone leaves the others even. Its items come back if it does.
     fn is_uneven(&self) -> bool {
         let loads = self.loads();
         let of_members = || self.members.iter().map(|member| loads[*member]);
         of_members().max() > of_members().min().map(|fewest| fewest + 1)
+    }
+
+    /// Returns whether an item is assigned to another server than its home. Placement would move some of
+    /// those again at the next failure.
+    fn has_orphans(&self) -> bool {
+        let is_orphan = |item: &usize| {
+            self.source.assignee(self.item_ref(*item)).is_some_and(|server| server != self.homes[*item])
+        };
+        (0..self.homes.len()).filter(is_orphan).any(|item| self.may_move(item))
     }
 
     /// Returns false for an item that an operator has placed, or that stays where it is served.
@@ -124,10 +134,16 @@ impl<S: BalanceSource> Round<'_, S> {
             .map(|item| (!self.may_move(item)).then(|| places[item].unwrap_or(self.homes[item])))
             .collect();
 
+        // A member that returns gets the items that it had, of which it may have kept something.
+        let returned = |item| {
+            self.source.former_home(self.item_ref(item)).filter(|home| self.source.is_available(*home))
+        };
+        let before = (0..count).map(|item| returned(item).or(places[item])).collect();
+
         // For each item that counts as removed, one may move to the member with the fewest.
         let change = SystemChange {
             members: self.members.clone(),
-            before: places,
+            before,
             fixed,
             removed: count,
             ..SystemChange::default()
@@ -140,7 +156,7 @@ impl<S: BalanceSource> Round<'_, S> {
             }
 
             let is_served = !self.source.is_unserved(self.item_ref(item));
-            self.homes[item] = match change.before[item].filter(|place| is_served && *place != target) {
+            self.homes[item] = match places[item].filter(|place| is_served && *place != target) {
                 Some(place) if moves_left == 0 => place,
                 Some(_) => {
                     moves_left -= 1;

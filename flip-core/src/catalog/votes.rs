@@ -43,7 +43,11 @@ impl Catalog {
     /// Returns whether a server has no vote only because enough others had one when it joined.
     #[must_use]
     pub(crate) fn is_spare_voter(&self, id: &str) -> bool {
-        self.value(&CatalogKey::note(&spare_vote_note(id))).is_some() && !self.file().lists_voters()
+        self.has_spare_vote_note(id) && !self.file().lists_voters()
+    }
+
+    pub(crate) fn has_spare_vote_note(&self, id: &str) -> bool {
+        self.value(&CatalogKey::note(&spare_vote_note(id))).is_some()
     }
 
     /// Returns whether an operator has given a server a vote in this founding, or taken it.

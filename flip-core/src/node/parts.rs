@@ -229,7 +229,7 @@ impl NodeParts {
         self.replica.restore_participation(&mut self.base);
         self.wake_voters();
         self.base.cx.event(Event::ConfigChanged { what });
-        self.base.gossip.announce_config(&mut self.base.cx, &self.base.members, to_tell);
+        self.base.gossip.announce_config(&mut self.base.cx, &mut self.base.members, to_tell);
         self.settle();
     }
 
@@ -860,6 +860,10 @@ impl NodeParts {
 
         if gossip.sync.take_first_contact() {
             gossip.request_state(cx, members, server);
+        }
+        // In a large cluster, most servers never ping each other.
+        if !members.is_full_mesh(cx) {
+            members.request_feature_version(cx, server);
         }
         gossip.send_facts(cx, server);
         gossip.send_script_facts(cx, server, cx.config.me);

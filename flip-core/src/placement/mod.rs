@@ -199,7 +199,7 @@ fn assign_items(
         let fits = |server: &usize| may(*server, item) && apart.allows(&placed, item, *server);
         if let Some(server) = choices.find(fits) {
             load[server] += 1;
-            placed[item].push(server);
+            placed[item] = vec![server];
         }
     }
     let mut fewest = ServersByLoad::new(config, &members, &load);

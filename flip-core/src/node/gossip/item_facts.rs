@@ -150,24 +150,34 @@ impl Gossip {
     }
 
     /// Sends a digest to all servers that are up, so that they learn which config this node runs.
-    pub(crate) fn send_digest_to_all(&mut self, cx: &mut Ctx, members: &Membership) {
-        self.send_digest_to(cx, members, members.up_others(cx));
+    pub(crate) fn send_digest_to_all(&mut self, cx: &mut Ctx, members: &mut Membership) {
+        let servers = members.up_others(cx);
+        self.send_digest_to(cx, members, servers);
     }
 
     /// Tells the other servers that this node runs another config, or only those that
     /// [`Membership::expect_shared_change`] has returned.
-    pub(crate) fn announce_config(&mut self, cx: &mut Ctx, members: &Membership, only: Option<Vec<ShortId>>) {
+    pub(crate) fn announce_config(
+        &mut self,
+        cx: &mut Ctx,
+        members: &mut Membership,
+        only: Option<Vec<ShortId>>,
+    ) {
         let Some(only) = only else { return self.send_digest_to_all(cx, members) };
         let servers = only.into_iter().filter_map(|short| cx.config.server_index(short));
         let servers = servers.filter(|server| members.view.is_up(*server)).collect();
         self.send_digest_to(cx, members, servers);
     }
 
-    fn send_digest_to(&mut self, cx: &mut Ctx, members: &Membership, servers: Vec<usize>) {
+    fn send_digest_to(&mut self, cx: &mut Ctx, members: &mut Membership, servers: Vec<usize>) {
         let digest = self.digest(cx, members, cx.config.me);
         for server in servers {
             let content = members.content_hash_for(cx, server);
             cx.send(server, &Message::Digest(StateDigest { content, ..digest }));
+            if cx.is_large_cluster() {
+                // The last request may have been lost, and only servers of a known version are spared these.
+                members.request_feature_version(cx, server);
+            }
         }
     }
 

@@ -32,6 +32,8 @@ pub(crate) struct Gossip {
     pub(crate) missing: MissingFacts,
     /// Counts the changes of script facts, and of other servers' facts about items.
     pub(crate) revision: u64,
+    /// Counts those of script facts alone.
+    pub(crate) script_revision: u64,
     /// Connection draining for items that have moved: the server that still serves old connections,
     /// their number, and the deadline at which the rest are closed.
     pub(crate) draining_connections: BTreeMap<ItemId, Vec<(ShortId, u32, Time)>>,
@@ -47,13 +49,23 @@ impl Gossip {
             sync: SyncState::default(),
             missing: MissingFacts::default(),
             revision: 0,
+            script_revision: 0,
             draining_connections: BTreeMap::new(),
         }
     }
 
     /// Remaps positions to another config, whose items are in `index`.
     pub(crate) fn reindex(&mut self, to: &IndexMap, config: &Config, index: &ItemIndex) {
-        let Self { facts, flags, scripts, sync, missing, revision: _, draining_connections } = self;
+        let Self {
+            facts,
+            flags,
+            scripts,
+            sync,
+            missing,
+            revision: _,
+            script_revision: _,
+            draining_connections,
+        } = self;
         facts.reindex(to);
         flags.retain(|server, item| {
             config.server_index(server).is_some() && item.is_none_or(|item| index.find(item).is_some())

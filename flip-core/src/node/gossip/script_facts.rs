@@ -224,6 +224,7 @@ impl Gossip {
         debug_assert!(published.is_within_limits(), "stored script facts must fit into a datagram");
         self.scripts.servers.insert(server, published);
         self.revision += 1;
+        self.script_revision += 1;
         let after: BTreeSet<_> = self.inactive_reasons(members, server).into_iter().collect();
         for reason in before.symmetric_difference(&after) {
             let inactive = after.contains(reason);

@@ -43,7 +43,7 @@ impl Items {
         let retried = self.item_state(at).0 == ItemState::Acquiring;
         if !leased && !retried {
             let LowerLayers { cx, members, gossip, leases } = base;
-            let is_new = !self.table.at(at).was_held;
+            let is_new = !self.table.slot(at).was_held;
             if let Some(server) = leases.former_holder(cx, members, gossip, at, is_new, now) {
                 return Some(TakeWait::FormerLease(server));
             }

@@ -17,8 +17,8 @@ impl Items {
         // Its holder may have died away from its home, so that it now goes home.
         let item = self.table.at(at);
         let former = item.previous_owner.and_then(|id| base.cx.config.server_index(id));
-        let has_lost_holder =
-            item.was_held && former.is_some_and(|it| base.members.view.get(it).life == Liveness::Down);
+        let has_lost_holder = self.table.slot(at).was_held
+            && former.is_some_and(|it| base.members.view.get(it).life == Liveness::Down);
         let leaving = former.unwrap_or(base.cx.config.me);
         match self.table.home(at) {
             _ if !base.members.has_quorum => Reason::Isolated,
@@ -29,7 +29,7 @@ impl Items {
             }
             Some(home) if base.gossip.is_inactive(&base.members, home) => Reason::Inactive,
             Some(home) if self.table.holders(at).contains(&home) => {
-                if self.table.placed && !self.table.at(at).newly_added {
+                if self.table.placed && !self.table.slot(at).newly_added {
                     Reason::Failback
                 } else {
                     Reason::Home
@@ -39,7 +39,7 @@ impl Items {
             Some(home) if self.has_only_hook_failure(base, home, at) => Reason::HookFailed,
             // No client waits for an address that no server has had, so there is time to probe for
             // another host that uses it.
-            Some(_) if is_address && !self.table.at(at).was_held => Reason::Home,
+            Some(_) if is_address && !self.table.slot(at).was_held => Reason::Home,
             Some(_) => Reason::Failover,
             // A replicated item has no home but this node.
             None if base.gossip.is_drained(&base.cx, base.cx.config.me) => Reason::Drain,
@@ -68,14 +68,17 @@ impl Items {
         item.state = to;
         item.since = base.cx.now;
         item.decided |= reason != Reason::Adopted;
-        item.newly_added &= to != ItemState::Active;
-        item.was_held |= to == ItemState::Active;
         item.holding.unwanted_since = None;
         if to == ItemState::Standby {
             (item.holding.duplicate_holder, item.holding.maybe_displaced) = (None, false);
             self.table.not_in_standby.remove(&at);
         } else {
             self.table.not_in_standby.insert(at);
+        }
+        if to == ItemState::Active {
+            let slot = self.table.slot_mut(at);
+            slot.newly_added = false;
+            slot.was_held = true;
         }
 
         if (from, to) == (ItemState::Releasing, ItemState::Standby) {
@@ -104,8 +107,7 @@ impl Items {
 
     /// Returns the state of an item here, and since when it has had that state.
     pub(crate) fn item_state(&self, at: ItemRef) -> (ItemState, Time) {
-        let item = self.table.at(at);
-        (item.state, item.since)
+        self.table.slot(at).state()
     }
 
     /// Returns whether this node has not decided yet what becomes of an item after the start:

@@ -35,7 +35,9 @@ impl Items {
             }
 
             if !is_here {
-                self.table.at_mut(at).previous_owner = None;
+                if let Some(item) = self.table.touched_mut(at) {
+                    item.previous_owner = None;
+                }
             } else if !before.contains(&me)
                 && let Some(former) = before.first()
             {

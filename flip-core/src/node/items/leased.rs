@@ -22,10 +22,20 @@ use crate::node::items::base::LowerLayers;
 use crate::node::leases::{KernelLifetime, RELEASE_TRANSMISSIONS, SLOW_REFRESH_THRESHOLD};
 use crate::rules::lease::{MAX_KERNEL_EXPIRY_DELAY, max_requested_lease, quarantine_duration};
 
+/// How long a release waits for those of other hooks that run, to share their datagram.
+const RELEASE_BATCH_DELAY: Duration = Duration::from_millis(10);
+
 impl Items {
     /// Sends the releases that this input has caused, together with its other messages.
     pub(crate) fn send_new_releases(&mut self, base: &mut LowerLayers) {
-        if base.leases.pending_releases.last().is_some_and(|(_, left)| *left == RELEASE_TRANSMISSIONS) {
+        if base.leases.pending_releases.last().is_none_or(|(_, left)| *left != RELEASE_TRANSMISSIONS) {
+            return;
+        }
+
+        let has_many_items = base.cx.item_index.len() > limits::MAX_SMALL_CONFIG_ITEMS;
+        if has_many_items && !self.table.hooks.is_empty() {
+            base.cx.timers.set_earlier(NodeTimer::Lease, base.cx.now + RELEASE_BATCH_DELAY);
+        } else {
             self.send_releases(base);
         }
     }

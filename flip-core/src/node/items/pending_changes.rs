@@ -28,7 +28,7 @@ impl Items {
         for (server, changes) in pending.fact_changes {
             for (id, _, state) in changes {
                 let Some(at) = base.cx.find_item(id) else { continue };
-                self.table.at_mut(at).was_held |= state == Some(ItemState::Active);
+                self.table.slot_mut(at).was_held |= state == Some(ItemState::Active);
                 misplaced |= self.outdates_placement(server, at, state);
                 // A successor may have confirmed an item that this node was keeping until then.
                 self.table.schedule(at);

@@ -102,8 +102,10 @@ impl Items {
             self.waive_inconclusive_checks(base, at);
         }
         let demand = self.demand(base, at);
-        if demand != ItemDemand::Unclaimed {
-            self.table.at_mut(at).acquisition.stranded_since = None;
+        if demand != ItemDemand::Unclaimed
+            && let Some(item) = self.table.touched_mut(at)
+        {
+            item.acquisition.stranded_since = None;
         }
         match next(self.situation(base, at), demand) {
             NextStep::Stay => {}

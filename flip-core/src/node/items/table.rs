@@ -26,7 +26,9 @@ pub(crate) struct ItemTable {
     /// The items for which the driver is to call `observe`.
     pub(crate) due_observations: VecDeque<ItemId>,
     /// By system, then by item.
-    pub(crate) items: Vec<Vec<LocalItem>>,
+    pub(crate) items: Vec<Vec<ItemSlot>>,
+    /// Stands for each item of which nothing but its slot is known.
+    untouched: LocalItem,
     /// The servers to which placement assigns each item. Follows the view after it has settled.
     pub(crate) placement: Vec<Vec<Holders>>,
     /// The reverse of `placement`: the items of each server. Computed when needed.
@@ -64,6 +66,30 @@ pub(crate) struct ItemTable {
     pub(crate) member_batch: Option<bool>,
 }
 
+/// What this node keeps of every item. Of many items, most are never here.
+#[derive(Debug, Hash)]
+pub(crate) struct ItemSlot {
+    /// None until something about the item changes here.
+    local: Option<Box<LocalItem>>,
+    /// When this node started, or got it in its config.
+    known_since: Time,
+    /// It came into the config while this node ran, and has not been here since.
+    pub(crate) newly_added: bool,
+    /// Some server has had it, as far as this node has learned since it started.
+    pub(crate) was_held: bool,
+}
+
+impl ItemSlot {
+    const fn new(now: Time) -> Self {
+        Self { local: None, known_since: now, newly_added: false, was_held: false }
+    }
+
+    /// Returns the state of the item here, and since when it has had that state.
+    pub(crate) fn state(&self) -> (ItemState, Time) {
+        self.local.as_ref().map_or((ItemState::Standby, self.known_since), |item| (item.state, item.since))
+    }
+}
+
 /// An item of the config, as it is on this node.
 #[derive(Debug, Hash)]
 pub(crate) struct LocalItem {
@@ -81,10 +107,6 @@ pub(crate) struct LocalItem {
     pub(crate) previous_owner: Option<ShortId>,
     /// Its state has changed since this node started, other than by being found here.
     pub(crate) decided: bool,
-    /// It came into the config while this node ran, and has not been here since.
-    pub(crate) newly_added: bool,
-    /// Some server has had it, as far as this node has learned since it started.
-    pub(crate) was_held: bool,
 }
 
 /// The hooks of an item: the one that runs, and the results of the last ones.
@@ -178,6 +200,12 @@ pub(crate) struct DriftState {
     pub(crate) drifts: (u32, Time),
 }
 
+impl Default for LocalItem {
+    fn default() -> Self {
+        Self::new(Time::ZERO)
+    }
+}
+
 impl LocalItem {
     /// Returns an item that is not here, and of which nothing is known yet.
     fn new(now: Time) -> Self {
@@ -193,8 +221,6 @@ impl LocalItem {
             monitor: MonitorState::default(),
             previous_owner: None,
             decided: false,
-            newly_added: false,
-            was_held: false,
         }
     }
 
@@ -211,8 +237,6 @@ impl LocalItem {
             monitor: _,
             previous_owner: _,
             decided: _,
-            newly_added: _,
-            was_held: _,
         } = self;
         announcement.confirmation = announcement.confirmation.and_then(|report| report.reindex(to));
     }
@@ -220,12 +244,12 @@ impl LocalItem {
 
 /// Moves the items to their positions in a new config, and adds those that are new.
 fn reindex_items(
-    before: Vec<Vec<LocalItem>>,
+    before: Vec<Vec<ItemSlot>>,
     to: &IndexMap,
     config: &Config,
     now: Time,
-) -> Vec<Vec<LocalItem>> {
-    let fresh = || LocalItem { newly_added: true, ..LocalItem::new(now) };
+) -> Vec<Vec<ItemSlot>> {
+    let fresh = || ItemSlot { newly_added: true, ..ItemSlot::new(now) };
     let rows = config.systems.iter().map(|system| system.items.iter().map(|_| fresh()).collect());
     let mut items: Vec<Vec<_>> = rows.collect();
 
@@ -242,7 +266,7 @@ fn reindex_items(
 impl ItemTable {
     /// Returns the table for a config, with no item here.
     pub(crate) fn new(config: &Config, now: Time) -> Self {
-        let row = |system: &System| system.items.iter().map(|_| LocalItem::new(now)).collect();
+        let row = |system: &System| system.items.iter().map(|_| ItemSlot::new(now)).collect();
         Self {
             items: config.systems.iter().map(row).collect(),
             placement: config.systems.iter().map(|system| vec![Vec::new(); system.items.len()]).collect(),
@@ -260,6 +284,7 @@ impl ItemTable {
     pub(crate) fn reindex(&mut self, to: &IndexMap, config: &Config, now: Time) {
         let Self {
             items,
+            untouched: _,
             placement,
             assignments,
             next_placement: _,
@@ -285,7 +310,8 @@ impl ItemTable {
             *not_in_standby = not_in_standby.iter().filter_map(|at| to.item(*at)).collect();
         }
         if !to.keeps_servers() {
-            items.iter_mut().flatten().for_each(|item| item.reindex(to));
+            let touched = items.iter_mut().flatten().filter_map(|slot| slot.local.as_mut());
+            touched.for_each(|item| item.reindex(to));
         }
 
         assignments.take();
@@ -362,7 +388,7 @@ impl ItemTable {
 
     /// Returns the states of all items of the config here.
     pub(crate) fn states(&self) -> impl Iterator<Item = ItemState> {
-        self.items.iter().flatten().map(|item| item.state)
+        self.items.iter().flatten().map(|slot| slot.state().0)
     }
 
     /// Returns whether everything that is wanted here was placed and tried, and no hook runs. Only
@@ -393,11 +419,25 @@ impl ItemTable {
     }
 
     pub(crate) fn at(&self, at: ItemRef) -> &LocalItem {
+        self.slot(at).local.as_deref().unwrap_or(&self.untouched)
+    }
+
+    pub(crate) fn slot(&self, at: ItemRef) -> &ItemSlot {
         &self.items[at.system][at.item]
     }
 
-    pub(crate) fn at_mut(&mut self, at: ItemRef) -> &mut LocalItem {
+    pub(crate) fn slot_mut(&mut self, at: ItemRef) -> &mut ItemSlot {
         &mut self.items[at.system][at.item]
+    }
+
+    /// Returns an item unless it is untouched, for changes that only reset something.
+    pub(crate) fn touched_mut(&mut self, at: ItemRef) -> Option<&mut LocalItem> {
+        self.slot_mut(at).local.as_deref_mut()
+    }
+
+    pub(crate) fn at_mut(&mut self, at: ItemRef) -> &mut LocalItem {
+        let ItemSlot { local, known_since, .. } = self.slot_mut(at);
+        local.get_or_insert_with(|| Box::new(LocalItem::new(*known_since)))
     }
 
     /// Notes when a running `alive` hook wants its next call.

@@ -87,6 +87,13 @@ impl NodeLeases {
     pub(crate) fn release_lease(&mut self, cx: &mut Ctx, at: ItemRef) {
         let position = cx.item_index.at(at);
         self.kernel_lifetimes.remove(&position);
+        // Each step of an item that belongs elsewhere comes here.
+        let awaits_claim =
+            self.pending_claims.contains_key(&position) || self.first_lease_deadlines.contains_key(&position);
+        if !self.is_claimed(position) && !awaits_claim {
+            return;
+        }
+
         if cx.now < self.commands_until && self.holder.epoch(position).is_some() {
             return cx.timers.set_earlier(NodeTimer::Item(at), self.commands_until);
         }

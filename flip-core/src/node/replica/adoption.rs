@@ -274,7 +274,7 @@ impl ReplicaManager {
             base.cx.event(Event::ConfigChanged { what: agreement::describe_voters(&base.cx.config) });
         }
         if base.cx.voters_hash != hash {
-            base.gossip.announce_config(&mut base.cx, &base.members, to_tell);
+            base.gossip.announce_config(&mut base.cx, &mut base.members, to_tell);
         }
 
         // With other voters, or without the former ones, an edit may need no further acknowledgement.
@@ -294,7 +294,8 @@ impl ReplicaManager {
         base.cx.voting.apply_to(&mut merged.config);
         let old = Arc::clone(&base.cx.config);
         let to = IndexMap::new(&old, &merged.config);
-        base.cx.config = Arc::new(merged.config);
+        // With many items, a second copy is much of a node's memory.
+        base.cx.config = if merged.is_same_as(&wanted) { wanted } else { Arc::new(merged.config) };
         items.table.outdated = merged.outdated;
         let fresh_checks = self.reindex(base, items, &to, &old);
         base.cx.emit(Effect::Config(Arc::clone(&base.cx.config)));

@@ -7,10 +7,11 @@
 //! A member that joins writes only its own entry. The first voter writes the homes; each other one waits
 //! longer, in case those before it cannot write. No failover waits for any of this.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::base::event::ItemState;
-use crate::base::id::ItemRef;
+use crate::base::id::{ItemId, ItemRef, ShortId};
 use crate::base::time::Time;
 use crate::catalog::balance::{self, BalanceSource, is_balanced_in_rounds};
 use crate::node::channel::ctx::{Ctx, NodeTimer};
@@ -30,12 +31,43 @@ const MOVE_TIMEOUT: Duration = Duration::from_secs(15);
 pub(super) struct Balancer {
     /// Since when a round has been needed, and no server has written one.
     needed_since: Option<Time>,
+    /// The homes that items had until these servers became unavailable.
+    former_homes: BTreeMap<ItemId, ShortId>,
 }
 
 impl Balancer {
     pub(super) const fn note_new_homes(&mut self) {
         self.needed_since = None;
     }
+
+    /// Records the homes that are unavailable. Each voter does, because it may be the next writer.
+    fn remember_homes(&mut self, base: &LowerLayers, items: &Items) {
+        let cx = &base.cx;
+        self.former_homes
+            .retain(|item, home| cx.find_item(*item).is_some() && cx.config.server_index(*home).is_some());
+
+        let is_available: Vec<_> =
+            (0..cx.config.servers.len()).map(|server| is_available(base, server)).collect();
+        for at in cx.item_refs() {
+            if let Some(home) = items.table.home(at).filter(|home| !is_available[*home]) {
+                self.former_homes.insert(cx.item_id(at), cx.short_of(home));
+            }
+        }
+    }
+
+    /// Forgets the homes that have returned, once all is even.
+    fn forget_returned(&mut self, base: &LowerLayers) {
+        self.former_homes.retain(|_, home| {
+            base.cx.config.server_index(*home).is_some_and(|home| !is_available(base, home))
+        });
+    }
+}
+
+fn is_available(base: &LowerLayers, server: usize) -> bool {
+    let LowerLayers { cx, members, gossip, .. } = base;
+    members.view.is_up(server)
+        && !gossip.must_release_all(cx, members, server)
+        && members.hold_down_end(cx, server, cx.now) <= cx.now
 }
 
 /// Returns the voters that write rounds.
@@ -77,10 +109,12 @@ impl ReplicaManager {
             return self.schedule_balancing(&mut base.cx);
         }
 
-        let source = NodeBalanceSource { base, items };
+        replica.balancer.remember_homes(base, items);
+        let source = NodeBalanceSource { base, items, former_homes: &replica.balancer.former_homes };
         let round = balance::next_round(&cx.config, &replica.catalog, &source);
         if round.is_empty() {
             replica.balancer.needed_since = None;
+            replica.balancer.forget_returned(base);
             return;
         }
 
@@ -106,6 +140,7 @@ impl ReplicaManager {
 struct NodeBalanceSource<'a> {
     base: &'a LowerLayers,
     items: &'a Items,
+    former_homes: &'a BTreeMap<ItemId, ShortId>,
 }
 
 impl NodeBalanceSource<'_> {
@@ -129,10 +164,12 @@ impl NodeBalanceSource<'_> {
 
 impl BalanceSource for NodeBalanceSource<'_> {
     fn is_available(&self, server: usize) -> bool {
-        let LowerLayers { cx, members, gossip, .. } = self.base;
-        members.view.is_up(server)
-            && !gossip.must_release_all(cx, members, server)
-            && members.hold_down_end(cx, server, cx.now) <= cx.now
+        is_available(self.base, server)
+    }
+
+    fn former_home(&self, at: ItemRef) -> Option<usize> {
+        let cx = &self.base.cx;
+        cx.config.server_index(*self.former_homes.get(&cx.item_id(at))?)
     }
 
     fn assignee(&self, at: ItemRef) -> Option<usize> {
@@ -140,6 +177,6 @@ impl BalanceSource for NodeBalanceSource<'_> {
     }
 
     fn is_unserved(&self, at: ItemRef) -> bool {
-        !self.items.table.at(at).was_held
+        !self.items.table.slot(at).was_held
     }
 }

@@ -325,6 +325,13 @@ impl ReplicaManager {
         self.cannot_keep_up() || self.replica.as_ref().is_some_and(|replica| replica.config_error.is_some())
     }
 
+    /// Returns whether routine changes of the catalog wait to be applied.
+    pub(crate) fn has_debounced_changes(&self) -> bool {
+        self.replica
+            .as_ref()
+            .is_some_and(|replica| replica.apply_pending && replica.urgency == ApplyUrgency::Debounced)
+    }
+
     /// Returns true once after a config file was stored, which may apply to this server alone.
     pub(crate) fn take_file_change(&mut self) -> bool {
         self.replica.as_mut().is_some_and(|replica| std::mem::take(&mut replica.has_new_file))

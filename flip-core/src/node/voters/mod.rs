@@ -227,7 +227,10 @@ impl VoterAgreement {
         self.follow_older_members(base, &replica.adoption.wanted);
         base.cx.voting.is_founding = self.state.acceptor.accepted.is_some();
         let inputs = replica.catalog_digest().map(|catalog| (catalog, base.cx.config_digest()));
-        if std::mem::replace(&mut self.goal_inputs, inputs) != inputs || self.goal.is_none() {
+        // While many servers join, each of them changes the catalog, and the goal goes through all of them.
+        let awaits_config = base.cx.is_large_cluster() && replica.has_debounced_changes();
+        if self.goal_inputs != inputs && !awaits_config || self.goal.is_none() {
+            self.goal_inputs = inputs;
             let goal = self.set().and_then(|set| replica.voter_goal(set.founding.id));
             let before = std::mem::replace(&mut self.goal, goal);
             self.update_zones(base);

@@ -351,8 +351,10 @@ impl Items {
             matches!(self.item_state(at).0, ItemState::Standby | ItemState::Failing),
             "R8: a claim ends only while its item is down"
         );
-        let acquisition = &mut self.table.at_mut(at).acquisition;
-        (acquisition.wanted_since, acquisition.holder_probe) = (None, None);
+        if let Some(item) = self.table.touched_mut(at) {
+            item.acquisition.wanted_since = None;
+            item.acquisition.holder_probe = None;
+        }
         if base.needs_lease(at) {
             base.leases.release_lease(&mut base.cx, at);
         }

@@ -284,6 +284,7 @@ impl ReplicaManager {
         let (me, here) = (base.cx.config.me, base.cx.local_addr());
         // Files of one version may differ, and each server knows only its own.
         let own = base.members.removal.address_changed
+            && replica.write_error.is_none()
             && (!is_at(me, here) || !replica.catalog.file_conflicts().is_empty());
         let other = if base.cx.is_voter() { base.cx.take_address_change(server) } else { None };
         let mut edits = Vec::new();

@@ -395,6 +395,8 @@ impl ReplicaManager {
             // A part of the batch may be on disk.
             replica.file_may_be_damaged = true;
             replica.agreement.pulled_at.clear();
+            // The batch may have had this server's new address.
+            base.members.removal.address_changed |= replica.local.has_moved();
             let line = format!("cannot write to the state dir: {why}; nothing was changed");
             // The later pages of a pull do not make up for the lost ones.
             replica.pulls.abort();

@@ -42,8 +42,7 @@ impl VoterAgreement {
                 let is_leaving = |name: &str| presence(name) == Presence::Leaving;
                 return self.has_support_with(base, replica, is_leaving).then_some(next);
             }
-            // With outdated addresses, this node would undo how the others have spread the seats.
-            let improve = || if replica.cannot_keep_up() { None } else { goal.improve(&set.voters, staying) };
+            let improve = || goal.improve(&set.voters, &base.cx.config.my().id, staying);
             let next = goal.step(&set.voters, eligible).or_else(improve);
             next.filter(|_| self.has_support(base, replica))
         };

@@ -67,9 +67,13 @@ impl VoterGoal {
 
     /// Returns five voters in place of fewer, or else voters that are spread better; none if `ready` (as in
     /// [`Self::step`]) lacks the servers for that.
+    ///
+    /// Voters may disagree about an address or a zone, and would undo each other's spreading for good. So only
+    /// the first of them by name is a `proposer` of that, and it keeps its own seat.
     pub(crate) fn improve(
         &self,
         current: &[Voter],
+        proposer: &str,
         ready: impl Fn(&str) -> Option<Voter>,
     ) -> Option<Vec<Voter>> {
         // A set that is full and well spread has no useful spares, so nearly every call ends here.
@@ -77,8 +81,11 @@ impl VoterGoal {
             return None;
         }
 
-        let next = self.grow(current, &ready).or_else(|| self.rebalance(current, &ready))?;
-        is_majority(&next, |name| ready(name)?.disk).then_some(next)
+        let mut next = self.grow(current, &ready);
+        if next.is_none() && first_name(current) == Some(proposer) {
+            next = self.rebalance(current, &ready);
+        }
+        next.filter(|next| is_majority(next, |name| ready(name)?.disk))
     }
 
     /// Goes to five voters in one step, because four tolerate no more failures than three.
@@ -106,7 +113,9 @@ impl VoterGoal {
     /// Returns the seat of a spare in the domain with the most seats.
     fn crowded_seat(&self, current: &[Voter]) -> Option<usize> {
         let seated = self.domains_of(current);
-        let movable = (0..current.len()).filter(|seat| self.spares.contains_key(&current[*seat].name));
+        let may_move =
+            |voter: &Voter| self.spares.contains_key(&voter.name) && first_name(current) != Some(&voter.name);
+        let movable = (0..current.len()).filter(|seat| may_move(&current[*seat]));
         movable.max_by_key(|seat| count(&seated, seated[*seat]))
     }
 
@@ -124,6 +133,10 @@ impl VoterGoal {
     fn domain_of(&self, voter: &Voter) -> FailureDomain {
         self.spares.get(&voter.name).copied().unwrap_or_else(|| FailureDomain::of_address(voter.addr.ip()))
     }
+}
+
+fn first_name(voters: &[Voter]) -> Option<&str> {
+    voters.iter().map(|voter| voter.name.as_str()).min()
 }
 
 fn count(seated: &[FailureDomain], domain: FailureDomain) -> usize {
@@ -156,7 +169,9 @@ mod tests {
 
         let first: Vec<_> = current.split(' ').map(server).collect();
         let sets: Vec<_> =
-            std::iter::successors(Some(first), |set| goal.improve(set, ready)).take(9).collect();
+            std::iter::successors(Some(first), |set| goal.improve(set, first_name(set)?, ready))
+                .take(9)
+                .collect();
         assert!(sets.len() < 9, "the steps must end");
 
         let mut subnets: Vec<_> = sets.last().unwrap().iter().map(|voter| &voter.name[..1]).collect();
@@ -178,8 +193,23 @@ mod tests {
         let spares = zones.map(|(name, zone)| (name.to_owned(), FailureDomain::of_zone(zone))).into();
         let goal = VoterGoal { spares, is_autoscaled: true, ..VoterGoal::default() };
 
-        let next = goal.improve(&["a1", "b1", "c1"].map(server), |name| Some(server(name)));
+        let next = goal.improve(&["a1", "b1", "c1"].map(server), "a1", |name| Some(server(name)));
         assert_eq!(next, Some(["a1", "b1", "a2"].map(server).into()));
+    }
+
+    #[test]
+    fn voters_that_disagree_about_zones_do_not_swap_seats_for_good() {
+        // Each takes all servers for neighbours but the one that the other does not.
+        let goal = |alone: &str| {
+            let domain = |name: &str| FailureDomain::of_zone(if name == alone { "west" } else { "east" });
+            let spares = ["a1", "b1", "c1", "d1"].map(|name| (name.to_owned(), domain(name))).into();
+            VoterGoal { spares, is_autoscaled: true, ..VoterGoal::default() }
+        };
+        let ready = |name: &str| Some(server(name));
+
+        let next = goal("d1").improve(&["a1", "b1", "c1"].map(server), "a1", ready).unwrap();
+        assert_eq!(next, ["a1", "b1", "d1"].map(server));
+        assert_eq!(goal("c1").improve(&next, "b1", ready), None);
     }
 
     #[test]

@@ -88,6 +88,7 @@ purpose() {
         pgbouncer) echo "pgbouncer, to try health checks on it" ;;
         chromedriver) echo "Chromium and its driver, to look at the page" ;;
         etcd) echo "etcd, to read pools of addresses from it" ;;
+        etcdctl) echo "the client of etcd, to compare flip with it" ;;
         bird) echo "BIRD, to announce addresses to a router" ;;
         vtysh) echo "FRR, to announce addresses to a router" ;;
         curl) echo "curl, to write into etcd" ;;

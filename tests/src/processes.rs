@@ -120,6 +120,17 @@ impl Processes {
         let mut lines = std::iter::from_fn(|| self.next_line(deadline)).take_while(|line| line.at < deadline);
         lines.find(|line| is_wanted(line)).with_context(|| format!("not within a minute: {what}"))
     }
+
+    /// Returns how many packets the loopback interface has carried.
+    ///
+    /// # Errors
+    /// When the kernel's table cannot be read.
+    pub fn packets(&self) -> anyhow::Result<u64> {
+        let table = self.lab.enter(HOST, || std::fs::read_to_string("/proc/thread-self/net/dev"))??;
+        let row =
+            table.lines().find_map(|row| row.trim_start().strip_prefix("lo:")).context("no loopback")?;
+        Ok(row.split_whitespace().nth(1).context("no count of packets")?.parse()?)
+    }
 }
 
 /// Returns the address of member `n`, on loopback.

@@ -1,5 +1,4 @@
-//! The benchmarks: `scripts/dev/bench failover`, `matrix`, `membership`, `flood`, `hooks`, `vip`,
-//! `arp`, `moves`, `catalog`, `trial` and `rest`.
+//! The benchmarks of `scripts/dev/bench` that run real processes.
 
 use std::time::Duration;
 
@@ -35,6 +34,8 @@ enum Command {
     /// flip-cluster beside serf and chitchat: joins, deaths and traffic; and the gaps of its shards. Needs
     /// root.
     Membership(Membership),
+    /// Members with shards that start at once, and their cost at rest beside etcd. Needs root.
+    Shards(Shards),
     /// Measures the effect of forged datagrams on a cluster on loopback.
     Flood(Flood),
     /// Hooks a second, native and Lua; memory of scripts; whether scripts that spin delay a node's
@@ -253,6 +254,19 @@ struct Membership {
 }
 
 #[derive(Args)]
+struct Shards {
+    /// Sizes of the clusters.
+    #[arg(long, value_delimiter = ',', default_value = "32,128")]
+    nodes: Vec<usize>,
+    /// Numbers of shards.
+    #[arg(long, value_delimiter = ',', default_value = "256,4096")]
+    shards: Vec<usize>,
+    /// How often each cluster is started.
+    #[arg(long, default_value_t = 3)]
+    runs: usize,
+}
+
+#[derive(Args)]
 struct Flood {
     /// For how long.
     #[arg(long, default_value_t = 30)]
@@ -369,5 +383,6 @@ fn main() -> anyhow::Result<()> {
             &flip_binary()?,
         ),
         Command::Membership(args) => membership_bench::run(&args.peer, &args.nodes, args.runs),
+        Command::Shards(args) => membership_bench::start::run(&args.nodes, &args.shards, args.runs),
     }
 }

@@ -12,10 +12,29 @@ use flip::{Cluster, Lease, Profile, Shard, System};
 use flip_runtime::clock;
 use tokio::signal::unix::{SignalKind, signal};
 
+/// One run of a handler. At its end it prints whether it has returned, or was dropped with its lease.
+struct Run {
+    lease: Lease<Shard>,
+    has_returned: bool,
+}
+
+impl Run {
+    fn print(&self, what: &str) {
+        println!("{what} {} {} {}", self.lease.item(), self.lease.token(), clock::now().as_nanos());
+    }
+}
+
+impl Drop for Run {
+    fn drop(&mut self) {
+        self.print(if self.has_returned { "end" } else { "dropped" });
+    }
+}
+
 async fn serve(lease: Lease<Shard>) {
-    println!("begin {} {} {}", lease.item(), lease.token(), clock::now().as_nanos());
-    lease.revoked().await;
-    println!("end {} {} {}", lease.item(), lease.token(), clock::now().as_nanos());
+    let mut run = Run { lease, has_returned: false };
+    run.print("begin");
+    run.lease.revoked().await;
+    run.has_returned = true;
 }
 
 fn time_owner_of(shards: &System<Shard>) {

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use rustix::process::Signal;
 
-use crate::processes::{HOST, Line, Processes, address};
+use crate::processes::{Line, Processes, address};
 
 const AGREEMENT_TIMEOUT: Duration = Duration::from_secs(150);
 /// 32 bytes in Base64.
@@ -36,7 +36,7 @@ pub(super) struct Fleet {
     pub(super) other_lines: Vec<Line>,
     peer: Peer,
     seeds: usize,
-    variables: Vec<(&'static str, &'static str)>,
+    variables: Vec<(&'static str, String)>,
     /// The name of each live member, by address.
     names: BTreeMap<usize, String>,
     views: BTreeMap<String, BTreeSet<String>>,
@@ -46,17 +46,13 @@ pub(super) struct Fleet {
 }
 
 impl Fleet {
-    pub(super) fn new(
-        peer: Peer,
-        seeds: usize,
-        variables: &[(&'static str, &'static str)],
-    ) -> anyhow::Result<Self> {
+    pub(super) fn new(peer: Peer, seeds: usize, variables: &[(&'static str, &str)]) -> anyhow::Result<Self> {
         Ok(Self {
             processes: Processes::new()?,
             other_lines: Vec::new(),
             peer,
             seeds,
-            variables: variables.to_vec(),
+            variables: variables.iter().map(|(name, value)| (*name, (*value).to_owned())).collect(),
             names: BTreeMap::new(),
             views: BTreeMap::new(),
             false_verdicts: BTreeSet::new(),
@@ -85,7 +81,7 @@ impl Fleet {
             peer => here.with_file_name(format!("{peer}-member")),
         };
         let mut command = self.processes.member(program, n, self.seeds)?;
-        command.env("ID", &name).envs(self.variables.iter().copied());
+        command.env("ID", &name).envs(self.variables.iter().cloned());
         if self.peer == Peer::Serf {
             command.args(["agent", "-node", &name, "-bind", &address(n), "-encrypt", SERF_KEY]);
             command.args(["-rpc-addr", &address(n).replace(":7946", ":7373")]);
@@ -146,14 +142,5 @@ impl Fleet {
         if has_died && is_live {
             self.false_verdicts.insert(member.to_owned());
         }
-    }
-
-    /// Returns how many packets the loopback interface has carried.
-    pub(super) fn packets(&self) -> anyhow::Result<u64> {
-        let table =
-            self.processes.lab.enter(HOST, || std::fs::read_to_string("/proc/thread-self/net/dev"))??;
-        let row =
-            table.lines().find_map(|row| row.trim_start().strip_prefix("lo:")).context("no loopback")?;
-        Ok(row.split_whitespace().nth(1).context("no count of packets")?.parse()?)
     }
 }

@@ -3,6 +3,7 @@
 
 mod fleet;
 mod shards;
+pub mod start;
 
 use std::time::{Duration, Instant};
 
@@ -87,7 +88,7 @@ fn measure_traffic(fleet: &mut Fleet) -> anyhow::Result<String> {
 /// Returns the packets a second and member at rest, by UDP, TCP and ICMP.
 fn packet_rate(fleet: &mut Fleet) -> anyhow::Result<f64> {
     fleet.watch(SETTLE_PERIOD);
-    let before = fleet.packets()?;
+    let before = fleet.processes.packets()?;
     fleet.watch(COUNTING_PERIOD);
-    Ok((fleet.packets()? - before) as f64 / COUNTING_PERIOD.as_secs_f64() / fleet.len() as f64)
+    Ok((fleet.processes.packets()? - before) as f64 / COUNTING_PERIOD.as_secs_f64() / fleet.len() as f64)
 }

@@ -80,6 +80,35 @@ async fn the_shards_of_a_dead_member_are_served_again_soon_after_its_lease() {
     assert_eq!(judge.served(), 16);
 }
 
+/// With ten members, SWIM alone may be slow to probe the dead one. `FLIP_ROUNDS` says how many are replaced.
+#[tokio::test(start_paused = true)]
+async fn a_replacement_that_joins_at_once_does_not_delay_the_failover() {
+    let rounds = std::env::var("FLIP_ROUNDS").map_or(12, |rounds| rounds.parse().unwrap());
+    let (net, judge) = (network(1), Judge::default());
+    let mut all = join_all((1..=10).map(|n| member(&net, n))).await;
+    judge.shards_on_all(&all, 64).await;
+    judge.until_even(64, 10).await;
+
+    for round in 0..rounds {
+        let victim = all.remove(1 + round * 5 % 9).me();
+        net.isolate(victim.addr());
+
+        let (builder, its_judge) = (member(&net, 11 + round), judge.clone());
+        let replacement = tokio::spawn(async move {
+            let cluster = builder.join().await.unwrap();
+            its_judge.shards(&cluster, 64).await;
+            cluster
+        });
+
+        let have_moved = || judge.tokens().iter().all(|(member, _)| member != victim.id());
+        let outage = until(secs(10), "the dead member's shards move", have_moved).await;
+        assert!(outage < Duration::from_millis(2_200), "round {round}: {outage:?}");
+
+        all.push(replacement.await.unwrap());
+        sleep(secs(10) - outage).await;
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_minority_loses_its_shards_and_gets_its_share_back_after_it_was_forgotten() {
     let (net, judge) = (network(5), Judge::default());

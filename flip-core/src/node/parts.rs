@@ -347,6 +347,9 @@ impl NodeParts {
                     replica.record_stays(base, &stays);
                 }
             }
+            NodeTimer::OverdueRenewals => {
+                base.leases.suspect_overdue_holders(&mut base.cx, &mut base.members)
+            }
             NodeTimer::Balance => replica.balance_homes(base, items),
             NodeTimer::Voters => self.wake_voters(),
             NodeTimer::DropLeftovers => replica.run_adoption_timer(base, items),
@@ -851,18 +854,18 @@ impl NodeParts {
     fn on_member_up(&mut self, server: usize) {
         let LowerLayers { cx, members, gossip, .. } = &mut self.base;
         members.note_up(cx, server);
-        // Known only by gossip, it may run on another disk than its last status names.
-        if members.last_heard(server) != Some(cx.now)
-            && let Some(voters) = &mut self.voters
-        {
+        let is_known_by_gossip = members.last_heard(server) != Some(cx.now);
+
+        // It may run on another disk than its last status names.
+        if is_known_by_gossip && let Some(voters) = &mut self.voters {
             voters.forget_status(&cx.config.servers[server].id);
         }
 
         if gossip.sync.take_first_contact() {
             gossip.request_state(cx, members, server);
         }
-        // In a large cluster, most servers never ping each other.
-        if !members.is_full_mesh(cx) {
+        // Versions travel with pings, but in a large cluster most servers never ping each other.
+        if is_known_by_gossip && !members.is_full_mesh(cx) {
             members.request_feature_version(cx, server);
         }
         gossip.send_facts(cx, server);

@@ -332,6 +332,8 @@ pub(crate) enum NodeTimer {
     Catalog,
     /// Write to the catalog which items stay on this node (`failback`).
     Stay,
+    /// Look for holders that have stopped renewing their leases.
+    OverdueRenewals,
     /// Even out the homes of programs' items.
     Balance,
     /// The next step of the agreement on the voters.
@@ -378,6 +380,7 @@ impl NodeTimer {
             | Self::DropLeftovers
             | Self::Catalog
             | Self::Stay
+            | Self::OverdueRenewals
             | Self::Balance
             | Self::Voters => self,
         })

@@ -5,6 +5,7 @@ mod addresses;
 pub(crate) mod claims;
 pub(crate) mod holding;
 pub(crate) mod lifetimes;
+mod overdue;
 mod quarantine;
 pub(crate) mod renewals;
 mod shared;
@@ -60,6 +61,8 @@ pub(crate) struct NodeLeases {
     renewals: BTreeMap<usize, RenewalState>,
     /// Voters that get all claims again.
     voters_to_resync: BTreeSet<usize>,
+    /// By holder, when its next renewal is overdue.
+    renewals_expected: BTreeMap<usize, Time>,
     /// Release messages to send: the item ids with the counters of their claims, and the remaining
     /// transmissions.
     pub(crate) pending_releases: Vec<(Vec<(u64, u32)>, u32)>,
@@ -202,6 +205,7 @@ impl NodeLeases {
             pending_claims: BTreeMap::new(),
             renewals: BTreeMap::new(),
             voters_to_resync: BTreeSet::new(),
+            renewals_expected: BTreeMap::new(),
             pending_releases: Vec::new(),
             kernel_lifetimes: BTreeMap::new(),
             held: BTreeSet::new(),
@@ -283,6 +287,7 @@ impl NodeLeases {
             pending_claims,
             renewals,
             voters_to_resync,
+            renewals_expected,
             pending_releases: _,
             kernel_lifetimes,
             held,
@@ -315,6 +320,7 @@ impl NodeLeases {
         rekey(pending_claims, new_position);
         to.by_server(renewals);
         to.set_of_servers(voters_to_resync);
+        to.by_server(renewals_expected);
         rekey(kernel_lifetimes, new_position);
         *held = std::mem::take(held).into_iter().filter_map(new_position).collect();
         rekey(first_lease_deadlines, new_position);

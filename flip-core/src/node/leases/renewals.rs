@@ -144,6 +144,8 @@ impl NodeLeases {
         let lease = Duration::from_millis(u64::from(renew.lease_ms)).min(limits::MAX_LEASE_TTL);
         self.store_lease(cx, lease);
         self.compare_clocks(cx, from, renew.session, renew.sent);
+        self.expect_renewal(cx, from, lease);
+
         let index = &cx.item_index;
         let done = self.voter.renew(from, renew.digest, lease, |at| index.id(at), cx.now);
         cx.send(from, &Message::Renewed(RenewResponse { session: renew.session, sent: renew.sent, done }));

@@ -216,3 +216,158 @@ pub(crate) fn homes_after_removal(
     }
     to_store
 }
+
+#[cfg(test)]
+pub(super) mod tests {
+    use std::sync::Arc;
+
+    use serde_json::{Map, json};
+
+    use super::*;
+    use crate::catalog::{CatalogRecord, ComposedConfig, LocalSettings, open};
+    use crate::config::{self, ConfigOverrides, ConfigSource, EMBEDDED, RUN_HANDLERS};
+
+    /// Returns the catalog of the members `m1` to `mN`. A system has a name, a number of items and a failback.
+    pub(in crate::catalog) fn library_catalog(
+        members: usize,
+        systems: &[(&str, usize, &str)],
+    ) -> (Catalog, LocalSettings) {
+        let mut specs = Map::new();
+        for (name, count, failback) in systems {
+            let items: Vec<_> = (0..*count).map(|item| item.to_string()).collect();
+            let spec = json!({
+                "alive": RUN_HANDLERS.0, "down": RUN_HANDLERS.1, "config": {EMBEDDED: true},
+                "failback": failback, "data": items,
+            });
+            specs.insert((*name).to_owned(), spec);
+        }
+
+        let names: Vec<_> = specs.keys().collect();
+        let server = |n| (format!("m{n}"), json!({"ip": format!("10.0.0.{n}"), "systems": names}));
+        let servers: Map<_, _> = (1..=members).map(server).collect();
+        let text = json!({
+            "id": "m1", "key": "0123456789abcdef".repeat(4), "lease": 2000,
+            "servers": servers, "cluster": {"system": specs},
+        })
+        .to_string();
+
+        let source = ConfigSource { file: "test", text: &text };
+        let loaded = config::load(&source, &ConfigOverrides::default()).expect("no errors");
+        let (file, local) = open(&text, &loaded.config, &[]);
+        (Catalog::new(file), local)
+    }
+
+    /// A cluster in which each item is assigned to its home, or to the first server if that is unavailable.
+    struct Cluster {
+        catalog: Catalog,
+        local: LocalSettings,
+        config: Arc<Config>,
+        unavailable: Vec<usize>,
+        is_served: bool,
+    }
+
+    impl BalanceSource for Cluster {
+        fn is_available(&self, server: usize) -> bool {
+            !self.unavailable.contains(&server)
+        }
+
+        fn assignee(&self, at: ItemRef) -> Option<usize> {
+            let home = placement::homes(&self.config, at.system)[at.item];
+            Some(if self.is_available(home) { home } else { 0 })
+        }
+
+        fn former_home(&self, _: ItemRef) -> Option<usize> {
+            None
+        }
+
+        fn is_unserved(&self, _: ItemRef) -> bool {
+            !self.is_served
+        }
+    }
+
+    impl Cluster {
+        fn new(members: usize, systems: &[(&str, usize, &str)]) -> Self {
+            let (catalog, local) = library_catalog(members, systems);
+            let config = ComposedConfig::new(&catalog, &local).expect("a config").config().clone();
+            Self { catalog, local, config, unavailable: Vec::new(), is_served: false }
+        }
+
+        fn places(&self) -> Vec<usize> {
+            self.config.item_refs().filter_map(|at| self.assignee(at)).collect()
+        }
+
+        fn loads(&self) -> Vec<usize> {
+            let mut loads = vec![0; self.config.servers.len()];
+            for place in self.places() {
+                loads[place] += 1;
+            }
+            loads
+        }
+
+        /// Stores rounds until none is left. Returns how many items each has moved.
+        fn settle(&mut self) -> Vec<usize> {
+            let mut moves = Vec::new();
+            loop {
+                let round = next_round(&self.config, &self.catalog, self);
+                if round.is_empty() {
+                    return moves;
+                }
+                assert!(moves.len() < 20, "the rounds do not end: {moves:?}");
+
+                let before = self.places();
+                let stamp = self.catalog.next_stamp(1);
+                for (key, home) in round {
+                    let record = CatalogRecord { value: Some(home.into()), stamp, born: stamp, bound: None };
+                    self.catalog.merge(key, record);
+                }
+                self.config =
+                    ComposedConfig::new(&self.catalog, &self.local).expect("a config").config().clone();
+                moves.push(before.iter().zip(self.places()).filter(|(old, new)| *old != new).count());
+            }
+        }
+    }
+
+    /// Returns a cluster of four in which the first two members serve all items.
+    fn half_started(systems: &[(&str, usize, &str)]) -> Cluster {
+        let mut cluster = Cluster::new(4, systems);
+        cluster.unavailable = vec![2, 3];
+        cluster.settle();
+        cluster.is_served = true;
+        cluster
+    }
+
+    #[test]
+    fn new_members_get_their_share_in_bounded_rounds_and_nothing_else_moves() {
+        let mut cluster = half_started(&[("carts", 400, "auto")]);
+        assert_eq!(cluster.loads(), [200, 200, 0, 0]);
+
+        cluster.unavailable.clear();
+        assert_eq!(cluster.settle(), [64, 64, 64, 8]);
+        assert_eq!(cluster.loads(), [100; 4]);
+    }
+
+    #[test]
+    fn the_items_of_an_unavailable_member_get_their_holder_as_home() {
+        let mut cluster = Cluster::new(2, &[("carts", 8, "auto")]);
+        cluster.settle();
+        cluster.is_served = true;
+
+        cluster.unavailable = vec![1];
+        assert_eq!(cluster.settle(), [0]);
+        assert_eq!(placement::homes(&cluster.config, 0), [0; 8]);
+    }
+
+    #[test]
+    fn singletons_are_spread_before_they_are_served_and_stay_afterwards() {
+        let singletons = ["a", "b", "c", "d"].map(|name| (name, 1, "never"));
+        let mut cluster = Cluster::new(4, &singletons);
+        cluster.settle();
+        assert_eq!(cluster.loads(), [1; 4]);
+
+        let mut cluster = half_started(&singletons);
+        let before = cluster.places();
+        cluster.unavailable.clear();
+        cluster.settle();
+        assert_eq!(cluster.places(), before);
+    }
+}

@@ -39,3 +39,23 @@ impl ItemMessage {
         codec::decode(content).ok()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Other releases read these bytes, so they never change.
+    #[test]
+    fn messages_keep_their_encoding() {
+        let changes = vec![ItemFact { item: 7, state: 1, age_ms: 20 }];
+        let delta = ItemMessage::Delta(FactsDelta { generation: 3, seq: 9, departing: true, changes });
+        let request = ItemMessage::HandoverRequest(vec![7, 8]);
+
+        for (message, bytes) in [(delta, &[0, 3, 9, 1, 1, 7, 1, 20][..]), (request, &[1, 2, 7, 8])] {
+            assert_eq!(message.encode(), bytes);
+            assert_eq!(ItemMessage::decode(bytes), Some(message));
+            assert_eq!(ItemMessage::decode(&bytes[..bytes.len() - 1]), None);
+        }
+        assert_eq!(ItemMessage::decode(&[2, 0]), None, "a later release has added it");
+    }
+}

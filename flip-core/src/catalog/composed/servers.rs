@@ -129,3 +129,64 @@ fn server_line_len(catalog: &Catalog, key: &CatalogKey) -> Option<usize> {
     // Its id may be escaped, and its own interface added.
     Some(catalog.value(key)?.len() + 2 * id.len() + 64)
 }
+
+#[cfg(test)]
+mod tests {
+    use rand::rngs::StdRng;
+    use rand::{RngExt, SeedableRng};
+    use serde_json::json;
+
+    use super::*;
+    use crate::catalog::balance::tests::library_catalog;
+    use crate::catalog::composed::tests::same;
+    use crate::catalog::entry::HomeKey;
+    use crate::catalog::{CatalogRecord, LamportStamp};
+
+    /// Returns the entry of a server or a home, as any member may have written it at any time.
+    fn random_entry(rng: &mut StdRng, catalog: &Catalog) -> (CatalogKey, CatalogRecord) {
+        let number = rng.random_range(2..9);
+        let (key, value) = if rng.random_bool(0.5) {
+            let systems = [&["carts", "leader"][..], &["carts"], &[]][rng.random_range(0..3)];
+            let server = json!({"ip": format!("10.0.0.{}", rng.random_range(2..40)), "systems": systems});
+            (CatalogKey::Server(format!("m{number}")), server.to_string())
+        } else {
+            let (system, item) = [("carts", "0"), ("carts", "5"), ("leader", "0")][rng.random_range(0..3)];
+            (HomeKey::Home { system, item }.encode(), format!("m{number}"))
+        };
+
+        let count = (catalog.count() + 1).saturating_sub(rng.random_range(0..3));
+        let stamp = LamportStamp { count, writer: rng.random_range(1..999) };
+        let value = rng.random_bool(0.75).then(|| value.into());
+        (key, CatalogRecord { value, stamp, born: stamp, bound: None })
+    }
+
+    #[test]
+    fn a_patch_of_the_servers_equals_a_full_load() {
+        let mut patches = 0;
+        for seed in 0..40 {
+            let mut rng = StdRng::seed_from_u64(seed);
+            let (mut catalog, local) = library_catalog(1, &[("carts", 8, "auto"), ("leader", 1, "never")]);
+            let mut known = ComposedConfig::new(&catalog, &local).expect("a config");
+
+            for step in 0..40 {
+                let entries: Vec<_> =
+                    (0..rng.random_range(1..4)).map(|_| random_entry(&mut rng, &catalog)).collect();
+                for (key, record) in &entries {
+                    catalog.merge(key.clone(), record.clone());
+                }
+
+                let changed = entries.iter().map(|(key, _)| key).collect();
+                let whole = ComposedConfig::new(&catalog, &local).expect("a config");
+                known = match known.try_patch_servers(&catalog, &local, &changed) {
+                    Some(patched) => {
+                        same(&patched, &whole, &format!("seed {seed} step {step}: {entries:?}"));
+                        patches += 1;
+                        patched
+                    }
+                    None => whole,
+                };
+            }
+        }
+        assert!(patches > 800, "only {patches} of 1,600 changes were patches");
+    }
+}

@@ -70,7 +70,7 @@ pub enum ClaimResponse {
 
 impl LeaseHolder {
     /// A node without claims. `session` is random and new; `quorum` is more than half of the
-    /// voters.
+    /// voters. The number of items does not matter.
     #[must_use]
     pub fn new(_items: usize, voters: &[usize], quorum: usize, lease: Duration, session: u64) -> Self {
         Self {

@@ -404,6 +404,24 @@ mod tests {
     }
 
     #[test]
+    fn a_renewal_may_cross_a_grant_but_names_nothing_that_is_not_promised() {
+        let (mut voter, now) = voter();
+        let (of_x, of_y) = (epoch(5, 1).digest(X.1), epoch(5, 2).digest(Y.1));
+        voter.claim(X, 1, epoch(5, 1), L, now);
+        assert!(!voter.renew(1, of_x.wrapping_add(of_y), L, ids, now), "Y is not promised");
+
+        voter.claim(Y, 1, epoch(5, 2), L, now);
+        assert!(voter.renew(1, of_x, L, ids, now + L / 2), "the grant of Y may be on its way");
+        assert_eq!(voter.promised_to(0, now + L / 4 + promise_duration(L)), Some(1));
+
+        // Otherwise a promise of which the holder knows nothing would last for ever.
+        assert!(!voter.renew(1, of_x, L, ids, now + L), "it would have arrived by now");
+
+        voter.release(X, 1, epoch(5, 1));
+        assert!(!voter.renew(1, of_x, L, ids, now + L), "X is promised no more");
+    }
+
+    #[test]
     fn what_arrives_late_is_not_granted() {
         let (mut voter, now) = voter();
         voter.release(X, 1, epoch(5, 7));
@@ -426,8 +444,7 @@ mod tests {
         voter.claim(Y, 1, b, L, now);
         let both = a.digest(X.1).wrapping_add(b.digest(Y.1));
         let half = now + L / 2;
-        assert!(!voter.renew(1, a.digest(X.1), L, ids, half));
-        assert!(!voter.renew(1, 0, L, ids, half));
+        assert!(!voter.renew(1, b.digest(Y.1), L, ids, half));
         assert!(voter.renew(1, both, L, ids, half));
         let over = half + promise_duration(L);
         for at in [0, 1] {

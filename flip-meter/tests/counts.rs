@@ -1,0 +1,91 @@
+//! What events cost, in counts that repeat by seed. A term that grows with the square of the members, or with
+//! the shards that do not move, fails one of these.
+
+use flip_meter::{EventReport, Report, RestReport, Scenario};
+
+/// Takes steps, and returns the report of the last one. No step may lose a lease or give a shard two owners.
+async fn take(scenario: &mut Scenario, steps: &str) -> Report {
+    let mut last = None;
+    for step in steps.split(' ') {
+        last = scenario.take(step.parse().unwrap()).await.unwrap();
+        if let Some(Report::Event(event)) = &last {
+            assert!(event.known_s.is_some() && event.errors.is_empty(), "{step}: {event:?}");
+            assert_eq!((event.lost, event.violations, event.declared_down), (0, 0, 0), "{step}: {event:?}");
+        }
+    }
+    last.expect("the last step is an event")
+}
+
+async fn event(scenario: &mut Scenario, steps: &str) -> EventReport {
+    match take(scenario, steps).await {
+        Report::Event(event) => event,
+        Report::Rest(_) => panic!("{steps} ends at rest"),
+    }
+}
+
+/// Returns a cluster that has come to rest, and what it costs then.
+async fn cluster(members: usize, shards: u32) -> (Scenario, RestReport) {
+    let mut scenario = Scenario::new(shards, 1);
+    match take(&mut scenario, &format!("join:{members} wait:5 rest:10")).await {
+        Report::Rest(rest) => (scenario, rest),
+        Report::Event(_) => unreachable!("the last step is a rest"),
+    }
+}
+
+fn assert_few_moves(event: &EventReport) {
+    assert!(event.moved * 10 <= event.minimum * 11 + 20, "{event:?}");
+    assert!(event.load[1] - event.load[0] <= 1, "{event:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_join_costs_each_member_no_more_in_a_larger_cluster() {
+    let mut messages = Vec::new();
+    for members in [24, 72] {
+        let (mut scenario, _) = cluster(members, 144).await;
+        messages.push(event(&mut scenario, "join").await.cost.messages / members as f64);
+    }
+    assert!(messages[0] <= 110.0 && messages[1] <= messages[0], "{messages:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn shards_cost_no_messages_at_rest() {
+    let (_, few) = cluster(8, 16).await;
+    let (_, many) = cluster(8, 2_048).await;
+
+    for (few, many) in [(few.voter, many.voter), (few.plain, many.plain)] {
+        assert!(many.messages <= few.messages * 1.1 && many.kb <= few.kb * 1.1, "{few:?}, {many:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_event_moves_the_fewest_shards_and_all_members_know_it_soon() {
+    let (mut scenario, _) = cluster(12, 1_024).await;
+
+    for steps in ["join", "leave", "join:2", "kill", "kill-voter", "leave:3", "join:6"] {
+        let event = event(&mut scenario, steps).await;
+        assert_few_moves(&event);
+        assert!(event.known_s.unwrap() <= event.served_s.unwrap() + 0.5, "{steps}: {event:?}");
+    }
+
+    assert_eq!(event(&mut scenario, "wait:40").await.moved, 0, "the dead are forgotten meanwhile");
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_shards_of_a_dead_member_are_served_half_a_second_after_its_lease() {
+    for members in [8, 40] {
+        let (mut scenario, _) = cluster(members, 256).await;
+        let event = event(&mut scenario, "kill").await;
+        assert!(event.served_s.unwrap() <= 2.5, "{event:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn late_answers_do_not_raise_the_load() {
+    let (mut scenario, prompt) = cluster(24, 256).await;
+    let Report::Rest(late) = take(&mut scenario, "delay:50 wait:5 rest:10").await else {
+        unreachable!("the last step is a rest");
+    };
+
+    assert_eq!((late.lost, late.moved), (0, 0));
+    assert!(late.voter.messages <= prompt.voter.messages * 1.2, "{prompt:?}, {late:?}");
+}

@@ -13,6 +13,12 @@ use crate::catalog::{Edit, LibrarySettings, LocalSettings};
 use crate::config::{Config, EMBEDDED, RUN_HANDLERS, SHARD_COUNT, System};
 use crate::node::Node;
 
+/// Up to this product of items and members, all members may create a system at once.
+const MAX_UNORDERED_CREATION: usize = 4_096;
+/// How long a voter's turn to create a larger one lasts, and how far apart those of other members begin.
+const PER_ITEM_CREATION_TIME: Duration = Duration::from_micros(250);
+const PER_SERVER_CREATION_DELAY: Duration = Duration::from_millis(20);
+
 /// The settings of a member that its cluster gets to see.
 pub struct MemberSettings<'a> {
     pub id: &'a str,
@@ -107,6 +113,23 @@ impl Declaration<'_> {
     /// The pause before such a repetition.
     pub const RETRY_DELAY: Duration = Duration::from_millis(100);
 
+    /// Returns how long this member waits for another one to create the system. If many start at once, each
+    /// would otherwise send all items to all others. So the voters take turns, and then the other members.
+    #[must_use]
+    pub fn creation_delay(&self, config: &Config) -> Duration {
+        let exists = config.systems.iter().any(|system| system.name == self.name);
+        let is_cheap = self.items.len() * config.servers.len() <= MAX_UNORDERED_CREATION;
+        if exists || is_cheap {
+            return Duration::ZERO;
+        }
+
+        let turn = PER_ITEM_CREATION_TIME * self.items.len() as u32;
+        match config.voters.iter().position(|voter| *voter == config.me) {
+            Some(rank) => turn * rank as u32,
+            None => turn * config.voters.len() as u32 + PER_SERVER_CREATION_DELAY * config.me as u32,
+        }
+    }
+
     /// Returns the edits after which the cluster has this system with these items, and this member serves it.
     ///
     /// # Errors
@@ -127,7 +150,7 @@ impl Declaration<'_> {
         for item in items {
             if !present.contains(item.as_str()) {
                 edits.push(Edit::SetItem { system: name.into(), value: json!(item), new: true });
-            } else if scope != EditScope::Missing {
+            } else if matches!(scope, EditScope::Items | EditScope::All) {
                 // An empty change keeps the settings that an operator has given it.
                 edits.push(Edit::ChangeItem { system: name.into(), item: item.clone(), change: Map::new() });
             }
@@ -144,7 +167,7 @@ impl Declaration<'_> {
         if !is_served {
             served.push(name);
         }
-        if !is_served || scope == EditScope::All {
+        if !is_served || matches!(scope, EditScope::OwnEntry | EditScope::All) {
             let change = Map::from_iter([("systems".into(), json!(served))]);
             edits.push(Edit::ChangeServer { id: me.id.clone(), change });
         }
@@ -191,8 +214,20 @@ pub enum EditScope {
     /// Those and the items. This member's config may be outdated, or have an earlier attempt
     /// that no majority has.
     Items,
+    /// Those that are missing, and this member's own entry.
+    OwnEntry,
     /// All of them.
     All,
+}
+
+impl EditScope {
+    /// Returns the scope that repeats edits which may have reached no majority. Most members only add the
+    /// system to their own entry, and must not rewrite all items of a cluster that is slow to answer.
+    #[must_use]
+    pub fn to_repeat(edits: &[Edit]) -> Self {
+        let is_own_entry = |edit: &Edit| matches!(edit, Edit::ChangeServer { .. });
+        if edits.iter().all(is_own_entry) { Self::OwnEntry } else { Self::All }
+    }
 }
 
 /// Returns the cluster's number of shards of a system.

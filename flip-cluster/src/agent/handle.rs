@@ -1,6 +1,6 @@
 //! The program's end of the channels to an [`Agent`], which runs on a thread of its own.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
@@ -30,8 +30,8 @@ pub(crate) struct AgentHandle {
 #[derive(Default)]
 struct Declarations {
     done: BTreeSet<String>,
-    /// Those whose edits may have reached no majority.
-    unconfirmed: BTreeSet<String>,
+    /// Those whose edits may have reached no majority, with the scope that repeats these.
+    unconfirmed: BTreeMap<String, EditScope>,
 }
 
 impl AgentHandle {
@@ -129,10 +129,14 @@ impl AgentHandle {
         self.plan(declaration, EditScope::Missing).await?;
         self.send(Request::Declare(name.to_owned(), system));
 
+        let start = Instant::now();
+        while start.elapsed() < declaration.creation_delay(&*self.config().await?) {
+            sleep(Declaration::RETRY_DELAY).await;
+        }
+
         let deadline = Instant::now() + Declaration::RETRY_TIMEOUT;
         loop {
-            let scope =
-                if declarations.unconfirmed.contains(name) { EditScope::All } else { EditScope::Missing };
+            let scope = declarations.unconfirmed.get(name).copied().unwrap_or(EditScope::Missing);
             let edits = self.plan(declaration, scope).await?;
             if edits.is_empty() {
                 break;
@@ -140,7 +144,7 @@ impl AgentHandle {
 
             // Behind a cut, the edits could later overwrite a declaration that a majority has acknowledged.
             let result = if self.membership.load().has_quorum {
-                declarations.unconfirmed.insert(name.to_owned());
+                declarations.unconfirmed.insert(name.to_owned(), EditScope::to_repeat(&edits));
                 self.command(Command::from_edits(edits, false)).await
             } else {
                 Err(CommandError::Refused(format!(

@@ -25,6 +25,8 @@ pub(in crate::sim) struct Program {
     pub(super) recover_after: Option<Duration>,
     /// Which entries the next declaration writes.
     scope: EditScope,
+    /// The scope after the present attempt, if that gets no answer in time.
+    scope_to_repeat: EditScope,
     /// When the next declaration gives up, once it has begun.
     deadline: Option<Time>,
     /// By item, the member that `owner` returns.
@@ -60,6 +62,7 @@ impl Program {
             declared: 0,
             recover_after,
             scope: EditScope::Missing,
+            scope_to_repeat: EditScope::Missing,
             deadline: None,
             owners: BTreeMap::new(),
             published_revision: None,
@@ -135,6 +138,7 @@ impl Fleet {
             if !node.has_quorum() {
                 return self.on_declared(at, Err("this member has no quorum".into()));
             }
+            program.scope_to_repeat = EditScope::to_repeat(&edits);
             let command = Command::from_edits(edits, false);
             return self.feed(at, NodeInput::Command { request: DECLARATION_REQUEST, command });
         }
@@ -143,7 +147,7 @@ impl Fleet {
     pub(super) fn on_declared(&mut self, at: usize, result: Result<String, CommandFailure>) {
         let Some(program) = &mut self.machines[at].program else { return };
         if result.as_ref().is_err_and(|failure| failure.kind == FailureKind::Late) {
-            program.scope = EditScope::All;
+            program.scope = program.scope_to_repeat;
         }
 
         let delay = match result {

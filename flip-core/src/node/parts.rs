@@ -11,7 +11,7 @@ use std::time::Duration;
 use crate::base::codec;
 use crate::base::coverage::reached;
 use crate::base::event::{Event, Refusal};
-use crate::base::id::{ItemId, ItemRef, ShortId};
+use crate::base::id::{ItemId, ItemRef};
 use crate::base::limits;
 use crate::base::time::Time;
 use crate::config::Config;
@@ -46,6 +46,15 @@ pub(crate) struct NodeParts {
     pub(super) was_asked_to_leave: bool,
 }
 
+/// Whether the other servers make a change of the config too.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ConfigChange {
+    /// It comes from the catalog.
+    Shared,
+    /// It comes from this server's file or resolver.
+    Own,
+}
+
 impl NodeParts {
     /// Handles one input completely.
     pub(crate) fn handle(&mut self, input: NodeInput<'_>, now: Time) {
@@ -69,7 +78,7 @@ impl NodeParts {
             }
             NodeInput::Config(config) => {
                 let config = replica.with_resolved_hosts(config);
-                return self.switch_config(config, None);
+                return self.switch_config(config, ConfigChange::Own);
             }
 
             NodeInput::Datagram { from, data } => {
@@ -91,7 +100,7 @@ impl NodeParts {
                 if let Some(config) = replica.on_lookup_result(base, &name, result) {
                     items.apply_pending_changes(base);
                     self.prepare_input(now);
-                    self.switch_config(config, None);
+                    self.switch_config(config, ConfigChange::Own);
                 }
             }
 
@@ -220,16 +229,18 @@ impl NodeParts {
         self.wake_voters();
     }
 
-    /// Switches to another config. Only what has changed is touched. All servers are told, or those of
-    /// `to_tell`.
-    fn switch_config(&mut self, config: Arc<Config>, to_tell: Option<Vec<ShortId>>) {
+    /// Switches to another config. Only what has changed is touched.
+    fn switch_config(&mut self, config: Arc<Config>, change: ConfigChange) {
+        let tells_few =
+            change == ConfigChange::Shared && self.base.members.expect_shared_change(&self.base.cx);
+
         self.replica.note_participation();
         let what = self.replica.set_wanted_config(config);
         self.replica.apply_config(&mut self.base, &mut self.items);
         self.replica.restore_participation(&mut self.base);
         self.wake_voters();
         self.base.cx.event(Event::ConfigChanged { what });
-        self.base.gossip.announce_config(&mut self.base.cx, &mut self.base.members, to_tell);
+        self.base.gossip.announce_config(&mut self.base.cx, &mut self.base.members, tells_few);
         self.settle();
     }
 
@@ -285,7 +296,7 @@ impl NodeParts {
         let LowerLayers { cx, members, .. } = &mut self.base;
         members.renew_session(cx);
         members.swim.handle_timeout(cx.now);
-        members.pings.give_up(cx.config.timing.open_after(), cx.now);
+        members.pings.give_up(members.pong_timeout(cx), cx.now);
         while let Some((timer, _)) = self.base.cx.timers.pop_due(self.base.cx.now) {
             self.on_timer(timer);
             self.items.apply_pending_changes(&mut self.base);
@@ -367,9 +378,8 @@ impl NodeParts {
         let Some(config) = self.replica.due_config(&mut self.base) else { return };
         self.prepare_input(self.base.cx.now);
 
-        let is_shared = !self.replica.take_file_change();
-        let to_tell = if is_shared { self.base.members.expect_shared_change(&self.base.cx) } else { None };
-        self.switch_config(config, to_tell);
+        let change = if self.replica.take_file_change() { ConfigChange::Own } else { ConfigChange::Shared };
+        self.switch_config(config, change);
     }
 
     /// Runs a command and answers it. Key changes and edits are answered later, by their parts.
@@ -513,7 +523,9 @@ impl NodeParts {
             Some(challenge) => cx.answer_challenge(server, challenge),
             None => proved && !messages.iter().any(is_ping),
         };
-        if ping {
+        // Under overload many datagrams cross the proof, and each has a challenge.
+        let is_needless = members.overload_factor(cx) > 1 && members.view.is_up(server);
+        if ping && !is_needless {
             members.ping(cx, server, PingPurpose::Probe);
         }
         if proved || challenge.is_some() {

@@ -8,7 +8,7 @@ use rand::RngExt;
 use rand::seq::IndexedRandom;
 
 use crate::base::event::ItemState;
-use crate::base::id::{ItemId, ItemRef, ShortId};
+use crate::base::id::{ItemId, ItemRef};
 use crate::base::limits;
 use crate::base::time::Time;
 use crate::config::SystemKind;
@@ -150,34 +150,23 @@ impl Gossip {
     }
 
     /// Sends a digest to all servers that are up, so that they learn which config this node runs.
-    pub(crate) fn send_digest_to_all(&mut self, cx: &mut Ctx, members: &mut Membership) {
+    pub(crate) fn send_digest_to_all(&mut self, cx: &mut Ctx, members: &Membership) {
         let servers = members.up_others(cx);
         self.send_digest_to(cx, members, servers);
     }
 
-    /// Tells the other servers that this node runs another config, or only those that
+    /// Tells the other servers that this node runs another config. `tells_few` is what
     /// [`Membership::expect_shared_change`] has returned.
-    pub(crate) fn announce_config(
-        &mut self,
-        cx: &mut Ctx,
-        members: &mut Membership,
-        only: Option<Vec<ShortId>>,
-    ) {
-        let Some(only) = only else { return self.send_digest_to_all(cx, members) };
-        let servers = only.into_iter().filter_map(|short| cx.config.server_index(short));
-        let servers = servers.filter(|server| members.view.is_up(*server)).collect();
+    pub(crate) fn announce_config(&mut self, cx: &mut Ctx, members: &mut Membership, tells_few: bool) {
+        let servers = if tells_few { members.finish_shared_change(cx) } else { members.up_others(cx) };
         self.send_digest_to(cx, members, servers);
     }
 
-    fn send_digest_to(&mut self, cx: &mut Ctx, members: &mut Membership, servers: Vec<usize>) {
+    fn send_digest_to(&mut self, cx: &mut Ctx, members: &Membership, servers: Vec<usize>) {
         let digest = self.digest(cx, members, cx.config.me);
         for server in servers {
             let content = members.content_hash_for(cx, server);
             cx.send(server, &Message::Digest(StateDigest { content, ..digest }));
-            if cx.is_large_cluster() {
-                // The last request may have been lost, and only servers of a known version are spared these.
-                members.request_feature_version(cx, server);
-            }
         }
     }
 

@@ -8,13 +8,13 @@
 use std::collections::BTreeSet;
 
 use crate::base::event::Event;
-use crate::base::id::ShortId;
 use crate::base::limits::CONFIG_SKEW_DELAY;
 use crate::base::time::Time;
 use crate::node::channel::ctx::{Ctx, fold_config_digest};
 use crate::node::membership::Membership;
 use crate::node::membership::records::{PeerConfigState, ServerRecords};
 use crate::rules::loss::PingPurpose;
+use crate::wire::items::ITEM_MESSAGE_VERSION;
 use crate::wire::message::Ping;
 
 impl ServerRecords {
@@ -81,26 +81,43 @@ impl Membership {
         self.skewed_servers.remove(&server);
     }
 
-    /// Prepares for a change of the config that all servers make. Returns those that are to be told of it;
-    /// none for all.
+    /// Prepares for a change of the config that all servers make. Returns false if all are to be told of it.
     ///
     /// In a large cluster, a datagram from every server to every other one would cost too much. So the config
     /// of a server that ran this node's becomes unknown instead of different, and who depends on it asks.
-    pub(crate) fn expect_shared_change(&mut self, cx: &Ctx) -> Option<Vec<ShortId>> {
+    pub(crate) fn expect_shared_change(&mut self, cx: &Ctx) -> bool {
         if !cx.is_large_cluster() {
-            return None;
+            return false;
         }
 
-        let mut to_tell = Vec::new();
         for server in cx.others() {
-            let are_voters = cx.is_voter() && cx.config.voters.contains(&server);
-            if are_voters || self.has_other_config(server) || !self.reads_item_messages(server) {
-                to_tell.push(cx.short_of(server));
-            } else {
+            if !self.is_always_told(cx, server) && !self.has_other_config(server) {
                 self.records.get_mut(server).config.digest = None;
             }
         }
-        Some(to_tell)
+        true
+    }
+
+    /// Returns the servers that are told of a shared change once it is made. Among them are those with which
+    /// this node has caught up, because they may wait for that.
+    pub(crate) fn finish_shared_change(&mut self, cx: &Ctx) -> Vec<usize> {
+        // Their digests are from before the change, and they have probably moved on too.
+        for server in self.skewed_servers.clone() {
+            if !self.is_always_told(cx, server) {
+                self.records.get_mut(server).config.digest = None;
+                self.skewed_servers.remove(&server);
+            }
+        }
+
+        let mut servers = self.up_others(cx);
+        servers.retain(|server| self.is_always_told(cx, *server) || self.is_config_known(*server));
+        servers
+    }
+
+    /// Voters compare their configs with each other, and older releases expect to hear of each change.
+    fn is_always_told(&self, cx: &Ctx, server: usize) -> bool {
+        let are_voters = cx.is_voter() && cx.config.voters.contains(&server);
+        are_voters || self.answers_below_version(server, ITEM_MESSAGE_VERSION)
     }
 
     /// Pings a server to learn its config, unless it has answered or was asked a moment ago.

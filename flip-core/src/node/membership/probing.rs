@@ -133,6 +133,7 @@ impl Membership {
         };
         // Many missing servers are probably starting, and a flood of pings would slow them down.
         let backoff = mass_join_delay(missing.len()).min(limits::MAX_GREETING_BACKOFF);
+        let backoff = backoff * self.overload_factor(cx);
         self.discovery_interval = self.discovery_interval.max(backoff);
         self.earliest_discovery = cx.now + backoff;
         missing.shuffle(&mut cx.rng);
@@ -157,6 +158,13 @@ impl Membership {
     pub(crate) fn schedule_discovery(&mut self, cx: &mut Ctx) {
         self.discovery_interval = Duration::from_millis(50);
         cx.timers.set(NodeTimer::Greet, cx.now.max(self.earliest_discovery));
+    }
+
+    /// Returns for how long a pong counts. In a large cluster a late one does too, because the cases that
+    /// it leaves open would make all answers later still.
+    pub(crate) fn pong_timeout(&self, cx: &Ctx) -> Duration {
+        let timing = &cx.config.timing;
+        if cx.is_large_cluster() { timing.window() * self.overload_factor(cx) } else { timing.open_after() }
     }
 
     /// Handles a pong, and closes the case about its sender.

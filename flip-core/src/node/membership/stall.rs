@@ -72,7 +72,11 @@ impl Membership {
     /// Returns whether this node was stopped or starved so recently that it could mistake its own
     /// delay for a network fault.
     pub(crate) fn has_recent_stall(&self, now: Time) -> bool {
-        self.last_stall.is_some_and(|stall| now.since(stall) <= limits::STALL_RECOVERY_PERIOD)
+        self.has_stalled_within(limits::STALL_RECOVERY_PERIOD, now)
+    }
+
+    pub(crate) fn has_stalled_within(&self, period: Duration, now: Time) -> bool {
+        self.last_stall.is_some_and(|stall| now.since(stall) <= period)
     }
 
     /// Returns the factor for the pauses between work that costs a datagram for each member. If the

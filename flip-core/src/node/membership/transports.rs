@@ -230,9 +230,10 @@ impl Membership {
     pub(crate) fn report_transports(&mut self, cx: &mut Ctx, server: usize) {
         let blocked = self.blocked_transport(cx, server);
         // This node may have missed datagrams during its stall. Until that is clear, datagrams are
-        // also sent over TCP.
+        // also sent over TCP, unless the cluster is so large that this would prolong the stall.
         if blocked.is_some() && self.has_recent_stall(cx.now) {
             if matches!(blocked, Some(Transport::Udp | Transport::UdpOrRefused))
+                && !cx.is_large_cluster()
                 && !cx.channel.paths.has_stream(cx.addr_of(server))
             {
                 cx.open_stream_path(server);

@@ -265,7 +265,7 @@ impl ReplicaManager {
         // Renewals that wait name the present set.
         base.flush();
         let (hash, before) = (base.cx.voters_hash, Arc::clone(&base.cx.config));
-        let to_tell = base.members.expect_shared_change(&base.cx);
+        let tells_few = base.members.expect_shared_change(&base.cx);
         let previous = std::mem::replace(&mut base.cx.voting, voting).source;
         base.leases.keep_deadlines(&base.cx, &previous);
         self.apply_config(base, items);
@@ -274,7 +274,7 @@ impl ReplicaManager {
             base.cx.event(Event::ConfigChanged { what: agreement::describe_voters(&base.cx.config) });
         }
         if base.cx.voters_hash != hash {
-            base.gossip.announce_config(&mut base.cx, &mut base.members, to_tell);
+            base.gossip.announce_config(&mut base.cx, &mut base.members, tells_few);
         }
 
         // With other voters, or without the former ones, an edit may need no further acknowledgement.

@@ -14,18 +14,22 @@ use crate::base::event::ItemState;
 use crate::base::id::{ItemId, ItemRef, ShortId};
 use crate::base::time::Time;
 use crate::catalog::balance::{self, BalanceSource, is_balanced_in_rounds};
+use crate::config::System;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::ReplicaManager;
+use crate::rules::view::Liveness;
 
 /// The pause that collects changes, and what each server adds to it.
 const COLLECT_DELAY: Duration = Duration::from_millis(100);
 const PER_SERVER_COLLECT_DELAY: Duration = Duration::from_millis(1);
 /// How much longer a voter waits than the one before it.
 const BACKUP_DELAY: Duration = Duration::from_secs(5);
-/// How long a round waits for moves that are under way. A handler has 10 s to return.
+/// How long a round waits for moves and joins that are under way. A handler has 10 s to return.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long after a stall a node takes its cluster for overloaded.
+const CALM_PERIOD: Duration = Duration::from_secs(2);
 
 #[derive(Default)]
 pub(super) struct Balancer {
@@ -82,6 +86,19 @@ pub(super) fn balancers(base: &LowerLayers) -> impl Iterator<Item = usize> {
     })
 }
 
+/// Returns whether a large cluster is overloaded, or about to be by servers that are joining. Moves would add
+/// to that. Items without a home cannot wait, because each join would move them.
+fn is_settling(base: &LowerLayers) -> bool {
+    let LowerLayers { cx, members, .. } = base;
+    let is_joining =
+        |server| members.view.get(server).life == Liveness::Unknown && !cx.config.servers[server].retired;
+    let has_homes = |system: &System| system.items.iter().all(|item| item.home.is_some());
+
+    cx.is_large_cluster()
+        && (members.has_stalled_within(CALM_PERIOD, cx.now) || cx.others().any(is_joining))
+        && cx.config.systems.iter().filter(|system| is_balanced_in_rounds(system)).all(has_homes)
+}
+
 fn collect_delay(cx: &Ctx) -> Duration {
     COLLECT_DELAY + PER_SERVER_COLLECT_DELAY * cx.config.servers.len() as u32
 }
@@ -121,8 +138,8 @@ impl ReplicaManager {
         // Positions in the config may differ between servers, but ids do not.
         let rank =
             balancers(base).filter(|voter| cx.config.servers[*voter].id < cx.config.my().id).count() as u32;
-        let is_moving = source.has_move_under_way();
-        let patience = BACKUP_DELAY * rank + if is_moving { MOVE_TIMEOUT } else { Duration::ZERO };
+        let is_busy = source.has_move_under_way() || is_settling(base);
+        let patience = BACKUP_DELAY * rank + if is_busy { MOVE_TIMEOUT } else { Duration::ZERO };
         let due = *replica.balancer.needed_since.get_or_insert(now) + patience;
 
         if now >= due {
@@ -132,7 +149,7 @@ impl ReplicaManager {
         }
 
         // A write that fails causes no placement.
-        let pause = if rank == 0 && is_moving { collect_delay(&base.cx) } else { BACKUP_DELAY };
+        let pause = if rank == 0 && is_busy { collect_delay(&base.cx) } else { BACKUP_DELAY };
         base.cx.timers.set_earlier(NodeTimer::Balance, now + pause);
     }
 }

@@ -213,7 +213,8 @@ impl ReplicaManager {
         // A server that lost its catalog must sync with many others, so it does not wait for their
         // digests.
         let must_catch_up = !replica.catalog.is_complete() && theirs.complete;
-        let others = if must_catch_up { base.members.up_others(&base.cx) } else { Vec::new() };
+        let mut others = if must_catch_up { base.members.up_others(&base.cx) } else { Vec::new() };
+        others.retain(|other| !base.cx.is_large_cluster() || base.cx.config.voters.contains(other));
         if must_catch_up || should_pull {
             let others = others.into_iter().map(|other| base.cx.config.servers[other].short);
             let unsynced = others.filter(|other| !replica.synced_from.contains_key(other));
@@ -270,6 +271,10 @@ impl ReplicaManager {
             return;
         }
         pulls.scheduled.remove(&server);
+        if base.cx.is_large_cluster() && replica.catalog.is_complete() {
+            // Most of them have the same news. The next digests show what is left.
+            pulls.scheduled.clear();
+        }
         pulls.last_started = Some(base.cx.now);
         if let Some(server) = if_up(server) {
             let full =

@@ -279,13 +279,15 @@ impl LeaseHolder {
         self.joint_quorum_until(|granted| granted.until(at)).max(self.kept_deadlines.get(&at).copied())
     }
 
-    /// Returns whether the newest renewal of every voter includes an item. All later ones then do too.
+    /// Returns whether the newest renewal of every voter includes an item, and has the present length. All
+    /// later ones then include it too, and end later.
     pub(crate) fn is_renewed_by_all(&self, at: usize) -> bool {
         let former = self.former.iter().flat_map(|(voters, _)| voters);
         self.voters.iter().chain(former).all(|voter| {
             let granted = self.grants.get(voter);
             granted.is_some_and(|granted| {
-                granted.items.get(&at).and_then(|grant| granted.renewal(grant)).is_some()
+                let renewal = granted.items.get(&at).and_then(|grant| granted.renewal(grant));
+                renewal.is_some_and(|(_, lease)| lease == self.lease)
             })
         })
     }

@@ -39,6 +39,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::panic::RefUnwindSafe;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use std::{fmt, io};
@@ -77,7 +78,7 @@ pub type MemberTask = BoxFuture<'static, Result<(), Error>>;
 
 /// The hooks by which flip's own benchmark measures each member. They may change in any release.
 #[doc(hidden)]
-pub trait Instrumentation: Send + Sync {
+pub trait Instrumentation: Send + Sync + RefUnwindSafe {
     fn wrap_task(&self, task: MemberTask) -> MemberTask;
     /// This and the next one are called within the member's task.
     fn wrap_endpoint(&self, endpoint: Endpoint) -> Endpoint;

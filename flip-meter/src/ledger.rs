@@ -21,7 +21,7 @@ pub(crate) struct Ledger {
     pub(crate) step: StepLedger,
 }
 
-/// What has happened since the present step began.
+/// The events since the present step began.
 #[derive(Default)]
 pub(crate) struct StepLedger {
     pub(crate) moved: BTreeSet<u32>,

@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::network;
 
-/// What a kernel is taken to need for one system call.
+/// The modelled duration of one system call.
 const SYSCALL_TIME: Duration = Duration::from_micros(5);
 /// The resolution of tokio's timers. A member may be ahead of virtual time by this much.
 pub(crate) const TICK: Duration = Duration::from_millis(1);
@@ -38,7 +38,7 @@ pub enum CpuLimit {
     Shared(f64),
 }
 
-/// What a member has used since its start.
+/// A member's processor time and traffic since its start.
 #[derive(Clone, Default)]
 pub(crate) struct Account {
     pub(crate) addr: Option<SocketAddr>,

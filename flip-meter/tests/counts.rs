@@ -1,5 +1,5 @@
-//! What events cost, in counts that repeat by seed. A term that grows with the square of the members, or with
-//! the shards that do not move, fails one of these.
+//! The cost of events, in counts that repeat by seed. A term that grows with the square of the
+//! members, or with the shards that do not move, fails one of these.
 
 use flip_meter::{EventReport, Report, RestReport, Scenario};
 

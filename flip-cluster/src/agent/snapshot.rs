@@ -14,7 +14,7 @@ use crate::member::{MEMBER_FACT, Member, MemberState, Membership};
 /// The time between two snapshots, for each member, because a snapshot goes through all of them.
 const PER_MEMBER_SNAPSHOT_DELAY: Duration = Duration::from_micros(100);
 
-/// What the last snapshots show, and when the next may be taken.
+/// The content of the last snapshots, and the earliest time for the next.
 #[derive(Default)]
 pub(super) struct SnapshotState {
     /// The node's revision of all facts; none if the owners are outdated for another reason.

@@ -14,7 +14,7 @@ use crate::placement;
 const MIN_ROUND_SIZE: usize = 64;
 const ROUNDS_FOR_ALL_ITEMS: usize = 10;
 
-/// What a node knows of the cluster.
+/// A node's view of the cluster, from which it plans a round.
 pub(crate) trait BalanceSource {
     /// Returns whether a server is up and may get items.
     fn is_available(&self, server: usize) -> bool;

@@ -180,6 +180,7 @@ fn rest_cost(processes: &Processes) -> anyhow::Result<RestCost> {
         Ok((cpu, processes.packets()?))
     };
 
+    // A rate is measured over a fixed time, so there is no event to wait for.
     std::thread::sleep(SETTLE_PERIOD);
     let (cpu_before, packets_before) = totals()?;
     std::thread::sleep(COUNTING_PERIOD);

@@ -66,7 +66,7 @@ pub(crate) struct ItemTable {
     pub(crate) member_batch: Option<bool>,
 }
 
-/// What this node keeps of every item. Of many items, most are never here.
+/// The state that this node keeps for every item. Of many items, most are never here.
 #[derive(Debug, Hash)]
 pub(crate) struct ItemSlot {
     /// None until something about the item changes here.

@@ -89,6 +89,11 @@ impl NodeLeases {
         self.voter.skip_quarantine(skips);
     }
 
+    /// Returns when this voter has waited for the promises of its earlier runs and voter sets.
+    pub(crate) fn first_grant_at(&self) -> Time {
+        self.voter.quarantine_end().max(self.voter.nothing_new_until())
+    }
+
     pub(crate) fn can_grant(&self, now: Time) -> bool {
         self.voter.can_grant(now)
     }

@@ -261,6 +261,12 @@ impl VoterAgreement {
         if is_busy {
             base.cx.timers.set_earlier(NodeTimer::Voters, base.cx.now + POLL_INTERVAL);
         }
+
+        // Its status changes then, and a sole voter gets no message that would make it look.
+        let first_grant_at = base.leases.first_grant_at();
+        if base.cx.now < first_grant_at {
+            base.cx.timers.set_earlier(NodeTimer::Voters, first_grant_at);
+        }
     }
 
     /// Returns whether this server was removed, but has to stay, because the others may need its

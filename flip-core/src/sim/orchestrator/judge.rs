@@ -176,6 +176,7 @@ impl Orchestrator {
         // The operator has asked for that. The edit was lost, and a snapshot has brought it back.
         if matches!(exit, Exit::Stopped(StopReason::Removed)) && self.readmitted.remove(&at) {
             self.replicas.retain(|replica| *replica != at);
+            self.forced_out.push(at);
         }
 
         // A start that fails is an error that the program sees, and the process is started again.

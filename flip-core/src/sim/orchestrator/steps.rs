@@ -339,7 +339,11 @@ impl Orchestrator {
     }
 
     fn type_hinted_command(&mut self) {
-        let is_gone = |id: &String| self.lost.iter().any(|at| self.fleet.machines[*at].name == *id);
+        // A server that was removed by force has stopped for good, even if a snapshot still names it.
+        let stopped = self.forced_out.iter().filter(|at| self.fleet.machines[**at].node.is_none());
+        let gone: Vec<_> = self.lost.iter().chain(stopped).map(|at| &self.fleet.machines[*at].name).collect();
+        let is_gone = |id: &String| gone.contains(&id);
+
         for at in self.replicas.iter().copied() {
             for step in self.fleet.machines[at].hints(self.fleet.now).into_iter().flat_map(|hint| hint.steps)
             {

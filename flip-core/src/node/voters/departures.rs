@@ -67,7 +67,8 @@ impl VoterAgreement {
         let (Some(set), Some(goal), true) = (self.set(), &self.goal, is_due) else { return };
         let (me, stays) = (&base.cx.config.my().id, |name: &&str| presence(base, name) == Presence::Staying);
         let seated = set.voters.iter().map(|voter| voter.name.as_str());
-        let mut asked: Vec<_> = seated.clone().filter(|_| is_leaving && self.was_voter).collect();
+        let mut asked: Vec<_> =
+            seated.clone().filter(|_| is_leaving && self.seat_changed_at.is_some()).collect();
         if set.involves(me) {
             let spares = match seated.clone().all(|name| stays(&name)) {
                 true => goal.useful_spares(&set.voters),

@@ -88,8 +88,8 @@ pub(crate) struct VoterAgreement {
     pub(crate) stop_at: Option<Time>,
     /// When [`Self::check_departures`] is due.
     departures_due: Time,
-    /// True if an earlier set of this run named this server.
-    was_voter: bool,
+    /// When the last set of this run that named this server was replaced.
+    seat_changed_at: Option<Time>,
     /// True if something has happened since [`Self::advance`].
     pub(crate) is_due: bool,
 }
@@ -135,7 +135,7 @@ impl VoterAgreement {
             poll_delay: POLL_INTERVAL,
             stop_at: None,
             departures_due: Time::ZERO,
-            was_voter: false,
+            seat_changed_at: None,
             is_due: true,
         }
     }
@@ -283,8 +283,11 @@ impl VoterAgreement {
         };
         let is_released =
             set.is_settled() && !set.involves(&cx.config.my().id) && is_majority(&set.voters, has_settled);
-        let was_voter = self.was_voter || set.involves(&cx.config.my().id);
-        let deadline = *since + 2 * quarantine_duration(cx.config.lease) + HANDOVER_TIMEOUT;
+        let was_voter = self.seat_changed_at.is_some() || set.involves(&cx.config.my().id);
+
+        // Voters that are removed together lose their seats one by one, and each step takes a lease.
+        let last_progress = self.seat_changed_at.map_or(*since, |at| at.max(*since));
+        let deadline = last_progress + 2 * quarantine_duration(cx.config.lease) + HANDOVER_TIMEOUT;
         was_voter && !is_released && cx.now < self.stop_at.unwrap_or(deadline)
     }
 
@@ -301,7 +304,10 @@ impl VoterAgreement {
     /// Goes on with another set, or without one.
     fn change_source(&mut self, base: &mut LowerLayers, source: VoterSource<VoterSet>) {
         let me = &base.cx.config.my().id;
-        self.was_voter |= self.set().is_some_and(|set| set.involves(me));
+        if self.set().is_some_and(|set| set.involves(me)) {
+            self.seat_changed_at = Some(base.cx.now);
+        }
+
         // A set that does not name this disk yet was chosen without it, and outlasts the promises of
         // the disk that this server had before (V3).
         let is_unnamed = |set: &VoterSet| set.all_voters().all(|voter| voter.disk != Some(self.state.disk));

@@ -70,6 +70,9 @@ impl Ctx {
         if self.addr_of(server).ip().is_unspecified() {
             // Its host name does not resolve, so this is the only known address.
             self.record_address(server, from, false);
+        } else if from != self.addr_of(server) && from == self.config.servers[server].addr {
+            // The config has learned of its move, and this node had kept the address from before.
+            self.record_address(server, from, false);
         } else if from != self.addr_of(server) {
             self.channel.nat.rewritten_sources.insert(server, (from, self.now));
         } else if !self.channel.nat.rewritten_sources.is_empty() {

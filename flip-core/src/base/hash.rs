@@ -1,5 +1,27 @@
 //! Short forms of hashes.
 
+use std::sync::OnceLock;
+
+use blake3::hazmat::{ContextKey, HasherExt as _, hash_derive_key_context};
+
+/// A context string of BLAKE3's key derivation, for hashes that are taken of every item. To hash the string
+/// each time would double their cost.
+pub(crate) struct HashContext {
+    name: &'static str,
+    key: OnceLock<ContextKey>,
+}
+
+impl HashContext {
+    pub(crate) const fn new(name: &'static str) -> Self {
+        Self { name, key: OnceLock::new() }
+    }
+
+    /// Returns the same as [`blake3::Hasher::new_derive_key`].
+    pub(crate) fn hasher(&self) -> blake3::Hasher {
+        blake3::Hasher::new_from_context_key(self.key.get_or_init(|| hash_derive_key_context(self.name)))
+    }
+}
+
 /// Returns the first eight bytes of a hash.
 pub(crate) fn finalize_u64(hasher: &blake3::Hasher) -> u64 {
     let hash = hasher.finalize();

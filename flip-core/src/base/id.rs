@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use crate::base::hash::finalize_u64;
+use crate::base::hash::{HashContext, finalize_u64};
 
 /// The short form of a server's id: 16 bits of a hash of the id.
 ///
@@ -56,7 +56,9 @@ impl ItemId {
     /// Returns the id of `item` in `system`.
     #[must_use]
     pub fn of(system: &str, item: &str) -> Self {
-        let mut hasher = blake3::Hasher::new_derive_key("flip item id v1");
+        static CONTEXT: HashContext = HashContext::new("flip item id v1");
+
+        let mut hasher = CONTEXT.hasher();
         hasher.update(&(system.len() as u64).to_be_bytes()).update(system.as_bytes());
         Self(finalize_u64(hasher.update(item.as_bytes())))
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bincode::{Decode, Encode};
 
-use crate::base::hash::finalize_u64;
+use crate::base::hash::{HashContext, finalize_u64};
 
 /// The key of a catalog entry.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
@@ -143,7 +143,9 @@ impl CatalogKey {
     /// every server.
     #[must_use]
     pub fn hash(&self) -> u64 {
-        let mut hasher = blake3::Hasher::new_derive_key("flip catalog key v1");
+        static CONTEXT: HashContext = HashContext::new("flip catalog key v1");
+
+        let mut hasher = CONTEXT.hasher();
         let (kind, first, second): (u8, &str, &str) = match self {
             Self::Cluster => (0, "", ""),
             Self::Server(id) => (1, id, ""),
@@ -223,7 +225,9 @@ impl CatalogRecord {
     /// Returns the hash that stands for this record when servers compare catalogs.
     #[must_use]
     pub fn hash(&self, key: u64) -> u64 {
-        let mut hasher = blake3::Hasher::new_derive_key("flip catalog record v1");
+        static CONTEXT: HashContext = HashContext::new("flip catalog record v1");
+
+        let mut hasher = CONTEXT.hasher();
         hasher.update(&key.to_be_bytes());
         for stamp in [self.stamp, self.born] {
             hasher.update(&stamp.count.to_be_bytes()).update(&stamp.writer.to_be_bytes());
@@ -240,7 +244,10 @@ impl CatalogRecord {
     /// Returns true if this record wins over `other`, which has the same key.
     #[must_use]
     pub fn beats(&self, other: &Self, key: u64) -> bool {
-        (self.stamp, self.hash(key)) > (other.stamp, other.hash(key))
+        if self.stamp != other.stamp {
+            return self.stamp > other.stamp;
+        }
+        self != other && self.hash(key) > other.hash(key)
     }
 }
 

@@ -34,6 +34,7 @@ mod forgotten;
 pub mod homes;
 mod list;
 mod patches;
+mod records;
 mod startup;
 mod store;
 mod votes;
@@ -65,7 +66,8 @@ pub use list::{
     ConflictingEntry, EntryOrigin, ListedFileConflict, ListedItem, ListedServer, ListedSystem, ListedValue,
     Listing,
 };
+pub use records::BUCKETS;
+pub(crate) use records::bucket;
 pub use startup::{StartupState, check_file, is_removed_from_cluster, load_at_start};
-pub(crate) use store::bucket;
-pub use store::{BUCKETS, Catalog, CatalogDigest, FileMerge};
+pub use store::{Catalog, CatalogDigest, FileMerge};
 pub(crate) use votes::{VoterSnapshot, is_desired_vote, spare_vote_note};

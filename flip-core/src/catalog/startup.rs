@@ -1,11 +1,13 @@
 //! Determines the catalog and config with which a server starts, by merging its own config file with
 //! the catalog that its previous run stored on disk.
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use super::change::CatalogTransaction;
 use super::compose::{self, InvalidCatalog};
+use super::entry::CatalogKey;
 use super::file::{FileLayer, LocalSettings};
 use super::store::Catalog;
 use super::votes::VoterSnapshot;
@@ -60,11 +62,11 @@ impl StartupState {
 /// names it, because it was removed.
 #[must_use]
 pub fn is_removed_from_cluster(file: &FileLayer, local: &LocalSettings, stored: &Catalog) -> bool {
-    let mut catalog = stored.clone();
+    let mut catalog = Cow::Borrowed(stored);
     if !file.is_empty() && file.rank() >= catalog.file().rank() {
-        catalog.set_file(file.clone());
+        catalog.to_mut().set_file(file.clone());
     }
-    !catalog.effective().servers.iter().any(|(id, _)| *id == local.id)
+    catalog.value(&CatalogKey::Server(local.id.clone())).is_none()
 }
 
 /// Checks that a file makes a valid config together with the edits in a catalog, as a start and a

@@ -3,30 +3,23 @@
 //! whatever the order and the number of messages.
 //!
 //! A removed key leaves a *tombstone*. Once all servers have the tombstones up to some counter, the *floor*
-//! rises to that counter and they are purged. Keys are hashed into *buckets*, so that two servers can
-//! compare one sum per bucket and exchange only the buckets that differ.
+//! rises to that counter and they are purged.
 
 use std::collections::BTreeMap;
-use std::ops::Bound;
 use std::sync::OnceLock;
 
 use super::entry::{COUNT_MAX, CatalogEntry, CatalogKey, CatalogRecord, LamportStamp};
 use super::file::FileLayer;
+use super::records::{BUCKETS, RecordTable};
 use crate::base::hash::finalize_u64;
 use crate::base::id::ShortId;
 use crate::base::limits;
-
-/// Number of parts in which two catalogs are compared, so that only different parts are sent.
-pub const BUCKETS: usize = 1024;
 
 /// The whole catalog, as one server knows it.
 #[derive(Clone, Debug)]
 pub struct Catalog {
     file: FileLayer,
-    /// The records, sorted by bucket, so that one bucket can be read alone.
-    records: BTreeMap<(u16, CatalogKey), CatalogRecord>,
-    /// For each bucket, the sum of the hashes of its records.
-    sums: Vec<u64>,
+    records: RecordTable,
     /// The hash of all sums. It is cached, because every digest contains it.
     cached_records_hash: OnceLock<u64>,
     /// The garbage collection watermark: all servers have the tombstones up to this counter, so
@@ -96,8 +89,7 @@ impl Catalog {
     pub fn new(file: FileLayer) -> Self {
         Self {
             file,
-            records: BTreeMap::new(),
-            sums: vec![0; BUCKETS],
+            records: RecordTable::new(),
             cached_records_hash: OnceLock::new(),
             floor: 0,
             count: 0,
@@ -144,7 +136,7 @@ impl Catalog {
     /// Returns whether there are no records.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.records.is_empty()
+        self.records.len() == 0
     }
 
     /// Returns the counter up to which tombstones can be purged once every server has them; none if
@@ -158,7 +150,7 @@ impl Catalog {
     /// version.
     #[must_use]
     pub fn tombstones(&self) -> usize {
-        self.records.values().filter(|record| self.is_tombstone(record)).count()
+        self.records().filter(|(_, record)| self.is_tombstone(record)).count()
     }
 
     /// Returns the stamp for this server's next edit.
@@ -177,7 +169,7 @@ impl Catalog {
     /// Returns the record of a key, even if it is not in effect.
     #[must_use]
     pub fn get(&self, key: &CatalogKey) -> Option<&CatalogRecord> {
-        self.records.get(&(bucket(key.hash()), key.clone()))
+        self.records.get(key, key.hash())
     }
 
     /// Returns the record of a key if it is in effect. A record that is bound to another version of
@@ -193,7 +185,7 @@ impl Catalog {
 
     /// Returns all records, sorted by bucket.
     pub fn records(&self) -> impl Iterator<Item = (&CatalogKey, &CatalogRecord)> {
-        self.records.iter().map(|((_, key), record)| (key, record))
+        self.records.iter()
     }
 
     /// Returns the records of one bucket after the key `after`.
@@ -202,39 +194,27 @@ impl Catalog {
         bucket: u16,
         after: Option<&CatalogKey>,
     ) -> impl Iterator<Item = (&'c CatalogKey, &'c CatalogRecord)> + use<'c> {
-        let from = match after {
-            Some(key) => Bound::Excluded((bucket, key.clone())),
-            // The smallest of all keys.
-            None => Bound::Included((bucket, CatalogKey::Cluster)),
-        };
-        let records = self.records.range((from, Bound::Unbounded));
-        records.take_while(move |((at, _), _)| *at == bucket).map(|((_, key), record)| (key, record))
+        self.records.bucket_from(bucket, after)
     }
 
     /// Returns the sums by which two catalogs are compared.
     #[must_use]
     pub fn sums(&self) -> &[u64] {
-        &self.sums
+        self.records.sums()
     }
 
     /// Returns a summary of the catalog.
     #[must_use]
     pub fn digest(&self) -> CatalogDigest {
-        let records = *self.cached_records_hash.get_or_init(|| hash_sums(&self.sums));
+        let records = *self.cached_records_hash.get_or_init(|| hash_sums(self.sums()));
         let FileLayer { version, hash, .. } = self.file;
         CatalogDigest { version, file: hash, records, floor: self.floor, complete: self.complete }
     }
 
     /// Returns the hash that the records would have if the floor rose to this counter.
     pub(crate) fn records_hash_at(&self, floor: u64) -> u64 {
-        let mut sums = self.sums.clone();
-        for ((bucket, key), record) in &self.records {
-            if record.stamp.count <= floor && self.is_tombstone(record) {
-                let sum = &mut sums[usize::from(*bucket)];
-                *sum = sum.wrapping_sub(record.hash(key.hash()));
-            }
-        }
-        hash_sums(&sums)
+        let is_purged = |record: &CatalogRecord| record.stamp.count <= floor && self.is_tombstone(record);
+        hash_sums(&self.records.sums_without(is_purged))
     }
 
     /// Returns the tombstone for an entry that another catalog still has, if it is too old to pass
@@ -264,15 +244,18 @@ impl Catalog {
     /// Returns whether merging a record would change anything.
     #[must_use]
     pub fn wants(&self, key: &CatalogKey, record: &CatalogRecord) -> bool {
+        self.wants_hashed(key, key.hash(), record)
+    }
+
+    fn wants_hashed(&self, key: &CatalogKey, key_hash: u64, record: &CatalogRecord) -> bool {
         if self.is_purgeable(record) {
             return false;
         }
-        let hash = key.hash();
-        match self.records.get(&(bucket(hash), key.clone())) {
+        match self.records.get(key, key_hash) {
             // A record up to the floor may come from an old message and belong to a key whose
             // tombstone is purged.
             None => record.stamp.count > self.floor,
-            Some(known) => record.beats(known, hash),
+            Some(known) => record.beats(known, key_hash),
         }
     }
 
@@ -293,42 +276,56 @@ impl Catalog {
 
     /// Merges a record that this or another server made. Returns false if the present record wins.
     pub fn merge(&mut self, key: CatalogKey, record: CatalogRecord) -> bool {
+        self.replace_if_wanted(key, record).is_some()
+    }
+
+    /// Like [`Self::merge`], but returns the previous record of the key, if it was replaced.
+    pub(super) fn replace_if_wanted(
+        &mut self,
+        key: CatalogKey,
+        record: CatalogRecord,
+    ) -> Option<Option<CatalogRecord>> {
         self.count = self.count.max(record.stamp.count);
-        if !self.wants(&key, &record) {
-            return false;
+
+        let key_hash = key.hash();
+        if !self.wants_hashed(&key, key_hash, &record) {
+            return None;
         }
-        self.put(key, Some(record));
-        true
+        Some(self.put_hashed(key, key_hash, Some(record)))
     }
 
     /// Merges a record that belongs to the present floor, because both come from the same disk or
     /// the same server.
     pub(crate) fn merge_from_snapshot(&mut self, key: CatalogKey, record: CatalogRecord) {
         self.count = self.count.max(record.stamp.count);
-        let hash = key.hash();
-        let known = self.records.get(&(bucket(hash), key.clone()));
-        if !self.is_purgeable(&record) && known.is_none_or(|known| record.beats(known, hash)) {
-            self.put(key, Some(record));
+
+        let key_hash = key.hash();
+        let known = self.records.get(&key, key_hash);
+        if !self.is_purgeable(&record) && known.is_none_or(|known| record.beats(known, key_hash)) {
+            self.put_hashed(key, key_hash, Some(record));
         }
     }
 
     /// Stores a record, whatever is there, or removes it if `record` is none. Returns the previous
     /// one.
     pub(super) fn put(&mut self, key: CatalogKey, record: Option<CatalogRecord>) -> Option<CatalogRecord> {
-        let hash = key.hash();
-        let bucket = bucket(hash);
-        let new = record.as_ref().map_or(0, |record| record.hash(hash));
-        if let Some(record) = record.as_ref().filter(|record| self.is_tombstone(record)) {
+        let key_hash = key.hash();
+        self.put_hashed(key, key_hash, record)
+    }
+
+    fn put_hashed(
+        &mut self,
+        key: CatalogKey,
+        key_hash: u64,
+        record: Option<CatalogRecord>,
+    ) -> Option<CatalogRecord> {
+        self.cached_records_hash = OnceLock::new();
+        let Some(record) = record else { return self.records.remove(&key, key_hash) };
+
+        if self.is_tombstone(&record) {
             self.max_tombstone_count = self.max_tombstone_count.max(record.stamp.count);
         }
-        let old = match record {
-            Some(record) => self.records.insert((bucket, key), record),
-            None => self.records.remove(&(bucket, key)),
-        };
-        self.cached_records_hash = OnceLock::new();
-        let sum = &mut self.sums[usize::from(bucket)];
-        *sum = sum.wrapping_add(new).wrapping_sub(old.as_ref().map_or(0, |old| old.hash(hash)));
-        old
+        self.records.insert(key, key_hash, record)
     }
 
     /// Drops the record of a key, as if it had never been here.
@@ -339,7 +336,7 @@ impl Catalog {
     /// Returns whether the catalog has a record from before this floor, or has purged one. If not,
     /// it was created later and lacks that history.
     pub(crate) fn has_history_up_to(&self, floor: u64) -> bool {
-        self.floor > 0 || self.records.values().any(|record| record.stamp.count <= floor)
+        self.floor > 0 || self.records().any(|(_, record)| record.stamp.count <= floor)
     }
 
     /// Returns the counters that a tentative change modifies beside the records.
@@ -410,15 +407,15 @@ impl Catalog {
     /// operator's own file wins here.
     pub fn set_file(&mut self, file: FileLayer) {
         debug_assert_eq!(
-            self.sums.iter().copied().fold(0, u64::wrapping_add),
+            self.sums().iter().copied().fold(0, u64::wrapping_add),
             self.records().map(|(key, record)| record.hash(key.hash())).fold(0, u64::wrapping_add),
             "the bucket sums must match the records"
         );
         self.file = file;
         self.file_rejection = None;
         self.file_conflicts.clear();
-        let tombstones = self.records.values().filter(|record| self.is_tombstone(record));
-        let counts = tombstones.map(|record| record.stamp.count);
+        let tombstones = self.records().filter(|(_, record)| self.is_tombstone(record));
+        let counts = tombstones.map(|(_, record)| record.stamp.count);
         self.max_tombstone_count = counts.fold(self.max_tombstone_count, Ord::max);
         self.purge_tombstones();
     }
@@ -458,14 +455,10 @@ impl Catalog {
 }
 
 fn hash_sums(sums: &[u64]) -> u64 {
-    let mut hasher = blake3::Hasher::new_derive_key("flip catalog brief v1");
-    for sum in sums {
-        hasher.update(&sum.to_be_bytes());
+    // It is hashed at once, which is many times faster than in small pieces.
+    let mut input = [[0; 8]; BUCKETS];
+    for (bytes, sum) in input.iter_mut().zip(sums) {
+        *bytes = sum.to_be_bytes();
     }
-    finalize_u64(&hasher)
-}
-
-/// Returns the bucket for the hash of a key.
-pub(crate) fn bucket(hash: u64) -> u16 {
-    u16::try_from(hash % BUCKETS as u64).unwrap_or_default()
+    finalize_u64(blake3::Hasher::new_derive_key("flip catalog brief v1").update(input.as_flattened()))
 }

@@ -149,6 +149,11 @@ impl Server {
             return Some(StartBlocker { reason, addresses: Vec::new() });
         }
 
+        // This spares the usual start a pass through all items.
+        if is_local(own.addr) {
+            return None;
+        }
+
         // An invalid config is reported by the start itself.
         let startup = catalog::load_at_start(layer, local, self.stored.catalog.clone()).ok()?;
         let listed = startup.config.my();

@@ -8,7 +8,7 @@ use crate::base::fitness::Fitness;
 use crate::base::id::ItemRef;
 use crate::base::time::Time;
 use crate::config::{Config, SystemKind, WhenAllFail};
-use crate::placement::{self, Holders};
+use crate::placement::{self, HolderList, sticky};
 
 /// The cluster state that the rules depend on. A node provides its members and their facts, and a
 /// plan provides a hypothetical state.
@@ -27,6 +27,8 @@ pub(crate) trait EligibilitySource {
     fn is_failing(&self, server: usize, at: ItemRef) -> bool;
     /// Returns whether a server has the item, or is about to.
     fn holds(&self, server: usize, at: ItemRef) -> bool;
+    /// Returns all such servers.
+    fn holders(&self, at: ItemRef) -> HolderList;
     /// Returns whether a server must not get the item, because another host may have it.
     fn is_barred(&self, server: usize, at: ItemRef) -> bool;
 }
@@ -184,14 +186,20 @@ impl<'a, L: EligibilitySource> SystemRules<'a, L> {
 
     /// Places all items. `steady` is false while a server runs a release without sticky placement,
     /// which reassigns all items.
-    pub(crate) fn place(&self, steady: bool) -> Vec<Holders> {
+    pub(crate) fn place(&self, steady: bool) -> Vec<HolderList> {
+        let Self { config, system, .. } = *self;
+        let mut members = placement::members(config, system);
+        if self.candidates.is_empty() {
+            // Each orphan would ask all servers that are down.
+            members.retain(|server| self.ready[*server]);
+        }
+
         let may_hold = |server: usize, item: usize| self.may_hold(server, item);
         if !steady {
-            return placement::place(self.config, self.system, may_hold);
+            return placement::assign_items(config, system, &members, may_hold).0;
         }
-        placement::place_sticky(self.config, self.system, may_hold, |server, item| {
-            self.cluster.holds(server, ItemRef { system: self.system, item })
-        })
+        let holders = |item| self.cluster.holders(ItemRef { system, item });
+        sticky::assign_sticky(config, system, &members, may_hold, holders)
     }
 }
 

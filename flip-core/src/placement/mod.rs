@@ -11,6 +11,8 @@ mod sticky;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 
+use smallvec::{SmallVec, smallvec};
+
 pub use crate::aliases::placement::*;
 use crate::base::id::{ItemId, ItemRef, ShortId};
 use crate::config::{Check, Config, Item, SystemKind};
@@ -19,6 +21,13 @@ pub use crate::placement::sticky::place_sticky;
 /// Positions of the servers that hold an item: one for a sharded item, any number for a replicated
 /// one, none if no server may hold it.
 pub type Holders = Vec<usize>;
+
+/// [`Holders`] that need no allocation for a sharded item.
+pub(crate) type HolderList = SmallVec<[usize; 1]>;
+
+pub(crate) fn into_holders(placed: Vec<HolderList>) -> Vec<Holders> {
+    placed.into_iter().map(HolderList::into_vec).collect()
+}
 
 impl Config {
     /// Returns all items, in listed order.
@@ -169,18 +178,19 @@ pub fn members(config: &Config, system: usize) -> Vec<usize> {
 /// everywhere.
 #[must_use]
 pub fn place(config: &Config, system: usize, eligible: impl Fn(usize, usize) -> bool) -> Vec<Holders> {
-    assign_items(config, system, eligible).0
+    into_holders(assign_items(config, system, &members(config, system), eligible).0)
 }
 
 /// Places all items of a system. Also returns the orphans in listed order: the items that none of
-/// their preferred servers may hold, and that go to the least loaded one.
+/// their preferred servers may hold, and that go to the least loaded one. `members` may
+/// lack servers that are eligible for nothing.
 fn assign_items(
     config: &Config,
     system: usize,
+    members: &[usize],
     eligible: impl Fn(usize, usize) -> bool,
-) -> (Vec<Holders>, Vec<usize>) {
+) -> (Vec<HolderList>, Vec<usize>) {
     let spec = &config.systems[system];
-    let members = members(config, system);
     let eligible = |server: usize, item: usize| !spec.items[item].retired && eligible(server, item);
     let may = |server: usize, item: usize| spec.items[item].may_be_on(server) && eligible(server, item);
     if spec.kind == SystemKind::Replicate {
@@ -189,7 +199,7 @@ fn assign_items(
     }
     let homes = homes(config, system);
     let mut load = vec![0usize; config.servers.len()];
-    let mut placed: Vec<Holders> = vec![Vec::new(); spec.items.len()];
+    let mut placed = vec![HolderList::new(); spec.items.len()];
     let apart = AntiAffinity::new(&spec.items);
     for (item, home) in homes.iter().enumerate() {
         let next = spec.items[item].placing.iter().flat_map(|placing| &placing.next);
@@ -199,10 +209,10 @@ fn assign_items(
         let fits = |server: &usize| may(*server, item) && apart.allows(&placed, item, *server);
         if let Some(server) = choices.find(fits) {
             load[server] += 1;
-            placed[item] = vec![server];
+            placed[item] = smallvec![server];
         }
     }
-    let mut fewest = ServersByLoad::new(config, &members, &load);
+    let mut fewest = ServersByLoad::new(config, members, &load);
     let orphans: Vec<_> = (0..placed.len()).filter(|item| placed[*item].is_empty()).collect();
     for &item in &orphans {
         let id = spec.items[item].id;
@@ -250,7 +260,7 @@ impl AntiAffinity {
     }
 
     /// Returns whether no item that conflicts with this one is placed on the server.
-    fn allows(&self, placed: &[Holders], item: usize, server: usize) -> bool {
+    fn allows(&self, placed: &[HolderList], item: usize, server: usize) -> bool {
         self.conflicts_of(item).iter().all(|other| !placed[*other].contains(&server))
     }
 }
@@ -275,11 +285,10 @@ impl ServersByLoad {
 
     /// Returns the eligible server with the fewest items, and counts this item for it.
     fn assign_least_loaded(&mut self, id: ItemId, eligible: impl Fn(usize) -> bool) -> Option<usize> {
-        let ((load, priority), at) = self.buckets.iter().find_map(|(key, servers)| {
-            let fit = servers.iter().enumerate().filter(|(_, (server, _))| eligible(*server));
-            let (at, _) = fit.min_by_key(|(_, (_, short))| rendezvous_weight(id, *short))?;
-            Some((*key, at))
-        })?;
+        let mut buckets = self.buckets.iter();
+        let ((load, priority), at) =
+            buckets.find_map(|(key, servers)| Some((*key, rendezvous_winner(id, servers, &eligible)?)))?;
+
         let servers = self.buckets.get_mut(&(load, priority))?;
         let taken = servers.swap_remove(at);
         if servers.is_empty() {
@@ -288,6 +297,23 @@ impl ServersByLoad {
         self.buckets.entry((load + 1, priority)).or_default().push(taken);
         Some(taken.0)
     }
+}
+
+/// Returns the position in `servers` of the eligible one with the lowest weight for an item.
+fn rendezvous_winner(
+    id: ItemId,
+    servers: &[(usize, ShortId)],
+    eligible: impl Fn(usize) -> bool,
+) -> Option<usize> {
+    let mut best: Option<(u64, usize)> = None;
+    for (at, (server, short)) in servers.iter().enumerate() {
+        // The weight costs far less than the predicate, so it comes first.
+        let weight = rendezvous_weight(id, *short);
+        if best.is_none_or(|(lowest, _)| weight < lowest) && eligible(*server) {
+            best = Some((weight, at));
+        }
+    }
+    best.map(|(_, at)| at)
 }
 
 /// Returns the rendezvous weight of a server for an item (Thaler and Ravishankar 1998). The lowest

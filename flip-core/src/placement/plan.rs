@@ -19,8 +19,8 @@ use crate::base::fitness::Fitness;
 use crate::base::id::{ItemId, ItemRef};
 use crate::base::time::Time;
 use crate::config::{Check, Config, IsolationPolicy, Item, SystemKind};
-use crate::placement::Holders;
 use crate::placement::eligible::{EligibilitySource, SystemRules};
+use crate::placement::{HolderList, Holders, into_holders};
 
 /// A hypothetical event.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -161,6 +161,10 @@ impl EligibilitySource for HypotheticalCluster<'_> {
 
     fn holds(&self, server: usize, at: ItemRef) -> bool {
         self.item_condition(at).is_some_and(|known| known.holds.contains(&server))
+    }
+
+    fn holders(&self, at: ItemRef) -> HolderList {
+        self.item_condition(at).into_iter().flat_map(|known| &known.holds).copied().collect()
     }
 
     fn is_barred(&self, _: usize, at: ItemRef) -> bool {
@@ -305,7 +309,7 @@ pub fn place(config: &Config, cluster: impl Into<ClusterState>) -> Vec<Vec<Holde
 fn place_all(config: &Config, state: &ClusterState) -> Vec<Vec<Holders>> {
     let rules =
         |system| SystemRules::new(config, system, HypotheticalCluster { config, state, failed_server: None });
-    (0..config.systems.len()).map(|system| rules(system).place(state.steady)).collect()
+    (0..config.systems.len()).map(|system| into_holders(rules(system).place(state.steady))).collect()
 }
 
 /// Returns for each server whether it may have an item.

@@ -9,8 +9,10 @@
 
 use std::collections::BTreeMap;
 
+use smallvec::smallvec;
+
 use crate::config::Config;
-use crate::placement::{AntiAffinity, Holders, assign_items, members};
+use crate::placement::{AntiAffinity, HolderList, Holders, assign_items, into_holders, members};
 
 /// An item that stays with its holder, although plain placement assigns it to `target`.
 #[derive(Clone, Copy)]
@@ -30,14 +32,28 @@ pub fn place_sticky(
     eligible: impl Fn(usize, usize) -> bool,
     holds: impl Fn(usize, usize) -> bool,
 ) -> Vec<Holders> {
-    let (mut placed, orphans) = assign_items(config, system, &eligible);
+    let members = members(config, system);
+    let holders = |item| members.iter().copied().filter(|server| holds(*server, item)).collect();
+    into_holders(assign_sticky(config, system, &members, eligible, holders))
+}
+
+/// Like [`place_sticky`], with the `members` of [`assign_items`]. `holders` returns the servers that have an
+/// item or are about to.
+pub(super) fn assign_sticky(
+    config: &Config,
+    system: usize,
+    members: &[usize],
+    eligible: impl Fn(usize, usize) -> bool,
+    holders: impl Fn(usize) -> HolderList,
+) -> Vec<HolderList> {
+    let (mut placed, orphans) = assign_items(config, system, members, &eligible);
     if orphans.is_empty() {
         return placed;
     }
     let items = &config.systems[system].items;
     let apart = AntiAffinity::new(items);
     let able = |server: &usize| (0..items.len()).any(|item| !items[item].retired && eligible(*server, item));
-    let members: Vec<_> = members(config, system).into_iter().filter(able).collect();
+    let members: Vec<_> = members.iter().copied().filter(able).collect();
     let mut load = vec![0usize; config.servers.len()];
     for server in placed.iter().flatten() {
         load[*server] += 1;
@@ -49,15 +65,18 @@ pub fn place_sticky(
     for item in orphans {
         let [target] = placed[item][..] else { continue };
         // While an item moves, both servers have it. Then the new one counts.
+        let holders = holders(item);
         let is_free = items[item].placing.is_none() && apart.conflicts_of(item).is_empty();
-        if !is_free || holds(target, item) {
+        if !is_free || holders.contains(&target) {
             continue;
         }
-        let stays = |server: &&usize| holds(**server, item) && eligible(**server, item);
-        if let Some(holder) = members.iter().find(stays).copied() {
+
+        let may_keep = |server: &usize| config.takes_part(*server, system) && eligible(*server, item);
+        let keepers = holders.into_iter().filter(may_keep);
+        if let Some(holder) = keepers.min_by_key(|server| (config.servers[*server].priority, *server)) {
             load[target] -= 1;
             load[holder] += 1;
-            placed[item] = vec![holder];
+            placed[item] = smallvec![holder];
             kept.entry(holder).or_default().push(StickyItem { item, target });
         }
     }
@@ -76,7 +95,7 @@ pub fn place_sticky(
         };
         load[holder] -= 1;
         load[target] += 1;
-        placed[item] = vec![target];
+        placed[item] = smallvec![target];
     }
     placed
 }

@@ -137,7 +137,8 @@ impl Items {
             let spec = &base.cx.config.systems[system];
             let is_host_owned = |item: &crate::config::Item| host_owners.has(item.id);
             if spec.trial || !spec.items.iter().any(is_host_owned) {
-                assert_eq!(self.table.placement[system], planned, "flip plan disagrees on {}", spec.name);
+                let placed = crate::placement::into_holders(self.table.placement[system].clone());
+                assert_eq!(placed, planned, "flip plan disagrees on {}", spec.name);
             }
         }
     }

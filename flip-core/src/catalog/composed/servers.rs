@@ -49,13 +49,14 @@ impl ComposedConfig {
             without_items: Arc::new(entries),
             created_stamps: self.created_stamps.clone(),
             max_text_len,
+            has_dangling_homes: false,
             stale_keys: BTreeSet::new(),
             warnings: Arc::new(warnings),
         };
         for at in 0..self.config.systems.len() {
             let has_new_home =
                 |item: &Item| patches.get(&at).is_some_and(|patch| patch.homes.contains_key(&item.id));
-            let items = self.items_for(&patched, catalog, at, has_new_home);
+            let items = self.items_for(&mut patched, catalog, at, has_new_home);
             patched.config_mut().systems.get_mut(at)?.items = items;
         }
         Some(patched)
@@ -100,7 +101,7 @@ impl ComposedConfig {
     /// Returns the items of a system, with their homes among the servers of the `patched` config.
     fn items_for(
         &self,
-        patched: &Self,
+        patched: &mut Self,
         catalog: &Catalog,
         at: usize,
         has_new_home: impl Fn(&Item) -> bool,
@@ -111,12 +112,14 @@ impl ComposedConfig {
 
         let mut items = self.config.systems[at].items.clone();
         for item in &mut items {
-            match item.home {
-                Some(home) if item.policy.failback == Failback::Auto && !has_new_home(item) => {
-                    item.home = positions[home]
-                }
-                // The catalog may name a server that was missing until now.
-                _ => patched.update_home(catalog, at, item),
+            // The catalog may name a server that was missing until now.
+            let may_get_home = item.home.is_none() && self.has_dangling_homes;
+
+            if may_get_home || has_new_home(item) || item.policy.failback != Failback::Auto {
+                patched.has_dangling_homes |= !patched.update_home(catalog, at, item);
+            } else if let Some(home) = item.home {
+                item.home = positions[home];
+                patched.has_dangling_homes |= item.home.is_none();
             }
         }
         items

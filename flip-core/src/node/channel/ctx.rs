@@ -43,6 +43,8 @@ impl Ctx {
     ) -> Self {
         let mut timers = Timers::default();
         timers.set(NodeTimer::PathReport, now + PATH_REPORT_INTERVAL);
+        let (content_hash, content_hash_of_a7e94e9) = config.content_hashes();
+
         Self {
             now,
             started: now,
@@ -50,8 +52,9 @@ impl Ctx {
             voters_hash: config.voters_hash(),
             pending_voters: Vec::new(),
             voting: ActiveVoters::default(),
-            content_hash: config.content_hash(),
-            content_hash_of_a7e94e9: config.content_hash_of_a7e94e9(),
+            content_hash,
+            content_hash_of_a7e94e9,
+            config_changed_at: now,
             rng,
             timers,
             outputs: VecDeque::new(),
@@ -244,6 +247,8 @@ pub(crate) struct Ctx {
     pub(crate) content_hash: u64,
     /// The same as release a7e94e9 computes it.
     pub(crate) content_hash_of_a7e94e9: u64,
+    /// When this node began to work with its config.
+    pub(crate) config_changed_at: Time,
     pub(crate) rng: StdRng,
     pub(crate) timers: Timers<NodeTimer>,
     pub(crate) outputs: VecDeque<NodeOutput>,
@@ -326,6 +331,8 @@ pub(crate) enum NodeTimer {
     LinkRecovery,
     /// This node's own address has been gone for long enough to give up items.
     OwnAddress,
+    /// Look for items that belong to servers with another config, which had long enough to follow.
+    ConfigSkew,
     /// Check whether leftovers of an earlier config are still needed.
     DropLeftovers,
     /// Repeat entries of the catalog, and answer commands whose entries were not confirmed in time.
@@ -377,6 +384,7 @@ impl NodeTimer {
             | Self::WarmUpEnd
             | Self::LinkRecovery
             | Self::OwnAddress
+            | Self::ConfigSkew
             | Self::DropLeftovers
             | Self::Catalog
             | Self::Stay

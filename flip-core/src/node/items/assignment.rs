@@ -17,7 +17,7 @@ use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
 use crate::node::items::host_items::HostItemOwners;
 use crate::node::items::queue::sweep_interval;
-use crate::placement::Holders;
+use crate::placement::HolderList;
 use crate::placement::eligible::{EligibilitySource, SystemRules};
 use crate::placement::plan::{ClusterSnapshot, ClusterState, ItemCondition, ServerCondition};
 
@@ -106,7 +106,7 @@ impl Items {
 
     /// Returns the servers to which an item belongs now. Without a quorum, an item that may still
     /// be taken is placed over the reachable servers.
-    pub(crate) fn assigned_holders(&self, base: &LowerLayers, at: ItemRef) -> &Holders {
+    pub(crate) fn assigned_holders(&self, base: &LowerLayers, at: ItemRef) -> &[usize] {
         if !base.members.has_quorum
             && base.cx.isolation_policy(at) == IsolationPolicy::Take
             && let Some(placed) =
@@ -118,7 +118,12 @@ impl Items {
     }
 
     /// Places a system over the `usable` servers, by the rules for who may get items.
-    pub(crate) fn place_over(&self, base: &mut LowerLayers, system: usize, usable: &[bool]) -> Vec<Holders> {
+    pub(crate) fn place_over(
+        &self,
+        base: &mut LowerLayers,
+        system: usize,
+        usable: &[bool],
+    ) -> Vec<HolderList> {
         if base.cx.config.systems[system].items.is_empty() {
             return Vec::new();
         }
@@ -277,6 +282,11 @@ impl EligibilitySource for NodeEligibilitySource<'_> {
         matches!(self.items.state_on(self.base, server, at), ItemState::Active | ItemState::Acquiring)
     }
 
+    fn holders(&self, at: ItemRef) -> HolderList {
+        let servers = self.base.other_reporters(at).chain([self.base.cx.config.me]);
+        servers.filter(|server| self.holds(*server, at)).collect()
+    }
+
     fn is_barred(&self, server: usize, at: ItemRef) -> bool {
         let (id, spec) = (self.base.cx.item_id(at), &self.base.cx.config.systems[at.system]);
         self.base.gossip.unclean_on(&self.base.cx, id).is_some()
@@ -289,7 +299,7 @@ impl EligibilitySource for NodeEligibilitySource<'_> {
 pub(crate) struct ReachablePlacement {
     /// Whether each server is reachable. Empty while there is a quorum.
     servers: Vec<bool>,
-    placement: Vec<Vec<Holders>>,
+    placement: Vec<Vec<HolderList>>,
     stale: bool,
 }
 

@@ -18,9 +18,13 @@ use crate::base::id::{ItemId, ItemRef};
 use crate::base::limits::CONFIG_SKEW_DELAY;
 use crate::base::time::Time;
 use crate::config::{SystemKind, is_user_defined};
-use crate::node::channel::ctx::NodeTimer;
+use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
+
+fn inheritance_start(cx: &Ctx) -> Time {
+    if cx.is_large_cluster() { cx.config_changed_at + CONFIG_SKEW_DELAY } else { Time::ZERO }
+}
 
 impl Items {
     /// Returns whether an item belongs only to servers with another config, which may never take
@@ -31,6 +35,19 @@ impl Items {
             && base.cx.config.systems[at.system].kind == SystemKind::Shard
             && !self.assigned_holders(base, at).is_empty()
             && self.assigned_holders(base, at).iter().all(is_skewed)
+    }
+
+    /// Returns whether this node may begin to inherit stranded items. While the config of a large cluster
+    /// changes, most servers have another one, so nearly all items would look stranded to all of them.
+    pub(crate) fn may_inherit(&self, base: &LowerLayers) -> bool {
+        base.cx.now >= inheritance_start(&base.cx)
+    }
+
+    /// Schedules the look at the stranded items that [`Self::may_inherit`] has put off.
+    pub(crate) fn schedule_inheritance(&self, base: &mut LowerLayers) {
+        if !self.may_inherit(base) && !base.members.all_have_this_config() {
+            base.cx.timers.set(NodeTimer::ConfigSkew, inheritance_start(&base.cx));
+        }
     }
 
     /// Returns whether another server has an item, and may keep it.
@@ -48,13 +65,16 @@ impl Items {
     /// another config and none has had it for a while. Servers with either config may come to that
     /// conclusion, so one side waits longer than the other.
     pub(crate) fn try_inherit(&mut self, base: &mut LowerLayers, at: ItemRef) -> bool {
-        let wins_tiebreak = base.gossip.wins_config_tiebreak(&base.cx, &base.members);
         let since = *self.table.at_mut(at).acquisition.stranded_since.get_or_insert(base.cx.now);
-        let until = since + CONFIG_SKEW_DELAY * if wins_tiebreak { 2 } else { 4 };
         self.poll_successor_configs(base, at);
-        if base.cx.now < until {
+
+        let has_waited = |delays: u32| base.cx.now >= since + CONFIG_SKEW_DELAY * delays;
+        let wins_tiebreak = || base.gossip.wins_config_tiebreak(&base.cx, &base.members);
+        let is_due = has_waited(4) || has_waited(2) && wins_tiebreak();
+        if !is_due {
             return false;
         }
+
         if !self.same_config_placement.contains_key(&at.system) {
             let mut usable = base.members.usable_servers(&base.cx, base.members.has_quorum);
             for (server, usable) in usable.iter_mut().enumerate() {
@@ -69,7 +89,7 @@ impl Items {
     /// Asks the servers to which an item belongs for their config again. They report a change by
     /// themselves, but the report may be lost.
     pub(crate) fn poll_successor_configs(&mut self, base: &mut LowerLayers, at: ItemRef) {
-        for server in self.assigned_holders(base, at).clone() {
+        for server in self.assigned_holders(base, at).to_vec() {
             base.members.probe_config(&mut base.cx, server);
         }
         base.cx.timers.set_earlier(NodeTimer::Item(at), base.cx.now + CONFIG_SKEW_DELAY);

@@ -64,9 +64,28 @@ impl Items {
         match state {
             _ if is_here => ItemDemand::Here,
             ItemState::Acquiring if is_stranded => ItemDemand::Here,
-            ItemState::Standby if is_stranded && !self.is_held_by_another(base, at) => ItemDemand::Unclaimed,
+            ItemState::Standby
+                if is_stranded && self.may_inherit(base) && !self.is_held_by_another(base, at) =>
+            {
+                ItemDemand::Unclaimed
+            }
             _ => ItemDemand::Elsewhere,
         }
+    }
+
+    /// Returns whether an item is another server's business, so that its step would do nothing. Of many
+    /// items, most are.
+    pub(crate) fn is_remote(&self, base: &LowerLayers, at: ItemRef) -> bool {
+        let is_watched = base.cx.config.systems[at.system].has_script()
+            || self.health.has_checks
+            || self.host_items.relevant
+            || self.links.is_unusable(at);
+        let may_come = self.assigned_holders(base, at).contains(&base.cx.config.me)
+            || self.may_inherit(base) && self.is_stranded_by_skew(base, at);
+        let is_local =
+            !self.table.slot(at).is_untouched() || base.leases.has_claim_to_end(base.cx.item_index.at(at));
+
+        !is_watched && !may_come && !is_local
     }
 
     /// Returns whether an item may be taken: that takes a quorum, unless the config says otherwise.

@@ -11,7 +11,7 @@ use crate::interface::Effect;
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
-use crate::placement::{self, Holders};
+use crate::placement::{self, HolderList};
 
 impl Items {
     /// Stops the announcements of an item that another server is about to take. If this node
@@ -24,7 +24,7 @@ impl Items {
     }
 
     /// Remembers the former servers of items that belong here after a change of placement.
-    pub(crate) fn note_previous_owners(&mut self, base: &LowerLayers, system: usize, before: &[Holders]) {
+    pub(crate) fn note_previous_owners(&mut self, base: &LowerLayers, system: usize, before: &[HolderList]) {
         let me = base.cx.config.me;
         for (item, before) in before.iter().enumerate() {
             let at = ItemRef { system, item };
@@ -201,7 +201,7 @@ impl Items {
         let successors: Vec<_> = if self.is_stranded_by_skew(base, at) {
             base.cx.others().filter(would_keep).collect()
         } else {
-            self.assigned_holders(base, at).clone()
+            self.assigned_holders(base, at).to_vec()
         };
         let holders = successors.into_iter().filter(answers);
         let published = holders

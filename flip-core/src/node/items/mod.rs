@@ -71,7 +71,7 @@ pub(crate) struct Items {
     pub(crate) own_address_lost_at: Option<Time>,
     pub(crate) reachable: ReachablePlacement,
     /// By system, the placement without the servers that run another config. Computed when needed.
-    pub(crate) same_config_placement: BTreeMap<usize, Vec<crate::placement::Holders>>,
+    pub(crate) same_config_placement: BTreeMap<usize, Vec<crate::placement::HolderList>>,
     /// For each item that stays here, the time since which its home has been eligible for it.
     failback: BTreeMap<ItemId, Time>,
     /// By holder, the ids of the items that it is asked for at the end of the present steps.

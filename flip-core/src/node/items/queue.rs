@@ -239,7 +239,10 @@ impl Items {
     pub(crate) fn step_due_items(&mut self, base: &mut LowerLayers) {
         if self.table.queue.is_due(base.cx.config.item_count()) {
             let all = base.cx.item_refs();
-            let next = self.table.queue.next_batch(all);
+            let mut next = self.table.queue.next_batch(all);
+            if base.cx.item_index.len() > limits::MAX_SMALL_CONFIG_ITEMS {
+                next.retain(|at| !self.is_remote(base, *at));
+            }
             self.step_each(base, &next);
         }
         for system in 0..base.cx.config.systems.len() {

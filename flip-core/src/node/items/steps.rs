@@ -50,6 +50,7 @@ impl Items {
             if self.has_due_items(base) {
                 self.place_over_reachable(base);
                 self.step_due_items(base);
+                self.schedule_inheritance(base);
                 self.table.placed |= base.members.has_quorum && self.table.queue.is_sweep_done();
             }
             self.publish_changed_facts(base);

@@ -18,7 +18,7 @@ use crate::node::items::holder_probe::{HolderProbe, ObservedHolder};
 use crate::node::items::monitor::MonitorState;
 use crate::node::items::post::PendingPostHooks;
 use crate::node::items::queue::StepQueue;
-use crate::placement::{self, Holders};
+use crate::placement::{self, HolderList};
 
 /// All items of the config as this node knows them.
 #[derive(Debug, Default)]
@@ -30,7 +30,7 @@ pub(crate) struct ItemTable {
     /// Stands for each item of which nothing but its slot is known.
     untouched: LocalItem,
     /// The servers to which placement assigns each item. Follows the view after it has settled.
-    pub(crate) placement: Vec<Vec<Holders>>,
+    pub(crate) placement: Vec<Vec<HolderList>>,
     /// The reverse of `placement`: the items of each server. Computed when needed.
     assignments: OnceLock<Vec<Vec<ItemRef>>>,
     /// The earliest time at which placement is computed again, unless that is urgent.
@@ -82,6 +82,10 @@ pub(crate) struct ItemSlot {
 impl ItemSlot {
     const fn new(now: Time) -> Self {
         Self { local: None, known_since: now, newly_added: false, was_held: false }
+    }
+
+    pub(crate) const fn is_untouched(&self) -> bool {
+        self.local.is_none()
     }
 
     /// Returns the state of the item here, and since when it has had that state.
@@ -269,7 +273,11 @@ impl ItemTable {
         let row = |system: &System| system.items.iter().map(|_| ItemSlot::new(now)).collect();
         Self {
             items: config.systems.iter().map(row).collect(),
-            placement: config.systems.iter().map(|system| vec![Vec::new(); system.items.len()]).collect(),
+            placement: config
+                .systems
+                .iter()
+                .map(|system| vec![HolderList::new(); system.items.len()])
+                .collect(),
             homes: (0..config.systems.len()).map(|system| placement::homes(config, system)).collect(),
             next_hook_id: 1,
             post_hooks: PendingPostHooks::new(config.systems.len()),
@@ -315,7 +323,8 @@ impl ItemTable {
         }
 
         assignments.take();
-        *placement = config.systems.iter().map(|system| vec![Vec::new(); system.items.len()]).collect();
+        *placement =
+            config.systems.iter().map(|system| vec![HolderList::new(); system.items.len()]).collect();
         *homes = (0..config.systems.len()).map(|system| placement::homes(config, system)).collect();
         debug_assert!(
             hooks.values().all(|(at, _)| to.item(*at).is_some()),
@@ -374,7 +383,7 @@ impl ItemTable {
     }
 
     /// Stores the placement of a system, and returns the one before.
-    pub(crate) fn replace_placement(&mut self, system: usize, placed: Vec<Holders>) -> Vec<Holders> {
+    pub(crate) fn replace_placement(&mut self, system: usize, placed: Vec<HolderList>) -> Vec<HolderList> {
         self.assignments.take();
         self.has_new_placement = true;
         std::mem::replace(&mut self.placement[system], placed)
@@ -409,7 +418,7 @@ impl ItemTable {
     }
 
     /// Returns the servers to which placement assigns an item.
-    pub(crate) fn holders(&self, at: ItemRef) -> &Holders {
+    pub(crate) fn holders(&self, at: ItemRef) -> &[usize] {
         &self.placement[at.system][at.item]
     }
 
@@ -453,7 +462,7 @@ impl ItemTable {
     }
 }
 
-fn items_by_server(placement: &[Vec<Holders>]) -> Vec<Vec<ItemRef>> {
+fn items_by_server(placement: &[Vec<HolderList>]) -> Vec<Vec<ItemRef>> {
     let mut by_server: Vec<Vec<ItemRef>> = Vec::new();
     for (system, placed) in placement.iter().enumerate() {
         for (item, holders) in placed.iter().enumerate() {

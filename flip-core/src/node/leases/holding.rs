@@ -87,10 +87,7 @@ impl NodeLeases {
     pub(crate) fn release_lease(&mut self, cx: &mut Ctx, at: ItemRef) {
         let position = cx.item_index.at(at);
         self.kernel_lifetimes.remove(&position);
-        // Each step of an item that belongs elsewhere comes here.
-        let awaits_claim =
-            self.pending_claims.contains_key(&position) || self.first_lease_deadlines.contains_key(&position);
-        if !self.is_claimed(position) && !awaits_claim {
+        if !self.has_claim_to_end(position) {
             return;
         }
 
@@ -98,6 +95,13 @@ impl NodeLeases {
             return cx.timers.set_earlier(NodeTimer::Item(at), self.commands_until);
         }
         self.end_claim(cx, position);
+    }
+
+    /// Returns whether an item is claimed, or is about to be.
+    pub(crate) fn has_claim_to_end(&self, position: usize) -> bool {
+        self.is_claimed(position)
+            || self.pending_claims.contains_key(&position)
+            || self.first_lease_deadlines.contains_key(&position)
     }
 
     /// Ends the claim on an item, and queues its release.

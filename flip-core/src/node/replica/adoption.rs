@@ -117,8 +117,8 @@ impl ReplicaManager {
         );
         let old_voters_hash =
             std::mem::replace(&mut cx.voters_hash, cx.voting.voters_hash(&self.adoption.wanted));
-        cx.content_hash = self.adoption.wanted.content_hash();
-        cx.content_hash_of_a7e94e9 = self.adoption.wanted.content_hash_of_a7e94e9();
+        (cx.content_hash, cx.content_hash_of_a7e94e9) = self.adoption.wanted.content_hashes();
+        cx.config_changed_at = cx.now;
         cx.pending_voters.clear();
         if let Some(replica) = &mut self.replica {
             let voters = || config.voters.iter().map(|voter| config.servers[*voter].short).collect();
@@ -292,16 +292,16 @@ impl ReplicaManager {
         let wanted = Arc::clone(&self.adoption.wanted);
         let mut merged = merge(&base.cx.config, &wanted, &LeftoverUsage { base, items, manager: self });
         base.cx.voting.apply_to(&mut merged.config);
-        let old = Arc::clone(&base.cx.config);
-        let to = IndexMap::new(&old, &merged.config);
-        // With many items, a second copy is much of a node's memory.
-        base.cx.config = if merged.is_same_as(&wanted) { wanted } else { Arc::new(merged.config) };
-        items.table.outdated = merged.outdated;
+        items.table.outdated = std::mem::take(&mut merged.outdated);
+        let is_self_removed = merged.is_self_removed;
+
+        let old = std::mem::replace(&mut base.cx.config, merged.into_config(wanted));
+        let to = IndexMap::new(&old, &base.cx.config);
         let fresh_checks = self.reindex(base, items, &to, &old);
         base.cx.emit(Effect::Config(Arc::clone(&base.cx.config)));
         items.on_isolation_policy(base, &old, &to);
         self.start_additions(base, items, &old, &fresh_checks);
-        if merged.is_self_removed && base.members.leaving.is_none() {
+        if is_self_removed && base.members.leaving.is_none() {
             reached!("config: the local server was removed");
             base.cx.event(Event::Outcast);
             self.adoption.was_forgotten = self.is_forgotten();

@@ -30,7 +30,7 @@ pub use kill_timer::{Deadline, KillSchedule, LeaseStatus};
 pub use longest::LongestPromise;
 pub use voter::{ClaimDecision, LeaseVoter};
 
-use crate::base::hash::finalize_u64;
+use crate::base::hash::{HashContext, finalize_u64};
 use crate::base::id::{ItemId, ItemRef};
 use crate::base::time::Time;
 use crate::config::{Config, System};
@@ -68,7 +68,9 @@ pub struct ClaimEpoch {
 impl ClaimEpoch {
     /// Returns the share of this claim on `item` in the digest of a set of claims.
     fn digest(self, item: ItemId) -> u64 {
-        let mut hasher = blake3::Hasher::new_derive_key("flip lease v1");
+        static CONTEXT: HashContext = HashContext::new("flip lease v1");
+
+        let mut hasher = CONTEXT.hasher();
         hasher.update(&item.0.to_be_bytes()).update(&self.session.to_be_bytes());
         finalize_u64(hasher.update(&self.counter.to_be_bytes()))
     }

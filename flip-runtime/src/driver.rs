@@ -33,7 +33,7 @@ use crate::state::store::StateStore;
 
 /// How many datagrams are taken in one turn, so that a flood does not delay the timers.
 pub const MAX_DATAGRAMS_PER_TURN: usize = 256;
-/// How long a turn takes datagrams, however few they are.
+/// How long a turn takes datagrams, however few they are, and how long it takes frames.
 const MAX_RECEIVE_TIME: Duration = Duration::from_millis(20);
 /// The time that a leaving node gets beyond its handover and hooks, before the loop gives up.
 const SHUTDOWN_MARGIN: Duration = Duration::from_secs(5);
@@ -183,8 +183,8 @@ impl Driver {
 
     /// Runs until the node has left.
     ///
-    /// Each turn handles the timers that are due, then the event that ended the wait, then one frame
-    /// and one result of the disk, then a limited number of datagrams. So no flood of any kind delays
+    /// Each turn handles the timers that are due, then the event that ended the wait, then one result
+    /// of the disk, then a limited number of frames and of datagrams. So no flood of any kind delays
     /// the release of items.
     ///
     /// # Errors
@@ -209,9 +209,7 @@ impl Driver {
             if let Some(completion) = completion.take().or_else(|| self.completions.1.try_recv().ok()) {
                 self.handle_completion(app, completion);
             }
-            if let Some(frame) = frame.take().or_else(|| self.frames.1.try_recv().ok()) {
-                self.handle_frame(app, frame);
-            }
+            self.receive_frames(app, frame.take());
             let has_more_datagrams = self.receive_datagrams(app, &mut buffer);
             let deadline = if self.exit.is_none() { self.end_turn(app) } else { None };
             if let Some(exit) = self.exit {
@@ -397,6 +395,20 @@ impl Driver {
             }
         }
         true
+    }
+
+    /// Handles the frames that wait, within [`MAX_RECEIVE_TIME`]. With one frame in each turn, a busy node
+    /// would answer joins and pulls too late, and they would be repeated.
+    fn receive_frames(&mut self, app: &mut impl EffectHandler, mut first: Option<StreamEvent>) {
+        let mut deadline = None;
+        while let Some(frame) = first.take().or_else(|| self.frames.1.try_recv().ok()) {
+            let deadline = *deadline.get_or_insert_with(|| self.env.now() + MAX_RECEIVE_TIME);
+            self.handle_frame(app, frame);
+
+            if self.env.now() >= deadline {
+                break;
+            }
+        }
     }
 
     fn handle_frame(&mut self, app: &mut impl EffectHandler, frame: StreamEvent) {

@@ -7,6 +7,7 @@ use super::entry::{CatalogKey, HomeKey};
 use super::homes::{SystemChange, rehome};
 use super::store::Catalog;
 use crate::base::id::ItemRef;
+use crate::base::limits;
 use crate::config::{Config, Failback, System, SystemKind};
 use crate::placement;
 
@@ -29,6 +30,14 @@ pub(crate) trait BalanceSource {
 /// Returns whether rounds give a system's new members their items. Otherwise the edit that adds one does.
 pub(crate) fn is_balanced_in_rounds(system: &System) -> bool {
     system.kind == SystemKind::Shard && system.is_embedded()
+}
+
+/// Returns whether a system has many items, and no round has stored their homes yet. Until one does, each
+/// member that joins shifts nearly all of them.
+pub(crate) fn awaits_first_round(system: &System) -> bool {
+    is_balanced_in_rounds(system)
+        && system.items.len() > limits::MAX_SMALL_CONFIG_ITEMS
+        && system.items.iter().all(|item| item.home.is_none())
 }
 
 /// Returns the homes that the next round stores, with the ids of their servers; none if all is even.

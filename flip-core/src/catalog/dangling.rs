@@ -36,7 +36,7 @@ impl DefinedNames {
 impl Catalog {
     /// Returns the ids of all servers.
     pub(crate) fn server_ids(&self) -> Vec<String> {
-        self.effective().servers.into_iter().map(|(id, _)| id).collect()
+        self.effective_servers(self.records().map(|(key, _)| key)).into_iter().map(|(id, _)| id).collect()
     }
 }
 

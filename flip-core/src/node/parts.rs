@@ -345,7 +345,7 @@ impl NodeParts {
             NodeTimer::DeferredPlacement | NodeTimer::HoldDownEnd => items.compute_placement(base),
             // Facts are published at the end of each input.
             NodeTimer::PublishFacts => {}
-            NodeTimer::Handover | NodeTimer::OwnAddress | NodeTimer::ConfigSkew => items.table.schedule_all(),
+            NodeTimer::Handover | NodeTimer::OwnAddress | NodeTimer::StepAll => items.table.schedule_all(),
             NodeTimer::Lease => items.on_lease_timer(base),
             NodeTimer::Item(item) => items.on_item_timer(item, base.cx.now),
             NodeTimer::ContinueSteps => items.table.queue.allow_next_batch(),

@@ -76,26 +76,10 @@ impl ComposedConfig {
                 .any(|warning| warning.is_dangling && !matches!(warning.key, CatalogKey::Server(_)))
     }
 
-    /// Returns the entries of the servers in listed order: those of the file, then the added ones, the
-    /// oldest first.
     fn servers_after(&self, catalog: &Catalog, changed: &Keys<'_>) -> Vec<(String, Arc<str>)> {
         let known = self.without_items.servers.iter().map(|(id, _)| CatalogKey::Server(id.clone()));
-        let mut added = BTreeSet::new();
-        for key in known.chain(changed.iter().copied().cloned()) {
-            if !self.file.by_key.contains_key(&key)
-                && let Some(record) = catalog.active(&key)
-                && let (CatalogKey::Server(id), Some(value)) = (key, &record.value)
-            {
-                added.insert((record.born, id, Arc::clone(value)));
-            }
-        }
-
-        let listed = self
-            .file
-            .servers
-            .iter()
-            .filter_map(|(id, _)| Some((id.clone(), catalog.value(&CatalogKey::Server(id.clone()))?)));
-        listed.chain(added.into_iter().map(|(_, id, value)| (id, value))).collect()
+        let known: Vec<_> = known.collect();
+        catalog.effective_servers(known.iter().chain(changed.iter().copied()))
     }
 
     /// Returns the items of a system, with their homes among the servers of the `patched` config.

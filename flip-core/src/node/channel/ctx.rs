@@ -331,8 +331,8 @@ pub(crate) enum NodeTimer {
     LinkRecovery,
     /// This node's own address has been gone for long enough to give up items.
     OwnAddress,
-    /// Look for items that belong to servers with another config, which had long enough to follow.
-    ConfigSkew,
+    /// Take a step of every item, because a wait that many of them share is over.
+    StepAll,
     /// Check whether leftovers of an earlier config are still needed.
     DropLeftovers,
     /// Repeat entries of the catalog, and answer commands whose entries were not confirmed in time.
@@ -384,7 +384,7 @@ impl NodeTimer {
             | Self::WarmUpEnd
             | Self::LinkRecovery
             | Self::OwnAddress
-            | Self::ConfigSkew
+            | Self::StepAll
             | Self::DropLeftovers
             | Self::Catalog
             | Self::Stay

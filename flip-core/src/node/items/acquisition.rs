@@ -1,6 +1,8 @@
 //! The preconditions for taking an item. Evaluating them has no side effects, so that `flip why`
 //! can use the same code.
 
+use std::time::Duration;
+
 use crate::base::coverage::reached;
 use crate::base::event::ItemState;
 use crate::base::id::ItemRef;
@@ -12,6 +14,9 @@ use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
 use crate::node::items::holder_probe::HolderProbeStep;
 use crate::wire::voters::AGREEMENT_VERSION;
+
+/// How long an item waits for its first home. It is longer than the first voters may take to write that.
+const FIRST_HOME_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Why this node does not yet take an item that is assigned to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,6 +35,8 @@ pub(crate) enum TakeWait {
     FormerLease(usize),
     /// Another host may answer for the item.
     Probe(HolderProbeStep),
+    /// The item is about to get its first home, at the latest at this time.
+    Home(Time),
     /// The lease is missing, or too short.
     Lease,
 }
@@ -37,6 +44,10 @@ pub(crate) enum TakeWait {
 impl Items {
     /// Returns what this node waits for before it takes an item; none if it may take it now.
     pub(crate) fn take_wait(&self, base: &LowerLayers, at: ItemRef, now: Time) -> Option<TakeWait> {
+        if let Some(wait) = self.home_wait(base, at, now) {
+            return Some(wait);
+        }
+
         let leased = base.needs_lease(at);
         // The retry of a failed hook has passed these checks before, and only repeats the network
         // probe. A lease already guarantees that nobody else has the item.
@@ -58,6 +69,17 @@ impl Items {
             return Some(TakeWait::Probe(step));
         }
         (leased && !base.leases.may_take(&base.cx, &base.members, at, now)).then_some(TakeWait::Lease)
+    }
+
+    /// Returns the wait of a new system for its homes. If members took its items before, they would claim
+    /// and release most of them at each join.
+    fn home_wait(&self, base: &LowerLayers, at: ItemRef, now: Time) -> Option<TakeWait> {
+        let slot = self.table.slot(at);
+        let until = slot.known_since + FIRST_HOME_TIMEOUT;
+        let is_new = self.table.awaits_homes[at.system] && !slot.was_held && now < until;
+
+        let expects_round = || base.cx.config.frozen.is_none() && base.expects_balancer();
+        (is_new && expects_round()).then_some(TakeWait::Home(until))
     }
 
     /// Returns what this node waits for before it takes an item from its present holder in a
@@ -111,6 +133,7 @@ impl Items {
                 base.cx.timers.set_earlier(NodeTimer::Item(at), base.cx.now + base.cx.item_retry_interval());
             }
             TakeWait::Probe(step) => self.run_holder_probe(base, at, step),
+            TakeWait::Home(until) => base.cx.timers.set_earlier(NodeTimer::StepAll, until),
             TakeWait::Lease => base.leases.request_lease(&mut base.cx, at),
         }
     }

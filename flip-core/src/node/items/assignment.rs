@@ -99,8 +99,14 @@ impl Items {
         if reachable == self.reachable.servers && !std::mem::take(&mut self.reachable.stale) {
             return;
         }
-        let systems = 0..base.cx.config.systems.len();
-        self.reachable.placement = systems.map(|system| self.place_over(base, system, &reachable)).collect();
+
+        self.reachable.placement.clear();
+        for system in 0..base.cx.config.systems.len() {
+            let items = &base.cx.config.systems[system].items;
+            let is_needed = items.iter().any(|item| item.policy.isolated == IsolationPolicy::Take);
+            let placed = if is_needed { self.place_over(base, system, &reachable) } else { Vec::new() };
+            self.reachable.placement.push(placed);
+        }
         self.reachable.servers = reachable;
     }
 

@@ -42,6 +42,24 @@ impl LowerLayers {
         leases.is_leased(cx, at, now) || leases.awaits_first_lease(cx, members, gossip, at, now)
     }
 
+    /// Returns the voters that write the homes of programs' items.
+    pub(crate) fn balancers(&self) -> impl Iterator<Item = usize> {
+        let Self { cx, members, gossip, .. } = self;
+        cx.config.voters.iter().copied().filter(|voter| {
+            let is_able = match *voter == cx.config.me {
+                true => cx.voting.disk.is_some(),
+                false => members.view.is_up(*voter) && members.reads_item_messages(*voter),
+            };
+            is_able && !gossip.is_departing(cx, members, *voter)
+        })
+    }
+
+    /// Returns whether some voter is one of [`Self::balancers`], or has just come up and may be one.
+    pub(crate) fn expects_balancer(&self) -> bool {
+        let is_new = |voter: usize| self.members.awaits_feature_version(voter);
+        self.balancers().next().is_some() || self.cx.other_voters().any(is_new)
+    }
+
     /// Sends the messages that this input has caused. A lease renewal that is nearly due is
     /// piggybacked on each ping, and a change of the membership wakes the leases.
     pub(crate) fn flush(&mut self) {

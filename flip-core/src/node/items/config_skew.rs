@@ -46,7 +46,7 @@ impl Items {
     /// Schedules the look at the stranded items that [`Self::may_inherit`] has put off.
     pub(crate) fn schedule_inheritance(&self, base: &mut LowerLayers) {
         if !self.may_inherit(base) && !base.members.all_have_this_config() {
-            base.cx.timers.set(NodeTimer::ConfigSkew, inheritance_start(&base.cx));
+            base.cx.timers.set_earlier(NodeTimer::StepAll, inheritance_start(&base.cx));
         }
     }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::base::event::{ItemState, Reason};
 use crate::base::id::{ItemId, ItemRef, ShortId};
 use crate::base::time::Time;
-
+use crate::catalog::balance::awaits_first_round;
 use crate::config::index_map::IndexMap;
 use crate::config::{Config, System};
 use crate::io::HookAction;
@@ -41,6 +41,8 @@ pub(crate) struct ItemTable {
     pub(crate) not_in_standby: BTreeSet<ItemRef>,
     /// The homes of each system's items ([`placement::homes`]).
     homes: Vec<Vec<usize>>,
+    /// For each system, whether it [`awaits_first_round`].
+    pub(crate) awaits_homes: Vec<bool>,
     pub(crate) hooks: BTreeMap<u64, (ItemRef, HookAction)>,
     pub(crate) next_hook_id: u64,
     /// The changes that `post` hooks have to report.
@@ -72,7 +74,7 @@ pub(crate) struct ItemSlot {
     /// None until something about the item changes here.
     local: Option<Box<LocalItem>>,
     /// When this node started, or got it in its config.
-    known_since: Time,
+    pub(crate) known_since: Time,
     /// It came into the config while this node ran, and has not been here since.
     pub(crate) newly_added: bool,
     /// Some server has had it, as far as this node has learned since it started.
@@ -279,6 +281,7 @@ impl ItemTable {
                 .map(|system| vec![HolderList::new(); system.items.len()])
                 .collect(),
             homes: (0..config.systems.len()).map(|system| placement::homes(config, system)).collect(),
+            awaits_homes: config.systems.iter().map(awaits_first_round).collect(),
             next_hook_id: 1,
             post_hooks: PendingPostHooks::new(config.systems.len()),
             stale: true,
@@ -299,6 +302,7 @@ impl ItemTable {
             has_new_placement: _,
             not_in_standby,
             homes,
+            awaits_homes,
             hooks,
             next_hook_id: _,
             post_hooks,
@@ -326,6 +330,7 @@ impl ItemTable {
         *placement =
             config.systems.iter().map(|system| vec![HolderList::new(); system.items.len()]).collect();
         *homes = (0..config.systems.len()).map(|system| placement::homes(config, system)).collect();
+        *awaits_homes = config.systems.iter().map(awaits_first_round).collect();
         debug_assert!(
             hooks.values().all(|(at, _)| to.item(*at).is_some()),
             "an item with a running hook must stay in the config"

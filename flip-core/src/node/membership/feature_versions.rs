@@ -71,6 +71,13 @@ impl Membership {
             && record.feature_version.map_or_else(states_none, |level| level < version)
     }
 
+    /// Returns whether a server runs or is starting, and its feature version may still come.
+    pub(crate) fn awaits_feature_version(&self, server: usize) -> bool {
+        self.records.get(server).feature_version.is_none()
+            && !self.is_gone(server)
+            && !self.answers_below_version(server, ITEM_MESSAGE_VERSION)
+    }
+
     /// Returns whether a server is known to read and send the messages of [`crate::wire::items`].
     pub(crate) fn reads_item_messages(&self, server: usize) -> bool {
         self.records.get(server).feature_version >= Some(ITEM_MESSAGE_VERSION)

@@ -20,6 +20,7 @@ use crate::wire::message::{Message, Ping};
 /// So if a large cluster starts all at once, several small rounds need half as many pings as one
 /// round to everybody.
 const MAX_DISCOVERY_PINGS: usize = 32;
+const LARGE_CLUSTER_GREETING_BACKOFF: Duration = Duration::from_millis(500);
 
 /// Returns how much longer so many servers may take to come up if they join at once. They all ask the
 /// same few members, and each has to shake hands with all others.
@@ -122,7 +123,7 @@ impl Membership {
         if self.leaving.is_some() {
             return;
         }
-        if self.removal.is_isolated() && cx.now > cx.started {
+        if self.removal.is_isolated() && cx.now > cx.started && !self.is_only_starved(cx) {
             self.query_removal(cx);
         } else if self.startup_until(cx, cx.now).is_none() && (!self.view.all_up() || self.is_removed()) {
             self.query_silent_voters(cx);
@@ -133,7 +134,7 @@ impl Membership {
         };
         // Many missing servers are probably starting, and a flood of pings would slow them down.
         let backoff = mass_join_delay(missing.len()).min(limits::MAX_GREETING_BACKOFF);
-        let backoff = backoff * self.overload_factor(cx);
+        let backoff = backoff.max(self.min_greeting_backoff(cx)) * self.overload_factor(cx);
         self.discovery_interval = self.discovery_interval.max(backoff);
         self.earliest_discovery = cx.now + backoff;
         missing.shuffle(&mut cx.rng);
@@ -151,6 +152,13 @@ impl Membership {
         let jitter = cx.rng.random_range(0.8..1.2);
         cx.timers.set(NodeTimer::Greet, cx.now + self.discovery_interval.mul_f64(jitter));
         self.discovery_interval = (self.discovery_interval * 2).min(limits::MAX_GREETING_BACKOFF);
+    }
+
+    /// Returns the shortest pause between two rounds of discovery pings. In a large cluster, a server that
+    /// starts greets all others, so they need not greet it often.
+    fn min_greeting_backoff(&self, cx: &Ctx) -> Duration {
+        let is_established = cx.is_large_cluster() && self.ever_had_quorum && !self.is_in_startup_grace(cx);
+        if is_established && !self.view.all_up() { LARGE_CLUSTER_GREETING_BACKOFF } else { Duration::ZERO }
     }
 
     /// Schedules a round of discovery pings because something has changed: at once, unless many

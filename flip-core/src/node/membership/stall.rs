@@ -85,6 +85,12 @@ impl Membership {
         if cx.is_large_cluster() && self.has_recent_stall(cx.now) { 8 } else { 1 }
     }
 
+    /// Returns whether overload explains that this node has just lost its quorum. To look for another cause
+    /// would add to the load of the voters.
+    pub(crate) fn is_only_starved(&self, cx: &Ctx) -> bool {
+        self.overload_factor(cx) > 1 && self.has_just_lost_quorum(cx)
+    }
+
     /// Returns the shortest pause between two publications of facts, which cost a datagram for each member.
     pub(crate) fn broadcast_interval(&self, cx: &Ctx) -> Duration {
         if !cx.is_large_cluster() {

@@ -14,7 +14,6 @@ use crate::base::event::ItemState;
 use crate::base::id::{ItemId, ItemRef, ShortId};
 use crate::base::time::Time;
 use crate::catalog::balance::{self, BalanceSource, is_balanced_in_rounds};
-use crate::config::System;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
@@ -30,6 +29,8 @@ const BACKUP_DELAY: Duration = Duration::from_secs(5);
 const MOVE_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long after a stall a node takes its cluster for overloaded.
 const CALM_PERIOD: Duration = Duration::from_secs(2);
+/// How long before the end of the writer's quarantine a new system gets its homes.
+const FIRST_ROUND_LEAD_TIME: Duration = Duration::from_millis(500);
 
 #[derive(Default)]
 pub(super) struct Balancer {
@@ -74,29 +75,22 @@ fn is_available(base: &LowerLayers, server: usize) -> bool {
         && members.hold_down_end(cx, server, cx.now) <= cx.now
 }
 
-/// Returns the voters that write rounds.
-pub(super) fn balancers(base: &LowerLayers) -> impl Iterator<Item = usize> {
-    let LowerLayers { cx, members, gossip, .. } = base;
-    cx.config.voters.iter().copied().filter(|voter| {
-        let is_able = match *voter == cx.config.me {
-            true => cx.voting.disk.is_some(),
-            false => members.view.is_up(*voter) && members.reads_item_messages(*voter),
-        };
-        is_able && !gossip.is_departing(cx, members, *voter)
-    })
-}
-
-/// Returns whether a large cluster is overloaded, or about to be by servers that are joining. Moves would add
-/// to that. Items without a home cannot wait, because each join would move them.
+/// Returns whether a large cluster is overloaded, or about to be by servers that are joining.
 fn is_settling(base: &LowerLayers) -> bool {
     let LowerLayers { cx, members, .. } = base;
     let is_joining =
         |server| members.view.get(server).life == Liveness::Unknown && !cx.config.servers[server].retired;
-    let has_homes = |system: &System| system.items.iter().all(|item| item.home.is_some());
 
-    cx.is_large_cluster()
-        && (members.has_stalled_within(CALM_PERIOD, cx.now) || cx.others().any(is_joining))
-        && cx.config.systems.iter().filter(|system| is_balanced_in_rounds(system)).all(has_homes)
+    cx.is_large_cluster() && (members.has_stalled_within(CALM_PERIOD, cx.now) || cx.others().any(is_joining))
+}
+
+/// Returns whether more members may be about to join a new system, or no lease could be granted anyway.
+/// Its first round then has to place all items only once.
+fn is_starting(base: &LowerLayers) -> bool {
+    let LowerLayers { cx, leases, .. } = base;
+    let is_changing = cx.is_large_cluster() && cx.now.since(cx.config_changed_at) < CALM_PERIOD;
+
+    is_changing || leases.quarantine_remaining(cx.now) > FIRST_ROUND_LEAD_TIME
 }
 
 fn collect_delay(cx: &Ctx) -> Duration {
@@ -115,7 +109,7 @@ impl ReplicaManager {
     pub(crate) fn balance_homes(&mut self, base: &mut LowerLayers, items: &Items) {
         let Some(replica) = &mut self.replica else { return };
         let (cx, now) = (&base.cx, base.cx.now);
-        if !balancers(base).any(|voter| voter == cx.config.me) {
+        if !base.balancers().any(|voter| voter == cx.config.me) {
             return;
         }
 
@@ -137,8 +131,8 @@ impl ReplicaManager {
 
         // Positions in the config may differ between servers, but ids do not.
         let rank =
-            balancers(base).filter(|voter| cx.config.servers[*voter].id < cx.config.my().id).count() as u32;
-        let is_busy = source.has_move_under_way() || is_settling(base);
+            base.balancers().filter(|voter| cx.config.servers[*voter].id < cx.config.my().id).count() as u32;
+        let is_busy = source.has_move_under_way() || source.expects_more_changes();
         let patience = BACKUP_DELAY * rank + if is_busy { MOVE_TIMEOUT } else { Duration::ZERO };
         let due = *replica.balancer.needed_since.get_or_insert(now) + patience;
 
@@ -161,6 +155,20 @@ struct NodeBalanceSource<'a> {
 }
 
 impl NodeBalanceSource<'_> {
+    /// Returns whether a round had better wait, because it would add to the load, or be outdated at once.
+    fn expects_more_changes(&self) -> bool {
+        let (cx, table) = (&self.base.cx, &self.items.table);
+        let is_balanced = |at: &ItemRef| is_balanced_in_rounds(&cx.config.systems[at.system]);
+        let mut homeless =
+            cx.item_refs().filter(|at| cx.config.item_at(*at).home.is_none()).filter(is_balanced);
+
+        // Each join would move an item that is served without a home, so that one cannot wait.
+        if homeless.any(|at| !table.awaits_homes[at.system] || !self.is_unserved(at)) {
+            return false;
+        }
+        is_settling(self.base) || table.awaits_homes.contains(&true) && is_starting(self.base)
+    }
+
     /// Returns whether a server that is up has an item of a program that is assigned to another one.
     fn has_move_under_way(&self) -> bool {
         let LowerLayers { cx, members, gossip, .. } = self.base;

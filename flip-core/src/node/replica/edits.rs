@@ -23,6 +23,7 @@ use crate::io::Command;
 use crate::node::items::base::LowerLayers;
 use crate::node::items::failback::StayUpdate;
 use crate::node::items::host_items::abbreviated_list;
+use crate::node::replica::exchange::is_spread_by_rumor;
 use crate::node::replica::{
     EditRequest, EditWaiter, EntryPush, MAX_PUSH_ATTEMPTS, PUSH_BACKOFF, Replica, ReplicaManager,
     RequestedChange, WriteBatch, WrittenBatch, agreement, forgetting, join, lookups, voter_edits,
@@ -39,6 +40,9 @@ const MAX_EDITS_PER_GENERATION: u64 = 1_000;
 
 /// How often a push goes to all servers of a large cluster. After that it goes only to the voters.
 const MAX_BROADCAST_ATTEMPTS: u32 = 2;
+
+/// How much longer the receivers of a long push get for each entry, before it is repeated.
+const PER_ENTRY_PUSH_BACKOFF: Duration = Duration::from_micros(100);
 
 /// Number of warnings in the answer to a change.
 const MAX_WARNINGS: usize = 3;
@@ -199,7 +203,7 @@ impl ReplicaManager {
             }
             if push.attempts < MAX_PUSH_ATTEMPTS && push.retransmit_at <= base.cx.now {
                 push.attempts += 1;
-                push.retransmit_at = base.cx.now + push_backoff(base, push.attempts);
+                push.retransmit_at = base.cx.now + push_backoff(base, push);
                 due.push(*id);
             }
         }
@@ -219,7 +223,8 @@ impl ReplicaManager {
         let Some(push) = self.replica.as_ref().and_then(|replica| replica.pushes.get(&id)) else { return };
         let mut missing = base.members.up_others(&base.cx);
         missing.retain(|server| !push.acked_by.contains(&base.cx.config.servers[*server].short));
-        if base.cx.is_large_cluster() && push.attempts > MAX_BROADCAST_ATTEMPTS {
+        let is_repeated = base.cx.is_large_cluster() && push.attempts > MAX_BROADCAST_ATTEMPTS;
+        if is_repeated || is_spread_by_rumor(&base.cx, push.entries.len()) {
             // The others fetch what they lack, once a digest shows that.
             missing.retain(|server| base.cx.grants_leases(*server));
         }
@@ -369,11 +374,14 @@ impl ReplicaManager {
     }
 }
 
-/// Returns the pause after a push was sent for this time. In a large cluster it doubles: an answer is more
-/// likely to be late there than lost.
-fn push_backoff(base: &LowerLayers, attempts: u32) -> Duration {
-    let factor = if base.cx.is_large_cluster() { 2 << attempts.min(3) } else { attempts };
-    PUSH_BACKOFF * factor
+/// Returns the pause after a push was sent. In a large cluster it doubles: an answer is more likely to be
+/// late there than lost.
+fn push_backoff(base: &LowerLayers, push: &EntryPush) -> Duration {
+    let factor = if base.cx.is_large_cluster() { 2 << push.attempts.min(3) } else { push.attempts };
+
+    let entries = push.entries.len();
+    let long_entries = if entries > limits::MAX_SMALL_CONFIG_ITEMS { entries as u32 } else { 0 };
+    PUSH_BACKOFF * factor + PER_ENTRY_PUSH_BACKOFF * long_entries * base.members.overload_factor(&base.cx)
 }
 
 /// Returns a warning if a change leaves more items without any server that may hold them.

@@ -8,6 +8,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use rand::seq::IndexedRandom;
+
 use crate::base::event::Event;
 use crate::base::id::ShortId;
 use crate::base::time::Time;
@@ -35,6 +37,18 @@ const PULL_DISK_BUSY_DELAY: Duration = Duration::from_secs(1);
 
 /// Shortest pause between the beginnings of two pulls.
 const MIN_PULL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Up to this product of entries and servers, the author of a batch pushes it to all.
+const MAX_PUSHED_ENTRIES: usize = 20_000;
+
+/// How many random members a server tells of a batch that spreads by rumor.
+const RUMOR_FANOUT: usize = 3;
+
+/// Returns whether so many entries go from member to member. Their author would be busy for longer than
+/// its lease if it sent them to all.
+pub(super) fn is_spread_by_rumor(cx: &Ctx, entries: usize) -> bool {
+    cx.is_large_cluster() && entries * cx.config.servers.len() > MAX_PUSHED_ENTRIES
+}
 
 /// The bucket and key after which a page begins; none for the first page.
 type PageCursor = Option<(u16, Option<CatalogKey>)>;
@@ -72,7 +86,7 @@ struct PullRequest {
     full: Option<FullSyncProgress>,
     /// When the first page was asked for.
     began: Time,
-    sent_at: Time,
+    retry_at: Time,
     tries: u32,
 }
 
@@ -88,7 +102,7 @@ impl PullSchedule {
     /// would bring the same records again.
     pub(crate) fn due(&self, busy: bool) -> Option<Time> {
         match &self.in_flight {
-            Some(request) => Some(request.sent_at + PULL_TIMEOUT),
+            Some(request) => Some(request.retry_at),
             None => {
                 let first = self.scheduled.values().min().map(|at| *at + disk_busy_delay(busy))?;
                 Some(self.last_started.map_or(first, |last| first.max(last + MIN_PULL_INTERVAL)))
@@ -135,6 +149,19 @@ impl ReplicaManager {
             }
         } else if let Some(server) = self.tombstone_collector(base) {
             base.cx.send(server, &digest);
+        }
+    }
+
+    /// Sends the digest to a few members, which then pull what they lack and do the same.
+    pub(super) fn spread_rumor(&self, base: &mut LowerLayers) {
+        let Some(digest) = self.digest_message() else { return };
+        let servers = base.members.up_others(&base.cx);
+
+        // Random choices alone would leave some out.
+        let next = servers.iter().find(|server| **server > base.cx.config.me).or(servers.first());
+        let random: Vec<_> = servers.sample(&mut base.cx.rng, RUMOR_FANOUT).collect();
+        for server in next.into_iter().chain(random) {
+            base.cx.send(*server, &digest);
         }
     }
 
@@ -252,7 +279,7 @@ impl ReplicaManager {
         let pulls = &mut replica.pulls;
         let if_up = |short| base.cx.config.server_index(short).filter(|at| base.members.view.is_up(*at));
         if let Some(request) = &mut pulls.in_flight {
-            if base.cx.now < request.sent_at + PULL_TIMEOUT {
+            if base.cx.now < request.retry_at {
                 return;
             }
             if let Some(server) = if_up(request.server)
@@ -300,7 +327,7 @@ impl ReplicaManager {
         let id = base.cx.channel.seals.session().wrapping_add(pulls.request_count);
         let short = base.cx.config.servers[server].short;
         pulls.in_flight =
-            Some(PullRequest { server: short, id, after, full, began, sent_at: base.cx.now, tries: 0 });
+            Some(PullRequest { server: short, id, after, full, began, retry_at: base.cx.now, tries: 0 });
         self.send_pull(base, server);
     }
 
@@ -308,7 +335,8 @@ impl ReplicaManager {
     fn send_pull(&mut self, base: &mut LowerLayers, server: usize) {
         let Some(replica) = &mut self.replica else { return };
         let Some(request) = &mut replica.pulls.in_flight else { return };
-        request.sent_at = base.cx.now;
+        let timeout = PULL_TIMEOUT * base.members.overload_factor(&base.cx);
+        request.retry_at = base.cx.now + timeout.min(limits::STREAM_TIMEOUT);
         request.tries += 1;
         let mut exchange = CatalogExchange::question(&replica.catalog, request.after.clone());
         exchange.asker = request.id;
@@ -356,9 +384,14 @@ impl ReplicaManager {
         if exchange.sums.len() != BUCKETS {
             return;
         }
-        let response = Message::Exchange(replica.build_page(&exchange));
-        base.cx.send_long_response(conn, server, &response);
-        self.on_catalog_digest(base, server, exchange.brief);
+        let page = replica.build_page(&exchange);
+        let is_far_behind = is_spread_by_rumor(&base.cx, page.entries.len());
+        base.cx.send_long_response(conn, server, &Message::Exchange(page));
+
+        // A pull in return would bring most of its catalog, and it sends its digest once it has caught up.
+        if !is_far_behind {
+            self.on_catalog_digest(base, server, exchange.brief);
+        }
     }
 
     /// Handles a page of another server's records. Returns true if nothing waits for the disk.

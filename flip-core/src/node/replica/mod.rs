@@ -363,7 +363,7 @@ impl ReplicaManager {
         let Some(mut replica) = self.replica.take() else { return };
         if replica.storing.is_none() && replica.joins_due(base) <= Some(base.cx.now) {
             replica.agreement.is_unfounded = base.cx.voting.is_unfounded();
-            replica.has_balancer = balancer::balancers(base).next().is_some();
+            replica.has_balancer = base.expects_balancer();
             let answers = replica.start_batch(&self.adoption.wanted);
             for (requester, result) in answers {
                 self.answer_edit(base, requester, result.map_err(CommandFailure::from));
@@ -433,6 +433,7 @@ impl ReplicaManager {
         if let Some(file) = batch.file {
             replica.catalog.set_file(file);
         }
+        let is_rumor = exchange::is_spread_by_rumor(&base.cx, batch.entries.len());
         for (key, record) in batch.entries {
             if !replica.catalog.merge(key.clone(), record)
                 && let Some(composed) = &mut replica.composed
@@ -453,6 +454,10 @@ impl ReplicaManager {
             base.cx.event(Event::CatalogFile { version, from, ended });
         }
         let apply_now = min_apply_interval(base).is_zero() || replica.urgency > ApplyUrgency::Debounced;
+        if is_rumor {
+            self.spread_rumor(base);
+        }
+
         let WriteBatch { acks, own_entries, waiters, former_voters, .. } = batch;
         Some(WrittenBatch { acks, own_entries, waiters, former_voters, count, apply_now })
     }

@@ -12,7 +12,6 @@ use crate::catalog::balance::is_balanced_in_rounds;
 use crate::catalog::homes;
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::ReplicaManager;
-use crate::node::replica::balancer::balancers;
 
 /// How long the servers must be unchanged before the first one rebalances. Each other server waits this
 /// much longer than the one before it, which may run an older release or have a full disk.
@@ -22,7 +21,7 @@ impl ReplicaManager {
     /// Schedules a rebalance if one is needed. Called when another server has the same catalog.
     pub(crate) fn schedule_rebalance(&mut self, base: &mut LowerLayers) {
         let (Some(replica), config) = (&mut self.replica, &self.adoption.wanted) else { return };
-        let has_balancer = balancers(base).next().is_some();
+        let has_balancer = base.balancers().next().is_some();
         let mut systems = (0..config.systems.len())
             .filter(|at| !has_balancer || !is_balanced_in_rounds(&config.systems[*at]));
 

@@ -21,7 +21,7 @@ use rand::RngExt;
 use crate::base::id::ShortId;
 use crate::base::limits;
 use crate::base::time::Time;
-use crate::catalog::{Catalog, CatalogDigest, CatalogKey};
+use crate::catalog::{Catalog, CatalogDigest, CatalogKey, CatalogRecord};
 use crate::interface::NodeOutput;
 use crate::node::channel::ctx::Ctx;
 use crate::node::items::base::LowerLayers;
@@ -64,7 +64,9 @@ impl Recovery {
     fn start_fetch(&mut self, cx: &mut Ctx, to: SocketAddr, sender: ShortId) -> bool {
         self.fetches.retain(|_, fetch| cx.now < fetch.expires);
         let running = self.fetches.values().filter(|fetch| fetch.joiner.is_some()).count();
-        if running >= MAX_FETCHES || self.fetches.contains_key(&to) {
+        // Most unknown senders of a large cluster have just joined it, and have the same catalog.
+        let max_fetches = if cx.is_large_cluster() { 1 } else { MAX_FETCHES };
+        if running >= max_fetches || self.fetches.contains_key(&to) {
             return false;
         }
         let joiner = Joiner::of_member(&cx.config, cx.rng.random());
@@ -85,7 +87,8 @@ impl ReplicaManager {
             replica.count_at_start == 0 && !has_bootstrapped || !replica.catalog.is_complete()
         };
         let may_recover = !base.cx.is_federation && base.members.leaving.is_none() && !self.is_replaced();
-        self.replica.as_ref().filter(|it| may_recover && (may_be_lost(it) || !base.members.has_quorum))
+        let is_isolated = !base.members.has_quorum && !base.members.is_only_starved(&base.cx);
+        self.replica.as_ref().filter(|it| may_recover && (may_be_lost(it) || is_isolated))
     }
 
     /// Returns whether this server is alone, but may be about to find its cluster. If it admitted
@@ -178,11 +181,20 @@ impl ReplicaManager {
 impl Replica {
     /// Returns whether another catalog names this server, and a merge with it would name its sender.
     fn shares_cluster_with(&self, sender: ShortId, theirs: &Catalog) -> bool {
-        let mut merged = self.catalog.clone();
+        let is_server = |(key, _): &(&CatalogKey, &CatalogRecord)| matches!(key, CatalogKey::Server(_));
+
+        // Only the servers matter, and a copy of all items would take long.
+        let mut merged = Catalog::new(self.catalog.file().clone());
+        merged.raise_floor(self.catalog.floor());
+        for (key, record) in self.catalog.records().filter(is_server) {
+            merged.merge_from_snapshot(key.clone(), record.clone());
+        }
+
         merged.merge_file(theirs.file());
-        for (key, record) in theirs.records() {
+        for (key, record) in theirs.records().filter(is_server) {
             merged.merge(key.clone(), record.clone());
         }
+
         let me = CatalogKey::Server(self.local.id.clone());
         theirs.value(&me).is_some()
             && merged.value(&me).is_some()

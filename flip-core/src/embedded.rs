@@ -1,6 +1,8 @@
 //! The library's decisions that need no I/O: a member's config, the edits that declare a system, and
 //! the owner of each item. flip-cluster and the simulator both use them.
 
+mod turns;
+
 use std::collections::BTreeSet;
 use std::fmt;
 use std::net::SocketAddr;
@@ -8,16 +10,11 @@ use std::time::Duration;
 
 use serde_json::{Map, json};
 
+pub use self::turns::ItemTurn;
 use crate::base::id::ItemId;
 use crate::catalog::{Edit, LibrarySettings, LocalSettings};
 use crate::config::{Config, EMBEDDED, RUN_HANDLERS, SHARD_COUNT, System};
 use crate::node::Node;
-
-/// Up to this product of items and members, all members may create a system at once.
-const MAX_UNORDERED_CREATION: usize = 4_096;
-/// How long a voter's turn to create a larger one lasts, and how far apart those of other members begin.
-const PER_ITEM_CREATION_TIME: Duration = Duration::from_micros(250);
-const PER_SERVER_CREATION_DELAY: Duration = Duration::from_millis(20);
 
 /// The settings of a member that its cluster gets to see.
 pub struct MemberSettings<'a> {
@@ -113,79 +110,108 @@ impl Declaration<'_> {
     /// The pause before such a repetition.
     pub const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-    /// Returns how long this member waits for another one to create the system. If many start at once, each
-    /// would otherwise send all items to all others. So the voters take turns, and then the other members.
-    #[must_use]
-    pub fn creation_delay(&self, config: &Config) -> Duration {
-        let exists = config.systems.iter().any(|system| system.name == self.name);
-        let is_cheap = self.items.len() * config.servers.len() <= MAX_UNORDERED_CREATION;
-        if exists || is_cheap {
-            return Duration::ZERO;
-        }
-
-        let turn = PER_ITEM_CREATION_TIME * self.items.len() as u32;
-        match config.voters.iter().position(|voter| *voter == config.me) {
-            Some(rank) => turn * rank as u32,
-            None => turn * config.voters.len() as u32 + PER_SERVER_CREATION_DELAY * config.me as u32,
-        }
-    }
-
     /// Returns the edits after which the cluster has this system with these items, and this member serves it.
     ///
     /// # Errors
     /// If the declaration contradicts the cluster.
     pub fn edits(&self, config: &Config, scope: EditScope) -> Result<Vec<Edit>, DeclarationConflict> {
-        let Self { name, kind, items } = *self;
-        let system = config.systems.iter().find(|system| system.name == name);
-        let present = item_names(config, name);
-        self.check(system, &present)?;
+        self.check(config)?;
 
-        let mut edits = Vec::new();
-        if system.is_none() {
-            edits.push(self.new_system());
-        } else if scope == EditScope::All {
-            edits.push(Edit::ChangeSystem { name: name.into(), change: Map::new() });
+        let mut edits = Vec::from_iter(self.system_edit(config, scope));
+        edits.extend(self.item_edits(config, scope));
+        edits.extend(self.own_entry_edit(config, scope));
+        Ok(edits)
+    }
+
+    /// Like [`Self::edits`], for members that [take turns](Self::needs_turns) to write the items.
+    ///
+    /// # Errors
+    /// If the declaration contradicts the cluster.
+    pub fn edits_without_items(
+        &self,
+        config: &Config,
+        scope: EditScope,
+    ) -> Result<Vec<Edit>, DeclarationConflict> {
+        self.check(config)?;
+        Ok(self.system_edit(config, scope).into_iter().chain(self.own_entry_edit(config, scope)).collect())
+    }
+
+    /// Compares the declaration with the cluster's system.
+    ///
+    /// # Errors
+    /// If the two contradict each other.
+    pub fn check(&self, config: &Config) -> Result<(), DeclarationConflict> {
+        let present_items = match (self.kind, self.system(config).and_then(stored_shard_count)) {
+            (DeclarationKind::Spread, _) => return Ok(()),
+            (DeclarationKind::Shards, Some(count)) if count == self.items.len() => return Ok(()),
+            (DeclarationKind::Shards, Some(count)) => count,
+            (DeclarationKind::Shards | DeclarationKind::Singleton, stored_count) => {
+                let present = item_names(config, self.name);
+                let is_same = present.len() == self.items.len()
+                    && self.items.iter().all(|item| present.contains(item.as_str()));
+                if present.is_empty() || is_same {
+                    return Ok(());
+                }
+                stored_count.unwrap_or(present.len())
+            }
+        };
+        Err(DeclarationConflict { system: self.name.into(), present_items })
+    }
+
+    fn system<'c>(&self, config: &'c Config) -> Option<&'c System> {
+        config.systems.iter().find(|system| system.name == self.name)
+    }
+
+    fn system_edit(&self, config: &Config, scope: EditScope) -> Option<Edit> {
+        if self.system(config).is_none() {
+            return Some(self.new_system());
+        }
+        (scope == EditScope::All).then(|| Edit::ChangeSystem { name: self.name.into(), change: Map::new() })
+    }
+
+    fn item_edits(&self, config: &Config, scope: EditScope) -> Vec<Edit> {
+        let Self { name, kind, items } = *self;
+        let rewrites_items = matches!(scope, EditScope::Items | EditScope::All);
+
+        // Most members find the items as they list them, and need no index to see that.
+        let is_listed_alike = self.system(config).is_some_and(|system| {
+            system.items.iter().filter(|item| !item.retired).map(|item| &item.name).eq(items)
+        });
+        if is_listed_alike && !rewrites_items {
+            return Vec::new();
         }
 
+        let present = item_names(config, name);
+        let mut edits = Vec::new();
         for item in items {
             if !present.contains(item.as_str()) {
                 edits.push(Edit::SetItem { system: name.into(), value: json!(item), new: true });
-            } else if matches!(scope, EditScope::Items | EditScope::All) {
+            } else if rewrites_items {
                 // An empty change keeps the settings that an operator has given it.
                 edits.push(Edit::ChangeItem { system: name.into(), item: item.clone(), change: Map::new() });
             }
         }
+
         if kind == DeclarationKind::Shards {
             // A concurrent declaration with more shards has lost, and left them behind.
             let surplus = present.iter().filter(|item| !is_shard_of(item, items.len()));
             edits.extend(surplus.map(|item| Edit::RemoveItem { system: name.into(), item: (*item).into() }));
         }
-
-        let me = config.my();
-        let mut served: Vec<_> = me.systems.iter().map(|system| &*config.systems[*system].name).collect();
-        let is_served = served.contains(&name);
-        if !is_served {
-            served.push(name);
-        }
-        if !is_served || matches!(scope, EditScope::OwnEntry | EditScope::All) {
-            let change = Map::from_iter([("systems".into(), json!(served))]);
-            edits.push(Edit::ChangeServer { id: me.id.clone(), change });
-        }
-        Ok(edits)
+        edits
     }
 
-    fn check(&self, system: Option<&System>, present: &BTreeSet<&str>) -> Result<(), DeclarationConflict> {
-        let stored_count = system.and_then(stored_shard_count);
-        let is_same = present.len() == self.items.len()
-            && self.items.iter().all(|item| present.contains(item.as_str()));
-        let fits = match (self.kind, stored_count) {
-            (DeclarationKind::Spread, _) => true,
-            (DeclarationKind::Shards, Some(count)) => count == self.items.len(),
-            (DeclarationKind::Shards | DeclarationKind::Singleton, _) => present.is_empty() || is_same,
-        };
+    fn own_entry_edit(&self, config: &Config, scope: EditScope) -> Option<Edit> {
+        let me = config.my();
+        let mut served: Vec<_> = me.systems.iter().map(|system| &*config.systems[*system].name).collect();
 
-        let present_items = stored_count.unwrap_or(present.len());
-        if fits { Ok(()) } else { Err(DeclarationConflict { system: self.name.into(), present_items }) }
+        if !served.contains(&self.name) {
+            served.push(self.name);
+        } else if !matches!(scope, EditScope::OwnEntry | EditScope::All) {
+            return None;
+        }
+
+        let change = Map::from_iter([("systems".into(), json!(served))]);
+        Some(Edit::ChangeServer { id: me.id.clone(), change })
     }
 
     fn new_system(&self) -> Edit {

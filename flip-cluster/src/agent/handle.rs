@@ -7,7 +7,7 @@ use arc_swap::ArcSwap;
 use flip_core::Command;
 use flip_core::catalog::Edit;
 use flip_core::config::Config;
-use flip_core::internal::{Declaration, EditScope};
+use flip_core::internal::{Declaration, EditScope, ItemTurn};
 use flip_runtime::driver::CommandError;
 use tokio::sync::{Mutex, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep};
@@ -32,6 +32,13 @@ struct Declarations {
     done: BTreeSet<String>,
     /// Those whose edits may have reached no majority, with the scope that repeats these.
     unconfirmed: BTreeMap<String, EditScope>,
+}
+
+/// The part of a declaration that is written in one step.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Part {
+    WithoutItems,
+    All,
 }
 
 impl AgentHandle {
@@ -126,18 +133,53 @@ impl AgentHandle {
         }
 
         // A declaration that contradicts the cluster must not get items.
-        self.plan(declaration, EditScope::Missing).await?;
+        declaration.check(&*self.config().await?).map_err(Error::of_conflict)?;
         self.send(Request::Declare(name.to_owned(), system));
 
+        if declaration.needs_turns(&*self.config().await?) {
+            self.await_system(declaration).await?;
+            self.write_declaration(&mut declarations, declaration, Part::WithoutItems).await?;
+            self.await_items(declaration).await?;
+        }
+        self.write_declaration(&mut declarations, declaration, Part::All).await?;
+
+        declarations.done.insert(name.to_owned());
+        Ok(())
+    }
+
+    /// Waits until the system exists, or it is this member's turn to write it.
+    async fn await_system(&self, declaration: &Declaration<'_>) -> Result<(), Error> {
         let start = Instant::now();
-        while start.elapsed() < declaration.creation_delay(&*self.config().await?) {
+        while start.elapsed() < declaration.system_delay(&*self.config().await?) {
             sleep(Declaration::RETRY_DELAY).await;
         }
+        Ok(())
+    }
 
+    /// Likewise for its items.
+    async fn await_items(&self, declaration: &Declaration<'_>) -> Result<(), Error> {
+        let start = Instant::now();
+        let is_up = |id: &str| self.membership.load().members.contains_key(id);
+
+        let mut turn = ItemTurn::default();
+        while !turn.is_due(declaration, &*self.config().await?, is_up, start.elapsed()) {
+            sleep(Declaration::RETRY_DELAY).await;
+        }
+        Ok(())
+    }
+
+    /// Makes the edits of a declaration, until a majority of the voters has them.
+    async fn write_declaration(
+        &self,
+        declarations: &mut Declarations,
+        declaration: &Declaration<'_>,
+        part: Part,
+    ) -> Result<(), Error> {
+        let name = declaration.name;
         let deadline = Instant::now() + Declaration::RETRY_TIMEOUT;
         loop {
             let scope = declarations.unconfirmed.get(name).copied().unwrap_or(EditScope::Missing);
-            let edits = self.plan(declaration, scope).await?;
+            let edits = self.plan(declaration, part, scope).await?;
             if edits.is_empty() {
                 break;
             }
@@ -166,13 +208,21 @@ impl AgentHandle {
         }
 
         declarations.unconfirmed.remove(name);
-        declarations.done.insert(name.to_owned());
         Ok(())
     }
 
-    async fn plan(&self, declaration: &Declaration<'_>, scope: EditScope) -> Result<Vec<Edit>, Error> {
+    async fn plan(
+        &self,
+        declaration: &Declaration<'_>,
+        part: Part,
+        scope: EditScope,
+    ) -> Result<Vec<Edit>, Error> {
         let config = self.config().await?;
-        declaration.edits(&config, scope).map_err(Error::of_conflict)
+        let edits = match part {
+            Part::WithoutItems => declaration.edits_without_items(&config, scope),
+            Part::All => declaration.edits(&config, scope),
+        };
+        edits.map_err(Error::of_conflict)
     }
 
     pub(crate) async fn leave(&self) -> Result<(), Error> {

@@ -224,6 +224,10 @@ impl Catalog {
         (key, theirs): &CatalogEntry,
         floor: u64,
     ) -> Option<CatalogEntry> {
+        if floor == 0 || self.max_tombstone_count == 0 {
+            return None;
+        }
+
         let own = self.get(key).filter(|own| own.stamp.count <= floor && self.is_tombstone(own))?;
         let stamp = LamportStamp { count: floor.saturating_add(1), writer: 0 };
         let is_missed = !self.is_tombstone(theirs) && own.beats(theirs, key.hash());

@@ -25,8 +25,9 @@ use crate::node::items::failback::StayUpdate;
 use crate::node::items::host_items::abbreviated_list;
 use crate::node::replica::exchange::is_spread_by_rumor;
 use crate::node::replica::{
-    EditRequest, EditWaiter, EntryPush, MAX_PUSH_ATTEMPTS, PUSH_BACKOFF, Replica, ReplicaManager,
-    RequestedChange, WriteBatch, WrittenBatch, agreement, forgetting, join, lookups, voter_edits,
+    EditRequest, EditWaiter, EntryPush, MAX_PUSH_ATTEMPTS, PUSH_BACKOFF, QueuedChanges, Replica,
+    ReplicaManager, RequestedChange, WriteBatch, WrittenBatch, agreement, forgetting, join, lookups,
+    voter_edits,
 };
 use crate::report::hint::join_first_names;
 use crate::wire::message::{EntriesAck, EntriesPush, Message};
@@ -226,7 +227,7 @@ impl ReplicaManager {
         let is_repeated = base.cx.is_large_cluster() && push.attempts > MAX_BROADCAST_ATTEMPTS;
         if is_repeated || is_spread_by_rumor(&base.cx, push.entries.len()) {
             // The others fetch what they lack, once a digest shows that.
-            missing.retain(|server| base.cx.grants_leases(*server));
+            missing.retain(|server| base.cx.config.voters.contains(server) || base.cx.grants_leases(*server));
         }
 
         let entries = push.entries.clone();
@@ -413,7 +414,7 @@ impl Replica {
     /// Begins a batch with everything that waits. Returns answers to the requests that are refused.
     pub(crate) fn start_batch(&mut self, running: &Config) -> EditResults {
         debug_assert!(self.storing.is_none(), "only one batch may be written at a time");
-        let queued = std::mem::take(&mut self.queued);
+        let mut queued = std::mem::take(&mut self.queued);
         let mut answers = EditResults::new();
         let nothing = queued.entries.is_empty() && queued.file.is_none() && queued.requests.is_empty();
         if nothing && queued.homes.is_empty() && !self.completeness_unsaved {
@@ -421,6 +422,8 @@ impl Replica {
             self.record_synced_from(queued.synced_from, running);
             return answers;
         }
+
+        let plain_entries = self.take_plain_entries(&mut queued);
         let digest = self.catalog.digest();
         let file_before = self.catalog.file().clone();
         let (count, max_tombstone_count) = self.catalog.counters();
@@ -469,6 +472,7 @@ impl Replica {
         }
         batch.local = staged.local;
         batch.entries = changes.entries(&self.catalog);
+        batch.entries.extend(plain_entries);
         batch.own_entries = changes.entries_since(&self.catalog, own_start);
         let is_own_file = batch.file.is_some() && batch.file_sender.is_none();
         batch.forces_voters =
@@ -493,6 +497,23 @@ impl Replica {
         self.next_id += 1;
         self.storing = Some(batch);
         answers
+    }
+
+    /// Takes the entries that go to the disk without a tentative merge, which would treble their cost. That
+    /// is possible for new items and homes of a long batch in which this node edits nothing.
+    fn take_plain_entries(&self, queued: &mut QueuedChanges) -> Vec<CatalogEntry> {
+        let has_edits = !queued.requests.is_empty() || !queued.homes.is_empty() || queued.file.is_some();
+        if has_edits || queued.entries.len() <= limits::MAX_SMALL_CONFIG_ITEMS {
+            return Vec::new();
+        }
+
+        let is_plain = |(key, record): &mut CatalogEntry| match key {
+            // No patch log belongs to the record that has added an entry.
+            CatalogKey::Item(..) => record.born == record.stamp && record.bound.is_none(),
+            _ => matches!(key.as_home(), Some(HomeKey::Home { .. })),
+        };
+        let plain = queued.entries.extract_if(.., is_plain);
+        plain.filter(|(key, record)| self.catalog.wants(key, record)).collect()
     }
 
     /// Applies all requests, and composes one config from the result. If that is invalid or changes

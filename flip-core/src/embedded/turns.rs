@@ -1,0 +1,84 @@
+//! Keeps members that start at once from all creating the same large system.
+//!
+//! ```text
+//!  the first member writes the system ─▶ each adds it to its own entry ─▶ no more come ─▶ the first writes the items
+//! ```
+//!
+//! Each change of the config costs every member a pass through all items, so these come last. Other members
+//! step in if the first one does not write. They do so in groups that double in size, so that few write at
+//! once, and none waits for long.
+
+use std::time::Duration;
+
+use super::Declaration;
+use crate::config::Config;
+
+/// Up to this product of missing items and members, all members may write at once.
+const MAX_UNORDERED_CREATION: usize = 4_096;
+
+/// How long a group of members has to write the system.
+const SYSTEM_TURN: Duration = Duration::from_millis(250);
+/// How long a group has to write the items, and what each item adds to that.
+const ITEM_TURN: Duration = Duration::from_secs(3);
+const PER_ITEM_TURN: Duration = Duration::from_micros(500);
+
+/// No more members are expected after so long without one. A server that could not join tries again sooner.
+const QUIET_PERIOD: Duration = Duration::from_millis(1200);
+/// Members that come later than this do not delay the items.
+const MAX_GATHERING_TIME: Duration = Duration::from_secs(15);
+
+impl Declaration<'_> {
+    /// Returns whether the cluster lacks so many items that members take turns.
+    #[must_use]
+    pub fn needs_turns(&self, config: &Config) -> bool {
+        let present = self.system(config).map_or(0, |system| system.items.len());
+        let missing = self.items.len().saturating_sub(present);
+        missing * config.servers.len() > MAX_UNORDERED_CREATION
+    }
+
+    /// Returns how long this member waits for another one to write the system.
+    #[must_use]
+    pub fn system_delay(&self, config: &Config) -> Duration {
+        if self.system(config).is_some() { Duration::ZERO } else { SYSTEM_TURN * group_of(config.me) }
+    }
+}
+
+/// A member's wait for another one to write the items of a system.
+#[derive(Default)]
+pub struct ItemTurn {
+    /// The number of servers, and of those that have declared the system.
+    members: (usize, usize),
+    /// How long this member had waited when these last changed.
+    changed_after: Duration,
+}
+
+impl ItemTurn {
+    /// Returns whether a member that has `waited` for so long goes on. `is_up` gets the id of a server.
+    pub fn is_due(
+        &mut self,
+        declaration: &Declaration<'_>,
+        config: &Config,
+        is_up: impl Fn(&str) -> bool,
+        waited: Duration,
+    ) -> bool {
+        let system = config.systems.iter().position(|system| system.name == declaration.name);
+        let has_declared = |server: &usize| system.is_some_and(|system| config.takes_part(*server, system));
+
+        let members = (config.servers.len(), (0..config.servers.len()).filter(has_declared).count());
+        if members != self.members {
+            self.members = members;
+            self.changed_after = waited.min(MAX_GATHERING_TIME);
+        }
+
+        let ahead = (0..config.me).filter(has_declared).filter(|server| is_up(&config.servers[*server].id));
+        let turn = ITEM_TURN + PER_ITEM_TURN * declaration.items.len() as u32;
+        let due = self.changed_after + QUIET_PERIOD + turn * group_of(ahead.count());
+
+        waited >= due || !declaration.needs_turns(config)
+    }
+}
+
+/// Returns the group of a member that has so many before it: 0, 1, 2, 2, 3, 3, 3, 3, 4 and so on.
+const fn group_of(rank: usize) -> u32 {
+    usize::BITS - rank.leading_zeros()
+}

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use flip_core::catalog::Edit;
 use flip_core::config::{self, Config, ConfigOverrides, ConfigSource, RUN_HANDLERS};
-use flip_core::internal::{Declaration, DeclarationKind, EditScope};
+use flip_core::internal::{Declaration, DeclarationKind, EditScope, is_plain_item_name};
 use serde_json::json;
 
 use crate::agent::{AgentHandle, DeclaredSystem, Owners};
@@ -163,7 +163,9 @@ fn item_names<T: Item>(system: &str, items: impl IntoIterator<Item = T>) -> Resu
             "the item {name:?} does not parse; `FromStr` must undo `Display`"
         )));
     }
-    let settings = json!({"alive": RUN_HANDLERS.0, "down": RUN_HANDLERS.1, "data": names});
+
+    let unusual: Vec<_> = names.iter().filter(|name| !is_plain_item_name(name)).collect();
+    let settings = json!({"alive": RUN_HANDLERS.0, "down": RUN_HANDLERS.1, "data": unusual});
     let text = json!({"servers": {"a": {"ip": "192.0.2.1"}}, "cluster": {"system": {system: settings}}});
     let overrides = ConfigOverrides { id: Some("a"), ..ConfigOverrides::default() };
     config::load(&ConfigSource { file: system, text: &text.to_string() }, &overrides)

@@ -3,7 +3,7 @@
 pub use crate::base::{codec, limits};
 pub use crate::embedded::{
     Declaration, DeclarationConflict, DeclarationKind, EditScope, ItemTurn, MemberSettings, MemberTiming,
-    is_shard_of, item_names, item_owner, shard_count,
+    is_plain_item_name, is_shard_of, item_names, item_owner, shard_count,
 };
 pub use crate::interface::{
     Alert, CommandFailure, Effect, FailureKind, HostState, NodeInput, NodeOutput, RecoveryCause, StateWrite,

@@ -48,6 +48,17 @@ async fn a_join_costs_each_member_no_more_in_a_larger_cluster() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn members_that_start_at_once_get_each_shard_and_its_home_once() {
+    let empty = event(&mut Scenario::new(1, 1), "join:24").await;
+    let start = event(&mut Scenario::new(1_200, 1), "join:24").await;
+
+    // The catalog has an entry for the shard and one for its home. The rest is its claim and its facts.
+    let bytes_per_shard = (start.cost.kb - empty.cost.kb) * 1e3 / 24.0 / 1_200.0;
+    assert!(bytes_per_shard <= 160.0, "{bytes_per_shard}: {start:?}");
+    assert_eq!(start.moved, start.minimum);
+}
+
+#[tokio::test(start_paused = true)]
 async fn shards_cost_no_messages_at_rest() {
     let (_, few) = cluster(8, 16).await;
     let (_, many) = cluster(8, 2_048).await;

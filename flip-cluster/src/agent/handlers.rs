@@ -14,7 +14,7 @@ use crate::lease::{Grant, HandlerTask};
 
 /// Handlers learn of renewals this much later for each lease that has its own expiry, up to a limit. An older
 /// expiry is always safe.
-const PER_LEASE_RENEWAL_DELAY: Duration = Duration::from_micros(100);
+const PER_LEASE_RENEWAL_DELAY: Duration = Duration::from_millis(1);
 const MAX_RENEWAL_DELAY: Duration = Duration::from_millis(50);
 
 /// Dropping it ends all leases and tasks.

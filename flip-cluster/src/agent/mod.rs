@@ -40,6 +40,8 @@ use crate::member::Membership;
 use crate::message::{BROADCAST_TOPIC, Message};
 use crate::test::Instrumentation;
 
+const MAX_RELEASES_PER_TURN: usize = 256;
+
 /// An event that ends the agent's wait.
 pub(crate) enum Request {
     Config(oneshot::Sender<Arc<Config>>),
@@ -49,10 +51,15 @@ pub(crate) enum Request {
     Broadcast(Vec<u8>),
     WatchMembers(mpsc::Sender<()>),
     WatchMessages(mpsc::Sender<Message>),
-    /// The handler of an item has ended, and with it this `down` hook.
-    Released(ItemId, u64),
+    Released(Release),
     Leave,
     Abort,
+}
+
+/// The handler of an item has ended, and with it this `down` hook.
+pub(crate) struct Release {
+    item: ItemId,
+    hook: u64,
 }
 
 pub(crate) struct DeclaredSystem {
@@ -87,7 +94,7 @@ struct Agent {
     /// The systems whose items were reported as unusable.
     unserved: BTreeSet<String>,
     handlers: RunningHandlers,
-    releases: JoinSet<Request>,
+    releases: JoinSet<Release>,
     membership: Arc<ArcSwap<Membership>>,
     snapshot: SnapshotState,
     member_watchers: Vec<mpsc::Sender<()>>,
@@ -205,13 +212,25 @@ impl Agent {
                 let ended = task.revoke(if is_planned { call.timeout } else { Duration::ZERO });
                 self.releases.spawn(async move {
                     ended.await;
-                    Request::Released(item, hook)
+                    Release { item, hook }
                 });
                 return None;
             }
             _ => {}
         }
         Some(Ok(()))
+    }
+
+    /// Reports a release, and others that have ended too. A turn for each would keep a node with many
+    /// items busy.
+    fn finish_releases(&mut self, driver: &mut Driver, first: Release) {
+        let others = std::iter::from_fn(|| self.releases.try_join_next()).flatten();
+        let releases: Vec<_> = std::iter::once(first).chain(others).take(MAX_RELEASES_PER_TURN).collect();
+
+        for Release { item, hook } in releases {
+            self.handlers.remove(item);
+            driver.deliver(self, NodeInput::HookDone { hook, result: Ok(()), delay: None });
+        }
     }
 
     fn pass_on_broadcast(&mut self, sender: &str, data: &[u8]) {
@@ -230,7 +249,7 @@ impl EffectHandler for Agent {
         tokio::select! {
             biased;
             changed = self.leave.changed() => changed.map_or(Request::Abort, |()| Request::Leave),
-            Some(Ok(released)) = self.releases.join_next() => released,
+            Some(Ok(release)) = self.releases.join_next() => Request::Released(release),
             request = self.requests.recv() => request.unwrap_or(Request::Abort),
         }
     }
@@ -254,10 +273,7 @@ impl EffectHandler for Agent {
                 self.member_watchers.push(watcher);
             }
             Request::WatchMessages(watcher) => self.message_watchers.push(watcher),
-            Request::Released(item, hook) => {
-                self.handlers.remove(item);
-                driver.deliver(self, NodeInput::HookDone { hook, result: Ok(()), delay: None });
-            }
+            Request::Released(release) => self.finish_releases(driver, release),
             Request::Leave => driver.begin_leave(self),
             Request::Abort => driver.abort(),
         }

@@ -34,6 +34,7 @@ mod forgotten;
 pub mod homes;
 mod list;
 mod patches;
+mod plain_items;
 mod records;
 mod startup;
 mod store;
@@ -66,6 +67,7 @@ pub use list::{
     ConflictingEntry, EntryOrigin, ListedFileConflict, ListedItem, ListedServer, ListedSystem, ListedValue,
     Listing,
 };
+pub(crate) use plain_items::is_plain_item_name;
 pub use records::BUCKETS;
 pub(crate) use records::bucket;
 pub use startup::{StartupState, check_file, is_removed_from_cluster, load_at_start};

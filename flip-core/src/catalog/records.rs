@@ -1,9 +1,10 @@
 //! The records of a catalog. Keys are hashed into *buckets*, so that two servers can compare one sum per
 //! bucket and exchange only the buckets that differ.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use super::entry::{CatalogKey, CatalogRecord};
+use super::entry::{CatalogKey, CatalogRecord, LamportStamp};
 
 /// Number of parts in which two catalogs are compared, so that only different parts are sent.
 pub const BUCKETS: usize = 1024;
@@ -84,6 +85,23 @@ impl RecordTable {
         let slots = self.buckets.get(&bucket).map_or(&[][..], Vec::as_slice);
         let first = after.map_or(0, |after| slots.partition_point(|slot| slot.key <= *after));
         slots[first..].iter().map(Slot::entry)
+    }
+
+    /// Returns the oldest stamp in a bucket that another table needs, by its sum of that bucket. If that table
+    /// only lacks the newest records, it has all that are older.
+    pub(super) fn oldest_needed(&self, bucket: u16, their_sum: u64) -> LamportStamp {
+        let slots = self.buckets.get(&bucket).into_iter().flatten();
+        let mut newest_first: Vec<_> = slots.map(|slot| (slot.record.stamp, slot.record_hash)).collect();
+        newest_first.sort_unstable_by_key(|(stamp, _)| Reverse(*stamp));
+
+        let mut sum = self.sums[usize::from(bucket)];
+        for (stamp, hash) in newest_first {
+            sum = sum.wrapping_sub(hash);
+            if sum == their_sum {
+                return stamp;
+            }
+        }
+        LamportStamp::default()
     }
 
     /// Returns the previous record of the key.

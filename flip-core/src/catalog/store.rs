@@ -188,13 +188,16 @@ impl Catalog {
         self.records.iter()
     }
 
-    /// Returns the records of one bucket after the key `after`.
+    /// Returns the records of one bucket after the key `after`, without some that a catalog has whose sum of
+    /// that bucket is `their_sum`.
     pub(crate) fn bucket_from<'c>(
         &'c self,
         bucket: u16,
+        their_sum: u64,
         after: Option<&CatalogKey>,
     ) -> impl Iterator<Item = (&'c CatalogKey, &'c CatalogRecord)> + use<'c> {
-        self.records.bucket_from(bucket, after)
+        let oldest = self.records.oldest_needed(bucket, their_sum);
+        self.records.bucket_from(bucket, after).filter(move |(_, record)| record.stamp >= oldest)
     }
 
     /// Returns the sums by which two catalogs are compared.

@@ -82,3 +82,50 @@ impl ItemTurn {
 const fn group_of(rank: usize) -> u32 {
     usize::BITS - rank.leading_zeros()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::embedded::DeclarationKind;
+    use crate::testing;
+
+    const STEP: Duration = Duration::from_millis(100);
+
+    /// Returns for how many steps a member waits for 4,000 items. `config_at` gets the number of the step.
+    fn steps_waited(config_at: impl Fn(u32) -> Config, is_up: impl Fn(&str) -> bool) -> u32 {
+        let items = vec![String::new(); 4000];
+        let declaration = Declaration { name: "test", kind: DeclarationKind::Shards, items: &items };
+
+        let mut turn = ItemTurn::default();
+        let is_due = |step: &u32| turn.is_due(&declaration, &config_at(*step), &is_up, STEP * *step);
+        (0..1000).find(is_due).expect("its turn comes")
+    }
+
+    #[test]
+    fn members_step_in_by_groups_and_do_not_wait_for_those_that_are_down() {
+        let waits =
+            ["a", "b", "c", "d", "e"].map(|me| steps_waited(|_| testing::config("abcde", me), |_| true));
+        assert_eq!(waits, [12, 62, 112, 112, 162]);
+
+        assert_eq!(steps_waited(|_| testing::config("abcde", "b"), |id| id != "a"), 12);
+    }
+
+    #[test]
+    fn members_that_keep_coming_delay_the_items_only_for_a_while() {
+        let growing_until = |last: u32| {
+            move |step: u32| testing::config(if step.min(last).is_multiple_of(2) { "ab" } else { "abc" }, "a")
+        };
+        assert_eq!(steps_waited(growing_until(30), |_| true), 42);
+        assert_eq!(steps_waited(growing_until(u32::MAX), |_| true), 162);
+    }
+
+    #[test]
+    fn the_wait_ends_when_another_member_has_written_the_items() {
+        let config_at = |step| {
+            let mut config = testing::config("abc", "c");
+            config.systems[0].items = testing::items(if step < 20 { 0 } else { 4000 });
+            config
+        };
+        assert_eq!(steps_waited(config_at, |_| true), 20);
+    }
+}

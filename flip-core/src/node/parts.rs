@@ -280,7 +280,7 @@ impl NodeParts {
             replica.apply_config(base, items);
         }
         if std::mem::take(&mut items.table.has_new_placement) {
-            replica.schedule_balancing(&mut base.cx);
+            replica.schedule_balancing(base);
         }
 
         items.send_new_releases(base);

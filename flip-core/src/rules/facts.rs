@@ -26,6 +26,8 @@ pub struct FactStore {
     servers: BTreeMap<usize, MemberFacts>,
     /// Each item in [`MemberFacts::held`] with its server, to find the holders of an item at once.
     reporters: BTreeSet<(ItemId, usize)>,
+    /// Those of them that are `Failing`. Placement asks that of every item, and nearly always there are none.
+    failing: BTreeSet<(ItemId, usize)>,
     /// The servers with a [`MemberFacts::host_has`] that is not empty.
     with_host_items: BTreeSet<usize>,
     /// The digest, cached until something changes.
@@ -116,6 +118,7 @@ impl FactStore {
             configured_count: servers,
             servers: BTreeMap::new(),
             reporters: BTreeSet::new(),
+            failing: BTreeSet::new(),
             with_host_items: BTreeSet::new(),
             digest: OnceLock::new(),
         }
@@ -123,12 +126,15 @@ impl FactStore {
 
     /// Remaps the indices for a new config.
     pub fn reindex(&mut self, to: &IndexMap) {
-        let Self { server_count, configured_count, servers, reporters, with_host_items, digest } = self;
+        let Self { server_count, configured_count, servers, reporters, failing, with_host_items, digest } =
+            self;
         if !to.keeps_servers() {
             to.by_server(servers);
             to.set_of_servers(with_host_items);
-            *reporters =
-                reporters.iter().filter_map(|(item, server)| Some((*item, to.server(*server)?))).collect();
+            for index in [reporters, failing] {
+                *index =
+                    index.iter().filter_map(|(item, server)| Some((*item, to.server(*server)?))).collect();
+            }
         }
         (*server_count, *configured_count) = (to.servers(), to.named_servers());
         *digest = OnceLock::new();
@@ -144,6 +150,11 @@ impl FactStore {
     /// Returns the servers whose last facts have a state for an item, in ascending order.
     pub(crate) fn reporters(&self, item: ItemId) -> impl Iterator<Item = usize> {
         self.reporters.range((item, 0)..=(item, usize::MAX)).map(|(_, server)| *server)
+    }
+
+    /// Returns whether the last facts of a server have an item as `Failing`.
+    pub(crate) fn is_failing(&self, server: usize, item: ItemId) -> bool {
+        self.failing.contains(&(item, server))
     }
 
     /// Returns the servers whose last facts name items that their host has outside of flip.
@@ -283,6 +294,10 @@ impl FactStore {
             match state {
                 Some(_) => self.reporters.insert((*item, server)),
                 None => self.reporters.remove(&(*item, server)),
+            };
+            match state {
+                Some(ItemState::Failing) => self.failing.insert((*item, server)),
+                _ => self.failing.remove(&(*item, server)),
             };
         }
     }

@@ -60,7 +60,8 @@ impl Items {
     pub(crate) fn compute_placement(&mut self, base: &mut LowerLayers) {
         base.cx.timers.cancel(NodeTimer::DeferredPlacement);
         self.table.stale = false;
-        self.table.next_placement = base.cx.now + placement_interval(&base.cx);
+        self.table.next_placement =
+            base.cx.now + placement_interval(&base.cx) * base.members.overload_factor(&base.cx);
 
         let live = base.members.usable_servers(&base.cx, true);
         for system in 0..base.cx.config.systems.len() {
@@ -281,7 +282,8 @@ impl EligibilitySource for NodeEligibilitySource<'_> {
     }
 
     fn is_failing(&self, server: usize, at: ItemRef) -> bool {
-        self.base.published_state(server, at) == Some(ItemState::Failing)
+        let LowerLayers { cx, members, gossip, .. } = self.base;
+        gossip.facts.is_failing(server, cx.item_id(at)) && gossip.current_facts(members, server).is_some()
     }
 
     fn holds(&self, server: usize, at: ItemRef) -> bool {

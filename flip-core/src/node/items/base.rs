@@ -66,6 +66,7 @@ impl LowerLayers {
         for to in self.cx.channel.outbox.take_pinged() {
             self.leases.piggyback_renewal(&mut self.cx, &self.members, to);
         }
+        self.leases.follow_load(&mut self.cx, &self.members);
         self.leases.follow_membership(&mut self.cx, &self.members);
         self.leases.confirm_config(&self.cx, &self.members);
         self.cx.flush();

@@ -145,10 +145,13 @@ impl Items {
     pub(crate) fn may_be_host_owned(&self, base: &LowerLayers, at: ItemRef) -> bool {
         let id = base.cx.item_id(at);
         let has_stale_report = |server: usize| {
-            base.gossip.facts.of(server).host_has.contains(&id) && !self.host_has(base, server, id)
+            server != base.cx.config.me
+                && base.gossip.facts.of(server).host_has.contains(&id)
+                && !self.host_has(base, server, id)
         };
         is_exclusive(base, at)
-            && (self.host_items.maybe_elsewhere.contains(&id) || base.cx.others().any(has_stale_report))
+            && (self.host_items.maybe_elsewhere.contains(&id)
+                || base.gossip.facts.with_host_items().any(has_stale_report))
     }
 
     /// Returns whether this host has both flip's copy and an external copy of an item (rule 2).

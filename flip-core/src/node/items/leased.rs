@@ -34,7 +34,10 @@ impl Items {
 
         let has_many_items = base.cx.item_index.len() > limits::MAX_SMALL_CONFIG_ITEMS;
         if has_many_items && !self.table.hooks.is_empty() {
-            base.cx.timers.set_earlier(NodeTimer::Lease, base.cx.now + RELEASE_BATCH_DELAY);
+            base.cx.timers.set_earlier(
+                NodeTimer::Lease,
+                base.cx.now + RELEASE_BATCH_DELAY * base.members.overload_factor(&base.cx),
+            );
         } else {
             self.send_releases(base);
         }
@@ -53,12 +56,9 @@ impl Items {
     /// Gives up claims for which this node got some grants, but no quorum. If two nodes share the
     /// votes, both try again at different times.
     pub(crate) fn end_split_votes(&mut self, base: &mut LowerLayers) {
-        for position in base.leases.split_votes(base.cx.now) {
-            let at = base.cx.item_index.item(position);
-            if self.item_state(at).0 == ItemState::Standby {
-                base.leases.back_off_claim(&mut base.cx, at);
-            }
-        }
+        let split = base.leases.split_votes(base.cx.now).into_iter().map(|at| base.cx.item_index.item(at));
+        let unused: Vec<_> = split.filter(|at| self.item_state(*at).0 == ItemState::Standby).collect();
+        base.leases.back_off_claims(&mut base.cx, &unused);
     }
 
     /// Takes down what the kernel would keep for too long, because its timers stood still while the
@@ -237,8 +237,9 @@ impl Items {
         let paced = renewals
             .chain(other_work.into_iter().flatten())
             .map(|due| due.max(cx.now + leases.tick_interval()));
-        let pending =
-            leases.pending_claims.values().map(|claim| claim.retry_at).filter(|next| *next > cx.now);
+        let next_batch = leases.next_claim_batch(cx, members).unwrap_or_default();
+        let retries = leases.pending_claims.values().map(|claim| claim.retry_at);
+        let pending = retries.filter(|next| *next > cx.now).map(|next| next.max(next_batch));
         if let Some(next) = paced.chain(pending).min() {
             cx.timers.set_earlier(NodeTimer::Lease, next);
         }

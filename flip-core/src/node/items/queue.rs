@@ -117,12 +117,12 @@ impl StepQueue {
     }
 
     /// Returns the items that have their step in this turn. `all` are the items of the config.
-    fn next_batch(&mut self, all: impl Iterator<Item = ItemRef>) -> Vec<ItemRef> {
+    fn next_batch(&mut self, all: impl Iterator<Item = ItemRef>, overload_factor: u32) -> Vec<ItemRef> {
         self.next_batch_due = false;
         if self.is_sweep_due() && self.sweep_remaining.is_empty() {
             self.all_due = false;
             self.sweep_remaining = all.collect();
-            self.next_sweep = self.now + sweep_interval(self.sweep_remaining.len());
+            self.next_sweep = self.now + sweep_interval(self.sweep_remaining.len()) * overload_factor;
             // A short round includes the items that are due by themselves. In a long one they come
             // first.
             if self.sweep_remaining.len() <= limits::MAX_ITEMS_PER_TURN {
@@ -239,7 +239,7 @@ impl Items {
     pub(crate) fn step_due_items(&mut self, base: &mut LowerLayers) {
         if self.table.queue.is_due(base.cx.config.item_count()) {
             let all = base.cx.item_refs();
-            let mut next = self.table.queue.next_batch(all);
+            let mut next = self.table.queue.next_batch(all, base.members.overload_factor(&base.cx));
             if base.cx.item_index.len() > limits::MAX_SMALL_CONFIG_ITEMS {
                 next.retain(|at| !self.is_remote(base, *at));
             }
@@ -313,25 +313,25 @@ mod tests {
         assert!(!queue.is_due(many), "others have their turn first");
         queue.allow_next_batch();
         assert!(queue.is_due(many));
-        let mut stepped = queue.next_batch(all());
+        let mut stepped = queue.next_batch(all(), 1);
         assert!(stepped.len() == limits::MAX_ITEMS_PER_TURN && !queue.is_sweep_done() && !queue.is_due(many));
         // An item that changes meanwhile does not wait for the others. A new round over all items
         // begins after this one.
         queue.schedule(stepped[0]);
         queue.schedule_all();
         queue.allow_next_batch();
-        let next = queue.next_batch(all());
+        let next = queue.next_batch(all(), 1);
         assert_eq!(next[0], stepped[0]);
         stepped.extend(&next[1..]);
         queue.allow_next_batch();
-        stepped.extend(queue.next_batch(all()));
+        stepped.extend(queue.next_batch(all(), 1));
         assert!(stepped.into_iter().eq(all()) && !queue.is_due(many));
         assert_eq!(queue.postponed_sweep(), Some(Time::ZERO + sweep_interval(many)));
         queue.begin_turn(Time::ZERO + sweep_interval(many));
         let last = ItemRef { system: 0, item: many - 1 };
         queue.schedule(last);
         queue.allow_next_batch();
-        let next = queue.next_batch(all());
+        let next = queue.next_batch(all(), 1);
         assert!(next[0] == last && next.len() == 1 + limits::MAX_ITEMS_PER_TURN);
     }
 
@@ -339,7 +339,7 @@ mod tests {
     fn few_items_are_stepped_at_once() {
         let mut queue = StepQueue::new(1);
         assert!(queue.is_due(0), "even if there are none");
-        assert_eq!(queue.next_batch(std::iter::empty()), []);
+        assert_eq!(queue.next_batch(std::iter::empty(), 1), []);
         assert!(queue.is_sweep_done() && !queue.is_due(0));
     }
 }

@@ -77,7 +77,7 @@ fn addresses_of(item: &Item) -> impl Iterator<Item = IpAddr> {
 
 /// Returns the addresses of the items that `which` selects, sorted.
 fn sorted_addresses(config: &Config, which: impl Fn(&Item) -> bool) -> Vec<IpAddr> {
-    let items = config.systems.iter().flat_map(|system| &system.items);
+    let items = config.systems.iter().filter(|system| !system.is_embedded()).flat_map(|system| &system.items);
     let mut addresses: Vec<_> = items.filter(|item| which(item)).flat_map(addresses_of).collect();
     addresses.sort_unstable();
     addresses

@@ -11,6 +11,7 @@ use rand::RngExt;
 
 use crate::base::id::{ItemId, ItemRef};
 use crate::base::limits;
+use crate::base::quorum::majority;
 use crate::base::time::Time;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::leases::addresses::{ADDRESS_ENTRY, ItemClaim};
@@ -23,6 +24,14 @@ use crate::wire::voters::VoterMessage;
 /// The pause between two attempts of a claim doubles after this many, from a tick to a quarter of a lease.
 const ATTEMPTS_PER_DOUBLING: u32 = 4;
 const MAX_DOUBLINGS: u32 = 3;
+
+/// The last claims that this node has sent.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct ClaimBatch {
+    sent_at: Time,
+    /// How many batches before it got no answer from a majority.
+    unanswered: u32,
+}
 
 /// Where a claimant runs, compared with the earlier process of its name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -83,7 +92,7 @@ impl NodeLeases {
     /// Sends the claims that are due to the voters that have not granted them, and all claims to
     /// voters that disagreed with a renewal.
     pub(crate) fn send_claims(&mut self, cx: &mut Ctx, members: &Membership) {
-        let due = self.take_due_claims(cx);
+        let due = self.take_due_claims(cx, members);
         self.draw_token(cx, &due);
         let claimed: Vec<_> =
             if self.voters_to_resync.is_empty() { Vec::new() } else { self.holder.claimed().collect() };
@@ -115,8 +124,12 @@ impl NodeLeases {
     }
 
     /// Returns the claims that are to be sent now, and schedules their next attempts.
-    fn take_due_claims(&mut self, cx: &mut Ctx) -> Vec<usize> {
+    fn take_due_claims(&mut self, cx: &mut Ctx, members: &Membership) -> Vec<usize> {
         if self.pending_claims.is_empty() {
+            return Vec::new();
+        }
+        if let Some(next) = self.next_claim_batch(cx, members).filter(|next| cx.now < *next) {
+            cx.timers.set_earlier(NodeTimer::Lease, next);
             return Vec::new();
         }
 
@@ -145,7 +158,33 @@ impl NodeLeases {
             pending.attempts = pending.attempts.saturating_add(1);
             pending.retry_at = cx.now + pause.max(timeout);
         }
+
+        if !due.is_empty() {
+            let unanswered = if self.has_claim_answers(cx) { 0 } else { self.claim_batch.unanswered + 1 };
+            self.claim_batch = ClaimBatch { sent_at: cx.now, unanswered };
+        }
         due
+    }
+
+    /// Returns the earliest time for more claims, if the voters have many holders. Each of these then has one
+    /// batch under way, so that voters which fall behind get fewer claims instead of more.
+    pub(crate) fn next_claim_batch(&self, cx: &Ctx, members: &Membership) -> Option<Time> {
+        let pause = if self.has_claim_answers(cx) {
+            self.quorum_round_trip(cx).max(FAST_RETRY_INTERVAL)
+        } else {
+            let backoff = 2u32.pow(self.claim_batch.unanswered.min(MAX_DOUBLINGS));
+            self.tick_interval() * backoff * members.overload_factor(cx)
+        };
+        cx.is_large_cluster().then(|| self.claim_batch.sent_at + pause.min(self.lease / 2))
+    }
+
+    /// Returns whether a majority of the voters has answered the last claims that it got.
+    fn has_claim_answers(&self, cx: &Ctx) -> bool {
+        let is_silent = |voter: &&usize| {
+            **voter != cx.config.me && self.renewals.get(*voter).is_some_and(|it| it.claims_sent_at.is_some())
+        };
+        let voters = &cx.config.voters;
+        voters.len() - voters.iter().filter(is_silent).count() >= majority(voters.len())
     }
 
     /// Claims items from a voter, which may be this node.
@@ -227,12 +266,19 @@ impl NodeLeases {
         split.chain(lapsed).collect()
     }
 
-    /// Gives up a claim, and claims the item again after a random pause.
-    pub(crate) fn back_off_claim(&mut self, cx: &mut Ctx, at: ItemRef) {
-        self.release_lease(cx, at);
-        let pause = Duration::from_millis(cx.rng.random_range(0..500));
-        self.pending_claims.insert(cx.item_index.at(at), PendingClaim::new(cx.now + pause));
-        cx.timers.set_earlier(NodeTimer::Item(at), cx.now + pause);
+    /// Gives up claims, and claims the items again after a random pause. They share it, so that they stay in
+    /// the same datagrams.
+    pub(crate) fn back_off_claims(&mut self, cx: &mut Ctx, items: &[ItemRef]) {
+        if items.is_empty() {
+            return;
+        }
+
+        let retry_at = cx.now + Duration::from_millis(cx.rng.random_range(0..500));
+        for &at in items {
+            self.release_lease(cx, at);
+            self.pending_claims.insert(cx.item_index.at(at), PendingClaim::new(retry_at));
+            cx.timers.set_earlier(NodeTimer::Item(at), retry_at);
+        }
     }
 
     /// Handles a holder's claim, as a voter.

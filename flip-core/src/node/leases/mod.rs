@@ -4,7 +4,8 @@
 mod addresses;
 pub(crate) mod claims;
 pub(crate) mod holding;
-pub(crate) mod lifetimes;
+pub(crate) mod length;
+mod lifetimes;
 mod overdue;
 mod quarantine;
 pub(crate) mod renewals;
@@ -19,17 +20,18 @@ use crate::base::id::{ItemId, ItemRef, ShortId};
 use crate::base::time::{Time, millis};
 use crate::base::{limits, quorum};
 use crate::config::index_map::{IndexMap, rekey};
-use crate::config::{Config, ReleaseMechanism, System};
-use crate::node::channel::ctx::{Ctx, NodeTimer};
+use crate::config::{Config, ReleaseMechanism};
+use crate::node::channel::ctx::Ctx;
 use crate::node::gossip::Gossip;
 use crate::node::leases::addresses::LeasedAddresses;
+use crate::node::leases::claims::ClaimBatch;
+use crate::node::leases::length::LeaseConditions;
 use crate::node::membership::Membership;
 use crate::report::why::{LeaseExplanation, RefusedLease};
 use crate::rules::lease::shared::SharedDeadline;
 use crate::rules::lease::token::{ClaimTokens, TokenCounter};
 use crate::rules::lease::{
-    ClockDriftMonitor, ItemIndex, LeaseHolder, LeaseVoter, LongestPromise, MIN_UNFENCED_LEASE_TTL,
-    UNFENCED_LEASE_TTL, max_requested_lease,
+    ClockDriftMonitor, ItemIndex, LeaseHolder, LeaseVoter, LongestPromise, max_requested_lease,
 };
 use crate::wire::voters::TokenVote;
 
@@ -57,6 +59,7 @@ pub(crate) struct NodeLeases {
     pub(crate) shared: SharedDeadline,
     /// Claims that not all voters have granted.
     pub(crate) pending_claims: BTreeMap<usize, PendingClaim>,
+    claim_batch: ClaimBatch,
     /// By voter.
     renewals: BTreeMap<usize, RenewalState>,
     /// Voters that get all claims again.
@@ -79,14 +82,13 @@ pub(crate) struct NodeLeases {
     /// present config.
     pub(crate) refreshes: BTreeMap<u64, Vec<(usize, ItemRef)>>,
     next_refresh_id: u64,
-    /// The length of the leases that this node asks for; see [`requested_lease`].
+    /// The length of the leases that this node asks for; see [`length`].
     pub(crate) lease: Duration,
     /// How many commands of each item run here (`flip run`), for the operator.
     pub(crate) commands: BTreeMap<ItemId, usize>,
     /// Until when commands of an earlier generation may run under its leases (`flip run`).
     commands_until: Time,
-    /// True if a fence cuts addresses off when their lease expires.
-    fenced: bool,
+    conditions: LeaseConditions,
     /// True if the voters have so many holders that these renew less often.
     has_many_holders: bool,
     /// True if some item needs a lease or has an address with a lifetime.
@@ -169,18 +171,6 @@ fn lease_quorum(config: &Config) -> usize {
     config.quorum.max(quorum::majority(config.voters.len()))
 }
 
-/// Returns the length of the leases that this node asks for. It is that of the config, unless the
-/// kernel alone would have to expire an address and cannot do it in so short a time.
-fn requested_lease(config: &Config, fenced: bool) -> Duration {
-    let has_leased_addresses =
-        |system: &System| system.release == ReleaseMechanism::Kernel && system.has_leases();
-    if fenced || config.lease >= MIN_UNFENCED_LEASE_TTL || !config.systems.iter().any(has_leased_addresses) {
-        config.lease
-    } else {
-        UNFENCED_LEASE_TTL
-    }
-}
-
 /// Returns whether some item needs a lease or has an address with a lifetime.
 fn is_used(config: &Config) -> bool {
     config.systems.iter().any(|system| {
@@ -193,7 +183,7 @@ impl NodeLeases {
     /// Returns the leases of a node that has just started. `session` is a new random number.
     pub(crate) fn new(config: &Config, session: u64, now: Time) -> Self {
         let items = config.item_count();
-        let lease = requested_lease(config, false);
+        let lease = LeaseConditions::default().lease(config);
         Self {
             voter: LeaseVoter::new(items, max_requested_lease(config), now),
             longest_promise: LongestPromise::new(Duration::ZERO, now),
@@ -203,6 +193,7 @@ impl NodeLeases {
             holder: LeaseHolder::new(items, &config.voters, lease_quorum(config), lease, session),
             shared: SharedDeadline::default(),
             pending_claims: BTreeMap::new(),
+            claim_batch: ClaimBatch::default(),
             renewals: BTreeMap::new(),
             voters_to_resync: BTreeSet::new(),
             renewals_expected: BTreeMap::new(),
@@ -216,7 +207,7 @@ impl NodeLeases {
             lease,
             commands: BTreeMap::new(),
             commands_until: Time::ZERO,
-            fenced: false,
+            conditions: LeaseConditions::default(),
             has_many_holders: config.servers.len() > limits::MAX_SMALL_CONFIG_SERVERS,
             in_use: is_used(config),
             membership: (false, 0),
@@ -275,7 +266,7 @@ impl NodeLeases {
         let items = new.len();
         let new_position =
             |before: usize| if to.keeps_items() { Some(before) } else { new.find(old.id(before)) };
-        let lease = requested_lease(config, self.fenced);
+        let lease = self.conditions.lease(config);
         let Self {
             voter,
             longest_promise: _,
@@ -285,6 +276,7 @@ impl NodeLeases {
             holder,
             shared,
             pending_claims,
+            claim_batch: _,
             renewals,
             voters_to_resync,
             renewals_expected,
@@ -298,7 +290,7 @@ impl NodeLeases {
             lease: _,
             commands: _,
             commands_until: _,
-            fenced: _,
+            conditions: _,
             has_many_holders,
             in_use,
             membership: _,
@@ -310,7 +302,9 @@ impl NodeLeases {
         rekey(&mut tokens.0, new_position);
         tokens.0.values_mut().for_each(|token| to.by_server(&mut token.votes));
         token_counter.forget_items();
-        voter.reindex(to, (items, &new_position), |before| old.id(before));
+        if !to.keeps_items() || !to.keeps_servers() {
+            voter.reindex(to, (items, &new_position), |before| old.id(before));
+        }
         clock_drift.reindex(to);
         let claims = holder.count();
         let voters = ((&config.voters[..], granters), lease_quorum(config));
@@ -331,15 +325,6 @@ impl NodeLeases {
         *in_use = is_used(config);
         *has_many_holders = config.servers.len() > limits::MAX_SMALL_CONFIG_SERVERS;
         self.set_length(lease);
-    }
-
-    /// Changes the length of the leases that this node asks for.
-    pub(crate) fn set_length(&mut self, lease: Duration) {
-        if lease > self.lease {
-            // A longer lease begins with the next renewal, so all are due at once.
-            self.renewals.clear();
-        }
-        self.lease = lease;
     }
 
     /// Records that the voter set has changed, so nothing new is granted until all earlier promises
@@ -394,19 +379,6 @@ impl NodeLeases {
     /// until it stopped, at the latest just now.
     pub(crate) fn set_commands_left(&mut self, cx: &Ctx) {
         self.commands_until = cx.now + self.longest_promise.lease().max(max_requested_lease(&cx.config));
-    }
-
-    /// Sets whether a fence cuts off this host's addresses exactly when their lease expires, even
-    /// if this program is not running. Without one, this node asks for leases of at least 4 s.
-    pub(crate) fn set_fenced(&mut self, cx: &mut Ctx, fenced: bool) {
-        if std::mem::replace(&mut self.fenced, fenced) == fenced {
-            return;
-        }
-        let lease = requested_lease(&cx.config, fenced);
-        self.detach_all();
-        self.holder.set_lease(lease, cx.now);
-        self.set_length(lease);
-        cx.timers.set_earlier(NodeTimer::Lease, cx.now);
     }
 
     /// Sets whether the length of promises can be stored, from which the next generation computes

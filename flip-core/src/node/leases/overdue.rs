@@ -36,7 +36,9 @@ impl NodeLeases {
         });
 
         for holder in overdue {
-            let keeps_up = members.cases.len() < MAX_OPEN_CASES && !members.has_recent_stall(cx.now);
+            let keeps_up = members.cases.len() < MAX_OPEN_CASES
+                && !members.has_recent_stall(cx.now)
+                && !members.expects_load(cx.now);
             if keeps_up && members.view.is_up(holder) && self.voter.owes(holder, cx.now) {
                 members.open_case(cx, holder, CaseCause::ProbeFailed);
             }

@@ -68,6 +68,7 @@ impl Membership {
             ballot_seq: 0,
             records: ServerRecords::default(),
             skewed_servers: BTreeSet::new(),
+            load_expected_until: Time::ZERO,
             witness: WitnessPings::default(),
             probe_schedule: ProbeSchedule::default(),
             discovery_interval: Duration::from_millis(50),
@@ -98,6 +99,7 @@ impl Membership {
             ballot_seq: _,
             records,
             skewed_servers,
+            load_expected_until: _,
             witness: _,
             probe_schedule,
             discovery_interval: _,
@@ -210,6 +212,8 @@ pub(crate) struct Membership {
     records: ServerRecords,
     /// The servers that run another config. Cached, because every item step reads it.
     skewed_servers: BTreeSet<usize>,
+    /// Until when the members are busy with a large change of the catalog.
+    load_expected_until: Time,
     pub(crate) witness: WitnessPings,
     probe_schedule: ProbeSchedule,
     discovery_interval: Duration,

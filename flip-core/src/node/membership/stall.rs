@@ -17,6 +17,9 @@ use crate::rules::loss::PingPurpose;
 /// Shortest time between two rounds of pings.
 const MIN_STALL_BACKOFF: Duration = Duration::from_millis(100);
 
+/// How long a large change of the catalog takes to reach all members, if they share few processors.
+const LOAD_PERIOD: Duration = Duration::from_secs(4);
+
 /// When the others were last pinged after a stall, and how soon they may be pinged again.
 #[derive(Debug, Default)]
 pub(crate) struct StallBackoff {
@@ -82,7 +85,17 @@ impl Membership {
     /// Returns the factor for the pauses between work that costs a datagram for each member. If the
     /// nodes of a large cluster share too few processors, that work would keep them stalled.
     pub(crate) fn overload_factor(&self, cx: &Ctx) -> u32 {
-        if cx.is_large_cluster() && self.has_recent_stall(cx.now) { 8 } else { 1 }
+        let is_overloaded = self.has_recent_stall(cx.now) || self.expects_load(cx.now);
+        if cx.is_large_cluster() && is_overloaded { 8 } else { 1 }
+    }
+
+    /// Records that all members are about to load thousands of entries, which may stall some of them.
+    pub(crate) fn expect_load(&mut self, now: Time) {
+        self.load_expected_until = now + LOAD_PERIOD;
+    }
+
+    pub(crate) fn expects_load(&self, now: Time) -> bool {
+        now < self.load_expected_until
     }
 
     /// Returns whether overload explains that this node has just lost its quorum. To look for another cause
@@ -108,7 +121,13 @@ impl Membership {
     /// stalled, the more likely the subject is only starved too (local health awareness, as in
     /// Lifeguard).
     pub(crate) fn overload_patience(&self, cx: &Ctx) -> Duration {
-        if self.overload_factor(cx) > 1 { self.stall_backoff.delay } else { Duration::ZERO }
+        if self.overload_factor(cx) == 1 {
+            Duration::ZERO
+        } else if self.expects_load(cx.now) {
+            limits::MAX_STALL_PROBE_BACKOFF
+        } else {
+            self.stall_backoff.delay
+        }
     }
 
     /// Returns until when this node announces nothing after a stall. The others may have taken over

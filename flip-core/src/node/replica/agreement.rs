@@ -66,11 +66,11 @@ impl ReplicaManager {
                 || is_listed && (file_lists_voters || wanted.forget_after.is_none() && is_founder());
             let desired = catalog.desired_vote(id, founding);
             // The note of a program is lost if it comes from another cluster's catalog, below this one's floor.
-            let is_program = || server.systems.iter().any(|system| wanted.systems[*system].is_embedded());
-            let is_spare = !file_lists_voters && (catalog.has_spare_vote_note(id) || is_program());
+            let is_program = server.systems.iter().any(|system| wanted.systems[*system].is_embedded());
+            let is_spare = !file_lists_voters && (is_program || catalog.has_spare_vote_note(id));
             // A forgotten founder has lost its mark as a spare, but a file can bring it back.
             let is_spare_of_file = || !file_lists_voters && wanted.forget_after.is_some() && is_founder();
-            if desired.unwrap_or_else(|| is_voter_of_file() || catalog.promises_vote(id) && !is_spare) {
+            if desired.unwrap_or_else(|| is_voter_of_file() || !is_spare && catalog.promises_vote(id)) {
                 goal.voters.insert(id.clone());
             } else if desired.is_none() && (is_listed || is_spare || is_spare_of_file()) {
                 goal.spares.insert(id.clone(), FailureDomain::of_address(server.addr.ip()));

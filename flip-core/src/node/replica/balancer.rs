@@ -14,7 +14,7 @@ use crate::base::event::ItemState;
 use crate::base::id::{ItemId, ItemRef, ShortId};
 use crate::base::time::Time;
 use crate::catalog::balance::{self, BalanceSource, is_balanced_in_rounds};
-use crate::node::channel::ctx::{Ctx, NodeTimer};
+use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::ReplicaManager;
@@ -93,15 +93,18 @@ fn is_starting(base: &LowerLayers) -> bool {
     is_changing || leases.quarantine_remaining(cx.now) > FIRST_ROUND_LEAD_TIME
 }
 
-fn collect_delay(cx: &Ctx) -> Duration {
-    COLLECT_DELAY + PER_SERVER_COLLECT_DELAY * cx.config.servers.len() as u32
+fn collect_delay(base: &LowerLayers) -> Duration {
+    let servers = base.cx.config.servers.len() as u32;
+    COLLECT_DELAY + PER_SERVER_COLLECT_DELAY * servers * base.members.overload_factor(&base.cx)
 }
 
 impl ReplicaManager {
     /// Schedules a look at the homes, because placement was computed.
-    pub(crate) fn schedule_balancing(&self, cx: &mut Ctx) {
+    pub(crate) fn schedule_balancing(&self, base: &mut LowerLayers) {
+        let cx = &base.cx;
         if self.replica.is_some() && cx.is_voter() && cx.config.systems.iter().any(is_balanced_in_rounds) {
-            cx.timers.set_earlier(NodeTimer::Balance, cx.now + collect_delay(cx));
+            let due = cx.now + collect_delay(base);
+            base.cx.timers.set_earlier(NodeTimer::Balance, due);
         }
     }
 
@@ -117,7 +120,7 @@ impl ReplicaManager {
         let is_informed =
             base.members.has_quorum && replica.catalog.is_complete() && !base.members.is_in_startup_grace(cx);
         if !is_current || !is_informed || items.table.stale {
-            return self.schedule_balancing(&mut base.cx);
+            return self.schedule_balancing(base);
         }
 
         replica.balancer.remember_homes(base, items);
@@ -143,7 +146,7 @@ impl ReplicaManager {
         }
 
         // A write that fails causes no placement.
-        let pause = if rank == 0 && is_busy { collect_delay(&base.cx) } else { BACKUP_DELAY };
+        let pause = if rank == 0 && is_busy { collect_delay(base) } else { BACKUP_DELAY };
         base.cx.timers.set_earlier(NodeTimer::Balance, now + pause);
     }
 }

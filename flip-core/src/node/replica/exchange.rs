@@ -593,7 +593,8 @@ impl Replica {
             self.catalog.sums()[at] != request.sums[at] || *bucket == first && request.after.is_some()
         });
         for number in differing {
-            for (key, record) in self.catalog.bucket_from(number, after.take().as_ref()) {
+            let their_sum = request.sums[usize::from(number)];
+            for (key, record) in self.catalog.bucket_from(number, their_sum, after.take().as_ref()) {
                 let entry = (key.clone(), record.clone());
                 // The receiver limits the decoded length, so that is what counts here.
                 size += size_of_entry(&entry) + size_of::<CatalogEntry>();

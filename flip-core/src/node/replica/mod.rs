@@ -285,6 +285,9 @@ pub(crate) struct EntryPush {
 /// Delay of the digest broadcast after a change, so that several changes share one.
 const DIGEST_DELAY: Duration = Duration::from_millis(100);
 
+/// More entries than this keep each member busy for some milliseconds.
+const MAX_LIGHT_BATCH_LEN: usize = 1024;
+
 /// First pause before a push is sent again. It grows with each repetition.
 const PUSH_BACKOFF: Duration = Duration::from_millis(100);
 
@@ -433,6 +436,10 @@ impl ReplicaManager {
         if let Some(file) = batch.file {
             replica.catalog.set_file(file);
         }
+        if batch.entries.len() > MAX_LIGHT_BATCH_LEN {
+            base.members.expect_load(base.cx.now);
+        }
+
         let is_rumor = exchange::is_spread_by_rumor(&base.cx, batch.entries.len());
         for (key, record) in batch.entries {
             if !replica.catalog.merge(key.clone(), record)

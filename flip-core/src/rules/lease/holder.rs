@@ -6,9 +6,10 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::time::Duration;
 
+use smallvec::SmallVec;
+
 use super::ClaimEpoch;
 use crate::base::id::ItemId;
-use crate::base::limits;
 use crate::base::time::Time;
 use crate::config::index_map::{IndexMap, rekey};
 
@@ -344,21 +345,10 @@ impl LeaseHolder {
         quorum: usize,
     ) -> Option<Time> {
         // Runs for every item several times a second, so it allocates only for a long list of `voters`.
-        let mut on_stack = [Time::ZERO; limits::MAX_ALL_VOTING_SERVERS];
-        let mut on_heap;
-        let times = if voters.len() <= on_stack.len() {
-            &mut on_stack[..]
-        } else {
-            on_heap = vec![Time::ZERO; voters.len()];
-            &mut on_heap[..]
-        };
-        let mut count = 0;
-        for until in voters.iter().filter_map(|voter| until(self.grants.get(voter)?)) {
-            times[count] = until;
-            count += 1;
-        }
-        let enough = count.checked_sub(quorum)?;
-        let times = &mut times[..count];
+        let mut times: SmallVec<[Time; 8]> =
+            voters.iter().filter_map(|voter| until(self.grants.get(voter)?)).collect();
+        let enough = times.len().checked_sub(quorum)?;
+
         times.sort_unstable();
         debug_assert!(2 * quorum > voters.len(), "any two lease quorums must share a voter");
         Some(times[enough])
@@ -395,6 +385,7 @@ impl VoterGrants {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::base::limits;
 
     const L: Duration = Duration::from_secs(4);
     const X: (usize, ItemId) = (0, ItemId(70));

@@ -1,0 +1,123 @@
+//! Loads the many items of a program's system from one of them, because they differ only in their names.
+//!
+//! The result is that of a full load. Whenever that is not certain there is none, so all messages come from a
+//! full load.
+
+use super::compose::{EffectiveEntries, EffectiveSystem, EntryWarning};
+use super::entry::CatalogKey;
+use crate::base::id::ItemId;
+use crate::base::limits;
+use crate::config::{Config, Item, bounds};
+
+/// A config, the length of its text, and the warnings about entries.
+pub(super) type LoadedEntries = (Config, usize, Vec<EntryWarning>);
+
+/// Returns whether a name is valid for an item of a program, and needs no escapes in JSON.
+pub(crate) fn is_plain_item_name(name: &str) -> bool {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+    (1..=bounds::ITEM_NAME_BYTES).contains(&name.len()) && name.bytes().all(is_plain)
+}
+
+fn has_many_plain_items(system: &EffectiveSystem) -> bool {
+    let is_only_name =
+        |name: &str, json: &str| json.strip_prefix('"').and_then(|json| json.strip_suffix('"')) == Some(name);
+
+    (limits::MAX_SMALL_CONFIG_ITEMS + 1..=bounds::ITEMS).contains(&system.items.len())
+        && system.items.iter().all(|(name, json)| is_only_name(name, json) && is_plain_item_name(name))
+}
+
+/// Calls `load` with only the first item of each such system, and adds the others to its result.
+pub(super) fn load_by_example(
+    entries: &EffectiveEntries,
+    load: impl FnOnce(&EffectiveEntries) -> Option<LoadedEntries>,
+) -> Option<LoadedEntries> {
+    let is_shortened: Vec<_> = entries.systems.iter().map(has_many_plain_items).collect();
+    if !is_shortened.contains(&true) {
+        return None;
+    }
+
+    let (mut config, mut text_len, warnings) = load(&shortened(entries, &is_shortened))?;
+    if warnings.iter().any(|warning| matches!(warning.key, CatalogKey::Item(..))) {
+        return None;
+    }
+
+    for (at, listed) in entries.systems.iter().enumerate().filter(|(at, _)| is_shortened[*at]) {
+        let system = config.systems.get_mut(at).filter(|system| system.name == listed.name)?;
+        let [example] = &system.items[..] else { return None };
+        if !system.is_embedded() || example.placing.is_some() {
+            return None;
+        }
+
+        let copy = |(name, _): &(String, _)| Item {
+            name: name.clone(),
+            id: ItemId::of(&listed.name, name),
+            ..example.clone()
+        };
+        system.items = listed.items.iter().map(copy).collect();
+        text_len += listed.items[1..].iter().map(|(_, json)| json.len() + ",\n".len()).sum::<usize>();
+    }
+
+    let is_within_limits =
+        text_len <= bounds::CATALOG_BYTES && config.item_count() <= limits::MAX_FACTS_PER_MEMBER;
+    is_within_limits.then_some((config, text_len, warnings))
+}
+
+/// Returns the entries without homes, and without most items of the selected systems.
+fn shortened(entries: &EffectiveEntries, is_shortened: &[bool]) -> EffectiveEntries {
+    let mut systems = Vec::new();
+    for (system, is_shortened) in entries.systems.iter().zip(is_shortened) {
+        let items = if *is_shortened { &system.items[..1] } else { &system.items };
+        systems.push(EffectiveSystem {
+            name: system.name.clone(),
+            value: system.value.clone(),
+            items: items.to_vec(),
+            created_stamps: Vec::new(),
+        });
+    }
+
+    let EffectiveEntries { cluster, servers, .. } = entries;
+    EffectiveEntries { cluster: cluster.clone(), servers: servers.clone(), systems, ..Default::default() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::catalog::balance::tests::library_catalog;
+    use crate::catalog::compose::load_document;
+
+    /// Returns whether the entries of a cluster can be loaded by example after a change. The result must be
+    /// that of a full load then.
+    fn is_loaded_by_example(change: impl FnOnce(&mut EffectiveSystem)) -> bool {
+        let (catalog, local) = library_catalog(3, &[("carts", 100, "auto"), ("leader", 1, "never")]);
+        let mut entries = catalog.effective();
+        change(&mut entries.systems[0]);
+
+        let Some(loaded) = load_by_example(&entries, |entries| load_document(entries, &local).ok()) else {
+            return false;
+        };
+        let whole = load_document(&entries, &local).expect("a config");
+        assert_eq!(format!("{:?}", loaded.0.systems), format!("{:?}", whole.0.systems));
+        assert_eq!((loaded.0.lease, loaded.1, loaded.2), (whole.0.lease, whole.1, whole.2));
+        true
+    }
+
+    #[test]
+    fn the_shards_of_a_program_equal_those_of_a_full_load() {
+        assert!(is_loaded_by_example(|_| {}));
+
+        let longest = "x".repeat(bounds::ITEM_NAME_BYTES);
+        assert!(is_loaded_by_example(
+            |system| system.items[7] = (longest.clone(), format!("\"{longest}\"").into())
+        ));
+    }
+
+    #[test]
+    fn items_that_may_differ_from_the_first_get_a_full_load() {
+        for (name, json) in [("7", r#"{"name": "7", "prefer": "m2"}"#), ("7", r#""8""#), ("", r#""""#)] {
+            assert!(!is_loaded_by_example(|system| system.items[7] = (name.into(), json.into())), "{json}");
+        }
+
+        let of_daemon = r#"{"alive": "memory_up", "down": "memory_down"}"#;
+        assert!(!is_loaded_by_example(|system| system.value = of_daemon.into()));
+    }
+}

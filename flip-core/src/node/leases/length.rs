@@ -1,0 +1,92 @@
+//! The length of the leases that this node asks for. It is that of the config, with two exceptions.
+//!
+//! Neither exceeds [`max_requested_lease`], for which each voter waits after its start (rule R4).
+
+use std::time::Duration;
+
+use crate::config::{Config, ReleaseMechanism, System};
+use crate::node::channel::ctx::{Ctx, NodeTimer};
+use crate::node::leases::NodeLeases;
+use crate::node::membership::Membership;
+use crate::rules::lease::{MIN_UNFENCED_LEASE_TTL, UNFENCED_LEASE_TTL, max_requested_lease};
+
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct LeaseConditions {
+    /// True if a fence cuts addresses off when their lease expires.
+    pub(super) is_fenced: bool,
+    is_overloaded: bool,
+}
+
+impl LeaseConditions {
+    pub(super) fn lease(self, config: &Config) -> Duration {
+        // Each lease that ends moves an item, which adds to the load. Chubby lengthens its leases too.
+        if self.is_overloaded && config.systems.iter().all(System::is_embedded) {
+            return (2 * config.lease).min(max_requested_lease(config));
+        }
+
+        // The kernel alone cannot expire an address in so short a time.
+        let has_leased_addresses =
+            |system: &System| system.release == ReleaseMechanism::Kernel && system.has_leases();
+        let is_too_short = !self.is_fenced
+            && config.lease < MIN_UNFENCED_LEASE_TTL
+            && config.systems.iter().any(has_leased_addresses);
+
+        if is_too_short { UNFENCED_LEASE_TTL } else { config.lease }
+    }
+}
+
+impl NodeLeases {
+    /// Sets whether a fence cuts off this host's addresses exactly when their lease expires, even
+    /// if this program is not running. Without one, this node asks for leases of at least 4 s.
+    pub(crate) fn set_fenced(&mut self, cx: &mut Ctx, is_fenced: bool) {
+        self.set_conditions(cx, LeaseConditions { is_fenced, ..self.conditions });
+    }
+
+    /// Asks for longer leases while a large cluster of programs is overloaded.
+    pub(crate) fn follow_load(&mut self, cx: &mut Ctx, members: &Membership) {
+        let is_overloaded = members.overload_factor(cx) > 1;
+        self.set_conditions(cx, LeaseConditions { is_overloaded, ..self.conditions });
+    }
+
+    fn set_conditions(&mut self, cx: &mut Ctx, conditions: LeaseConditions) {
+        if std::mem::replace(&mut self.conditions, conditions) == conditions {
+            return;
+        }
+
+        let lease = conditions.lease(&cx.config);
+        self.detach_all();
+        self.holder.set_lease(lease, cx.now);
+        self.set_length(lease);
+        cx.timers.set_earlier(NodeTimer::Lease, cx.now);
+    }
+
+    pub(super) fn set_length(&mut self, lease: Duration) {
+        if lease > self.lease {
+            // A longer lease begins with the next renewal, so all are due at once.
+            self.renewals.clear();
+        }
+        self.lease = lease;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::catalog::{self, balance::tests::library_catalog};
+    use crate::testing;
+
+    #[test]
+    fn overload_doubles_the_leases_of_programs_up_to_what_a_new_voter_waits_for() {
+        let overloaded = LeaseConditions { is_fenced: true, is_overloaded: true };
+        let (catalog, local) = library_catalog(3, &[("carts", 8, "auto")]);
+        let mut config = catalog::config(&catalog, &local).expect("a config");
+
+        for (configured, expected) in [(1, 2), (2, 4), (3, 4), (10, 10)] {
+            config.lease = Duration::from_secs(configured);
+            assert_eq!(overloaded.lease(&config), Duration::from_secs(expected));
+        }
+
+        let of_daemon = testing::config("abc", "a");
+        assert_eq!(overloaded.lease(&of_daemon), of_daemon.lease);
+    }
+}

@@ -227,7 +227,7 @@ pub(crate) fn homes_after_removal(
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+pub(crate) mod tests {
     use std::sync::Arc;
 
     use serde_json::{Map, json};
@@ -237,7 +237,7 @@ pub(super) mod tests {
     use crate::config::{self, ConfigOverrides, ConfigSource, EMBEDDED, RUN_HANDLERS};
 
     /// Returns the catalog of the members `m1` to `mN`. A system has a name, a number of items and a failback.
-    pub(in crate::catalog) fn library_catalog(
+    pub(crate) fn library_catalog(
         members: usize,
         systems: &[(&str, usize, &str)],
     ) -> (Catalog, LocalSettings) {

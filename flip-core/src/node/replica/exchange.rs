@@ -35,8 +35,9 @@ const PULL_DELAY: Duration = Duration::from_millis(30);
 /// Longest time that a pull waits for the disk.
 const PULL_DISK_BUSY_DELAY: Duration = Duration::from_secs(1);
 
-/// Shortest pause between the beginnings of two pulls.
+/// Shortest pause between the beginnings of two pulls, and what each server of a large cluster adds to it.
 const MIN_PULL_INTERVAL: Duration = Duration::from_millis(20);
+const PER_SERVER_PULL_INTERVAL: Duration = Duration::from_micros(500);
 
 /// Up to this product of entries and servers, the author of a batch pushes it to all.
 const MAX_PUSHED_ENTRIES: usize = 20_000;
@@ -59,6 +60,8 @@ pub(crate) struct PullSchedule {
     in_flight: Option<PullRequest>,
     /// When the last pull began.
     last_started: Option<Time>,
+    /// The earliest time for the next one.
+    next_start: Time,
     /// Servers to compare with, and when.
     scheduled: BTreeMap<ShortId, Time>,
     /// Servers whose last pull brought no new record, with the hashes of the records here and
@@ -105,7 +108,7 @@ impl PullSchedule {
             Some(request) => Some(request.retry_at),
             None => {
                 let first = self.scheduled.values().min().map(|at| *at + disk_busy_delay(busy))?;
-                Some(self.last_started.map_or(first, |last| first.max(last + MIN_PULL_INTERVAL)))
+                Some(first.max(self.next_start))
             }
         }
     }
@@ -126,6 +129,12 @@ impl PullSchedule {
     pub(crate) fn is_between_pages(&self) -> bool {
         self.in_flight.as_ref().is_some_and(|request| request.after.is_some())
     }
+}
+
+/// Returns the shortest pause between two pulls. While many servers join, nearly every digest differs.
+fn pull_interval(cx: &Ctx) -> Duration {
+    let servers = if cx.is_large_cluster() { cx.config.servers.len() as u32 } else { 0 };
+    MIN_PULL_INTERVAL + PER_SERVER_PULL_INTERVAL * servers
 }
 
 /// Returns how long a pull waits for the disk.
@@ -294,7 +303,7 @@ impl ReplicaManager {
         // The longest wait comes first, because some servers may differ again and again.
         let due = pulls.scheduled.iter().filter(|(_, at)| **at + delay <= base.cx.now);
         let Some((&server, _)) = due.min_by_key(|(_, at)| **at) else { return };
-        if pulls.last_started.is_some_and(|last| base.cx.now < last + MIN_PULL_INTERVAL) {
+        if base.cx.now < pulls.next_start {
             return;
         }
         pulls.scheduled.remove(&server);
@@ -303,6 +312,7 @@ impl ReplicaManager {
             pulls.scheduled.clear();
         }
         pulls.last_started = Some(base.cx.now);
+        pulls.next_start = base.cx.now + pull_interval(&base.cx);
         if let Some(server) = if_up(server) {
             let full =
                 pulls.needs_full_sync.then(|| FullSyncProgress { keys: BTreeSet::new(), floor: u64::MAX });

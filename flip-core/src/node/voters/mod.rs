@@ -86,6 +86,8 @@ pub(crate) struct VoterAgreement {
     poll_delay: Duration,
     /// When this server stops although the others may need its vote, because it was asked to.
     pub(crate) stop_at: Option<Time>,
+    /// The earliest time at which a large cluster is searched for members of an older release again.
+    next_release_check: Time,
     /// When [`Self::check_departures`] is due.
     departures_due: Time,
     /// When the last set of this run that named this server was replaced.
@@ -134,6 +136,7 @@ impl VoterAgreement {
             poll_at: Time::ZERO,
             poll_delay: POLL_INTERVAL,
             stop_at: None,
+            next_release_check: Time::ZERO,
             departures_due: Time::ZERO,
             seat_changed_at: None,
             is_due: true,
@@ -229,7 +232,8 @@ impl VoterAgreement {
         let inputs = replica.catalog_digest().map(|catalog| (catalog, base.cx.config_digest()));
         // While many servers join, each of them changes the catalog, and the goal goes through all of them.
         let awaits_config = base.cx.is_large_cluster() && replica.has_debounced_changes();
-        if self.goal_inputs != inputs && !awaits_config || self.goal.is_none() {
+        let lacks_goal = self.goal.is_none() && self.set().is_some();
+        if self.goal_inputs != inputs && !awaits_config || lacks_goal {
             self.goal_inputs = inputs;
             let goal = self.set().and_then(|set| replica.voter_goal(set.founding.id));
             let before = std::mem::replace(&mut self.goal, goal);
@@ -386,6 +390,12 @@ impl VoterAgreement {
 
     /// Returns to rule R9 if a member runs an older release (V17).
     fn follow_older_members(&mut self, base: &mut LowerLayers, wanted: &Config) {
+        // Each member that comes up wakes the agreement, and this goes through all of them.
+        if base.cx.is_large_cluster() && base.cx.now < self.next_release_check {
+            return base.cx.timers.set_earlier(NodeTimer::Voters, self.next_release_check);
+        }
+        self.next_release_check = base.cx.now + POLL_INTERVAL;
+
         if !base.cx.others().any(|server| self.runs_older_release(base, server)) {
             return;
         }

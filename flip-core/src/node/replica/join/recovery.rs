@@ -104,6 +104,11 @@ impl ReplicaManager {
 
     /// Handles a datagram with a valid header MAC whose sender is not in the config.
     pub(crate) fn on_unknown_sender(&mut self, base: &mut LowerLayers, from: SocketAddr, data: &[u8]) {
+        // It has just joined, and the pulls from the other members bring its entry.
+        if base.cx.is_large_cluster() && base.members.has_quorum {
+            return;
+        }
+
         let (Some(_), Some(head)) = (self.recovering_replica(base), data.first_chunk()) else { return };
         let recovery = &mut self.joins.recovery;
         recovery.credit = (recovery.credit + data.len()).min(FIRST_PAGE_REQUEST_LEN);

@@ -152,11 +152,11 @@ impl ReplicaManager {
     pub(crate) fn broadcast_digest(&mut self, base: &mut LowerLayers) {
         let Some(digest) = self.digest_message() else { return };
         // In a large cluster, it is piggybacked on the state digests.
-        if base.members.is_full_mesh(&base.cx) {
-            for server in base.members.up_others(&base.cx) {
-                base.cx.send(server, &digest);
-            }
-        } else if let Some(server) = self.tombstone_collector(base) {
+        let servers = match base.members.is_full_mesh(&base.cx) {
+            true => base.members.up_others(&base.cx),
+            false => self.tombstone_collectors(base),
+        };
+        for server in servers {
             base.cx.send(server, &digest);
         }
     }

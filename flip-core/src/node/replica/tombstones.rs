@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 
 use crate::base::id::ShortId;
+use crate::base::limits::MAX_AUTO_VOTERS;
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::ReplicaManager;
 
@@ -42,19 +43,18 @@ impl ReplicaManager {
         }
     }
 
-    /// Returns the server that gets all digests in a large cluster whose members come and go. Otherwise none
-    /// would hear from all others between two changes.
-    pub(super) fn tombstone_collector(&self, base: &LowerLayers) -> Option<usize> {
+    /// Returns the servers that get all digests in a large cluster whose members come and go. Otherwise none
+    /// would hear from all others between two changes. One would not do, because it is often replaced
+    /// before its floor is due.
+    pub(super) fn tombstone_collectors(&self, base: &LowerLayers) -> Vec<usize> {
         let LowerLayers { cx, members, .. } = base;
-        let has_tombstones = self.replica.as_ref()?.catalog.to_forget().is_some();
+        let has_tombstones =
+            self.replica.as_ref().is_some_and(|replica| replica.catalog.to_forget().is_some());
         if !has_tombstones || cx.config.forget_after.is_none() {
-            return None;
+            return Vec::new();
         }
 
-        // Positions in the config may differ between servers, but ids do not.
-        let up_voters = cx.config.voters.iter().copied().filter(|voter| members.view.is_up(*voter));
-        let first = up_voters.min_by_key(|voter| &cx.config.servers[*voter].id)?;
-        (first != cx.config.me).then_some(first)
+        cx.other_voters().filter(|voter| members.view.is_up(*voter)).take(MAX_AUTO_VOTERS).collect()
     }
 
     /// Returns the servers that are not `in_sync`, if `forget_after` is going to remove all of them.

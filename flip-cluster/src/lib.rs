@@ -114,7 +114,7 @@
 //! | what happens | result |
 //! | --- | --- |
 //! | a member calls `leave` | its leases are revoked, and each item moves when its handler has returned |
-//! | a member dies, is paused or is cut off | its handlers are dropped, and its items move when their leases have run out: after 2 s, or 1 s with `Profile::Fast` |
+//! | a member dies, is paused or is cut off | its handlers are dropped, and its items move when their leases have run out: after 2 s, or 1 s with `Profile::Fast`; twice that while more than 16 members are overloaded |
 //! | a handler returns or panics by itself | it starts again a second later |
 //! | the program blocks its runtime | nothing moves, because flip has a thread of its own |
 //! | a voter leaves or dies | another member gets its vote within seconds |

@@ -34,10 +34,8 @@ impl Items {
 
         let has_many_items = base.cx.item_index.len() > limits::MAX_SMALL_CONFIG_ITEMS;
         if has_many_items && !self.table.hooks.is_empty() {
-            base.cx.timers.set_earlier(
-                NodeTimer::Lease,
-                base.cx.now + RELEASE_BATCH_DELAY * base.members.overload_factor(&base.cx),
-            );
+            let delay = RELEASE_BATCH_DELAY * base.members.overload_factor(&base.cx);
+            base.cx.timers.set_earlier(NodeTimer::Lease, base.cx.now + delay);
         } else {
             self.send_releases(base);
         }

@@ -20,9 +20,10 @@ use crate::node::items::base::LowerLayers;
 use crate::node::replica::ReplicaManager;
 use crate::rules::view::Liveness;
 
-/// The pause that collects changes, and what each server adds to it.
+/// The pause that collects changes, what each server adds to it, and its limit.
 const COLLECT_DELAY: Duration = Duration::from_millis(100);
 const PER_SERVER_COLLECT_DELAY: Duration = Duration::from_millis(1);
+const MAX_COLLECT_DELAY: Duration = Duration::from_secs(1);
 /// How much longer a voter waits than the one before it.
 const BACKUP_DELAY: Duration = Duration::from_secs(5);
 /// How long a round waits for moves and joins that are under way. A handler has 10 s to return.
@@ -95,7 +96,8 @@ fn is_starting(base: &LowerLayers) -> bool {
 
 fn collect_delay(base: &LowerLayers) -> Duration {
     let servers = base.cx.config.servers.len() as u32;
-    COLLECT_DELAY + PER_SERVER_COLLECT_DELAY * servers * base.members.overload_factor(&base.cx)
+    let for_servers = PER_SERVER_COLLECT_DELAY * servers * base.members.overload_factor(&base.cx);
+    (COLLECT_DELAY + for_servers).min(MAX_COLLECT_DELAY)
 }
 
 impl ReplicaManager {

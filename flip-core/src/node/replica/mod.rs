@@ -152,7 +152,8 @@ fn min_apply_interval(base: &LowerLayers) -> Duration {
     let items = if items > limits::MAX_SMALL_CONFIG_ITEMS { items as u32 } else { 0 };
     let servers =
         if has_many_servers(base) { servers as u32 * base.members.overload_factor(&base.cx) } else { 0 };
-    limits::PER_ITEM_ADOPTION_DELAY * items + limits::PER_SERVER_ADOPTION_DELAY * servers
+    let for_servers = (limits::PER_SERVER_ADOPTION_DELAY * servers).min(MAX_SERVER_ADOPTION_DELAY);
+    limits::PER_ITEM_ADOPTION_DELAY * items + for_servers
 }
 
 /// How urgently the stored catalog must be applied.
@@ -284,6 +285,10 @@ pub(crate) struct EntryPush {
 
 /// Delay of the digest broadcast after a change, so that several changes share one.
 const DIGEST_DELAY: Duration = Duration::from_millis(100);
+
+/// The most that the servers add to the pause between two configs. No first voter set is chosen, and no
+/// item moves, until the members have the same one.
+const MAX_SERVER_ADOPTION_DELAY: Duration = Duration::from_secs(2);
 
 /// More entries than this keep each member busy for some milliseconds.
 const MAX_LIGHT_BATCH_LEN: usize = 1024;

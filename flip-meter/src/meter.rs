@@ -74,6 +74,8 @@ struct RunningPoll {
 pub(crate) struct MeterState {
     pub(crate) accounts: Vec<Account>,
     pub(crate) limit: CpuLimit,
+    /// When the limit ends, even within a poll. Each member has a core from then on.
+    pub(crate) limit_end: Option<Instant>,
     /// Added to the transit time of each datagram.
     pub(crate) delay: Duration,
     running: Option<RunningPoll>,
@@ -86,7 +88,10 @@ impl MeterState {
             && let Some(slowdown) = poll.slowdown
         {
             let used = thread_cpu_time() - poll.began + SYSCALL_TIME * poll.syscalls;
-            return poll.clock + used.mul_f64(slowdown);
+            let finish = poll.clock + used.mul_f64(slowdown);
+
+            let end = self.limit_end.map_or(finish, |end| end.clamp(poll.clock, finish));
+            return end + (finish - end).div_f64(slowdown);
         }
 
         let now = Instant::now();

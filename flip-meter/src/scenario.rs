@@ -91,7 +91,12 @@ impl Scenario {
             Step::FlushTime(time) => lock(&self.ledger).flush_time = time,
             Step::Patience(time) => self.patience = time,
             Step::Budget(time) => self.cpu_deadline = thread_cpu_time() + time,
-            Step::Limit(limit) => self.meter.state().limit = limit,
+            Step::Limit(limit) => {
+                let mut state = self.meter.state();
+                state.limit = limit;
+                state.limit_end = None;
+            }
+            Step::LimitEnd(time) => self.meter.state().limit_end = Some(Instant::now() + time),
             Step::Delay(delay) => self.meter.state().delay = delay,
             event => return self.measure(event).await.map(Some),
         }

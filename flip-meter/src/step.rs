@@ -21,6 +21,7 @@ pub enum Step {
     Patience(Duration),
     Budget(Duration),
     Limit(CpuLimit),
+    LimitEnd(Duration),
     Delay(Duration),
 }
 
@@ -40,6 +41,7 @@ Settings for the events after them:
   budget:SECONDS    The processor time after which the run ends with 3
   share:CORES       Each member has this share of a modelled core
   cores:CORES       All members share this many
+  for:SECONDS       That limit ends after so long, and each member has a core
   unlimited         Work takes no virtual time, as at the start
   delay:MS          Added to the transit time of each datagram";
 }
@@ -60,6 +62,7 @@ impl FromStr for Step {
             "flush" => Self::FlushTime(seconds(value)? / 1000),
             "patience" => Self::Patience(seconds(value)?),
             "budget" => Self::Budget(seconds(value)?),
+            "for" => Self::LimitEnd(seconds(value)?),
             "share" => Self::Limit(CpuLimit::Each(positive(value)?)),
             "cores" => Self::Limit(CpuLimit::Shared(positive(value)?)),
             "unlimited" => Self::Limit(CpuLimit::Unlimited),

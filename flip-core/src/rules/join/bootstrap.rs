@@ -48,6 +48,9 @@ pub struct Bootstrap<'a> {
     dead: BTreeSet<SocketAddr>,
     /// True if the last query has shown that the seeds lack most of the founders for which this server voted.
     lacks_founders: bool,
+    /// The founders for which it has withdrawn its vote. It refuses them while they are missing,
+    /// or seeds that withdraw at different times would keep passing that vote to each other.
+    rejected_founders: Option<Vec<Founder>>,
     /// The vote that its request asks for, and the highest round that it has used or seen.
     proposal: SeedVote,
     round: u64,
@@ -108,7 +111,7 @@ impl<'a> Bootstrap<'a> {
 
     /// Withdraws the vote for founders that are gone, so that others can be chosen.
     pub(crate) fn forget_founders(&mut self) {
-        self.own.vote.accepted = None;
+        self.rejected_founders = self.own.vote.accepted.take().map(|(_, founders)| founders);
         self.lacks_founders = false;
     }
 
@@ -134,6 +137,7 @@ impl<'a> Bootstrap<'a> {
             seeds,
             dead,
             lacks_founders: false,
+            rejected_founders: None,
             proposal,
             round: 0,
         }
@@ -153,7 +157,9 @@ impl<'a> Bootstrap<'a> {
             return Some((reply.seal(key, cluster_id, self.rng.random()), stored));
         }
         let SeedMessage { nonce, session, vote, .. } = SeedMessage::open(config, Question, frame)?;
-        let may_vote = self.may_vote && !self.is_listening;
+        let proposed = vote.accepted.as_ref().map(|(_, founders)| founders);
+        let is_rejected = proposed.is_some() && proposed == self.rejected_founders.as_ref();
+        let may_vote = self.may_vote && !self.is_listening && !is_rejected;
         if may_vote && session == self.own.session && vote.promised >= self.own.vote.promised {
             self.own.vote = SeedVote { accepted: vote.accepted.or(self.own.vote.accepted.take()), ..vote };
             codec::encode(&self.own.vote, &mut stored);
@@ -180,7 +186,7 @@ impl<'a> Bootstrap<'a> {
         }
         self.may_vote = members.is_empty();
         if self.proposal.promised.round == 0 {
-            self.lacks_founders = self.are_founders_unlisted(&waiting);
+            self.check_founders(&waiting);
         }
 
         match members.choose(&mut self.rng) {
@@ -191,10 +197,20 @@ impl<'a> Bootstrap<'a> {
         }
     }
 
-    /// Returns whether too few of the accepted founders can be among the seeds. A lookup without this server
+    /// Compares the accepted and the rejected founders with the seeds that have answered a query.
+    fn check_founders(&mut self, waiting: &Responses) {
+        let accepted = self.own.vote.accepted.as_ref();
+        self.lacks_founders = accepted.is_some_and(|(_, founders)| self.are_unlisted(founders, waiting));
+
+        let rejected = self.rejected_founders.as_ref();
+        if rejected.is_some_and(|founders| !self.are_unlisted(founders, waiting)) {
+            self.rejected_founders = None;
+        }
+    }
+
+    /// Returns whether too few of these founders can be among the seeds. A lookup without this server
     /// shows nothing.
-    fn are_founders_unlisted(&self, waiting: &Responses) -> bool {
-        let Some((_, founders)) = &self.own.vote.accepted else { return false };
+    fn are_unlisted(&self, founders: &[Founder], waiting: &Responses) -> bool {
         let is_seed = waiting.values().any(|seed| seed.session == self.own.session);
 
         let waiting_founders = waiting.values().filter(|seed| founders.contains(&seed.sender)).count();

@@ -248,7 +248,7 @@ impl Observer<'_> {
         }
         // A server that does not vote needs a voter.
         let no_voter = !cx.is_voter() && members.unreachable_voters(cx).len() == cx.config.voters.len();
-        if members.has_quorum && !no_voter || members.is_removed() {
+        if members.has_quorum && !no_voter || members.is_removal_confirmed(cx.now) {
             return None;
         }
         if let Some(witness) = cx.config.witness

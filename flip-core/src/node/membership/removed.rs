@@ -119,6 +119,14 @@ impl Membership {
             || self.removal.isolated && self.removal.reported_unknown_at.is_some()
     }
 
+    /// Returns whether the removal is proven, or a voter still reports it. A voter that has fallen
+    /// silent may only have lost this server's join, and this one may be all that is left.
+    pub(crate) fn is_removal_confirmed(&self, now: Time) -> bool {
+        let is_recent = |at| now.since(at) < limits::MEMBERSHIP_RESPONSE_TTL;
+        let is_reported = self.removal.isolated && self.removal.reported_unknown_at.is_some_and(is_recent);
+        self.removal.proven_by.is_some() || is_reported
+    }
+
     /// Asks the silent voters whether they have removed this server, although it sees a quorum.
     /// Those that have left are asked in turns, as often as a single one would be.
     pub(crate) fn query_silent_voters(&mut self, cx: &mut Ctx) {

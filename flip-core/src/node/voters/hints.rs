@@ -44,7 +44,7 @@ impl VoterAgreement {
         let (cx, set) = (&base.cx, self.set()?);
         let lacks_quorum = |voters: &&Vec<Voter>| !self.may_have_quorum(base, voters);
         let voters = std::iter::once(&set.voters).chain(&set.former).find(lacks_quorum)?;
-        if !base.members.is_discovery_done(cx, cx.now) || base.members.is_removed() {
+        if !base.members.is_discovery_done(cx, cx.now) || base.members.is_removal_confirmed(cx.now) {
             return None;
         }
         let (mut absent, mut removable, mut blank) = (Vec::new(), Vec::new(), Vec::new());

@@ -5,6 +5,7 @@
  *   -DSET1=123 -DSET2=234 [-DSET3=…]   the chain: each digit is a server, from 1 to 5
  *   -DLEASE=n                          the length of a lease, in ticks of a common clock
  *   -DFAULTY=12                        the servers that may restart or lose their disks; by default all
+ *   -DABSENT=3                         the founders whose disks set 1 does not name
  *   -DREFOUND                          set 2 is a new founding, not a successor
  *   -DUPGRADE                          the same, and set 1 is the config's list of rule R9, without disks
  *   -DTOKENS=n                         with fencing tokens, n for each set (1 to 3): see tokens.pml
@@ -20,6 +21,9 @@
 #endif
 #ifndef FAULTY
 #define FAULTY 12345
+#endif
+#ifndef ABSENT
+#define ABSENT 0
 #endif
 #ifndef UPGRADE
 #define UPGRADE false
@@ -38,7 +42,7 @@
 mtype = {
     FORMER_MAJORITY, NEW_MAJORITY, OLD_CLAIMS, SAME_FOUNDING, CLAIM_NAMES_DISK, NEW_DISK_ONLY, FORGET_GRANTS,
     FORGET_LEGACY_GRANTS, KEEP_DEADLINE, QUARANTINE, QUARANTINE_IF_NAMED, REPORT_FROM_DISK, REPORT_PROMISES,
-    REPORT_QUARANTINE, REPORT_QUORUM, ALL_NAMES, ONE_CHANGE,
+    REPORT_QUARANTINE, REPORT_QUORUM, ALL_NAMES, ONE_CHANGE, SAME_NAMES,
     HIGHEST_TOKEN, TOKEN_NAMES_SET, FORMER_VOTES, VOTE_EXPIRY, WITHDRAWAL, CEILING, LAPSE
 };
 
@@ -303,23 +307,32 @@ inline mark_settled() {
     }
 }
 
+/* Whether the newest set only adds the disks of absent founders. */
+#define IS_COMPLETION(seated, kept) ((sets[newest].voters == sets[newest - 1].voters || !ON(SAME_NAMES)) \
+    && seated != sets[newest].voters && seated == kept && IS_MAJORITY(seated, newest - 1))
+
 /* A voter that stays keeps the disk of its seat, unless the set is `with_new_disks`. */
 inline choose_set(with_new_disks) {
     /* Whoever gets the Prepare takes the present set for settled. So only then may it be sent. */
     mark_settled();
     newest++;
     sets[newest].voters = (newest == 2 -> GROUP(SET2) : GROUP(SET3));
+    group = 0;          /* the seats that had a disk */
+    former_group = 0;   /* those of them that keep it */
     for (i : 0 .. MAX_SERVERS - 1) {
         if
         :: !HAS(sets[newest].voters, i)
         :: else ->
             previous = sets[newest - 1].disk[i];
-            sets[newest].disk[i] = (with_new_disks || previous == NONE -> server[i].disk : previous)
+            sets[newest].disk[i] = (with_new_disks || previous == NONE -> server[i].disk : previous);
+            group = group | (previous != NONE -> ONLY(i) : 0);
+            former_group = former_group | (previous == sets[newest].disk[i] -> ONLY(i) : 0)
         fi
     }
     printf("set %d is chosen, with new disks: %d\n", newest, with_new_disks);
     if
     :: FOUNDING(newest) != FOUNDING(newest - 1) -> mark_settled()
+    :: IS_COMPLETION(group, former_group) -> mark_settled()
     :: else
     fi
 }
@@ -405,7 +418,7 @@ init {
     atomic {
         sets[1].voters = GROUP(SET1);
         for (i : 0 .. MAX_SERVERS - 1) {
-            sets[1].disk[i] = HAS(GROUP(SET1), i);
+            sets[1].disk[i] = HAS(GROUP(SET1) & ~GROUP(ABSENT), i);
             if
             :: HAS(ALL, i) -> run voter(i)
             :: else

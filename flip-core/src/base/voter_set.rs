@@ -92,6 +92,19 @@ impl VoterSet {
         Self { founding: self.founding, number: self.number + 1, voters, former: Some(self.voters.clone()) }
     }
 
+    /// Returns whether `next` only adds the disks of founders that were absent, to a set that has a
+    /// majority without them. Each majority of this set then meets each one of `next` (V4).
+    pub(crate) fn is_completed_by(&self, next: &[Voter]) -> bool {
+        let keeps_seat =
+            |(old, new): (&Voter, &Voter)| old == new || old.name == new.name && old.disk.is_none();
+        let seated = self.voters.iter().filter(|voter| voter.disk.is_some()).count();
+
+        next != self.voters
+            && next.len() == self.voters.len()
+            && self.voters.iter().zip(next).all(keeps_seat)
+            && seated >= majority(next.len())
+    }
+
     /// Returns the voters, then the former ones. A name may occur twice.
     pub(crate) fn all_voters(&self) -> impl Iterator<Item = &Voter> + Clone {
         self.voters.iter().chain(self.former.iter().flatten())

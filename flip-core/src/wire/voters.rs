@@ -79,6 +79,13 @@ pub(crate) struct VoterStatus {
     pub(crate) goal: u64,
 }
 
+impl VoterStatus {
+    /// Returns whether the sender has the catalog, and its set is on its disk.
+    pub(crate) const fn has_stored_state(&self) -> bool {
+        self.promises_ms.is_some()
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct SetSummary {
     pub(crate) id: SetId,

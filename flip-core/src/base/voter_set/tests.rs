@@ -31,6 +31,25 @@ pub(crate) fn set(letters: &str) -> VoterSet {
 }
 
 #[test]
+fn only_the_disks_of_absent_founders_complete_a_set() {
+    let table = [
+        ("abC", "abc", true),
+        ("abcDE", "abcdE", true),
+        ("abc", "abc", false),
+        ("abC", "abd", false),
+        ("abC", "abcd", false),
+        ("aBC", "abc", false),
+    ];
+    for (present, next, expected) in table {
+        assert_eq!(set(present).is_completed_by(&voters(next)), expected, "{present} to {next}");
+    }
+
+    let mut replaced = voters("abc");
+    replaced[0].disk = Some(disk('x'));
+    assert!(!set("abC").is_completed_by(&replaced));
+}
+
+#[test]
 fn a_new_disk_counts_only_if_all_names_answer() {
     // The set, who answers, is it a majority, is it a quorum.
     let table = [

@@ -49,9 +49,13 @@ impl VoterAgreement {
         // The same voters go on under a higher number if they have no tokens left (V10, V11).
         let counter = &base.leases.token_counter;
         let same = || counter.is_full(set.number).then(|| set.voters.clone());
-        let next = set.successor(with_new_disks(&set.voters, ready).or_else(step).or_else(same)?);
+        // A seat without its disk is of no use, so the new disk need not be able to grant leases yet.
+        let stored = |name: &str| self.voter_if(base, replica, name, VoterStatus::has_stored_state);
+        let next = set.successor(with_new_disks(&set.voters, stored).or_else(step).or_else(same)?);
         // A sole voter that stays has nobody to wait for.
-        let former = next.former.filter(|former| former.len() > 1 || *former != next.voters);
+        let is_sole_voter = set.voters.len() == 1 && set.voters == next.voters;
+        let needs_joint_quorum = !is_sole_voter && !set.is_completed_by(&next.voters);
+        let former = if needs_joint_quorum { next.former } else { None };
 
         let mut number = next.number.max(counter.next_set_number());
         if !self.sees_majority(base) {
@@ -109,9 +113,20 @@ impl VoterAgreement {
         replica: &ReplicaManager,
         name: &str,
     ) -> Option<Voter> {
+        self.voter_if(base, replica, name, |status| status.can_vote)
+    }
+
+    /// Returns a server as a voter, if it is up, has this node's founding, and its status passes the test.
+    fn voter_if(
+        &self,
+        base: &LowerLayers,
+        replica: &ReplicaManager,
+        name: &str,
+        test: fn(&VoterStatus) -> bool,
+    ) -> Option<Voter> {
         let (server, status) = (base.cx.config.servers.with_id(name)?, self.status_of(base, replica, name)?);
         let has_founding = status.source.set()?.id.founding == self.set()?.founding.id;
-        (status.can_vote && has_founding).then(|| self.as_voter(&base.cx, server))
+        (test(&status) && has_founding).then(|| self.as_voter(&base.cx, server))
     }
 
     /// Founds anew with the voters of the config, if the operator has asked for that and the present

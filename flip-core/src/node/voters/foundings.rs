@@ -61,7 +61,8 @@ impl VoterAgreement {
             let is_unrelated = own.founding.root != set.founding.root;
             let may_have_holders = self.sees_majority(base) && base.leases.can_grant(base.cx.now);
             // The leases of a set's successor need a majority of that set too (V4).
-            let is_successor = is_same_founding && set.former.as_ref() == Some(&own.voters);
+            let shares_quorum = set.former.as_ref() == Some(&own.voters) || own.is_completed_by(&set.voters);
+            let is_successor = is_same_founding && shares_quorum;
             let is_split_brain = is_unrelated || may_have_holders && !is_successor;
 
             if is_split_brain {

@@ -11,7 +11,7 @@
 //! | V1 value | Only a higher number of the same founding replaces a set; no edit or reload does. | `base::voter_set` |
 //! | V2 agreement | The voters of set n choose set n+1, and answer from their disks. | [`paxos`] |
 //! | V3 disk id | A server without its state is not the voter of its name until a set names its new disk. | `base::voter_set` |
-//! | V4 joint quorum | Until n+1 is settled, leases, moves and edits need a majority of n as well. | `rules::lease` |
+//! | V4 joint quorum | Until n+1 is settled, leases, moves and edits need a majority of n as well. A set that only adds the disks of absent founders is settled at once. | `rules::lease` |
 //! | V5 old claims | A voter refuses claims that name an older set, and sends its own. | `node::voters` |
 //! | V6 settling | n+1 is settled when a quorum of n has stored it, and their promises are over. | [`settlement`] |
 //! | V7 no pause | A holder keeps its deadline and its grants when it learns of a set. | `node::leases` |
@@ -30,7 +30,7 @@
 //!
 //! Two claimants that count a common set share a voter, which has promised the item to one of them.
 //! Otherwise a settled set lies between theirs: a majority has stopped granting the older claims (V5),
-//! and what it had granted is over (V6).
+//! and what it had granted is over (V6). A set that only adds disks counts as common with the one before.
 
 pub(crate) mod goal;
 pub(crate) mod handover;

@@ -154,9 +154,7 @@ impl Orchestrator {
     /// Returns whether these machines are a quorum of the newest voter set on any disk.
     fn hold_majority(&self, group: &[usize]) -> bool {
         let machines = &self.fleet.machines;
-        // A founder that was absent has its seat only once a set names its disk.
-        let is_in_group =
-            |voter: &&Voter| voter.disk.is_some() && group.iter().any(|at| machines[*at].name == voter.name);
+        let is_in_group = |voter: &&Voter| group.iter().any(|at| machines[*at].name == voter.name);
 
         let states: Vec<_> = machines.iter().filter_map(|machine| machine.disk.voter_state()).collect();
         let sets = states.iter().filter_map(|state| state.source.set());

@@ -150,10 +150,26 @@ fn seeds_that_have_failed_keep_all_promises() {
     for seed in [
         100_358, 100_826, 102_253, 102_586, 104_101, 109_300, 111_610, 119_994, 120_011, 120_857, 209_224,
         214_035, 302_297, 500_314, 603_841, 703_922, 742_806, 800_198, 807_070, 812_626, 812_968, 816_222,
+        823_838, 826_472,
     ] {
         let outcome = OrchestratorCase::draw(seed, &[]).run(false);
         assert!(outcome.violations.is_empty(), "seed {seed}: {:?}", outcome.violations);
     }
+}
+
+#[test]
+fn a_founder_that_comes_late_has_its_seat_before_it_can_grant_leases() {
+    // The third founder starts after the first set is chosen, and all stop again 4 s later.
+    let steps = vec![
+        (Step::Maintenance { away_ms: 1082 }, 3203),
+        (Step::Restore { snapshot: 693, away_ms: 227 }, 235),
+        (Step::Maintenance { away_ms: 32_751 }, 152),
+    ];
+    let outcome =
+        OrchestratorCase { seed: 816_222, workload: Workload::Daemons, replicas: 3, steps }.run(false);
+
+    assert!(outcome.violations.is_empty(), "{:?}", outcome.violations);
+    assert!(outcome.excuses.is_empty(), "{:?}", outcome.excuses);
 }
 
 #[test]

@@ -17,6 +17,7 @@ use libc::{
 use netlink_packet_core::{NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_DUMP, NLM_F_REQUEST};
 use netlink_sys::protocols::NETLINK_NETFILTER;
 
+use crate::linux::bpf::{accept, jump_if_equal, load_word, reject};
 use crate::linux::netfilter_attributes::*;
 use crate::linux::netlink_socket::{
     RequestSocket, Subscription, attributes, put_attribute, put_message, raw_messages,
@@ -668,12 +669,19 @@ impl Nftables {
     }
 }
 
-/// Subscribes to all changes of nftables.
+/// Subscribes to the changes of nftables. Those that `ignored` makes do not wake this process.
 ///
 /// # Errors
 /// As [`Subscription::open`].
-pub(crate) fn subscribe() -> io::Result<Subscription> {
-    Subscription::open(NETLINK_NETFILTER, &[libc::NFNLGRP_NFTABLES as u32], &[])
+pub(crate) fn subscribe(ignored: Option<&Nftables>) -> io::Result<Subscription> {
+    const NLMSG_PID_OFFSET: u32 = 12;
+
+    // All messages of a datagram belong to one transaction. BPF loads words in network byte order.
+    let filter = ignored.map_or_else(Vec::new, |socket| {
+        let port = socket.0.port().to_be();
+        vec![load_word(NLMSG_PID_OFFSET), jump_if_equal(port, 0, 1), reject(), accept()]
+    });
+    Subscription::open(NETLINK_NETFILTER, &[libc::NFNLGRP_NFTABLES as u32], &filter)
 }
 
 /// Returns whether a notification reports the deletion of this table, or of something in it.

@@ -41,7 +41,7 @@ use super::address::{self, PROTOCOL};
 use crate::ip::fence::guard::GuardProcess;
 use crate::linux::clock;
 use crate::linux::netlink::encode_deletions;
-use crate::linux::netlink_socket::ignore;
+use crate::linux::netlink_socket::{Subscription, ignore};
 use crate::linux::nftables::{
     self, ChainHook, NftExpression, NftFamily, NftId, NftTransaction, NftType, Nftables,
 };
@@ -251,6 +251,14 @@ impl Fence {
         let known = self.items.remove(&item);
         self.is_guard_stale |= known.is_some();
         known.is_some_and(|(expiry, _)| self.items_by_expiry.remove(&(expiry, item)))
+    }
+
+    /// Subscribes to the changes that other programs make.
+    fn subscribe(&mut self) -> io::Result<Subscription> {
+        let subscription = nftables::subscribe(self.nftables.as_ref())?;
+        // The table may have been deleted before this started to listen.
+        self.restore();
+        Ok(subscription)
     }
 
     /// Restores the table after another program deleted a part of it.
@@ -482,14 +490,12 @@ fn explain_error(error: &io::Error) -> String {
 /// aborted at any time.
 pub(crate) async fn watch(manager: Weak<IpManager>) {
     loop {
-        let mut subscription = match nftables::subscribe() {
-            Ok(subscription) => subscription,
-            Err(error) => return tracing::warn!(%error, "cannot watch for nftables changes"),
+        let subscription = manager.upgrade().map(|manager| manager.lock().fence.subscribe());
+        let mut subscription = match subscription {
+            Some(Ok(subscription)) => subscription,
+            Some(Err(error)) => return tracing::warn!(%error, "cannot watch for nftables changes"),
+            None => return,
         };
-        if let Some(manager) = manager.upgrade() {
-            // The table may have been deleted before this started to listen.
-            manager.lock().fence.restore();
-        }
         loop {
             let received = subscription.receive().await;
             let lost = received.is_err();

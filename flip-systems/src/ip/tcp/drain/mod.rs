@@ -687,7 +687,7 @@ async fn run_poll_loop(manager: Weak<IpManager>) {
 async fn watch_forwarder_table(manager: Weak<IpManager>) {
     let mut needs_restore = false;
     loop {
-        let mut subscription = match nftables::subscribe() {
+        let mut subscription = match nftables::subscribe(None) {
             Ok(subscription) => subscription,
             Err(error) => return tracing::warn!(%error, "cannot watch for nftables changes"),
         };

@@ -67,13 +67,15 @@ impl Ctx {
     /// Records the address from which a live session sends.
     pub(crate) fn record_source(&mut self, server: usize, from: SocketAddr) {
         self.follow_live_session(server);
-        if self.addr_of(server).ip().is_unspecified() {
-            // Its host name does not resolve, so this is the only known address.
+
+        let known = self.addr_of(server);
+        let is_unresolved = known.ip().is_unspecified();
+        // The config has learned of its move, and this node had kept the address from before.
+        let has_moved = from != known && from == self.config.servers[server].addr;
+
+        if is_unresolved || has_moved {
             self.record_address(server, from, false);
-        } else if from != self.addr_of(server) && from == self.config.servers[server].addr {
-            // The config has learned of its move, and this node had kept the address from before.
-            self.record_address(server, from, false);
-        } else if from != self.addr_of(server) {
+        } else if from != known {
             self.channel.nat.rewritten_sources.insert(server, (from, self.now));
         } else if !self.channel.nat.rewritten_sources.is_empty() {
             // The datagram with the other address was passed on by somebody else, or the NAT rule

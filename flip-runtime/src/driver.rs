@@ -211,6 +211,10 @@ impl Driver {
             }
             self.receive_frames(app, frame.take());
             let has_more_datagrams = self.receive_datagrams(app, &mut buffer);
+            // A datagram may make a timer due at once, which need not cost another turn.
+            if self.exit.is_none() {
+                self.handle_due_timers(app);
+            }
             let deadline = if self.exit.is_none() { self.end_turn(app) } else { None };
             if let Some(exit) = self.exit {
                 self.pending_commands.clear();

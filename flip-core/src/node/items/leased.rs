@@ -209,11 +209,7 @@ impl Items {
 
         // Renewals come first: a voter that falls behind has to keep the leases that exist.
         let others = || granters.iter().copied().filter(|granter| *granter != me);
-        for voter in others() {
-            if base.leases.renewal_due(&base.members, voter, base.cx.now) {
-                base.leases.renew(&mut base.cx, voter);
-            }
-        }
+        base.leases.send_renewals(&mut base.cx, &base.members, others());
         base.leases.send_claims(&mut base.cx, &base.members);
         base.leases.renew_own(&mut base.cx, &base.members);
 

@@ -52,9 +52,30 @@ impl NodeLeases {
         round_trips.get(round_trips.len() / 2).copied().unwrap_or_default()
     }
 
-    /// Returns whether a voter has to get a renewal now, even if nothing else is sent to it.
-    pub(crate) fn renewal_due(&self, members: &Membership, voter: usize, now: Time) -> bool {
-        self.next_renewal(members, voter, self.renewal_interval()).is_some_and(|due| due <= now)
+    /// Sends the renewals that are due. Those that are half due go with them, so that this process wakes
+    /// up once for all voters.
+    pub(crate) fn send_renewals(
+        &mut self,
+        cx: &mut Ctx,
+        members: &Membership,
+        voters: impl Iterator<Item = usize> + Clone,
+    ) {
+        let interval = self.renewal_interval();
+        if !voters.clone().any(|voter| self.is_renewal_due(members, voter, interval, cx.now)) {
+            return;
+        }
+
+        // With many holders, the load on the voters matters more.
+        let pause = if self.has_many_holders { interval } else { interval / 2 };
+        for voter in voters {
+            if self.is_renewal_due(members, voter, pause, cx.now) {
+                self.renew(cx, voter);
+            }
+        }
+    }
+
+    fn is_renewal_due(&self, members: &Membership, voter: usize, pause: Duration, now: Time) -> bool {
+        self.next_renewal(members, voter, pause).is_some_and(|due| due <= now)
     }
 
     /// Schedules all claims for a voter that has granted none of them, such as a new one.
@@ -101,7 +122,7 @@ impl NodeLeases {
     pub(crate) fn piggyback_renewal(&mut self, cx: &mut Ctx, members: &Membership, to: usize) {
         if self.holder.count() > 0
             && cx.grants_leases(to)
-            && self.next_renewal(members, to, self.lease / 16).is_some_and(|due| due <= cx.now)
+            && self.is_renewal_due(members, to, self.lease / 16, cx.now)
         {
             self.renew(cx, to);
         }

@@ -12,7 +12,6 @@ use std::env::var;
 use std::time::Duration;
 
 use flip::{Cluster, Lease};
-use tokio::signal::unix::{SignalKind, signal};
 use tokio_postgres::NoTls;
 
 type Error = Box<dyn std::error::Error + Send + Sync>;
@@ -55,12 +54,5 @@ async fn main() -> Result<(), Error> {
         }
     };
     cluster.singleton("billing", handler).await?;
-
-    // systemd and Kubernetes stop a process with SIGTERM.
-    let mut terminate = signal(SignalKind::terminate())?;
-    tokio::select! {
-        _ = terminate.recv() => {}
-        _ = tokio::signal::ctrl_c() => {}
-    }
-    Ok(cluster.leave().await?)
+    Ok(cluster.leave_on_signal().await?)
 }

@@ -2,8 +2,6 @@
 
 use std::env::var;
 
-use tokio::signal::unix::{SignalKind, signal};
-
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let cluster = flip::Cluster::builder("chat", var("SECRET")?)
@@ -12,14 +10,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         .join()
         .await?;
     cluster.singleton("billing", lead).await?;
-
-    // systemd and Kubernetes stop a process with SIGTERM.
-    let mut terminate = signal(SignalKind::terminate())?;
-    tokio::select! {
-        _ = terminate.recv() => {}
-        _ = tokio::signal::ctrl_c() => {}
-    }
-    cluster.leave().await?;
+    cluster.leave_on_signal().await?; // SIGTERM or SIGINT
     Ok(())
 }
 

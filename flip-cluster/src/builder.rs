@@ -6,12 +6,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flip_core::internal::{MemberTiming, ZONE_FACT};
+use flip_core::internal::{MEMBER_FACT, MemberTiming, ZONE_FACT};
 
 use crate::agent::{AgentHandle, Settings};
 use crate::cluster::Cluster;
 use crate::error::Error;
-use crate::member::MEMBER_FACT;
 use crate::test::Network;
 
 /// How long a member may be silent before it counts as dead. Its items move when their leases have run
@@ -117,7 +116,8 @@ impl Builder {
         self.tag(ZONE_FACT, name.into())
     }
 
-    /// Sets the timing of a new cluster. A process that joins takes the cluster's.
+    /// Sets the timing of a new cluster. A process that joins takes the cluster's, and logs a warning if that
+    /// differs. So a rolling update does not change it.
     pub const fn profile(mut self, profile: Profile) -> Self {
         let (profile, lease) = profile.name_and_lease();
         self.0.timing = MemberTiming { profile, lease, ..self.0.timing };

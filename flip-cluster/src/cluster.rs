@@ -5,10 +5,12 @@ use std::sync::Arc;
 
 use flip_core::Command;
 use flip_core::internal::DeclarationKind;
+use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
 use crate::agent::{AgentHandle, Request};
 use crate::error::{Error, ErrorKind};
+use crate::health::Health;
 use crate::lease::Lease;
 use crate::member::{Changes, Member};
 use crate::message::{Message, Messages};
@@ -39,6 +41,21 @@ impl Cluster {
         let (sender, wakeups) = mpsc::channel(1);
         self.0.send(Request::WatchMembers(sender));
         Changes { current: Arc::clone(&self.0.membership), wakeups, known: Arc::default(), queued: [].into() }
+    }
+
+    /// Returns the state of this member, for a readiness probe. It never waits.
+    #[must_use]
+    pub fn health(&self) -> Health {
+        Health::clone(&self.0.health.load())
+    }
+
+    /// Returns metrics in the text format of Prometheus, to be put in front of your own. They have the names
+    /// and labels of the daemon's, such as `flip_quorum_seen`, `flip_items` and `flip_moves_total`.
+    ///
+    /// # Errors
+    /// If this process is no longer a member.
+    pub async fn metrics(&self) -> Result<String, Error> {
+        self.0.metrics().await
     }
 
     /// Adds a [tag](crate::Builder::tag) to this member, or changes it.
@@ -143,6 +160,24 @@ impl Cluster {
     /// If the handover took too long, or this member had stopped before because of an error.
     pub async fn leave(&self) -> Result<(), Error> {
         self.0.leave().await
+    }
+
+    /// Waits for SIGTERM or SIGINT, and then [leaves](Self::leave). systemd and Kubernetes stop a process with
+    /// SIGTERM. From the first poll on, these signals no longer end the process by themselves.
+    ///
+    /// It also returns if this member stops for another reason.
+    ///
+    /// # Errors
+    /// As [`Cluster::leave`], and if the signals cannot be caught.
+    pub async fn leave_on_signal(&self) -> Result<(), Error> {
+        let mut terminate = signal(SignalKind::terminate()).map_err(Error::io)?;
+        let mut interrupt = signal(SignalKind::interrupt()).map_err(Error::io)?;
+
+        tokio::select! {
+            _ = terminate.recv() => self.leave().await,
+            _ = interrupt.recv() => self.leave().await,
+            result = self.0.stopped() => result,
+        }
     }
 }
 

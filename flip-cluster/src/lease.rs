@@ -21,6 +21,8 @@ use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::timeout;
 
+use crate::agent::SystemView;
+
 /// The pause before a handler that has ended by itself is started again.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 /// How long the caller's runtime gets to drop a handler's future.
@@ -129,6 +131,11 @@ impl Grant {
         until > self.env.now().as_nanos()
     }
 
+    /// Returns whether new requests may use the item.
+    pub(crate) fn is_serving(&self) -> bool {
+        !*self.is_revoked.borrow() && self.is_held()
+    }
+
     async fn revoked(&self) {
         // The sender is in `self`, so this cannot fail.
         let _ = self.is_revoked.subscribe().wait_for(|is_revoked| *is_revoked).await;
@@ -140,6 +147,8 @@ pub(crate) type Handler = Arc<dyn Fn(&str, Arc<Grant>) -> Option<BoxFuture<'stat
 
 /// The task of one item. Dropping it ends the lease and the task.
 pub(crate) struct HandlerTask {
+    view: Arc<SystemView>,
+    item: String,
     grant: Arc<Grant>,
     abort: AbortHandle,
     task: Option<JoinHandle<()>>,
@@ -149,12 +158,14 @@ impl HandlerTask {
     pub(crate) fn spawn(
         runtime: &tokio::runtime::Handle,
         handler: Handler,
+        view: &Arc<SystemView>,
         item: String,
         grant: Grant,
     ) -> Self {
         let grant = Arc::new(grant);
-        let task = runtime.spawn(supervise(handler, item, Arc::clone(&grant)));
-        Self { grant, abort: task.abort_handle(), task: Some(task) }
+        view.insert_grant(&item, Arc::clone(&grant));
+        let task = runtime.spawn(supervise(handler, item.clone(), Arc::clone(&grant)));
+        Self { view: Arc::clone(view), item, grant, abort: task.abort_handle(), task: Some(task) }
     }
 
     /// Sets the expiry, and drops a revoked handler whose lease has run out.
@@ -185,6 +196,7 @@ impl Drop for HandlerTask {
     fn drop(&mut self) {
         self.grant.is_revoked.send_replace(true);
         self.renew(Time::ZERO, false);
+        self.view.remove_grant(&self.item);
     }
 }
 

@@ -55,8 +55,6 @@
 //! # use flip::Lease;
 //! # use tokio::time::sleep;
 //! # async fn write_invoices(_: flip::Token) {}
-//! use tokio::signal::unix::{SignalKind, signal};
-//!
 //! async fn bill(lease: Lease<String>) {
 //!     while lease.is_held() {
 //!         write_invoices(lease.token()).await; // The database refuses lower tokens.
@@ -69,14 +67,7 @@
 //!
 //! # async fn run(cluster: flip::Cluster) -> Result<(), Box<dyn std::error::Error>> {
 //! cluster.singleton("billing", bill).await?;
-//!
-//! // systemd and Kubernetes stop a process with SIGTERM.
-//! let mut terminate = signal(SignalKind::terminate())?;
-//! tokio::select! {
-//!     _ = terminate.recv() => {}
-//!     _ = tokio::signal::ctrl_c() => {}
-//! }
-//! cluster.leave().await?;
+//! cluster.leave_on_signal().await?; // SIGTERM or SIGINT
 //! # Ok(()) }
 //! ```
 //!
@@ -108,6 +99,17 @@
 //!
 //! The folder `examples` has a leader whose late writes PostgreSQL refuses, and a sharded service with axum.
 //! The module `flip::test` runs your handlers on a virtual network, with cuts and loss.
+//!
+//! ## Routing and probes
+//!
+//! | to find out | call |
+//! | --- | --- |
+//! | who leads, or owns an item | `System::leader`, `owner`, `owner_of`; `None` during a move |
+//! | the same, after a move has ended | `System::wait_for_owner` |
+//! | each change of an owner | `System::owners` |
+//! | whether this process may serve a request | `System::lease` |
+//! | whether it is ready | `cluster.health().is_ready` |
+//! | its metrics, for Prometheus | `Cluster::metrics` |
 //!
 //! ## When something fails
 //!
@@ -162,16 +164,20 @@ mod agent;
 mod builder;
 mod cluster;
 mod error;
+mod health;
 mod lease;
 mod member;
 mod message;
+mod owners;
 mod system;
 pub mod test;
 
 pub use builder::{Builder, Profile};
 pub use cluster::Cluster;
 pub use error::{Error, ErrorKind};
+pub use health::Health;
 pub use lease::{Lease, Token};
 pub use member::{Change, Changes, Member};
 pub use message::{Message, Messages};
+pub use owners::Owners;
 pub use system::{Item, Shard, System};

@@ -9,12 +9,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 
 use arc_swap::ArcSwap;
+use flip_core::internal::MEMBER_FACT;
 use futures_core::Stream;
 use tokio::sync::mpsc;
-
-/// The fact that every member publishes with its tags. Until it has arrived, the tags are unknown. A
-/// daemon that only watches the cluster never has it.
-pub(crate) const MEMBER_FACT: &str = "flip/member";
 
 /// A process in the cluster, as it was at one moment. Cheap to clone.
 ///
@@ -119,7 +116,7 @@ pub(crate) struct Membership {
     pub(crate) members: BTreeMap<Arc<str>, Member>,
     pub(crate) me: Option<Member>,
     pub(crate) has_quorum: bool,
-    /// True if it has had a quorum, and has none now.
+    /// True if it has no quorum, and is not just starting.
     pub(crate) is_isolated: bool,
 }
 
@@ -134,7 +131,7 @@ impl Membership {
         for (id, member) in &self.members {
             match known.members.get(id).filter(|old| *old == member) {
                 None => changes.push_back(Change::Joined(member.clone())),
-                Some(old) if old.0.facts != member.0.facts => {
+                Some(old) if !old.tags().eq(member.tags()) => {
                     changes.push_back(Change::Updated(member.clone()))
                 }
                 Some(_) => {}

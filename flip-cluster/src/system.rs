@@ -6,16 +6,17 @@ use std::marker::PhantomData;
 use std::str::FromStr;
 use std::sync::Arc;
 
-use arc_swap::ArcSwap;
 use flip_core::catalog::Edit;
 use flip_core::config::{self, Config, ConfigOverrides, ConfigSource, RUN_HANDLERS};
 use flip_core::internal::{Declaration, DeclarationKind, EditScope, is_plain_item_name};
 use serde_json::json;
+use tokio::sync::{mpsc, watch};
 
-use crate::agent::{AgentHandle, DeclaredSystem, Owners};
+use crate::agent::{AgentHandle, DeclaredSystem, Request, SystemView};
 use crate::error::Error;
 use crate::lease::{Handler, Lease};
 use crate::member::Member;
+use crate::owners::Owners;
 
 /// The most items of one declaration.
 pub(crate) const MAX_ITEMS: usize = 10_000;
@@ -52,7 +53,8 @@ pub struct System<T> {
     kind: DeclarationKind,
     /// The number of items in the declaration.
     count: usize,
-    owners: Arc<ArcSwap<Owners>>,
+    view: Arc<SystemView>,
+    owners_changed: watch::Receiver<()>,
     item: PhantomData<fn() -> T>,
 }
 
@@ -66,21 +68,62 @@ impl<T: Item> System<T> {
         handler: impl Fn(Lease<T>) -> F + Send + Sync + 'static,
     ) -> Result<Self, Error> {
         let items = item_names(name, items)?;
-        let (count, owners) = (items.len(), Arc::<ArcSwap<Owners>>::default());
+        let count = items.len();
         let handler: Handler =
             Arc::new(move |item, grant| Some(Box::pin(handler(Lease { item: item.parse().ok()?, grant }))));
 
         let shard_count = (kind == DeclarationKind::Shards).then_some(count);
-        let system = DeclaredSystem { handler, owners: Arc::clone(&owners), shard_count };
+        let system = DeclaredSystem::new(handler, shard_count);
+        let (view, owners_changed) = system.subscribe();
         agent.declare(&Declaration { name, kind, items: &items }, system).await?;
-        Ok(Self { agent: Arc::clone(agent), name: name.into(), kind, count, owners, item: PhantomData })
+        Ok(Self {
+            agent: Arc::clone(agent),
+            name: name.into(),
+            kind,
+            count,
+            view,
+            owners_changed,
+            item: PhantomData,
+        })
     }
 
-    /// Returns the member whose handler has the item; `None` while it moves. It never waits.
+    /// Returns the member whose handler has the item; `None` while it moves. Without a quorum, it names no
+    /// other member. It never waits.
     ///
     /// The answer may be a moment old, so the receiver of a request has to check its own [`Lease`].
     pub fn owner(&self, item: &T) -> Option<Member> {
-        self.owners.load().of_name(&item.to_string())
+        self.view.owners.load().of_name(&item.to_string())
+    }
+
+    /// Returns the [owner](Self::owner) of an item, as soon as it has one. That may take for ever, so wrap it in
+    /// a [`timeout`](tokio::time::timeout). Cancel safe.
+    ///
+    /// # Errors
+    /// If this process is no longer a member.
+    pub async fn wait_for_owner(&self, item: &T) -> Result<Member, Error> {
+        let name = item.to_string();
+        let mut changes = self.owners_changed.clone();
+        loop {
+            changes.mark_unchanged();
+            if let Some(owner) = self.view.owners.load().of_name(&name) {
+                return Ok(owner);
+            }
+            changes.changed().await.map_err(|_| Error::stopped())?;
+        }
+    }
+
+    /// Returns the changes of the owners, beginning with the present ones.
+    pub fn owners(&self) -> Owners<T> {
+        let (sender, wakeups) = mpsc::channel(1);
+        self.agent.send(Request::WatchOwners(Arc::clone(&self.name), sender));
+        Owners::new(Arc::clone(&self.view), wakeups)
+    }
+
+    /// Returns the lease on an item if this process holds it, and it has not been revoked.
+    pub fn lease(&self, item: &T) -> Option<Lease<T>> {
+        let name = item.to_string();
+        let grant = self.view.grant(&name).filter(|grant| grant.is_serving())?;
+        Some(Lease { item: name.parse().ok()?, grant })
     }
 
     /// Adds an item for the whole cluster, unless it is there. It returns when a majority of the voters
@@ -121,6 +164,13 @@ impl<T: Item> System<T> {
     }
 }
 
+impl System<String> {
+    /// Returns the [owner](Self::owner) of a [singleton](crate::Cluster::singleton).
+    pub fn leader(&self) -> Option<Member> {
+        self.view.owners.load().of_name(&self.name)
+    }
+}
+
 impl System<Shard> {
     /// Returns the shard of a key. The hash is the same in all versions of flip, and on all machines.
     pub fn shard_of(&self, key: impl AsRef<[u8]>) -> Shard {
@@ -134,13 +184,19 @@ impl System<Shard> {
 
     /// Returns the [owner](Self::owner) of a key's shard.
     pub fn owner_of(&self, key: impl AsRef<[u8]>) -> Option<Member> {
-        self.owners.load().of_number(self.shard_of(key).0)
+        self.view.owners.load().of_number(self.shard_of(key).0)
     }
 }
 
 impl<T> Clone for System<T> {
     fn clone(&self) -> Self {
-        Self { agent: self.agent.clone(), name: self.name.clone(), owners: self.owners.clone(), ..*self }
+        Self {
+            agent: self.agent.clone(),
+            name: self.name.clone(),
+            view: self.view.clone(),
+            owners_changed: self.owners_changed.clone(),
+            ..*self
+        }
     }
 }
 

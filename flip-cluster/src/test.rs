@@ -64,7 +64,8 @@ const WALL_CLOCK_MS: u64 = 1_700_000_000_000;
 
 /// A virtual network. Pass it to [`Builder::network`](crate::Builder::network). Cheap to clone.
 ///
-/// Addresses are arbitrary, and DNS names do not resolve. `0.0.0.0` or port 0 gets an unused address.
+/// Addresses are arbitrary, and only the names given to [`Network::dns`] resolve. `0.0.0.0`
+/// or port 0 gets an unused address.
 #[derive(Clone)]
 pub struct Network {
     epoch: Instant,
@@ -91,6 +92,7 @@ struct NetworkState {
     /// The partition of each address that is not in the main one.
     partitions: BTreeMap<SocketAddr, u64>,
     loss: f64,
+    dns: BTreeMap<String, Vec<IpAddr>>,
     /// Numbers partitions, addresses and generations.
     counter: u64,
 }
@@ -108,7 +110,14 @@ impl Network {
     #[must_use]
     pub fn new(seed: u64) -> Self {
         let random = blake3::Hasher::new().update(&seed.to_le_bytes()).finalize_xof();
-        let state = NetworkState { random, ports: [].into(), partitions: [].into(), loss: 0.0, counter: 0 };
+        let state = NetworkState {
+            random,
+            ports: [].into(),
+            partitions: [].into(),
+            loss: 0.0,
+            dns: [].into(),
+            counter: 0,
+        };
         Self { epoch: Instant::now(), state: Arc::new(Mutex::new(state)), instrumentation: None }
     }
 
@@ -149,6 +158,13 @@ impl Network {
     pub fn loss(&self, share: f64) {
         assert!((0.0..=1.0).contains(&share), "the loss must be from 0 to 1, not {share}");
         lock(&self.state).loss = share;
+    }
+
+    /// Makes a name resolve to these addresses from now on, for all members. Without addresses, the name does
+    /// not exist, like that of a headless Service without pods.
+    pub fn dns(&self, name: &str, addresses: impl IntoIterator<Item = IpAddr>) {
+        let addresses = addresses.into_iter().collect();
+        lock(&self.state).dns.insert(name.to_ascii_lowercase(), addresses);
     }
 
     pub(crate) fn bind(&self, mut addr: SocketAddr) -> Result<Endpoint, Error> {
@@ -229,8 +245,13 @@ impl Environment for VirtualHost {
         Ok(())
     }
 
-    fn resolve<'a>(&'a self, _: &'a str) -> BoxFuture<'a, Result<Vec<IpAddr>, String>> {
-        Box::pin(async { Err("a test network has no DNS; use IP addresses".to_owned()) })
+    fn resolve<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Vec<IpAddr>, String>> {
+        Box::pin(async move {
+            sleep(TRANSIT_DELAY).await;
+            let addresses = lock(&self.network.state).dns.get(&name.to_ascii_lowercase()).cloned();
+            let addresses = addresses.filter(|addresses| !addresses.is_empty());
+            addresses.ok_or_else(|| "no such name; see `Network::dns`".to_owned())
+        })
     }
 
     fn exchange(&self, to: SocketAddr, data: Vec<u8>) -> BoxFuture<'static, io::Result<Vec<u8>>> {

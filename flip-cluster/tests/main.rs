@@ -2,8 +2,10 @@
 
 mod bad_input;
 mod handlers;
+mod health;
 mod members;
 mod one_cluster;
+mod routing;
 mod scale;
 mod shards;
 mod sockets;

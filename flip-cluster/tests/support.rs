@@ -32,6 +32,52 @@ impl tracing_subscriber::fmt::time::FormatTime for Uptime {
     }
 }
 
+/// The warnings and errors that this thread logs while it lives.
+pub struct Warnings {
+    text: LogText,
+    _guard: tracing::subscriber::DefaultGuard,
+}
+
+#[derive(Clone, Default)]
+struct LogText(Arc<Mutex<Vec<u8>>>);
+
+impl std::io::Write for LogText {
+    fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
+        self.0.lock().unwrap().write(bytes)
+    }
+
+    fn flush(&mut self) -> std::io::Result<()> {
+        Ok(())
+    }
+}
+
+impl Warnings {
+    pub fn collect() -> Self {
+        // With a single subscriber, a thread without one could disable a log line for all threads.
+        let _ = tracing::subscriber::set_global_default(tracing::subscriber::NoSubscriber::new());
+
+        let text = LogText::default();
+        let writer = text.clone();
+        let format = tracing_subscriber::fmt().with_max_level(tracing::Level::WARN).with_ansi(false);
+        let subscriber = format.without_time().with_writer(move || writer.clone()).finish();
+        Self { text, _guard: tracing::subscriber::set_default(subscriber) }
+    }
+
+    pub fn text(&self) -> String {
+        String::from_utf8(self.text.0.lock().unwrap().clone()).unwrap()
+    }
+
+    pub fn contains(&self, part: &str) -> bool {
+        self.text().contains(part)
+    }
+}
+
+impl std::fmt::Debug for Warnings {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.text())
+    }
+}
+
 /// Returns the settings of member `n`, from 1. The first three are the seeds.
 pub fn member(net: &Network, n: usize) -> Builder {
     let addr = format!("10.0.{}.{}", n / 250, n % 250 + usize::from(n >= 250));

@@ -16,6 +16,22 @@ use crate::catalog::{Edit, LibrarySettings, LocalSettings};
 use crate::config::{Config, EMBEDDED, RUN_HANDLERS, SHARD_COUNT, System};
 use crate::node::Node;
 
+/// The fact that every member publishes with its tags. Until it has arrived, the tags are unknown. A
+/// daemon that only watches the cluster never has it.
+pub const MEMBER_FACT: &str = "flip/member";
+
+/// The voters, as one member sees them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct VoterCount {
+    pub all: usize,
+    /// Those that answer.
+    pub up: usize,
+    /// True if a majority answers, each voter from its own disk.
+    pub has_quorum: bool,
+    /// True if no majority answers, although this member has had the time to hear it.
+    pub is_isolated: bool,
+}
+
 /// The settings of a member that its cluster gets to see.
 pub struct MemberSettings<'a> {
     pub id: &'a str,
@@ -286,10 +302,29 @@ pub fn item_names<'a>(config: &'a Config, system: &str) -> BTreeSet<&'a str> {
     items.filter(|item| !item.retired).map(|item| &*item.name).collect()
 }
 
+/// Returns how many items of a system this member has at least, once they are spread evenly; none if it
+/// does not take part in that system.
+#[must_use]
+pub fn fair_share(node: &Node, system: &str) -> Option<usize> {
+    let config = node.config();
+    let position = config.systems.iter().position(|known| known.name == system)?;
+    if !config.takes_part(config.me, position) {
+        return None;
+    }
+
+    // Members that are down count too. That gives a smaller share, which a return does not take away.
+    let members = (0..config.servers.len()).filter(|server| config.takes_part(*server, position));
+    let items = config.systems[position].items.iter().filter(|item| !item.retired);
+    Some(items.count() / members.count())
+}
+
 /// Returns the position of the server that owns an item, among those that `is_member` accepts.
 #[must_use]
 pub fn item_owner(node: &Node, item: ItemId, is_member: impl Fn(usize) -> bool) -> Option<usize> {
+    // Without a quorum, nobody is declared dead, so the reports of the others may be of any age.
+    let is_current = |server: usize| node.has_quorum() || server == node.config().me;
+    let holders = node.active_holders(item).filter(|(server, _)| is_member(*server) && is_current(*server));
+
     // If the news of a release is late, two members seem to hold an item. The newer one does.
-    let holders = node.active_holders(item).filter(|(server, _)| is_member(*server));
     holders.max_by_key(|(server, since)| (*since, *server)).map(|(server, _)| server)
 }

@@ -2,8 +2,9 @@
 
 pub use crate::base::{codec, limits};
 pub use crate::embedded::{
-    Declaration, DeclarationConflict, DeclarationKind, EditScope, ItemTurn, MemberSettings, MemberTiming,
-    is_plain_item_name, is_shard_of, item_names, item_owner, shard_count,
+    Declaration, DeclarationConflict, DeclarationKind, EditScope, ItemTurn, MEMBER_FACT, MemberSettings,
+    MemberTiming, VoterCount, fair_share, is_plain_item_name, is_shard_of, item_names, item_owner,
+    shard_count,
 };
 pub use crate::interface::{
     Alert, CommandFailure, Effect, FailureKind, HostState, NodeInput, NodeOutput, RecoveryCause, StateWrite,

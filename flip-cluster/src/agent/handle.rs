@@ -14,11 +14,13 @@ use tokio::time::{Instant, sleep};
 
 use super::{Agent, DeclaredSystem, Request, Settings, lifecycle};
 use crate::error::{Error, ErrorKind};
+use crate::health::Health;
 use crate::member::Membership;
 
 /// Dropping it aborts the agent.
 pub(crate) struct AgentHandle {
     pub(crate) membership: Arc<ArcSwap<Membership>>,
+    pub(crate) health: Arc<ArcSwap<Health>>,
     /// The lock orders the edits of this member's own entry.
     declarations: Mutex<Declarations>,
     requests: mpsc::UnboundedSender<Request>,
@@ -49,6 +51,7 @@ impl AgentHandle {
         let agent = Agent::new(inbox, leave.subscribe(), &settings);
         let handle = Self {
             membership: Arc::clone(&agent.membership),
+            health: Arc::clone(&agent.health),
             declarations: Mutex::default(),
             requests,
             leave,
@@ -97,6 +100,12 @@ impl AgentHandle {
         let (reply, response) = oneshot::channel();
         self.send(Request::ForceQuorum(reply));
         response.await.unwrap_or(Err(CommandError::Ended))
+    }
+
+    pub(crate) async fn metrics(&self) -> Result<String, Error> {
+        let (reply, response) = oneshot::channel();
+        self.send(Request::Metrics(reply));
+        response.await.map_err(|_| Error::stopped())
     }
 
     /// Makes the edits that `plan` returns for the config, and plans anew while the cluster refuses or
@@ -227,6 +236,11 @@ impl AgentHandle {
 
     pub(crate) async fn leave(&self) -> Result<(), Error> {
         self.leave.send_replace(());
+        self.stopped().await
+    }
+
+    /// Waits until the agent has stopped, and returns why.
+    pub(crate) async fn stopped(&self) -> Result<(), Error> {
         let exit = self.exit.clone().wait_for(Option::is_some).await.ok().and_then(|exit| exit.clone());
         exit.unwrap_or_else(|| Err(Error::stopped()))
     }

@@ -34,6 +34,7 @@ pub(super) async fn run(mut agent: Agent, settings: Settings) -> Result<(), Erro
 
         // Beacons that came meanwhile are not for the node.
         while endpoint.sockets.try_recv(&mut [0; RECV_BUFFER_SIZE]).is_some() {}
+        settings.warn_if_ignored(&setup.config);
         let node = Node::restore(setup, endpoint.env.now());
         let mut driver = Driver::with_store(node, store, Arc::clone(&endpoint.env), endpoint.sockets);
 

@@ -5,21 +5,24 @@
 
 mod handle;
 mod handlers;
+mod health;
 mod identity;
 mod lifecycle;
+mod metrics;
 mod owners;
 mod settings;
 mod snapshot;
+mod systems;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use flip_core::config::{Config, System};
+use flip_core::config::Config;
 use flip_core::event::{Event, Reason};
 use flip_core::id::{ItemId, ItemRef};
-use flip_core::internal::{Effect, NodeInput, StateWrite, is_shard_of, shard_count};
+use flip_core::internal::{Effect, NodeInput, StateWrite, is_shard_of};
 use flip_core::record::Record;
 use flip_core::{Command, HookAction, HookCall, Node, Time};
 use flip_runtime::driver::{CommandError, CommandReply, Driver};
@@ -32,10 +35,13 @@ use tokio::task::JoinSet;
 
 pub(crate) use self::handle::AgentHandle;
 use self::handlers::RunningHandlers;
-pub(crate) use self::owners::Owners;
+use self::metrics::Metrics;
+pub(crate) use self::owners::OwnerSnapshot;
 pub(crate) use self::settings::Settings;
 use self::snapshot::SnapshotState;
-use crate::lease::{Handler, HandlerTask};
+pub(crate) use self::systems::{DeclaredSystem, SystemView};
+use crate::health::Health;
+use crate::lease::HandlerTask;
 use crate::member::Membership;
 use crate::message::{BROADCAST_TOPIC, Message};
 use crate::test::Instrumentation;
@@ -51,6 +57,8 @@ pub(crate) enum Request {
     Broadcast(Vec<u8>),
     WatchMembers(mpsc::Sender<()>),
     WatchMessages(mpsc::Sender<Message>),
+    WatchOwners(Arc<str>, mpsc::Sender<()>),
+    Metrics(oneshot::Sender<String>),
     Released(Release),
     Leave,
     Abort,
@@ -60,23 +68,6 @@ pub(crate) enum Request {
 pub(crate) struct Release {
     item: ItemId,
     hook: u64,
-}
-
-pub(crate) struct DeclaredSystem {
-    pub(crate) handler: Handler,
-    pub(crate) owners: Arc<ArcSwap<Owners>>,
-    /// None unless its items are shards.
-    pub(crate) shard_count: Option<usize>,
-}
-
-impl DeclaredSystem {
-    /// Returns why this process serves no item of the cluster's system; none if it does. With another
-    /// number of shards, it would give keys to other shards than the rest of the cluster.
-    fn conflict(&self, system: &System) -> Option<String> {
-        let (own, theirs) = (self.shard_count?, shard_count(system));
-        let name = &system.name;
-        (own != theirs).then(|| format!("the cluster has {theirs} shards of {name}, and this process {own}"))
-    }
 }
 
 struct Agent {
@@ -103,7 +94,9 @@ struct Agent {
     config_readers: Vec<oneshot::Sender<Arc<Config>>>,
     /// True if the config or the declared systems have changed in this turn.
     systems_changed: bool,
-    has_seen_quorum: bool,
+    is_isolated: bool,
+    health: Arc<ArcSwap<Health>>,
+    metrics: Metrics,
     instrumentation: Option<Arc<dyn Instrumentation>>,
 }
 
@@ -131,7 +124,9 @@ impl Agent {
             message_watchers: Vec::new(),
             config_readers: Vec::new(),
             systems_changed: false,
-            has_seen_quorum: false,
+            is_isolated: false,
+            health: Arc::new(ArcSwap::from_pointee(Health::OUTSIDE)),
+            metrics: Metrics::default(),
             instrumentation: settings.network.as_ref().and_then(|network| network.instrumentation.clone()),
         }
     }
@@ -154,7 +149,11 @@ impl Agent {
         self.handlers = RunningHandlers::default();
         self.snapshot = SnapshotState::default();
         self.releases = JoinSet::new();
-        self.systems.values().for_each(|system| system.owners.store(Arc::default()));
+        self.health.store(Arc::new(Health::OUTSIDE));
+        for system in self.systems.values_mut() {
+            system.publish(OwnerSnapshot::default());
+            system.has_had_share = false;
+        }
         if let Some(me) = &self.membership.load().me {
             self.tags.clone_from(&me.0.facts);
         }
@@ -204,7 +203,8 @@ impl Agent {
                 }
 
                 let grant = self.handlers.grant(node, item, token, Arc::clone(&self.env));
-                let task = HandlerTask::spawn(&self.runtime, declared.handler.clone(), name, grant);
+                let task =
+                    HandlerTask::spawn(&self.runtime, declared.handler.clone(), &declared.view, name, grant);
                 self.handlers.insert(item, task);
             }
             (HookAction::Down, Some(task)) => {
@@ -273,6 +273,16 @@ impl EffectHandler for Agent {
                 self.member_watchers.push(watcher);
             }
             Request::WatchMessages(watcher) => self.message_watchers.push(watcher),
+            Request::WatchOwners(system, watcher) => {
+                let _ = watcher.try_send(());
+                if let Some(declared) = self.systems.get_mut(&*system) {
+                    declared.watchers.push(watcher);
+                }
+            }
+            Request::Metrics(reply) => {
+                // The caller may be gone.
+                let _ = reply.send(self.metrics.encode(&driver.node, self.env.now()));
+            }
             Request::Released(release) => self.finish_releases(driver, release),
             Request::Leave => driver.begin_leave(self),
             Request::Abort => driver.abort(),
@@ -293,6 +303,7 @@ impl EffectHandler for Agent {
                 if !matches!(event, Event::Item { .. } | Event::Lease { .. }) {
                     self.snapshot.outdate();
                 }
+                self.metrics.count_event(&event);
                 self.log.record(&Record::new(&event, &config, 0, 0), self.env.now());
             }
             Effect::Hook(call) => {
@@ -332,7 +343,11 @@ impl EffectHandler for Agent {
         }
         let (node, now) = (&driver.node, self.env.now());
         let next_renewal = self.handlers.renew(node, now);
+
+        let voters = node.voter_count(now);
+        self.note_isolation(node, voters);
         let next_snapshot = self.publish_changes(node, now);
+        self.publish_health(node, voters);
 
         for reply in self.config_readers.drain(..) {
             // The caller may be gone.

@@ -1,6 +1,6 @@
 //! The owner of each item, for readers that never wait for the node. An update costs what has changed.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
 use flip_core::config::{Config, System};
@@ -15,14 +15,14 @@ pub(super) type MembersByPosition = Arc<[Option<Member>]>;
 
 /// A snapshot of the owners of one system's items.
 #[derive(Default)]
-pub(crate) struct Owners {
+pub(crate) struct OwnerSnapshot {
     names: Arc<ItemNames>,
     /// By the position of the item, that of its owner.
     servers: Vec<Option<u32>>,
     members: MembersByPosition,
 }
 
-impl Owners {
+impl OwnerSnapshot {
     pub(crate) fn of_name(&self, name: &str) -> Option<Member> {
         self.at(*self.names.by_name.get(name)?)
     }
@@ -30,6 +30,28 @@ impl Owners {
     /// Returns the owner of the item whose name is this number.
     pub(crate) fn of_number(&self, number: u32) -> Option<Member> {
         self.at((*self.names.by_number.get(number as usize)?)?)
+    }
+
+    /// Returns the items whose owners are not those of `known`, in the order of the system.
+    pub(crate) fn changes_since(&self, known: &Self) -> VecDeque<(Box<str>, Option<Member>)> {
+        let mut changes = Vec::new();
+        for (name, position) in &self.names.by_name {
+            let owner = self.at(*position);
+            if owner != known.of_name(name) {
+                changes.push((*position, name.clone(), owner));
+            }
+        }
+
+        if !Arc::ptr_eq(&self.names, &known.names) {
+            for (name, position) in &known.names.by_name {
+                if !self.names.by_name.contains_key(name) && known.at(*position).is_some() {
+                    changes.push((*position, name.clone(), None));
+                }
+            }
+        }
+
+        changes.sort_unstable_by(|a, b| (a.0, &a.1).cmp(&(b.0, &b.1)));
+        changes.into_iter().map(|(_, name, owner)| (name, owner)).collect()
     }
 
     fn at(&self, item: u32) -> Option<Member> {
@@ -75,6 +97,7 @@ pub(super) struct OwnerTable {
     systems: Vec<SystemOwners>,
     /// By the position of the server.
     reports: Vec<ServerReport>,
+    has_quorum: bool,
 }
 
 struct SystemOwners {
@@ -105,6 +128,12 @@ impl OwnerTable {
             self.follow_config(config);
         }
 
+        // The quorum decides whether the reports of others count.
+        if std::mem::replace(&mut self.has_quorum, node.has_quorum()) != self.has_quorum {
+            self.forget_owners();
+        }
+        self.reports.resize_with(config.servers.len(), ServerReport::default);
+
         let is_member = |server: usize| members[server].is_some();
         for (server, report) in self.reports.iter_mut().enumerate() {
             let version = if is_member(server) { node.facts_version(server) } else { None };
@@ -122,9 +151,9 @@ impl OwnerTable {
         }
     }
 
-    pub(super) fn snapshot(&self, system: usize, members: &MembersByPosition) -> Owners {
+    pub(super) fn snapshot(&self, system: usize, members: &MembersByPosition) -> OwnerSnapshot {
         let SystemOwners { names, servers } = &self.systems[system];
-        Owners { names: Arc::clone(names), servers: servers.clone(), members: Arc::clone(members) }
+        OwnerSnapshot { names: Arc::clone(names), servers: servers.clone(), members: Arc::clone(members) }
     }
 
     /// Forgets all owners, unless the new config only appends servers.
@@ -142,11 +171,14 @@ impl OwnerTable {
             self.systems = config.systems.iter().map(new).collect();
         }
         if !has_same_items || !keeps_servers {
-            self.reports.clear();
-            for system in &mut self.systems {
-                system.servers = vec![None; system.names.ids.len()];
-            }
+            self.forget_owners();
         }
-        self.reports.resize_with(config.servers.len(), ServerReport::default);
+    }
+
+    fn forget_owners(&mut self) {
+        self.reports.clear();
+        for system in &mut self.systems {
+            system.servers = vec![None; system.names.ids.len()];
+        }
     }
 }

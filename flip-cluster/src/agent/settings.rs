@@ -110,6 +110,28 @@ impl Settings {
         Ok(ServerFile { config: file.config, layer, local, entry: Some(file.entry), seeds: file.members })
     }
 
+    /// Logs the settings that only a new cluster takes, if the one with this config has others.
+    pub(super) fn warn_if_ignored(&self, config: &Config) {
+        const REMEDY: &str = "to change it, stop all members and delete their `state_dir`";
+        let MemberTiming { profile, lease, forget_after } = self.timing;
+
+        if config.lease != lease {
+            let theirs = config.lease;
+            tracing::warn!(
+                "`profile` is ignored: the cluster was founded with leases of {theirs:?}, and {profile} has \
+                 {lease:?}; {REMEDY}"
+            );
+        }
+        if let Some(theirs) =
+            config.forget_after.filter(|theirs| theirs.as_millis() != forget_after.as_millis())
+        {
+            tracing::warn!(
+                "`forget_after` is ignored: the cluster was founded with {theirs:?}, not {forget_after:?}; \
+                 {REMEDY}"
+            );
+        }
+    }
+
     /// Tries the tags on a node that is not connected, so that the member fails before it joins.
     fn check_tags(&self, config: &Config) -> Result<(), Error> {
         let mut node = Node::detached(Arc::new(config.clone()), Time::ZERO);

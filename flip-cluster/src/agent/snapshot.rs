@@ -4,12 +4,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use flip_core::internal::MEMBER_FACT;
 use flip_core::internal::view::Liveness;
 use flip_core::{Node, Time};
 
 use super::Agent;
-use super::owners::{MembersByPosition, OwnerTable, Owners};
-use crate::member::{MEMBER_FACT, Member, MemberState, Membership};
+use super::owners::{MembersByPosition, OwnerSnapshot, OwnerTable};
+use crate::member::{Member, MemberState, Membership};
 
 /// The time between two snapshots, for each member, because a snapshot goes through all of them.
 const PER_MEMBER_SNAPSHOT_DELAY: Duration = Duration::from_micros(100);
@@ -62,13 +63,14 @@ impl Agent {
         owners.update(node, &config, members);
 
         for (position, system) in config.systems.iter().enumerate() {
-            let Some(declared) = self.systems.get(&system.name) else { continue };
+            let Some(declared) = self.systems.get_mut(&system.name) else { continue };
             let snapshot = match declared.conflict(system) {
-                Some(_) => Owners::default(),
+                Some(_) => OwnerSnapshot::default(),
                 None => owners.snapshot(position, members),
             };
-            declared.owners.store(Arc::new(snapshot));
+            declared.publish(snapshot);
         }
+        self.note_shares(node);
     }
 
     fn publish_members(&mut self, node: &Node) {
@@ -76,7 +78,6 @@ impl Agent {
         let by_position: MembersByPosition =
             (0..config.servers.len()).map(|at| member_at(node, at, &known)).collect();
 
-        self.has_seen_quorum |= node.has_quorum();
         self.set_membership(Membership {
             members: by_position
                 .iter()
@@ -85,7 +86,7 @@ impl Agent {
                 .collect(),
             me: by_position[config.me].clone().or_else(|| known.me.clone()),
             has_quorum: node.has_quorum(),
-            is_isolated: !node.has_quorum() && self.has_seen_quorum,
+            is_isolated: self.is_isolated,
         });
         self.snapshot.members = by_position;
     }

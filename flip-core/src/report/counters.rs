@@ -96,6 +96,21 @@ pub struct LeaseCounters {
     pub expired: u64,
 }
 
+impl LeaseCounters {
+    /// Returns the counts with the labels of their metric.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn by_side_and_result(&self) -> [(&'static str, &'static str, u64); 5] {
+        [
+            ("voter", "granted", self.granted),
+            ("voter", "refused", self.refused),
+            ("holder", "granted", self.got),
+            ("holder", "refused", self.denied),
+            ("holder", "expired", self.expired),
+        ]
+    }
+}
+
 /// All counters of a node.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Counters {

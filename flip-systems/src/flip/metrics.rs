@@ -325,14 +325,7 @@ impl Metrics {
         for (why, refused) in Refusal::ALL.iter().zip(node.refused_by_reason()) {
             set_counter(&self.series.datagrams_refused, &[("reason", why.name())], refused);
         }
-        let leases = counters.leases;
-        for (side, what, count) in [
-            ("voter", "granted", leases.granted),
-            ("voter", "refused", leases.refused),
-            ("holder", "granted", leases.got),
-            ("holder", "refused", leases.denied),
-            ("holder", "expired", leases.expired),
-        ] {
+        for (side, what, count) in counters.leases.by_side_and_result() {
             set_counter(&self.series.leases, &[("side", side), ("result", what)], count);
         }
         self.round_trips.set(&counters.round_trips);

@@ -1,0 +1,46 @@
+//! Publishes the health of this member.
+
+use std::sync::Arc;
+
+use flip_core::Node;
+use flip_core::internal::{VoterCount, fair_share};
+
+use super::Agent;
+use crate::health::Health;
+
+impl Agent {
+    /// No event tells that a member which has just started finds no quorum.
+    pub(super) fn note_isolation(&mut self, node: &Node, voters: VoterCount) {
+        // A member that was forgotten has a new node, and is as isolated as before.
+        let is_isolated = voters.is_isolated || self.is_isolated && !node.has_quorum();
+        if std::mem::replace(&mut self.is_isolated, is_isolated) != is_isolated {
+            self.snapshot.outdate();
+        }
+    }
+
+    pub(super) fn publish_health(&self, node: &Node, voters: VoterCount) {
+        let health = Health {
+            is_ready: voters.has_quorum && !node.is_leaving() && self.has_had_all_shares(),
+            has_quorum: voters.has_quorum,
+            voters: voters.all,
+            voters_up: voters.up,
+        };
+        if **self.health.load() != health {
+            self.health.store(Arc::new(health));
+        }
+    }
+
+    fn has_had_all_shares(&self) -> bool {
+        self.systems.values().all(|declared| declared.has_had_share)
+    }
+
+    /// Records the systems of which this member serves its share now.
+    pub(super) fn note_shares(&mut self, node: &Node) {
+        for (name, declared) in &mut self.systems {
+            if !declared.has_had_share {
+                let share = fair_share(node, name);
+                declared.has_had_share = share.is_some_and(|share| declared.view.served_count() >= share);
+            }
+        }
+    }
+}

@@ -1,0 +1,86 @@
+//! The systems that this process has declared, and what their handles can read of them.
+
+use std::collections::HashMap;
+use std::sync::{Arc, PoisonError, RwLock};
+
+use arc_swap::ArcSwap;
+use flip_core::config::System;
+use flip_core::internal::shard_count;
+use tokio::sync::{mpsc, watch};
+
+use super::OwnerSnapshot;
+use crate::lease::{Grant, Handler};
+
+/// The state of a system that the agent writes, and the program reads.
+#[derive(Default)]
+pub(crate) struct SystemView {
+    pub(crate) owners: ArcSwap<OwnerSnapshot>,
+    /// The leases of the handlers in this process, by the name of the item.
+    grants: RwLock<HashMap<Box<str>, Arc<Grant>>>,
+}
+
+impl SystemView {
+    pub(crate) fn grant(&self, item: &str) -> Option<Arc<Grant>> {
+        self.grants.read().unwrap_or_else(PoisonError::into_inner).get(item).cloned()
+    }
+
+    /// Returns how many items this process serves.
+    pub(super) fn served_count(&self) -> usize {
+        let grants = self.grants.read().unwrap_or_else(PoisonError::into_inner);
+        grants.values().filter(|grant| grant.is_serving()).count()
+    }
+
+    pub(crate) fn insert_grant(&self, item: &str, grant: Arc<Grant>) {
+        self.grants.write().unwrap_or_else(PoisonError::into_inner).insert(item.into(), grant);
+    }
+
+    pub(crate) fn remove_grant(&self, item: &str) {
+        self.grants.write().unwrap_or_else(PoisonError::into_inner).remove(item);
+    }
+}
+
+pub(crate) struct DeclaredSystem {
+    pub(super) handler: Handler,
+    pub(super) view: Arc<SystemView>,
+    /// None unless its items are shards.
+    pub(super) shard_count: Option<usize>,
+    /// True once this member has served its share of the items.
+    pub(super) has_had_share: bool,
+    /// Wakes the callers that wait for an owner.
+    owners_changed: watch::Sender<()>,
+    /// Wakes the streams of owners.
+    pub(super) watchers: Vec<mpsc::Sender<()>>,
+}
+
+impl DeclaredSystem {
+    pub(crate) fn new(handler: Handler, shard_count: Option<usize>) -> Self {
+        Self {
+            handler,
+            view: Arc::default(),
+            shard_count,
+            has_had_share: false,
+            owners_changed: watch::Sender::new(()),
+            watchers: Vec::new(),
+        }
+    }
+
+    /// Returns the view, and a channel that reports its changes and closes when the agent stops.
+    pub(crate) fn subscribe(&self) -> (Arc<SystemView>, watch::Receiver<()>) {
+        (Arc::clone(&self.view), self.owners_changed.subscribe())
+    }
+
+    pub(super) fn publish(&mut self, owners: OwnerSnapshot) {
+        self.view.owners.store(Arc::new(owners));
+        self.owners_changed.send_replace(());
+        // A full channel has a wakeup already.
+        self.watchers.retain(|watcher| watcher.try_send(()).is_ok() || !watcher.is_closed());
+    }
+
+    /// Returns why this process serves no item of the cluster's system; none if it does. With another
+    /// number of shards, it would give keys to other shards than the rest of the cluster.
+    pub(super) fn conflict(&self, system: &System) -> Option<String> {
+        let (own, theirs) = (self.shard_count?, shard_count(system));
+        let name = &system.name;
+        (own != theirs).then(|| format!("the cluster has {theirs} shards of {name}, and this process {own}"))
+    }
+}

@@ -1,0 +1,23 @@
+//! The health of this member.
+
+/// The state of this member at one moment, from [`Cluster::health`](crate::Cluster::health).
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Health {
+    /// The answer for a readiness probe. It is true if this member has a quorum, is not leaving, and has once
+    /// served its share of each system that it has declared. Items that arrive later do not change it.
+    ///
+    /// Do not use it for a liveness probe: a restart does not bring a quorum back.
+    pub is_ready: bool,
+    /// True if a majority of the voters answers.
+    pub has_quorum: bool,
+    /// How many members vote.
+    pub voters: usize,
+    /// How many of those answer.
+    pub voters_up: usize,
+}
+
+impl Health {
+    /// That of a process that is not in the cluster.
+    pub(crate) const OUTSIDE: Self = Self { is_ready: false, has_quorum: false, voters: 0, voters_up: 0 };
+}

@@ -291,21 +291,14 @@ impl Discovery {
             }
         };
 
-        // The other cluster may have yielded before this one is certain.
+        // The other cluster may yield, or be cut off again, before this one is certain.
         let is_other_founding = voters.set().is_some_and(|set| set.founding != theirs.set.founding);
-        if encounter == Encounter::Prevails
-            && (is_certain || is_other_founding)
-            && voters.note_rival(theirs.set)
-        {
-            base.cx.emit(Alert::SplitBrain { other: from, prevails: true });
-        }
-        if !is_certain {
-            return;
-        }
-
-        if encounter == Encounter::Prevails {
+        if encounter == Encounter::Prevails && (is_certain || is_other_founding) {
+            if voters.note_rival(theirs.set) {
+                base.cx.emit(Alert::SplitBrain { other: from, prevails: true });
+            }
             voters.outdo_tokens_of(base, replica, theirs.set);
-        } else {
+        } else if is_certain {
             voters.adopt_set(base, replica, from, theirs);
             voters.broadcast_set(base);
             self.note_stranger(&mut base.cx, from);

@@ -39,6 +39,8 @@ struct ObservedAddress {
     moved: bool,
     /// True once [`Ctx::take_address_change`] has returned it.
     reported: bool,
+    /// True if the config has got another address for the server since.
+    predates_config: bool,
 }
 
 impl PeerAddresses {
@@ -58,7 +60,7 @@ impl PeerAddresses {
             if addr != configured && !addr.ip().is_unspecified() {
                 let observed = match previous.get(&server) {
                     Some(observed) if old.servers[server].addr == configured => *observed,
-                    _ => ObservedAddress { addr, moved: false, reported: false },
+                    _ => ObservedAddress { addr, moved: false, reported: false, predates_config: true },
                 };
                 self.observed.insert(index, observed);
             }
@@ -79,6 +81,11 @@ impl Ctx {
         }
         let found = self.channel.addresses.observed.get(&server);
         found.map_or(self.config.servers[server].addr, |observed| observed.addr)
+    }
+
+    /// Returns whether this node has kept a server's address from before a change of the config.
+    pub(super) fn has_kept_address(&self, server: usize) -> bool {
+        self.channel.addresses.observed.get(&server).is_some_and(|observed| observed.predates_config)
     }
 
     /// Returns the other server at an address.
@@ -122,7 +129,7 @@ impl Ctx {
             // A host name stays in the config: its address has to be changed in DNS.
             let is_named = self.config.servers[server].host.is_some();
             let moved = was_live && !is_named;
-            let observed = ObservedAddress { addr: at, moved, reported: false };
+            let observed = ObservedAddress { addr: at, moved, reported: false, predates_config: false };
             self.channel.addresses.observed.insert(server, observed);
         }
     }

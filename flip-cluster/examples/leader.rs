@@ -48,11 +48,6 @@ async fn main() -> Result<(), Error> {
         .seeds(var("SEEDS")?.split(','))
         .join()
         .await?;
-    let handler = |lease| async move {
-        if let Err(error) = bill(&lease).await {
-            tracing::error!("cannot bill: {error}");
-        }
-    };
-    cluster.singleton("billing", handler).await?;
+    cluster.system("billing").run(|lease| async move { bill(&lease).await }).await?;
     Ok(cluster.leave_on_signal().await?)
 }

@@ -7,6 +7,7 @@
 //! ```sh
 //! curl -X PUT -d 'two apples' 127.0.0.1:8001/carts/alice
 //! curl 127.0.0.1:8002/carts/alice
+//! curl 127.0.0.1:8002/ready 127.0.0.1:8002/metrics
 //! ```
 
 use std::collections::HashMap;
@@ -20,10 +21,10 @@ use axum::body::Body;
 use axum::extract::{Path, State};
 use axum::http::{Request, StatusCode, request::Parts};
 use axum::response::{IntoResponse, Response};
+use axum::routing::get;
 use flip::{Cluster, Lease, Member, Shard, System};
 use hyper_util::rt::TokioIo;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{sleep, timeout};
 
 type Error = Box<dyn std::error::Error + Send + Sync>;
@@ -32,6 +33,8 @@ type OpenShard = (Lease<Shard>, Carts);
 
 /// Marks a request that must not be forwarded again.
 const FORWARDED: &str = "x-forwarded-by-member";
+/// How long a shard may take to load, and to save.
+const STORE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The shards that this process serves.
 #[derive(Clone, Default)]
@@ -46,6 +49,8 @@ impl OpenShards {
             bytes => serde_json::from_slice(&bytes?)?,
         };
         self.0.lock().unwrap().insert(shard, (lease.clone(), carts));
+        lease.ready();
+
         lease.revoked().await;
         let (_, carts) = self.0.lock().unwrap().remove(&shard).ok_or("the shard is not open")?;
         // A store that checks `lease.token()` would also refuse an owner that was paused here.
@@ -71,14 +76,16 @@ async fn cart(
     request: Parts,
     body: String,
 ) -> Response {
-    // While a shard moves, it has no owner for a moment. GET and PUT are safe to repeat.
+    let shard = shards.shard_of(&key);
+
+    // The owner may be outdated for a moment. GET and PUT are safe to repeat.
     let attempts = async {
         loop {
-            if let Some(response) = open.answer(shards.shard_of(&key), &key, &request, &body) {
+            if let Some(response) = open.answer(shard, &key, &request, &body) {
                 return response;
             } else if request.headers.contains_key(FORWARDED) {
                 return StatusCode::MISDIRECTED_REQUEST.into_response();
-            } else if let Some(owner) = shards.owner_of(&key)
+            } else if let Ok(owner) = shards.wait_for_owner(&shard).await
                 && let Ok(Ok(response)) =
                     timeout(Duration::from_secs(2), forward(&owner, &request, &body)).await
                 && response.status() != StatusCode::MISDIRECTED_REQUEST
@@ -101,10 +108,17 @@ async fn forward(owner: &Member, request: &Parts, body: &str) -> Result<Response
     Ok(sender.send_request(request).await?.map(Body::new))
 }
 
+async fn ready(State(cluster): State<Cluster>) -> StatusCode {
+    if cluster.health().is_ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }
+}
+
+async fn metrics(State(cluster): State<Cluster>) -> Result<String, StatusCode> {
+    cluster.metrics().await.map_err(|_| StatusCode::SERVICE_UNAVAILABLE)
+}
+
 #[tokio::main]
 async fn main() -> Result<(), Error> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
-    let mut terminate = signal(SignalKind::terminate())?;
     let listener = TcpListener::bind(var("HTTP")?).await?;
     let cluster = Cluster::builder("shop", var("SECRET")?)
         .bind(var("ADDR")?)
@@ -116,19 +130,19 @@ async fn main() -> Result<(), Error> {
     let (open, store) = (OpenShards::default(), PathBuf::from(var("STORE")?));
     let handler = {
         let open = open.clone();
-        move |lease| {
-            let serving = open.clone().serve(store.clone(), lease);
-            async { serving.await.unwrap_or_else(|error| tracing::error!("cannot serve a shard: {error}")) }
-        }
+        move |lease| open.clone().serve(store.clone(), lease)
     };
-    let shards = cluster.shards("carts", 64, handler).await?;
-    println!("ready");
+    let system = cluster.system("carts").shards(64).warm_up(STORE_TIMEOUT).grace(STORE_TIMEOUT);
+    let shards = system.run(handler).await?;
+    println!("started");
 
-    let app = axum::Router::new().route("/carts/{key}", axum::routing::get(cart).put(cart));
+    let probes = axum::Router::new().route("/ready", get(ready)).route("/metrics", get(metrics));
+    let carts = axum::Router::new().route("/carts/{key}", get(cart).put(cart));
+    let app = probes.with_state(cluster.clone()).merge(carts.with_state((open, shards)));
+
     // Other members forward to this one until it has left.
     let leave = async move {
-        terminate.recv().await;
-        cluster.leave().await.unwrap_or_else(|error| tracing::error!("{error}"));
+        cluster.leave_on_signal().await.unwrap_or_else(|error| tracing::error!("{error}"));
     };
-    Ok(axum::serve(listener, app.with_state((open, shards))).with_graceful_shutdown(leave).await?)
+    Ok(axum::serve(listener, app).with_graceful_shutdown(leave).await?)
 }

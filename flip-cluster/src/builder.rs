@@ -144,6 +144,16 @@ impl Builder {
         self
     }
 
+    /// Gives this member's items to others while the runtime that called [`join`](Self::join) has run no new
+    /// task for this long, as after a deadlock. Its handlers get no time to finish. The items return when the
+    /// runtime runs again.
+    ///
+    /// By default they stay, because flip renews their leases on a thread of its own.
+    pub const fn watchdog(mut self, limit: Duration) -> Self {
+        self.0.watchdog = Some(limit);
+        self
+    }
+
     /// Stores the member's state in a folder below `dir`, named after its [id](Self::id). Then the
     /// cluster and its items survive a restart of all members at once. By default nothing is stored.
     ///

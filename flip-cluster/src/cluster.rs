@@ -4,7 +4,6 @@ use std::fmt::{self, Display};
 use std::sync::Arc;
 
 use flip_core::Command;
-use flip_core::internal::DeclarationKind;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
@@ -80,7 +79,7 @@ impl Cluster {
         name: &str,
         handler: impl Fn(Lease<String>) -> F + Send + Sync + 'static,
     ) -> Result<System<String>, Error> {
-        System::declare(&self.0, name, DeclarationKind::Singleton, [name.to_owned()], handler).await
+        self.system(name).run_infallible(handler).await
     }
 
     /// Like [`Cluster::spread`], for `count` shards. [`System::owner_of`] finds the owner of a key.
@@ -93,10 +92,7 @@ impl Cluster {
         count: u32,
         handler: impl Fn(Lease<Shard>) -> F + Send + Sync + 'static,
     ) -> Result<System<Shard>, Error> {
-        if count == 0 {
-            return Err(Error::invalid(format!("{name} needs at least one shard")));
-        }
-        System::declare(&self.0, name, DeclarationKind::Shards, (0..count).map(Shard), handler).await
+        self.system(name).shards(count).run_infallible(handler).await
     }
 
     /// Spreads up to 10,000 items evenly over the members that call this with the same name, and runs
@@ -106,8 +102,9 @@ impl Cluster {
     /// list none, and use [`System::add`] and [`System::remove`].
     ///
     /// Each handler is a task on the runtime that called [`join`](crate::Builder::join). If it ends or
-    /// panics before its lease is [revoked](Lease::revoked), it starts again a second later. If the
-    /// lease runs out, its future is dropped.
+    /// panics before its lease is [revoked](Lease::revoked), it starts again a second later. If it keeps
+    /// panicking, [another member gets the item](crate::SystemBuilder::run). If the lease runs out, its future
+    /// is dropped. [`Cluster::system`] has further settings.
     ///
     /// # Errors
     /// If the name or an item is not valid, or this process has used the name already. A name has up to
@@ -119,7 +116,7 @@ impl Cluster {
         items: impl IntoIterator<Item = T>,
         handler: impl Fn(Lease<T>) -> F + Send + Sync + 'static,
     ) -> Result<System<T>, Error> {
-        System::declare(&self.0, name, DeclarationKind::Spread, items, handler).await
+        self.system(name).items(items).run_infallible(handler).await
     }
 
     /// Sends a message to all other members, as one datagram each. It may be lost or overtaken, and never
@@ -157,7 +154,8 @@ impl Cluster {
     /// free afterwards. If the future is dropped, the process still leaves.
     ///
     /// # Errors
-    /// If the handover took too long, or this member had stopped before because of an error.
+    /// If a handler has failed or was dropped before it had finished, the handover took too long, or this
+    /// member had stopped before because of an error. It is no member afterwards in any case.
     pub async fn leave(&self) -> Result<(), Error> {
         self.0.leave().await
     }

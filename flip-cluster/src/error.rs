@@ -1,5 +1,6 @@
 //! The error of all operations.
 
+use std::time::Duration;
 use std::{fmt, io};
 
 use flip_core::config::{ConfigProblem, Severity};
@@ -28,6 +29,8 @@ pub enum ErrorKind {
     TimedOut,
     /// This process is no longer a member.
     Stopped,
+    /// This process has left, but a handler has failed or was dropped before it had finished.
+    Unfinished,
 }
 
 impl Error {
@@ -96,3 +99,33 @@ impl fmt::Debug for Error {
 }
 
 impl std::error::Error for Error {}
+
+/// Why a handler has not finished its work. Its text continues "the handler ".
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum HandlerError {
+    Returned(String),
+    Panicked(String),
+    InvalidItem,
+    LeaseExpired,
+    GraceExceeded(Duration),
+    WarmUpExceeded(Duration),
+}
+
+impl fmt::Display for HandlerError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Returned(error) => write!(f, "has failed: {error}"),
+            Self::Panicked(message) => write!(f, "has panicked: {message}"),
+            Self::InvalidItem => f.write_str("cannot parse the item"),
+            Self::LeaseExpired => f.write_str("was dropped, because its lease has ended"),
+            Self::GraceExceeded(grace) => write!(
+                f,
+                "was dropped {grace:?} after its lease was revoked; return when `Lease::revoked` completes, or \
+                 set a longer `grace`"
+            ),
+            Self::WarmUpExceeded(limit) => {
+                write!(f, "has not called `Lease::ready` within its `warm_up` of {limit:?}")
+            }
+        }
+    }
+}

@@ -15,9 +15,14 @@ pub struct Health {
     pub voters: usize,
     /// How many of those answer.
     pub voters_up: usize,
+    /// How many handlers of this process are [warming up](crate::SystemBuilder::warm_up).
+    pub starting: usize,
+    /// How many items this member has given up for now, because their handlers kept failing.
+    pub failing: usize,
 }
 
 impl Health {
     /// That of a process that is not in the cluster.
-    pub(crate) const OUTSIDE: Self = Self { is_ready: false, has_quorum: false, voters: 0, voters_up: 0 };
+    pub(crate) const OUTSIDE: Self =
+        Self { is_ready: false, has_quorum: false, voters: 0, voters_up: 0, starting: 0, failing: 0 };
 }

@@ -1,32 +1,15 @@
-//! Leases, and the tasks that run handlers under them.
-//!
-//! ```text
-//!  acquired ─► the handler runs ─► revoked ─► it has returned, or its time is up ─► released
-//!                │  ▲ after 1 s       │
-//!                ▼  │                 ▼
-//!         it ends or panics      the lease runs out: the future is dropped
-//! ```
+//! Leases and their fencing tokens.
 
 use std::fmt;
-use std::future::poll_fn;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::task::Poll;
-use std::time::Duration;
 
 use flip_core::Time;
-use flip_runtime::environment::{BoxFuture, Environment};
-use tokio::sync::watch;
-use tokio::task::{AbortHandle, JoinHandle};
-use tokio::time::timeout;
+use flip_core::id::ItemId;
+use flip_runtime::environment::Environment;
+use tokio::sync::{mpsc, watch};
 
-use crate::agent::SystemView;
-
-/// The pause before a handler that has ended by itself is started again.
-const RESTART_DELAY: Duration = Duration::from_secs(1);
-/// How long the caller's runtime gets to drop a handler's future.
-const ABORT_TIMEOUT: Duration = Duration::from_secs(1);
+use crate::error::HandlerError;
 
 /// A fencing token: a number that grows from each holder of an item to the next.
 ///
@@ -79,9 +62,26 @@ impl<T> Lease<T> {
     }
 
     /// Completes when the item has to leave this process. Finish and return then: the next holder starts
-    /// when the handler has returned, or has been dropped after 10 seconds. Cancel safe.
+    /// when the handler has returned, or has been dropped after its
+    /// [grace period](crate::SystemBuilder::grace) of 10 seconds by default. Cancel safe.
     pub async fn revoked(&self) {
         self.grant.revoked().await;
+    }
+
+    /// Ends the handler's [warm-up](crate::SystemBuilder::warm_up), so that this member becomes the item's
+    /// owner. Without a warm-up, it does nothing.
+    pub fn ready(&self) {
+        if !self.grant.is_ready.swap(true, Ordering::AcqRel) {
+            self.grant.report(HandlerEvent::Ready);
+        }
+    }
+
+    /// Asks for a planned move of the item: the lease is [revoked](Self::revoked), and the item stays away
+    /// for 30 s at least. If no other member can take it, it returns after a second.
+    pub fn resign(&self) {
+        if !self.grant.has_resigned.swap(true, Ordering::AcqRel) {
+            self.grant.report(HandlerEvent::Resigned);
+        }
     }
 }
 
@@ -91,39 +91,83 @@ impl<T: fmt::Debug> fmt::Debug for Lease<T> {
     }
 }
 
+/// What a handler tells the agent.
+pub(crate) enum HandlerEvent {
+    Ready,
+    Resigned,
+    Failed(HandlerError),
+}
+
+pub(crate) struct HandlerReport {
+    pub(crate) item: ItemId,
+    pub(crate) token: u64,
+    pub(crate) event: HandlerEvent,
+}
+
+/// What all leases of a node have in common.
+pub(crate) struct SharedLeaseState {
+    /// The expiry of those that are settled, in nanoseconds.
+    pub(crate) until: AtomicU64,
+    pub(crate) reports: mpsc::UnboundedSender<HandlerReport>,
+}
+
 /// The state of a lease, which the node's thread shares with the handler.
 pub(crate) struct Grant {
+    item: ItemId,
     token: u64,
     /// The expiry, in nanoseconds on the clock of `env`.
     until: AtomicU64,
-    /// The expiry of all leases of this member that are settled, and whether this is one of them.
-    shared_until: Arc<AtomicU64>,
+    shared: Arc<SharedLeaseState>,
+    /// True if the shared expiry counts for this lease.
     is_shared: AtomicBool,
     is_revoked: watch::Sender<bool>,
+    has_warm_up: bool,
+    is_ready: AtomicBool,
+    has_resigned: AtomicBool,
     env: Arc<dyn Environment>,
 }
 
 impl Grant {
     pub(crate) fn new(
+        item: ItemId,
         token: u64,
         until: Time,
-        shared_until: Arc<AtomicU64>,
+        shared: Arc<SharedLeaseState>,
         env: Arc<dyn Environment>,
     ) -> Self {
         Self {
+            item,
             token,
             until: until.as_nanos().into(),
-            shared_until,
+            shared,
             is_shared: AtomicBool::new(false),
             is_revoked: watch::Sender::new(false),
+            has_warm_up: false,
+            is_ready: AtomicBool::new(true),
+            has_resigned: AtomicBool::new(false),
             env,
         }
     }
 
-    fn is_held(&self) -> bool {
+    pub(crate) fn require_warm_up(&mut self) {
+        self.has_warm_up = true;
+        self.restart_warm_up();
+    }
+
+    /// Keeps requests away from a handler that has to warm up again.
+    pub(crate) fn restart_warm_up(&self) {
+        self.is_ready.store(!self.has_warm_up, Ordering::Release);
+    }
+
+    pub(crate) fn renew(&self, until: Time, is_shared: bool) {
+        self.until.store(until.as_nanos(), Ordering::Release);
+        self.is_shared.store(is_shared, Ordering::Release);
+    }
+
+    pub(crate) fn is_held(&self) -> bool {
         // In the reverse order of the node's stores, so that no later extension counts for a lease that has
         // ceased to share it.
-        let shared_until = self.shared_until.load(Ordering::Acquire);
+        let shared_until = self.shared.until.load(Ordering::Acquire);
         let is_shared = self.is_shared.load(Ordering::Acquire);
         let own_until = self.until.load(Ordering::Acquire);
 
@@ -133,94 +177,29 @@ impl Grant {
 
     /// Returns whether new requests may use the item.
     pub(crate) fn is_serving(&self) -> bool {
-        !*self.is_revoked.borrow() && self.is_held()
+        self.is_ready.load(Ordering::Acquire) && !self.is_revoked() && self.is_held()
     }
 
-    async fn revoked(&self) {
+    /// Returns whether this is the lease with that token, and has not been revoked.
+    pub(crate) fn is_current(&self, token: u64) -> bool {
+        self.token == token && !self.is_revoked()
+    }
+
+    pub(crate) fn revoke(&self) {
+        self.is_revoked.send_replace(true);
+    }
+
+    pub(crate) fn is_revoked(&self) -> bool {
+        *self.is_revoked.borrow()
+    }
+
+    pub(crate) async fn revoked(&self) {
         // The sender is in `self`, so this cannot fail.
         let _ = self.is_revoked.subscribe().wait_for(|is_revoked| *is_revoked).await;
     }
-}
 
-/// Calls a system's handler for the item of this name; `None` if the name does not parse.
-pub(crate) type Handler = Arc<dyn Fn(&str, Arc<Grant>) -> Option<BoxFuture<'static, ()>> + Send + Sync>;
-
-/// The task of one item. Dropping it ends the lease and the task.
-pub(crate) struct HandlerTask {
-    view: Arc<SystemView>,
-    item: String,
-    grant: Arc<Grant>,
-    abort: AbortHandle,
-    task: Option<JoinHandle<()>>,
-}
-
-impl HandlerTask {
-    pub(crate) fn spawn(
-        runtime: &tokio::runtime::Handle,
-        handler: Handler,
-        view: &Arc<SystemView>,
-        item: String,
-        grant: Grant,
-    ) -> Self {
-        let grant = Arc::new(grant);
-        view.insert_grant(&item, Arc::clone(&grant));
-        let task = runtime.spawn(supervise(handler, item.clone(), Arc::clone(&grant)));
-        Self { view: Arc::clone(view), item, grant, abort: task.abort_handle(), task: Some(task) }
-    }
-
-    /// Sets the expiry, and drops a revoked handler whose lease has run out.
-    pub(crate) fn renew(&self, until: Time, is_shared: bool) {
-        self.grant.until.store(until.as_nanos(), Ordering::Release);
-        self.grant.is_shared.store(is_shared, Ordering::Release);
-        if *self.grant.is_revoked.borrow() && !self.grant.is_held() {
-            self.abort.abort();
-        }
-    }
-
-    /// Revokes the lease. The future completes when the handler has ended, which it must within `grace`.
-    pub(crate) fn revoke(&mut self, grace: Duration) -> impl Future<Output = ()> + use<> {
-        self.grant.is_revoked.send_replace(true);
-        let task = self.task.take();
-        async move {
-            let Some(mut task) = task else { return };
-            if timeout(grace, &mut task).await.is_err() {
-                task.abort();
-                // A handler that blocks its thread is like a paused process: `is_held` turns false.
-                let _ = timeout(ABORT_TIMEOUT, task).await;
-            }
-        }
-    }
-}
-
-impl Drop for HandlerTask {
-    fn drop(&mut self) {
-        self.grant.is_revoked.send_replace(true);
-        self.renew(Time::ZERO, false);
-        self.view.remove_grant(&self.item);
-    }
-}
-
-/// Runs a handler, again and again, until its lease is revoked.
-async fn supervise(handler: Handler, item: String, grant: Arc<Grant>) {
-    while !*grant.is_revoked.borrow() {
-        let mut run = Box::pin(async {
-            handler(&item, Arc::clone(&grant))?.await;
-            Some(())
-        });
-        let grant = &grant;
-        let outcome = poll_fn(move |cx| {
-            // After a pause, this task may run before the node's thread does.
-            if !grant.is_held() {
-                return Poll::Ready("was dropped, because its lease ran out");
-            }
-            match catch_unwind(AssertUnwindSafe(|| run.as_mut().poll(cx))) {
-                Ok(poll) => poll.map(|ran| ran.map_or("cannot parse this item", |()| "has returned")),
-                Err(_) => Poll::Ready("has panicked"),
-            }
-        });
-        let outcome = outcome.await;
-        if timeout(RESTART_DELAY, grant.revoked()).await.is_err() {
-            tracing::warn!(item, "the handler {outcome}; starting it again");
-        }
+    pub(crate) fn report(&self, event: HandlerEvent) {
+        // The node may have stopped.
+        let _ = self.shared.reports.send(HandlerReport { item: self.item, token: self.token, event });
     }
 }

@@ -97,6 +97,19 @@
 //! # Ok(()) }
 //! ```
 //!
+//! `Cluster::system` declares the same with more settings:
+//!
+//! ```rust,no_run
+//! # use flip::{Lease, Shard};
+//! # async fn try_serve(_: Lease<Shard>) -> std::io::Result<()> { Ok(()) }
+//! # async fn run(cluster: flip::Cluster, minute: std::time::Duration) -> Result<(), flip::Error> {
+//! // The handler may return an error. It has a minute to call `lease.ready()`, and one to flush.
+//! cluster.system("carts").shards(64).warm_up(minute).grace(minute).run(try_serve).await?;
+//! // A gateway routes, and gets no shard.
+//! let orders = cluster.system("orders").shards(64).observe().await?;
+//! # Ok(()) }
+//! ```
+//!
 //! The folder `examples` has a leader whose late writes PostgreSQL refuses, and a sharded service with axum.
 //! The module `flip::test` runs your handlers on a virtual network, with cuts and loss.
 //!
@@ -117,8 +130,11 @@
 //! | --- | --- |
 //! | a member calls `leave` | its leases are revoked, and each item moves when its handler has returned |
 //! | a member dies, is paused or is cut off | its handlers are dropped, and its items move when their leases have run out: after 2 s, or 1 s with `Profile::Fast`; twice that while more than 16 members are overloaded |
-//! | a handler returns or panics by itself | it starts again a second later |
-//! | the program blocks its runtime | nothing moves, because flip has a thread of its own |
+//! | a revoked handler fails, or takes longer than its `grace` of 10 s | the item moves; flip logs an error, and `leave` returns it |
+//! | a handler returns, fails or panics by itself | it starts again a second later |
+//! | it fails or panics three times, or exceeds its `warm_up` | another member gets the item; this one tries again after 30 s, and ever less often |
+//! | it calls `Lease::resign` | the item moves as planned |
+//! | the program blocks its runtime | nothing moves, because flip has a thread of its own; with `Builder::watchdog`, all items do |
 //! | a voter leaves or dies | another member gets its vote within seconds |
 //! | **most voters die at once** | nobody holds a lease, and the others report `Change::Isolated`; see below |
 //! | two clusters with one name and secret meet | they become one within 10 s, with the items of both; handlers with a lower token start again |
@@ -170,6 +186,7 @@ mod member;
 mod message;
 mod owners;
 mod system;
+mod system_builder;
 pub mod test;
 
 pub use builder::{Builder, Profile};
@@ -181,3 +198,4 @@ pub use member::{Change, Changes, Member};
 pub use message::{Message, Messages};
 pub use owners::Owners;
 pub use system::{Item, Shard, System};
+pub use system_builder::SystemBuilder;

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::marker::PhantomData;
 use std::pin::Pin;
+use std::str::FromStr;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
@@ -12,7 +13,6 @@ use tokio::sync::mpsc;
 
 use crate::agent::{OwnerSnapshot, SystemView};
 use crate::member::Member;
-use crate::system::Item;
 
 /// The stream of [`System::owners`](crate::System::owners): items with their new owner, or with `None` if they
 /// have lost theirs.
@@ -28,7 +28,7 @@ pub struct Owners<T> {
     item: PhantomData<fn() -> T>,
 }
 
-impl<T: Item> Owners<T> {
+impl<T: FromStr> Owners<T> {
     pub(crate) fn new(view: Arc<SystemView>, wakeups: mpsc::Receiver<()>) -> Self {
         Self { view, wakeups, known: Arc::default(), queued: VecDeque::new(), item: PhantomData }
     }
@@ -39,7 +39,7 @@ impl<T: Item> Owners<T> {
     }
 }
 
-impl<T: Item> Stream for Owners<T> {
+impl<T: FromStr> Stream for Owners<T> {
     type Item = (T, Option<Member>);
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {

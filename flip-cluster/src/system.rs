@@ -12,9 +12,9 @@ use flip_core::internal::{Declaration, DeclarationKind, EditScope, is_plain_item
 use serde_json::json;
 use tokio::sync::{mpsc, watch};
 
-use crate::agent::{AgentHandle, DeclaredSystem, Request, SystemView};
+use crate::agent::{AgentHandle, DeclaredSystem, Handler, HandlerLimits, Request, SystemView};
 use crate::error::Error;
-use crate::lease::{Handler, Lease};
+use crate::lease::Lease;
 use crate::member::Member;
 use crate::owners::Owners;
 
@@ -53,27 +53,29 @@ pub struct System<T> {
     kind: DeclarationKind,
     /// The number of items in the declaration.
     count: usize,
+    is_observer: bool,
     view: Arc<SystemView>,
     owners_changed: watch::Receiver<()>,
     item: PhantomData<fn() -> T>,
 }
 
 impl<T: Item> System<T> {
-    /// Creates what the cluster lacks of a system, and makes this member a candidate for its items.
-    pub(crate) async fn declare<F: Future<Output = ()> + Send + 'static>(
+    /// Creates what the cluster lacks of a system, and makes this member a candidate for its items. Without a
+    /// handler, it only observes them.
+    pub(crate) async fn declare(
         agent: &Arc<AgentHandle>,
         name: &str,
         kind: DeclarationKind,
-        items: impl IntoIterator<Item = T>,
-        handler: impl Fn(Lease<T>) -> F + Send + Sync + 'static,
+        items: Vec<T>,
+        handler: Option<Handler>,
+        limits: HandlerLimits,
     ) -> Result<Self, Error> {
         let items = item_names(name, items)?;
         let count = items.len();
-        let handler: Handler =
-            Arc::new(move |item, grant| Some(Box::pin(handler(Lease { item: item.parse().ok()?, grant }))));
+        let is_observer = handler.is_none();
 
         let shard_count = (kind == DeclarationKind::Shards).then_some(count);
-        let system = DeclaredSystem::new(handler, shard_count);
+        let system = DeclaredSystem::new(handler, limits, shard_count);
         let (view, owners_changed) = system.subscribe();
         agent.declare(&Declaration { name, kind, items: &items }, system).await?;
         Ok(Self {
@@ -81,6 +83,7 @@ impl<T: Item> System<T> {
             name: name.into(),
             kind,
             count,
+            is_observer,
             view,
             owners_changed,
             item: PhantomData,
@@ -119,7 +122,8 @@ impl<T: Item> System<T> {
         Owners::new(Arc::clone(&self.view), wakeups)
     }
 
-    /// Returns the lease on an item if this process holds it, and it has not been revoked.
+    /// Returns the lease on an item if this process holds it. It is `None` during a
+    /// [warm-up](crate::SystemBuilder::warm_up), and once the lease is revoked.
     pub fn lease(&self, item: &T) -> Option<Lease<T>> {
         let name = item.to_string();
         let grant = self.view.grant(&name).filter(|grant| grant.is_serving())?;
@@ -135,7 +139,15 @@ impl<T: Item> System<T> {
     pub async fn add(&self, item: T) -> Result<(), Error> {
         let items = item_names(&self.name, [item])?;
         let declaration = Declaration { name: &self.name, kind: self.kind, items: &items };
-        self.change(|config| declaration.edits(config, EditScope::Items).map_err(Error::of_conflict)).await
+        self.change(|config| {
+            let mut edits = declaration.edits(config, EditScope::Items).map_err(Error::of_conflict)?;
+            if self.is_observer {
+                // That one would make this member a candidate for the items.
+                edits.retain(|edit| !matches!(edit, Edit::ChangeServer { .. }));
+            }
+            Ok(edits)
+        })
+        .await
     }
 
     /// Removes an item, if it is there. Its lease is revoked.

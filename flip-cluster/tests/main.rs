@@ -1,6 +1,7 @@
 //! Tests of the public API: on the virtual network, and with real sockets on loopback.
 
 mod bad_input;
+mod failures;
 mod handlers;
 mod health;
 mod members;
@@ -10,3 +11,4 @@ mod scale;
 mod shards;
 mod sockets;
 mod support;
+mod warm_up;

@@ -102,3 +102,32 @@ async fn without_a_quorum_no_dead_member_is_an_owner() {
     net.heal();
     until(secs(30), "all have owners again", || owned() == 12).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_observer_routes_and_adds_items_but_gets_none() {
+    let net = network(6);
+    let all = join_all((1..=3).map(|n| member(&net, n))).await;
+    let gateway = all[0].system("tenants").items::<u32>([]).observe().await.unwrap();
+    let handler = |lease: Lease<u32>| async move { lease.revoked().await };
+    all[1].spread("tenants", [1, 2, 3], handler).await.unwrap();
+
+    gateway.add(4).await.unwrap();
+    for tenant in 1..=4 {
+        assert_eq!(gateway.wait_for_owner(&tenant).await.unwrap(), all[1].me());
+    }
+    assert!(all[0].health().is_ready);
+
+    all[1].leave().await.unwrap();
+    assert!(timeout(secs(60), gateway.wait_for_owner(&4)).await.is_err());
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_observer_with_another_number_of_shards_is_refused() {
+    let (net, judge) = (network(7), Judge::default());
+    let all = join_all((1..=3).map(|n| member(&net, n))).await;
+    judge.shards(&all[0], 12).await;
+    judge.until_even(12, 1).await;
+
+    let refused = all[1].system("carts").shards(8).observe().await.unwrap_err();
+    assert_eq!(refused.kind(), ErrorKind::Conflict);
+}

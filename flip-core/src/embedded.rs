@@ -16,22 +16,6 @@ use crate::catalog::{Edit, LibrarySettings, LocalSettings};
 use crate::config::{Config, EMBEDDED, RUN_HANDLERS, SHARD_COUNT, System};
 use crate::node::Node;
 
-/// The fact that every member publishes with its tags. Until it has arrived, the tags are unknown. A
-/// daemon that only watches the cluster never has it.
-pub const MEMBER_FACT: &str = "flip/member";
-
-/// The voters, as one member sees them.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct VoterCount {
-    pub all: usize,
-    /// Those that answer.
-    pub up: usize,
-    /// True if a majority answers, each voter from its own disk.
-    pub has_quorum: bool,
-    /// True if no majority answers, although this member has had the time to hear it.
-    pub is_isolated: bool,
-}
-
 /// The settings of a member that its cluster gets to see.
 pub struct MemberSettings<'a> {
     pub id: &'a str,

@@ -77,8 +77,10 @@ pub enum NodeInput<'a> {
     Usable { item: ItemRef, trouble: Option<String> },
     /// The item's `notify` program has started or finished.
     Preparing { item: ItemId, runs: bool },
-    /// A command of an item has failed right after its start.
+    /// A command of an item has failed right after its start, or a program's handler has failed.
     CommandFailed { item: ItemId, why: String },
+    /// A program's handler wants another member to have its item.
+    Resigned { item: ItemId },
     /// The item's interface has no ARP, or has it again.
     Quiet { item: ItemRef, on: Option<String> },
     /// Another host uses the item's virtual MAC address, or has stopped.

@@ -2,9 +2,8 @@
 
 pub use crate::base::{codec, limits};
 pub use crate::embedded::{
-    Declaration, DeclarationConflict, DeclarationKind, EditScope, ItemTurn, MEMBER_FACT, MemberSettings,
-    MemberTiming, VoterCount, fair_share, is_plain_item_name, is_shard_of, item_names, item_owner,
-    shard_count,
+    Declaration, DeclarationConflict, DeclarationKind, EditScope, ItemTurn, MemberSettings, MemberTiming,
+    fair_share, is_plain_item_name, is_shard_of, item_names, item_owner, shard_count,
 };
 pub use crate::interface::{
     Alert, CommandFailure, Effect, FailureKind, HostState, NodeInput, NodeOutput, RecoveryCause, StateWrite,
@@ -17,6 +16,7 @@ pub use crate::lifecycle::{
 pub use crate::node::released::{internal_input, released_output};
 pub use crate::node::setup::{HostSetup, NodeSetup, Protocol};
 pub use crate::report::{counters, link_compat, outages, trial};
+pub use crate::rules::member_fact::{MEMBER_FACT, format_warm_up};
 pub use crate::rules::voters::spread::ZONE_FACT;
 pub use crate::rules::{federation, host, join, lan, lease, supervise, view};
 

@@ -2,12 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use flip_core::Command;
 use flip_core::catalog::Edit;
 use flip_core::config::Config;
-use flip_core::internal::{Declaration, EditScope, ItemTurn};
+use flip_core::internal::{Declaration, EditScope, ItemTurn, MEMBER_FACT, format_warm_up};
 use flip_runtime::driver::CommandError;
 use tokio::sync::{Mutex, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep};
@@ -34,6 +35,7 @@ struct Declarations {
     done: BTreeSet<String>,
     /// Those whose edits may have reached no majority, with the scope that repeats these.
     unconfirmed: BTreeMap<String, EditScope>,
+    longest_warm_up: Option<Duration>,
 }
 
 /// The part of a declaration that is written in one step.
@@ -143,7 +145,22 @@ impl AgentHandle {
 
         // A declaration that contradicts the cluster must not get items.
         declaration.check(&*self.config().await?).map_err(Error::of_conflict)?;
+        let is_observer = system.handler.is_none();
+        let warm_up = system.limits.warm_up;
         self.send(Request::Declare(name.to_owned(), system));
+
+        if is_observer {
+            declarations.done.insert(name.to_owned());
+            // The answer comes after the first snapshot of the owners.
+            return self.config().await.map(drop);
+        }
+
+        // The voters have to know of it before they give this member items.
+        if warm_up > declarations.longest_warm_up {
+            let fact = Command::SetFact { key: MEMBER_FACT.into(), value: Some(format_warm_up(warm_up)) };
+            self.command(fact).await.map_err(|error| Error::of_command(error, ErrorKind::InvalidInput))?;
+            declarations.longest_warm_up = warm_up;
+        }
 
         if declaration.needs_turns(&*self.config().await?) {
             self.await_system(declaration).await?;

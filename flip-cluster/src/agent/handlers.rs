@@ -9,8 +9,10 @@ use flip_core::id::ItemId;
 use flip_core::internal::lease::LeaseStatus;
 use flip_core::{Node, Time};
 use flip_runtime::environment::Environment;
+use tokio::sync::mpsc;
 
-use crate::lease::{Grant, HandlerTask};
+use super::task::HandlerTask;
+use crate::lease::{Grant, HandlerReport, SharedLeaseState};
 
 /// Handlers learn of renewals this much later for each lease that has its own expiry, up to a limit. An older
 /// expiry is always safe.
@@ -18,14 +20,26 @@ const PER_LEASE_RENEWAL_DELAY: Duration = Duration::from_millis(1);
 const MAX_RENEWAL_DELAY: Duration = Duration::from_millis(50);
 
 /// Dropping it ends all leases and tasks.
-#[derive(Default)]
 pub(super) struct RunningHandlers {
     tasks: BTreeMap<ItemId, HandlerTask>,
-    /// The items whose leases do not use `shared_until`.
+    /// The items whose leases do not use the shared expiry.
     unshared: BTreeSet<ItemId>,
-    /// The node's shared deadline, in nanoseconds.
-    shared_until: Arc<AtomicU64>,
+    shared: Arc<SharedLeaseState>,
+    reports: mpsc::UnboundedReceiver<HandlerReport>,
     next_renewal: Time,
+}
+
+impl Default for RunningHandlers {
+    fn default() -> Self {
+        let (sender, reports) = mpsc::unbounded_channel();
+        Self {
+            tasks: BTreeMap::new(),
+            unshared: BTreeSet::new(),
+            shared: Arc::new(SharedLeaseState { until: AtomicU64::new(0), reports: sender }),
+            reports,
+            next_renewal: Time::ZERO,
+        }
+    }
 }
 
 impl RunningHandlers {
@@ -35,7 +49,16 @@ impl RunningHandlers {
 
     /// Returns the lease for a new handler.
     pub(super) fn grant(&self, node: &Node, item: ItemId, token: u64, env: Arc<dyn Environment>) -> Grant {
-        Grant::new(token, lease_expiry(node, item), Arc::clone(&self.shared_until), env)
+        Grant::new(item, token, lease_expiry(node, item), Arc::clone(&self.shared), env)
+    }
+
+    /// Cancel safe.
+    pub(super) async fn next_report(&mut self) -> Option<HandlerReport> {
+        self.reports.recv().await
+    }
+
+    pub(super) fn try_next_report(&mut self) -> Option<HandlerReport> {
+        self.reports.try_recv().ok()
     }
 
     pub(super) fn insert(&mut self, item: ItemId, task: HandlerTask) {
@@ -73,7 +96,7 @@ impl RunningHandlers {
         }
 
         // Only now, when the leases that it does not cover have stopped using it.
-        self.shared_until.store(node.shared_deadline().as_nanos(), Ordering::Release);
+        self.shared.until.store(node.shared_deadline().as_nanos(), Ordering::Release);
         None
     }
 }

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use flip_core::Node;
-use flip_core::internal::{VoterCount, fair_share};
+use flip_core::internal::counters::VoterCount;
+use flip_core::internal::fair_share;
 
 use super::Agent;
 use crate::health::Health;
@@ -19,11 +20,14 @@ impl Agent {
     }
 
     pub(super) fn publish_health(&self, node: &Node, voters: VoterCount) {
+        let may_serve = !node.is_leaving() && !self.is_runtime_blocked();
         let health = Health {
-            is_ready: voters.has_quorum && !node.is_leaving() && self.has_had_all_shares(),
+            is_ready: voters.has_quorum && may_serve && self.has_had_all_shares(),
             has_quorum: voters.has_quorum,
             voters: voters.all,
             voters_up: voters.up,
+            starting: self.warm_ups.len(),
+            failing: self.failing.len(),
         };
         if **self.health.load() != health {
             self.health.store(Arc::new(health));
@@ -31,13 +35,13 @@ impl Agent {
     }
 
     fn has_had_all_shares(&self) -> bool {
-        self.systems.values().all(|declared| declared.has_had_share)
+        self.systems.values().all(|declared| declared.has_had_share || declared.handler.is_none())
     }
 
     /// Records the systems of which this member serves its share now.
     pub(super) fn note_shares(&mut self, node: &Node) {
         for (name, declared) in &mut self.systems {
-            if !declared.has_had_share {
+            if !declared.has_had_share && declared.handler.is_some() {
                 let share = fair_share(node, name);
                 declared.has_had_share = share.is_some_and(|share| declared.view.served_count() >= share);
             }

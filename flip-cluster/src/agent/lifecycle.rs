@@ -41,9 +41,11 @@ pub(super) async fn run(mut agent: Agent, settings: Settings) -> Result<(), Erro
         agent.attach(&mut driver);
         let exit = driver.drive(&mut agent).instrument(tracing::info_span!("flip", member = id)).await;
         agent.detach(&driver.node);
+        let unfinished = std::mem::take(&mut agent.unfinished).into_error();
 
         let error = match exit.map_err(Error::io)? {
-            Exit::Left | Exit::Aborted => return Ok(()),
+            Exit::Left => return unfinished.map_or(Ok(()), Err),
+            Exit::Aborted => return Ok(()),
             Exit::Late => {
                 Error::new(ErrorKind::TimedOut, "left the cluster before all items were handed over")
             }
@@ -53,7 +55,8 @@ pub(super) async fn run(mut agent: Agent, settings: Settings) -> Result<(), Erro
             ),
             Exit::Forgotten => {
                 tracing::warn!("the cluster has forgotten this member while it was away; joining again");
-                let systems = json!(Vec::from_iter(agent.systems.keys()));
+                let served = agent.systems.iter().filter(|(_, declared)| declared.handler.is_some());
+                let systems = json!(Vec::from_iter(served.map(|(name, _)| name)));
                 file.entry.get_or_insert_default().insert("systems".into(), systems);
                 last_catalog = driver.node.catalog().cloned();
                 endpoint.sockets = driver.sockets;

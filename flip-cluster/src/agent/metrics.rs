@@ -25,6 +25,8 @@ const ITEM_STATES: [ItemState; 4] =
 pub(super) struct Metrics {
     /// By direction and cause.
     moves: BTreeMap<(&'static str, &'static str), u64>,
+    /// Of handlers, by system.
+    failures: BTreeMap<String, u64>,
     stalls: u64,
     view_changes: u64,
 }
@@ -42,6 +44,10 @@ impl Metrics {
         }
     }
 
+    pub(super) fn count_failure(&mut self, system: &str) {
+        *self.failures.entry(system.to_owned()).or_default() += 1;
+    }
+
     fn count_move(&mut self, direction: &'static str, cause: Reason) {
         *self.moves.entry((direction, cause.name())).or_default() += 1;
     }
@@ -57,6 +63,12 @@ impl Metrics {
                 let count = self.moves.get(&(direction, cause)).copied().unwrap_or_default();
                 text.sample(&[("direction", direction), ("cause", cause)], count);
             }
+        }
+
+        text.begin("flip_hook_failures_total", "counter");
+        for system in &node.config().systems {
+            let count = self.failures.get(&system.name).copied().unwrap_or_default();
+            text.sample(&[("system", &system.name), ("action", "alive")], count);
         }
 
         text.begin("flip_stalls_total", "counter").sample(&[], self.stalls);

@@ -6,6 +6,7 @@
 mod handle;
 mod handlers;
 mod health;
+mod hooks;
 mod identity;
 mod lifecycle;
 mod metrics;
@@ -13,6 +14,9 @@ mod owners;
 mod settings;
 mod snapshot;
 mod systems;
+mod task;
+mod warm_ups;
+mod watchdog;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,11 +24,11 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use flip_core::config::Config;
-use flip_core::event::{Event, Reason};
+use flip_core::event::{Event, ItemState};
 use flip_core::id::{ItemId, ItemRef};
-use flip_core::internal::{Effect, NodeInput, StateWrite, is_shard_of};
+use flip_core::internal::{Effect, NodeInput, StateWrite};
 use flip_core::record::Record;
-use flip_core::{Command, HookAction, HookCall, Node, Time};
+use flip_core::{Command, Node, Time};
 use flip_runtime::driver::{CommandError, CommandReply, Driver};
 use flip_runtime::environment::{Environment, Host};
 use flip_runtime::internal::EffectHandler;
@@ -35,18 +39,20 @@ use tokio::task::JoinSet;
 
 pub(crate) use self::handle::AgentHandle;
 use self::handlers::RunningHandlers;
+use self::hooks::{Release, Unfinished, hook_done, item_id};
 use self::metrics::Metrics;
 pub(crate) use self::owners::OwnerSnapshot;
 pub(crate) use self::settings::Settings;
 use self::snapshot::SnapshotState;
-pub(crate) use self::systems::{DeclaredSystem, SystemView};
+pub(crate) use self::systems::{DeclaredSystem, HandlerLimits, SystemView};
+pub(crate) use self::task::Handler;
+use self::warm_ups::WarmUps;
+use self::watchdog::Watchdog;
 use crate::health::Health;
-use crate::lease::HandlerTask;
+use crate::lease::HandlerReport;
 use crate::member::Membership;
 use crate::message::{BROADCAST_TOPIC, Message};
 use crate::test::Instrumentation;
-
-const MAX_RELEASES_PER_TURN: usize = 256;
 
 /// An event that ends the agent's wait.
 pub(crate) enum Request {
@@ -60,14 +66,9 @@ pub(crate) enum Request {
     WatchOwners(Arc<str>, mpsc::Sender<()>),
     Metrics(oneshot::Sender<String>),
     Released(Release),
+    Reported(HandlerReport),
     Leave,
     Abort,
-}
-
-/// The handler of an item has ended, and with it this `down` hook.
-pub(crate) struct Release {
-    item: ItemId,
-    hook: u64,
 }
 
 struct Agent {
@@ -85,7 +86,15 @@ struct Agent {
     /// The systems whose items were reported as unusable.
     unserved: BTreeSet<String>,
     handlers: RunningHandlers,
+    warm_ups: WarmUps,
     releases: JoinSet<Release>,
+    /// The items whose handlers have resigned, until they are released.
+    resigned: BTreeSet<ItemId>,
+    /// The items that were given up here because their handlers kept failing.
+    failing: BTreeSet<ItemId>,
+    /// The handlers that have not finished since this member began to leave.
+    unfinished: Unfinished,
+    watchdog: Option<Watchdog>,
     membership: Arc<ArcSwap<Membership>>,
     snapshot: SnapshotState,
     member_watchers: Vec<mpsc::Sender<()>>,
@@ -117,7 +126,12 @@ impl Agent {
             systems: BTreeMap::new(),
             unserved: BTreeSet::new(),
             handlers: RunningHandlers::default(),
+            warm_ups: WarmUps::default(),
             releases: JoinSet::new(),
+            resigned: BTreeSet::new(),
+            failing: BTreeSet::new(),
+            unfinished: Unfinished::default(),
+            watchdog: settings.watchdog.map(Watchdog::new),
             membership: Arc::default(),
             snapshot: SnapshotState::default(),
             member_watchers: Vec::new(),
@@ -148,7 +162,10 @@ impl Agent {
         self.publish(node);
         self.handlers = RunningHandlers::default();
         self.snapshot = SnapshotState::default();
+        self.warm_ups = WarmUps::default();
         self.releases = JoinSet::new();
+        self.resigned.clear();
+        self.failing.clear();
         self.health.store(Arc::new(Health::OUTSIDE));
         for system in self.systems.values_mut() {
             system.publish(OwnerSnapshot::default());
@@ -159,17 +176,34 @@ impl Agent {
         }
     }
 
+    fn is_runtime_blocked(&self) -> bool {
+        self.watchdog.as_ref().is_some_and(Watchdog::is_blocked)
+    }
+
+    /// Returns when to call it again.
+    fn poll_watchdog(&mut self, now: Time) -> Option<Time> {
+        let was_blocked = self.is_runtime_blocked();
+        let next = self.watchdog.as_mut()?.poll(&self.runtime, now);
+        self.systems_changed |= was_blocked != self.is_runtime_blocked();
+        Some(next)
+    }
+
     /// Keeps items away whose system this member served in an earlier run and has not declared yet, or has
-    /// declared with another number of shards.
+    /// declared with another number of shards. While the runtime is blocked, it keeps all away.
     fn report_missing_handlers(&mut self, driver: &mut Driver) {
         let Some(config) = self.config.clone() else { return };
         for &position in &config.my().systems {
             let system = &config.systems[position];
             let conflict = self.systems.get(&system.name).and_then(|declared| declared.conflict(system));
-            let is_declared = self.systems.contains_key(&system.name);
-            let trouble = conflict
-                .clone()
-                .or((!is_declared).then(|| "this process has not declared the system".into()));
+            let has_handler =
+                self.systems.get(&system.name).is_some_and(|declared| declared.handler.is_some());
+            let trouble = if !has_handler {
+                Some("this process has no handler for the system".to_owned())
+            } else if self.is_runtime_blocked() {
+                Some("the runtime of this process is blocked".to_owned())
+            } else {
+                conflict.clone()
+            };
 
             if trouble.is_none() && !self.unserved.remove(&system.name) {
                 continue;
@@ -185,51 +219,21 @@ impl Agent {
         }
     }
 
-    /// Starts or revokes a handler. Returns the result of the hook, unless that comes later.
-    fn run_hook(&mut self, node: &Node, config: &Config, call: &HookCall) -> Option<Result<(), String>> {
-        let system = &config.systems[call.item.system];
-        let (item, hook) = (system.items[call.item.item].id, call.id);
-        match (call.action, self.handlers.get_mut(item)) {
-            (HookAction::Alive, None) => {
-                let Some((declared, token)) = self.systems.get(&system.name).zip(node.fencing_token(item))
-                else {
-                    return Some(Err("this process has no handler or no fencing token for it".into()));
-                };
-                let name = system.items[call.item.item].name.clone();
-                if let Some(conflict) = declared.conflict(system) {
-                    return Some(Err(conflict));
-                } else if declared.shard_count.is_some_and(|count| !is_shard_of(&name, count)) {
-                    return Some(Err("it is left from a declaration with more shards".into()));
-                }
-
-                let grant = self.handlers.grant(node, item, token, Arc::clone(&self.env));
-                let task =
-                    HandlerTask::spawn(&self.runtime, declared.handler.clone(), &declared.view, name, grant);
-                self.handlers.insert(item, task);
+    fn log_event(&mut self, config: &Config, event: &Event) {
+        match event {
+            // The failure of a handler is logged with its cause, and a program announces nothing.
+            Event::HookFailed { .. } | Event::Reannounced { .. } => {}
+            Event::Item { item, to: ItemState::Failing, .. }
+                if self.resigned.contains(&item_id(config, *item)) =>
+            {
+                let system = &config.systems[item.system];
+                tracing::info!(
+                    "the handler of {}/{} has resigned",
+                    system.name,
+                    system.items[item.item].name
+                );
             }
-            (HookAction::Down, Some(task)) => {
-                let is_planned = call.reason != Reason::LeaseLost;
-                let ended = task.revoke(if is_planned { call.timeout } else { Duration::ZERO });
-                self.releases.spawn(async move {
-                    ended.await;
-                    Release { item, hook }
-                });
-                return None;
-            }
-            _ => {}
-        }
-        Some(Ok(()))
-    }
-
-    /// Reports a release, and others that have ended too. A turn for each would keep a node with many
-    /// items busy.
-    fn finish_releases(&mut self, driver: &mut Driver, first: Release) {
-        let others = std::iter::from_fn(|| self.releases.try_join_next()).flatten();
-        let releases: Vec<_> = std::iter::once(first).chain(others).take(MAX_RELEASES_PER_TURN).collect();
-
-        for Release { item, hook } in releases {
-            self.handlers.remove(item);
-            driver.deliver(self, NodeInput::HookDone { hook, result: Ok(()), delay: None });
+            _ => self.log.record(&Record::new(event, config, 0, 0), self.env.now()),
         }
     }
 
@@ -250,6 +254,7 @@ impl EffectHandler for Agent {
             biased;
             changed = self.leave.changed() => changed.map_or(Request::Abort, |()| Request::Leave),
             Some(Ok(release)) = self.releases.join_next() => Request::Released(release),
+            Some(report) = self.handlers.next_report() => Request::Reported(report),
             request = self.requests.recv() => request.unwrap_or(Request::Abort),
         }
     }
@@ -284,7 +289,11 @@ impl EffectHandler for Agent {
                 let _ = reply.send(self.metrics.encode(&driver.node, self.env.now()));
             }
             Request::Released(release) => self.finish_releases(driver, release),
-            Request::Leave => driver.begin_leave(self),
+            Request::Reported(report) => self.handle_reports(driver, report),
+            Request::Leave => {
+                driver.begin_leave(self);
+                self.end_all_warm_ups(driver);
+            }
             Request::Abort => driver.abort(),
         }
     }
@@ -304,23 +313,22 @@ impl EffectHandler for Agent {
                     self.snapshot.outdate();
                 }
                 self.metrics.count_event(&event);
-                self.log.record(&Record::new(&event, &config, 0, 0), self.env.now());
+                self.log_event(&config, &event);
+                self.note_failing(&config, &event);
             }
             Effect::Hook(call) => {
                 let result = self.run_hook(node, &config, &call)?;
-                return Some(NodeInput::HookDone { hook: call.id, result, delay: None });
+                return Some(hook_done(call.id, result));
             }
-            Effect::Post(call) => {
-                return Some(NodeInput::HookDone { hook: call.id, result: Ok(()), delay: None });
-            }
+            Effect::Post(call) => return Some(hook_done(call.id, Ok(()))),
             Effect::Refresh(call) => return Some(NodeInput::Refreshed { id: call.id, gone: Vec::new() }),
             Effect::Message { from, topic, data } => {
                 if topic == BROADCAST_TOPIC {
                     self.pass_on_broadcast(&config.servers[from].id, &data);
                 }
             }
-            // A handler ends with its lease in any case.
-            Effect::Cancel { .. } => {}
+            // The lease has run out during a warm-up, and the `down` hook follows.
+            Effect::Cancel { hook } => return self.warm_ups.cancel(hook).then(|| hook_done(hook, Ok(()))),
             // These are for the daemon's addresses, health checks, scripts and federation.
             Effect::Check(_)
             | Effect::Monitor { .. }
@@ -338,9 +346,13 @@ impl EffectHandler for Agent {
     }
 
     fn end_turn(&mut self, driver: &mut Driver) -> Option<Time> {
+        let now = self.env.now();
+        let next_probe = self.poll_watchdog(now);
+        let next_expiry = self.expire_warm_ups(driver, now);
         if std::mem::take(&mut self.systems_changed) {
             self.report_missing_handlers(driver);
         }
+
         let (node, now) = (&driver.node, self.env.now());
         let next_renewal = self.handlers.renew(node, now);
 
@@ -356,6 +368,10 @@ impl EffectHandler for Agent {
         if let Some(instrumentation) = &self.instrumentation {
             instrumentation.on_turn_end(node);
         }
-        next_snapshot.into_iter().chain(next_renewal).min()
+        [next_probe, next_expiry, next_renewal, next_snapshot].into_iter().flatten().min()
+    }
+
+    fn grace_period(&self) -> Duration {
+        self.systems.values().filter_map(|declared| declared.limits.grace).max().unwrap_or_default()
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,6 +24,8 @@ use crate::test::Network;
 const BIND_ATTEMPTS: u32 = 20;
 const BIND_RETRY_DELAY: Duration = Duration::from_millis(10);
 
+const WATCHDOG_LIMITS: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(3600);
+
 #[derive(Clone, Default)]
 pub(crate) struct Settings {
     pub(crate) name: String,
@@ -35,6 +38,7 @@ pub(crate) struct Settings {
     pub(crate) tags: BTreeMap<String, String>,
     pub(crate) timing: MemberTiming,
     pub(crate) recover_after: Option<Duration>,
+    pub(crate) watchdog: Option<Duration>,
     pub(crate) state_dir: Option<PathBuf>,
     pub(crate) network: Option<Network>,
 }
@@ -86,6 +90,10 @@ impl Settings {
             return Err(Error::invalid(
                 "recover_after needs a DNS name among the seeds; add one, or use `force_quorum` instead",
             ));
+        }
+
+        if self.watchdog.is_some_and(|limit| !WATCHDOG_LIMITS.contains(&limit)) {
+            return Err(Error::invalid("watchdog: expected a time from 100 ms to an hour"));
         }
 
         let most = MemberSettings::DEFAULT_EXPECT;

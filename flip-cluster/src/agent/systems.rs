@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::sync::{Arc, PoisonError, RwLock};
+use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use flip_core::config::System;
@@ -9,7 +10,8 @@ use flip_core::internal::shard_count;
 use tokio::sync::{mpsc, watch};
 
 use super::OwnerSnapshot;
-use crate::lease::{Grant, Handler};
+use super::task::Handler;
+use crate::lease::Grant;
 
 /// The state of a system that the agent writes, and the program reads.
 #[derive(Default)]
@@ -39,8 +41,17 @@ impl SystemView {
     }
 }
 
+/// How long the handlers of a system may take to stop and to start, if the program has said so.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct HandlerLimits {
+    pub(crate) grace: Option<Duration>,
+    pub(crate) warm_up: Option<Duration>,
+}
+
 pub(crate) struct DeclaredSystem {
-    pub(super) handler: Handler,
+    /// None if this process only observes the system.
+    pub(super) handler: Option<Handler>,
+    pub(super) limits: HandlerLimits,
     pub(super) view: Arc<SystemView>,
     /// None unless its items are shards.
     pub(super) shard_count: Option<usize>,
@@ -53,12 +64,13 @@ pub(crate) struct DeclaredSystem {
 }
 
 impl DeclaredSystem {
-    pub(crate) fn new(handler: Handler, shard_count: Option<usize>) -> Self {
+    pub(crate) fn new(handler: Option<Handler>, limits: HandlerLimits, shard_count: Option<usize>) -> Self {
         Self {
+            has_had_share: false,
             handler,
+            limits,
             view: Arc::default(),
             shard_count,
-            has_had_share: false,
             owners_changed: watch::Sender::new(()),
             watchers: Vec::new(),
         }

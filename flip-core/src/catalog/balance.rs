@@ -11,7 +11,8 @@ use crate::base::limits;
 use crate::config::{Config, Failback, System, SystemKind};
 use crate::placement;
 
-/// A round moves at most a tenth of a system's items, or this many if that is more.
+/// A round moves at most a tenth of a system's items. It moves this many if that is more, unless handlers
+/// have to warm up.
 const MIN_ROUND_SIZE: usize = 64;
 const ROUNDS_FOR_ALL_ITEMS: usize = 10;
 
@@ -25,6 +26,8 @@ pub(crate) trait BalanceSource {
     fn former_home(&self, at: ItemRef) -> Option<usize>;
     /// Returns whether no server has had an item yet, so that another home moves nothing.
     fn is_unserved(&self, at: ItemRef) -> bool;
+    /// Returns whether an item that moves may be unserved for long.
+    fn has_warm_ups(&self) -> bool;
 }
 
 /// Returns whether rounds give a system's new members their items. Otherwise the edit that adds one does.
@@ -157,7 +160,8 @@ impl<S: BalanceSource> Round<'_, S> {
             removed: count,
             ..SystemChange::default()
         };
-        let mut moves_left = MIN_ROUND_SIZE.max(count.div_ceil(ROUNDS_FOR_ALL_ITEMS));
+        let share = count.div_ceil(ROUNDS_FOR_ALL_ITEMS);
+        let mut moves_left = if self.source.has_warm_ups() { share } else { share.max(MIN_ROUND_SIZE) };
 
         for (item, target) in rehome(&change).into_iter().enumerate() {
             if change.fixed[item].is_some() {
@@ -276,6 +280,10 @@ pub(crate) mod tests {
     }
 
     impl BalanceSource for Cluster {
+        fn has_warm_ups(&self) -> bool {
+            false
+        }
+
         fn is_available(&self, server: usize) -> bool {
             !self.unavailable.contains(&server)
         }

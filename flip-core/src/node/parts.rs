@@ -141,6 +141,11 @@ impl NodeParts {
                     items.on_command_failed(base, at, why, now);
                 }
             }
+            NodeInput::Resigned { item } => {
+                if let Some(at) = base.cx.find_item(item) {
+                    items.on_resigned(at);
+                }
+            }
             NodeInput::Quiet { item, on } => items.on_no_arp_link(base, item, on),
             NodeInput::SameMac { item, with } => items.on_same_mac(base, item, with),
             NodeInput::HostHas { item, found } => items.on_host_item(base, item, found),

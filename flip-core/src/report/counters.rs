@@ -137,6 +137,19 @@ pub struct QueueDepths {
     pub checks: usize,
 }
 
+/// The voters, as one member sees them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct VoterCount {
+    /// How many there are.
+    pub all: usize,
+    /// Those that answer.
+    pub up: usize,
+    /// True if a majority answers, each voter from its own disk.
+    pub has_quorum: bool,
+    /// True if no majority answers, although this member has had the time to hear it.
+    pub is_isolated: bool,
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -8,6 +8,7 @@ pub mod join;
 pub mod lan;
 pub mod lease;
 pub mod loss;
+pub(crate) mod member_fact;
 pub mod supervise;
 pub mod swim;
 pub mod timer;

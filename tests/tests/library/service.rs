@@ -24,15 +24,46 @@ fn start(processes: &mut Processes, n: usize) {
     processes.start(&n.to_string(), command).unwrap();
 }
 
-/// Sends one request, without a retry, and returns the body of a successful response.
-fn request(member: usize, method: &str, key: &str, body: &str) -> String {
+/// Sends one request, without a retry. Returns the body of a successful response, or else all of it.
+fn send(member: usize, method: &str, path: &str, body: &str) -> Result<String, String> {
     let mut stream = TcpStream::connect(http_address(member)).unwrap();
-    let head = format!("{method} /carts/{key} HTTP/1.1\r\nHost: shop\r\nConnection: close");
+    let head = format!("{method} {path} HTTP/1.1\r\nHost: shop\r\nConnection: close");
     write!(stream, "{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len()).unwrap();
     let mut response = String::new();
     stream.read_to_string(&mut response).unwrap();
-    assert!(response.starts_with("HTTP/1.1 200"), "{method} {key} at member {member}: {response}");
-    response.split_once("\r\n\r\n").unwrap().1.to_owned()
+
+    match response.split_once("\r\n\r\n") {
+        Some((head, body)) if head.starts_with("HTTP/1.1 200") => Ok(body.to_owned()),
+        _ => Err(response),
+    }
+}
+
+fn request(member: usize, method: &str, key: &str, body: &str) -> String {
+    let response = send(member, method, &format!("/carts/{key}"), body);
+    response.unwrap_or_else(|response| panic!("{method} {key} at member {member}: {response}"))
+}
+
+/// Waits as a readiness probe does.
+fn await_ready(processes: &Processes, member: usize) {
+    let is_ready = || processes.lab.enter(HOST, || send(member, "GET", "/ready", "").is_ok()).unwrap();
+    until("the member is ready", Duration::from_secs(60), String::new, is_ready);
+}
+
+/// Checks that a member's metrics are the daemon's, with the same types and labels.
+fn check_metrics(processes: &Processes, member: usize) {
+    let documented = include_str!("../../../docs/metrics.md");
+    let text = processes.lab.enter(HOST, || send(member, "GET", "/metrics", "")).unwrap().unwrap();
+
+    for family in text.split("# TYPE ").skip(1) {
+        let mut lines = family.lines();
+        let (name, kind) = lines.next().unwrap().split_once(' ').unwrap();
+        let pairs = lines.next().unwrap().split(['{', ',']).filter_map(|pair| pair.split_once('='));
+        let labels: Vec<_> = pairs.map(|(label, _)| format!("`{label}`")).collect();
+
+        let row = format!("| `{name}` | {kind} | {} |", labels.join(", "));
+        assert!(documented.contains(&row), "the daemon has no metric {row}");
+    }
+    assert!(text.contains("flip_quorum_seen 1\n"), "{text}");
 }
 
 /// Ends the clients, also if the test fails.
@@ -50,8 +81,11 @@ fn a_rolling_update_of_all_processes_fails_no_request_and_loses_no_value() {
     let mut processes = Processes::new().unwrap();
     (0..MEMBERS).for_each(|n| start(&mut processes, n));
     for _ in 0..MEMBERS {
-        processes.until_line("a member is ready", |line| line.text == "ready").unwrap();
+        processes.until_line("a member has started", |line| line.text == "started").unwrap();
     }
+    (0..MEMBERS).for_each(|n| await_ready(&processes, n));
+    check_metrics(&processes, 0);
+
     // A load balancer: it takes a member out when its requests have ended.
     let backends = RwLock::new(Vec::from_iter(0..MEMBERS));
     let (stop, rounds) = (AtomicBool::new(false), AtomicUsize::new(0));
@@ -87,7 +121,8 @@ fn a_rolling_update_of_all_processes_fails_no_request_and_loses_no_value() {
             backends.write().unwrap().retain(|backend| *backend != n);
             processes.stop(&n.to_string(), Signal::TERM).unwrap();
             start(&mut processes, n);
-            processes.until_line("the new process is ready", |line| line.text == "ready").unwrap();
+            processes.until_line("the new process has started", |line| line.text == "started").unwrap();
+            await_ready(&processes, n);
             backends.write().unwrap().push(n);
         }
         more_rounds();

@@ -17,7 +17,15 @@ const FOLDERS: [Folder; 10] = [
     Folder {
         package: "flip-cluster",
         path: &[],
-        layers: &["error lease member", "message test", "agent", "system", "cluster", "builder"],
+        layers: &[
+            "error health member",
+            "lease message test",
+            "agent",
+            "owners",
+            "system",
+            "cluster",
+            "builder system_builder",
+        ],
     },
     Folder {
         package: "flip-core",
@@ -45,7 +53,9 @@ const FOLDERS: [Folder; 10] = [
     Folder {
         package: "flip-core",
         path: &["rules"],
-        layers: &["ballot facts federation host join lan lease loss supervise swim timer view voters"],
+        layers: &[
+            "ballot facts federation host join lan lease loss member_fact supervise swim timer view voters",
+        ],
     },
     Folder {
         package: "flip-core",

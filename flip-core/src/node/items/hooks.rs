@@ -107,7 +107,10 @@ impl Items {
                 }
                 match action {
                     HookAction::Alive => {
-                        item.hooks.give_up_count = 0;
+                        // A program's handler has only just started.
+                        if !base.cx.config.systems[at.system].is_embedded() {
+                            item.hooks.give_up_count = 0;
+                        }
                         item.monitor.script_interval = delay;
                         self.clear_host_suspicion(base, at);
                         self.set_state(base, at, ItemState::Active, Reason::HookDone);

@@ -16,6 +16,9 @@ use crate::node::items::base::LowerLayers;
 use crate::node::items::next::ItemDemand;
 use crate::report::status::FailureStatus;
 
+/// How often the pause of a program's item doubles at most, if its handler keeps failing here.
+const MAX_COOL_DOWN_DOUBLINGS: u32 = 4;
+
 impl super::ItemTable {
     /// Returns what failed on an item here, for the operator.
     pub(crate) fn failure(&self, at: ItemRef, now: Time) -> Option<FailureStatus> {
@@ -44,7 +47,25 @@ impl Items {
         self.set_state(base, at, ItemState::Failing, Reason::HookFailed);
         let item = self.table.at_mut(at);
         item.hooks.give_up_count = item.hooks.give_up_count.saturating_add(1);
-        self.delay_next_hook(base, at, base.cx.config.systems[at.system].hooks.cool_down);
+
+        // A handler is tried by giving it the item, so each try interrupts the service.
+        let system = &base.cx.config.systems[at.system];
+        let doublings = if system.is_embedded() { item.hooks.give_up_count - 1 } else { 0 };
+        let pause = system.hooks.cool_down * 2u32.pow(doublings.min(MAX_COOL_DOWN_DOUBLINGS));
+        self.delay_next_hook(base, at, pause);
+    }
+
+    /// Gives up an item at its handler's wish. The pause is that after a first failure.
+    pub(crate) fn on_resigned(&mut self, at: ItemRef) {
+        let item = self.table.at_mut(at);
+        if item.state != ItemState::Active {
+            return;
+        }
+
+        item.hooks.error = Some("the handler has resigned".into());
+        item.hooks.exhausted = true;
+        item.hooks.give_up_count = 0;
+        self.table.schedule(at);
     }
 
     /// Schedules the next call of an `alive` hook that has asked for one (`flip.later`). `since` is when
@@ -84,6 +105,11 @@ impl Items {
         let (system, item) = (&base.cx.config.systems[at.system], self.table.at_mut(at));
         let recent =
             item.hooks.command_failures.take().filter(|(_, last)| now.since(*last) < limits::DRIFT_WINDOW);
+        if recent.is_none() && now.since(item.since) >= limits::DRIFT_WINDOW {
+            // It has worked here for a while.
+            item.hooks.give_up_count = 0;
+        }
+
         let failures = recent.map_or(0, |(failures, _)| failures) + 1;
         if failures < system.hooks.fall {
             item.hooks.command_failures = Some((failures, now));
@@ -105,7 +131,7 @@ impl Items {
         let Some(not_before) = item.hooks.not_before else { return };
         let pause =
             limits::SOLE_CANDIDATE_BACKOFF * 2u32.pow(item.hooks.give_up_count.saturating_sub(1).min(12));
-        let until = item.since + pause;
+        let until = item.since + pause.min(base.cx.config.systems[at.system].hooks.cool_down);
         let may_take = self.may_be_taken(base, at);
         if until >= not_before || !may_take || !self.assigned_holders(base, at).is_empty() {
             return;

@@ -18,6 +18,7 @@ use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::ReplicaManager;
+use crate::rules::member_fact::{MEMBER_FACT, parse_warm_up};
 use crate::rules::view::Liveness;
 
 /// The pause that collects changes, what each server adds to it, and its limit.
@@ -26,7 +27,8 @@ const PER_SERVER_COLLECT_DELAY: Duration = Duration::from_millis(1);
 const MAX_COLLECT_DELAY: Duration = Duration::from_secs(1);
 /// How much longer a voter waits than the one before it.
 const BACKUP_DELAY: Duration = Duration::from_secs(5);
-/// How long a round waits for moves and joins that are under way. A handler has 10 s to return.
+/// How long a round waits for moves and joins that are under way, besides warm-ups. By default, a handler has
+/// 10 s to return.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long after a stall a node takes its cluster for overloaded.
 const CALM_PERIOD: Duration = Duration::from_secs(2);
@@ -94,6 +96,17 @@ fn is_starting(base: &LowerLayers) -> bool {
     is_changing || leases.quarantine_remaining(cx.now) > FIRST_ROUND_LEAD_TIME
 }
 
+/// Returns the time that a member has announced for the warm-up of its handlers.
+fn warm_up_of(base: &LowerLayers, server: usize) -> Option<Duration> {
+    let published = base.gossip.script_facts_of(&base.members, server)?;
+    parse_warm_up(published.facts.get(MEMBER_FACT)?)
+}
+
+fn longest_warm_up(base: &LowerLayers) -> Option<Duration> {
+    let up = (0..base.cx.config.servers.len()).filter(|server| base.members.view.is_up(*server));
+    up.filter_map(|server| warm_up_of(base, server)).max()
+}
+
 fn collect_delay(base: &LowerLayers) -> Duration {
     let servers = base.cx.config.servers.len() as u32;
     let for_servers = PER_SERVER_COLLECT_DELAY * servers * base.members.overload_factor(&base.cx);
@@ -126,7 +139,8 @@ impl ReplicaManager {
         }
 
         replica.balancer.remember_homes(base, items);
-        let source = NodeBalanceSource { base, items, former_homes: &replica.balancer.former_homes };
+        let warm_up = longest_warm_up(base);
+        let source = NodeBalanceSource { base, items, former_homes: &replica.balancer.former_homes, warm_up };
         let round = balance::next_round(&cx.config, &replica.catalog, &source);
         if round.is_empty() {
             replica.balancer.needed_since = None;
@@ -137,9 +151,9 @@ impl ReplicaManager {
         // Positions in the config may differ between servers, but ids do not.
         let rank =
             base.balancers().filter(|voter| cx.config.servers[*voter].id < cx.config.my().id).count() as u32;
-        let is_busy = source.has_move_under_way() || source.expects_more_changes();
-        let patience = BACKUP_DELAY * rank + if is_busy { MOVE_TIMEOUT } else { Duration::ZERO };
-        let due = *replica.balancer.needed_since.get_or_insert(now) + patience;
+        let patience = source.patience();
+        let is_busy = !patience.is_zero();
+        let due = *replica.balancer.needed_since.get_or_insert(now) + BACKUP_DELAY * rank + patience;
 
         if now >= due {
             replica.balancer.needed_since = None;
@@ -157,9 +171,37 @@ struct NodeBalanceSource<'a> {
     base: &'a LowerLayers,
     items: &'a Items,
     former_homes: &'a BTreeMap<ItemId, ShortId>,
+    /// The longest one of any member.
+    warm_up: Option<Duration>,
 }
 
 impl NodeBalanceSource<'_> {
+    /// Returns how long a round may wait for what is under way.
+    fn patience(&self) -> Duration {
+        // Nobody serves a system that waits for its first round.
+        let is_urgent = self.items.table.awaits_homes.contains(&true);
+
+        match self.warm_up {
+            Some(warm_up) if !is_urgent && self.has_warm_up_under_way() => MOVE_TIMEOUT + warm_up,
+            _ if self.has_move_under_way() || self.expects_more_changes() => MOVE_TIMEOUT,
+            _ => Duration::ZERO,
+        }
+    }
+
+    fn holder(&self, at: ItemRef) -> Option<usize> {
+        self.items.table.holders(at).first().copied()
+    }
+
+    /// Returns whether an item is assigned to a member that warms up, and is not ready there.
+    fn has_warm_up_under_way(&self) -> bool {
+        self.base.cx.item_refs().any(|at| {
+            self.holder(at).is_some_and(|holder| {
+                self.base.published_state(holder, at) != Some(ItemState::Active)
+                    && warm_up_of(self.base, holder).is_some()
+            })
+        })
+    }
+
     /// Returns whether a round had better wait, because it would add to the load, or be outdated at once.
     fn expects_more_changes(&self) -> bool {
         let (cx, table) = (&self.base.cx, &self.items.table);
@@ -183,7 +225,7 @@ impl NodeBalanceSource<'_> {
 
         items.any(|at| {
             let others =
-                gossip.facts.reporters(cx.item_id(at)).filter(|server| Some(*server) != self.assignee(at));
+                gossip.facts.reporters(cx.item_id(at)).filter(|server| Some(*server) != self.holder(at));
             let mut states = others
                 .filter(|server| members.view.is_up(*server))
                 .map(|server| self.base.published_state(server, at));
@@ -203,7 +245,19 @@ impl BalanceSource for NodeBalanceSource<'_> {
     }
 
     fn assignee(&self, at: ItemRef) -> Option<usize> {
-        self.items.table.holders(at).first().copied()
+        let holder = self.holder(at);
+
+        // An item that fails at its home still counts there. Otherwise a member whose handlers all
+        // fail would get other items instead, again and again.
+        let is_failing_on = |home: &usize| {
+            self.is_available(*home) && self.base.published_state(*home, at) == Some(ItemState::Failing)
+        };
+        let home = self.items.table.home(at).filter(|home| Some(*home) != holder);
+        home.filter(is_failing_on).or(holder)
+    }
+
+    fn has_warm_ups(&self) -> bool {
+        self.warm_up.is_some()
     }
 
     fn is_unserved(&self, at: ItemRef) -> bool {

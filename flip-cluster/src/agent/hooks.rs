@@ -1,0 +1,241 @@
+//! Translates between the node's hooks and the program's handlers.
+//!
+//! | the node | the handler |
+//! | --- | --- |
+//! | `alive` begins | it starts |
+//! | `alive` succeeds | at once, or when it is ready after its warm-up |
+//! | `down` begins | its lease is revoked |
+//! | `down` succeeds | it has ended, in whatever way |
+
+use std::sync::Arc;
+
+use flip_core::config::Config;
+use flip_core::event::{Event, ItemState, Reason};
+use flip_core::id::{ItemId, ItemRef};
+use flip_core::internal::{NodeInput, is_shard_of};
+use flip_core::{HookAction, HookCall, Node, Time};
+use flip_runtime::driver::Driver;
+
+use super::Agent;
+use super::task::HandlerTask;
+use super::warm_ups::WarmUp;
+use crate::error::{Error, ErrorKind, HandlerError};
+use crate::lease::{HandlerEvent, HandlerReport};
+
+/// How many releases, and how many reports of handlers, are taken in one turn.
+const MAX_RESULTS_PER_TURN: usize = 256;
+
+/// The handler of an item has ended, and with it this `down` hook.
+pub(crate) struct Release {
+    item: ItemId,
+    hook: u64,
+    result: Result<(), HandlerError>,
+}
+
+/// The handlers that have not finished their work.
+#[derive(Default)]
+pub(super) struct Unfinished {
+    count: usize,
+    /// Names the first one, and says why.
+    example: Option<String>,
+}
+
+impl Unfinished {
+    fn add(&mut self, item: &str, error: &HandlerError) {
+        self.count += 1;
+        self.example.get_or_insert_with(|| format!("the handler of {item} {error}"));
+    }
+
+    pub(super) fn into_error(self) -> Option<Error> {
+        let text = match (self.example?, self.count) {
+            (example, 1) => example,
+            (example, count) => format!("{count} handlers have not finished; {example}"),
+        };
+        Some(Error::new(ErrorKind::Unfinished, text))
+    }
+}
+
+pub(super) const fn hook_done(hook: u64, result: Result<(), String>) -> NodeInput<'static> {
+    NodeInput::HookDone { hook, result, delay: None }
+}
+
+pub(super) fn item_id(config: &Config, at: ItemRef) -> ItemId {
+    config.systems[at.system].items[at.item].id
+}
+
+/// Returns the name of an item with that of its system.
+fn full_name(node: &Node, item: ItemId) -> String {
+    let Some(at) = node.item_ref(item) else { return "a removed item".to_owned() };
+    let system = &node.config().systems[at.system];
+    format!("{}/{}", system.name, system.items[at.item].name)
+}
+
+impl Agent {
+    /// Starts or revokes a handler. Returns the result of the hook, unless that comes later.
+    pub(super) fn run_hook(
+        &mut self,
+        node: &Node,
+        config: &Config,
+        call: &HookCall,
+    ) -> Option<Result<(), String>> {
+        let item = item_id(config, call.item);
+        match call.action {
+            HookAction::Alive => {
+                // After a failure during its warm-up, the hook is called again.
+                if self.handlers.get_mut(item).is_none()
+                    && let Err(why) = self.start_handler(node, config, call.item)
+                {
+                    return Some(Err(why));
+                }
+                self.warm_ups.attach_hook(item, call.id)
+            }
+            HookAction::Down => self.revoke_handler(config, call, item),
+            HookAction::Announce => Some(Ok(())),
+        }
+    }
+
+    fn start_handler(&mut self, node: &Node, config: &Config, at: ItemRef) -> Result<(), String> {
+        let system = &config.systems[at.system];
+        let (item, name) = (system.items[at.item].id, &system.items[at.item].name);
+
+        let declared = self.systems.get(&system.name).ok_or("this process has not declared the system")?;
+        let handler = declared.handler.clone().ok_or("this process only observes the system")?;
+        let token = node.fencing_token(item).ok_or("this process has no fencing token for it")?;
+        if let Some(conflict) = declared.conflict(system) {
+            return Err(conflict);
+        }
+        if declared.shard_count.is_some_and(|count| !is_shard_of(name, count)) {
+            return Err("it is left from a declaration with more shards".into());
+        }
+
+        let mut grant = self.handlers.grant(node, item, token, Arc::clone(&self.env));
+        if let Some(limit) = declared.limits.warm_up {
+            grant.require_warm_up();
+            self.warm_ups.insert(item, WarmUp::new(limit, self.env.now()));
+        }
+
+        let task = HandlerTask::spawn(&self.runtime, handler, &declared.view, name.clone(), grant);
+        self.handlers.insert(item, task);
+        Ok(())
+    }
+
+    fn revoke_handler(
+        &mut self,
+        config: &Config,
+        call: &HookCall,
+        item: ItemId,
+    ) -> Option<Result<(), String>> {
+        self.warm_ups.finish(item);
+        let may_flush = call.reason != Reason::LeaseLost && !self.is_runtime_blocked();
+        let Some(task) = self.handlers.get_mut(item) else { return Some(Ok(())) };
+
+        let declared = self.systems.get(&config.systems[call.item.system].name);
+        let grace = declared.and_then(|declared| declared.limits.grace).unwrap_or(call.timeout);
+        let ended = task.revoke(may_flush.then_some(grace));
+
+        let hook = call.id;
+        self.releases.spawn(async move { Release { item, hook, result: ended.await } });
+        None
+    }
+
+    /// Reports a release, and others that have ended too. A turn for each would keep a node with many
+    /// items busy.
+    pub(super) fn finish_releases(&mut self, driver: &mut Driver, first: Release) {
+        let others = std::iter::from_fn(|| self.releases.try_join_next()).flatten();
+        let releases: Vec<_> = std::iter::once(first).chain(others).take(MAX_RESULTS_PER_TURN).collect();
+
+        let mut unfinished = Unfinished::default();
+        for Release { item, hook, result } in releases {
+            if let Err(error) = result {
+                let name = full_name(&driver.node, item);
+                unfinished.add(&name, &error);
+                if driver.node.is_leaving() {
+                    self.unfinished.add(&name, &error);
+                }
+            }
+
+            // A hook that failed would keep the item from all other members.
+            self.handlers.remove(item);
+            driver.deliver(self, hook_done(hook, Ok(())));
+        }
+
+        if let Some(error) = unfinished.into_error() {
+            tracing::error!("{error}");
+        }
+    }
+
+    /// Passes what a handler has reported to the node, and other reports that wait.
+    pub(super) fn handle_reports(&mut self, driver: &mut Driver, first: HandlerReport) {
+        let others = std::iter::from_fn(|| self.handlers.try_next_report());
+        let reports: Vec<_> = std::iter::once(first).chain(others).take(MAX_RESULTS_PER_TURN).collect();
+
+        for HandlerReport { item, token, event } in reports {
+            // The program may have kept a lease that is over.
+            let is_current = self.handlers.get_mut(item).is_some_and(|task| task.grant().is_current(token));
+            if !is_current {
+                continue;
+            }
+
+            match event {
+                HandlerEvent::Ready => self.end_warm_up(driver, item),
+                HandlerEvent::Failed(error) => self.report_failure(driver, item, &error),
+                HandlerEvent::Resigned => {
+                    self.end_warm_up(driver, item);
+                    self.resigned.insert(item);
+                    driver.deliver(self, NodeInput::Resigned { item });
+                }
+            }
+        }
+    }
+
+    fn end_warm_up(&mut self, driver: &mut Driver, item: ItemId) {
+        if let Some(hook) = self.warm_ups.finish(item) {
+            driver.deliver(self, hook_done(hook, Ok(())));
+        }
+    }
+
+    /// Lets the node revoke the leases of handlers that are still warming up. It takes no step of an item
+    /// while a hook runs.
+    pub(super) fn end_all_warm_ups(&mut self, driver: &mut Driver) {
+        for item in self.warm_ups.items() {
+            self.end_warm_up(driver, item);
+        }
+    }
+
+    /// Fails the warm-ups whose time is over. Returns when to call it again.
+    pub(super) fn expire_warm_ups(&mut self, driver: &mut Driver, now: Time) -> Option<Time> {
+        for (item, limit) in self.warm_ups.take_expired(now) {
+            self.report_failure(driver, item, &HandlerError::WarmUpExceeded(limit));
+        }
+        self.warm_ups.next_deadline()
+    }
+
+    fn report_failure(&mut self, driver: &mut Driver, item: ItemId, error: &HandlerError) {
+        tracing::warn!("the handler of {} {error}", full_name(&driver.node, item));
+        if let Some(at) = driver.node.item_ref(item) {
+            self.metrics.count_failure(&driver.node.config().systems[at.system].name);
+        }
+
+        let why = format!("the handler {error}");
+        let input = match self.warm_ups.detach_hook(item) {
+            Some(hook) => hook_done(hook, Err(why)),
+            None => NodeInput::CommandFailed { item, why },
+        };
+        driver.deliver(self, input);
+    }
+
+    /// Keeps track of the items that the node has given up because their handlers failed.
+    pub(super) fn note_failing(&mut self, config: &Config, event: &Event) {
+        let Event::Item { item, from, to, reason } = event else { return };
+        let item = item_id(config, *item);
+
+        if *from == ItemState::Failing {
+            self.failing.remove(&item);
+        } else if *from == ItemState::Releasing {
+            let has_resigned = self.resigned.remove(&item);
+            if *to == ItemState::Failing && *reason == Reason::HookFailed && !has_resigned {
+                self.failing.insert(item);
+            }
+        }
+    }
+}

@@ -1,0 +1,148 @@
+//! The tasks that run handlers under their leases.
+//!
+//! ```text
+//!  acquired ─► the handler runs ─► revoked ─► it has returned, or its grace period is over ─► released
+//!                │  ▲ after 1 s       │
+//!                ▼  │                 ▼
+//!         it ends or fails       the lease runs out: the future is dropped
+//! ```
+
+use std::any::Any;
+use std::future::poll_fn;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
+
+use flip_core::Time;
+use flip_runtime::environment::BoxFuture;
+use tokio::task::{AbortHandle, JoinHandle};
+use tokio::time::timeout;
+
+use super::SystemView;
+use crate::error::HandlerError;
+use crate::lease::{Grant, HandlerEvent};
+
+/// The pause before a handler that has ended by itself is started again.
+const RESTART_DELAY: Duration = Duration::from_secs(1);
+/// How long the caller's runtime gets to drop a handler's future.
+const ABORT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Calls a system's handler for the item of this name; `None` if the name does not parse.
+pub(crate) type Handler =
+    Arc<dyn Fn(&str, Arc<Grant>) -> Option<BoxFuture<'static, Result<(), String>>> + Send + Sync>;
+
+/// The task of one item. Dropping it ends the lease and the task.
+pub(crate) struct HandlerTask {
+    view: Arc<SystemView>,
+    item: String,
+    grant: Arc<Grant>,
+    abort: AbortHandle,
+    task: Option<JoinHandle<Result<(), HandlerError>>>,
+}
+
+impl HandlerTask {
+    pub(crate) fn spawn(
+        runtime: &tokio::runtime::Handle,
+        handler: Handler,
+        view: &Arc<SystemView>,
+        item: String,
+        grant: Grant,
+    ) -> Self {
+        let grant = Arc::new(grant);
+        view.insert_grant(&item, Arc::clone(&grant));
+
+        let task = runtime.spawn(supervise(handler, item.clone(), Arc::clone(&grant)));
+        Self { view: Arc::clone(view), item, grant, abort: task.abort_handle(), task: Some(task) }
+    }
+
+    pub(crate) fn grant(&self) -> &Grant {
+        &self.grant
+    }
+
+    /// Sets the expiry, and drops a revoked handler whose lease has run out.
+    pub(crate) fn renew(&self, until: Time, is_shared: bool) {
+        self.grant.renew(until, is_shared);
+        if self.grant.is_revoked() && !self.grant.is_held() {
+            self.abort.abort();
+        }
+    }
+
+    /// Revokes the lease. The future completes when the handler has ended. Without a grace period, it is
+    /// dropped at once.
+    pub(crate) fn revoke(
+        &mut self,
+        grace: Option<Duration>,
+    ) -> impl Future<Output = Result<(), HandlerError>> + use<> {
+        self.grant.revoke();
+        let task = self.task.take();
+
+        async move {
+            let Some(mut task) = task else { return Ok(()) };
+            if let Ok(ended) = timeout(grace.unwrap_or_default(), &mut task).await {
+                return ended.unwrap_or(Err(HandlerError::LeaseExpired));
+            }
+
+            task.abort();
+            // A handler that blocks its thread is like a paused process: `is_held` turns false.
+            let _ = timeout(ABORT_TIMEOUT, task).await;
+            Err(grace.map_or(HandlerError::LeaseExpired, HandlerError::GraceExceeded))
+        }
+    }
+}
+
+impl Drop for HandlerTask {
+    fn drop(&mut self) {
+        self.grant.revoke();
+        self.renew(Time::ZERO, false);
+        self.view.remove_grant(&self.item);
+    }
+}
+
+/// Runs a handler, again and again, until its lease is revoked. Returns the result of the run that this
+/// has ended.
+async fn supervise(handler: Handler, item: String, grant: Arc<Grant>) -> Result<(), HandlerError> {
+    while !grant.is_revoked() {
+        let result = run_once(&handler, &item, &grant).await;
+        if grant.is_revoked() {
+            return result;
+        }
+
+        grant.restart_warm_up();
+        let has_returned = result.is_ok();
+        match result {
+            // The node revokes a lease that has run out.
+            Ok(()) | Err(HandlerError::LeaseExpired) => {}
+            Err(error) => grant.report(HandlerEvent::Failed(error)),
+        }
+
+        if timeout(RESTART_DELAY, grant.revoked()).await.is_err() && has_returned {
+            tracing::warn!(item, "the handler has returned; starting it again");
+        }
+    }
+    Ok(())
+}
+
+async fn run_once(handler: &Handler, item: &str, grant: &Arc<Grant>) -> Result<(), HandlerError> {
+    // The call is part of the future, because it may panic too.
+    let mut run = Box::pin(async {
+        let future = handler(item, Arc::clone(grant)).ok_or(HandlerError::InvalidItem)?;
+        future.await.map_err(HandlerError::Returned)
+    });
+
+    poll_fn(move |cx| {
+        // After a pause, this task may run before the node's thread does.
+        if !grant.is_held() {
+            return Poll::Ready(Err(HandlerError::LeaseExpired));
+        }
+        let polled = catch_unwind(AssertUnwindSafe(|| run.as_mut().poll(cx)));
+        polled.unwrap_or_else(|payload| Poll::Ready(Err(HandlerError::Panicked(panic_message(&*payload)))))
+    })
+    .await
+}
+
+fn panic_message(payload: &(dyn Any + Send)) -> String {
+    let text = payload.downcast_ref::<&str>().copied();
+    let text = text.or_else(|| payload.downcast_ref::<String>().map(String::as_str));
+    text.unwrap_or("no message").to_owned()
+}

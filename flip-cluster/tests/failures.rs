@@ -1,0 +1,172 @@
+//! Handlers that fail, resign, or do not finish.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use flip::{Cluster, ErrorKind, Lease, Shard};
+use tokio::time::{Instant, sleep};
+
+use crate::health::samples;
+use crate::support::{Judge, Warnings, join_all, member, network, secs, until};
+
+/// When each lease of a member has begun.
+#[derive(Clone, Default)]
+struct Tenures(Arc<Mutex<Vec<(Shard, flip::Token, Instant)>>>);
+
+impl Tenures {
+    fn note(&self, lease: &Lease<Shard>) {
+        let mut tenures = self.0.lock().unwrap();
+        if !tenures.iter().any(|(shard, token, _)| shard == lease.item() && *token == lease.token()) {
+            tenures.push((*lease.item(), lease.token(), Instant::now()));
+        }
+    }
+
+    fn shards(&self) -> Vec<Shard> {
+        let mut shards: Vec<_> = self.0.lock().unwrap().iter().map(|(shard, ..)| *shard).collect();
+        shards.sort();
+        shards.dedup();
+        shards
+    }
+
+    /// Returns the whole seconds from each lease of a shard to the next.
+    fn pauses(&self, of: Shard) -> Vec<u64> {
+        let tenures = self.0.lock().unwrap();
+        let starts: Vec<_> = tenures.iter().filter(|(shard, ..)| *shard == of).map(|(.., at)| *at).collect();
+        starts.windows(2).map(|pair| (pair[1] - pair[0]).as_secs()).collect()
+    }
+}
+
+async fn declare_failing(cluster: &Cluster, count: u32) -> Tenures {
+    let tenures = Tenures::default();
+    let noted = tenures.clone();
+    let handler = move |lease| {
+        noted.note(&lease);
+        async { Err("the disk is gone") }
+    };
+    cluster.system("carts").shards(count).run(handler).await.unwrap();
+    tenures
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_items_of_a_failing_member_move_and_it_tries_ever_less_often() {
+    let (net, judge, warnings) = (network(1), Judge::default(), Warnings::collect());
+    let all = join_all((1..=4).map(|n| member(&net, n))).await;
+    judge.shards_on_all(&all[..3], 24).await;
+    judge.until_even(24, 3).await;
+
+    let tenures = declare_failing(&all[3], 24).await;
+    until(secs(10), "it has given up", || all[3].health().failing == 6 && judge.served() == 24).await;
+    assert!(warnings.contains(&format!("of carts/{} has failed: the disk is gone", tenures.shards()[0])));
+    assert_eq!(samples(&all[3]).await[r#"flip_hook_failures_total{system="carts",action="alive"}"#], 18);
+
+    sleep(secs(1500)).await;
+    assert_eq!(tenures.shards().len(), 6, "it gets no other shards instead");
+    assert_eq!(tenures.pauses(tenures.shards()[0]), [32, 62, 122, 242, 482, 482]);
+    assert_eq!(judge.served(), 24);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_item_that_fails_everywhere_is_tried_at_least_every_half_minute() {
+    let cluster = member(&network(2), 1).seeds([""]).join().await.unwrap();
+    let tenures = declare_failing(&cluster, 1).await;
+
+    sleep(secs(150)).await;
+    assert_eq!(tenures.pauses(Shard(0)), [3, 4, 6, 10, 18, 32, 32, 32]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_that_keeps_panicking_is_replaced_for_good() {
+    let net = network(3);
+    let all = join_all((1..=3).map(|n| member(&net, n))).await;
+    let bad = all[0].singleton("billing", |_| async { panic!("a bad canary") }).await.unwrap();
+    assert_eq!(bad.wait_for_owner(&"billing".into()).await.unwrap(), all[0].me());
+
+    all[1].singleton("billing", |lease| async move { lease.revoked().await }).await.unwrap();
+    until(secs(5), "the other one leads", || bad.leader() == Some(all[1].me())).await;
+    for _ in 0..120 {
+        sleep(secs(1)).await;
+        assert_eq!(bad.leader(), Some(all[1].me()));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_that_resigns_finishes_and_is_followed_by_another() {
+    let (net, name) = (network(4), "billing".to_owned());
+    let all = join_all((1..=3).map(|n| member(&net, n))).await;
+    let mut systems = Vec::new();
+    for cluster in &all {
+        let handler = |lease: Lease<String>| async move {
+            lease.revoked().await;
+            sleep(secs(3)).await;
+        };
+        systems.push(cluster.singleton(&name, handler).await.unwrap());
+    }
+    until(secs(30), "one leads", || systems.iter().any(|system| system.lease(&name).is_some())).await;
+    let old = systems.iter().position(|system| system.lease(&name).is_some()).unwrap();
+    let lease = systems[old].lease(&name).unwrap();
+
+    let warnings = Warnings::collect();
+    lease.resign();
+    let next = || systems.iter().find_map(|system| system.lease(&name));
+    let took =
+        until(secs(4), "another leads", || next().is_some_and(|next| next.token() > lease.token())).await;
+    assert!(took >= secs(3) && systems[old].lease(&name).is_none());
+    assert_eq!(all[old].health().failing, 0);
+
+    sleep(secs(120)).await;
+    assert!(systems[old].lease(&name).is_none());
+    assert_eq!(warnings.text(), "");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_handler_may_flush_for_its_grace_period_and_no_longer() {
+    for (flush, error) in [(119, None), (121, Some("4 handlers have not finished; the handler of carts/"))] {
+        let (net, judge, warnings) = (network(5), Judge::default(), Warnings::collect());
+        let all = join_all((1..=3).map(|n| member(&net, n))).await;
+        let handler = move |lease: Lease<Shard>| async move {
+            lease.revoked().await;
+            sleep(secs(flush)).await;
+            lease.is_held().then_some(()).ok_or("the lease has ended")
+        };
+        judge.shards_on_all(&all[1..], 12).await;
+        all[0].system("carts").shards(12).grace(secs(120)).run(handler).await.unwrap();
+        until(secs(30), "it has its share", || all[0].health().is_ready).await;
+
+        let left = all[0].leave().await;
+        judge.until_even(12, 2).await;
+        let Some(expected) = error else {
+            left.unwrap();
+            continue;
+        };
+
+        let error = left.unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Unfinished);
+        assert!(error.to_string().starts_with(expected), "{error}");
+        assert!(warnings.contains("was dropped 120s after its lease was revoked"), "{warnings:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_flush_that_fails_fails_the_leave() {
+    let cluster = member(&network(6), 1).seeds([""]).join().await.unwrap();
+    let handler = |lease: Lease<String>| async move {
+        lease.revoked().await;
+        Err("no space left")
+    };
+    let billing = cluster.system("billing").run(handler).await.unwrap();
+    billing.wait_for_owner(&"billing".into()).await.unwrap();
+
+    let error = cluster.leave().await.unwrap_err();
+    assert_eq!(error.to_string(), "the handler of billing/billing has failed: no space left");
+}
+
+#[tokio::test(start_paused = true)]
+async fn times_without_a_limit_are_refused() {
+    let net = network(7);
+    let refused = member(&net, 1).watchdog(Duration::ZERO).join().await.unwrap_err();
+    assert_eq!(refused.kind(), ErrorKind::InvalidInput);
+
+    let cluster = member(&net, 1).seeds([""]).join().await.unwrap();
+    let refused = cluster.system("a").grace(Duration::MAX).run(|_| async { Err("never") }).await.unwrap_err();
+    assert_eq!(refused.to_string(), "`grace` of a is longer than a day");
+}

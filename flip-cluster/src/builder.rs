@@ -116,8 +116,8 @@ impl Builder {
         self.tag(ZONE_FACT, name.into())
     }
 
-    /// Sets the timing of a new cluster. A process that joins takes the cluster's, and logs a warning if that
-    /// differs. So a rolling update does not change it.
+    /// Sets the timing of a new cluster. A process that joins takes the cluster's, and logs a
+    /// warning if that differs. So a rolling update does not change it.
     pub const fn profile(mut self, profile: Profile) -> Self {
         let (profile, lease) = profile.name_and_lease();
         self.0.timing = MemberTiming { profile, lease, ..self.0.timing };
@@ -144,9 +144,9 @@ impl Builder {
         self
     }
 
-    /// Gives this member's items to others while the runtime that called [`join`](Self::join) has run no new
-    /// task for this long, as after a deadlock. Its handlers get no time to finish. The items return when the
-    /// runtime runs again.
+    /// Gives this member's items to others while the runtime that called [`join`](Self::join) has
+    /// run no new task for this long, as after a deadlock. Its handlers get no time to finish. The
+    /// items return when the runtime runs again.
     ///
     /// By default they stay, because flip renews their leases on a thread of its own.
     pub const fn watchdog(mut self, limit: Duration) -> Self {

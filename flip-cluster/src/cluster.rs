@@ -48,8 +48,9 @@ impl Cluster {
         Health::clone(&self.0.health.load())
     }
 
-    /// Returns metrics in the text format of Prometheus, to be put in front of your own. They have the names
-    /// and labels of the daemon's, such as `flip_quorum_seen`, `flip_items` and `flip_moves_total`.
+    /// Returns metrics in the text format of Prometheus, to be put in front of your own. They have
+    /// the names and labels of the daemon's, such as `flip_quorum_seen`, `flip_items` and
+    /// `flip_moves_total`.
     ///
     /// # Errors
     /// If this process is no longer a member.
@@ -102,9 +103,9 @@ impl Cluster {
     /// list none, and use [`System::add`] and [`System::remove`].
     ///
     /// Each handler is a task on the runtime that called [`join`](crate::Builder::join). If it ends or
-    /// panics before its lease is [revoked](Lease::revoked), it starts again a second later. If it keeps
-    /// panicking, [another member gets the item](crate::SystemBuilder::run). If the lease runs out, its future
-    /// is dropped. [`Cluster::system`] has further settings.
+    /// panics before its lease is [revoked](Lease::revoked), it starts again a second later. If it
+    /// keeps panicking, [another member gets the item](crate::SystemBuilder::run). If the lease
+    /// runs out, its future is dropped. [`Cluster::system`] has further settings.
     ///
     /// # Errors
     /// If the name or an item is not valid, or this process has used the name already. A name has up to
@@ -154,14 +155,16 @@ impl Cluster {
     /// free afterwards. If the future is dropped, the process still leaves.
     ///
     /// # Errors
-    /// If a handler has failed or was dropped before it had finished, the handover took too long, or this
-    /// member had stopped before because of an error. It is no member afterwards in any case.
+    /// If a handler has failed or was dropped before it had finished, the handover took too long,
+    /// or this member had stopped before because of an error. It is no member afterwards in any
+    /// case.
     pub async fn leave(&self) -> Result<(), Error> {
         self.0.leave().await
     }
 
-    /// Waits for SIGTERM or SIGINT, and then [leaves](Self::leave). systemd and Kubernetes stop a process with
-    /// SIGTERM. From the first poll on, these signals no longer end the process by themselves.
+    /// Waits for SIGTERM or SIGINT, and then [leaves](Self::leave). systemd and Kubernetes stop a
+    /// process with SIGTERM. From the first poll on, these signals no longer end the process by
+    /// themselves.
     ///
     /// It also returns if this member stops for another reason.
     ///

@@ -4,8 +4,9 @@
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Health {
-    /// The answer for a readiness probe. It is true if this member has a quorum, is not leaving, and has once
-    /// served its share of each system that it has declared. Items that arrive later do not change it.
+    /// The answer for a readiness probe. It is true if this member has a quorum, is not leaving,
+    /// and has once served its share of each system that it has declared. Items that arrive later
+    /// do not change it.
     ///
     /// Do not use it for a liveness probe: a restart does not bring a quorum back.
     pub is_ready: bool,

@@ -68,16 +68,16 @@ impl<T> Lease<T> {
         self.grant.revoked().await;
     }
 
-    /// Ends the handler's [warm-up](crate::SystemBuilder::warm_up), so that this member becomes the item's
-    /// owner. Without a warm-up, it does nothing.
+    /// Ends the handler's [warm-up](crate::SystemBuilder::warm_up), so that this member becomes the
+    /// item's owner. Without a warm-up, it does nothing.
     pub fn ready(&self) {
         if !self.grant.is_ready.swap(true, Ordering::AcqRel) {
             self.grant.report(HandlerEvent::Ready);
         }
     }
 
-    /// Asks for a planned move of the item: the lease is [revoked](Self::revoked), and the item stays away
-    /// for 30 s at least. If no other member can take it, it returns after a second.
+    /// Asks for a planned move of the item: the lease is [revoked](Self::revoked), and the item
+    /// stays away for 30 s at least. If no other member can take it, it returns after a second.
     pub fn resign(&self) {
         if !self.grant.has_resigned.swap(true, Ordering::AcqRel) {
             self.grant.report(HandlerEvent::Resigned);

@@ -14,11 +14,11 @@ use tokio::sync::mpsc;
 use crate::agent::{OwnerSnapshot, SystemView};
 use crate::member::Member;
 
-/// The stream of [`System::owners`](crate::System::owners): items with their new owner, or with `None` if they
-/// have lost theirs.
+/// The stream of [`System::owners`](crate::System::owners): items with their new owner, or with
+/// `None` if they have lost theirs.
 ///
-/// It yields the difference between what its reader has seen and what is. So it begins with every item that
-/// has an owner, and it cannot lag: a slow reader only misses the owners in between.
+/// It yields the difference between what its reader has seen and what is. So it begins with every
+/// item that has an owner, and it cannot lag: a slow reader only misses the owners in between.
 #[must_use = "streams do nothing unless they are polled"]
 pub struct Owners<T> {
     view: Arc<SystemView>,

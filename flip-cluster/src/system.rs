@@ -60,8 +60,8 @@ pub struct System<T> {
 }
 
 impl<T: Item> System<T> {
-    /// Creates what the cluster lacks of a system, and makes this member a candidate for its items. Without a
-    /// handler, it only observes them.
+    /// Creates what the cluster lacks of a system, and makes this member a candidate for its items.
+    /// Without a handler, it only observes them.
     pub(crate) async fn declare(
         agent: &Arc<AgentHandle>,
         name: &str,
@@ -90,16 +90,16 @@ impl<T: Item> System<T> {
         })
     }
 
-    /// Returns the member whose handler has the item; `None` while it moves. Without a quorum, it names no
-    /// other member. It never waits.
+    /// Returns the member whose handler has the item; `None` while it moves. Without a quorum, it
+    /// names no other member. It never waits.
     ///
     /// The answer may be a moment old, so the receiver of a request has to check its own [`Lease`].
     pub fn owner(&self, item: &T) -> Option<Member> {
         self.view.owners.load().of_name(&item.to_string())
     }
 
-    /// Returns the [owner](Self::owner) of an item, as soon as it has one. That may take for ever, so wrap it in
-    /// a [`timeout`](tokio::time::timeout). Cancel safe.
+    /// Returns the [owner](Self::owner) of an item, as soon as it has one. That may take for ever,
+    /// so wrap it in a [`timeout`](tokio::time::timeout). Cancel safe.
     ///
     /// # Errors
     /// If this process is no longer a member.

@@ -29,8 +29,8 @@ pub struct SystemBuilder<T> {
 }
 
 impl Cluster {
-    /// Begins the settings of a system, for handlers that can fail, need time to start or stop, or for a
-    /// process that only routes.
+    /// Begins the settings of a system, for handlers that can fail, need time to start or stop, or
+    /// for a process that only routes.
     ///
     /// ```no_run
     /// # use std::time::Duration;
@@ -80,8 +80,9 @@ impl SystemBuilder<String> {
 }
 
 impl<T: Item> SystemBuilder<T> {
-    /// Sets how long a handler may take to return once its lease is [revoked](Lease::revoked). The default is
-    /// 10 s. Then it is dropped, which is logged as an error and fails [`Cluster::leave`].
+    /// Sets how long a handler may take to return once its lease is [revoked](Lease::revoked). The
+    /// default is 10 s. Then it is dropped, which is logged as an error and fails
+    /// [`Cluster::leave`].
     ///
     /// Give the process longer than this to stop, as with `terminationGracePeriodSeconds`.
     pub const fn grace(mut self, limit: Duration) -> Self {
@@ -92,8 +93,8 @@ impl<T: Item> SystemBuilder<T> {
     /// Makes an item wait for its handler to call [`Lease::ready`]. Until then it has no
     /// [owner](System::owner). If that takes longer than `limit`, another member gets the item.
     ///
-    /// A member that joins then gets at most a tenth of a system's items at a time. An item that is removed
-    /// or moved during its warm-up is revoked when that has ended.
+    /// A member that joins then gets at most a tenth of a system's items at a time. An item that is
+    /// removed or moved during its warm-up is revoked when that has ended.
     pub const fn warm_up(mut self, limit: Duration) -> Self {
         self.limits.warm_up = Some(limit);
         self
@@ -101,10 +102,10 @@ impl<T: Item> SystemBuilder<T> {
 
     /// Makes this member a candidate for the items, and runs `handler` for each one that it owns.
     ///
-    /// A handler that returns or panics before its lease is revoked starts again a second later. After
-    /// three errors or panics, each within a minute of the last, another member gets the item. This one tries
-    /// again after 30 s, and then doubles that pause up to 8 minutes. If no other member can take the item,
-    /// the pause grows from 1 s to 30 s.
+    /// A handler that returns or panics before its lease is revoked starts again a second later.
+    /// After three errors or panics, each within a minute of the last, another member gets the
+    /// item. This one tries again after 30 s, and then doubles that pause up to 8 minutes. If no
+    /// other member can take the item, the pause grows from 1 s to 30 s.
     ///
     /// # Errors
     /// As [`Cluster::shards`] and [`Cluster::spread`], and if a time is longer than a day.
@@ -138,12 +139,13 @@ impl<T: Item> SystemBuilder<T> {
         .await
     }
 
-    /// Lets this member know the owners without getting any item, as a gateway needs. It adds nothing to the
-    /// cluster, so the items have no owners until another member [runs](Self::run) the system.
+    /// Lets this member know the owners without getting any item, as a gateway needs. It adds
+    /// nothing to the cluster, so the items have no owners until another member [runs](Self::run)
+    /// the system.
     ///
     /// # Errors
-    /// If the name or an item is not valid, this process has used the name already, or the cluster has
-    /// another number of shards.
+    /// If the name or an item is not valid, this process has used the name already, or the cluster
+    /// has another number of shards.
     pub async fn observe(self) -> Result<System<T>, Error> {
         self.declare(None).await
     }

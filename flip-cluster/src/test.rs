@@ -160,8 +160,8 @@ impl Network {
         lock(&self.state).loss = share;
     }
 
-    /// Makes a name resolve to these addresses from now on, for all members. Without addresses, the name does
-    /// not exist, like that of a headless Service without pods.
+    /// Makes a name resolve to these addresses from now on, for all members. Without addresses, the
+    /// name does not exist, like that of a headless Service without pods.
     pub fn dns(&self, name: &str, addresses: impl IntoIterator<Item = IpAddr>) {
         let addresses = addresses.into_iter().collect();
         lock(&self.state).dns.insert(name.to_ascii_lowercase(), addresses);

@@ -286,8 +286,8 @@ pub fn item_names<'a>(config: &'a Config, system: &str) -> BTreeSet<&'a str> {
     items.filter(|item| !item.retired).map(|item| &*item.name).collect()
 }
 
-/// Returns how many items of a system this member has at least, once they are spread evenly; none if it
-/// does not take part in that system.
+/// Returns how many items of a system this member has at least, once they are spread evenly; none
+/// if it does not take part in that system.
 #[must_use]
 pub fn fair_share(node: &Node, system: &str) -> Option<usize> {
     let config = node.config();
@@ -296,7 +296,8 @@ pub fn fair_share(node: &Node, system: &str) -> Option<usize> {
         return None;
     }
 
-    // Members that are down count too. That gives a smaller share, which a return does not take away.
+    // Members that are down count too. That gives a smaller share, which a return does not take
+    // away.
     let members = (0..config.servers.len()).filter(|server| config.takes_part(*server, position));
     let items = config.systems[position].items.iter().filter(|item| !item.retired);
     Some(items.count() / members.count())

@@ -138,8 +138,8 @@ impl Agent {
         None
     }
 
-    /// Reports a release, and others that have ended too. A turn for each would keep a node with many
-    /// items busy.
+    /// Reports a release, and others that have ended too. A turn for each would keep a node with
+    /// many items busy.
     pub(super) fn finish_releases(&mut self, driver: &mut Driver, first: Release) {
         let others = std::iter::from_fn(|| self.releases.try_join_next()).flatten();
         let releases: Vec<_> = std::iter::once(first).chain(others).take(MAX_RESULTS_PER_TURN).collect();
@@ -194,8 +194,8 @@ impl Agent {
         }
     }
 
-    /// Lets the node revoke the leases of handlers that are still warming up. It takes no step of an item
-    /// while a hook runs.
+    /// Lets the node revoke the leases of handlers that are still warming up. It takes no step of
+    /// an item while a hook runs.
     pub(super) fn end_all_warm_ups(&mut self, driver: &mut Driver) {
         for item in self.warm_ups.items() {
             self.end_warm_up(driver, item);

@@ -1,6 +1,7 @@
 //! The daemon's metrics that matter to a program, in the text format of Prometheus.
 //!
-//! No label names another member: each of 1,000 members would export a series for each of the others.
+//! No label names another member: each of 1,000 members would export a series for each of the
+//! others.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

@@ -88,8 +88,8 @@ impl DeclaredSystem {
         self.watchers.retain(|watcher| watcher.try_send(()).is_ok() || !watcher.is_closed());
     }
 
-    /// Returns why this process serves no item of the cluster's system; none if it does. With another
-    /// number of shards, it would give keys to other shards than the rest of the cluster.
+    /// Returns why this process serves no item of the cluster's system; none if it does. With
+    /// another number of shards, it would give keys to other shards than the rest of the cluster.
     pub(super) fn conflict(&self, system: &System) -> Option<String> {
         let (own, theirs) = (self.shard_count?, shard_count(system));
         let name = &system.name;

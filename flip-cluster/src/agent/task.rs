@@ -68,8 +68,8 @@ impl HandlerTask {
         }
     }
 
-    /// Revokes the lease. The future completes when the handler has ended. Without a grace period, it is
-    /// dropped at once.
+    /// Revokes the lease. The future completes when the handler has ended. Without a grace period,
+    /// it is dropped at once.
     pub(crate) fn revoke(
         &mut self,
         grace: Option<Duration>,
@@ -99,8 +99,8 @@ impl Drop for HandlerTask {
     }
 }
 
-/// Runs a handler, again and again, until its lease is revoked. Returns the result of the run that this
-/// has ended.
+/// Runs a handler, again and again, until its lease is revoked. Returns the result of the run that
+/// this has ended.
 async fn supervise(handler: Handler, item: String, grant: Arc<Grant>) -> Result<(), HandlerError> {
     while !grant.is_revoked() {
         let result = run_once(&handler, &item, &grant).await;

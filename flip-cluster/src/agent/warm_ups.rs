@@ -42,7 +42,8 @@ impl WarmUps {
         self.by_item.keys().copied().collect()
     }
 
-    /// Makes an `alive` hook wait for the item's handler. Returns its result instead if that is known.
+    /// Makes an `alive` hook wait for the item's handler. Returns its result instead if that is
+    /// known.
     pub(super) fn attach_hook(&mut self, item: ItemId, hook: u64) -> Option<Result<(), String>> {
         let Some(warm_up) = self.by_item.get_mut(&item) else { return Some(Ok(())) };
 

@@ -10,8 +10,8 @@ const PROBES_PER_LIMIT: u32 = 4;
 
 pub(super) struct Watchdog {
     limit: Duration,
-    /// An empty task, and when it was spawned. Unlike a heartbeat, it is not late after the whole process
-    /// was paused.
+    /// An empty task, and when it was spawned. Unlike a heartbeat, it is not late after the whole
+    /// process was paused.
     probe: Option<(JoinHandle<()>, Time)>,
     is_blocked: bool,
 }

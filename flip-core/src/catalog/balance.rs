@@ -11,8 +11,8 @@ use crate::base::limits;
 use crate::config::{Config, Failback, System, SystemKind};
 use crate::placement;
 
-/// A round moves at most a tenth of a system's items. It moves this many if that is more, unless handlers
-/// have to warm up.
+/// A round moves at most a tenth of a system's items. It moves this many if that is more, unless
+/// handlers have to warm up.
 const MIN_ROUND_SIZE: usize = 64;
 const ROUNDS_FOR_ALL_ITEMS: usize = 10;
 

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-/// The fact that every member publishes with its tags. Until it has arrived, the tags are unknown. A
-/// daemon that only watches the cluster never has it. Its value is that of [`format_warm_up`].
+/// The fact that every member publishes with its tags. Until it has arrived, the tags are unknown.
+/// A daemon that only watches the cluster never has it. Its value is that of [`format_warm_up`].
 pub const MEMBER_FACT: &str = "flip/member";
 
 /// Returns how a member announces the longest warm-up of its handlers: in whole seconds, or empty.

@@ -24,7 +24,8 @@ fn start(processes: &mut Processes, n: usize) {
     processes.start(&n.to_string(), command).unwrap();
 }
 
-/// Sends one request, without a retry. Returns the body of a successful response, or else all of it.
+/// Sends one request, without a retry. Returns the body of a successful response, or else all of
+/// it.
 fn send(member: usize, method: &str, path: &str, body: &str) -> Result<String, String> {
     let mut stream = TcpStream::connect(http_address(member)).unwrap();
     let head = format!("{method} {path} HTTP/1.1\r\nHost: shop\r\nConnection: close");

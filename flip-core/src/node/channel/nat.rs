@@ -70,8 +70,8 @@ impl Ctx {
 
         let known = self.addr_of(server);
         let is_unresolved = known.ip().is_unspecified();
-        // The config has learned of its move. If instead the config is older, another server may have
-        // that address now, and pass the datagram on.
+        // The config has learned of its move. If instead the config is older, another server may
+        // have that address now, and pass the datagram on.
         let has_moved = self.has_kept_address(server) && from == self.config.servers[server].addr;
 
         if is_unresolved || has_moved {

@@ -52,8 +52,8 @@ impl NodeLeases {
         round_trips.get(round_trips.len() / 2).copied().unwrap_or_default()
     }
 
-    /// Sends the renewals that are due. Those that are half due go with them, so that this process wakes
-    /// up once for all voters.
+    /// Sends the renewals that are due. Those that are half due go with them, so that this process
+    /// wakes up once for all voters.
     pub(crate) fn send_renewals(
         &mut self,
         cx: &mut Ctx,

@@ -27,8 +27,8 @@ const PER_SERVER_COLLECT_DELAY: Duration = Duration::from_millis(1);
 const MAX_COLLECT_DELAY: Duration = Duration::from_secs(1);
 /// How much longer a voter waits than the one before it.
 const BACKUP_DELAY: Duration = Duration::from_secs(5);
-/// How long a round waits for moves and joins that are under way, besides warm-ups. By default, a handler has
-/// 10 s to return.
+/// How long a round waits for moves and joins that are under way, besides warm-ups. By default, a
+/// handler has 10 s to return.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long after a stall a node takes its cluster for overloaded.
 const CALM_PERIOD: Duration = Duration::from_secs(2);

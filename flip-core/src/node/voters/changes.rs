@@ -49,7 +49,8 @@ impl VoterAgreement {
         // The same voters go on under a higher number if they have no tokens left (V10, V11).
         let counter = &base.leases.token_counter;
         let same = || counter.is_full(set.number).then(|| set.voters.clone());
-        // A seat without its disk is of no use, so the new disk need not be able to grant leases yet.
+        // A seat without its disk is of no use, so the new disk need not be able to grant leases
+        // yet.
         let stored = |name: &str| self.voter_if(base, replica, name, VoterStatus::has_stored_state);
         let next = set.successor(with_new_disks(&set.voters, stored).or_else(step).or_else(same)?);
         // A sole voter that stays has nobody to wait for.
@@ -116,7 +117,8 @@ impl VoterAgreement {
         self.voter_if(base, replica, name, |status| status.can_vote)
     }
 
-    /// Returns a server as a voter, if it is up, has this node's founding, and its status passes the test.
+    /// Returns a server as a voter, if it is up, has this node's founding, and its status passes
+    /// the test.
     fn voter_if(
         &self,
         base: &LowerLayers,

@@ -208,8 +208,8 @@ impl<'a> Bootstrap<'a> {
         }
     }
 
-    /// Returns whether too few of these founders can be among the seeds. A lookup without this server
-    /// shows nothing.
+    /// Returns whether too few of these founders can be among the seeds. A lookup without this
+    /// server shows nothing.
     fn are_unlisted(&self, founders: &[Founder], waiting: &Responses) -> bool {
         let is_seed = waiting.values().any(|seed| seed.session == self.own.session);
 

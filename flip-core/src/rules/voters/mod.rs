@@ -30,7 +30,8 @@
 //!
 //! Two claimants that count a common set share a voter, which has promised the item to one of them.
 //! Otherwise a settled set lies between theirs: a majority has stopped granting the older claims (V5),
-//! and what it had granted is over (V6). A set that only adds disks counts as common with the one before.
+//! and what it had granted is over (V6). A set that only adds disks counts as common with the one
+//! before.
 
 pub(crate) mod goal;
 pub(crate) mod handover;

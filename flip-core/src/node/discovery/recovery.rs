@@ -4,7 +4,7 @@
 //! | cause | evidence | who must agree |
 //! | --- | --- | --- |
 //! | `force_quorum` | the program's word | nobody |
-//! | `recover_after` | DNS has listed too few of the voters for that long | all addresses that it lists |
+//! | `recover_after` | DNS lists too few of the voters, and some member has seen that for that long | all addresses that it lists |
 //! | a closed port | the others had left their seats to one voter, whose host says that it does not run | all seeds and peers |
 //!
 //! If the evidence is wrong, there are two clusters until they meet (V18).
@@ -148,7 +148,9 @@ impl QuorumRecovery {
 
         outage.watch_dns(parts);
         outage.cause = outage.find_cause(parts, recover_after);
-        let Some(cause) = outage.cause else { return Vec::new() };
+        let Some(cause) = outage.cause else {
+            return Vec::from_iter(recover_after.and_then(|_| outage.next_witness(parts)));
+        };
 
         match outage.poll(parts, cause) {
             Poll::Awaits(addresses) => addresses,
@@ -217,13 +219,27 @@ impl Outage {
 
     fn find_cause(&self, parts: &ClusterParts<'_>, recover_after: Option<Duration>) -> Option<RecoveryCause> {
         let cx = &parts.base.cx;
-        if self.unlisted_since.zip(recover_after).is_some_and(|(since, delay)| cx.now.since(since) >= delay) {
-            return Some(RecoveryCause::Unlisted);
+        if let Some((since, delay)) = self.unlisted_since.zip(recover_after) {
+            // A program without a quorum may be restarted before it has waited that long itself.
+            let is_witness = |reply: &Reply| reply.at >= since && reply.member.is_some_and(|it| it.agrees);
+            if cx.now.since(since) >= delay || self.replies.values().any(is_witness) {
+                return Some(RecoveryCause::Unlisted);
+            }
         }
 
         let [voter] = &parts.voters.set()?.voters[..] else { return None };
         let closed = self.closed_ports.get(&address_of(cx, voter))?;
         (cx.now.since(closed.first) >= CLOSED_PORT_TIMEOUT).then_some(RecoveryCause::PortClosed)
+    }
+
+    /// Returns a seed to ask whether it has seen the voters unlisted for longer. They take turns.
+    fn next_witness(&self, parts: &ClusterParts<'_>) -> Option<SocketAddr> {
+        let cx = &parts.base.cx;
+        let seconds = usize::try_from(cx.now.since(self.unlisted_since?).as_secs()).ok()?;
+        let seeds = Vec::from_iter(parts.base.members.seeds.other_addresses(cx));
+
+        let turn = (cx.config.me + seconds).checked_rem(seeds.len())?;
+        Some(seeds[turn])
     }
 
     /// Counts the agreements. Of all members that agree, the one with the newest catalog goes ahead.

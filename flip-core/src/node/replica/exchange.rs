@@ -32,6 +32,9 @@ const MAX_PULL_ATTEMPTS: u32 = 4;
 /// Pause before a pull begins.
 const PULL_DELAY: Duration = Duration::from_millis(30);
 
+/// Pause before the records are pulled again that could not be stored.
+const FAILED_WRITE_PULL_DELAY: Duration = Duration::from_secs(5);
+
 /// Longest time that a pull waits for the disk.
 const PULL_DISK_BUSY_DELAY: Duration = Duration::from_secs(1);
 
@@ -120,9 +123,13 @@ impl PullSchedule {
         }
     }
 
-    /// Gives up the pull that is under way. The next digest starts another one.
-    pub(super) fn abort(&mut self) {
+    /// Gives up the pull that is under way, and schedules others from the voters. A digest would
+    /// start one too, but few may come to a server that lacks the newer members.
+    pub(super) fn retry_after_failed_write(&mut self, cx: &Ctx) {
         self.in_flight = None;
+        for voter in cx.other_voters() {
+            self.scheduled.entry(cx.short_of(voter)).or_insert(cx.now + FAILED_WRITE_PULL_DELAY);
+        }
     }
 
     /// Returns whether a pull has received some pages and waits for more.

@@ -407,7 +407,7 @@ impl ReplicaManager {
             base.members.removal.address_changed |= replica.local.has_moved();
             let line = format!("cannot write to the state dir: {why}; nothing was changed");
             // The later pages of a pull do not make up for the lost ones.
-            replica.pulls.abort();
+            replica.pulls.retry_after_failed_write(&base.cx);
             replica.queued.synced_from.clear();
             let is_new_error = replica.write_error.as_deref() != Some(&line);
             replica.write_error = Some(line.clone());
@@ -422,6 +422,7 @@ impl ReplicaManager {
             if let Some(replica) = &mut self.replica {
                 replica.completeness_unsaved |= batch.saves_completeness;
             }
+            self.schedule_catalog_timer(base);
             return None;
         }
         if let Some(catalog) = batch.replacement {

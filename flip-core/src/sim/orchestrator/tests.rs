@@ -150,7 +150,7 @@ fn seeds_that_have_failed_keep_all_promises() {
     for seed in [
         100_358, 100_826, 102_253, 102_586, 104_101, 109_300, 111_610, 119_994, 120_011, 120_857, 209_224,
         214_035, 302_297, 500_314, 603_841, 703_922, 742_806, 800_198, 807_070, 812_626, 812_968, 816_222,
-        823_838, 826_472, 839_520, 841_866, 851_897,
+        823_838, 826_472, 839_520, 841_866, 851_897, 864_781,
     ] {
         let outcome = OrchestratorCase::draw(seed, &[]).run(false);
         assert!(outcome.violations.is_empty(), "seed {seed}: {:?}", outcome.violations);

@@ -124,7 +124,10 @@ impl fmt::Display for HandlerError {
                  set a longer `grace`"
             ),
             Self::WarmUpExceeded(limit) => {
-                write!(f, "has not called `Lease::ready` within its `warm_up` of {limit:?}")
+                write!(
+                    f,
+                    "has not called `Lease::ready` within its `warm_up` of {limit:?}; call it, or set a longer one"
+                )
             }
         }
     }

@@ -91,7 +91,7 @@ impl<T: fmt::Debug> fmt::Debug for Lease<T> {
     }
 }
 
-/// What a handler tells the agent.
+/// The news of a handler, for the agent.
 pub(crate) enum HandlerEvent {
     Ready,
     Resigned,
@@ -104,7 +104,7 @@ pub(crate) struct HandlerReport {
     pub(crate) event: HandlerEvent,
 }
 
-/// What all leases of a node have in common.
+/// The state that all leases of a node share.
 pub(crate) struct SharedLeaseState {
     /// The expiry of those that are settled, in nanoseconds.
     pub(crate) until: AtomicU64,

@@ -1,4 +1,4 @@
-//! What a member that routes requests can find out about owners.
+//! The owners of items, as a member that routes requests sees them.
 
 use std::collections::BTreeMap;
 use std::future::pending;

@@ -154,8 +154,8 @@ impl Agent {
                 }
             }
 
-            // A hook that failed would keep the item from all other members.
             self.handlers.remove(item);
+            // A hook that failed would keep the item from all other members.
             driver.deliver(self, hook_done(hook, Ok(())));
         }
 

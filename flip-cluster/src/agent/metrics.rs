@@ -6,7 +6,6 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use flip_core::config::Config;
 use flip_core::event::{Event, ItemState, Reason, Refusal};
 use flip_core::status::MemberState;
 use flip_core::{Node, Time};
@@ -55,7 +54,7 @@ impl Metrics {
 
     pub(super) fn encode(&self, node: &Node, now: Time) -> String {
         let mut text = Exposition::default();
-        encode_gauges(&mut text, node, node.config(), now);
+        encode_gauges(&mut text, node, now);
         encode_node_counters(&mut text, node);
 
         text.begin("flip_moves_total", "counter");
@@ -78,7 +77,8 @@ impl Metrics {
     }
 }
 
-fn encode_gauges(text: &mut Exposition, node: &Node, config: &Config, now: Time) {
+fn encode_gauges(text: &mut Exposition, node: &Node, now: Time) {
+    let config = node.config();
     let gauges = node.gauges(now);
     text.begin("flip_quorum_seen", "gauge").sample(&[], node.has_quorum().into());
     text.begin("flip_quorum_size", "gauge").sample(&[], config.quorum as u64);

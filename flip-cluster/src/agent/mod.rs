@@ -71,6 +71,12 @@ pub(crate) enum Request {
     Abort,
 }
 
+/// Tells streams that there is a new snapshot, and forgets those that were dropped.
+fn wake_streams(watchers: &mut Vec<mpsc::Sender<()>>) {
+    // A full channel has a wakeup already.
+    watchers.retain(|watcher| watcher.try_send(()).is_ok() || !watcher.is_closed());
+}
+
 struct Agent {
     requests: mpsc::UnboundedReceiver<Request>,
     /// Changes when the program leaves, and closes when it has dropped its handle.

@@ -8,8 +8,8 @@ use flip_core::internal::MEMBER_FACT;
 use flip_core::internal::view::Liveness;
 use flip_core::{Node, Time};
 
-use super::Agent;
 use super::owners::{MembersByPosition, OwnerSnapshot, OwnerTable};
+use super::{Agent, wake_streams};
 use crate::member::{Member, MemberState, Membership};
 
 /// The time between two snapshots, for each member, because a snapshot goes through all of them.
@@ -93,8 +93,7 @@ impl Agent {
 
     pub(super) fn set_membership(&mut self, membership: Membership) {
         self.membership.store(Arc::new(membership));
-        // A full channel has a wakeup already.
-        self.member_watchers.retain(|watcher| watcher.try_send(()).is_ok() || !watcher.is_closed());
+        wake_streams(&mut self.member_watchers);
     }
 }
 

@@ -9,8 +9,8 @@ use flip_core::config::System;
 use flip_core::internal::shard_count;
 use tokio::sync::{mpsc, watch};
 
-use super::OwnerSnapshot;
 use super::task::Handler;
+use super::{OwnerSnapshot, wake_streams};
 use crate::lease::Grant;
 
 /// The state of a system that the agent writes, and the program reads.
@@ -84,8 +84,7 @@ impl DeclaredSystem {
     pub(super) fn publish(&mut self, owners: OwnerSnapshot) {
         self.view.owners.store(Arc::new(owners));
         self.owners_changed.send_replace(());
-        // A full channel has a wakeup already.
-        self.watchers.retain(|watcher| watcher.try_send(()).is_ok() || !watcher.is_closed());
+        wake_streams(&mut self.watchers);
     }
 
     /// Returns why this process serves no item of the cluster's system; none if it does. With

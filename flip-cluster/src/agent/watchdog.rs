@@ -50,7 +50,8 @@ impl Watchdog {
         if is_blocked {
             let limit = self.limit;
             tracing::error!(
-                "the runtime has run no new task for {limit:?}, so other members get this one's items"
+                "the runtime has run no new task for {limit:?}, so other members get this one's items; look \
+                 for a deadlock or a blocking call, or set a longer `watchdog`"
             );
         } else {
             tracing::info!("the runtime runs tasks again");

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use flip::{Cluster, ErrorKind, Lease, Shard, System};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::support::{Judge, SEEDS, join_all, leave_all, member, network, secs, until};
+use crate::support::{Judge, SEEDS, Warnings, join_all, leave_all, member, network, secs, until};
 
 /// All leases on tenants that any member has had. Unlike the [`Judge`], it allows for two holders.
 #[derive(Clone, Default)]
@@ -261,4 +261,25 @@ async fn a_state_dir_is_found_again_at_a_new_address() {
 async fn recover_after_needs_a_dns_name() {
     let error = member(&network(8), 1).recover_after(secs(30)).join().await.unwrap_err();
     assert!(error.kind() == ErrorKind::InvalidInput && error.to_string().contains("DNS name"), "{error}");
+}
+
+/// The two ids have the same 16-bit hash, so the second one's short id changes with the first one's removal.
+#[tokio::test(start_paused = true)]
+async fn a_member_keeps_its_shards_when_one_with_the_same_hash_is_forgotten() {
+    let (net, judge) = (network(1), Judge::default());
+    let mut clusters = join_all((1..=3).map(|n| member(&net, n))).await;
+    clusters.extend(join_all([member(&net, 4).id("web326")]).await);
+    clusters.extend(join_all([member(&net, 5).id("web866")]).await);
+    let systems = judge.shards_on_all(&clusters, 20).await;
+    judge.until_even(20, 5).await;
+
+    clusters.remove(3).leave().await.unwrap();
+    judge.until_even(20, 4).await;
+    let (starts, warnings) = (judge.starts(), Warnings::collect());
+    sleep(secs(90)).await;
+
+    assert_eq!((judge.starts(), judge.served()), (starts, 20));
+    assert_eq!(warnings.text(), "");
+    let owners = (0..20).map(|shard| systems[0].owner(&Shard(shard)).unwrap());
+    assert_eq!(owners.filter(|owner| owner.id() == "web866").count(), 5);
 }

@@ -8,8 +8,8 @@ use crate::base::hash::{HashContext, finalize_u64};
 
 /// The short form of a server's id: 16 bits of a hash of the id.
 ///
-/// Positions in the config change when servers are added, but hashes do not. If two servers have
-/// the same hash, the later one in the list gets another ([`ShortId::of_all`]).
+/// If two servers have the same hash, the later one in the list gets another ([`ShortId::of_all`]). So
+/// a short id may change with the list, and stands for a server only within one config.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ShortId(pub u16);
 
@@ -17,8 +17,27 @@ impl ShortId {
     /// Returns the short id of a server, unless an earlier one in the list has the same.
     #[must_use]
     pub fn of(id: &str) -> Self {
-        let hash = blake3::derive_key("flip server id v1", id.as_bytes());
-        Self(u16::from_be_bytes([hash[0], hash[1]]))
+        ServerHash::of(id).first_short_id()
+    }
+
+    /// Returns the short ids that a server may have, in the order in which it tries them.
+    pub(crate) fn candidates(id: &str) -> impl Iterator<Item = Self> {
+        static CONTEXT: HashContext = HashContext::new("flip server id v1, where the first is taken");
+
+        let mut hasher = None;
+        let next = move || {
+            let hasher = hasher.get_or_insert_with(|| CONTEXT.hasher());
+            let hash = hasher.update(id.as_bytes()).finalize();
+            Self(u16::from_be_bytes([hash.as_bytes()[0], hash.as_bytes()[1]]))
+        };
+        std::iter::once(Self::of(id)).chain(std::iter::repeat_with(next))
+    }
+
+    /// Returns the first candidate of a server that no other one has taken.
+    pub(crate) fn first_free(id: &str, is_taken: impl Fn(Self) -> bool) -> Self {
+        // A list has far fewer servers than there are numbers, so the limit is never reached.
+        let mut candidates = Self::candidates(id).take(usize::from(u16::MAX));
+        candidates.find(|short| !is_taken(*short)).unwrap_or_else(|| Self::of(id))
     }
 
     /// Returns the short ids of servers in listed order, all different. Every server with the same
@@ -28,13 +47,8 @@ impl ShortId {
         let mut taken = BTreeSet::new();
         let mut all = Vec::new();
         for id in ids {
-            let mut short = Self::of(id);
-            let mut hasher = blake3::Hasher::new_derive_key("flip server id v1, where the first is taken");
-            // The loop ends, because a list has far fewer servers than there are numbers.
-            while !taken.insert(short) && taken.len() <= usize::from(u16::MAX) {
-                let hash = hasher.update(id.as_bytes()).finalize();
-                short = Self(u16::from_be_bytes([hash.as_bytes()[0], hash.as_bytes()[1]]));
-            }
+            let short = Self::first_free(id, |short| taken.contains(&short));
+            taken.insert(short);
             all.push(short);
         }
         all
@@ -44,6 +58,24 @@ impl ShortId {
 impl fmt::Debug for ShortId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:04x}", self.0)
+    }
+}
+
+/// A hash of a server's id that no other server shares. State that outlasts a config knows servers by it,
+/// because positions and short ids may change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct ServerHash(pub(crate) u64);
+
+impl ServerHash {
+    pub(crate) fn of(id: &str) -> Self {
+        static CONTEXT: HashContext = HashContext::new("flip server id v1");
+
+        Self(finalize_u64(CONTEXT.hasher().update(id.as_bytes())))
+    }
+
+    /// Returns the short id that the server has unless another one has taken it.
+    pub(crate) const fn first_short_id(self) -> ShortId {
+        ShortId((self.0 >> 48) as u16)
     }
 }
 

@@ -16,7 +16,7 @@ use super::list::{
     ConflictingEntry, EntryOrigin, ListedFileConflict, ListedItem, ListedSystem, ListedValue, Listing,
 };
 use super::store::Catalog;
-use crate::base::id::ShortId;
+use crate::base::id::ServerHash;
 
 /// The changes that a config file would make in the running cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -92,7 +92,10 @@ fn differing_settings(one: &Value, other: &Value, above: &str, found: &mut Vec<S
 
 impl Catalog {
     /// Lists the files of other servers that have the same version and different content.
-    pub(super) fn list_conflicting_files(&self, name: impl Fn(ShortId) -> String) -> Vec<ListedFileConflict> {
+    pub(super) fn list_conflicting_files(
+        &self,
+        name: impl Fn(ServerHash) -> String,
+    ) -> Vec<ListedFileConflict> {
         let mut by_hash: BTreeMap<u64, (Vec<String>, Option<&FileLayer>)> = BTreeMap::new();
         for (server, other) in self.file_conflicts() {
             let (servers, file) = by_hash.entry(other.hash).or_default();
@@ -470,7 +473,7 @@ mod tests {
         };
         let mut catalog = running();
         catalog.set_file(file(7, r#""x", "y", "here""#));
-        let (there, other) = (ShortId(2), ShortId(3));
+        let (there, other) = (ServerHash(2 << 48), ServerHash(3 << 48));
         let theirs = file(7, r#""x", "y", "there""#);
         assert!(catalog.record_file_conflict(there, theirs.hash) && catalog.record_file_conflict(other, 5));
         assert!(!catalog.record_file_conflict(there, theirs.hash) && catalog.should_fetch_file_of(there));
@@ -514,8 +517,8 @@ mod tests {
             FileLayer::new(0, &serde_json::from_str(&text).expect("JSON")).expect("a file")
         };
         let (mut catalog, theirs) = (Catalog::new(system("eth0")), system("ens3"));
-        catalog.record_file_conflict(ShortId(2), theirs.hash);
-        catalog.record_file_of(ShortId(2), Some(theirs));
+        catalog.record_file_conflict(ServerHash(2 << 48), theirs.hash);
+        catalog.record_file_of(ServerHash(2 << 48), Some(theirs));
         let expected =
             format!("would, on 0002, change system job (config.interface) ({PER_HOST_INTERFACE_HINT})");
         let version = FileLayer { version: 1, ..system("eth0") };

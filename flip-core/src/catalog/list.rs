@@ -9,7 +9,7 @@ use super::dangling::systems_of;
 use super::entry::CatalogKey;
 use super::file::parse_value;
 use super::store::Catalog;
-use crate::base::id::ShortId;
+use crate::base::id::{ServerHash, ShortId};
 
 /// The whole catalog, as one server knows it, without removed entries.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -187,7 +187,12 @@ impl Catalog {
             cluster: entry(&CatalogKey::Cluster, &effective.cluster),
             servers: servers.collect(),
             systems: systems.collect(),
-            others: self.list_conflicting_files(|server| name(server.0)),
+            others: self.list_conflicting_files(|server| {
+                match ids().find(|id| ServerHash::of(id) == server) {
+                    Some(id) => id.to_owned(),
+                    None => format!("{:?}", server.first_short_id()),
+                }
+            }),
         }
     }
 }

@@ -12,7 +12,7 @@ use super::entry::{COUNT_MAX, CatalogEntry, CatalogKey, CatalogRecord, LamportSt
 use super::file::FileLayer;
 use super::records::{BUCKETS, RecordTable};
 use crate::base::hash::finalize_u64;
-use crate::base::id::ShortId;
+use crate::base::id::ServerHash;
 use crate::base::limits;
 
 /// The whole catalog, as one server knows it.
@@ -32,7 +32,7 @@ pub struct Catalog {
     /// True if no edit is missing, except for those that are being sent.
     complete: bool,
     /// Servers whose file has the same version and other content.
-    file_conflicts: BTreeMap<ShortId, ConflictingFile>,
+    file_conflicts: BTreeMap<ServerHash, ConflictingFile>,
     /// True if the server's own file has changed the voters at its start. It is not stored.
     pub(crate) has_edited_voters: bool,
     /// Why this server's own file was rejected at the start. It is not stored.
@@ -372,13 +372,13 @@ impl Catalog {
     }
 
     /// Returns the servers whose file has the same version and other content.
-    pub(crate) const fn file_conflicts(&self) -> &BTreeMap<ShortId, ConflictingFile> {
+    pub(crate) const fn file_conflicts(&self) -> &BTreeMap<ServerHash, ConflictingFile> {
         &self.file_conflicts
     }
 
     /// Records that a server has a conflicting file with this hash. Returns false if that was
     /// known.
-    pub(crate) fn record_file_conflict(&mut self, server: ShortId, hash: u64) -> bool {
+    pub(crate) fn record_file_conflict(&mut self, server: ServerHash, hash: u64) -> bool {
         if self.file_conflicts.get(&server).is_some_and(|other| other.hash == hash) {
             return false;
         }
@@ -389,13 +389,13 @@ impl Catalog {
     }
 
     /// Clears the conflict with a server that now has the same file, or one of another version.
-    pub(crate) fn clear_file_conflict(&mut self, server: ShortId) {
+    pub(crate) fn clear_file_conflict(&mut self, server: ServerHash) {
         self.file_conflicts.remove(&server);
     }
 
     /// Returns whether this server should ask another one for its file, to show the operator how
     /// the two differ.
-    pub(crate) fn should_fetch_file_of(&self, server: ShortId) -> bool {
+    pub(crate) fn should_fetch_file_of(&self, server: ServerHash) -> bool {
         let known = self.file_conflicts.values().filter(|other| other.file.is_some()).count();
         let other = self.file_conflicts.get(&server);
         other.is_some_and(|other| other.file.is_none() && !other.answered)
@@ -403,7 +403,7 @@ impl Catalog {
     }
 
     /// Stores the conflicting file of a server; none if its response had no file.
-    pub(crate) fn record_file_of(&mut self, server: ShortId, file: Option<FileLayer>) {
+    pub(crate) fn record_file_of(&mut self, server: ServerHash, file: Option<FileLayer>) {
         if let Some(other) = self.file_conflicts.get_mut(&server) {
             other.answered = true;
             other.file = file.filter(|file| file.hash == other.hash).or(other.file.take());

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::base::id::ItemRef;
+use crate::base::id::{ItemRef, ShortId};
 use crate::config::{Config, System, item_positions};
 
 /// The new position for each old one; none if the new config does not have it.
@@ -16,6 +16,12 @@ pub struct IndexMap {
     systems: Vec<Option<usize>>,
     items: Vec<Vec<Option<ItemRef>>>,
     keeps_items: bool,
+    /// The new short id for each old one that changes.
+    new_short_ids: BTreeMap<ShortId, ShortId>,
+    /// The short ids of dropped servers that others have now.
+    reused_short_ids: BTreeSet<ShortId>,
+    /// The new positions of the servers that have had to give their short id to another one.
+    displaced: Vec<usize>,
     /// Number of servers in the new config, and number of those that are not retired.
     server_counts: (usize, usize),
 }
@@ -34,8 +40,30 @@ impl IndexMap {
             let positions = item_positions(&before.items, &new.systems[system].items).into_iter();
             positions.map(|item| item.map(|item| ItemRef { system, item })).collect()
         });
+
+        let servers: Vec<_> = old.servers.iter().map(|before| new.servers.with_id(&before.id)).collect();
+        let mut new_short_ids = BTreeMap::new();
+        let mut reused_short_ids = BTreeSet::new();
+        let mut displaced = Vec::new();
+        for (before, after) in old.servers.iter().zip(&servers) {
+            let is_taken = || new.servers.with_short(before.short).is_some();
+            match *after {
+                Some(at) if new.servers[at].short != before.short => {
+                    new_short_ids.insert(before.short, new.servers[at].short);
+                    displaced.extend(is_taken().then_some(at));
+                }
+                None if is_taken() => {
+                    reused_short_ids.insert(before.short);
+                }
+                Some(_) | None => {}
+            }
+        }
+
         Self {
-            servers: old.servers.iter().map(|before| new.servers.with_id(&before.id)).collect(),
+            servers,
+            new_short_ids,
+            reused_short_ids,
+            displaced,
             items: items.collect(),
             keeps_items: old.systems.len() == new.systems.len()
                 && old.systems.iter().zip(&new.systems).all(|(old, new)| has_same_items(old, new)),
@@ -65,6 +93,26 @@ impl IndexMap {
     /// Returns whether each old server has the same position. New ones may follow them.
     pub(crate) fn keeps_servers(&self) -> bool {
         self.servers.iter().enumerate().all(|(before, after)| *after == Some(before))
+    }
+
+    /// Returns whether a short id of the old config does not stand for the same server in the new one.
+    pub(crate) fn changes_short_ids(&self) -> bool {
+        self.changed_short_ids().next().is_some()
+    }
+
+    /// Returns the old short ids that do not stand for the same server any more.
+    pub(crate) fn changed_short_ids(&self) -> impl Iterator<Item = ShortId> {
+        self.new_short_ids.keys().chain(&self.reused_short_ids).copied()
+    }
+
+    pub(crate) fn displaced_servers(&self) -> impl Iterator<Item = usize> {
+        self.displaced.iter().copied()
+    }
+
+    /// Returns the new short id of a server; none if it was dropped and another one has its short id.
+    pub(crate) fn short_id(&self, before: ShortId) -> Option<ShortId> {
+        let after = self.new_short_ids.get(&before).copied().unwrap_or(before);
+        (!self.reused_short_ids.contains(&before)).then_some(after)
     }
 
     /// Returns whether both configs have the same items, at the same positions.

@@ -5,7 +5,11 @@ use std::ops::{Deref, DerefMut};
 use std::sync::{Arc, OnceLock};
 
 use super::Server;
-use crate::base::id::ShortId;
+use crate::base::id::{ServerHash, ShortId};
+
+/// How many of a server's candidates for a short id are recognized. It needs more only beside four others
+/// with the same hash.
+const RECOGNIZED_SHORT_IDS: usize = 4;
 
 /// The servers of a cluster, in listed order.
 ///
@@ -22,6 +26,11 @@ struct IndexedServers {
     by_addr: OnceLock<Vec<(SocketAddr, u32)>>,
     /// Positions in the order of the ids.
     by_id: OnceLock<Vec<u32>>,
+    /// The hash of each server, and the positions by hash.
+    hashes: OnceLock<Vec<ServerHash>>,
+    by_hash: OnceLock<Vec<(ServerHash, u32)>>,
+    /// Positions by the short ids that the servers may have in other configs.
+    by_other_short: OnceLock<Vec<(ShortId, u32)>>,
 }
 
 impl Clone for IndexedServers {
@@ -35,6 +44,43 @@ impl Servers {
     #[must_use]
     pub fn with_short(&self, short: ShortId) -> Option<usize> {
         find(self.0.by_short.get_or_init(|| sorted(&self.0.servers, |server| server.short)), short)
+    }
+
+    /// Returns the positions of the servers that may have this short id in another config, but not in this one.
+    pub(crate) fn with_other_short(&self, short: ShortId) -> impl Iterator<Item = usize> {
+        let sorted = self.0.by_other_short.get_or_init(|| {
+            let mut all = Vec::new();
+            for (server, at) in self.0.servers.iter().zip(0..) {
+                let candidates = ShortId::candidates(&server.id).take(RECOGNIZED_SHORT_IDS);
+                all.extend(candidates.filter(|other| *other != server.short).map(|other| (other, at)));
+            }
+            all.sort_unstable();
+            all
+        });
+
+        let first = sorted.partition_point(|(other, _)| *other < short);
+        sorted[first..].iter().take_while(move |(other, _)| *other == short).map(|(_, at)| *at as usize)
+    }
+
+    /// Returns whether the server at a position has the same first short id as another one.
+    pub(crate) fn has_collision(&self, at: usize) -> bool {
+        let short = self.hash_at(at).first_short_id();
+        let sorted = self.by_hash();
+        let first = sorted.partition_point(|(hash, _)| hash.first_short_id() < short);
+        sorted.get(first + 1).is_some_and(|(hash, _)| hash.first_short_id() == short)
+    }
+
+    /// Returns a short id for a server that is appended.
+    pub(crate) fn free_short_id(&self, id: &str) -> ShortId {
+        ShortId::first_free(id, |short| self.with_short(short).is_some())
+    }
+
+    pub(crate) fn hash_at(&self, at: usize) -> ServerHash {
+        self.hashes()[at]
+    }
+
+    pub(crate) fn with_hash(&self, hash: ServerHash) -> Option<usize> {
+        find(self.by_hash(), hash)
     }
 
     /// Returns the position of the server with this id.
@@ -77,6 +123,18 @@ impl Servers {
         first.map(|(_, at)| *at as usize)
     }
 
+    pub(crate) fn hashes(&self) -> &[ServerHash] {
+        self.0.hashes.get_or_init(|| self.iter().map(|server| ServerHash::of(&server.id)).collect())
+    }
+
+    fn by_hash(&self) -> &[(ServerHash, u32)] {
+        self.0.by_hash.get_or_init(|| {
+            let mut sorted: Vec<_> = self.hashes().iter().copied().zip(0..).collect();
+            sorted.sort_unstable();
+            sorted
+        })
+    }
+
     fn by_addr(&self) -> &[(SocketAddr, u32)] {
         self.0.by_addr.get_or_init(|| sorted(&self.0.servers, |server| server.addr))
     }
@@ -110,9 +168,8 @@ impl Deref for Servers {
 impl DerefMut for Servers {
     fn deref_mut(&mut self) -> &mut Vec<Server> {
         let listed = Arc::make_mut(&mut self.0);
-        listed.by_short.take();
-        listed.by_addr.take();
-        listed.by_id.take();
+        let servers = std::mem::take(&mut listed.servers);
+        *listed = IndexedServers { servers, ..IndexedServers::default() };
         &mut listed.servers
     }
 }

@@ -464,7 +464,8 @@ impl NodeParts {
             if why == Refusal::Cluster && cx.channel.refused.exceeds_hint_threshold(&cx.config, from) {
                 cx.diagnose_seal_mismatch(from, data);
             }
-            if why == Refusal::Sender {
+            // An unknown server may have the short id of a known one.
+            if matches!(why, Refusal::Sender | Refusal::Seal) {
                 self.replica.on_unknown_sender(&mut self.base, from, data);
                 self.with_discovery(|discovery, parts| discovery.on_unknown_sender(parts, from, data.len()));
             }
@@ -572,6 +573,9 @@ impl NodeParts {
         }
 
         let LowerLayers { cx, members, gossip, leases } = base;
+        if members.has_ambiguous_subject(cx, server, &message) {
+            return;
+        }
         match message {
             Message::Swim(data) => {
                 let source = codec::swim_source(&data);
@@ -636,7 +640,7 @@ impl NodeParts {
                 let changing = replica.catalog_differs(cx, server);
                 gossip.on_digest(cx, members, server, digest, changing);
             }
-            Message::Marks(flags) => gossip.merge_flags(cx, &flags),
+            Message::Marks(flags) => gossip.on_flags(cx, members, server, flags),
             Message::Told(facts) => gossip.on_script_facts(cx, members, facts),
             Message::Heard(versions) => gossip.on_script_versions(cx, server, &versions),
             Message::Keys(keys) => gossip.on_keys(cx, members, server, keys),
@@ -795,20 +799,26 @@ impl NodeParts {
             self.on_member_record(from, known);
         }
         self.items.finish_member_batch(&mut self.base);
-        let LowerLayers { cx, gossip, .. } = &mut self.base;
+        let LowerLayers { cx, members, gossip, .. } = &mut self.base;
         for (id, facts) in state.facts {
             let server = cx.server_of(MemberId { id, generation: 0 });
-            if let Some(server) = server.filter(|server| *server != cx.config.me) {
+            if let Some(server) = server.filter(|server| *server != cx.config.me)
+                && !members.may_mix_up_facts(cx, from, id)
+            {
                 gossip.merge_facts(cx, server, &facts);
             }
         }
-        gossip.merge_flags(cx, &state.marks);
+        gossip.on_flags(cx, members, from, state.marks);
     }
 
     /// Merges what another server knows of one member.
     fn on_member_record(&mut self, from: usize, record: MemberSnapshot) {
         let LowerLayers { cx, members, .. } = &mut self.base;
         let Some(server) = cx.server_of(record.about) else { return };
+        if members.is_ambiguous(cx, from, record.about.id) {
+            return;
+        }
+
         members.merge_flaps(cx, server, &record.flaps);
         if let Some(verdict) = record.verdict
             && (members.is_valid_verdict(cx, &verdict)

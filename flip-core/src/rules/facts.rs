@@ -140,6 +140,10 @@ impl FactStore {
         *digest = OnceLock::new();
     }
 
+    pub(crate) fn forget(&mut self, server: usize) {
+        self.replace(server, MemberFacts::default());
+    }
+
     /// Returns the last facts of a server.
     #[must_use]
     pub fn of(&self, server: usize) -> &MemberFacts {

@@ -102,6 +102,15 @@ impl MembershipView {
         *digest = OnceLock::new();
     }
 
+    /// Gives the verdicts the short ids of another config, because they are sent again.
+    pub(crate) fn renumber(&mut self, to: &IndexMap) {
+        for verdict in self.records.iter_mut().filter_map(|record| record.verdict.as_mut()) {
+            for member in std::iter::once(&mut verdict.about).chain(&mut verdict.ballots) {
+                member.id = to.short_id(ShortId(member.id)).map_or(member.id, |short| short.0);
+            }
+        }
+    }
+
     /// Returns everything that is known of a server.
     #[must_use]
     pub fn get(&self, server: usize) -> &ViewEntry {

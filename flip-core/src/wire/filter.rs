@@ -66,9 +66,18 @@ impl HeaderFilter {
         if !self.is_sealed_for(head, self.local_addr) {
             return Err(Refusal::Cluster);
         }
-        let server = self.config.server_index(sender_of(head)).ok_or(Refusal::Sender)?;
+        let server = self.possible_senders(head).next().ok_or(Refusal::Sender)?;
         let u64_at = |start: usize| u64::from_be_bytes(std::array::from_fn(|at| head[start + at]));
         Ok(PacketHeader { wire, key: head[1], server, session: u64_at(8), counter: u64_at(16) })
+    }
+
+    /// Returns the servers that may have sent a packet, the most likely one first. A sender whose config
+    /// has other servers may have another short id there. The seal shows which one it is.
+    pub(crate) fn possible_senders(&self, head: &[u8; HEADER_LEN]) -> impl Iterator<Item = usize> + use<'_> {
+        let (servers, short) = (&self.config.servers, sender_of(head));
+        // That takes an index, which most configs never need.
+        let others = std::iter::once_with(move || servers.with_other_short(short)).flatten();
+        servers.with_short(short).into_iter().chain(others)
     }
 
     /// Checks the length and the header of a frame that starts an exchange, either from a member or

@@ -9,6 +9,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use rand::RngExt;
 
@@ -21,6 +22,7 @@ use crate::config::index_map::IndexMap;
 use crate::node::channel::ctx::Ctx;
 use crate::node::channel::outbox::encode;
 use crate::node::channel::sessions::{SessionStatus, pass_rate_limit};
+use crate::wire::filter::sender_of;
 use crate::wire::message::{self, DuplicateNotice, Hello, Message};
 use crate::wire::seal::{OVERHEAD, PacketHeader};
 
@@ -125,6 +127,40 @@ impl Ctx {
         longest: usize,
     ) -> Result<OpenedPacket, Refusal> {
         let header = self.channel.seals.header(data, limits::MIN_DATAGRAM_LEN, longest)?;
+        match self.open_packet(from, header, data) {
+            Err(why @ (Refusal::Seal | Refusal::Budget)) => self.try_other_senders(from, header, data, why),
+            result => result,
+        }
+    }
+
+    /// Opens a packet as that of another server that may have its short id, after the first one was refused.
+    fn try_other_senders(
+        &mut self,
+        from: Option<SocketAddr>,
+        header: PacketHeader,
+        data: &[u8],
+        first_refusal: Refusal,
+    ) -> Result<OpenedPacket, Refusal> {
+        let head = data.first_chunk().ok_or(Refusal::Length)?;
+        let filter = Arc::clone(self.channel.seals.filter());
+        for server in filter.possible_senders(head).skip(1) {
+            match self.open_packet(from, PacketHeader { server, ..header }, data) {
+                Err(Refusal::Seal | Refusal::Budget) => {}
+                result => return result,
+            }
+        }
+
+        let is_named = self.short_of(header.server) == sender_of(head);
+        Err(if is_named { first_refusal } else { Refusal::Sender })
+    }
+
+    /// Opens a packet as that of the server in `header`.
+    fn open_packet(
+        &mut self,
+        from: Option<SocketAddr>,
+        header: PacketHeader,
+        data: &[u8],
+    ) -> Result<OpenedPacket, Refusal> {
         self.channel.sessions.check_replay(&header)?;
         // Streams need no budget, because there are few of them.
         if let Some(from) = from {

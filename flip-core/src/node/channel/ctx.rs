@@ -10,7 +10,7 @@ use std::time::Duration;
 use rand::rngs::StdRng;
 
 use crate::base::event::Event;
-use crate::base::id::{ItemId, ItemRef, ShortId};
+use crate::base::id::{ItemId, ItemRef, ServerHash, ShortId};
 use crate::base::limits;
 use crate::base::time::Time;
 use crate::config::index_map::IndexMap;
@@ -98,6 +98,19 @@ impl Ctx {
     /// Returns the short id of a server. Unlike its position, it is the same in every config.
     pub(crate) fn short_of(&self, server: usize) -> ShortId {
         self.config.servers[server].short
+    }
+
+    pub(crate) fn hash_of(&self, server: usize) -> ServerHash {
+        self.config.servers.hash_at(server)
+    }
+
+    pub(crate) fn own_hash(&self) -> ServerHash {
+        self.hash_of(self.config.me)
+    }
+
+    /// Returns the position of a server, if the config still has it.
+    pub(crate) fn server_with(&self, hash: ServerHash) -> Option<usize> {
+        self.config.servers.with_hash(hash)
     }
 
     /// Returns all voters but this server.

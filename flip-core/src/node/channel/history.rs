@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use crate::base::event::Reason;
-use crate::base::id::{ItemId, ShortId};
+use crate::base::id::{ItemId, ServerHash};
 use crate::base::limits;
 use crate::base::time::Time;
 use crate::report::why::MoveKind;
@@ -20,19 +20,19 @@ const PRUNING_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) struct OperatorHistory {
     pub(crate) moves: VecDeque<PastMove>,
     /// How many of them there are, by item and server.
-    move_counts: BTreeMap<(ItemId, ShortId), u32>,
+    move_counts: BTreeMap<(ItemId, ServerHash), u32>,
     /// Refused leases by item and voter, and until when another claim would be refused.
-    pub(crate) refused_leases: BTreeMap<(ItemId, ShortId), Time>,
+    pub(crate) refused_leases: BTreeMap<(ItemId, ServerHash), Time>,
     next_pruning: Time,
     /// Servers whose digest differs from this node's, and since when.
-    pub(crate) diverged: BTreeMap<ShortId, Time>,
+    pub(crate) diverged: BTreeMap<ServerHash, Time>,
 }
 
 /// A move of an item, or another change of it on one server.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PastMove {
     pub(crate) item: ItemId,
-    pub(crate) server: ShortId,
+    pub(crate) server: ServerHash,
     pub(crate) kind: MoveKind,
     pub(crate) trigger: Option<Reason>,
     pub(crate) at: Time,
@@ -56,8 +56,8 @@ impl OperatorHistory {
     }
 
     /// Returns whether a move of an item on another server than this one is remembered.
-    pub(crate) fn has_move_elsewhere(&self, item: ItemId, server: ShortId) -> bool {
-        let mut known = self.move_counts.range((item, ShortId(0))..=(item, ShortId(u16::MAX)));
+    pub(crate) fn has_move_elsewhere(&self, item: ItemId, server: ServerHash) -> bool {
+        let mut known = self.move_counts.range((item, ServerHash(0))..=(item, ServerHash(u64::MAX)));
         known.any(|((_, other), _)| *other != server)
     }
 
@@ -66,7 +66,7 @@ impl OperatorHistory {
     pub(crate) fn record_claim_response(
         &mut self,
         item: ItemId,
-        voter: ShortId,
+        voter: ServerHash,
         refuses: Option<Duration>,
         now: Time,
     ) {
@@ -85,7 +85,7 @@ impl OperatorHistory {
     }
 
     /// Records whether a server's digest differs from this node's.
-    pub(crate) fn record_digest_comparison(&mut self, server: ShortId, differs: bool, now: Time) {
+    pub(crate) fn record_digest_comparison(&mut self, server: ServerHash, differs: bool, now: Time) {
         if differs {
             self.diverged.entry(server).or_insert(now);
         } else {
@@ -94,7 +94,7 @@ impl OperatorHistory {
     }
 
     /// Returns for how much longer a voter refuses an item.
-    pub(crate) fn refused_for(&self, item: ItemId, voter: ShortId, now: Time) -> Option<Duration> {
+    pub(crate) fn refused_for(&self, item: ItemId, voter: ServerHash, now: Time) -> Option<Duration> {
         let until = self.refused_leases.get(&(item, voter))?;
         (*until > now).then(|| until.since(now))
     }

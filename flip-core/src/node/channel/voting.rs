@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use crate::base::id::ShortId;
 use crate::base::quorum::majority;
 use crate::base::voter_set::{DiskId, SetId, Voter, VoterSet, names};
 use crate::catalog::FEATURE_VERSION;
@@ -138,12 +137,13 @@ impl Seats {
     }
 }
 
-/// Appends a voter to the servers of a config, unless its name or its short id is there.
+/// Appends a voter to the servers of a config, unless its name is there.
 fn add_retired(config: &mut Config, voter: &Voter) {
-    let short = ShortId::of(&voter.name);
-    if config.servers.with_id(&voter.name).is_some() || config.servers.with_short(short).is_some() {
+    if config.servers.with_id(&voter.name).is_some() {
         return;
     }
+
+    let short = config.servers.free_short_id(&voter.name);
     config.servers.push(Server {
         id: voter.name.clone(),
         short,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::base::event::ItemState;
-use crate::base::id::{ItemId, ShortId};
+use crate::base::id::{ItemId, ServerHash};
 use crate::base::time::Time;
 use crate::config::SystemKind;
 use crate::node::explain::Observer;
@@ -50,8 +50,8 @@ impl Observer<'_> {
     /// Returns for how long the digest of some member that is up has differed from this node's;
     /// zero if all agree.
     pub(crate) fn diverged_for(&self, now: Time) -> Duration {
-        let up = |server: &ShortId| {
-            self.base.cx.config.server_index(*server).is_some_and(|at| self.base.members.view.is_up(at))
+        let up = |server: &ServerHash| {
+            self.base.cx.server_with(*server).is_some_and(|at| self.base.members.view.is_up(at))
         };
         let since =
             self.base.cx.history.diverged.iter().filter(|(server, _)| up(server)).map(|(_, since)| *since);
@@ -104,7 +104,7 @@ impl Observer<'_> {
             active.windows(2).filter(|pair| pair[0] == pair[1]).map(|pair| pair[0]).collect();
         let is_in = |item: ItemId, list: &[ItemId]| list.binary_search(&item).is_ok();
         let draining = gossip.draining_connections.values().flatten();
-        let draining_here = draining.filter(|(server, ..)| *server == cx.config.my().short);
+        let draining_here = draining.filter(|(server, ..)| *server == cx.own_hash());
         let mut gauges = Gauges {
             members: servers.clone().map(|server| self.member_state(server)).collect(),
             items,

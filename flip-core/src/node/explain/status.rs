@@ -2,7 +2,7 @@
 
 use crate::base::event::ItemState;
 use crate::base::fitness::Fitness;
-use crate::base::id::{ItemId, ItemRef, ShortId};
+use crate::base::id::{ItemId, ItemRef, ServerHash, ShortId};
 use crate::base::time::{Time, millis};
 use crate::config::{IsolationPolicy, System};
 use crate::node::explain::Observer;
@@ -17,9 +17,12 @@ impl Observer<'_> {
     pub(crate) fn catalog_status(&self) -> Option<CatalogStatus> {
         let replica = self.cluster.replica.as_ref()?;
         let file = replica.catalog.file();
-        let id = |short: &ShortId| {
-            let at = self.base.cx.config.server_index(*short);
-            at.map_or_else(|| format!("{:04x}", short.0), |at| self.base.cx.config.servers[at].id.clone())
+        let id = |peer: &ServerHash| {
+            let at = self.base.cx.server_with(*peer);
+            at.map_or_else(
+                || format!("{:?}", peer.first_short_id()),
+                |at| self.base.cx.config.servers[at].id.clone(),
+            )
         };
         Some(CatalogStatus {
             version: file.version,
@@ -182,8 +185,8 @@ impl Observer<'_> {
     /// Returns the draining connections of an item, by server.
     fn draining_status(&self, item: ItemId, now: Time) -> Vec<DrainingStatus> {
         let all = self.base.gossip.draining_connections.get(&item).into_iter().flatten();
-        let status = |(server, connections, until): &(ShortId, u32, Time)| {
-            let server = &self.base.cx.config.servers[self.base.cx.config.server_index(*server)?];
+        let status = |(server, connections, until): &(ServerHash, u32, Time)| {
+            let server = &self.base.cx.config.servers[self.base.cx.server_with(*server)?];
             let left_ms = millis(until.since(now));
             Some(DrainingStatus { server: server.id.clone(), connections: *connections, left_ms })
         };

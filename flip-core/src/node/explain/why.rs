@@ -155,9 +155,9 @@ impl Observer<'_> {
     pub(crate) fn last_dead_holder(&self, at: ItemRef) -> Option<usize> {
         let cx = &self.base.cx;
         let id = cx.item_id(at);
-        let me = cx.config.my().short;
+        let me = cx.own_hash();
         let last = cx.history.moves.iter().rev().find(|moved| moved.item == id && moved.server != me)?;
-        if last.kind == MoveKind::Died { cx.config.server_index(last.server) } else { None }
+        if last.kind == MoveKind::Died { cx.server_with(last.server) } else { None }
     }
 
     /// Returns the item with this name. [`Self::explain`] says which names are possible.
@@ -438,7 +438,7 @@ impl Observer<'_> {
             return Some(WaitReason::HostHas { on });
         }
         let timeout = self.items.takeover_delay_limit(self.base, at)?;
-        let by = responder.server.and_then(|server| self.base.cx.config.server_index(server));
+        let by = responder.server.and_then(|server| self.base.cx.server_with(server));
         Some(WaitReason::StillAnswered {
             by: by.map(|by| self.base.cx.server_name(by)),
             mac: format_mac(responder.mac),
@@ -479,7 +479,7 @@ impl Observer<'_> {
 
     /// Returns a move with names instead of ids; none if its server has left the config.
     pub(crate) fn summarize_move(&self, moved: &PastMove, now: Time) -> Option<MoveSummary> {
-        let server = self.base.cx.config.server_index(moved.server)?;
+        let server = self.base.cx.server_with(moved.server)?;
         Some(MoveSummary {
             ago_ms: millis(now.since(moved.at)),
             server: self.base.cx.server_name(server),

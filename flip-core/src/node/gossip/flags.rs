@@ -8,6 +8,7 @@ use crate::base::event::Event;
 use crate::base::hash::finalize_u64;
 use crate::base::id::{ItemId, ShortId};
 use crate::base::limits;
+use crate::config::index_map::IndexMap;
 use crate::interface::StateWrite;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::gossip::Gossip;
@@ -54,6 +55,32 @@ impl FlagStore {
     pub(crate) fn all(&self) -> Vec<Flag> {
         let flags = self.by_subject.iter();
         flags.map(|(&(server, item), &(version, set))| Flag { server, item, version, set }).collect()
+    }
+
+    /// Gives the flags the short ids of another config.
+    pub(crate) fn renumber(&mut self, to: &IndexMap) {
+        if !to.changes_short_ids() {
+            return;
+        }
+
+        let mut of_dropped_servers = Vec::new();
+        for ((before, item), (version, set)) in std::mem::take(&mut self.by_subject) {
+            match to.short_id(ShortId(before)) {
+                Some(after) => {
+                    self.by_subject.insert((after.0, item), (version, set));
+                }
+                None if set => of_dropped_servers.push(((before, item), version)),
+                None => {}
+            }
+        }
+
+        // Servers with the previous config still send these. A higher version keeps them off the server that
+        // has the short id now.
+        for (subject, version) in of_dropped_servers {
+            let (own_version, _) = self.by_subject.entry(subject).or_default();
+            *own_version = version.saturating_add(1).max(*own_version);
+        }
+        self.dirty |= !self.by_subject.is_empty();
     }
 
     /// Forgets the flags of servers and items that are not `known`.
@@ -147,9 +174,16 @@ impl Gossip {
         }
     }
 
+    /// Handles the flags of another server.
+    pub(crate) fn on_flags(&mut self, cx: &mut Ctx, members: &Membership, from: usize, mut flags: Vec<Flag>) {
+        // Digests bring the others when the configs are equal.
+        flags.retain(|flag| !members.is_ambiguous(cx, from, flag.server));
+        self.merge_flags(cx, &flags);
+    }
+
     /// Merges flags, and reports those that change. Ignores servers and items that are not in the
     /// config.
-    pub(crate) fn merge_flags(&mut self, cx: &mut Ctx, flags: &[Flag]) {
+    fn merge_flags(&mut self, cx: &mut Ctx, flags: &[Flag]) {
         for flag in flags {
             let Some(server) = cx.config.server_index(ShortId(flag.server)) else { continue };
             let item = flag.item.map(|id| cx.item_index.find(ItemId(id)));
@@ -220,5 +254,55 @@ impl Gossip {
             }
         }
         Ok(format!("{name} is marked as released; another server can now take it over"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::{Config, Server};
+    use crate::testing;
+
+    fn config(ids: &[&str]) -> Config {
+        let mut config = testing::config("a", "a");
+        let model = config.my().clone();
+        let shorts = ShortId::of_all(ids.iter().copied());
+        let servers =
+            ids.iter().zip(shorts).map(|(id, short)| Server { id: (*id).into(), short, ..model.clone() });
+        config.servers = Vec::from_iter(servers).into();
+        config
+    }
+
+    fn drained(server: &Server) -> Flag {
+        Flag { server: server.short.0, item: None, version: 1, set: true }
+    }
+
+    #[test]
+    fn a_flag_stays_with_its_server_when_short_ids_change() {
+        let (both, second) = (config(&["web326", "web866"]), config(&["web866"]));
+        let short = second.my().short.0;
+        assert_eq!(both.servers[0].short.0, short);
+
+        let mut flags = FlagStore::default();
+        flags.merge(&drained(&both.servers[1]));
+        flags.renumber(&IndexMap::new(&both, &second));
+        assert!(flags.is_set(short, None));
+
+        flags.renumber(&IndexMap::new(&second, &both));
+        assert!(flags.is_set(both.servers[1].short.0, None));
+        assert!(!flags.is_set(short, None));
+    }
+
+    #[test]
+    fn the_flag_of_a_removed_server_does_not_pass_on_with_its_short_id() {
+        let (both, second) = (config(&["web326", "web866"]), config(&["web866"]));
+        let flag = drained(&both.servers[0]);
+
+        let mut flags = FlagStore::default();
+        flags.merge(&flag);
+        flags.renumber(&IndexMap::new(&both, &second));
+        flags.merge(&flag);
+
+        assert!(!flags.is_set(second.my().short.0, None));
     }
 }

@@ -78,7 +78,7 @@ impl Gossip {
         let held = self.facts.of(server).held.iter();
         let is_held = |state: &ItemState| !matches!(state, ItemState::Standby | ItemState::Failing);
         let held = held.filter(|(_, (state, _))| is_held(state)).map(|(item, _)| *item);
-        let server = cx.config.servers[server].short;
+        let server = cx.hash_of(server);
         for item in held {
             cx.history.record_move(PastMove { item, server, kind: MoveKind::Died, trigger: None, at });
         }
@@ -195,7 +195,7 @@ impl Gossip {
         let own = self.digest(cx, members, server);
         members.on_config_hashes(cx, server, digest.electorate, digest.content, changing);
         let differs = digest.members != own.members || digest.facts != own.facts || digest.marks != own.marks;
-        cx.history.record_digest_comparison(cx.config.servers[server].short, differs, cx.now);
+        cx.history.record_digest_comparison(cx.hash_of(server), differs, cx.now);
         // In a large cluster some news is nearly always on its way, and the whole state is long.
         let patience = if cx.is_large_cluster() { limits::STALE_FACTS_TIMEOUT } else { Duration::ZERO };
         let keeps_differing = self.sync.has_differed_for(differs, patience, cx.now);

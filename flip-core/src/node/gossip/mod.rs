@@ -10,7 +10,7 @@ pub(crate) mod script_facts;
 
 use std::collections::BTreeMap;
 
-use crate::base::id::{ItemId, ShortId};
+use crate::base::id::{ItemId, ServerHash};
 use crate::base::time::Time;
 use crate::config::Config;
 use crate::config::index_map::IndexMap;
@@ -36,7 +36,7 @@ pub(crate) struct Gossip {
     pub(crate) script_revision: u64,
     /// Connection draining for items that have moved: the server that still serves old connections,
     /// their number, and the deadline at which the rest are closed.
-    pub(crate) draining_connections: BTreeMap<ItemId, Vec<(ShortId, u32, Time)>>,
+    pub(crate) draining_connections: BTreeMap<ItemId, Vec<(ServerHash, u32, Time)>>,
 }
 
 impl Gossip {
@@ -67,10 +67,16 @@ impl Gossip {
             draining_connections,
         } = self;
         facts.reindex(to);
+        flags.renumber(to);
         flags.retain(|server, item| {
             config.server_index(server).is_some() && item.is_none_or(|item| index.find(item).is_some())
         });
         scripts.reindex(to);
+        for server in to.displaced_servers().filter(|server| *server != config.me) {
+            // They may be those of the server that has taken its short id, which others knew earlier.
+            facts.forget(server);
+            scripts.forget(server);
+        }
         sync.reindex(to);
         missing.reindex(to);
         draining_connections.retain(|item, _| index.find(*item).is_some());
@@ -82,7 +88,7 @@ impl Gossip {
     pub(crate) fn set_draining_connections(&mut self, cx: &Ctx, draining: &[DrainingConnections]) {
         self.draining_connections.clear();
         for entry in draining {
-            let server = cx.config.servers[entry.server].short;
+            let server = cx.hash_of(entry.server);
             let servers = self.draining_connections.entry(cx.item_id(entry.item)).or_default();
 
             // An item may have several addresses.

@@ -43,6 +43,10 @@ impl ScriptFactStore {
         to.by_server(servers);
     }
 
+    pub(super) fn forget(&mut self, server: usize) {
+        self.servers.remove(&server);
+    }
+
     /// Returns whether the script facts known of a server are older than this version.
     fn is_older_than(&self, server: usize, generation: u64, seq: u32) -> bool {
         self.servers.get(&server).map_or((0, 0), |published| (published.generation, published.seq))

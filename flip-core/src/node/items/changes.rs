@@ -16,7 +16,7 @@ impl Items {
         let is_address = base.cx.config.item_at(at).ip.is_some();
         // Its holder may have died away from its home, so that it now goes home.
         let item = self.table.at(at);
-        let former = item.previous_owner.and_then(|id| base.cx.config.server_index(id));
+        let former = item.previous_owner.and_then(|id| base.cx.server_with(id));
         let has_lost_holder = self.table.slot(at).was_held
             && former.is_some_and(|it| base.members.view.get(it).life == Liveness::Down);
         let leaving = former.unwrap_or(base.cx.config.me);

@@ -41,7 +41,7 @@ impl Items {
             } else if !before.contains(&me)
                 && let Some(former) = before.first()
             {
-                self.table.at_mut(at).previous_owner = Some(base.cx.config.servers[*former].short);
+                self.table.at_mut(at).previous_owner = Some(base.cx.hash_of(*former));
             }
         }
     }
@@ -49,9 +49,8 @@ impl Items {
     /// Returns whether an item belongs here because the server to which it belonged before is gone.
     pub(crate) fn is_inherited(&self, base: &LowerLayers, at: ItemRef) -> bool {
         let former = self.table.at(at).previous_owner;
-        former.is_some_and(|id| {
-            base.cx.config.server_index(id).is_none_or(|server| !base.members.view.is_live(server))
-        })
+        former
+            .is_some_and(|id| base.cx.server_with(id).is_none_or(|server| !base.members.view.is_live(server)))
     }
 
     /// Returns whether another server to which an item belongs is up.

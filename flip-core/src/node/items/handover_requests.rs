@@ -49,7 +49,7 @@ impl Items {
 
     pub(crate) fn on_handover_request(&mut self, base: &LowerLayers, from: usize, ids: &[u64]) {
         for at in ids.iter().filter_map(|id| base.cx.find_item(ItemId(*id))) {
-            self.table.at_mut(at).holding.requested_by = Some((base.cx.short_of(from), base.cx.now));
+            self.table.at_mut(at).holding.requested_by = Some((base.cx.hash_of(from), base.cx.now));
             self.table.schedule(at);
         }
     }
@@ -64,6 +64,6 @@ impl Items {
         }
 
         let request = self.table.at(at).holding.requested_by;
-        Some(request.is_some_and(|(by, at)| by == cx.short_of(successor) && now.since(at) <= REQUEST_TTL))
+        Some(request.is_some_and(|(by, at)| by == cx.hash_of(successor) && now.since(at) <= REQUEST_TTL))
     }
 }

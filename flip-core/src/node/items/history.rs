@@ -24,13 +24,13 @@ impl Items {
         };
         // The end of a hook does not say why the hook was called.
         let trigger = if why == Reason::HookDone { self.table.at(at).reason } else { why };
-        let (item, server) = (base.cx.item_id(at), base.cx.config.my().short);
+        let (item, server) = (base.cx.item_id(at), base.cx.own_hash());
         base.cx.history.record_move(PastMove { item, server, kind, trigger: Some(trigger), at: base.cx.now });
     }
 
     /// Records the changes that another server publishes for its items.
     pub(crate) fn record_moves(&mut self, base: &mut LowerLayers, server: usize, changes: &ItemStateChanges) {
-        let short = base.cx.config.servers[server].short;
+        let peer = base.cx.hash_of(server);
         for (item, before, after) in changes {
             let kind = match (before, after) {
                 (_, Some(ItemState::Active)) => MoveKind::Came,
@@ -46,7 +46,7 @@ impl Items {
                 Reason::Failback if !self.was_elsewhere(base, at, server) => Reason::Home,
                 reason => reason,
             });
-            let moved = PastMove { item: *item, server: short, kind, trigger, at: base.cx.now };
+            let moved = PastMove { item: *item, server: peer, kind, trigger, at: base.cx.now };
             base.cx.history.record_move(moved);
         }
     }
@@ -55,6 +55,6 @@ impl Items {
     fn was_elsewhere(&self, base: &LowerLayers, at: ItemRef, server: usize) -> bool {
         self.table.is_engaged(at)
             || base.gossip.other_holders(&base.cx, &base.members, at).iter().any(|other| *other != server)
-            || base.cx.history.has_move_elsewhere(base.cx.item_id(at), base.cx.short_of(server))
+            || base.cx.history.has_move_elsewhere(base.cx.item_id(at), base.cx.hash_of(server))
     }
 }

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use crate::base::coverage::reached;
 use crate::base::event::{Event, ItemState, Reason};
-use crate::base::id::{ItemRef, ShortId};
+use crate::base::id::{ItemRef, ServerHash};
 use crate::base::time::Time;
 use crate::config::SystemKind;
 use crate::interface::Effect;
@@ -60,7 +60,7 @@ pub(crate) struct HolderProbe {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct ObservedHolder {
     /// None if no member has reported this MAC address yet.
-    pub(crate) server: Option<ShortId>,
+    pub(crate) server: Option<ServerHash>,
     pub(crate) mac: [u8; 6],
     pub(crate) since: Time,
     /// It did not answer the last probe.
@@ -213,7 +213,7 @@ impl Items {
         (probe.in_flight, probe.at) = (false, base.cx.now);
         probe.responder = match (answered, probe.responder) {
             (Some(Neighbour { server, mac }), before) => {
-                let server = server.and_then(|server| Some(base.cx.config.servers.get(server)?.short));
+                let server = server.and_then(|server| base.cx.config.servers.hashes().get(server).copied());
                 let since = before.map_or(base.cx.now, |before| before.since);
                 let holder = ObservedHolder { server, mac, since, missed: false };
                 if before.is_none() {
@@ -232,7 +232,7 @@ impl Items {
 
 /// Reports that a host still answers for an item that is wanted here.
 fn report_responder(base: &mut LowerLayers, item: ItemRef, holder: ObservedHolder, taken: bool) {
-    let by = holder.server.and_then(|server| base.cx.config.server_index(server));
+    let by = holder.server.and_then(|server| base.cx.server_with(server));
     base.cx.event(Event::StillAnswered { item, by, mac: holder.mac, taken });
 }
 

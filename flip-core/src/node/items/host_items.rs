@@ -250,7 +250,7 @@ impl Items {
         }
         // No live daemon reports the copy, but a host answers this node's probes.
         if let Some(responder) = self.table.responder(at) {
-            let server = responder.server.and_then(|server| base.cx.config.server_index(server));
+            let server = responder.server.and_then(|server| base.cx.server_with(server));
             return Some(server.map_or_else(|| format_mac(responder.mac), name));
         }
         // Another server does the probing. If nobody has acquired the item, the probes are probably

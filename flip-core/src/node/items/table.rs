@@ -7,7 +7,7 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use crate::base::event::{ItemState, Reason};
-use crate::base::id::{ItemId, ItemRef, ShortId};
+use crate::base::id::{ItemId, ItemRef, ServerHash};
 use crate::base::time::Time;
 use crate::catalog::balance::awaits_first_round;
 use crate::config::index_map::IndexMap;
@@ -110,7 +110,7 @@ pub(crate) struct LocalItem {
     pub(crate) drift: DriftState,
     pub(crate) monitor: MonitorState,
     /// The server to which it belonged before it belonged here, since this node started.
-    pub(crate) previous_owner: Option<ShortId>,
+    pub(crate) previous_owner: Option<ServerHash>,
     /// Its state has changed since this node started, other than by being found here.
     pub(crate) decided: bool,
 }
@@ -166,7 +166,7 @@ pub(crate) struct HoldingState {
     /// Since when the item has belonged elsewhere.
     pub(crate) unwanted_since: Option<Time>,
     /// The server that last asked for the item, and when.
-    pub(crate) requested_by: Option<(ShortId, Time)>,
+    pub(crate) requested_by: Option<(ServerHash, Time)>,
     /// Some if another server has the item too, with the time since which such a server has been
     /// heard.
     pub(crate) duplicate_holder: Option<Option<Time>>,

@@ -230,7 +230,7 @@ impl NodeLeases {
                 ClaimDecision::Refused(wait) => (ClaimResponse::Refused, Some(wait)),
                 ClaimDecision::Stale => (ClaimResponse::Refused, None),
             };
-            cx.history.record_claim_response(id, cx.config.servers[me].short, retry_after, cx.now);
+            cx.history.record_claim_response(id, cx.hash_of(me), retry_after, cx.now);
             self.holder.answered(me, (*at, id), epoch.counter, cx.now, answer, cx.now);
             self.note_grant(*at, answer, cx.now);
             if let Some((pending, wait)) = self.pending_claims.get_mut(at).zip(retry_after) {
@@ -355,7 +355,7 @@ impl NodeLeases {
             self.holder.answered(voter, (at, ItemId(id)), counter, sent, ClaimResponse::Granted, cx.now);
             self.note_grant(at, ClaimResponse::Granted, cx.now);
             self.follow_token(cx, at);
-            cx.history.record_claim_response(ItemId(id), cx.short_of(voter), None, cx.now);
+            cx.history.record_claim_response(ItemId(id), cx.hash_of(voter), None, cx.now);
             cx.counters.leases.got += 1;
             cx.changes.step_items.push(ItemId(id));
             let awaits_new_voters = cx.voting.former.is_some() && self.holder.deadline(at) <= Some(cx.now);
@@ -370,7 +370,7 @@ impl NodeLeases {
             cx.counters.leases.denied += 1;
             cx.changes.step_items.push(ItemId(id));
             let wait = Duration::from_millis(wait_ms.into());
-            cx.history.record_claim_response(ItemId(id), cx.short_of(voter), Some(wait), cx.now);
+            cx.history.record_claim_response(ItemId(id), cx.hash_of(voter), Some(wait), cx.now);
             if self.holder.epoch(at).is_some() {
                 let retry_at = cx.now + wait.min(self.lease / 16);
                 let pending = self.pending_claims.entry(at).or_insert(PendingClaim::new(retry_at));

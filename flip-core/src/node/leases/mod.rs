@@ -16,7 +16,7 @@ mod voter_changes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::base::id::{ItemId, ItemRef, ShortId};
+use crate::base::id::{ItemId, ItemRef, ServerHash};
 use crate::base::time::{Time, millis};
 use crate::base::{limits, quorum};
 use crate::config::index_map::{IndexMap, rekey};
@@ -101,7 +101,7 @@ pub(crate) struct NodeLeases {
     pub(crate) tokens: ClaimTokens,
     pub(crate) token_counter: TokenCounter,
     /// Votes that wait for a higher ceiling, each with its claimant.
-    deferred_votes: Vec<(ShortId, TokenVote)>,
+    deferred_votes: Vec<(ServerHash, TokenVote)>,
 }
 
 /// A claim that not all voters have granted.
@@ -236,7 +236,7 @@ impl NodeLeases {
         let granters: BTreeSet<_> = self.holder.granted_by(position).collect();
         let has_granted = |voter: &&usize| granters.contains(*voter) && !token.awaits(**voter, now);
         let refused = cx.config.voters.iter().filter_map(|voter| {
-            let wait = cx.history.refused_for(cx.item_id(at), cx.short_of(*voter), now)?;
+            let wait = cx.history.refused_for(cx.item_id(at), cx.hash_of(*voter), now)?;
             Some(RefusedLease { voter: cx.server_name(*voter), for_ms: millis(wait) })
         });
         let promised_to = self.voter.promised_to(position, now).filter(|_| cx.is_voter());

@@ -83,7 +83,7 @@ impl NodeLeases {
     /// Sends a vote, or defers it until the ceiling on the disk covers its token.
     fn send_token_vote(&mut self, cx: &mut Ctx, to: usize, vote: TokenVote) {
         if vote.token > self.token_counter.stored_ceiling {
-            self.deferred_votes.push((cx.short_of(to), vote));
+            self.deferred_votes.push((cx.hash_of(to), vote));
             self.deferred_votes.truncate(MAX_DEFERRED_VOTES);
         } else if to == cx.config.me {
             self.on_token_vote(cx, to, &vote);
@@ -96,7 +96,7 @@ impl NodeLeases {
     pub(crate) fn set_stored_ceiling(&mut self, cx: &mut Ctx, ceiling: u64) {
         self.token_counter.stored_ceiling = ceiling;
         for (claimant, vote) in std::mem::take(&mut self.deferred_votes) {
-            let Some(claimant) = cx.config.servers.with_short(claimant) else { continue };
+            let Some(claimant) = cx.config.servers.with_hash(claimant) else { continue };
             self.send_token_vote(cx, claimant, vote);
         }
     }

@@ -41,7 +41,7 @@ impl Membership {
         self.swim.declare_down(Peer { id: cx.config.servers[server].short, generation }, cx.now);
         self.drop_case(cx, server);
         self.pings.gone(server);
-        cx.history.record_digest_comparison(cx.config.servers[server].short, false, cx.now);
+        cx.history.record_digest_comparison(cx.hash_of(server), false, cx.now);
         cx.event(Event::MemberLeft { server, generation });
         cx.changes.needs_placement = true;
     }

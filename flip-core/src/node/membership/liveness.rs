@@ -125,7 +125,7 @@ impl Membership {
         self.reset_transports(cx, server);
         self.on_contact_restored(cx, server);
         let generation = self.view.get(server).generation;
-        cx.history.record_digest_comparison(cx.config.servers[server].short, false, cx.now);
+        cx.history.record_digest_comparison(cx.hash_of(server), false, cx.now);
         cx.event(Event::MemberUp { server, generation });
     }
 

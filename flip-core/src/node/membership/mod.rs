@@ -20,6 +20,7 @@ pub(crate) mod probing;
 pub(crate) mod records;
 pub(crate) mod removed;
 pub(crate) mod seeds;
+mod short_ids;
 pub(crate) mod stall;
 #[cfg(any(test, feature = "sim"))]
 mod testing;
@@ -35,7 +36,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use crate::base::coverage::reached;
-use crate::base::id::{Peer, ShortId};
+use crate::base::id::{Peer, ServerHash};
 use crate::base::time::Time;
 use crate::config::Config;
 use crate::config::index_map::IndexMap;
@@ -47,6 +48,7 @@ use crate::node::membership::probe_schedule::ProbeSchedule;
 use crate::node::membership::records::ServerRecords;
 use crate::node::membership::removed::RemovalDetector;
 use crate::node::membership::seeds::SeedDiscovery;
+use crate::node::membership::short_ids::ReassignedShortIds;
 use crate::node::membership::stall::StallBackoff;
 use crate::node::membership::verdict_quorums::FormerVoterSets;
 use crate::node::membership::witness::WitnessPings;
@@ -85,6 +87,7 @@ impl Membership {
             seeds: SeedDiscovery::default(),
             duplicate_reports: BTreeMap::new(),
             former_voter_sets: FormerVoterSets::default(),
+            reassigned: ReassignedShortIds::default(),
         }
     }
 
@@ -116,6 +119,7 @@ impl Membership {
             seeds: _,
             duplicate_reports,
             former_voter_sets: _,
+            reassigned: _,
         } = self;
         view.reindex(to, cx.now);
         ballots.reindex(to);
@@ -157,14 +161,14 @@ impl Membership {
 
     /// Starts the discovery of servers that are new in the config. Restarts the SWIM layer if its
     /// members or the timings have changed.
-    pub(crate) fn join_new_servers(&mut self, cx: &mut Ctx, old: &Config) {
-        let ids = |config: &Config| -> BTreeSet<ShortId> {
-            config.servers.iter().filter(|server| !server.retired).map(|server| server.short).collect()
+    pub(crate) fn join_new_servers(&mut self, cx: &mut Ctx, old: &Config, to: &IndexMap) {
+        let ids = |config: &Config| -> BTreeSet<ServerHash> {
+            config.servers.hashes()[..config.named_servers()].iter().copied().collect()
         };
         let (before, after) = (ids(old), ids(&cx.config));
         // A removed voter is in the voter set, but not in the config with which a server starts.
         let has_first_peer = old.servers.len() < 2 && cx.config.servers.len() > 1;
-        if before == after && old.timing == cx.config.timing && !has_first_peer {
+        if before == after && old.timing == cx.config.timing && !has_first_peer && !to.changes_short_ids() {
             return;
         }
         let named = || cx.others().filter(|server| !cx.config.servers[*server].retired);
@@ -235,4 +239,5 @@ pub(crate) struct Membership {
     /// By the member that sent the report.
     duplicate_reports: BTreeMap<usize, DuplicateReport>,
     pub(crate) former_voter_sets: FormerVoterSets,
+    reassigned: ReassignedShortIds,
 }

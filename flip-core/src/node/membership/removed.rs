@@ -31,7 +31,7 @@ use serde_json::json;
 
 use crate::base::coverage::reached;
 use crate::base::event::Event;
-use crate::base::id::ShortId;
+use crate::base::id::ServerHash;
 use crate::base::limits;
 use crate::base::time::Time;
 use crate::catalog::{self, CatalogKey};
@@ -48,17 +48,17 @@ pub(crate) struct RemovalDetector {
     rng: StdRng,
     /// True if this node sees no quorum, or no other server.
     isolated: bool,
-    queries: BTreeMap<ShortId, RemovalQuery>,
+    queries: BTreeMap<ServerHash, RemovalQuery>,
     /// When a voter with a quorum last answered that it does not know this server.
     reported_unknown_at: Option<Time>,
     /// When a server last answered that it knows this one.
     reported_known_at: Option<Time>,
     /// Servers that have not learned yet that this one released items.
-    release_unreported: BTreeSet<ShortId>,
+    release_unreported: BTreeSet<ServerHash>,
     /// True if this server had another address before it started.
     pub(crate) address_changed: bool,
     /// A server that has shown the edit that removed this one.
-    proven_by: Option<ShortId>,
+    proven_by: Option<ServerHash>,
     /// The entry with which this server asks that one to let it in again.
     pub(crate) rejoin_entry: Option<String>,
     /// When it may turn to another one.
@@ -132,16 +132,16 @@ impl Membership {
     pub(crate) fn query_silent_voters(&mut self, cx: &mut Ctx) {
         let silent = cx.other_voters().filter(|voter| !self.view.is_up(*voter));
         let (left, mut silent): (Vec<_>, Vec<_>) = silent.partition(|voter| self.has_left(*voter));
-        let last_sent = |voter: &usize| self.removal.queries.get(&cx.short_of(*voter))?.last_sent;
+        let last_sent = |voter: &usize| self.removal.queries.get(&cx.hash_of(*voter))?.last_sent;
         if left.iter().filter_map(last_sent).all(|at| cx.now.since(at) >= limits::MEMBERSHIP_RESPONSE_TTL) {
             silent.extend(left.into_iter().min_by_key(last_sent));
         }
-        let shorts: BTreeSet<_> = silent.into_iter().map(|voter| cx.short_of(voter)).collect();
-        for short in shorts.into_iter().chain(self.removal.proven_by) {
-            let last = self.removal.queries.get(&short).and_then(|query| query.last_sent);
+        let silent: BTreeSet<_> = silent.into_iter().map(|voter| cx.hash_of(voter)).collect();
+        for peer in silent.into_iter().chain(self.removal.proven_by) {
+            let last = self.removal.queries.get(&peer).and_then(|query| query.last_sent);
             if last.is_none_or(|last| cx.now.since(last) >= limits::MEMBERSHIP_RESPONSE_TTL) {
-                self.send_removal_query(cx, short);
-                if let Some(query) = self.removal.queries.get_mut(&short) {
+                self.send_removal_query(cx, peer);
+                if let Some(query) = self.removal.queries.get_mut(&peer) {
                     query.last_sent = Some(cx.now);
                 }
             }
@@ -160,33 +160,33 @@ impl Membership {
     /// Asks the voters whether they know this server. The query also reports that items were
     /// released, if the receiver has not learned that yet.
     pub(crate) fn query_removal(&mut self, cx: &mut Ctx) {
-        let mut receivers: BTreeSet<_> = cx.other_voters().map(|voter| cx.short_of(voter)).collect();
+        let mut receivers: BTreeSet<_> = cx.other_voters().map(|voter| cx.hash_of(voter)).collect();
         receivers.extend(&self.removal.release_unreported);
         if cx.config.forget_after.is_some() {
             // All the voters that this node knows may have been replaced.
-            receivers.extend(cx.others().choose(&mut self.removal.rng).map(|server| cx.short_of(server)));
+            receivers.extend(cx.others().choose(&mut self.removal.rng).map(|server| cx.hash_of(server)));
             receivers.extend(self.removal.proven_by);
         }
-        for short in receivers {
-            self.send_removal_query(cx, short);
+        for peer in receivers {
+            self.send_removal_query(cx, peer);
         }
     }
 
     /// Asks one server whether it knows this one.
-    pub(crate) fn send_removal_query(&mut self, cx: &mut Ctx, short: ShortId) {
-        let Some(server) = cx.config.server_index(short) else {
-            self.removal.release_unreported.remove(&short);
+    pub(crate) fn send_removal_query(&mut self, cx: &mut Ctx, peer: ServerHash) {
+        let Some(server) = cx.server_with(peer) else {
+            self.removal.release_unreported.remove(&peer);
             // Only a member learns that the other one was removed.
-            cx.changes.reachability_changed |= self.removal.proven_by.take_if(|by| *by == short).is_some();
+            cx.changes.reachability_changed |= self.removal.proven_by.take_if(|by| *by == peer).is_some();
             return;
         };
-        let let_go = self.removal.release_unreported.contains(&short);
+        let let_go = self.removal.release_unreported.contains(&peer);
         let rng = &mut self.removal.rng;
         let fresh = || RemovalQuery { attempt: rng.random(), ..RemovalQuery::default() };
-        let query = self.removal.queries.entry(short).or_insert_with(fresh);
+        let query = self.removal.queries.entry(peer).or_insert_with(fresh);
         query.release_reported = let_go;
         let id = cx.config.my().id.clone();
-        let may_rejoin = self.removal.proven_by == Some(short) && self.leaving.is_none() && !let_go;
+        let may_rejoin = self.removal.proven_by == Some(peer) && self.leaving.is_none() && !let_go;
         let request = if let Some(entry) = self.removal.rejoin_entry.clone().filter(|_| may_rejoin) {
             JoinRequest::Enter { id, entry }
         } else if let Some(entry) = query.lost_entry.clone().filter(|_| self.leaving.is_none() && !let_go) {
@@ -211,20 +211,20 @@ impl Membership {
         &mut self,
         cx: &mut Ctx,
         frame: &[u8],
-    ) -> Option<(ShortId, CatalogExchange)> {
+    ) -> Option<(ServerHash, CatalogExchange)> {
         let keys = cx.channel.seals.ring().keys();
         let opened = open::<JoinResponseFrame>(keys, &cx.config.cluster_id, JoinDirection::Answer, frame);
         let (_, JoinResponseFrame { attempt, said: response }) = opened?;
         let mut all = self.removal.queries.iter_mut();
-        let (short, query) = all.find(|(_, query)| query.attempt == attempt)?;
-        let (short, release_reported) = (*short, query.release_reported);
+        let (peer, query) = all.find(|(_, query)| query.attempt == attempt)?;
+        let (peer, release_reported) = (*peer, query.release_reported);
         if !matches!(response, JoinResponse::Challenge(_) | JoinResponse::Wait) {
             query.lost_entry = None;
         }
         match response {
             JoinResponse::Challenge(challenge) => {
                 if std::mem::replace(&mut query.challenge, challenge) != challenge {
-                    self.send_removal_query(cx, short);
+                    self.send_removal_query(cx, peer);
                 }
             }
             JoinResponse::Entered => {
@@ -232,17 +232,17 @@ impl Membership {
                     // The next query is a different request, so it needs a new attempt id.
                     (query.attempt, query.is_known) = (self.removal.rng.random(), !query.is_known);
                 }
-                self.removal.release_unreported.remove(&short);
+                self.removal.release_unreported.remove(&peer);
                 self.removal.reported_known_at = Some(cx.now);
                 let was_removed = self.is_removed();
                 self.removal.reported_unknown_at = None;
-                self.removal.proven_by.take_if(|by| *by == short);
+                self.removal.proven_by.take_if(|by| *by == peer);
                 cx.changes.reachability_changed |= was_removed;
             }
             JoinResponse::Unknown { quorum } => {
                 if release_reported {
-                    self.removal.release_unreported.remove(&short);
-                    if let Some(server) = cx.config.server_index(short) {
+                    self.removal.release_unreported.remove(&peer);
+                    if let Some(server) = cx.server_with(peer) {
                         self.on_leave_ack(cx, server, Leave { generation: cx.generation });
                     }
                 }
@@ -251,10 +251,10 @@ impl Membership {
                 let is_stuck = self.removal.rejoin_entry.is_some() && self.removal.rejoin_until < cx.now;
                 if quorum
                     && (self.removal.proven_by.is_none() || is_stuck)
-                    && let Some(query) = self.removal.queries.get_mut(&short)
+                    && let Some(query) = self.removal.queries.get_mut(&peer)
                 {
                     query.wants_proof = true;
-                    self.send_removal_query(cx, short);
+                    self.send_removal_query(cx, peer);
                 }
                 // A single voter may have a wrong config, so the recent answer of another one
                 // prevails.
@@ -270,7 +270,7 @@ impl Membership {
                 (query.attempt, query.is_known) = (self.removal.rng.random(), false)
             }
             JoinResponse::Page(page) => {
-                return std::mem::take(&mut query.wants_proof).then_some((short, page));
+                return std::mem::take(&mut query.wants_proof).then_some((peer, page));
             }
             JoinResponse::Wait | JoinResponse::Answered(_) => {}
         }
@@ -278,7 +278,7 @@ impl Membership {
     }
 
     /// Records that a server has shown the edit that removed this one.
-    pub(crate) fn note_removal(&mut self, cx: &mut Ctx, by: ShortId) {
+    pub(crate) fn note_removal(&mut self, cx: &mut Ctx, by: ServerHash) {
         let was_removed = self.is_removed();
         self.removal.proven_by = Some(by);
         if self.removal.rejoin_entry.is_some() {
@@ -291,7 +291,7 @@ impl Membership {
 
     /// Asks a server that has never had this one's entry to let it in. That proves no removal: the server
     /// may only be behind.
-    pub(crate) fn repeat_join(&mut self, cx: &mut Ctx, to: ShortId, entry: String) {
+    pub(crate) fn repeat_join(&mut self, cx: &mut Ctx, to: ServerHash, entry: String) {
         let attempt = self.removal.rng.random();
         self.removal
             .queries
@@ -336,7 +336,7 @@ impl Membership {
     /// and have to announce the item again, because neighbours still send to this host.
     pub(crate) fn note_release(&mut self, cx: &mut Ctx) {
         if self.is_removed() {
-            self.removal.release_unreported = cx.others().map(|server| cx.short_of(server)).collect();
+            self.removal.release_unreported = cx.others().map(|server| cx.hash_of(server)).collect();
             self.schedule_discovery(cx);
         }
     }
@@ -344,10 +344,10 @@ impl Membership {
     /// Repeats by stream that this node releases its items, because servers that do not acknowledge
     /// its leave message may not know it.
     pub(crate) fn report_release(&mut self, cx: &mut Ctx, waiting: &BTreeSet<usize>) {
-        let waiting = waiting.iter().map(|server| cx.config.servers[*server].short);
+        let waiting = waiting.iter().map(|server| cx.hash_of(*server));
         self.removal.release_unreported = waiting.collect();
-        for short in self.removal.release_unreported.clone() {
-            self.send_removal_query(cx, short);
+        for peer in self.removal.release_unreported.clone() {
+            self.send_removal_query(cx, peer);
         }
     }
 }

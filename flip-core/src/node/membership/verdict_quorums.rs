@@ -5,6 +5,7 @@ use std::collections::{BTreeSet, VecDeque};
 use crate::base::id::ShortId;
 use crate::base::limits;
 use crate::config::Config;
+use crate::config::index_map::IndexMap;
 
 /// The servers that vote, and how many of them are a quorum.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,6 +29,12 @@ impl FormerVoterSets {
     /// Returns the former voter set with this `voters_hash`.
     pub(crate) fn get(&self, hash: u32) -> Option<&VerdictQuorum> {
         self.0.iter().find(|(known, _)| *known == hash).map(|(_, voter_set)| voter_set)
+    }
+
+    pub(crate) fn renumber(&mut self, to: &IndexMap) {
+        for (_, set) in &mut self.0 {
+            set.voters = set.voters.iter().map(|voter| to.short_id(*voter).unwrap_or(*voter)).collect();
+        }
     }
 
     /// Adds the voter set of the config that has just been replaced.

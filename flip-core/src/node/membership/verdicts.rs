@@ -29,21 +29,18 @@ impl Membership {
         let subject = cx.server_of(verdict.about);
         let is_trusted =
             subject.is_some_and(|server| self.takes_verdict_on_trust(cx, from, server, &verdict));
-        if !is_trusted && !self.knows_voter_set(cx, verdict.electorate) {
-            let own = subject == Some(cx.config.me);
-            if own && verdict.ballots.len() + 1 >= cx.config.quorum {
-                // This node was declared down because it was stopped, and the voters have changed
-                // meanwhile. Accepting the verdict only costs a new generation; rejecting it would
-                // leave this node ignored by all others.
+        if !is_trusted && !self.is_valid_verdict(cx, &verdict) {
+            if subject == Some(cx.config.me) && verdict.ballots.len() + 1 >= cx.config.quorum {
+                // The voters or their short ids have changed since. Accepting the verdict only costs a
+                // new generation; rejecting it would leave this node ignored by those that have it.
                 self.accept_verdict(cx, cx.config.me, verdict);
-            } else if self.has_same_voter_set(cx, from) != Some(true) {
+            } else if !self.knows_voter_set(cx, verdict.electorate)
+                && self.has_same_voter_set(cx, from) != Some(true)
+            {
                 // If the sender has the same voters, there is no config skew: this node started
                 // after a change of the voters and does not know the earlier ones.
                 self.report_config_skew(cx, from);
             }
-            return;
-        }
-        if !is_trusted && !self.is_valid_verdict(cx, &verdict) {
             return;
         }
         reached!("verdict: received from another");

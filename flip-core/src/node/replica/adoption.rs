@@ -37,7 +37,7 @@ use std::time::Duration;
 
 use crate::base::coverage::reached;
 use crate::base::event::Event;
-use crate::base::id::{ItemRef, ShortId};
+use crate::base::id::{ItemRef, ServerHash};
 use crate::base::limits;
 use crate::base::time::Time;
 use crate::config::index_map::IndexMap;
@@ -60,7 +60,7 @@ pub(crate) struct ConfigAdoption {
     /// The last config that was handed in.
     pub(crate) wanted: Arc<Config>,
     /// The retired servers, and since when they are retired.
-    retired: BTreeMap<ShortId, Time>,
+    retired: BTreeMap<ServerHash, Time>,
     /// True if this server began to leave because `forget_after` had removed it. A request to join that was
     /// under way may have replaced the tombstone since.
     pub(crate) was_forgotten: bool,
@@ -121,7 +121,7 @@ impl ReplicaManager {
         cx.config_changed_at = cx.now;
         cx.pending_voters.clear();
         if let Some(replica) = &mut self.replica {
-            let voters = || config.voters.iter().map(|voter| config.servers[*voter].short).collect();
+            let voters = || config.voters.iter().map(|voter| config.servers.hash_at(*voter)).collect();
             replica.agreement.founding = cx.voting.set().map(|set| (set.founding.id, voters()));
             if cx.voting.is_legacy() {
                 cx.pending_voters = replica.pending_voters(&config);
@@ -141,6 +141,9 @@ impl ReplicaManager {
         if cx.voters_hash != old_voters_hash {
             members.former_voter_sets.add(old_voters_hash, VerdictQuorum::of(old));
             members.discard_ballots(cx);
+        }
+        if to.changes_short_ids() {
+            members.renumber(cx, to);
         }
         gossip.reindex(to, &config, &cx.item_index);
         let old_index = old_index.as_ref().unwrap_or(&cx.item_index);
@@ -163,11 +166,12 @@ impl ReplicaManager {
         base: &mut LowerLayers,
         items: &mut Items,
         old: &Config,
+        to: &IndexMap,
         fresh_checks: &[usize],
     ) {
         let config = Arc::clone(&base.cx.config);
-        let retired = config.servers.iter().filter(|server| server.retired).map(|server| server.short);
-        let since = |short| (short, self.adoption.retired.get(&short).copied().unwrap_or(base.cx.now));
+        let retired = config.servers.hashes()[config.named_servers()..].iter().copied();
+        let since = |peer| (peer, self.adoption.retired.get(&peer).copied().unwrap_or(base.cx.now));
         self.adoption.retired = retired.map(since).collect();
         let retired_items = config.systems.iter().any(|s| s.items.last().is_some_and(|item| item.retired));
         items.table.adopting =
@@ -190,7 +194,7 @@ impl ReplicaManager {
         if !fresh_checks.is_empty() || old.systems.iter().any(|system| !system.checks.is_empty()) {
             items.table.fitness_changed();
         }
-        base.members.join_new_servers(&mut base.cx, old);
+        base.members.join_new_servers(&mut base.cx, old, to);
         if items.table.stale {
             items.table.schedule_all();
         } else {
@@ -251,8 +255,8 @@ impl ReplicaManager {
     /// Returns whether a retired server is still needed: it is up and was heard within the time
     /// that a verdict takes, or something is promised to it.
     pub(crate) fn is_server_needed(&self, base: &LowerLayers, server: usize, now: Time) -> bool {
-        let short = base.cx.config.servers[server].short;
-        let since = self.adoption.retired.get(&short).copied().unwrap_or(now);
+        let peer = base.cx.hash_of(server);
+        let since = self.adoption.retired.get(&peer).copied().unwrap_or(now);
         let heard = base.members.last_heard(server).map_or(since, |heard| heard.max(since));
         let timeout = base.cx.startup_grace() + base.cx.config.timing.ping_timeout;
         base.members.view.is_up(server) && now.since(heard) < timeout
@@ -300,7 +304,7 @@ impl ReplicaManager {
         let fresh_checks = self.reindex(base, items, &to, &old);
         base.cx.emit(Effect::Config(Arc::clone(&base.cx.config)));
         items.on_isolation_policy(base, &old, &to);
-        self.start_additions(base, items, &old, &fresh_checks);
+        self.start_additions(base, items, &old, &to, &fresh_checks);
         if is_self_removed && base.members.leaving.is_none() {
             reached!("config: the local server was removed");
             base.cx.event(Event::Outcast);

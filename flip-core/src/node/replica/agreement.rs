@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::base::id::ShortId;
+use crate::base::id::ServerHash;
 use crate::base::time::Time;
 use crate::base::voter_set::VoterSet;
 use crate::catalog::{self, CatalogEntry, CatalogKey};
@@ -17,7 +17,7 @@ use crate::rules::voters::spread::FailureDomain;
 #[derive(Default)]
 pub(super) struct AgreementState {
     /// The id of the present founding, and its voters; none under rule R9.
-    pub(super) founding: Option<(u64, Vec<ShortId>)>,
+    pub(super) founding: Option<(u64, Vec<ServerHash>)>,
     /// True while this server waits for its first set.
     pub(super) is_unfounded: bool,
     /// Edits that a majority has stored, and whose change of the voters is under way.
@@ -25,7 +25,7 @@ pub(super) struct AgreementState {
     /// True if an edit with `--force` has changed the goal.
     pub(super) is_forced: bool,
     /// By server, when the last pull began that has brought all its differences.
-    pub(super) pulled_at: BTreeMap<ShortId, Time>,
+    pub(super) pulled_at: BTreeMap<ServerHash, Time>,
 }
 
 /// How far the voters have come towards the catalog's goal.
@@ -79,7 +79,7 @@ impl ReplicaManager {
         if goal == VoterGoal::default() {
             // Concurrent edits have taken all votes. The present voters go on, or else any server.
             let present = self.replica.iter().flat_map(|it| &it.agreement.founding).flat_map(|it| &it.1);
-            let present: Vec<_> = present.filter_map(|short| wanted.servers.with_short(*short)).collect();
+            let present: Vec<_> = present.filter_map(|peer| wanted.servers.with_hash(*peer)).collect();
             let servers = (0..wanted.servers.len()).filter(|at| present.is_empty() || present.contains(at));
             for server in servers.map(|at| &wanted.servers[at]) {
                 goal.spares.insert(server.id.clone(), FailureDomain::of_address(server.addr.ip()));
@@ -146,11 +146,11 @@ impl ReplicaManager {
         let (Some(replica), Some(server)) = (&mut self.replica, base.cx.config.servers.with_id(name)) else {
             return false;
         };
-        let short = base.cx.short_of(server);
-        if replica.agreement.pulled_at.get(&short).is_some_and(|began| *began >= since) {
+        let peer = base.cx.hash_of(server);
+        if replica.agreement.pulled_at.get(&peer).is_some_and(|began| *began >= since) {
             return !replica.is_busy();
         }
-        replica.pulls.schedule(short, base.cx.now);
+        replica.pulls.schedule(peer, base.cx.now);
         self.schedule_catalog_timer(base);
         false
     }

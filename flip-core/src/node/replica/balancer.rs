@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::base::event::ItemState;
-use crate::base::id::{ItemId, ItemRef, ShortId};
+use crate::base::id::{ItemId, ItemRef, ServerHash};
 use crate::base::time::Time;
 use crate::catalog::balance::{self, BalanceSource, is_balanced_in_rounds};
 use crate::node::channel::ctx::NodeTimer;
@@ -40,7 +40,7 @@ pub(super) struct Balancer {
     /// Since when a round has been needed, and no server has written one.
     needed_since: Option<Time>,
     /// The homes that items had until these servers became unavailable.
-    former_homes: BTreeMap<ItemId, ShortId>,
+    former_homes: BTreeMap<ItemId, ServerHash>,
 }
 
 impl Balancer {
@@ -52,22 +52,21 @@ impl Balancer {
     fn remember_homes(&mut self, base: &LowerLayers, items: &Items) {
         let cx = &base.cx;
         self.former_homes
-            .retain(|item, home| cx.find_item(*item).is_some() && cx.config.server_index(*home).is_some());
+            .retain(|item, home| cx.find_item(*item).is_some() && cx.server_with(*home).is_some());
 
         let is_available: Vec<_> =
             (0..cx.config.servers.len()).map(|server| is_available(base, server)).collect();
         for at in cx.item_refs() {
             if let Some(home) = items.table.home(at).filter(|home| !is_available[*home]) {
-                self.former_homes.insert(cx.item_id(at), cx.short_of(home));
+                self.former_homes.insert(cx.item_id(at), cx.hash_of(home));
             }
         }
     }
 
     /// Forgets the homes that have returned, once all is even.
     fn forget_returned(&mut self, base: &LowerLayers) {
-        self.former_homes.retain(|_, home| {
-            base.cx.config.server_index(*home).is_some_and(|home| !is_available(base, home))
-        });
+        self.former_homes
+            .retain(|_, home| base.cx.server_with(*home).is_some_and(|home| !is_available(base, home)));
     }
 }
 
@@ -170,7 +169,7 @@ impl ReplicaManager {
 struct NodeBalanceSource<'a> {
     base: &'a LowerLayers,
     items: &'a Items,
-    former_homes: &'a BTreeMap<ItemId, ShortId>,
+    former_homes: &'a BTreeMap<ItemId, ServerHash>,
     /// The longest one of any member.
     warm_up: Option<Duration>,
 }
@@ -241,7 +240,7 @@ impl BalanceSource for NodeBalanceSource<'_> {
 
     fn former_home(&self, at: ItemRef) -> Option<usize> {
         let cx = &self.base.cx;
-        cx.config.server_index(*self.former_homes.get(&cx.item_id(at))?)
+        cx.server_with(*self.former_homes.get(&cx.item_id(at))?)
     }
 
     fn assignee(&self, at: ItemRef) -> Option<usize> {

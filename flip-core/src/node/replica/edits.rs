@@ -8,7 +8,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::base::id::ShortId;
+use crate::base::id::{ServerHash, ShortId};
 use crate::base::voter_set::VoterSet;
 use crate::base::{limits, quorum};
 use crate::catalog::balance::is_balanced_in_rounds;
@@ -143,13 +143,13 @@ impl ReplicaManager {
     /// A server that lost its catalog acknowledges nothing before it has everything again that it
     /// may have acknowledged earlier. Otherwise, a majority with it could contradict an earlier
     /// one. The others send their entries again.
-    pub(crate) fn acknowledge(&mut self, base: &mut LowerLayers, acks: Vec<(ShortId, u64)>, count: u64) {
+    pub(crate) fn acknowledge(&mut self, base: &mut LowerLayers, acks: Vec<(ServerHash, u64)>, count: u64) {
         let Some(replica) = self.replica.as_ref().filter(|replica| replica.catalog.is_complete()) else {
             return;
         };
         let runs = replica.config_error.is_none();
         for (server, push) in acks {
-            if let Some(server) = base.cx.config.server_index(server) {
+            if let Some(server) = base.cx.server_with(server) {
                 let ack = EntriesAck { push, count, beaten: false, runs };
                 match base.cx.voting.set().map(VoterSet::id) {
                     Some(set) => base.cx.send_to_voter(server, &VoterMessage::Ack(set, ack)),
@@ -180,7 +180,7 @@ impl ReplicaManager {
         replica.next_id += 1;
         let push = EntryPush {
             entries: own,
-            acked_by: BTreeSet::from([base.cx.config.my().short]),
+            acked_by: BTreeSet::from([base.cx.own_hash()]),
             not_applied_by: BTreeSet::new(),
             former_voters,
             waiters,
@@ -223,7 +223,7 @@ impl ReplicaManager {
     pub(crate) fn send_push(&mut self, base: &mut LowerLayers, id: u64) {
         let Some(push) = self.replica.as_ref().and_then(|replica| replica.pushes.get(&id)) else { return };
         let mut missing = base.members.up_others(&base.cx);
-        missing.retain(|server| !push.acked_by.contains(&base.cx.config.servers[*server].short));
+        missing.retain(|server| !push.acked_by.contains(&base.cx.hash_of(*server)));
         let is_repeated = base.cx.is_large_cluster() && push.attempts > MAX_BROADCAST_ATTEMPTS;
         if is_repeated || is_spread_by_rumor(&base.cx, push.entries.len()) {
             // The others fetch what they lack, once a digest shows that.
@@ -246,7 +246,7 @@ impl ReplicaManager {
 
     /// Returns how many voters have stored a push, and how many have to.
     pub(crate) fn ack_counts(&self, base: &LowerLayers, push: &EntryPush) -> (usize, usize) {
-        let voters = base.cx.config.voters.iter().map(|voter| base.cx.config.servers[*voter].short);
+        let voters = base.cx.config.voters.iter().map(|voter| base.cx.hash_of(*voter));
         let acks = voters.filter(|voter| push.acked_by.contains(voter)).count();
         let needed = quorum::majority(base.cx.config.voters.len());
         // A majority of the previous voters has to store it as well.
@@ -254,7 +254,7 @@ impl ReplicaManager {
             let acks = former.iter().filter(|voter| push.acked_by.contains(voter)).count();
             quorum::majority(former.len()).saturating_sub(acks)
         });
-        let has_acked = |server| push.acked_by.contains(&base.cx.short_of(server));
+        let has_acked = |server| push.acked_by.contains(&base.cx.hash_of(server));
         (acks, needed.max(acks + missing.max(base.cx.voting.former_missing(has_acked))))
     }
 
@@ -264,7 +264,7 @@ impl ReplicaManager {
         // An older server may be unable to apply it, and only its acknowledgement shows that.
         let mut older = base.members.up_others(&base.cx);
         older.retain(|server| base.members.runs_older_release(*server));
-        let has_answered = |server: &usize| push.acked_by.contains(&base.cx.config.servers[*server].short);
+        let has_answered = |server: &usize| push.acked_by.contains(&base.cx.hash_of(*server));
         if push.attempts <= 1 && !older.iter().all(has_answered) {
             return;
         }
@@ -278,7 +278,7 @@ impl ReplicaManager {
         // A removed voter may have to store it as well, and the requesters wait for that.
         let is_done = acked_by_all && push.waiters.is_empty();
         let not_applied: Vec<_> =
-            push.not_applied_by.iter().filter_map(|server| base.cx.config.server_index(*server)).collect();
+            push.not_applied_by.iter().filter_map(|server| base.cx.server_with(*server)).collect();
         let is_freeze =
             |(key, record): &CatalogEntry| key.as_home() == Some(HomeKey::Freeze) && record.value.is_some();
         let freezes = push.entries.iter().any(is_freeze);
@@ -333,15 +333,16 @@ impl ReplicaManager {
     /// Handles a leave message. From a removed server it counts as an acknowledgement: that server
     /// leaves because it has stored its removal, and may exit before it acknowledges.
     pub(crate) fn on_leave(&mut self, base: &mut LowerLayers, server: usize) {
-        let server = &base.cx.config.servers[server];
         let Some(replica) = &mut self.replica else { return };
-        if !server.retired {
+        if !base.cx.config.servers[server].retired {
             return;
         }
+
+        let peer = base.cx.hash_of(server);
         let mut pushes = Vec::new();
         for (id, push) in &mut replica.pushes {
-            if push.former_voters.as_ref().is_some_and(|former| former.contains(&server.short)) {
-                push.acked_by.insert(server.short);
+            if push.former_voters.as_ref().is_some_and(|former| former.contains(&peer)) {
+                push.acked_by.insert(peer);
                 pushes.push(*id);
             }
         }
@@ -352,7 +353,7 @@ impl ReplicaManager {
 
     /// Handles the acknowledgement of a push.
     pub(crate) fn on_entries_ack(&mut self, base: &mut LowerLayers, server: usize, ack: EntriesAck) {
-        let short = base.cx.config.servers[server].short;
+        let peer = base.cx.hash_of(server);
         let Some(replica) = &mut self.replica else { return };
         let Some(push) = replica.pushes.get_mut(&ack.push) else { return };
         if ack.beaten {
@@ -365,9 +366,9 @@ impl ReplicaManager {
                 self.answer_edit(base, requester, Err(failure));
             }
         } else {
-            push.acked_by.insert(short);
+            push.acked_by.insert(peer);
             if !ack.runs {
-                push.not_applied_by.insert(short);
+                push.not_applied_by.insert(peer);
             }
             self.check_push(base, ack.push);
         }
@@ -440,7 +441,7 @@ impl Replica {
             None => ComposedConfig::new(catalog, &self.local).is_ok(),
         });
         if let Some((file, sender)) = queued.file
-            && file.rank() > self.catalog.file().rank()
+            && self.prefers_file(file.rank(), file.hash)
         {
             self.catalog.set_file_tentatively(file.clone());
             (batch.file, batch.file_sender) = (Some(file), Some(sender));

@@ -11,7 +11,7 @@ use std::time::Duration;
 use rand::seq::IndexedRandom;
 
 use crate::base::event::Event;
-use crate::base::id::ShortId;
+use crate::base::id::ServerHash;
 use crate::base::time::Time;
 use crate::base::{limits, quorum};
 use crate::catalog::disk::size_of_entry;
@@ -66,11 +66,11 @@ pub(crate) struct PullSchedule {
     /// The earliest time for the next one.
     next_start: Time,
     /// Servers to compare with, and when.
-    scheduled: BTreeMap<ShortId, Time>,
+    scheduled: BTreeMap<ServerHash, Time>,
     /// Servers whose last pull brought no new record, with the hashes of the records here and
     /// there. They are not pulled from again until a hash changes: a tombstone that only one side
     /// has purged remains a difference until both may purge it.
-    fruitless: BTreeMap<ShortId, (u64, u64)>,
+    fruitless: BTreeMap<ServerHash, (u64, u64)>,
     /// True if pulls fetch all records, because this catalog is stale and may have some that were
     /// removed.
     needs_full_sync: bool,
@@ -78,12 +78,12 @@ pub(crate) struct PullSchedule {
     request_count: u64,
     /// For each server, an entry that it has and that cannot be merged here, because it is older
     /// than the floor.
-    pub(super) unmergeable: BTreeMap<ShortId, CatalogKey>,
+    pub(super) unmergeable: BTreeMap<ServerHash, CatalogKey>,
 }
 
 /// A request that waits for its answer.
 struct PullRequest {
-    server: ShortId,
+    server: ServerHash,
     /// The request id ([`CatalogExchange::asker`]). Nothing else shows whether a response is a
     /// difference or a full list, and which page of it.
     id: u64,
@@ -117,7 +117,7 @@ impl PullSchedule {
     }
 
     /// Schedules a pull from a server, unless one is scheduled or under way.
-    pub(super) fn schedule(&mut self, server: ShortId, now: Time) {
+    pub(super) fn schedule(&mut self, server: ServerHash, now: Time) {
         if self.in_flight.as_ref().is_none_or(|request| request.server != server) {
             self.scheduled.entry(server).or_insert(now + PULL_DELAY);
         }
@@ -128,7 +128,7 @@ impl PullSchedule {
     pub(super) fn retry_after_failed_write(&mut self, cx: &Ctx) {
         self.in_flight = None;
         for voter in cx.other_voters() {
-            self.scheduled.entry(cx.short_of(voter)).or_insert(cx.now + FAILED_WRITE_PULL_DELAY);
+            self.scheduled.entry(cx.hash_of(voter)).or_insert(cx.now + FAILED_WRITE_PULL_DELAY);
         }
     }
 
@@ -188,20 +188,20 @@ impl ReplicaManager {
             self.set_missed_recovery(false);
         }
 
-        let short = base.cx.config.servers[server].short;
+        let peer = base.cx.hash_of(server);
         let Some(replica) = &mut self.replica else { return };
         let own = replica.catalog.digest();
         let their_rank = (theirs.version, theirs.file != 0);
-        let same_version = their_rank == replica.catalog.file().rank();
-        let newer = their_rank > replica.catalog.file().rank();
+        let newer = replica.prefers_file(their_rank, theirs.file);
+        let same_version = their_rank == replica.catalog.file().rank() && !newer;
         let mut conflict = None;
         if same_version && own.file != theirs.file {
-            if replica.catalog.record_file_conflict(short, theirs.file) {
+            if replica.catalog.record_file_conflict(peer, theirs.file) {
                 replica.conflict_count += 1;
                 conflict = Some(Event::CatalogConflict { server, version: theirs.version });
             }
         } else {
-            replica.catalog.clear_file_conflict(short);
+            replica.catalog.clear_file_conflict(peer);
         }
         let is_same = own.records == theirs.records;
         replica.has_synced |= is_same && theirs.complete;
@@ -216,14 +216,14 @@ impl ReplicaManager {
         // If nobody has ever changed anything, nothing can be missing.
         let untouched = replica.catalog.is_empty() && own.floor.max(theirs.floor) == 0;
         if is_same && (untouched || !theirs.complete) {
-            replica.matching_incomplete.insert(short);
+            replica.matching_incomplete.insert(peer);
             if replica.matching_incomplete.len() + 1 >= quorum::majority(self.adoption.wanted.servers.len()) {
                 replica.set_complete(true);
             }
         } else {
-            replica.matching_incomplete.remove(&short);
+            replica.matching_incomplete.remove(&peer);
         }
-        let was_fruitless = replica.pulls.fruitless.get(&short) == Some(&(own.records, theirs.records));
+        let was_fruitless = replica.pulls.fruitless.get(&peer) == Some(&(own.records, theirs.records));
         if theirs.floor > own.floor {
             replica.on_higher_floor(theirs, is_same, was_fruitless);
         }
@@ -232,26 +232,28 @@ impl ReplicaManager {
         let should_pull = newer
             || wants_full_sync
             || !is_same && !was_fruitless
-            || replica.catalog.should_fetch_file_of(short);
+            || replica.catalog.should_fetch_file_of(peer);
         if is_same && same_version {
-            replica.out_of_sync.remove(&short);
-            replica.pulls.scheduled.remove(&short);
-            replica.pulls.unmergeable.remove(&short);
+            replica.out_of_sync.remove(&peer);
+            replica.pulls.scheduled.remove(&peer);
+            replica.pulls.unmergeable.remove(&peer);
             if own.file == theirs.file {
-                replica.in_sync.insert(short);
+                replica.in_sync.insert(peer);
                 has_stored_catalog = theirs.complete;
             }
             self.purge_tombstones(base);
         } else if !is_same || newer {
-            replica.out_of_sync.insert(short);
+            replica.out_of_sync.insert(peer);
         }
         let Some(replica) = &mut self.replica else { return };
         // The number of voters may have gone down since the last pull.
         if !replica.catalog.is_complete() {
             let servers = &base.cx.config.servers;
             let lost = base.cx.other_voters().filter(|at| servers[*at].retired && base.members.is_gone(*at));
-            replica
-                .check_completeness(&self.adoption.wanted, &Vec::from_iter(lost.map(|at| servers[at].short)));
+            replica.check_completeness(
+                &self.adoption.wanted,
+                &Vec::from_iter(lost.map(|at| servers.hash_at(at))),
+            );
         }
         // A server that lost its catalog must sync with many others, so it does not wait for their
         // digests.
@@ -259,9 +261,9 @@ impl ReplicaManager {
         let mut others = if must_catch_up { base.members.up_others(&base.cx) } else { Vec::new() };
         others.retain(|other| !base.cx.is_large_cluster() || base.cx.config.voters.contains(other));
         if must_catch_up || should_pull {
-            let others = others.into_iter().map(|other| base.cx.config.servers[other].short);
+            let others = others.into_iter().map(|other| base.cx.hash_of(other));
             let unsynced = others.filter(|other| !replica.synced_from.contains_key(other));
-            for server in unsynced.chain(should_pull.then_some(short)) {
+            for server in unsynced.chain(should_pull.then_some(peer)) {
                 // The difference may already be on its way.
                 replica.pulls.scheduled.entry(server).or_insert(base.cx.now + PULL_DELAY);
             }
@@ -284,7 +286,7 @@ impl ReplicaManager {
     /// it has sent its digest.
     pub(crate) fn clear_in_sync(&mut self, cx: &Ctx, server: usize) {
         if let Some(replica) = &mut self.replica {
-            replica.in_sync.remove(&cx.config.servers[server].short);
+            replica.in_sync.remove(&cx.hash_of(server));
         }
     }
 
@@ -293,7 +295,7 @@ impl ReplicaManager {
         let Some(replica) = &mut self.replica else { return };
         let delay = disk_busy_delay(replica.is_busy());
         let pulls = &mut replica.pulls;
-        let if_up = |short| base.cx.config.server_index(short).filter(|at| base.members.view.is_up(*at));
+        let if_up = |peer| base.cx.server_with(peer).filter(|at| base.members.view.is_up(*at));
         if let Some(request) = &mut pulls.in_flight {
             if base.cx.now < request.retry_at {
                 return;
@@ -342,9 +344,9 @@ impl ReplicaManager {
         let began = pulls.last_started.unwrap_or_default();
         // The session is random, so no response to an earlier run matches.
         let id = base.cx.channel.seals.session().wrapping_add(pulls.request_count);
-        let short = base.cx.config.servers[server].short;
+        let peer = base.cx.hash_of(server);
         pulls.in_flight =
-            Some(PullRequest { server: short, id, after, full, began, retry_at: base.cx.now, tries: 0 });
+            Some(PullRequest { server: peer, id, after, full, began, retry_at: base.cx.now, tries: 0 });
         self.send_pull(base, server);
     }
 
@@ -418,9 +420,9 @@ impl ReplicaManager {
         server: usize,
         exchange: CatalogExchange,
     ) -> bool {
-        let short = base.cx.config.servers[server].short;
+        let peer = base.cx.hash_of(server);
         let Some(replica) = &mut self.replica else { return false };
-        let is_answered = |request: &mut PullRequest| request.server == short && request.id == exchange.asker;
+        let is_answered = |request: &mut PullRequest| request.server == peer && request.id == exchange.asker;
         let Some(mut request) = replica.pulls.in_flight.take_if(is_answered) else { return false };
         if exchange.entries.iter().any(|entry| !Catalog::is_sound(entry)) {
             return false;
@@ -428,10 +430,10 @@ impl ReplicaManager {
         let file = exchange.file.and_then(|(version, text)| FileLayer::from_text(version, &text));
         let file = file.map(|file| file.localized(&replica.local));
         match file {
-            Some(file) if file.rank() > replica.catalog.file().rank() => {
-                replica.queued.file = Some((file, short));
+            Some(file) if replica.prefers_file(file.rank(), file.hash) => {
+                replica.queued.file = Some((file, peer));
             }
-            file => replica.catalog.record_file_of(short, file),
+            file => replica.catalog.record_file_of(peer, file),
         }
         // Only in a complete catalog is a missing record one that was removed.
         let floor = if exchange.brief.complete { exchange.brief.floor } else { 0 };
@@ -445,7 +447,7 @@ impl ReplicaManager {
         }
         let catalog = &replica.catalog;
         if request.after.is_none() {
-            replica.pulls.unmergeable.remove(&short);
+            replica.pulls.unmergeable.remove(&peer);
         }
         let is_refused = |(key, record): &&CatalogEntry| {
             let is_settled = record.value.is_some() && record.bound.is_none() && record.stamp.count <= floor;
@@ -455,7 +457,7 @@ impl ReplicaManager {
                 && !catalog.wants(key, record)
         };
         if let Some((key, _)) = exchange.entries.iter().find(is_refused) {
-            replica.pulls.unmergeable.insert(short, key.clone());
+            replica.pulls.unmergeable.insert(peer, key.clone());
         }
         let known = replica.queued.entries.len();
         let missed = exchange.entries.iter().filter_map(|entry| catalog.restamped_tombstone(entry, floor));
@@ -463,16 +465,16 @@ impl ReplicaManager {
         let new = exchange.entries.into_iter().filter(|(key, record)| catalog.wants(key, record));
         replica.queued.entries.extend(new);
         if exchange.after.is_none() && replica.queued.entries.len() == known {
-            replica.pulls.fruitless.insert(short, (catalog.digest().records, exchange.brief.records));
+            replica.pulls.fruitless.insert(peer, (catalog.digest().records, exchange.brief.records));
         }
         if exchange.after.is_none() && replica.agreement.founding.is_some() {
-            replica.agreement.pulled_at.insert(short, request.began);
+            replica.agreement.pulled_at.insert(peer, request.began);
         }
         if exchange.after.is_none() && exchange.brief.complete {
             let full = request.full.take().filter(|full| full.floor == floor);
             // An incomplete catalog has not caught up before it has the floor, too.
             if full.is_some() || catalog.is_complete() || floor <= catalog.floor() {
-                let synced = replica.queued.synced_from.entry(short).or_default();
+                let synced = replica.queued.synced_from.entry(peer).or_default();
                 *synced = full.or(synced.take());
             }
         }
@@ -487,7 +489,7 @@ impl ReplicaManager {
 
     /// Handles pushed entries, which this server must store and acknowledge.
     pub(crate) fn on_entries(&mut self, base: &mut LowerLayers, server: usize, entries: EntriesPush) {
-        let short = base.cx.config.servers[server].short;
+        let peer = base.cx.hash_of(server);
         let Some(replica) = &mut self.replica else { return };
         if !entries.entries.iter().all(Catalog::is_sound) {
             return;
@@ -524,14 +526,14 @@ impl ReplicaManager {
             if beaten {
                 base.cx.send(server, &Message::Kept(EntriesAck { push, count, beaten, runs: true }));
             } else {
-                self.acknowledge(base, vec![(short, push)], count);
+                self.acknowledge(base, vec![(peer, push)], count);
             }
         } else {
             let storing = replica.storing.as_ref();
-            let is_being_stored = storing.is_some_and(|batch| batch.acks.contains(&(short, push)));
-            if !is_being_stored && !replica.queued.acks.contains(&(short, push)) {
+            let is_being_stored = storing.is_some_and(|batch| batch.acks.contains(&(peer, push)));
+            if !is_being_stored && !replica.queued.acks.contains(&(peer, push)) {
                 replica.queued.entries.extend(new);
-                replica.queued.acks.push((short, push));
+                replica.queued.acks.push((peer, push));
             }
         }
         self.write_next(base);
@@ -539,6 +541,15 @@ impl ReplicaManager {
 }
 
 impl Replica {
+    /// Returns whether another server's file layer replaces this one's.
+    ///
+    /// Of two files of one version, an operator has to choose. The library's come from two bootstraps, and
+    /// nobody could edit them, so their hashes decide.
+    pub(super) fn prefers_file(&self, rank: (u64, bool), hash: u64) -> bool {
+        let own = self.catalog.file();
+        rank > own.rank() || rank == own.rank() && self.local.library.is_some() && hash > own.hash
+    }
+
     /// Adopts the higher floor of another catalog, or asks for the full sync that must come first.
     fn on_higher_floor(&mut self, theirs: CatalogDigest, is_same: bool, was_fruitless: bool) {
         if !is_same && !self.catalog.has_history_up_to(theirs.floor) {

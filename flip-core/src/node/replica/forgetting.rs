@@ -9,7 +9,7 @@ use std::time::Duration;
 use serde_json::{Map, Value};
 
 use crate::base::event::Event;
-use crate::base::id::ShortId;
+use crate::base::id::ServerHash;
 use crate::base::voter_set::VoterSet;
 use crate::catalog::balance::homes_after_removal;
 use crate::catalog::{self, CatalogKey, History};
@@ -66,7 +66,7 @@ impl ReplicaManager {
     }
 
     /// Handles the page with this server's entry, from the catalog of a member that does not know it.
-    pub(crate) fn on_removal_page(&self, base: &mut LowerLayers, by: ShortId, page: &CatalogExchange) {
+    pub(crate) fn on_removal_page(&self, base: &mut LowerLayers, by: ServerHash, page: &CatalogExchange) {
         let LowerLayers { cx, members, .. } = base;
         let Some(replica) = &self.replica else { return };
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use serde_json::{Map, Value};
 
-use crate::base::id::ShortId;
+use crate::base::id::ServerHash;
 use crate::catalog::{Catalog, Edit, EntryChanges, PER_HOST_INTERFACE_HINT, describe_changes_by_server};
 use crate::io::Command;
 use crate::node::items::base::LowerLayers;
@@ -17,7 +17,7 @@ const MAX_HINTS_PER_KIND: usize = 5;
 
 /// Returns the hint about conflicting files of one version: which servers have which, and what this
 /// server's file would change on the others if it had a higher version.
-fn file_conflict_hint(catalog: &Catalog, me: &str, name: impl Fn(&ShortId) -> String) -> OperatorHint {
+fn file_conflict_hint(catalog: &Catalog, me: &str, name: impl Fn(&ServerHash) -> String) -> OperatorHint {
     let version = catalog.file().version;
     let mut by_hash: BTreeMap<u64, (Vec<String>, Option<EntryChanges>)> = BTreeMap::new();
     by_hash.entry(catalog.file().hash).or_default().0.push(me.to_owned());
@@ -67,16 +67,18 @@ impl ReplicaManager {
     pub(crate) fn catalog_hints(&self, base: &LowerLayers) -> Vec<OperatorHint> {
         let Some(replica) = &self.replica else { return Vec::new() };
         let mut hints = Vec::new();
-        let name = |short: &ShortId| {
-            let at = base.cx.config.server_index(*short);
-            at.map_or_else(|| format!("{short:?}"), |at| base.cx.config.servers[at].id.clone())
+        let name = |peer: &ServerHash| {
+            let at = base.cx.server_with(*peer);
+            at.map_or_else(
+                || format!("{:?}", peer.first_short_id()),
+                |at| base.cx.config.servers[at].id.clone(),
+            )
         };
         if !replica.catalog.file_conflicts().is_empty() {
             hints.push(file_conflict_hint(&replica.catalog, &base.cx.config.my().id, name));
         }
-        let is_configured = |short: &ShortId| base.cx.config.server_index(*short).is_some();
-        if let Some((server, key)) = replica.pulls.unmergeable.iter().find(|(short, _)| is_configured(short))
-        {
+        let is_configured = |peer: &ServerHash| base.cx.server_with(*peer).is_some();
+        if let Some((server, key)) = replica.pulls.unmergeable.iter().find(|(peer, _)| is_configured(peer)) {
             let server = name(server);
             let problem = format!(
                 "{key} exists on {server} but not on this server; the configs cannot be \

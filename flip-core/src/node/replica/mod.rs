@@ -38,7 +38,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::base::event::Event;
-use crate::base::id::ShortId;
+use crate::base::id::ServerHash;
 use crate::base::time::Time;
 use crate::base::{limits, quorum};
 use crate::catalog::{
@@ -97,10 +97,10 @@ pub(crate) struct Replica {
     push_pending: bool,
     pulls: PullSchedule,
     /// Servers that were seen to have the same catalog since it last changed.
-    in_sync: BTreeSet<ShortId>,
+    in_sync: BTreeSet<ServerHash>,
     pending_floor: Option<tombstones::PendingFloor>,
     /// Servers whose last digest showed another catalog.
-    out_of_sync: BTreeSet<ShortId>,
+    out_of_sync: BTreeSet<ServerHash>,
     /// When a digest of the present catalog goes to all servers.
     digest_due: Option<Time>,
     /// When it is this server's turn to rebalance homes.
@@ -128,7 +128,7 @@ pub(crate) struct Replica {
     count_at_start: u64,
     /// Servers whose last digest showed the same records, and whose catalogs are not known to be
     /// complete either.
-    matching_incomplete: BTreeSet<ShortId>,
+    matching_incomplete: BTreeSet<ServerHash>,
     /// While this catalog is incomplete: the servers whose complete catalog it has caught up with.
     synced_from: SyncSources,
     /// How often another server had a file of the same version with different content.
@@ -171,17 +171,17 @@ pub(crate) enum ApplyUrgency {
 }
 
 /// Servers whose complete catalog was pulled, each with its keys and floor if that was a full sync.
-type SyncSources = BTreeMap<ShortId, Option<FullSyncProgress>>;
+type SyncSources = BTreeMap<ServerHash, Option<FullSyncProgress>>;
 
 /// Changes that wait for the disk.
 #[derive(Default)]
 pub(crate) struct QueuedChanges {
     entries: Vec<CatalogEntry>,
-    file: Option<(FileLayer, ShortId)>,
+    file: Option<(FileLayer, ServerHash)>,
     /// Servers with a complete catalog from which this one has everything once these changes are
     /// stored.
     synced_from: SyncSources,
-    acks: Vec<(ShortId, u64)>,
+    acks: Vec<(ServerHash, u64)>,
     requests: VecDeque<EditRequest>,
     /// The homes and notes of a rebalance.
     homes: Vec<(CatalogKey, String)>,
@@ -240,10 +240,10 @@ struct WriteBatch {
     own_entries: Vec<CatalogEntry>,
     file: Option<FileLayer>,
     /// The server that sent the file; none if it is this server's own.
-    file_sender: Option<ShortId>,
+    file_sender: Option<ServerHash>,
     local: Option<LocalSettings>,
     synced_from: SyncSources,
-    acks: Vec<(ShortId, u64)>,
+    acks: Vec<(ServerHash, u64)>,
     waiters: Vec<EditWaiter>,
     /// True if this batch stores a change of [`Catalog::is_complete`].
     saves_completeness: bool,
@@ -252,7 +252,7 @@ struct WriteBatch {
     /// The config that follows, if the batch contains requests to this node.
     composed: Option<ComposedConfig>,
     /// The previous voters, if the batch changes them.
-    former_voters: Option<BTreeSet<ShortId>>,
+    former_voters: Option<BTreeSet<ServerHash>>,
     /// The catalog that takes the place of the present one. The batch has nothing else then.
     replacement: Option<Box<Catalog>>,
 }
@@ -260,10 +260,10 @@ struct WriteBatch {
 /// A stored batch that has yet to be acknowledged and replicated.
 #[derive(Default)]
 pub(crate) struct WrittenBatch {
-    acks: Vec<(ShortId, u64)>,
+    acks: Vec<(ServerHash, u64)>,
     own_entries: Vec<CatalogEntry>,
     waiters: Vec<EditWaiter>,
-    former_voters: Option<BTreeSet<ShortId>>,
+    former_voters: Option<BTreeSet<ServerHash>>,
     count: u64,
     /// True if the node may run the resulting config without a pause.
     pub(crate) apply_now: bool,
@@ -272,11 +272,11 @@ pub(crate) struct WrittenBatch {
 /// Entries that this node made and that the other servers have to store.
 pub(crate) struct EntryPush {
     entries: Vec<CatalogEntry>,
-    acked_by: BTreeSet<ShortId>,
+    acked_by: BTreeSet<ServerHash>,
     /// Servers that have stored them but cannot make a config from the catalog.
-    not_applied_by: BTreeSet<ShortId>,
+    not_applied_by: BTreeSet<ServerHash>,
     /// The previous voters, if they changed. A majority of them must have the entries as well.
-    former_voters: Option<BTreeSet<ShortId>>,
+    former_voters: Option<BTreeSet<ServerHash>>,
     waiters: Vec<EditWaiter>,
     /// How often the push was sent, and when it is sent again.
     attempts: u32,
@@ -353,8 +353,8 @@ impl ReplicaManager {
     /// Returns whether the catalog of this member differs, so that its other config may only mean
     /// that a change is on its way.
     pub(crate) fn catalog_differs(&self, cx: &Ctx, server: usize) -> bool {
-        let short = cx.config.servers[server].short;
-        self.replica.as_ref().is_some_and(|replica| replica.out_of_sync.contains(&short))
+        let peer = cx.hash_of(server);
+        self.replica.as_ref().is_some_and(|replica| replica.out_of_sync.contains(&peer))
     }
 
     /// Returns whether an edit that is stored here still waits for other servers.
@@ -462,7 +462,7 @@ impl ReplicaManager {
         replica.record_synced_from(batch.synced_from, &self.adoption.wanted);
         let count = replica.catalog.count();
         if let Some((version, ended)) = adopted {
-            let from = batch.file_sender.and_then(|from| base.cx.config.server_index(from));
+            let from = batch.file_sender.and_then(|from| base.cx.server_with(from));
             let ended = ended.iter().map(ToString::to_string).collect();
             base.cx.event(Event::CatalogFile { version, from, ended });
         }
@@ -643,11 +643,11 @@ impl Replica {
     /// majority. So it needs the records of so many voters that every majority with this server
     /// contains one of them, or of all voters if too few are complete. It does not wait for those
     /// that are `lost` (down and removed), because they keep their seats until this server votes.
-    fn check_completeness(&mut self, config: &Config, lost: &[ShortId]) {
-        let me = config.servers.with_id(&self.local.id).map(|at| config.servers[at].short);
+    fn check_completeness(&mut self, config: &Config, lost: &[ServerHash]) {
+        let me = config.servers.with_id(&self.local.id).map(|at| config.servers.hash_at(at));
         let voters = match &self.agreement.founding {
             Some((_, voters)) => voters.clone(),
-            None => config.voters.iter().map(|voter| config.servers[*voter].short).collect(),
+            None => config.voters.iter().map(|voter| config.servers.hash_at(*voter)).collect(),
         };
         let synced = voters.iter().filter(|voter| self.synced_from.contains_key(voter)).count();
         let enough = if voters.len() > 1 && me.is_some_and(|me| voters.contains(&me)) {
@@ -656,7 +656,7 @@ impl Replica {
             // This server was in no majority, or was one by itself.
             !self.synced_from.is_empty()
         };
-        let is_heard = |voter: &ShortId| {
+        let is_heard = |voter: &ServerHash| {
             Some(*voter) == me
                 || self.synced_from.contains_key(voter)
                 || self.matching_incomplete.contains(voter)

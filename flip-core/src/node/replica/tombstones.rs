@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::base::id::ShortId;
+use crate::base::id::ServerHash;
 use crate::base::limits::MAX_AUTO_VOTERS;
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::ReplicaManager;
@@ -13,7 +13,7 @@ use crate::node::replica::ReplicaManager;
 /// A floor that waits for servers that were gone when all others had the same catalog.
 pub(super) struct PendingFloor {
     floor: u64,
-    absent: BTreeSet<ShortId>,
+    absent: BTreeSet<ServerHash>,
 }
 
 impl ReplicaManager {
@@ -61,22 +61,26 @@ impl ReplicaManager {
     ///
     /// A removed server counts while it is up or votes: it has yet to learn of its removal, or may have
     /// acknowledged edits.
-    fn absent_servers(&self, base: &LowerLayers, in_sync: &BTreeSet<ShortId>) -> Option<BTreeSet<ShortId>> {
+    fn absent_servers(
+        &self,
+        base: &LowerLayers,
+        in_sync: &BTreeSet<ServerHash>,
+    ) -> Option<BTreeSet<ServerHash>> {
         let LowerLayers { cx, members, .. } = base;
         let active = members.up_others(cx).into_iter().chain(cx.other_voters());
-        let active = active.map(|server| &cx.config.servers[server]);
+        let active = active.map(|server| cx.hash_of(server));
         let may_forget = cx.config.forget_after.is_some() && members.has_quorum;
 
         let mut absent = BTreeSet::new();
-        for server in self.adoption.wanted.servers.iter().chain(active) {
-            if server.short == cx.config.my().short || in_sync.contains(&server.short) {
+        for server in self.adoption.wanted.servers.hashes().iter().copied().chain(active) {
+            if server == cx.own_hash() || in_sync.contains(&server) {
                 continue;
             }
-            let is_gone = cx.config.server_index(server.short).is_some_and(|at| members.is_gone(at));
+            let is_gone = cx.server_with(server).is_some_and(|at| members.is_gone(at));
             if !may_forget || !is_gone {
                 return None;
             }
-            absent.insert(server.short);
+            absent.insert(server);
         }
         Some(absent)
     }

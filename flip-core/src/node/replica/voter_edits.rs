@@ -2,12 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use crate::base::id::ShortId;
+use crate::base::id::ServerHash;
 use crate::base::{limits, quorum};
 use crate::catalog::Edit;
 use crate::config::Config;
 use crate::node::channel::ctx::Ctx;
-use crate::node::membership::verdict_quorums::VerdictQuorum;
 use crate::node::replica::{EditRequest, Replica, ReplicaManager, RequestedChange, agreement};
 
 fn voter_ids(config: &Config) -> BTreeSet<&str> {
@@ -35,8 +34,9 @@ pub(crate) fn describe_new_voters(before: &Config, after: &Config) -> String {
 }
 
 /// Returns the previous voters if they change.
-pub(crate) fn former_voters(before: &Config, after: &Config) -> Option<BTreeSet<ShortId>> {
-    (!changed_voters(before, after).is_empty()).then(|| VerdictQuorum::of(before).voters)
+pub(crate) fn former_voters(before: &Config, after: &Config) -> Option<BTreeSet<ServerHash>> {
+    let voters = before.voters.iter().map(|voter| before.servers.hash_at(*voter));
+    (!changed_voters(before, after).is_empty()).then(|| voters.collect())
 }
 
 impl Replica {

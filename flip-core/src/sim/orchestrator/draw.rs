@@ -265,7 +265,9 @@ impl OrchestratorCase {
             }
             steps.push((step, pause(&mut rng)));
         }
-        Self { seed, workload, replicas: if grows { 1 } else { replicas }, steps }
+
+        let has_colliding_ids = seed / 8 % 6 == 2;
+        Self { seed, workload, replicas: if grows { 1 } else { replicas }, has_colliding_ids, steps }
     }
 }
 

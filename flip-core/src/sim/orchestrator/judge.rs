@@ -284,6 +284,7 @@ impl Orchestrator {
             ("voters", self.missing_voter()),
             ("fault tolerance", self.missing_seat()),
             ("edits", self.missing_edit()),
+            ("one config", self.other_server_order()),
             ("candidates", self.idle_member()),
             ("owner", self.wrong_owner()),
         ];
@@ -413,6 +414,16 @@ impl Orchestrator {
             let missing = self.available_items().find(|item| !present.contains(item))?;
             Some(format!("{} lacks {missing}", machine.name))
         })
+    }
+
+    /// Short ids and placement depend on the order of the servers.
+    fn other_server_order(&self) -> Option<String> {
+        let mut lists = self
+            .members()
+            .filter_map(|machine| Some((machine, machine.node.as_ref()?.catalog()?.server_ids())));
+        let (first, expected) = lists.next()?;
+        let (other, found) = lists.find(|(_, ids)| *ids != expected)?;
+        Some(format!("{} lists {expected:?}, and {} {found:?}", first.name, other.name))
     }
 
     fn idle_member(&self) -> Option<String> {

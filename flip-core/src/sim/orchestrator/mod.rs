@@ -31,6 +31,8 @@ pub struct OrchestratorCase {
     workload: Workload,
     /// How many replicas it begins with.
     replicas: usize,
+    /// True if the replicas share short ids, as some 15 of 1,000 members do.
+    has_colliding_ids: bool,
     /// Each step with the pause after it, in milliseconds.
     steps: Vec<(Step, u64)>,
 }
@@ -89,6 +91,7 @@ struct Orchestrator {
     workload: Workload,
     /// How many replicas the workload began with. That decides its config.
     first_replicas: usize,
+    has_colliding_ids: bool,
     /// The machines that should be members now.
     replicas: Vec<usize>,
     /// The machines that were told to stop, and have not yet.
@@ -115,6 +118,7 @@ impl Orchestrator {
             fleet: Fleet::new(case.seed, with_timeline),
             workload: case.workload,
             first_replicas: case.replicas,
+            has_colliding_ids: case.has_colliding_ids,
             replicas: Vec::new(),
             terminating: BTreeSet::new(),
             lost: BTreeSet::new(),

@@ -12,7 +12,9 @@ use super::draw::{Group, Stop, Workload};
 use crate::config::DEFAULT_PORT;
 use crate::embedded::{MemberSettings, MemberTiming};
 use crate::interface::{NodeInput, StopReason};
-use crate::sim::fleet::files::{ITEMS, SYSTEM, address_of, founder_file, joiner_file, name_of};
+use crate::sim::fleet::files::{
+    ITEMS, SYSTEM, address_of, colliding_name_of, colliding_pod_addresses, founder_file, joiner_file, name_of,
+};
 use crate::sim::fleet::{Exit, Program, SERVICE_NAME};
 
 /// The singleton of the programs.
@@ -45,7 +47,7 @@ impl Orchestrator {
             Workload::Deployment { .. } => self.new_pod(),
             Workload::StatefulSet | Workload::ListedSeeds { .. } => {
                 let next = self.fleet.machines.len();
-                self.add_library_machine(name_of(next), address_of(next))
+                self.add_library_machine(self.name_of(next), address_of(next))
             }
             Workload::Daemons => self.add_daemon_machine(),
         };
@@ -77,11 +79,19 @@ impl Orchestrator {
 
     fn add_daemon_machine(&mut self) -> usize {
         let at = self.fleet.machines.len();
-        let file = match self.replicas.first() {
+        let mut file = match self.replicas.first() {
             Some(via) if at >= self.first_replicas => joiner_file(at, *via),
             _ => founder_file(at, self.first_replicas, &Map::new(), 1),
         };
-        self.fleet.add_machine(name_of(at), address_of(at), file)
+        for machine in 0..self.first_replicas.max(at + 1) {
+            let (usual, own) = (name_of(machine), self.name_of(machine));
+            file = file.replace(&format!("{usual:?}"), &format!("{own:?}"));
+        }
+        self.fleet.add_machine(self.name_of(at), address_of(at), file)
+    }
+
+    fn name_of(&self, machine: usize) -> String {
+        if self.has_colliding_ids { colliding_name_of(machine) } else { name_of(machine) }
     }
 
     fn add_library_machine(&mut self, name: String, addr: SocketAddr) -> usize {
@@ -105,6 +115,11 @@ impl Orchestrator {
     fn pod_address(&mut self) -> SocketAddr {
         if let Some(addr) = self.free_addresses.as_mut().and_then(Vec::pop) {
             return addr;
+        }
+
+        if self.has_colliding_ids {
+            let mut unused = colliding_pod_addresses().filter(|addr| !self.fleet.has_used(*addr));
+            return unused.next().expect("a case has few pods");
         }
 
         let zone = self.fleet.rng.random_range(0..ZONES);

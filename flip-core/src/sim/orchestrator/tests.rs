@@ -32,6 +32,7 @@ fn a_second_cluster_behind_a_cut_is_excused_and_counted() {
     let behind = BehindCut::Replace { are_deleted: true };
     let steps = vec![(Step::Rest, 0), (Step::Cut { group: Group::All, ms: 60_000, behind }, 0)];
     let outcome = OrchestratorCase {
+        has_colliding_ids: false,
         seed: 1,
         workload: Workload::Deployment { has_recover_after: false },
         replicas: 3,
@@ -46,7 +47,7 @@ fn a_second_cluster_behind_a_cut_is_excused_and_counted() {
 /// Runs steps, each after a rest, and returns the timeline. No promise may be broken.
 fn run(workload: Workload, replicas: usize, steps: &[Step]) -> String {
     let steps = steps.iter().flat_map(|step| [(Step::Rest, 0), (*step, 0)]).collect();
-    let outcome = OrchestratorCase { seed: 1, workload, replicas, steps }.run(true);
+    let outcome = OrchestratorCase { has_colliding_ids: false, seed: 1, workload, replicas, steps }.run(true);
 
     let timeline = outcome.timeline.join("\n");
     assert!(outcome.violations.is_empty(), "{timeline}");
@@ -78,7 +79,8 @@ fn a_dead_address_in_dns_does_not_block_a_first_start() {
     let steps = [(Step::Rest, 0)].into_iter().chain(steps.map(|step| (step, 0))).collect();
     let workload = Workload::Deployment { has_recover_after: false };
 
-    let outcome = OrchestratorCase { seed: 1, workload, replicas: 1, steps }.run(true);
+    let outcome =
+        OrchestratorCase { has_colliding_ids: false, seed: 1, workload, replicas: 1, steps }.run(true);
     assert!(outcome.violations.is_empty(), "{}", outcome.timeline.join("\n"));
 }
 
@@ -107,6 +109,7 @@ fn shrinking_keeps_the_rest_before_a_step_that_is_needed() {
     let steps = [Step::Rest, Step::AddItem { at: 0 }, Step::Rest, Step::ScaleToOne, Step::Rest];
     let steps = steps.map(|step| (step, 0)).into();
     let case = OrchestratorCase {
+        has_colliding_ids: false,
         seed: 1,
         workload: Workload::Deployment { has_recover_after: false },
         replicas: 3,
@@ -139,7 +142,14 @@ fn new_pods_found_no_cluster_if_dns_shows_them_the_old_one_late() {
 #[test]
 fn a_voter_whose_disk_was_full_before_its_first_lease_grants_after_a_restart() {
     let steps = vec![(Step::FillDisk { at: 1 }, 1000), (Step::Maintenance { away_ms: 1000 }, 0)];
-    let outcome = OrchestratorCase { seed: 1, workload: Workload::Daemons, replicas: 3, steps }.run(true);
+    let outcome = OrchestratorCase {
+        has_colliding_ids: false,
+        seed: 1,
+        workload: Workload::Daemons,
+        replicas: 3,
+        steps,
+    }
+    .run(true);
 
     assert!(outcome.violations.is_empty(), "{}", outcome.timeline.join("\n"));
 }
@@ -150,9 +160,19 @@ fn seeds_that_have_failed_keep_all_promises() {
     for seed in [
         100_358, 100_826, 102_253, 102_586, 104_101, 109_300, 111_610, 119_994, 120_011, 120_857, 209_224,
         214_035, 302_297, 500_314, 603_841, 703_922, 742_806, 800_198, 807_070, 812_626, 812_968, 816_222,
-        823_838, 826_472, 839_520, 841_866, 851_897, 864_781,
+        823_838, 826_472, 839_520, 841_866, 851_897, 864_781, 873_721, 874_184,
     ] {
         let outcome = OrchestratorCase::draw(seed, &[]).run(false);
+        assert!(outcome.violations.is_empty(), "seed {seed}: {:?}", outcome.violations);
+    }
+}
+
+/// These have mixed up a verdict, the facts of two members, and the files of two bootstraps.
+#[test]
+fn members_whose_ids_collide_keep_all_promises() {
+    for seed in [456, 1259, 1800] {
+        let case = OrchestratorCase { has_colliding_ids: true, ..OrchestratorCase::draw(seed, &[]) };
+        let outcome = case.run(false);
         assert!(outcome.violations.is_empty(), "seed {seed}: {:?}", outcome.violations);
     }
 }
@@ -165,8 +185,14 @@ fn a_founder_that_comes_late_has_its_seat_before_it_can_grant_leases() {
         (Step::Restore { snapshot: 693, away_ms: 227 }, 235),
         (Step::Maintenance { away_ms: 32_751 }, 152),
     ];
-    let outcome =
-        OrchestratorCase { seed: 816_222, workload: Workload::Daemons, replicas: 3, steps }.run(false);
+    let outcome = OrchestratorCase {
+        has_colliding_ids: false,
+        seed: 816_222,
+        workload: Workload::Daemons,
+        replicas: 3,
+        steps,
+    }
+    .run(false);
 
     assert!(outcome.violations.is_empty(), "{:?}", outcome.violations);
     assert!(outcome.excuses.is_empty(), "{:?}", outcome.excuses);
@@ -175,7 +201,8 @@ fn a_founder_that_comes_late_has_its_seat_before_it_can_grant_leases() {
 #[test]
 fn the_catalog_does_not_grow_while_some_member_is_always_dead() {
     let workload = Workload::Deployment { has_recover_after: false };
-    let case = OrchestratorCase { seed: 1, workload, replicas: 10, steps: Vec::new() };
+    let case =
+        OrchestratorCase { has_colliding_ids: false, seed: 1, workload, replicas: 10, steps: Vec::new() };
     let mut orchestrator = Orchestrator::new(&case, false);
     orchestrator.deploy();
     orchestrator.rest();

@@ -2,7 +2,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::base::event::ItemState;
-use crate::base::id::{ItemId, ItemRef, ShortId};
+use crate::base::id::{ItemId, ItemRef, ServerHash};
 use crate::base::limits;
 use crate::config::{Config, IsolationPolicy, ReleaseMechanism};
 use crate::io::{Command, Input};
@@ -281,7 +281,7 @@ fn the_history_is_bounded() {
     assert!(why.moves.is_sorted_by_key(|m| std::cmp::Reverse(m.ago_ms)), "{:?}", why.moves);
     let history = &mut cluster.nodes[0].parts.base.cx.history;
     for n in 0..2 * limits::MOVE_HISTORY_LEN.max(limits::LEASE_REFUSAL_HISTORY_LEN) {
-        let (item, server, at) = (ItemId(n as u64), ShortId(1), cluster.now);
+        let (item, server, at) = (ItemId(n as u64), ServerHash(1), cluster.now);
         history.record_move(PastMove { item, server, kind: MoveKind::Came, trigger: None, at });
         history.record_claim_response(item, server, Some(Duration::from_secs(9)), at);
     }

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use rand::RngExt;
 
-use crate::base::id::ShortId;
+use crate::base::id::{ServerHash, ShortId};
 use crate::base::limits;
 use crate::base::time::Time;
 use crate::catalog::{Catalog, CatalogDigest, CatalogKey, CatalogRecord};
@@ -149,18 +149,20 @@ impl ReplicaManager {
             }
         }
         let (Some((from, sender, theirs)), Some(replica)) = (catalog, &self.replica) else { return };
-        if replica.is_busy() && cx.config.server_index(sender).is_none() {
+        // Its short id may be another one in this node's config.
+        let sender = server_with_short_id(&theirs, sender);
+        if replica.is_busy() && sender.as_ref().is_none_or(|id| cx.config.servers.with_id(id).is_none()) {
             // What is being stored may name the sender, or have removed it.
             self.joins.recovery.fetches.remove(&from);
-        } else if replica.shares_cluster_with(sender, &theirs) {
-            self.merge_recovered(base, sender, &theirs);
+        } else if let Some(sender) = sender.filter(|sender| replica.shares_cluster_with(sender, &theirs)) {
+            self.merge_recovered(base, &sender, &theirs);
         } else if let Some(fetch) = self.joins.recovery.fetches.get_mut(&from) {
             (fetch.answered, fetch.expires) = (false, cx.now + REMOVED_SENDER_TTL);
         }
     }
 
     /// Stores what a member's catalog has. The usual comparison with the voters makes it complete.
-    fn merge_recovered(&mut self, base: &mut LowerLayers, sender: ShortId, theirs: &Catalog) {
+    fn merge_recovered(&mut self, base: &mut LowerLayers, sender: &str, theirs: &Catalog) {
         let Some(replica) = &mut self.replica else { return };
         // Otherwise, this server has only missed a join.
         let is_blank = replica.count_at_start == 0 && !replica.has_synced;
@@ -175,7 +177,7 @@ impl ReplicaManager {
             }
         }
         if theirs.file().rank() > replica.catalog.file().rank() {
-            replica.queued.file = Some((theirs.file().localized(&replica.local), sender));
+            replica.queued.file = Some((theirs.file().localized(&replica.local), ServerHash::of(sender)));
         }
         let new = theirs.records().filter(|(key, record)| replica.catalog.wants(key, record));
         replica.queued.entries.extend(new.map(|(key, record)| (key.clone(), record.clone())));
@@ -185,7 +187,7 @@ impl ReplicaManager {
 
 impl Replica {
     /// Returns whether another catalog names this server, and a merge with it would name its sender.
-    fn shares_cluster_with(&self, sender: ShortId, theirs: &Catalog) -> bool {
+    fn shares_cluster_with(&self, sender: &str, theirs: &Catalog) -> bool {
         let is_server = |(key, _): &(&CatalogKey, &CatalogRecord)| matches!(key, CatalogKey::Server(_));
 
         // Only the servers matter, and a copy of all items would take long.
@@ -200,9 +202,15 @@ impl Replica {
             merged.merge(key.clone(), record.clone());
         }
 
-        let me = CatalogKey::Server(self.local.id.clone());
-        theirs.value(&me).is_some()
-            && merged.value(&me).is_some()
-            && ShortId::of_all(merged.server_ids().iter().map(String::as_str)).contains(&sender)
+        let (me, sender) = (CatalogKey::Server(self.local.id.clone()), CatalogKey::Server(sender.into()));
+        theirs.value(&me).is_some() && merged.value(&me).is_some() && merged.value(&sender).is_some()
     }
+}
+
+/// Returns the id of the server that has a short id in a catalog.
+fn server_with_short_id(catalog: &Catalog, short: ShortId) -> Option<String> {
+    let mut ids = catalog.server_ids();
+    let shorts = ShortId::of_all(ids.iter().map(String::as_str));
+    let at = shorts.iter().position(|other| *other == short)?;
+    Some(ids.swap_remove(at))
 }

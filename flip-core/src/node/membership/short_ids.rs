@@ -1,0 +1,80 @@
+//! Changes of short ids. Of two servers with the same hash, the later one gets the first one's short id when
+//! that is removed.
+//!
+//! Each node follows at its own moment. Meanwhile the seal tells who has sent a message, but the short ids in
+//! it may stand for other servers. If one is mistaken anyway, that server begins a new generation.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+
+use crate::base::id::{Peer, ShortId};
+use crate::base::time::Time;
+use crate::config::index_map::IndexMap;
+use crate::node::channel::ctx::Ctx;
+use crate::node::membership::Membership;
+use crate::rules::swim::Swim;
+use crate::wire::message::Message;
+
+/// By then the servers that are up have the same config.
+const AMBIGUITY_TTL: Duration = Duration::from_secs(10);
+
+/// The short ids that stood for other servers in a recent config.
+#[derive(Debug, Default)]
+pub(super) struct ReassignedShortIds {
+    ids: BTreeSet<ShortId>,
+    until: Time,
+}
+
+impl Membership {
+    /// Follows a change of short ids. [`Self::join_new_servers`] then tells the SWIM layer its members.
+    pub(crate) fn renumber(&mut self, cx: &mut Ctx, to: &IndexMap) {
+        self.view.renumber(to);
+        self.former_voter_sets.renumber(to);
+
+        if self.reassigned.until <= cx.now {
+            self.reassigned.ids.clear();
+        }
+        self.reassigned.ids.extend(to.changed_short_ids());
+        self.reassigned.until = cx.now + AMBIGUITY_TTL;
+
+        let rng = StdRng::from_seed(cx.rng.random());
+        let me = Peer { id: cx.config.my().short, generation: cx.generation };
+        self.swim = Swim::new(me, &cx.config.timing, self.is_full_mesh(cx), rng);
+    }
+
+    /// Returns whether a short id may stand for another server in the config of `sender`.
+    pub(crate) fn is_ambiguous(&self, cx: &Ctx, sender: usize, short: u16) -> bool {
+        let is_reassigned = cx.now < self.reassigned.until && self.reassigned.ids.contains(&ShortId(short));
+        is_reassigned && !self.has_same_config(sender)
+    }
+
+    /// Like [`Self::is_ambiguous`], for facts. Nobody would notice if those of two servers with equal
+    /// generations were mixed up, and each server can send its own.
+    pub(crate) fn may_mix_up_facts(&self, cx: &Ctx, sender: usize, short: u16) -> bool {
+        let servers = &cx.config.servers;
+        let subject = servers.with_short(ShortId(short)).filter(|subject| *subject != sender);
+        let has_collision = subject.is_some_and(|subject| servers.has_collision(subject));
+
+        self.is_ambiguous(cx, sender, short) || has_collision && !self.has_same_config(sender)
+    }
+
+    fn has_same_config(&self, server: usize) -> bool {
+        self.is_config_known(server) && !self.has_other_config(server)
+    }
+
+    /// Returns whether a message may be about another server than it seems. Such messages are repeated, or
+    /// made up for by digests.
+    pub(crate) fn has_ambiguous_subject(&self, cx: &Ctx, sender: usize, message: &Message) -> bool {
+        let about = match message {
+            Message::Ballot(ballot) => ballot.about,
+            Message::Hint(about) => *about,
+            Message::Verdict(verdict) => verdict.about,
+            Message::Told(facts) => return self.may_mix_up_facts(cx, sender, facts.about.id),
+            _ => return false,
+        };
+        self.is_ambiguous(cx, sender, about.id)
+    }
+}

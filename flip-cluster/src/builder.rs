@@ -59,9 +59,47 @@ impl Cluster {
             ..Settings::default()
         })
     }
+
+    /// Starts a cluster of this process alone, for a laptop or a test. It opens no socket, so there is no
+    /// other member to wait for, and its handlers start at once.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), flip::Error> {
+    /// let cluster = flip::Cluster::local().await?;
+    /// let billing = cluster.singleton("billing", |lease| async move { lease.revoked().await }).await?;
+    /// assert_eq!(billing.wait_for_owner(&"billing".to_owned()).await?, cluster.me());
+    /// # cluster.leave().await }
+    /// ```
+    ///
+    /// # Errors
+    /// If its thread cannot be started.
+    ///
+    /// # Panics
+    /// Outside of a tokio runtime.
+    pub async fn local() -> Result<Self, Error> {
+        // The secret protects nothing. As a key, it needs no slow derivation.
+        let Builder(settings) = Self::builder("local", "01".repeat(32)).id("local");
+        Builder(Settings { is_standalone: true, ..settings }).join().await
+    }
 }
 
 impl Builder {
+    /// Accepts messages under a second secret too. It changes the secret in three rolling updates, of which
+    /// each has to end before the next begins:
+    ///
+    /// | update | secret | `also_accept` |
+    /// | --- | --- | --- |
+    /// | 1 | old | new |
+    /// | 2 | new | old |
+    /// | 3 | new | |
+    ///
+    /// An empty text counts as none, so that it can come from a variable that is usually empty.
+    pub fn also_accept(mut self, secret: impl AsRef<[u8]>) -> Self {
+        self.0.accepted_secret = secret.as_ref().to_vec();
+        self
+    }
+
     /// Sets the IP address and port to listen on, by UDP and TCP. The default is `0.0.0.0:2200`. With
     /// port 0, the kernel chooses one.
     pub fn bind(mut self, addr: impl Display) -> Self {
@@ -80,7 +118,7 @@ impl Builder {
     /// addresses of a name count. Give every process the same list.
     ///
     /// If no seed is in a cluster, the seeds found one by a vote. Without seeds, the process founds one
-    /// alone. **Use three seeds or a [state dir](Self::state_dir) in production:** a sole seed that
+    /// alone; [`Cluster::local`] does that faster. **Use three seeds or a [state dir](Self::state_dir) in production:** a sole seed that
     /// restarts without one, while it is cut off, founds a second cluster. Seeds listen for their
     /// former cluster for 1 s before they found one, and a sole seed admits others after 4 s.
     pub fn seeds(mut self, seeds: impl IntoIterator<Item: Display>) -> Self {

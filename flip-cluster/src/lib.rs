@@ -46,7 +46,8 @@
 //! ```
 //!
 //! `join` waits until two of the three seeds run. flip logs through `tracing`, so a subscriber shows why it
-//! waits. A new cluster grants its first leases after about 5 s.
+//! waits. A new cluster grants its first leases after about 5 s. On a laptop, `Cluster::local` starts a
+//! cluster of one process, which leads at once.
 //!
 //! ## A leader
 //!
@@ -138,7 +139,8 @@
 //! | a voter leaves or dies | another member gets its vote within seconds |
 //! | **most voters die at once** | nobody holds a lease, and the others report `Change::Isolated`; see below |
 //! | two clusters with one name and secret meet | they become one within 10 s, with the items of both; handlers with a lower token start again |
-//! | a member declares another number of shards | it gets `ErrorKind::Conflict`, and serves none |
+//! | a member declares another number of shards | it gets `ErrorKind::Conflict`, and serves none; see `SystemBuilder::replaces` |
+//! | a process has another secret | `join` waits, and logs why; see `Builder::also_accept` |
 //!
 //! Three members vote, and five from five members on. So three members survive one death at a time, and five
 //! survive two. The voters are spread over the zones that `Builder::zone` names, or else over subnets. Without

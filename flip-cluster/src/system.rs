@@ -69,15 +69,19 @@ impl<T: Item> System<T> {
         items: Vec<T>,
         handler: Option<Handler>,
         limits: HandlerLimits,
+        replaces: Option<&str>,
     ) -> Result<Self, Error> {
         let items = item_names(name, items)?;
+        if let Some(replaced) = replaces {
+            item_names::<T>(replaced, [])?;
+        }
         let count = items.len();
         let is_observer = handler.is_none();
 
         let shard_count = (kind == DeclarationKind::Shards).then_some(count);
         let system = DeclaredSystem::new(handler, limits, shard_count);
         let (view, owners_changed) = system.subscribe();
-        agent.declare(&Declaration { name, kind, items: &items }, system).await?;
+        agent.declare(&Declaration { name, kind, items: &items, replaces }, system).await?;
         Ok(Self {
             agent: Arc::clone(agent),
             name: name.into(),
@@ -138,7 +142,7 @@ impl<T: Item> System<T> {
     /// no majority answers.
     pub async fn add(&self, item: T) -> Result<(), Error> {
         let items = item_names(&self.name, [item])?;
-        let declaration = Declaration { name: &self.name, kind: self.kind, items: &items };
+        let declaration = Declaration { name: &self.name, kind: self.kind, items: &items, replaces: None };
         self.change(|config| {
             let mut edits = declaration.edits(config, EditScope::Items).map_err(Error::of_conflict)?;
             if self.is_observer {

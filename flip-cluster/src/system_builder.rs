@@ -26,6 +26,7 @@ pub struct SystemBuilder<T> {
     kind: DeclarationKind,
     items: Vec<T>,
     limits: HandlerLimits,
+    replaces: Option<String>,
 }
 
 impl Cluster {
@@ -57,6 +58,7 @@ impl Cluster {
             kind: DeclarationKind::Singleton,
             items: vec![name.to_owned()],
             limits: HandlerLimits::default(),
+            replaces: None,
         }
     }
 }
@@ -75,7 +77,8 @@ impl SystemBuilder<String> {
     fn with_items<T>(self, kind: DeclarationKind, items: impl IntoIterator<Item = T>) -> SystemBuilder<T> {
         // One more than the limit is enough to report it.
         let items = items.into_iter().take(MAX_ITEMS + 1).collect();
-        SystemBuilder { agent: self.agent, name: self.name, kind, items, limits: self.limits }
+        let Self { agent, name, limits, replaces, .. } = self;
+        SystemBuilder { agent, name, kind, items, limits, replaces }
     }
 }
 
@@ -100,6 +103,20 @@ impl<T: Item> SystemBuilder<T> {
         self
     }
 
+    /// Makes this system the next version of the system `old`, as for another number of shards. The two
+    /// never have owners at the same time, so no key has two.
+    ///
+    /// In a rolling update, the remaining old members serve all of `old`. The new ones are
+    /// [ready](crate::Health::is_ready) but get nothing; to route meanwhile, they [`observe`](Self::observe)
+    /// `old`. When its last member has left, all items of this system start at once. A rollback switches
+    /// back in the same way.
+    ///
+    /// Only the first declaration of a system can set this. Upgrade all members to flip 0.1.2 before.
+    pub fn replaces(mut self, old: &str) -> Self {
+        self.replaces = Some(old.to_owned());
+        self
+    }
+
     /// Makes this member a candidate for the items, and runs `handler` for each one that it owns.
     ///
     /// A handler that returns or panics before its lease is revoked starts again a second later.
@@ -108,7 +125,8 @@ impl<T: Item> SystemBuilder<T> {
     /// other member can take the item, the pause grows from 1 s to 30 s.
     ///
     /// # Errors
-    /// As [`Cluster::shards`] and [`Cluster::spread`], and if a time is longer than a day.
+    /// As [`Cluster::shards`] and [`Cluster::spread`], if a time is longer than a day, and if this process
+    /// runs another [version](Self::replaces) of the system.
     pub async fn run<F, E>(
         self,
         handler: impl Fn(Lease<T>) -> F + Send + Sync + 'static,
@@ -151,7 +169,12 @@ impl<T: Item> SystemBuilder<T> {
     }
 
     async fn declare(self, handler: Option<Handler>) -> Result<System<T>, Error> {
-        let Self { agent, name, kind, items, limits } = self;
+        let Self { agent, name, kind, items, limits, replaces } = self;
+        if replaces.as_ref() == Some(&name) {
+            return Err(Error::invalid(format!(
+                "{name} cannot replace itself; give the new version a new name"
+            )));
+        }
         if kind == DeclarationKind::Shards && items.is_empty() {
             return Err(Error::invalid(format!("{name} needs at least one shard")));
         }
@@ -161,7 +184,7 @@ impl<T: Item> SystemBuilder<T> {
                 return Err(Error::invalid(format!("`{setting}` of {name} is longer than a day")));
             }
         }
-        System::declare(&agent, &name, kind, items, handler, limits).await
+        System::declare(&agent, &name, kind, items, handler, limits, replaces.as_deref()).await
     }
 }
 

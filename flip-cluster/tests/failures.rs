@@ -170,3 +170,29 @@ async fn times_without_a_limit_are_refused() {
     let refused = cluster.system("a").grace(Duration::MAX).run(|_| async { Err("never") }).await.unwrap_err();
     assert_eq!(refused.to_string(), "`grace` of a is longer than a day");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_handler_may_resign_right_after_a_failure_in_its_warm_up() {
+    let net = network(9);
+    let all = join_all((1..=3).map(|n| member(&net, n))).await;
+    let kept = Arc::new(Mutex::new(None));
+    let keep = Arc::clone(&kept);
+    let fail_once = move |lease: Lease<String>| {
+        let is_first = keep.lock().unwrap().replace(lease.clone()).is_none();
+        async move {
+            if is_first {
+                return Err("the store is away");
+            }
+            lease.ready();
+            lease.revoked().await;
+            Ok(())
+        }
+    };
+    all[0].system("billing").warm_up(secs(60)).run(fail_once).await.unwrap();
+    let other = all[1].singleton("billing", |lease| async move { lease.revoked().await }).await.unwrap();
+    until(secs(30), "it has failed", || kept.lock().unwrap().is_some()).await;
+    sleep(Duration::from_millis(10)).await;
+
+    kept.lock().unwrap().as_ref().unwrap().resign();
+    until(secs(5), "the other one leads", || other.leader() == Some(all[1].me())).await;
+}

@@ -98,3 +98,27 @@ fn a_watchdog_gives_up_the_shards_of_a_blocked_runtime_until_it_runs_again() {
     drop(unblock);
     healthy.block_on(judge.until_even(6, 2));
 }
+
+/// A member with a socket listens for a second before it founds a cluster, and then outwaits a lease.
+#[tokio::test]
+async fn a_local_cluster_waits_for_nobody_and_needs_no_port() {
+    let start = std::time::Instant::now();
+    let clusters = [Cluster::local().await.unwrap(), Cluster::local().await.unwrap()];
+    for cluster in &clusters {
+        let billing =
+            cluster.singleton("billing", |lease| async move { lease.revoked().await }).await.unwrap();
+        assert_eq!(billing.wait_for_owner(&"billing".to_owned()).await.unwrap(), cluster.me());
+        println!("leads after {:?}", start.elapsed());
+    }
+
+    let carts = clusters[0].shards("carts", 256, |lease| async move { lease.revoked().await }).await.unwrap();
+    for shard in 0..256 {
+        carts.wait_for_owner(&flip::Shard(shard)).await.unwrap();
+    }
+    println!("serves after {:?}", start.elapsed());
+    assert!(start.elapsed() < std::time::Duration::from_secs(2), "less than a lease");
+
+    for cluster in clusters {
+        cluster.leave().await.unwrap();
+    }
+}

@@ -13,7 +13,7 @@ use serde_json::{Map, json};
 pub use self::turns::ItemTurn;
 use crate::base::id::ItemId;
 use crate::catalog::{Edit, LibrarySettings, LocalSettings};
-use crate::config::{Config, EMBEDDED, RUN_HANDLERS, SHARD_COUNT, System};
+use crate::config::{Config, EMBEDDED, REPLACES, RUN_HANDLERS, SHARD_COUNT, System};
 use crate::node::Node;
 
 /// The settings of a member that its cluster gets to see.
@@ -65,7 +65,26 @@ impl MemberSettings<'_> {
 
     /// Makes these the local settings of a member of the library.
     pub const fn mark_as_library(local: &mut LocalSettings, recover_after: Option<Duration>) {
-        local.library = Some(LibrarySettings { recover_after });
+        local.library = Some(LibrarySettings { recover_after, is_standalone: false });
+        if let Some(bootstrap) = &mut local.bootstrap {
+            bootstrap.is_library = true;
+        }
+    }
+
+    /// Returns the config of a member that is a cluster by itself, and has no seeds.
+    #[must_use]
+    pub fn standalone_config_text(&self) -> String {
+        let MemberTiming { profile, lease, .. } = self.timing;
+        let config = json!({
+            "id": self.id, "cluster_id": self.cluster, "key_file": "secret", "profile": profile,
+            "lease": lease.as_millis() as u64, "servers": {self.id: {"ip": self.addr.ip(), "port": self.addr.port()}},
+        });
+        config.to_string()
+    }
+
+    /// Makes these the local settings of such a member. It must have no socket and no state dir.
+    pub const fn mark_as_standalone(local: &mut LocalSettings) {
+        local.library = Some(LibrarySettings { recover_after: None, is_standalone: true });
     }
 
     /// Returns the id of a member that was given none.
@@ -88,19 +107,31 @@ pub struct Declaration<'a> {
     pub name: &'a str,
     pub kind: DeclarationKind,
     pub items: &'a [String],
+    /// The name of the system that it replaces.
+    pub replaces: Option<&'a str>,
 }
 
-/// The cluster has a system whose items are fixed, and other ones than those declared.
+/// How a declaration contradicts the cluster's system of that name.
 #[derive(Debug)]
-pub struct DeclarationConflict {
-    system: String,
-    present_items: usize,
+pub enum DeclarationConflict {
+    /// Its items are fixed, and other ones than those declared.
+    Items { system: String, present_items: usize },
+    /// It was created without replacing this system.
+    Replaces { system: String, replaced: String },
 }
 
 impl fmt::Display for DeclarationConflict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { system, present_items } = self;
-        write!(f, "the cluster has {system} with other items ({present_items} of them); use a new name")
+        match self {
+            Self::Items { system, present_items } => write!(
+                f,
+                "the cluster has {system} with other items ({present_items} of them); use a new name, with \
+                 `replaces({system:?})`"
+            ),
+            Self::Replaces { system, replaced } => {
+                write!(f, "the cluster has {system}, which does not replace {replaced}; use a new name")
+            }
+        }
     }
 }
 
@@ -141,6 +172,15 @@ impl Declaration<'_> {
     /// # Errors
     /// If the two contradict each other.
     pub fn check(&self, config: &Config) -> Result<(), DeclarationConflict> {
+        if let (Some(replaced), Some(system)) = (self.replaces, self.system(config))
+            && system.replaced_system() != Some(replaced)
+        {
+            return Err(DeclarationConflict::Replaces {
+                system: self.name.into(),
+                replaced: replaced.into(),
+            });
+        }
+
         let present_items = match (self.kind, self.system(config).and_then(stored_shard_count)) {
             (DeclarationKind::Spread, _) => return Ok(()),
             (DeclarationKind::Shards, Some(count)) if count == self.items.len() => return Ok(()),
@@ -155,7 +195,7 @@ impl Declaration<'_> {
                 stored_count.unwrap_or(present.len())
             }
         };
-        Err(DeclarationConflict { system: self.name.into(), present_items })
+        Err(DeclarationConflict::Items { system: self.name.into(), present_items })
     }
 
     fn system<'c>(&self, config: &'c Config) -> Option<&'c System> {
@@ -170,7 +210,7 @@ impl Declaration<'_> {
     }
 
     fn item_edits(&self, config: &Config, scope: EditScope) -> Vec<Edit> {
-        let Self { name, kind, items } = *self;
+        let Self { name, kind, items, .. } = *self;
         let rewrites_items = matches!(scope, EditScope::Items | EditScope::All);
 
         // Most members find the items as they list them, and need no index to see that.
@@ -204,9 +244,13 @@ impl Declaration<'_> {
         let me = config.my();
         let mut served: Vec<_> = me.systems.iter().map(|system| &*config.systems[*system].name).collect();
 
+        // An earlier run under this id may have served those, which would keep this system waiting.
+        let other_versions = self.other_versions(config);
+        served.retain(|system| !other_versions.contains(system));
+
         if !served.contains(&self.name) {
             served.push(self.name);
-        } else if !matches!(scope, EditScope::OwnEntry | EditScope::All) {
+        } else if served.len() == me.systems.len() && !matches!(scope, EditScope::OwnEntry | EditScope::All) {
             return None;
         }
 
@@ -214,11 +258,22 @@ impl Declaration<'_> {
         Some(Edit::ChangeServer { id: me.id.clone(), change })
     }
 
+    /// Returns the names of the other versions of the system that the cluster has.
+    #[must_use]
+    pub fn other_versions<'c>(&self, config: &'c Config) -> Vec<&'c str> {
+        let versions = config.versions_of(self.replaces.unwrap_or(self.name));
+        let names = versions.into_iter().map(|system| config.systems[system].name.as_str());
+        names.filter(|name| *name != self.name).collect()
+    }
+
     fn new_system(&self) -> Edit {
         let failback = if self.kind == DeclarationKind::Singleton { "never" } else { "auto" };
         let mut config = json!({EMBEDDED: true});
         if self.kind == DeclarationKind::Shards {
             config[SHARD_COUNT] = self.items.len().into();
+        }
+        if let Some(replaced) = self.replaces {
+            config[REPLACES] = replaced.into();
         }
 
         let settings = [
@@ -294,6 +349,9 @@ pub fn fair_share(node: &Node, system: &str) -> Option<usize> {
     let position = config.systems.iter().position(|known| known.name == system)?;
     if !config.takes_part(config.me, position) {
         return None;
+    } else if node.waits_for_other_version(position) {
+        // A rolling update has to go on, or the wait would never end.
+        return Some(0);
     }
 
     // Members that are down count too. That gives a smaller share, which a return does not take

@@ -33,6 +33,8 @@ pub(crate) struct AgentHandle {
 #[derive(Default)]
 struct Declarations {
     done: BTreeSet<String>,
+    /// Those that it runs, and does not only observe.
+    served: BTreeSet<String>,
     /// Those whose edits may have reached no majority, with the scope that repeats these.
     unconfirmed: BTreeMap<String, EditScope>,
     longest_warm_up: Option<Duration>,
@@ -144,8 +146,22 @@ impl AgentHandle {
         }
 
         // A declaration that contradicts the cluster must not get items.
-        declaration.check(&*self.config().await?).map_err(Error::of_conflict)?;
+        let config = self.config().await?;
+        declaration.check(&config).map_err(Error::of_conflict)?;
+
         let is_observer = system.handler.is_none();
+        if !is_observer {
+            let versions = declaration.other_versions(&config);
+            if let Some(other) = versions.iter().find(|other| declarations.served.contains(**other)) {
+                return Err(Error::invalid(format!(
+                    "this process cannot run both {name} and {other}, because one replaces the other; \
+                     `observe` the old one"
+                )));
+            }
+            declarations.served.insert(name.to_owned());
+        }
+        drop(config);
+
         let warm_up = system.limits.warm_up;
         self.send(Request::Declare(name.to_owned(), system));
 

@@ -9,10 +9,12 @@ mod health;
 mod hooks;
 mod identity;
 mod lifecycle;
+mod log;
 mod metrics;
 mod owners;
 mod settings;
 mod snapshot;
+mod standalone;
 mod systems;
 mod task;
 mod warm_ups;
@@ -24,10 +26,9 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use flip_core::config::Config;
-use flip_core::event::{Event, ItemState};
+use flip_core::event::Event;
 use flip_core::id::{ItemId, ItemRef};
 use flip_core::internal::{Effect, NodeInput, StateWrite};
-use flip_core::record::Record;
 use flip_core::{Command, Node, Time};
 use flip_runtime::driver::{CommandError, CommandReply, Driver};
 use flip_runtime::environment::{Environment, Host};
@@ -39,7 +40,7 @@ use tokio::task::JoinSet;
 
 pub(crate) use self::handle::AgentHandle;
 use self::handlers::RunningHandlers;
-use self::hooks::{Release, Unfinished, hook_done, item_id};
+use self::hooks::{Release, Unfinished, hook_done};
 use self::metrics::Metrics;
 pub(crate) use self::owners::OwnerSnapshot;
 pub(crate) use self::settings::Settings;
@@ -126,7 +127,7 @@ impl Agent {
             leave,
             runtime: tokio::runtime::Handle::current(),
             env: Arc::new(Host::default()),
-            log: EventLogger::default(),
+            log: EventLogger::for_library(),
             config: None,
             tags: settings.tags.clone(),
             systems: BTreeMap::new(),
@@ -216,30 +217,14 @@ impl Agent {
             }
             let is_new = trouble.is_some() && self.unserved.insert(system.name.clone());
             if let Some(conflict) = conflict.filter(|_| is_new) {
-                tracing::error!("{conflict}, so it serves none of them; use the same count, or a new name");
+                tracing::error!(
+                    "{conflict}, so it serves none of them; use the same count, or a new name with `replaces`"
+                );
             }
             for item in 0..system.items.len() {
                 let item = ItemRef { system: position, item };
                 driver.deliver(self, NodeInput::Usable { item, trouble: trouble.clone() });
             }
-        }
-    }
-
-    fn log_event(&mut self, config: &Config, event: &Event) {
-        match event {
-            // The failure of a handler is logged with its cause, and a program announces nothing.
-            Event::HookFailed { .. } | Event::Reannounced { .. } => {}
-            Event::Item { item, to: ItemState::Failing, .. }
-                if self.resigned.contains(&item_id(config, *item)) =>
-            {
-                let system = &config.systems[item.system];
-                tracing::info!(
-                    "the handler of {}/{} has resigned",
-                    system.name,
-                    system.items[item.item].name
-                );
-            }
-            _ => self.log.record(&Record::new(event, config, 0, 0), self.env.now()),
         }
     }
 
@@ -319,7 +304,7 @@ impl EffectHandler for Agent {
                     self.snapshot.outdate();
                 }
                 self.metrics.count_event(&event);
-                self.log_event(&config, &event);
+                self.log_event(node, &config, &event);
                 self.note_failing(&config, &event);
             }
             Effect::Hook(call) => {

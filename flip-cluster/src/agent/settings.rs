@@ -8,14 +8,15 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flip_core::config::{self, Config, ConfigOverrides, ConfigSource, SeedAddress};
+use flip_core::config::{self, ClusterKey, Config, ConfigOverrides, ConfigSource, JoinConfig, SeedAddress};
 use flip_core::internal::{MemberSettings, MemberTiming, NodeInput, NodeOutput, ServerFile};
+use flip_core::wire::ring::key_id;
 use flip_core::{Command, Node, Time, catalog};
 use flip_runtime::environment::{Endpoint, Host, HostSockets};
 use flip_runtime::net::udp::UdpPort;
 use tokio::net::TcpListener;
 
-use super::identity;
+use super::{identity, standalone};
 use crate::error::{Error, ErrorKind};
 use crate::test::Network;
 
@@ -30,6 +31,9 @@ const WATCHDOG_LIMITS: RangeInclusive<Duration> = Duration::from_millis(100)..=D
 pub(crate) struct Settings {
     pub(crate) name: String,
     pub(crate) secret: Vec<u8>,
+    /// Empty if there is none.
+    pub(crate) accepted_secret: Vec<u8>,
+    pub(crate) is_standalone: bool,
     pub(crate) bind: String,
     pub(crate) advertise: Option<String>,
     pub(crate) seeds: Vec<String>,
@@ -51,6 +55,10 @@ impl Settings {
     }
 
     pub(super) async fn bind(&self) -> Result<Endpoint, Error> {
+        if self.is_standalone {
+            return Ok(standalone::endpoint());
+        }
+
         let bind = parse_address("bind", &self.bind, config::DEFAULT_PORT)?;
         if let Some(network) = &self.network {
             return network.bind(bind);
@@ -102,20 +110,64 @@ impl Settings {
         let settings =
             MemberSettings { id: &id, cluster: &self.name, addr, seeds: &seeds, expect, timing: self.timing };
 
-        // Argon2 would take most of a test's time.
-        let test_key = self.network.as_ref().map(|_| blake3::hash(&self.secret).to_hex());
-        let key_file = Some(test_key.as_ref().map_or(&*self.secret, |key| key.as_bytes()));
-        let source = ConfigSource { file: &self.name, text: &settings.config_text() };
-        let overrides = ConfigOverrides { key_file, ..ConfigOverrides::default() };
-        let file = config::load_join_config(&source, &overrides).map_err(Error::of_config)?;
-        for warning in file.warnings.iter().filter(|warning| warning.path == "key_file") {
-            tracing::warn!("secret: {}; make one with `openssl rand -hex 32`", warning.message);
+        if self.is_standalone {
+            return self.standalone_file(&settings);
         }
+
+        let source = ConfigSource { file: &self.name, text: &settings.config_text() };
+        let mut file = self.load_with_secret(&source, "secret", &self.secret)?;
+        file.config.accepted_key = self.accepted_key(&source, &file.config.key)?;
         self.check_tags(&file.config)?;
 
         let (layer, mut local) = catalog::open(source.text, &file.config, &[]);
         MemberSettings::mark_as_library(&mut local, self.recover_after);
         Ok(ServerFile { config: file.config, layer, local, entry: Some(file.entry), seeds: file.members })
+    }
+
+    fn standalone_file(&self, settings: &MemberSettings<'_>) -> Result<ServerFile, Error> {
+        let source = ConfigSource { file: &self.name, text: &settings.standalone_config_text() };
+        let overrides = ConfigOverrides { key_file: Some(&self.secret), ..ConfigOverrides::default() };
+        let config = config::load(&source, &overrides).map_err(Error::of_config)?.config;
+
+        let (layer, mut local) = catalog::open(source.text, &config, &[]);
+        MemberSettings::mark_as_standalone(&mut local);
+        Ok(ServerFile { config, layer, local, entry: None, seeds: Vec::new() })
+    }
+
+    /// Loads a config with the key of a secret. `setting` names that in a warning.
+    fn load_with_secret(
+        &self,
+        source: &ConfigSource<'_>,
+        setting: &str,
+        secret: &[u8],
+    ) -> Result<JoinConfig, Error> {
+        // Argon2 would take most of a test's time.
+        let test_key = self.network.as_ref().map(|_| blake3::hash(secret).to_hex());
+        let key_file = Some(test_key.as_ref().map_or(secret, |key| key.as_bytes()));
+
+        let overrides = ConfigOverrides { key_file, ..ConfigOverrides::default() };
+        let file = config::load_join_config(source, &overrides).map_err(Error::of_config)?;
+        for warning in file.warnings.iter().filter(|warning| warning.path == "key_file") {
+            tracing::warn!("{setting}: {}; make one with `openssl rand -hex 32`", warning.message);
+        }
+        Ok(file)
+    }
+
+    /// Returns the key of `also_accept`, unless it is missing or this member's `own`.
+    fn accepted_key(&self, source: &ConfigSource<'_>, own: &ClusterKey) -> Result<Option<ClusterKey>, Error> {
+        if self.accepted_secret.trim_ascii().is_empty() {
+            return Ok(None);
+        }
+
+        let key = self.load_with_secret(source, "also_accept", &self.accepted_secret)?.config.key;
+        if key == *own {
+            return Ok(None);
+        } else if key_id(&key) == key_id(own) {
+            return Err(Error::invalid(
+                "also_accept: the two secrets have the same key id, as one pair in 256 does; make another new secret",
+            ));
+        }
+        Ok(Some(key))
     }
 
     /// Logs the settings that only a new cluster takes, if the one with this config has others.

@@ -71,6 +71,7 @@ impl Agent {
             declared.publish(snapshot);
         }
         self.note_shares(node);
+        self.log_waiting_versions(node);
     }
 
     fn publish_members(&mut self, node: &Node) {

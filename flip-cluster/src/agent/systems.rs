@@ -57,6 +57,8 @@ pub(crate) struct DeclaredSystem {
     pub(super) shard_count: Option<usize>,
     /// True once this member has served its share of the items.
     pub(super) has_had_share: bool,
+    /// True while another version of the system is in use.
+    pub(super) is_waiting: bool,
     /// Wakes the callers that wait for an owner.
     owners_changed: watch::Sender<()>,
     /// Wakes the streams of owners.
@@ -67,6 +69,7 @@ impl DeclaredSystem {
     pub(crate) fn new(handler: Option<Handler>, limits: HandlerLimits, shard_count: Option<usize>) -> Self {
         Self {
             has_had_share: false,
+            is_waiting: false,
             handler,
             limits,
             view: Arc::default(),

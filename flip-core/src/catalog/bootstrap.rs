@@ -14,6 +14,8 @@ const MISMATCH: &str = "ignoring `cluster` and the timings in the config file: t
 pub struct BootstrapSettings {
     pub(crate) expect: usize,
     settings: Map<String, Value>,
+    /// True if they come from the library's builder, which messages then name.
+    pub(crate) is_library: bool,
 }
 
 impl BootstrapSettings {
@@ -21,7 +23,7 @@ impl BootstrapSettings {
     pub(super) fn of(mut root: Map<String, Value>) -> Option<Self> {
         let expect = usize::try_from(root.remove(BOOTSTRAP_EXPECT)?.as_u64()?).ok()?;
         root.retain(|key, _| reference::keys_at(&["bootstrap", "timings"]).contains(&key.as_str()));
-        Some(Self { expect, settings: root })
+        Some(Self { expect, settings: root, is_library: false })
     }
 
     /// Returns a hash of these settings and the seeds.

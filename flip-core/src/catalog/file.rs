@@ -73,7 +73,7 @@ pub struct LocalSettings {
     pub(crate) seeds: Vec<SeedAddress>,
     /// The resolved addresses of the host names in the cluster's config.
     pub(super) resolved_hosts: ResolvedHosts,
-    bootstrap: Option<BootstrapSettings>,
+    pub(crate) bootstrap: Option<BootstrapSettings>,
     /// None in a daemon.
     pub(crate) library: Option<LibrarySettings>,
 }
@@ -83,6 +83,8 @@ pub struct LocalSettings {
 pub(crate) struct LibrarySettings {
     /// How long missing voters must be absent from DNS before the others go on without them.
     pub(crate) recover_after: Option<Duration>,
+    /// True if the member has no socket, so that no other one has ever known it.
+    pub(crate) is_standalone: bool,
 }
 
 /// A script name and the file that was found for it.

@@ -26,6 +26,7 @@ impl Config {
             servers,
             systems,
             key: ClusterKey([3; 32]),
+            accepted_key: None,
             cluster_id: "flip".into(),
             log_level: LogLevel::Info,
             lease: DEFAULT_LEASE_TTL,

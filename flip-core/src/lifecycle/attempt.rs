@@ -16,6 +16,8 @@ const MIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 const CLOSED: &str = "the member closed the connection: it has a different `key` or `cluster_id` (the \
     cluster's secret and name), or runs an older release";
+const CLOSED_FOR_LIBRARY: &str = "the member closed the connection: its cluster has another name or secret; \
+    to change the secret, see `Builder::also_accept`";
 const TIMED_OUT: &str = "timed out waiting for the member to add this server to the cluster";
 
 pub(super) struct Attempt {
@@ -75,7 +77,7 @@ impl Attempt {
         match (&self.step, input) {
             (Step::Asking(asked), LifecycleInput::Response { id, result }) if id == *asked => match result {
                 Ok(frame) => self.on_frame(cx, &frame),
-                Err(error) => Some(self.on_error(error)),
+                Err(error) => Some(self.on_error(cx, error)),
             },
             (Step::Pausing(until), LifecycleInput::Timeout) if *until <= cx.now => {
                 self.ask(cx);
@@ -112,9 +114,10 @@ impl Attempt {
         }
     }
 
-    fn on_error(&self, error: ExchangeError) -> AttemptEnd {
+    fn on_error(&self, cx: &Context, error: ExchangeError) -> AttemptEnd {
         let is_refused = matches!(error, ExchangeError::ConnectionRefused(_));
         match error {
+            ExchangeError::Closed if cx.is_library => self.unauthenticated(CLOSED_FOR_LIBRARY),
             ExchangeError::Closed => self.unauthenticated(CLOSED),
             ExchangeError::Stuck(why) => self.postponed(&why),
             ExchangeError::ConnectionRefused(why) | ExchangeError::Unreachable(why) => {

@@ -114,6 +114,8 @@ pub(super) struct Context {
     pub(super) now: Time,
     pub(super) rng: StdRng,
     pub(super) outputs: VecDeque<LifecycleOutput>,
+    /// True if messages name the library's settings, not the daemon's.
+    pub(super) is_library: bool,
     last_id: u64,
     last_reason: Option<WaitReason>,
 }
@@ -126,7 +128,14 @@ pub(super) enum SeedLookup {
 
 impl Context {
     pub(super) fn new(seed: [u8; 32], now: Time) -> Self {
-        Self { now, rng: StdRng::from_seed(seed), outputs: VecDeque::new(), last_id: 0, last_reason: None }
+        Self {
+            now,
+            rng: StdRng::from_seed(seed),
+            outputs: VecDeque::new(),
+            is_library: false,
+            last_id: 0,
+            last_reason: None,
+        }
     }
 
     pub(super) fn emit(&mut self, output: LifecycleOutput) {

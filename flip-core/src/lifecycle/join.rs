@@ -152,10 +152,10 @@ impl JoinRounds {
                 self.retry(cx, why)
             }
             AttemptEnd::Unreachable { mut why, is_refused } => {
-                if is_refused {
+                if is_refused && !cx.is_library {
                     why.push_str(REFUSED_HINT);
                 }
-                if self.last_round_was_silent {
+                if self.last_round_was_silent && !cx.is_library {
                     why.push_str(NO_CLUSTER_HINT);
                 }
                 self.retry(cx, why)

@@ -64,7 +64,9 @@ impl Lifecycle {
     #[must_use]
     pub fn new(server: Server, join_timeout: Option<Duration>, seed: [u8; 32], now: Time) -> Self {
         let deadline = join_timeout.map(|timeout| now + timeout);
-        Self { server, cx: Context::new(seed, now), deadline, phase: Phase::Deciding(now) }
+        let mut cx = Context::new(seed, now);
+        cx.is_library = server.file.local.library.is_some();
+        Self { server, cx, deadline, phase: Phase::Deciding(now) }
     }
 
     /// Handles one input. `now` must not go back.

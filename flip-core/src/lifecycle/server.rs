@@ -205,8 +205,13 @@ impl Server {
     /// Returns what the node starts with, on a host as that of the library.
     #[must_use]
     pub fn node_setup(&self, run: NodeRun) -> NodeSetup {
-        let NodeRun { startup, local, seed_addresses, stored, generation, entropy } = run;
-        let StoredNodeState { keys, flags, longest_lease, voter_state, has_leftover_commands } = stored;
+        let NodeRun { mut startup, local, seed_addresses, stored, generation, entropy } = run;
+        let StoredNodeState { mut keys, flags, longest_lease, voter_state, has_leftover_commands } = stored;
+
+        if local.library.is_some() {
+            startup.config.accepted_key.clone_from(&self.file.config.accepted_key);
+            keys = keys.and_then(|keys| keys.for_library(&startup.config));
+        }
 
         let mut members = self.others_in(&self.file.config);
         members.extend(&self.stored.members);

@@ -336,7 +336,11 @@ impl NodeParts {
             NodeTimer::Flags => gossip.send_flags(cx, members),
             NodeTimer::ScriptFacts => gossip.send_script_facts_to_all(cx, members),
             NodeTimer::Keys => gossip.retransmit_ring(cx, members),
-            NodeTimer::RetireKeys => cx.channel.seals.retire(),
+            NodeTimer::RetireKeys => {
+                cx.channel.seals.retire();
+                cx.drop_former_secret(members.has_quorum);
+            }
+            NodeTimer::Versions => items.choose_versions(base),
             NodeTimer::Fragments => cx.run_fragment_timer(),
             NodeTimer::Digest => {
                 // In a large cluster, the others presume that this node has followed each change.

@@ -118,6 +118,10 @@ impl Node {
 
         match protocol {
             Protocol::Agreement { catalog, local, voter_state } => {
+                if local.library.is_some_and(|library| library.is_standalone) {
+                    parts.base.cx.is_standalone = true;
+                    parts.base.leases.end_quarantine();
+                }
                 parts.restore_catalog(catalog, local);
                 parts.restore_voter_state(&voter_state);
             }
@@ -170,6 +174,7 @@ impl NodeParts {
 
         cx.has_health_checks = items.health.has_checks;
         members.start(&mut cx, full_mesh);
+        cx.drop_former_secret(false);
         if stored_keys.is_none_or(|stored| stored != keys) {
             // The next start needs this key if the config has another one by then.
             cx.emit(StateWrite::Keys(keys));
@@ -177,6 +182,7 @@ impl NodeParts {
 
         let mut base = LowerLayers { cx, members, gossip, leases };
         items.initialize(&mut base);
+        items.choose_versions(&mut base);
         base.cx.event(Event::Started { generation });
         let discovery = Discovery::new(&seed, now);
         Self { base, items, replica, voters: None, discovery, was_asked_to_leave: false }

@@ -47,7 +47,8 @@ impl SeedMessage {
     }
 
     pub(crate) fn open(config: &Config, direction: JoinDirection, frame: &[u8]) -> Option<Self> {
-        let (_, content) = join::open([&config.key], &config.cluster_id, direction, frame)?;
+        let keys = std::iter::once(&config.key).chain(&config.accepted_key);
+        let (_, content) = join::open(keys, &config.cluster_id, direction, frame)?;
         if let (PREFIX, message) = content { Some(message) } else { None }
     }
 }

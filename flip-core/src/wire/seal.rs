@@ -66,7 +66,9 @@ pub(super) const AAD_LEN: usize = HEADER_LEN + 18;
 pub struct PacketSealer {
     config: Arc<Config>,
     ring: KeyRing,
-    /// One entry for each key of the ring and each wire version in use.
+    /// [`Config::accepted_key`] at the start. It is this process's own, so it is not in the ring.
+    accepted_key: Option<ClusterKey>,
+    /// One entry for each of these keys and each wire version in use.
     keys: Vec<KeyMaterial>,
     /// The filter for headers. It is replaced when the keys or the config change.
     filter: Arc<HeaderFilter>,
@@ -109,6 +111,7 @@ impl PacketSealer {
         let local_addr = config.my().addr;
         let filter = Arc::new(HeaderFilter::new(Arc::clone(&config), local_addr, Vec::new(), WIRE_VERSION));
         let mut sealer = Self {
+            accepted_key: config.accepted_key.clone(),
             config,
             ring: ring.clone(),
             keys: Vec::new(),
@@ -128,12 +131,12 @@ impl PacketSealer {
         let old = std::mem::take(&mut self.keys);
         self.ring = ring;
         for wire in WIRE_VERSION..=self.newest_version {
-            for key in self.ring.keys().iter().cloned() {
+            for key in Vec::from_iter(self.opening_keys().cloned()) {
                 let mac = HeaderMac::new(wire, &key, &self.config.cluster_id);
                 self.keys.push(KeyMaterial { wire, id: key_id(&key), mac, key, ciphers: BTreeMap::new() });
             }
         }
-        let ids: Vec<_> = self.ring.ids().collect();
+        let ids: Vec<_> = self.opening_keys().map(key_id).collect();
         self.keys.extend(old.into_iter().filter(|material| !ids.contains(&material.id)));
         self.rebuild_filter();
     }
@@ -149,7 +152,7 @@ impl PacketSealer {
 
     /// Drops all keys that are not in the ring.
     pub fn retire(&mut self) {
-        let ids: Vec<_> = self.ring.ids().collect();
+        let ids: Vec<_> = self.opening_keys().map(key_id).collect();
         self.keys.retain(|material| ids.contains(&material.id));
         self.rebuild_filter();
     }
@@ -189,6 +192,17 @@ impl PacketSealer {
     #[must_use]
     pub const fn ring(&self) -> &KeyRing {
         &self.ring
+    }
+
+    /// Returns the keys that open messages.
+    pub(crate) fn opening_keys(&self) -> impl Iterator<Item = &ClusterKey> {
+        let accepted = self.accepted_key.iter().filter(|key| self.ring.ids().all(|id| id != key_id(key)));
+        self.ring.keys().iter().chain(accepted)
+    }
+
+    /// Returns whether the ring has a key that this process was not started with.
+    pub(crate) fn has_foreign_key(&self) -> bool {
+        self.ring.keys().iter().any(|key| *key != self.config.key && Some(key) != self.accepted_key.as_ref())
     }
 
     /// Returns the random number of this process.

@@ -4,7 +4,7 @@
 use std::fmt;
 
 pub use crate::base::codec::CorruptFile;
-use crate::config::ClusterKey;
+use crate::config::{ClusterKey, Config};
 use crate::wire::message::Flag;
 use crate::wire::ring::KeyRing;
 
@@ -69,6 +69,22 @@ impl StoredKeys {
             return stored.ring;
         }
         stored.ring.with(config.clone()).unwrap_or_else(|_| KeyRing::new(config.clone()))
+    }
+
+    /// Returns the keys with which a member of the library starts; none for its secret alone.
+    ///
+    /// If its secret has changed without `also_accept`, either the others still have the stored one, or it
+    /// has missed a rotation. So it tries both, and passes neither on: the stored one may have leaked.
+    pub(crate) fn for_library(self, config: &Config) -> Option<Self> {
+        if self.ring.stamp().version > 0 {
+            return Some(self);
+        } else if config.accepted_key.is_some() {
+            return None;
+        }
+
+        let mut keys = vec![self.ring.active_key().0, config.key.0];
+        keys.dedup();
+        Some(Self::new(&config.key, KeyRing::from_parts(0, self.ring.active(), keys)?))
     }
 
     /// Returns whether the key in the config is the one with which the ring was stored, or in it.

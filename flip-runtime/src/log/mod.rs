@@ -76,6 +76,7 @@ pub struct EventLogger {
     /// all items at once, for instance when a member comes up.
     announced_limit: LogRateLimiter,
     confirmed_limit: LogRateLimiter,
+    is_for_library: bool,
 }
 
 /// The kinds of records that are logged at most once per [`REPEAT_SUPPRESSION_WINDOW`].
@@ -99,6 +100,13 @@ impl RateLimitKey {
 }
 
 impl EventLogger {
+    /// Returns a logger whose advice names the settings of flip-cluster.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn for_library() -> Self {
+        Self { is_for_library: true, ..Self::default() }
+    }
+
     /// Returns when [`EventLogger::report_suppressed`] has something to write.
     pub fn next_deadline(&self) -> Option<Time> {
         self.announced_limit.next_deadline().into_iter().chain(self.confirmed_limit.next_deadline()).min()
@@ -132,7 +140,8 @@ impl EventLogger {
             "refused" => {
                 write_record(record, record.level, &record.text, None);
                 let why = record.reason.clone().unwrap_or_default();
-                if let Some(hint) = refusal_hint(&why)
+                let hint = if self.is_for_library { library_refusal_hint(&why) } else { refusal_hint(&why) };
+                if let Some(hint) = hint
                     && let Some(left_out) = self.check_rate_limit(RateLimitKey::Refused(why), now)
                 {
                     let text = format!("{}: {hint}", record.text);
@@ -185,6 +194,15 @@ fn refusal_hint(why: &str) -> Option<&'static str> {
         Some("wire format version mismatch; upgrade the older server")
     } else {
         None
+    }
+}
+
+/// An unknown sender needs no advice there: it has just joined, or is about to join again.
+fn library_refusal_hint(why: &str) -> Option<&'static str> {
+    if why == Refusal::Cluster.name() {
+        Some("its cluster has another name or secret; to change the secret, see `Builder::also_accept`")
+    } else {
+        refusal_hint(why).filter(|_| why != Refusal::Sender.name())
     }
 }
 

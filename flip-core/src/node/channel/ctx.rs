@@ -65,6 +65,7 @@ impl Ctx {
             item_index: ItemIndex::new(&config),
             has_health_checks: false,
             is_federation: false,
+            is_standalone: false,
             facts_seq: 0,
             config,
         }
@@ -84,6 +85,9 @@ impl Ctx {
 
     /// Returns the time that servers have to show up after a start, before they are suspected.
     pub(crate) fn startup_grace(&self) -> Duration {
+        if self.is_standalone {
+            return Duration::ZERO;
+        }
         (self.config.timing.window() * 3).max(Duration::from_secs(1))
     }
 
@@ -95,7 +99,7 @@ impl Ctx {
         self.config.voters.binary_search(&self.config.me).is_ok()
     }
 
-    /// Returns the short id of a server. Unlike its position, it is the same in every config.
+    /// Returns the short id of a server, for a message.
     pub(crate) fn short_of(&self, server: usize) -> ShortId {
         self.config.servers[server].short
     }
@@ -247,6 +251,8 @@ pub(crate) struct Ctx {
     pub(crate) has_health_checks: bool,
     /// True if the servers are the sites of a federation.
     pub(crate) is_federation: bool,
+    /// True if no other server can exist, so that there is nobody to wait for after the start.
+    pub(crate) is_standalone: bool,
     /// The generation of this node.
     pub(crate) generation: u64,
     /// The config's `voters_hash`.
@@ -356,6 +362,8 @@ pub(crate) enum NodeTimer {
     OverdueRenewals,
     /// Even out the homes of programs' items.
     Balance,
+    /// Look whether a system still has to wait for another version.
+    Versions,
     /// The next step of the agreement on the voters.
     Voters,
 }
@@ -403,6 +411,7 @@ impl NodeTimer {
             | Self::Stay
             | Self::OverdueRenewals
             | Self::Balance
+            | Self::Versions
             | Self::Voters => self,
         })
     }

@@ -13,12 +13,16 @@
 //! Until a server has announced that it has the active key, messages to it are sealed with the key
 //! that it used last. For a server that never sent anything, the key varies: if each side of a
 //! split cluster has changed to a new key, only an older one is known to both.
+//!
+//! The library changes no ring. Each of its processes seals with its own secret, and may accept a second one.
+//! Only a state dir with another secret makes a ring of two, which stays on its node as version 0.
 
 use std::collections::BTreeMap;
 
 use crate::base::event::Event;
 use crate::base::limits;
 use crate::base::time::Time;
+use crate::config::ClusterKey;
 use crate::config::index_map::IndexMap;
 use crate::interface::StateWrite;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
@@ -82,6 +86,31 @@ impl Ctx {
             // Mostly the active key: a server that was away for a while has it in its config file.
             ring.ids().filter(|id| *id != active).nth(turn).unwrap_or(active)
         })
+    }
+
+    /// Returns the key for a frame to a server that may not know this one.
+    pub(crate) fn key_for_stranger(&self, random: [u8; 24]) -> &ClusterKey {
+        let ring = self.channel.seals.ring();
+        match ring.stamp().version {
+            0 => &ring.keys()[usize::from(random[0]) % ring.keys().len()],
+            _ => ring.active_key(),
+        }
+    }
+
+    /// Drops the secret from the state dir once the cluster is known to have gone on without it.
+    pub(crate) fn drop_former_secret(&mut self, has_quorum: bool) {
+        let ring = self.channel.seals.ring();
+        if ring.stamp().version > 0 || ring.keys().len() == 1 {
+            return;
+        }
+
+        let own = key_id(&self.config.key);
+        let used: Vec<_> = self.others().filter_map(|server| self.channel.sessions.key(server)).collect();
+        if has_quorum && used.iter().all(|id| *id == own) {
+            self.adopt_ring(KeyRing::new(self.config.key.clone()));
+        } else {
+            self.timers.set(NodeTimer::RetireKeys, self.now + limits::KEY_GRACE_PERIOD);
+        }
     }
 
     /// Returns the wire version for messages to a server: the newest one if the server and all

@@ -179,8 +179,8 @@ impl Discovery {
         let cx = &mut parts.base.cx;
         self.pending.insert(greeting.nonce, (to, cx.now));
 
-        let data =
-            greeting.seal(cx.channel.seals.ring().active_key(), &cx.config.cluster_id, self.rng.random());
+        let random = self.rng.random();
+        let data = greeting.seal(cx.key_for_stranger(random), &cx.config.cluster_id, random);
         cx.emit(NodeOutput::Stream { to, data });
     }
 
@@ -211,7 +211,7 @@ impl Discovery {
     /// Answers a frame, if it is a greeting. Returns whether it is one.
     pub(crate) fn on_request(&mut self, parts: &mut ClusterParts<'_>, conn: u64, frame: &[u8]) -> bool {
         let cx = &parts.base.cx;
-        let opened = Greeting::open(cx.channel.seals.ring().keys(), &cx.config.cluster_id, frame);
+        let opened = Greeting::open(cx.channel.seals.opening_keys(), &cx.config.cluster_id, frame);
         let Some((key, greeting)) = opened else { return false };
 
         let summary = self.summary(parts, &greeting.id);
@@ -255,7 +255,7 @@ impl Discovery {
     /// Handles a frame, if it is the reply to a greeting. Returns whether it is one.
     pub(crate) fn on_reply(&mut self, parts: &mut ClusterParts<'_>, frame: &[u8]) -> bool {
         let cx = &parts.base.cx;
-        let opened = GreetingReply::open(cx.channel.seals.ring().keys(), &cx.config.cluster_id, frame);
+        let opened = GreetingReply::open(cx.channel.seals.opening_keys(), &cx.config.cluster_id, frame);
         let Some(reply) = opened else { return false };
         let Some((from, _)) = self.pending.remove(&reply.nonce) else { return true };
 

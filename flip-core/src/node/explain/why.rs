@@ -422,7 +422,7 @@ impl Observer<'_> {
             TakeWait::HolderPong(holder) => waits.push(WaitReason::AsksHolder { holder: name(holder) }),
             TakeWait::Stop(holder) => waits.push(WaitReason::Releasing { from: name(holder) }),
             TakeWait::Probe(_) => waits.extend(self.arp_witness_wait(at, now)),
-            TakeWait::Home(_) => waits.push(WaitReason::Settling),
+            TakeWait::Home(_) | TakeWait::OtherVersion => waits.push(WaitReason::Settling),
             TakeWait::Lease => {
                 let lease = self.base.leases.explain(&self.base.cx, at, now);
                 waits.push(WaitReason::Lease { granted: lease.granted.len(), needed: lease.needed });

@@ -37,6 +37,8 @@ pub(crate) enum TakeWait {
     Probe(HolderProbeStep),
     /// The item is about to get its first home, at the latest at this time.
     Home(Time),
+    /// Another version of its system is in use.
+    OtherVersion,
     /// The lease is missing, or too short.
     Lease,
 }
@@ -52,6 +54,9 @@ impl Items {
         // The retry of a failed hook has passed these checks before, and only repeats the network
         // probe. A lease already guarantees that nobody else has the item.
         let retried = self.item_state(at).0 == ItemState::Acquiring;
+        if !retried && self.waiting_versions.contains(&at.system) {
+            return Some(TakeWait::OtherVersion);
+        }
         if !leased && !retried {
             let LowerLayers { cx, members, gossip, leases } = base;
             let is_new = !self.table.slot(at).was_held;
@@ -134,6 +139,7 @@ impl Items {
             }
             TakeWait::Probe(step) => self.run_holder_probe(base, at, step),
             TakeWait::Home(until) => base.cx.timers.set_earlier(NodeTimer::StepAll, until),
+            TakeWait::OtherVersion => self.cancel_acquisition(base, at),
             TakeWait::Lease => base.leases.request_lease(&mut base.cx, at),
         }
     }

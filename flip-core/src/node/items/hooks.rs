@@ -107,8 +107,10 @@ impl Items {
                 }
                 match action {
                     HookAction::Alive => {
-                        // A program's handler has only just started.
-                        if !base.cx.config.systems[at.system].is_embedded() {
+                        if base.cx.config.systems[at.system].is_embedded() {
+                            // A program's handler has only just started, and may have resigned already.
+                            item.hooks.exhausted = exhausted;
+                        } else {
                             item.hooks.give_up_count = 0;
                         }
                         item.monitor.script_interval = delay;

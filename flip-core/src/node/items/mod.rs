@@ -44,8 +44,9 @@ pub(crate) mod steps;
 pub(crate) mod table;
 #[cfg(test)]
 mod tests;
+mod versions;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::base::id::ItemId;
 use crate::base::time::Time;
@@ -70,6 +71,8 @@ pub(crate) struct Items {
     /// Since when the host has lacked the address that this node uses to talk to its peers.
     pub(crate) own_address_lost_at: Option<Time>,
     pub(crate) reachable: ReachablePlacement,
+    /// The systems whose items are not taken, because of another version; see [`versions`].
+    pub(crate) waiting_versions: BTreeSet<usize>,
     /// By system, the placement without the servers that run another config. Computed when needed.
     pub(crate) same_config_placement: BTreeMap<usize, Vec<crate::placement::HolderList>>,
     /// For each item that stays here, the time since which its home has been eligible for it.
@@ -103,6 +106,7 @@ impl Items {
             same_config_placement,
             failback: _,
             handover_requests: _,
+            waiting_versions: _,
         } = self;
         table.reindex(to, new, now);
         let forgot = [links.reindex(to, old, new), host_items.reindex(to, old, new)];

@@ -58,7 +58,8 @@ impl Items {
     /// Gives up an item at its handler's wish. The pause is that after a first failure.
     pub(crate) fn on_resigned(&mut self, at: ItemRef) {
         let item = self.table.at_mut(at);
-        if item.state != ItemState::Active {
+        // It is still being acquired in the pause after a failure during its warm-up.
+        if !matches!(item.state, ItemState::Acquiring | ItemState::Active) {
             return;
         }
 

@@ -130,9 +130,13 @@ impl NodeLeases {
     }
 
     /// Decides a claim as a voter. It is refused while one of its addresses is promised under
-    /// another item.
+    /// another item, or another version of its system has promises.
     pub(super) fn decide_claim(&mut self, cx: &Ctx, members: &Membership, claim: ItemClaim) -> ClaimDecision {
         let ItemClaim { position, by, epoch, lease, addresses } = claim;
+        if let Err(wait) = self.switch_version(cx, cx.item_index.item(position).system) {
+            return ClaimDecision::Refused(wait);
+        }
+
         let id = cx.item_index.id(position);
         let assumed = addresses.is_empty();
         let ids = if assumed { self.addresses.ids(cx, position) } else { addresses };

@@ -11,6 +11,7 @@ mod quarantine;
 pub(crate) mod renewals;
 mod shared;
 mod tokens;
+mod versions;
 mod voter_changes;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -54,6 +55,8 @@ pub(crate) struct NodeLeases {
     /// True once the other voters have been seen with this node's config; see [`quarantine`].
     is_config_confirmed: bool,
     addresses: LeasedAddresses,
+    /// The systems whose other versions have no promises here; see [`versions`].
+    promised_versions: BTreeSet<usize>,
     clock_drift: ClockDriftMonitor,
     pub(crate) holder: LeaseHolder,
     pub(crate) shared: SharedDeadline,
@@ -189,6 +192,7 @@ impl NodeLeases {
             longest_promise: LongestPromise::new(Duration::ZERO, now),
             is_config_confirmed: false,
             addresses: LeasedAddresses::new(config),
+            promised_versions: BTreeSet::new(),
             clock_drift: ClockDriftMonitor::default(),
             holder: LeaseHolder::new(items, &config.voters, lease_quorum(config), lease, session),
             shared: SharedDeadline::default(),
@@ -272,6 +276,7 @@ impl NodeLeases {
             longest_promise: _,
             is_config_confirmed: _,
             addresses: _,
+            promised_versions,
             clock_drift,
             holder,
             shared,
@@ -299,6 +304,7 @@ impl NodeLeases {
             token_counter,
             deferred_votes: _,
         } = self;
+        promised_versions.clear();
         rekey(&mut tokens.0, new_position);
         tokens.0.values_mut().for_each(|token| to.by_server(&mut token.votes));
         token_counter.forget_items();

@@ -30,6 +30,12 @@ impl NodeLeases {
         }
     }
 
+    /// Ends the quarantine of a voter that cannot have had an earlier run.
+    pub(crate) const fn end_quarantine(&mut self) {
+        self.is_config_confirmed = true;
+        self.voter.end_quarantine();
+    }
+
     /// Extends the quarantine to cover `lease`, if an earlier generation may have promised that.
     pub(crate) fn extend_quarantine(&mut self, cx: &mut Ctx, lease: Duration) {
         let remaining = self.voter.silent_for(cx.now);

@@ -199,8 +199,8 @@ impl Membership {
             JoinRequest::Known { id, let_go }
         };
         let frame = JoinRequestFrame { attempt: query.attempt, challenge: query.challenge, wish: request };
-        let key = cx.channel.seals.ring().active_key();
         let random = self.removal.rng.random();
+        let key = cx.key_for_stranger(random);
         let data = seal(key, &cx.config.cluster_id, JoinDirection::Question, &frame, random);
         cx.open_stream(server, data);
     }

@@ -190,6 +190,7 @@ impl ReplicaManager {
             items.table.cancel_waits(at);
         }
         items.check_missing_scripts(base);
+        items.choose_versions(base);
         items.schedule_first_checks(base, fresh_checks);
         if !fresh_checks.is_empty() || old.systems.iter().any(|system| !system.checks.is_empty()) {
             items.table.fitness_changed();

@@ -193,7 +193,9 @@ impl NodeBalanceSource<'_> {
 
     /// Returns whether an item is assigned to a member that warms up, and is not ready there.
     fn has_warm_up_under_way(&self) -> bool {
-        self.base.cx.item_refs().any(|at| {
+        let mut in_use =
+            self.base.cx.item_refs().filter(|at| !self.items.waiting_versions.contains(&at.system));
+        in_use.any(|at| {
             self.holder(at).is_some_and(|holder| {
                 self.base.published_state(holder, at) != Some(ItemState::Active)
                     && warm_up_of(self.base, holder).is_some()

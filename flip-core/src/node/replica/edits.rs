@@ -91,8 +91,13 @@ impl ReplicaManager {
         // With an incomplete catalog, the next stamp may be below the floor of the others, which
         // would take the new entry for a removed one.
         if !replica.catalog.is_complete() && !force {
-            let why = "this server still waits for the cluster's config from the others; try again when one \
-                       of them is up, or ask another server. If they are gone for good, use --force";
+            let why = if replica.local.library.is_some() {
+                "this member still waits for the cluster's state from the others; if they are gone for good, \
+                 call `Cluster::force_quorum`"
+            } else {
+                "this server still waits for the cluster's config from the others; try again when one of them \
+                 is up, or ask another server. If they are gone for good, use --force"
+            };
             return Err(CommandFailure::new(FailureKind::CatalogIncomplete, why));
         }
         if replica.queued.requests.len() + replica.pushes.len() >= limits::MAX_PENDING_EDITS {

@@ -80,9 +80,9 @@ impl ReplicaManager {
     /// Answers a frame of a server that is not in the cluster. A frame that does not open gets no
     /// answer.
     pub(crate) fn on_join(&mut self, base: &mut LowerLayers, items: &mut Items, conn: u64, frame: &[u8]) {
-        let ring = base.cx.channel.seals.ring().clone();
+        let keys: Vec<_> = base.cx.channel.seals.opening_keys().cloned().collect();
         let opened =
-            open::<JoinRequestFrame>(ring.keys(), &base.cx.config.cluster_id, JoinDirection::Question, frame);
+            open::<JoinRequestFrame>(&keys, &base.cx.config.cluster_id, JoinDirection::Question, frame);
         let Some((key, JoinRequestFrame { attempt, challenge, wish: request })) = opened else { return };
         let epoch = base.cx.now.as_nanos() / CHALLENGE_PERIOD.as_nanos() as u64;
         let valid = [epoch, epoch.saturating_sub(1)].map(|epoch| self.join_challenge(base, attempt, epoch));

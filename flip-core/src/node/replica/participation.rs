@@ -32,9 +32,15 @@ impl ReplicaManager {
 
         let config = &self.adoption.wanted;
         let Some(present) = own_systems(config) else { return };
-        let names = config.systems.iter().map(|system| system.name.as_str());
-        let wanted: BTreeSet<_> =
-            names.filter(|name| present.contains(name) || self.served_systems.contains(*name)).collect();
+        let mut wanted = present.clone();
+        for (system, spec) in config.systems.iter().enumerate() {
+            // An earlier run under this id may have served another version than the program does now.
+            let is_replaced =
+                || config.other_versions(system).iter().any(|it| config.takes_part(config.me, *it));
+            if self.served_systems.contains(&spec.name) && !is_replaced() {
+                wanted.insert(&spec.name);
+            }
+        }
         if wanted == present {
             return;
         }

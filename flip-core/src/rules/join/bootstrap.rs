@@ -271,14 +271,23 @@ impl<'a> Bootstrap<'a> {
     fn check_seeds(&self, waiting: &Responses) -> Option<String> {
         let (mut ids, seeds, expect) = (BTreeMap::new(), self.seeds.len(), self.settings.expect);
         for (addr, SeedMessage { digest, sender: Founder { id, .. }, .. }) in waiting {
-            if *digest != self.own.digest {
+            if *digest != self.own.digest && self.settings.is_library {
+                return Some(format!(
+                    "the seed {id} at {addr} has other `seeds`, `expect`, `profile` or `forget_after`; give all the same"
+                ));
+            } else if *digest != self.own.digest {
                 return Some(format!("the config of seed {id} at {addr} differs from this one"));
             } else if let Some(first) = ids.insert(id, addr) {
                 return Some(format!("the seeds at {first} and {addr} have the same id {id}"));
             }
         }
         let absent = self.seeds.iter().filter(|seed| !waiting.contains_key(seed));
-        if seeds < expect {
+        if seeds < expect && self.settings.is_library {
+            Some(format!(
+                "`seeds` has {seeds} of {expect} addresses; for fewer processes set `expect`, and in Kubernetes \
+                 set publishNotReadyAddresses"
+            ))
+        } else if seeds < expect {
             Some(format!("found {seeds} of {expect} expected seeds in `join`"))
         } else if waiting.len() < self.quorum() {
             Some(format!("waiting for seeds: no answer from {:?}", Vec::from_iter(absent)))

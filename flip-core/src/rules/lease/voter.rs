@@ -180,6 +180,10 @@ impl LeaseVoter {
         self.quarantined_until
     }
 
+    pub(crate) const fn end_quarantine(&mut self) {
+        self.quarantined_until = Time::ZERO;
+    }
+
     pub(crate) const fn skip_quarantine(&mut self, skips: bool) {
         self.skips_quarantine = skips;
     }
@@ -307,6 +311,12 @@ impl LeaseVoter {
     /// For how much longer an item is promised.
     pub(crate) fn promised_for(&self, at: usize, now: Time) -> Duration {
         self.promises[at].map_or(Duration::ZERO, |promised| self.until(&promised).since(now))
+    }
+
+    /// Like [`Self::promised_for`], also if the config has dropped the holder.
+    pub(crate) fn bound_for(&self, (at, id): (usize, ItemId), now: Time) -> Duration {
+        let orphaned = self.orphaned.get(&id).map_or(Duration::ZERO, |until| until.since(now));
+        self.promised_for(at, now).max(orphaned)
     }
 
     fn until(&self, promised: &LeasePromise) -> Time {

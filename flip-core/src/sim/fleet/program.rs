@@ -127,7 +127,7 @@ impl Fleet {
     pub(super) fn declare(&mut self, at: usize) {
         let Machine { program: Some(program), node: Some(node), .. } = &mut self.machines[at] else { return };
         while let Some(ProgramSystem { name, kind, items }) = program.systems.get(program.declared) {
-            let declaration = Declaration { name, kind: *kind, items };
+            let declaration = Declaration { name, kind: *kind, items, replaces: None };
             let edits = declaration.edits(node.config(), program.scope).expect("all programs are the same");
             if edits.is_empty() {
                 program.finish_declaration();

@@ -1,0 +1,74 @@
+//! Logs the node's events in the library's words. The daemon's speak of its config file and its commands.
+
+use flip_core::Node;
+use flip_core::config::Config;
+use flip_core::event::{Event, ItemState};
+use flip_core::record::{EventLevel, Record};
+
+use super::Agent;
+use super::hooks::item_id;
+
+impl Agent {
+    pub(super) fn log_event(&mut self, node: &Node, config: &Config, event: &Event) {
+        match event {
+            // The failure of a handler is logged with its cause, and a program announces nothing.
+            Event::HookFailed { .. } | Event::Reannounced { .. } => return,
+            Event::Item { item, to: ItemState::Failing, .. }
+                if self.resigned.contains(&item_id(config, *item)) =>
+            {
+                let system = &config.systems[item.system];
+                return tracing::info!(
+                    "the handler of {}/{} has resigned",
+                    system.name,
+                    system.items[item.item].name
+                );
+            }
+            Event::Started { .. } | Event::KeysChanged { .. } if node.has_foreign_key() => tracing::warn!(
+                "this member also accepts a secret from its `state_dir`, or from `flip key`; to get rid of an \
+                 old secret, rotate it with `Builder::also_accept`, or with `flip key` if that has added it"
+            ),
+            _ => {}
+        }
+
+        let mut record = Record::new(event, config, 0, 0);
+        if let Some((level, text)) = reword(event) {
+            record.level = level;
+            record.text = text.into();
+        }
+        self.log.record(&record, self.env.now());
+    }
+
+    /// Logs the systems that begin or cease to wait for another version.
+    pub(super) fn log_waiting_versions(&mut self, node: &Node) {
+        for (position, system) in node.config().systems.iter().enumerate() {
+            let Some(declared) = self.systems.get_mut(&system.name) else { continue };
+            let is_waiting = declared.handler.is_some() && node.waits_for_other_version(position);
+
+            let name = &system.name;
+            match (std::mem::replace(&mut declared.is_waiting, is_waiting), is_waiting) {
+                (false, true) => tracing::info!("{name} waits until no member runs another version of it"),
+                (true, false) => tracing::info!("{name} begins: no member runs another version of it"),
+                _ => {}
+            }
+        }
+    }
+}
+
+fn reword(event: &Event) -> Option<(EventLevel, &'static str)> {
+    use EventLevel::{Debug, Error, Warning};
+
+    Some(match event {
+        Event::Isolated => (Warning, "sees no quorum: this member's leases end, and it gets no new ones"),
+        Event::DuplicateId { .. } => {
+            (Error, "two processes have this id; give each its own with `Builder::id`")
+        }
+        Event::ConfigDiffers { .. } => {
+            (Error, "member lacks recent changes of the members or systems; check its log for write errors")
+        }
+        Event::Outcast | Event::Outside => (Warning, "the cluster has removed this member: its leases end"),
+        // The members settle that by themselves.
+        Event::CatalogConflict { .. } => (Debug, "member was part of another bootstrap"),
+        Event::CatalogFile { .. } => (Debug, "continuing with the founders of another bootstrap"),
+        _ => return None,
+    })
+}

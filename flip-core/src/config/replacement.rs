@@ -1,0 +1,49 @@
+//! Systems of the library that replace each other, such as one with more shards. They are *versions* of one
+//! system, and only one of them has holders at a time (rule R14).
+
+use std::collections::BTreeSet;
+
+use super::{Config, REPLACES, System};
+
+impl System {
+    /// Returns the name of the system that this one replaces. The config may lack that one.
+    pub(crate) fn replaced_system(&self) -> Option<&str> {
+        self.config.get(REPLACES).filter(|_| self.is_embedded())?.as_str()
+    }
+}
+
+impl Config {
+    /// Returns the other versions of a system: those that a chain of replacements links with it.
+    pub(crate) fn other_versions(&self, system: usize) -> Vec<usize> {
+        let mut versions = self.versions_of(&self.systems[system].name);
+        versions.retain(|other| *other != system);
+        versions
+    }
+
+    /// Returns all versions of the system with a name, which the config may lack.
+    pub(crate) fn versions_of(&self, name: &str) -> Vec<usize> {
+        let links = self.systems.iter().filter_map(|new| Some([new.name.as_str(), new.replaced_system()?]));
+        let links: Vec<_> = links.collect();
+
+        let mut names = BTreeSet::from([name]);
+        while let Some(link) = links.iter().find(|[new, old]| names.contains(new) != names.contains(old)) {
+            names.extend(link);
+        }
+        (0..self.systems.len()).filter(|system| names.contains(self.systems[*system].name.as_str())).collect()
+    }
+
+    /// Returns the system that this one replaces, the one that was replaced by that, and so on.
+    pub(crate) fn earlier_versions(&self, system: usize) -> Vec<usize> {
+        let mut earlier = Vec::new();
+        let mut last = system;
+        while let Some(name) = self.systems[last].replaced_system()
+            && let Some(replaced) = self.systems.iter().position(|other| other.name == name)
+            && replaced != system
+            && !earlier.contains(&replaced)
+        {
+            earlier.push(replaced);
+            last = replaced;
+        }
+        earlier
+    }
+}

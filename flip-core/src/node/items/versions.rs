@@ -1,0 +1,69 @@
+//! Decides which version of a system the members ask for, while one replaces another.
+//!
+//! The version that has holders keeps them as long as it has members. If none has, the earliest one that has
+//! members begins. So a rolling update switches when its last old member leaves, and so does a rollback.
+//! Members may disagree for a moment, and then the voters decide (rule R14).
+
+use std::collections::BTreeSet;
+
+use crate::base::event::ItemState;
+use crate::node::channel::ctx::NodeTimer;
+use crate::node::items::Items;
+use crate::node::items::base::LowerLayers;
+
+impl Items {
+    /// Finds the systems that wait for another version, and looks again later if any might.
+    pub(crate) fn choose_versions(&mut self, base: &mut LowerLayers) {
+        let mut waiting = BTreeSet::new();
+        let mut has_versions = false;
+        for system in 0..base.cx.config.systems.len() {
+            let others = base.cx.config.other_versions(system);
+            has_versions |= !others.is_empty();
+            if !others.is_empty() && has_members(base, system) && self.has_to_wait(base, system, &others) {
+                waiting.insert(system);
+            }
+        }
+
+        if waiting != self.waiting_versions {
+            self.waiting_versions = waiting;
+            self.table.schedule_all();
+            // The readiness of a program depends on it.
+            base.gossip.revision += 1;
+        }
+
+        let next = base.cx.now + base.cx.config.timing.probe_interval;
+        base.cx.timers.set_or_cancel(NodeTimer::Versions, has_versions.then_some(next));
+    }
+
+    fn has_to_wait(&self, base: &LowerLayers, system: usize, others: &[usize]) -> bool {
+        if self.has_holders(base, system) {
+            return false;
+        }
+
+        let earlier = base.cx.config.earlier_versions(system);
+        others.iter().any(|other| self.has_holders(base, *other))
+            || earlier.iter().any(|earlier| has_members(base, *earlier))
+    }
+
+    fn has_holders(&self, base: &LowerLayers, system: usize) -> bool {
+        let LowerLayers { cx, members, gossip, .. } = base;
+        let is_held =
+            |state| matches!(state, ItemState::Acquiring | ItemState::Active | ItemState::Releasing);
+
+        let mut own = self.table.not_in_standby.iter().filter(|at| at.system == system);
+        if own.any(|at| is_held(self.item_state(*at).0)) {
+            return true;
+        }
+
+        cx.config.systems[system].items.iter().any(|item| {
+            let reporters = gossip.other_reporters(cx, item.id).filter(|server| members.view.is_up(*server));
+            let mut states = reporters.filter_map(|server| gossip.published_state(members, server, item.id));
+            states.any(|(state, _)| is_held(state))
+        })
+    }
+}
+
+fn has_members(base: &LowerLayers, system: usize) -> bool {
+    (0..base.cx.config.servers.len())
+        .any(|server| base.cx.config.takes_part(server, system) && base.members.view.is_live(server))
+}

@@ -1,0 +1,36 @@
+//! A voter has promises for only one version of a system at a time (rule R14). Two quorums share a voter, so
+//! only one version has holders, whatever the members know of each other.
+
+use std::time::Duration;
+
+use crate::base::id::ItemRef;
+use crate::node::channel::ctx::Ctx;
+use crate::node::leases::NodeLeases;
+
+impl NodeLeases {
+    /// Makes a system the only version for which this voter has promises. If another one still has some,
+    /// returns how long one of these lasts.
+    pub(super) fn switch_version(&mut self, cx: &Ctx, system: usize) -> Result<(), Duration> {
+        if self.promised_versions.contains(&system) {
+            return Ok(());
+        }
+
+        let others = cx.config.other_versions(system);
+        let items = others.iter().flat_map(|&system| {
+            (0..cx.config.systems[system].items.len()).map(move |item| ItemRef { system, item })
+        });
+        let items = items.map(|at| (cx.item_index.at(at), cx.item_id(at)));
+        let mut waits = items.clone().map(|item| self.voter.bound_for(item, cx.now));
+        if let Some(wait) = waits.find(|wait| !wait.is_zero()) {
+            return Err(wait);
+        }
+
+        // A renewal would revive an expired promise.
+        for (position, id) in items {
+            self.voter.forget(position, id);
+        }
+        self.promised_versions.retain(|other| !others.contains(other));
+        self.promised_versions.insert(system);
+        Ok(())
+    }
+}

@@ -9,22 +9,27 @@
 //! curl 127.0.0.1:8002/carts/alice
 //! curl 127.0.0.1:8002/ready 127.0.0.1:8002/metrics
 //! ```
+//!
+//! `ZONE`, `ALSO_ACCEPT` and `RECOVER_AFTER_S` go to the builder, if they are set. `LOAD_MS` makes the store
+//! slow. The repository's `examples/deployment` has a manifest for Kubernetes.
 
 use std::collections::HashMap;
 use std::env::var;
 use std::io::ErrorKind;
+use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::extract::{Path, State};
+use axum::extract::Path;
 use axum::http::{Request, StatusCode, request::Parts};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use flip::{Cluster, Lease, Member, Shard, System};
 use hyper_util::rt::TokioIo;
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
 type Error = Box<dyn std::error::Error + Send + Sync>;
@@ -48,6 +53,7 @@ impl OpenShards {
             Err(error) if error.kind() == ErrorKind::NotFound => Carts::new(),
             bytes => serde_json::from_slice(&bytes?)?,
         };
+        sleep(Duration::from_millis(optional("LOAD_MS").map_or(Ok(0), |ms| ms.parse())?)).await;
         self.0.lock().unwrap().insert(shard, (lease.clone(), carts));
         lease.ready();
 
@@ -70,12 +76,22 @@ impl OpenShards {
     }
 }
 
-async fn cart(
-    State((open, shards)): State<(OpenShards, System<Shard>)>,
-    Path(key): Path<String>,
-    request: Parts,
-    body: String,
-) -> Response {
+struct Shop {
+    cluster: Cluster,
+    shards: System<Shard>,
+    open: OpenShards,
+}
+
+/// Empty until this process has joined. It answers probes before that, because `join` may wait for long.
+static SHOP: OnceLock<Shop> = OnceLock::new();
+
+async fn cart(Path(key): Path<String>, request: Parts, body: String) -> Response {
+    let Some(Shop { shards, open, .. }) = SHOP.get() else {
+        let is_forwarded = request.headers.contains_key(FORWARDED);
+        let status =
+            if is_forwarded { StatusCode::MISDIRECTED_REQUEST } else { StatusCode::SERVICE_UNAVAILABLE };
+        return status.into_response();
+    };
     let shard = shards.shard_of(&key);
 
     // The owner may be outdated for a moment. GET and PUT are safe to repeat.
@@ -108,41 +124,69 @@ async fn forward(owner: &Member, request: &Parts, body: &str) -> Result<Response
     Ok(sender.send_request(request).await?.map(Body::new))
 }
 
-async fn ready(State(cluster): State<Cluster>) -> StatusCode {
-    if cluster.health().is_ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }
+async fn ready() -> StatusCode {
+    let is_ready = SHOP.get().is_some_and(|shop| shop.cluster.health().is_ready);
+    if is_ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }
 }
 
-async fn metrics(State(cluster): State<Cluster>) -> Result<String, StatusCode> {
-    cluster.metrics().await.map_err(|_| StatusCode::SERVICE_UNAVAILABLE)
+async fn metrics() -> Result<String, StatusCode> {
+    let shop = SHOP.get().ok_or(StatusCode::SERVICE_UNAVAILABLE)?;
+    shop.cluster.metrics().await.map_err(|_| StatusCode::SERVICE_UNAVAILABLE)
 }
 
-#[tokio::main]
-async fn main() -> Result<(), Error> {
-    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
-    let listener = TcpListener::bind(var("HTTP")?).await?;
-    let cluster = Cluster::builder("shop", var("SECRET")?)
+/// Returns a variable of the environment, unless it is missing or empty.
+fn optional(name: &str) -> Option<String> {
+    var(name).ok().filter(|value| !value.is_empty())
+}
+
+async fn join(http: SocketAddr) -> Result<Shop, Error> {
+    let mut builder = Cluster::builder("shop", var("SECRET")?)
+        .also_accept(optional("ALSO_ACCEPT").unwrap_or_default())
         .bind(var("ADDR")?)
         .seeds(var("SEEDS")?.split(','))
-        .tag("http", listener.local_addr()?)
-        .join()
-        .await?;
+        .tag("http", http);
+    if let Some(zone) = optional("ZONE") {
+        builder = builder.zone(zone);
+    }
+    if let Some(seconds) = optional("RECOVER_AFTER_S") {
+        builder = builder.recover_after(Duration::from_secs(seconds.parse()?));
+    }
+    let cluster = builder.join().await?;
 
-    let (open, store) = (OpenShards::default(), PathBuf::from(var("STORE")?));
+    let open = OpenShards::default();
+    let store = PathBuf::from(var("STORE")?);
     let handler = {
         let open = open.clone();
         move |lease| open.clone().serve(store.clone(), lease)
     };
     let system = cluster.system("carts").shards(64).warm_up(STORE_TIMEOUT).grace(STORE_TIMEOUT);
     let shards = system.run(handler).await?;
+    Ok(Shop { cluster, shards, open })
+}
+
+#[tokio::main]
+async fn main() -> Result<(), Error> {
+    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
+    let listener = TcpListener::bind(var("HTTP")?).await?;
+    let http = listener.local_addr()?;
+
+    let app = axum::Router::new()
+        .route("/carts/{key}", get(cart).put(cart))
+        .route("/live", get(()))
+        .route("/ready", get(ready))
+        .route("/metrics", get(metrics));
+    let (stop, stopped) = oneshot::channel::<()>();
+    let server =
+        axum::serve(listener, app).with_graceful_shutdown(async { stopped.await.unwrap_or_default() });
+    let server = tokio::spawn(server.into_future());
+
+    let shop = join(http).await?;
+    let shop = SHOP.get_or_init(|| shop);
     println!("started");
 
-    let probes = axum::Router::new().route("/ready", get(ready)).route("/metrics", get(metrics));
-    let carts = axum::Router::new().route("/carts/{key}", get(cart).put(cart));
-    let app = probes.with_state(cluster.clone()).merge(carts.with_state((open, shards)));
-
     // Other members forward to this one until it has left.
-    let leave = async move {
-        cluster.leave_on_signal().await.unwrap_or_else(|error| tracing::error!("{error}"));
-    };
-    Ok(axum::serve(listener, app).with_graceful_shutdown(leave).await?)
+    let left = shop.cluster.leave_on_signal().await;
+    drop(stop);
+    server.await??;
+    Ok(left?)
 }

@@ -1,4 +1,4 @@
-//! `flip-cluster/examples/service.rs` through a rolling update.
+//! `flip-cluster/examples/service.rs` through the three rolling updates that change its secret.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -6,11 +6,14 @@ use std::sync::RwLock;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use flip_tests::processes::{HOST, Processes, address};
+use flip_tests::processes::{HOST, Processes, SECRET, address};
 use flip_tests::until::until;
 use rustix::process::Signal;
 
-const MEMBERS: usize = 4;
+const NEW_SECRET: &str = "202122232425262728292a2b2c2d2e2f303132333435363738393a3b3c3d3e3f";
+/// The secret and the one that is also accepted: at first, and after each update.
+const SECRETS: [(&str, &str); 4] =
+    [(SECRET, ""), (SECRET, NEW_SECRET), (NEW_SECRET, SECRET), (NEW_SECRET, "")];
 const CLIENTS: usize = 4;
 const KEYS: usize = 16;
 
@@ -18,9 +21,19 @@ fn http_address(n: usize) -> String {
     address(n).replace(":7946", ":8080")
 }
 
-fn start(processes: &mut Processes, n: usize) {
-    let mut command = processes.member(env!("CARGO_BIN_EXE_example-service"), n, 3).unwrap();
+/// Starts a process, and waits for nothing. `seeds` stands for the DNS name of a headless Service.
+fn start(
+    processes: &mut Processes,
+    n: usize,
+    seeds: &[usize],
+    (secret, accepted): (&str, &str),
+    load: Duration,
+) {
+    let mut command = processes.member(env!("CARGO_BIN_EXE_example-service"), n, 0).unwrap();
+    let seeds: Vec<_> = seeds.iter().map(|seed| address(*seed)).collect();
+    command.env("SEEDS", seeds.join(",")).env("SECRET", secret).env("ALSO_ACCEPT", accepted);
     command.env("HTTP", http_address(n)).env("STORE", processes.scratch.path());
+    command.env("LOAD_MS", load.as_millis().to_string());
     processes.start(&n.to_string(), command).unwrap();
 }
 
@@ -78,17 +91,29 @@ impl Drop for StopOnDrop<'_> {
 
 #[test]
 #[ignore = "system"]
-fn a_rolling_update_of_all_processes_fails_no_request_and_loses_no_value() {
+fn rolling_updates_change_the_secret_fail_no_request_and_lose_no_value() {
+    rotate_under_load(3, Duration::from_millis(20));
+}
+
+#[test]
+#[ignore = "long"]
+fn so_do_those_of_ten_pods_whose_shards_take_a_second_to_load() {
+    rotate_under_load(10, Duration::from_secs(1));
+}
+
+/// Replaces each process three times, as a Deployment does: the new one has another address, and is ready first.
+fn rotate_under_load(members: usize, load: Duration) {
     let mut processes = Processes::new().unwrap();
-    (0..MEMBERS).for_each(|n| start(&mut processes, n));
-    for _ in 0..MEMBERS {
+    let first: Vec<_> = (0..members).collect();
+    first.iter().for_each(|n| start(&mut processes, *n, &first, SECRETS[0], load));
+    for _ in 0..members {
         processes.until_line("a member has started", |line| line.text == "started").unwrap();
     }
-    (0..MEMBERS).for_each(|n| await_ready(&processes, n));
+    first.iter().for_each(|n| await_ready(&processes, *n));
     check_metrics(&processes, 0);
 
     // A load balancer: it takes a member out when its requests have ended.
-    let backends = RwLock::new(Vec::from_iter(0..MEMBERS));
+    let backends = RwLock::new(first);
     let (stop, rounds) = (AtomicBool::new(false), AtomicUsize::new(0));
     let client = |client: usize| {
         for value in (0..).take_while(|_| !stop.load(Ordering::Relaxed)) {
@@ -117,14 +142,15 @@ fn a_rolling_update_of_all_processes_fails_no_request_and_loses_no_value() {
             let lab = processes.lab.clone();
             scope.spawn(move || lab.enter(HOST, || client(n)).unwrap());
         }
-        for n in 0..MEMBERS {
+        for old in 0..3 * members {
             more_rounds();
-            backends.write().unwrap().retain(|backend| *backend != n);
-            processes.stop(&n.to_string(), Signal::TERM).unwrap();
-            start(&mut processes, n);
+            let new = old + members;
+            start(&mut processes, new, &Vec::from_iter(old..=new), SECRETS[new / members], load);
             processes.until_line("the new process has started", |line| line.text == "started").unwrap();
-            await_ready(&processes, n);
-            backends.write().unwrap().push(n);
+            await_ready(&processes, new);
+
+            *backends.write().unwrap() = Vec::from_iter(old + 1..=new);
+            processes.stop(&old.to_string(), Signal::TERM).unwrap();
         }
         more_rounds();
     });

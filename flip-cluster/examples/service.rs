@@ -10,8 +10,8 @@
 //! curl 127.0.0.1:8002/ready 127.0.0.1:8002/metrics
 //! ```
 //!
-//! `ZONE`, `ALSO_ACCEPT` and `RECOVER_AFTER_S` go to the builder, if they are set. `LOAD_MS` makes the store
-//! slow. The repository's `examples/deployment` has a manifest for Kubernetes.
+//! `ZONE`, `ALSO_ACCEPT` and `RECOVER_AFTER_S` go to the builder, if they are set. `LOAD_MS` makes
+//! the store slow. The repository's `examples/deployment` has a manifest for Kubernetes.
 
 use std::collections::HashMap;
 use std::env::var;
@@ -82,7 +82,8 @@ struct Shop {
     open: OpenShards,
 }
 
-/// Empty until this process has joined. It answers probes before that, because `join` may wait for long.
+/// Empty until this process has joined. It answers probes before that, because `join` may wait for
+/// long.
 static SHOP: OnceLock<Shop> = OnceLock::new();
 
 async fn cart(Path(key): Path<String>, request: Parts, body: String) -> Response {

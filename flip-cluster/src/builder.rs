@@ -60,8 +60,8 @@ impl Cluster {
         })
     }
 
-    /// Starts a cluster of this process alone, for a laptop or a test. It opens no socket, so there is no
-    /// other member to wait for, and its handlers start at once.
+    /// Starts a cluster of this process alone, for a laptop or a test. It opens no socket, so there
+    /// is no other member to wait for, and its handlers start at once.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -85,8 +85,8 @@ impl Cluster {
 }
 
 impl Builder {
-    /// Accepts messages under a second secret too. It changes the secret in three rolling updates, of which
-    /// each has to end before the next begins:
+    /// Accepts messages under a second secret too. It changes the secret in three rolling updates,
+    /// of which each has to end before the next begins:
     ///
     /// | update | secret | `also_accept` |
     /// | --- | --- | --- |
@@ -118,9 +118,10 @@ impl Builder {
     /// addresses of a name count. Give every process the same list.
     ///
     /// If no seed is in a cluster, the seeds found one by a vote. Without seeds, the process founds one
-    /// alone; [`Cluster::local`] does that faster. **Use three seeds or a [state dir](Self::state_dir) in production:** a sole seed that
-    /// restarts without one, while it is cut off, founds a second cluster. Seeds listen for their
-    /// former cluster for 1 s before they found one, and a sole seed admits others after 4 s.
+    /// alone; [`Cluster::local`] does that faster. **Use three seeds or a [state
+    /// dir](Self::state_dir) in production:** a sole seed that restarts without one, while it is
+    /// cut off, founds a second cluster. Seeds listen for their former cluster for 1 s before they
+    /// found one, and a sole seed admits others after 4 s.
     pub fn seeds(mut self, seeds: impl IntoIterator<Item: Display>) -> Self {
         self.0.seeds = seeds.into_iter().map(|seed| seed.to_string().trim().to_owned()).collect();
         self.0.seeds.retain(|seed| !seed.is_empty());

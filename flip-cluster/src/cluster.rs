@@ -29,7 +29,8 @@ impl Cluster {
         self.0.membership.load().me.clone().expect("`join` returns after the first snapshot")
     }
 
-    /// Returns the members that are up, this process included, ordered by id. It never waits.
+    /// Returns the members that are up, this process included, ordered by id. It never waits. After
+    /// [`leave`](Self::leave), the list no longer changes.
     #[must_use]
     pub fn members(&self) -> Vec<Member> {
         self.0.membership.load().members.values().cloned().collect()

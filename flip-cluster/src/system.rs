@@ -97,7 +97,8 @@ impl<T: Item> System<T> {
     /// Returns the member whose handler has the item; `None` while it moves. Without a quorum, it
     /// names no other member. It never waits.
     ///
-    /// The answer may be a moment old, so the receiver of a request has to check its own [`Lease`].
+    /// The answer may be a moment old, and right after a pause of this process as old as that. So
+    /// it is for routing: only a [`lease`](Self::lease) says that this process may act.
     pub fn owner(&self, item: &T) -> Option<Member> {
         self.view.owners.load().of_name(&item.to_string())
     }
@@ -181,7 +182,8 @@ impl<T: Item> System<T> {
 }
 
 impl System<String> {
-    /// Returns the [owner](Self::owner) of a [singleton](crate::Cluster::singleton).
+    /// Returns the [owner](Self::owner) of a [singleton](crate::Cluster::singleton). To find out
+    /// whether this process leads, ask for its [`lease`](Self::lease).
     pub fn leader(&self) -> Option<Member> {
         self.view.owners.load().of_name(&self.name)
     }

@@ -103,15 +103,16 @@ impl<T: Item> SystemBuilder<T> {
         self
     }
 
-    /// Makes this system the next version of the system `old`, as for another number of shards. The two
-    /// never have owners at the same time, so no key has two.
+    /// Makes this system the next version of the system `old`, as for another number of shards. The
+    /// two never have owners at the same time, so no key has two.
     ///
     /// In a rolling update, the remaining old members serve all of `old`. The new ones are
-    /// [ready](crate::Health::is_ready) but get nothing; to route meanwhile, they [`observe`](Self::observe)
-    /// `old`. When its last member has left, all items of this system start at once. A rollback switches
-    /// back in the same way.
+    /// [ready](crate::Health::is_ready) but get nothing; to route meanwhile, they
+    /// [`observe`](Self::observe) `old`. When its last member has left, all items of this system
+    /// start at once. A rollback switches back in the same way.
     ///
-    /// Only the first declaration of a system can set this. Upgrade all members to flip 0.1.2 before.
+    /// Only the first declaration of a system can set this. Upgrade all members to flip 0.1.2
+    /// before.
     pub fn replaces(mut self, old: &str) -> Self {
         self.replaces = Some(old.to_owned());
         self
@@ -125,8 +126,8 @@ impl<T: Item> SystemBuilder<T> {
     /// other member can take the item, the pause grows from 1 s to 30 s.
     ///
     /// # Errors
-    /// As [`Cluster::shards`] and [`Cluster::spread`], if a time is longer than a day, and if this process
-    /// runs another [version](Self::replaces) of the system.
+    /// As [`Cluster::shards`] and [`Cluster::spread`], if a time is longer than a day, and if this
+    /// process runs another [version](Self::replaces) of the system.
     pub async fn run<F, E>(
         self,
         handler: impl Fn(Lease<T>) -> F + Send + Sync + 'static,

@@ -104,3 +104,33 @@ async fn members_wait_for_their_dns_name() {
     let all = joins.await;
     until(secs(10), "they are one cluster", || all.iter().all(|it| it.members().len() == 3)).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn warnings_speak_of_the_builder_and_not_of_the_daemon() {
+    let (net, judge, warnings) = (network(9), Judge::default(), Warnings::collect());
+    net.dns("pods", ["10.0.0.1".parse().unwrap()]);
+    let alone = member(&net, 1).seeds(["pods"]).join();
+    assert!(tokio::time::timeout(secs(10), alone).await.is_err());
+    assert!(warnings.contains("set `expect`"), "{warnings:?}");
+
+    let all = join_all((1..=6).map(|n| member(&net, n))).await;
+    judge.shards_on_all(&all, 12).await;
+    judge.until_even(12, 6).await;
+
+    let stranger = Cluster::builder("test", "another secret").seeds(["10.0.0.1"]).network(&net).join();
+    assert!(tokio::time::timeout(secs(10), stranger).await.is_err());
+    net.isolate(all[5].me().addr());
+    sleep(secs(60)).await;
+    net.heal();
+    judge.until_even(12, 6).await;
+    all.iter().for_each(|cluster| net.isolate(cluster.me().addr()));
+    sleep(secs(20)).await;
+
+    let text = warnings.text();
+    assert!(text.contains("no quorum"), "{text}");
+    for word in
+        ["daemon", " --", "`flip ", "config file", "\"isolated\":", "`join`", "cluster_id", "firewall"]
+    {
+        assert!(!text.contains(word), "{word}: {text}");
+    }
+}

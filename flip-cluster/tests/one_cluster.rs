@@ -263,7 +263,8 @@ async fn recover_after_needs_a_dns_name() {
     assert!(error.kind() == ErrorKind::InvalidInput && error.to_string().contains("DNS name"), "{error}");
 }
 
-/// The two ids have the same 16-bit hash, so the second one's short id changes with the first one's removal.
+/// The two ids have the same 16-bit hash, so the second one's short id changes with the first one's
+/// removal.
 #[tokio::test(start_paused = true)]
 async fn a_member_keeps_its_shards_when_one_with_the_same_hash_is_forgotten() {
     let (net, judge) = (network(1), Judge::default());

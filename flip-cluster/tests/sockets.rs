@@ -99,7 +99,8 @@ fn a_watchdog_gives_up_the_shards_of_a_blocked_runtime_until_it_runs_again() {
     healthy.block_on(judge.until_even(6, 2));
 }
 
-/// A member with a socket listens for a second before it founds a cluster, and then outwaits a lease.
+/// A member with a socket listens for a second before it founds a cluster, and then outwaits a
+/// lease.
 #[tokio::test]
 async fn a_local_cluster_waits_for_nobody_and_needs_no_port() {
     let start = std::time::Instant::now();

@@ -7,7 +7,7 @@ use flip::test::Network;
 use flip::{Cluster, ErrorKind, Lease, Shard, System};
 use tokio::time::{Instant, sleep};
 
-use crate::support::{Warnings, join_all, member, network, secs, until};
+use crate::support::{SECRET, Warnings, join_all, member, network, secs, until};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Version {
@@ -188,4 +188,23 @@ async fn replacements_that_could_not_work_are_refused() {
         assert_eq!(error.kind(), kind, "{error}");
         assert!(error.to_string().contains(text), "{error}");
     }
+}
+
+#[tokio::test]
+#[ignore = "system"]
+async fn with_real_sockets_the_new_version_begins_when_the_old_member_has_left() {
+    let leases = Leases::default();
+    let settings = || Cluster::builder("test", SECRET).bind("127.0.0.1:0");
+    let old = settings().join().await.unwrap();
+    leases.run(&old, Version::Old).await;
+    leases.until_served(Version::Old).await;
+
+    let new = settings().seeds([old.me().addr()]).join().await.unwrap();
+    leases.run(&new, Version::New).await;
+    until(secs(30), "it is ready", || new.health().is_ready).await;
+    assert_eq!(leases.held(Version::New), 0);
+
+    old.leave().await.unwrap();
+    leases.until_served(Version::New).await;
+    new.leave().await.unwrap();
 }

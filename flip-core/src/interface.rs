@@ -245,8 +245,9 @@ impl fmt::Display for Alert {
             ),
             Self::NoQuorum { missing } => write!(
                 f,
-                "no quorum, so no leases: waiting for the voters {}; if they are gone for good, call \
-                 `Cluster::force_quorum` on one member, or stop all members and start them without state",
+                "no quorum, so no leases: waiting for the voters {}; if they run, check that UDP reaches the \
+                 addresses that they `advertise`; if they are gone for good, call `Cluster::force_quorum` on one \
+                 member, or stop all members and start them without state",
                 missing.join(", ")
             ),
             Self::Recovered { missing, cause } => {

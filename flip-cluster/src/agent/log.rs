@@ -1,4 +1,5 @@
-//! Logs the node's events in the library's words. The daemon's speak of its config file and its commands.
+//! Logs the node's events in the library's words. The daemon's speak of its config file and its
+//! commands.
 
 use flip_core::Node;
 use flip_core::config::Config;

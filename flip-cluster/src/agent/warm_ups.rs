@@ -26,6 +26,7 @@ pub(super) struct WarmUps {
     by_item: BTreeMap<ItemId, WarmUp>,
     /// Those that have not expired.
     deadlines: BTreeSet<(Time, ItemId)>,
+    by_hook: BTreeMap<u64, ItemId>,
 }
 
 impl WarmUps {
@@ -52,24 +53,28 @@ impl WarmUps {
             return Some(Err(format!("the handler {}", HandlerError::WarmUpExceeded(warm_up.limit))));
         }
         warm_up.hook = Some(hook);
+        self.by_hook.insert(hook, item);
         None
     }
 
     /// Returns the hook that waits for an item, which the caller ends. The warm-up goes on.
     pub(super) fn detach_hook(&mut self, item: ItemId) -> Option<u64> {
-        self.by_item.get_mut(&item)?.hook.take()
+        let hook = self.by_item.get_mut(&item)?.hook.take()?;
+        self.by_hook.remove(&hook);
+        Some(hook)
     }
 
     /// Ends the warm-up of an item. Returns the hook that waits for it.
     pub(super) fn finish(&mut self, item: ItemId) -> Option<u64> {
+        let hook = self.detach_hook(item);
         let warm_up = self.by_item.remove(&item)?;
         self.deadlines.remove(&(warm_up.deadline, item));
-        warm_up.hook
+        hook
     }
 
     /// Ends the warm-up for which this hook waits. Returns false if there is none.
     pub(super) fn cancel(&mut self, hook: u64) -> bool {
-        let item = self.by_item.iter().find(|(_, warm_up)| warm_up.hook == Some(hook)).map(|(item, _)| *item);
+        let item = self.by_hook.get(&hook).copied();
         item.and_then(|item| self.finish(item)).is_some()
     }
 

@@ -391,7 +391,7 @@ impl Transport {
                  in both firewalls"
             ),
             Self::UdpOrRefused => format!(
-                "{server} ({at}) accepts TCP connections but does not answer: either its daemon rejects this \
+                "{server} ({at}) accepts TCP connections but does not answer: either flip there rejects this \
                  server (see its log), or a firewall blocks UDP port {port}"
             ),
             Self::Tcp => format!(

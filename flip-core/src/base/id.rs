@@ -8,8 +8,8 @@ use crate::base::hash::{HashContext, finalize_u64};
 
 /// The short form of a server's id: 16 bits of a hash of the id.
 ///
-/// If two servers have the same hash, the later one in the list gets another ([`ShortId::of_all`]). So
-/// a short id may change with the list, and stands for a server only within one config.
+/// If two servers have the same hash, the later one in the list gets another ([`ShortId::of_all`]).
+/// So a short id may change with the list, and stands for a server only within one config.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ShortId(pub u16);
 
@@ -61,8 +61,8 @@ impl fmt::Debug for ShortId {
     }
 }
 
-/// A hash of a server's id that no other server shares. State that outlasts a config knows servers by it,
-/// because positions and short ids may change.
+/// A hash of a server's id that no other server shares. State that outlasts a config knows servers
+/// by it, because positions and short ids may change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct ServerHash(pub(crate) u64);
 

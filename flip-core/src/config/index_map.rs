@@ -95,7 +95,8 @@ impl IndexMap {
         self.servers.iter().enumerate().all(|(before, after)| *after == Some(before))
     }
 
-    /// Returns whether a short id of the old config does not stand for the same server in the new one.
+    /// Returns whether a short id of the old config does not stand for the same server in the new
+    /// one.
     pub(crate) fn changes_short_ids(&self) -> bool {
         self.changed_short_ids().next().is_some()
     }
@@ -109,7 +110,8 @@ impl IndexMap {
         self.displaced.iter().copied()
     }
 
-    /// Returns the new short id of a server; none if it was dropped and another one has its short id.
+    /// Returns the new short id of a server; none if it was dropped and another one has its short
+    /// id.
     pub(crate) fn short_id(&self, before: ShortId) -> Option<ShortId> {
         let after = self.new_short_ids.get(&before).copied().unwrap_or(before);
         (!self.reused_short_ids.contains(&before)).then_some(after)

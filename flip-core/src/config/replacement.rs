@@ -1,5 +1,5 @@
-//! Systems of the library that replace each other, such as one with more shards. They are *versions* of one
-//! system, and only one of them has holders at a time (rule R14).
+//! Systems of the library that replace each other, such as one with more shards. They are
+//! *versions* of one system, and only one of them has holders at a time (rule R14).
 
 use std::collections::BTreeSet;
 
@@ -13,6 +13,14 @@ impl System {
 }
 
 impl Config {
+    /// Returns the systems that replace another one, or are replaced.
+    pub(crate) fn versioned_systems(&self) -> Vec<usize> {
+        let replaced: BTreeSet<_> = self.systems.iter().filter_map(System::replaced_system).collect();
+        let is_versioned =
+            |system: &System| system.replaced_system().is_some() || replaced.contains(system.name.as_str());
+        (0..self.systems.len()).filter(|system| is_versioned(&self.systems[*system])).collect()
+    }
+
     /// Returns the other versions of a system: those that a chain of replacements links with it.
     pub(crate) fn other_versions(&self, system: usize) -> Vec<usize> {
         let mut versions = self.versions_of(&self.systems[system].name);

@@ -7,8 +7,8 @@ use std::sync::{Arc, OnceLock};
 use super::Server;
 use crate::base::id::{ServerHash, ShortId};
 
-/// How many of a server's candidates for a short id are recognized. It needs more only beside four others
-/// with the same hash.
+/// How many of a server's candidates for a short id are recognized. It needs more only beside four
+/// others with the same hash.
 const RECOGNIZED_SHORT_IDS: usize = 4;
 
 /// The servers of a cluster, in listed order.
@@ -46,7 +46,8 @@ impl Servers {
         find(self.0.by_short.get_or_init(|| sorted(&self.0.servers, |server| server.short)), short)
     }
 
-    /// Returns the positions of the servers that may have this short id in another config, but not in this one.
+    /// Returns the positions of the servers that may have this short id in another config, but not
+    /// in this one.
     pub(crate) fn with_other_short(&self, short: ShortId) -> impl Iterator<Item = usize> {
         let sorted = self.0.by_other_short.get_or_init(|| {
             let mut all = Vec::new();

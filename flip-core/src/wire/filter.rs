@@ -71,8 +71,8 @@ impl HeaderFilter {
         Ok(PacketHeader { wire, key: head[1], server, session: u64_at(8), counter: u64_at(16) })
     }
 
-    /// Returns the servers that may have sent a packet, the most likely one first. A sender whose config
-    /// has other servers may have another short id there. The seal shows which one it is.
+    /// Returns the servers that may have sent a packet, the most likely one first. A sender whose
+    /// config has other servers may have another short id there. The seal shows which one it is.
     pub(crate) fn possible_senders(&self, head: &[u8; HEADER_LEN]) -> impl Iterator<Item = usize> + use<'_> {
         let (servers, short) = (&self.config.servers, sender_of(head));
         // That takes an index, which most configs never need.

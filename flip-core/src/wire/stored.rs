@@ -73,8 +73,9 @@ impl StoredKeys {
 
     /// Returns the keys with which a member of the library starts; none for its secret alone.
     ///
-    /// If its secret has changed without `also_accept`, either the others still have the stored one, or it
-    /// has missed a rotation. So it tries both, and passes neither on: the stored one may have leaked.
+    /// If its secret has changed without `also_accept`, either the others still have the stored
+    /// one, or it has missed a rotation. So it tries both, and passes neither on: the stored one
+    /// may have leaked.
     pub(crate) fn for_library(self, config: &Config) -> Option<Self> {
         if self.ring.stamp().version > 0 {
             return Some(self);

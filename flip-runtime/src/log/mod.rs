@@ -200,7 +200,10 @@ fn refusal_hint(why: &str) -> Option<&'static str> {
 /// An unknown sender needs no advice there: it has just joined, or is about to join again.
 fn library_refusal_hint(why: &str) -> Option<&'static str> {
     if why == Refusal::Cluster.name() {
-        Some("its cluster has another name or secret; to change the secret, see `Builder::also_accept`")
+        Some(
+            "it is for another name, secret or address than this member's; behind a port mapping set \
+             `advertise`, and to change the secret see `Builder::also_accept`",
+        )
     } else {
         refusal_hint(why).filter(|_| why != Refusal::Sender.name())
     }

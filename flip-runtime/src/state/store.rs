@@ -91,7 +91,7 @@ impl StateStore {
     pub fn record_commands_running(&self) {
         if let Err(error) = self.dir.record_commands_running() {
             tracing::warn!(
-                "{error:#}: if this daemon crashes, wait one lease duration after the restart before moving \
+                "{error:#}: if this process crashes, wait one lease duration after the restart before moving \
                  items"
             );
         }

@@ -108,7 +108,7 @@ impl PendingStateWrites {
     /// Returns hints for `flip status` about data that is at risk while the disk is full.
     pub fn hints(&self) -> impl Iterator<Item = String> + '_ {
         let hint = |error: &str, risk: &str| format!("{error}: free up disk space; until then, {risk}");
-        let risk = "do not set the system clock back, because the next daemon start depends on the clock";
+        let risk = "do not set the system clock back, because the next start depends on the clock";
         let generation = self.generation.as_ref().map(|(_, error)| hint(error, risk));
         let lease = self.lease.as_ref().map(|(lease, error)| {
             if self.lease_not_persisted {
@@ -118,7 +118,7 @@ impl PendingStateWrites {
             let risk = "or two servers may hold a \"drop\" item";
             hint(error, &format!("do not start this server with a `lease` below {ms} ms, {risk}"))
         });
-        let risk = "the new key will be lost if the daemon restarts";
+        let risk = "the new key will be lost at a restart";
         let keys = self.keys.as_ref().map(|(_, error)| hint(error, risk));
         [generation, lease, keys].into_iter().flatten()
     }

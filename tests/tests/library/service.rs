@@ -101,7 +101,8 @@ fn so_do_those_of_ten_pods_whose_shards_take_a_second_to_load() {
     rotate_under_load(10, Duration::from_secs(1));
 }
 
-/// Replaces each process three times, as a Deployment does: the new one has another address, and is ready first.
+/// Replaces each process three times, as a Deployment does: the new one has another address, and is
+/// ready first.
 fn rotate_under_load(members: usize, load: Duration) {
     let mut processes = Processes::new().unwrap();
     let first: Vec<_> = (0..members).collect();

@@ -133,7 +133,8 @@ impl Ctx {
         }
     }
 
-    /// Opens a packet as that of another server that may have its short id, after the first one was refused.
+    /// Opens a packet as that of another server that may have its short id, after the first one was
+    /// refused.
     fn try_other_senders(
         &mut self,
         from: Option<SocketAddr>,

@@ -14,8 +14,9 @@
 //! that it used last. For a server that never sent anything, the key varies: if each side of a
 //! split cluster has changed to a new key, only an older one is known to both.
 //!
-//! The library changes no ring. Each of its processes seals with its own secret, and may accept a second one.
-//! Only a state dir with another secret makes a ring of two, which stays on its node as version 0.
+//! The library changes no ring. Each of its processes seals with its own secret, and may accept a
+//! second one. Only a state dir with another secret makes a ring of two, which stays on its node as
+//! version 0.
 
 use std::collections::BTreeMap;
 

@@ -74,8 +74,8 @@ impl FlagStore {
             }
         }
 
-        // Servers with the previous config still send these. A higher version keeps them off the server that
-        // has the short id now.
+        // Servers with the previous config still send these. A higher version keeps them off the
+        // server that has the short id now.
         for (subject, version) in of_dropped_servers {
             let (own_version, _) = self.by_subject.entry(subject).or_default();
             *own_version = version.saturating_add(1).max(*own_version);

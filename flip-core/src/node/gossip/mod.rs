@@ -73,7 +73,8 @@ impl Gossip {
         });
         scripts.reindex(to);
         for server in to.displaced_servers().filter(|server| *server != config.me) {
-            // They may be those of the server that has taken its short id, which others knew earlier.
+            // They may be those of the server that has taken its short id, which others knew
+            // earlier.
             facts.forget(server);
             scripts.forget(server);
         }

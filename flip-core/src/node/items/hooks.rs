@@ -108,7 +108,8 @@ impl Items {
                 match action {
                     HookAction::Alive => {
                         if base.cx.config.systems[at.system].is_embedded() {
-                            // A program's handler has only just started, and may have resigned already.
+                            // A program's handler has only just started, and may have resigned
+                            // already.
                             item.hooks.exhausted = exhausted;
                         } else {
                             item.hooks.give_up_count = 0;

@@ -1,8 +1,8 @@
 //! Decides which version of a system the members ask for, while one replaces another.
 //!
-//! The version that has holders keeps them as long as it has members. If none has, the earliest one that has
-//! members begins. So a rolling update switches when its last old member leaves, and so does a rollback.
-//! Members may disagree for a moment, and then the voters decide (rule R14).
+//! The version that has holders keeps them as long as it has members. If none has, the earliest one
+//! that has members begins. So a rolling update switches when its last old member leaves, and so
+//! does a rollback. Members may disagree for a moment, and then the voters decide (rule R14).
 
 use std::collections::BTreeSet;
 
@@ -16,7 +16,7 @@ impl Items {
     pub(crate) fn choose_versions(&mut self, base: &mut LowerLayers) {
         let mut waiting = BTreeSet::new();
         let mut has_versions = false;
-        for system in 0..base.cx.config.systems.len() {
+        for system in base.cx.config.versioned_systems() {
             let others = base.cx.config.other_versions(system);
             has_versions |= !others.is_empty();
             if !others.is_empty() && has_members(base, system) && self.has_to_wait(base, system, &others) {

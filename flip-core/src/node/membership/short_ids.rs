@@ -1,8 +1,9 @@
-//! Changes of short ids. Of two servers with the same hash, the later one gets the first one's short id when
-//! that is removed.
+//! Changes of short ids. Of two servers with the same hash, the later one gets the first one's
+//! short id when that is removed.
 //!
-//! Each node follows at its own moment. Meanwhile the seal tells who has sent a message, but the short ids in
-//! it may stand for other servers. If one is mistaken anyway, that server begins a new generation.
+//! Each node follows at its own moment. Meanwhile the seal tells who has sent a message, but the
+//! short ids in it may stand for other servers. If one is mistaken anyway, that server begins a new
+//! generation.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -29,7 +30,8 @@ pub(super) struct ReassignedShortIds {
 }
 
 impl Membership {
-    /// Follows a change of short ids. [`Self::join_new_servers`] then tells the SWIM layer its members.
+    /// Follows a change of short ids. [`Self::join_new_servers`] then tells the SWIM layer its
+    /// members.
     pub(crate) fn renumber(&mut self, cx: &mut Ctx, to: &IndexMap) {
         self.view.renumber(to);
         self.former_voter_sets.renumber(to);
@@ -51,8 +53,8 @@ impl Membership {
         is_reassigned && !self.has_same_config(sender)
     }
 
-    /// Like [`Self::is_ambiguous`], for facts. Nobody would notice if those of two servers with equal
-    /// generations were mixed up, and each server can send its own.
+    /// Like [`Self::is_ambiguous`], for facts. Nobody would notice if those of two servers with
+    /// equal generations were mixed up, and each server can send its own.
     pub(crate) fn may_mix_up_facts(&self, cx: &Ctx, sender: usize, short: u16) -> bool {
         let servers = &cx.config.servers;
         let subject = servers.with_short(ShortId(short)).filter(|subject| *subject != sender);
@@ -65,8 +67,8 @@ impl Membership {
         self.is_config_known(server) && !self.has_other_config(server)
     }
 
-    /// Returns whether a message may be about another server than it seems. Such messages are repeated, or
-    /// made up for by digests.
+    /// Returns whether a message may be about another server than it seems. Such messages are
+    /// repeated, or made up for by digests.
     pub(crate) fn has_ambiguous_subject(&self, cx: &Ctx, sender: usize, message: &Message) -> bool {
         let about = match message {
             Message::Ballot(ballot) => ballot.about,

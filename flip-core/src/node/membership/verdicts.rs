@@ -31,8 +31,9 @@ impl Membership {
             subject.is_some_and(|server| self.takes_verdict_on_trust(cx, from, server, &verdict));
         if !is_trusted && !self.is_valid_verdict(cx, &verdict) {
             if subject == Some(cx.config.me) && verdict.ballots.len() + 1 >= cx.config.quorum {
-                // The voters or their short ids have changed since. Accepting the verdict only costs a
-                // new generation; rejecting it would leave this node ignored by those that have it.
+                // The voters or their short ids have changed since. Accepting the verdict only
+                // costs a new generation; rejecting it would leave this node ignored by those that
+                // have it.
                 self.accept_verdict(cx, cx.config.me, verdict);
             } else if !self.knows_voter_set(cx, verdict.electorate)
                 && self.has_same_voter_set(cx, from) != Some(true)

@@ -543,8 +543,8 @@ impl ReplicaManager {
 impl Replica {
     /// Returns whether another server's file layer replaces this one's.
     ///
-    /// Of two files of one version, an operator has to choose. The library's come from two bootstraps, and
-    /// nobody could edit them, so their hashes decide.
+    /// Of two files of one version, an operator has to choose. The library's come from two
+    /// bootstraps, and nobody could edit them, so their hashes decide.
     pub(super) fn prefers_file(&self, rank: (u64, bool), hash: u64) -> bool {
         let own = self.catalog.file();
         rank > own.rank() || rank == own.rank() && self.local.library.is_some() && hash > own.hash

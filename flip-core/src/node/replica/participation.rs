@@ -34,10 +34,12 @@ impl ReplicaManager {
         let Some(present) = own_systems(config) else { return };
         let mut wanted = present.clone();
         for (system, spec) in config.systems.iter().enumerate() {
-            // An earlier run under this id may have served another version than the program does now.
+            // An earlier run under this id may have served another version than the program does
+            // now.
             let is_replaced =
                 || config.other_versions(system).iter().any(|it| config.takes_part(config.me, *it));
-            if self.served_systems.contains(&spec.name) && !is_replaced() {
+            let is_lost = self.served_systems.contains(&spec.name) && !present.contains(spec.name.as_str());
+            if is_lost && !is_replaced() {
                 wanted.insert(&spec.name);
             }
         }

@@ -181,6 +181,6 @@ fn a_server_that_refuses_this_one_is_not_taken_for_a_firewall() {
     lan.add(theirs, None);
     lan.run(60 * SECOND);
     let hints = lan.hints(0);
-    assert!(hints.contains("either its daemon rejects this server"), "{hints}");
+    assert!(hints.contains("either flip there rejects this server"), "{hints}");
     assert!(!hints.contains("UDP is blocked"), "{hints}");
 }

@@ -217,6 +217,10 @@ impl Swim {
         self.runtime.now = now;
         self.gate.agree(*self.foca.identity());
         let _ = self.foca.change_identity(me, &mut self.runtime);
+
+        // foca has stopped probing, and begins again when it applies updates. None may ever arrive,
+        // and this node would never notice that it is cut off.
+        let _ = self.foca.apply_many(std::iter::empty(), false, &mut self.runtime);
         self.collect_outputs();
     }
 
@@ -397,6 +401,19 @@ mod tests {
     }
 
     /// A gossiped `Down` counts as a suspicion until a quorum has agreed on it.
+    #[test]
+    fn a_new_generation_probes_although_it_hears_nothing() {
+        let mut swim = Swim::new(peer(1), &Profile::Fast.timing(3), false, StdRng::seed_from_u64(1));
+        swim.declare_up(peer(2), Time::ZERO);
+        swim.change_identity(Peer { generation: 2, ..peer(1) }, Time::ZERO);
+
+        for _ in 0..20 {
+            let at = swim.poll_timeout().expect("foca always probes");
+            swim.handle_timeout(at);
+        }
+        assert!(swim.take_outputs().iter().any(|output| matches!(output, SwimOutput::ProbeFailed(..))));
+    }
+
     #[test]
     fn a_gossiped_down_is_a_suspicion() {
         let timing = Profile::Fast.timing(3);

@@ -235,6 +235,10 @@ impl NodeLeases {
             self.note_grant(*at, answer, cx.now);
             if let Some((pending, wait)) = self.pending_claims.get_mut(at).zip(retry_after) {
                 pending.note_refusal(wait, cx.now);
+                // The quorum may lack only this vote, and then no other refusal brings the retry
+                // forward.
+                pending.retry_at = pending.refused_until.into_iter().fold(pending.retry_at, Time::min);
+                cx.timers.set_earlier(NodeTimer::Lease, pending.retry_at);
             }
             cx.changes.step_items.push(id);
         }

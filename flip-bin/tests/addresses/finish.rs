@@ -8,6 +8,7 @@ use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
 use flip_core::event::ItemState;
+use flip_core::internal::outages::OutageReport;
 use flip_tests::cluster::{Cluster, ClusterSpec};
 use flip_tests::lab::{Who, host_ip, host_ip6, vip, vip6};
 use flip_tests::until::{until, until_logged};
@@ -419,4 +420,25 @@ fn connections_to_containers_go_on() {
     newer.iter_mut().for_each(|client| assert_eq!(client.ask(), Ok(1)));
     drop((older, newer));
     until_nothing_is_left(&cluster, 2);
+}
+
+#[test]
+#[ignore = "system"]
+fn a_host_that_finishes_connections_is_no_second_holder_in_the_outages() {
+    let cluster = cluster(2, &[vip(0)], LONG);
+    let mut client = Client::connect(&cluster, Who::Client, vip(0));
+    assert_eq!(client.ask(), Ok(0));
+    assert!(flip(&cluster, 0, &["drain"]).status.success());
+    until_held(&cluster, 1);
+
+    let report = || -> OutageReport {
+        serde_json::from_slice(&flip(&cluster, 1, &["outages", "--json"]).stdout).unwrap()
+    };
+    // The report leaves shorter overlaps out.
+    let end = report().to_ms + 1500;
+    until("the record is long enough", TIMEOUT, || cluster.log(1), || report().to_ms > end);
+
+    assert_eq!(client.ask(), Ok(0));
+    let outages = report().outages;
+    assert!(outages.iter().all(|outage| outage.had.two_ms == 0), "{outages:?}");
 }

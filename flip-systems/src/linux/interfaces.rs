@@ -55,8 +55,25 @@ pub fn addresses() -> io::Result<BTreeSet<IpAddr>> {
     Ok(Netlink::open()?.addresses()?.iter().filter_map(address_of).map(|net| net.addr()).collect())
 }
 
-/// The addresses of a network namespace, kept up to date by netlink notifications. Needs no
-/// privilege.
+/// How many daemons a host may have. Each marks its addresses with a number of its own.
+pub(crate) const MAX_MARKS: u8 = 16;
+
+/// The metric of hidden addresses, which only serve connections that are being drained (the module
+/// `tcp::drain`). Older releases recognise these by IFA_PROTO or the label, and remove them.
+pub(crate) const HIDDEN_METRIC_BASE: u32 = 103_000_000;
+
+/// For a hidden address, returns the number of the daemon on this host that added it.
+pub(crate) fn hidden_by(message: &AddressMessage) -> Option<u32> {
+    message.attributes.iter().find_map(|attribute| match attribute {
+        AddressAttribute::RoutePriority(metric) => {
+            metric.checked_sub(HIDDEN_METRIC_BASE).filter(|nth| *nth < MAX_MARKS.into())
+        }
+        _ => None,
+    })
+}
+
+/// The addresses of a network namespace, kept up to date by netlink notifications. Hidden ones are
+/// left out, because no client finds them here. Needs no privilege.
 pub struct AddressWatch {
     subscription: Subscription,
     /// Each address with its interface and prefix length, because it may be there several times.
@@ -107,6 +124,9 @@ impl AddressWatch {
     }
 
     fn entry(message: &AddressMessage) -> Option<(IpAddr, u32, u8)> {
+        if hidden_by(message).is_some() {
+            return None;
+        }
         address_of(message).map(|net| (net.addr(), message.header.index, net.prefix_len()))
     }
 }

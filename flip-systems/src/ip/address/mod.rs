@@ -31,23 +31,17 @@ use netlink_packet_route::address::{
     AddressAttribute, AddressFlags, AddressMessage, AddressProtocol, AddressScope, CacheInfo,
 };
 
+use crate::linux::interfaces::{HIDDEN_METRIC_BASE, MAX_MARKS, hidden_by};
 use crate::linux::interfaces::{address_of, has_flag};
 
 /// The IFA_PROTO of flip's addresses, which identifies who added them. Linux keeps it since 5.18,
 /// and uses the values 1 to 3 itself.
 pub const PROTOCOL: u8 = 0x66;
 
-/// How many values from [`PROTOCOL`] on are used, one for each daemon on a host.
-const MAX_MARKS: u8 = 16;
-
 /// The metric of addresses of the first daemon on a host, for kernels without IFA_PROTO. The kernel
 /// keeps and shows it for both families, and it has no effect on an address without a network.
 /// Further daemons count up from it.
 const MARK_METRIC_BASE: u32 = 102_000_000;
-
-/// The metric of hidden addresses, which only serve connections that are being drained (the module
-/// `tcp::drain`). Older releases recognise these by IFA_PROTO or the label, and remove them.
-const HIDDEN_METRIC_BASE: u32 = 103_000_000;
 
 /// Returns whether this kernel keeps IFA_PROTO (Linux 5.18).
 fn supports_ifa_proto() -> bool {
@@ -181,16 +175,6 @@ pub(crate) fn hidden_request(ip: IpAddr, index: u32, link: &str, mark: u8, secon
 /// Returns whether an address is a hidden one of the daemon with this mark.
 pub(crate) fn is_hidden(message: &AddressMessage, mark: u8) -> bool {
     hidden_by(message) == Some(u32::from(mark - PROTOCOL))
-}
-
-/// For a hidden address, returns the number of the daemon on this host that added it.
-fn hidden_by(message: &AddressMessage) -> Option<u32> {
-    message.attributes.iter().find_map(|attribute| match attribute {
-        AddressAttribute::RoutePriority(metric) => {
-            metric.checked_sub(HIDDEN_METRIC_BASE).filter(|nth| *nth < MAX_MARKS.into())
-        }
-        _ => None,
-    })
 }
 
 /// Returns the request that deletes `net` from an interface.

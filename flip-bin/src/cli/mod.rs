@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use flip_core::config::SeedAddress;
+use flip_core::config::releases::EARLIER_RELEASES;
 use flip_core::plan::WhatIf;
 
 use crate::shared::api::NewSite;
@@ -117,6 +118,9 @@ pub enum CliCommand {
     /// The cluster is healthy if this server sees a quorum, all servers are up (or were stopped
     /// cleanly) with the same config, none was down a moment ago, each item is active exactly where
     /// it belongs or is served outside of flip, and no fault leaves an item without a standby.
+    ///
+    /// The level is stricter. It is ok only if the cluster survives the loss of any one server, and
+    /// critical if some item is not served.
     ///
     /// Exit code: 0 healthy, 1 degraded, 2 no daemon. With --vippy: 0 whenever a daemon answers.
     Status(StatusArgs),
@@ -384,6 +388,10 @@ pub struct CheckArgs {
     /// Exits with 1 if there are warnings.
     #[arg(long)]
     pub strict: bool,
+    /// Fails if the file or the cluster's config has keys that this earlier release cannot read,
+    /// and lists them.
+    #[arg(long, value_name = "RELEASE", value_parser = EARLIER_RELEASES.map(|(name, _)| name))]
+    pub downgrade_to: Option<String>,
     #[command(flatten)]
     pub state: StateArgs,
 }
@@ -414,6 +422,14 @@ pub struct StatusArgs {
     /// of each group.
     #[arg(long, conflicts_with_all = ["json", "watch"])]
     pub vippy: bool,
+    /// Prints one line, and exits as a Nagios plugin does: 0 ok, 1 warning, 2 critical, 3 no
+    /// daemon.
+    #[arg(long, conflicts_with_all = ["json", "watch", "vippy", "verbose"])]
+    pub nagios: bool,
+    /// Waits for at most so long until it is safe to take any one server away. Exits with 0 then,
+    /// and otherwise with 1, or with 2 if no daemon answers.
+    #[arg(long, value_name = "SECONDS", conflicts_with_all = ["watch", "vippy", "nagios"])]
+    pub wait: Option<u64>,
 }
 
 #[derive(Debug, Args)]

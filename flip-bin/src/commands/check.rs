@@ -4,6 +4,7 @@
 //! missing programs, users and certificates, and addresses that are already configured. These are skipped
 //! if this host is not one of the servers (`elsewhere`).
 
+mod downgrade;
 mod names;
 
 use std::io::{self, Write};
@@ -11,7 +12,7 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::process::ExitCode;
 
-use flip_core::catalog::{self, InvalidCatalog};
+use flip_core::catalog::{self, Catalog};
 use flip_core::config::{
     AdminConfig, CheckKind, Config, ConfigProblem, EDITION, Executable, IpItemAddress, IsolationPolicy,
     Severity, edition_changes,
@@ -58,7 +59,12 @@ pub fn run(args: &CheckArgs) -> Outcome {
     if bundle.warnings.iter().any(|problem| problem.severity == Severity::Error) {
         return Ok(ExitCode::from(2));
     }
-    if let Some(invalid) = conflict_with_edits(args, &bundle) {
+    let stored = stored_catalog(args, &bundle);
+    if let Some(release) = &args.downgrade_to {
+        return downgrade::run(release, &file, bundle.files.text(), stored.as_ref());
+    }
+    if let Some(Err(invalid)) = stored.map(|stored| catalog::check_file(&bundle.file, &bundle.local, &stored))
+    {
         let help = "correct the file, or undo the command; `flip export` prints the running config";
         return exit_with(
             2,
@@ -69,14 +75,13 @@ pub fn run(args: &CheckArgs) -> Outcome {
     Ok(ExitCode::from(u8::from(args.strict && !bundle.warnings.is_empty())))
 }
 
-/// Returns why the daemon would reject the file, if this user may read its state dir.
-fn conflict_with_edits(args: &CheckArgs, bundle: &ConfigBundle) -> Option<InvalidCatalog> {
+/// Returns the catalog of this host's server, if this user may read its state dir.
+fn stored_catalog(args: &CheckArgs, bundle: &ConfigBundle) -> Option<Catalog> {
     if bundle.elsewhere {
         return None;
     }
     let paths = DaemonPaths::new(&args.state, &bundle.config.my().id).ok()?;
-    let stored = config::stored_catalog(&paths.server_dir)?;
-    catalog::check_file(&bundle.file, &bundle.local, &stored).err()
+    config::stored_catalog(&paths.server_dir)
 }
 
 /// Describes a config that has no errors.

@@ -159,7 +159,7 @@ impl ConfigReloader {
             "; the config has a new key: all servers receive it after the next restart, but the current key \
              stays in use until you run `flip key use`"
         };
-        Ok(format!("{script_changes}; {done}{key_note}"))
+        Ok(format!("{script_changes}{done}{key_note}"))
     }
 
     /// Restarts the plugins whose scripts have changed, and returns their names.
@@ -175,13 +175,18 @@ impl ConfigReloader {
     }
 }
 
-/// Describes the changes of the scripts to the operator.
+/// Describes the changes of the scripts to the operator, as the beginning of a longer line. It is
+/// empty if there are no scripts.
 fn describe_script_changes(before: &Scripts, after: &Scripts, restarted: &[String]) -> String {
+    if before.is_empty() && after.is_empty() {
+        return String::new();
+    }
+
     let changed = after.changed_in(before);
     let gone: Vec<_> =
         before.changed_in(after).into_iter().filter(|name| after.get(name).is_none()).collect();
     let mut text = match (changed.as_slice(), after.len()) {
-        ([], 0) => "there are no scripts".to_owned(),
+        ([], 0) => "no script is left".to_owned(),
         ([], _) => "no script changed".to_owned(),
         (names, all) => format!("{} of {all} scripts changed: {}", names.len(), names.join(", ")),
     };
@@ -190,5 +195,5 @@ fn describe_script_changes(before: &Scripts, after: &Scripts, restarted: &[Strin
             text += &format!("; {script_changes}: {}", names.join(", "));
         }
     }
-    text
+    text + "; "
 }

@@ -18,7 +18,7 @@ use flip_core::hint::OperatorHint;
 use flip_systems::internal::clock;
 use tokio::sync::watch;
 
-use super::api::{ApiError, UnixApiListener, json};
+use super::api::{ApiError, StatusResponse, UnixApiListener, json};
 use super::stop_signals::StopSignals;
 use crate::shared::journal::{self, SyslogPriority};
 use crate::shared::service::ServiceNotifier;
@@ -94,7 +94,7 @@ async fn status(State(state): State<StartupApiState>) -> Response {
     status.hints.clear();
     status.hint_details.clear();
     status.add_hint(&OperatorHint::new(state.wait_reason.borrow().as_str()));
-    json::response(&status)
+    json::response(&StatusResponse::new(&status))
 }
 
 async fn refuse(State(state): State<StartupApiState>) -> ApiError {

@@ -96,7 +96,7 @@ fn a_server_in_another_network_does_not_take_the_address() {
         until_logged(&cluster, &[host], &["hosts on 198.51.100.0/24 respond to other servers"], TIMEOUT);
     }
     let is_known = |status: &flip_core::status::Status| {
-        status.problems().any(|trouble| trouble.contains("no other server could take 198.51.100.9"))
+        status.problems().any(|trouble| trouble.starts_with("198.51.100.9") && trouble.contains("no standby"))
     };
     cluster.wait_for(0, TIMEOUT, is_known).unwrap();
     wait_held_by(&cluster, &[0]);

@@ -255,7 +255,7 @@ fn what_is_wished_is_done_and_written_down() {
     for (method, path, body, done) in [
         ("POST", "/v1/drain/a", None, "a is drained"),
         ("POST", "/v1/undrain/a", None, "a is eligible for items again"),
-        ("POST", "/v1/reload", None, "there are no scripts"),
+        ("POST", "/v1/reload", None, "the config did not change"),
         (
             "POST",
             "/v1/keys",

@@ -195,7 +195,7 @@ fn the_first_scripts_come_while_the_daemon_runs() {
     local.start(0).unwrap();
     local.watch(0).unwrap().until(TIMEOUT, Status::healthy).unwrap();
     local.signal(0, Signal::HUP).unwrap();
-    wait("the log says so", || local.log(0).contains("there are no scripts; the config did not change"));
+    wait("the log says so", || local.log(0).contains("the config did not change"));
     let add = ["system", "add", "jobs", "--handler", "job"];
     let (code, said) = flip(&local, &add);
     assert!(code == Some(1) && said.contains("\"job\""), "{said}");

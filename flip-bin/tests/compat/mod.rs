@@ -2,6 +2,7 @@
 //! fields, the Lua API, state dirs and programs (`released/` has these of each release), clusters
 //! that are half old and half new, and how situations end. `scripts/dev/compat` runs all of it.
 
+mod downgrade;
 mod ends_alike;
 mod federation;
 mod surface;

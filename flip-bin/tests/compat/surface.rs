@@ -5,6 +5,7 @@ use std::fs;
 
 use flip_core::config::Profile;
 use flip_core::config::reference::{DefaultValue, Key, Values, sections};
+use flip_core::config::releases::{EARLIER_RELEASES, version_of_key};
 use flip_tests::local::Local;
 use flip_tests::until::until;
 use serde_json::{Map, Value, json};
@@ -71,6 +72,24 @@ fn every_config_key_is_still_there_with_its_values_and_default() {
         }
     }
     assert!(changed.is_empty(), "{changed:#?}");
+}
+
+#[test]
+fn each_config_key_knows_the_release_that_brought_it() {
+    for (release, (_, version)) in ["a547dcd", "0991801"].into_iter().zip(EARLIER_RELEASES) {
+        let list = read(release, "config-keys.txt");
+        let mut wrong = Vec::new();
+        for section in sections() {
+            let part = list.split("## ").find(|part| part.lines().next() == Some(section.name));
+            for key in &section.keys {
+                let was_released = part.is_some_and(|rows| rows.contains(&format!("\n  {} |", key.name)));
+                if was_released != (version_of_key(section.name, key.name) <= version) {
+                    wrong.push((section.name, key.name));
+                }
+            }
+        }
+        assert!(wrong.is_empty(), "correct `NEW_KEYS` for {release}: {wrong:?}");
+    }
 }
 
 #[test]

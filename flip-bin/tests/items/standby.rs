@@ -31,6 +31,30 @@ fn status_says(local: &Local, code: i32, text: &str) {
     });
 }
 
+/// Waits until `flip status --nagios` ends with a code, and prints one line that begins with a
+/// text.
+fn nagios_says(local: &Local, code: i32, text: &str) {
+    until_ok("the line for Nagios", TIMEOUT, || {
+        let said = said(local, &["status", "--nagios"]);
+        let is_right = said.0 == Some(code) && said.1.starts_with(text) && said.1.lines().count() == 1;
+        if is_right { Ok(()) } else { Err(format!("{said:?}")) }
+    });
+}
+
+#[test]
+#[ignore = "system"]
+fn nagios_can_tell_an_outage_from_a_missing_daemon() {
+    let check = json!({ "type": "exec", "command": "/bin/false", "interval": 200, "fall": 1 });
+    let system = json!({ "alive": "memory_up", "down": "memory_down", "data": ["x"], "checks": [check] });
+    let top = Map::from_iter([("cluster".to_owned(), json!({ "system": { "items": system } }))]);
+    let mut local = Local::prepare(flip(), 1, 0, &[], top).unwrap();
+    nagios_says(&local, 3, "FLIP UNKNOWN: ");
+    assert_eq!(said(&local, &["status", "--wait", "0"]).0, Some(2));
+
+    local.start(0).unwrap();
+    nagios_says(&local, 2, "FLIP CRITICAL: degraded: x is active nowhere");
+}
+
 #[test]
 #[ignore = "system"]
 fn a_cluster_that_could_not_lose_a_server_is_not_healthy() {
@@ -47,12 +71,15 @@ fn a_cluster_that_could_not_lose_a_server_is_not_healthy() {
     (0..3).for_each(|n| local.start(n).unwrap());
     local.until_all(3, TIMEOUT, Status::healthy);
     status_says(&local, 0, "\nif one more server dies: the remaining servers take over its items\n");
+    let (code, text) = said(&local, &["status", "--wait", "30"]);
+    assert!(code == Some(0) && text.contains("\nlevel: ok "), "{text}");
+    nagios_says(&local, 0, "FLIP OK: healthy");
 
     fs::write(sick("b"), "").unwrap();
     fs::write(sick("c"), "").unwrap();
     let reasons =
         "(b: /bin/sh failed with exit code 1: no disk; c: /bin/sh failed with exit code 1: no disk)";
-    status_says(&local, 1, &format!("\nbecause no other server could take x and y {reasons}\n"));
+    status_says(&local, 1, &format!("\nbecause x and y are on a, with no standby {reasons}\n"));
     // y has come here, because its service was ill and not its server.
     let log = local.log(0);
     let came = log.lines().find(|line| line.contains("is active here") && line.contains("item=\"y\""));
@@ -63,10 +90,14 @@ fn a_cluster_that_could_not_lose_a_server_is_not_healthy() {
     assert!(rows.iter().all(|row| row.contains("2 items")), "{status}");
     let (_, metrics) = said(&local, &["metrics"]);
     assert!(metrics.contains("flip_items_exposed{by=\"trouble\"} 2"), "{metrics}");
+    assert!(metrics.contains("\nflip_health_level 1\n"), "{metrics}");
+    assert!(said(&local, &["status", "--json"]).1.contains(r#""level":"warning""#));
+    nagios_says(&local, 1, "FLIP WARNING: degraded: x and y are on a");
+    assert_eq!(said(&local, &["status", "--wait", "0"]).0, Some(1));
     // It is an event, and in the log, once it has been so for a while.
     until_ok("the log", TIMEOUT, || {
         let log = local.log(0);
-        let line = log.lines().find(|line| line.contains("no other server could take x and y"));
+        let line = log.lines().find(|line| line.contains("x and y are on a, with no standby"));
         line.map(drop).ok_or(log.clone())
     });
 
@@ -81,7 +112,7 @@ fn a_cluster_that_could_not_lose_a_server_is_not_healthy() {
     status_says(
         &local,
         0,
-        &format!("\nif one more server dies: no other server could take x and y {reasons}\n"),
+        &format!("\nif one more server dies: x and y are on a, with no standby {reasons}\n"),
     );
 
     // Nobody takes over what nobody could have, so there is no word about that.

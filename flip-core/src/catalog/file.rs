@@ -250,7 +250,7 @@ fn split(text: &str, id: &str, key: ClusterKey, scripts: Vec<ResolvedScript>) ->
     let version = root.remove("version").and_then(|version| version.as_u64()).unwrap_or_default();
     for name in LOCAL_KEYS.iter().copied() {
         if let Some(value) = root.remove(name)
-            && !["id", "key", "key_file"].contains(&name)
+            && !["id", "key", "key_file", "$schema"].contains(&name)
         {
             local.top_level_keys.insert(name.to_owned(), value);
         }

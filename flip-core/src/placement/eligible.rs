@@ -5,10 +5,10 @@ use std::cell::OnceCell;
 use std::time::Duration;
 
 use crate::base::fitness::Fitness;
-use crate::base::id::ItemRef;
+use crate::base::id::{ItemId, ItemRef};
 use crate::base::time::Time;
 use crate::config::{Config, SystemKind, WhenAllFail};
-use crate::placement::{self, HolderList, sticky};
+use crate::placement::{self, HolderList, check_results, sticky};
 
 /// The cluster state that the rules depend on. A node provides its members and their facts, and a
 /// plan provides a hypothetical state.
@@ -23,6 +23,9 @@ pub(crate) trait EligibilitySource {
     fn is_any_unfit(&self) -> bool;
     /// Returns the item's fitness on a server, by its checks and its link.
     fn fitness(&self, server: usize, at: ItemRef) -> Fitness;
+    /// Returns whether a server passes each of an item's checks, which have these
+    /// [ids](check_results::check_ids).
+    fn check_results(&self, server: usize, at: ItemRef, ids: &[ItemId]) -> Vec<bool>;
     /// Returns whether the item's hooks failed too often on a server.
     fn is_failing(&self, server: usize, at: ItemRef) -> bool;
     /// Returns whether a server has the item, or is about to.
@@ -140,6 +143,24 @@ impl<'a, L: EligibilitySource> SystemRules<'a, L> {
         (has_unhealthy_holder && awaits_result).then_some(holders)
     }
 
+    /// Returns the servers that may hold items at all, and that the config allows for this one. If
+    /// it is unhealthy on all of them, those that fail more checks than they must are left out.
+    fn ready_for(&self, at: ItemRef) -> Vec<bool> {
+        let ready = self.config.item_at(at).filter_allowed(&self.ready);
+        let servers = (0..ready.len()).filter(|server| ready[*server]);
+        if !servers.clone().all(|server| self.cluster.fitness(server, at) == Fitness::Unhealthy) {
+            return ready;
+        }
+
+        let ids = check_results::check_ids(self.config, at);
+        let results: Vec<_> =
+            servers.map(|server| (server, self.cluster.check_results(server, at, &ids))).collect();
+        match check_results::best_servers(&results) {
+            Some(best) => (0..ready.len()).map(|server| best.binary_search(&server).is_ok()).collect(),
+            None => ready,
+        }
+    }
+
     fn candidates_for(&self, at: ItemRef) -> Option<Vec<bool>> {
         if let Some(holders) = self.holders_awaiting_checks(at) {
             return Some(holders);
@@ -161,7 +182,7 @@ impl<'a, L: EligibilitySource> SystemRules<'a, L> {
         };
         let servers = || 0..self.ready.len();
         let past_hold_down: Vec<_> = servers().map(|server| self.is_past_hold_down(server, at)).collect();
-        let ready = item.filter_allowed(&self.ready);
+        let ready = self.ready_for(at);
         let fit = eligibility.fit(&ready, &item.filter_allowed(&past_hold_down));
         let is_sick =
             |server| (eligibility.fitness)(server) == Fitness::Unhealthy || (eligibility.failing)(server);

@@ -4,6 +4,7 @@
 //! It needs no messages: two nodes with the same config and the same live members compute the same
 //! holders. The present holder only decides whether an item stays there ([`place_sticky`]).
 
+pub(crate) mod check_results;
 pub(crate) mod eligible;
 pub mod plan;
 mod sticky;

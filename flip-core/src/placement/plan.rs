@@ -155,6 +155,11 @@ impl EligibilitySource for HypotheticalCluster<'_> {
         self.item_condition(at).and_then(|known| known.unfit.get(&server)).copied().unwrap_or_default()
     }
 
+    fn check_results(&self, server: usize, _: ItemRef, ids: &[ItemId]) -> Vec<bool> {
+        let items = &self.state.present.items;
+        ids.iter().map(|id| items.get(id).is_none_or(|known| !known.unfit.contains_key(&server))).collect()
+    }
+
     fn is_failing(&self, server: usize, at: ItemRef) -> bool {
         self.item_condition(at).is_some_and(|known| known.failing.contains(&server))
     }
@@ -343,8 +348,10 @@ pub enum TakeoverBlocker {
 }
 
 /// Returns the items that no server could take if their holder died, in listed order. A last
-/// resort whose checks fail does not count. For an item that follows a role, such as that of a primary,
-/// any live server does: it may have the item once it gets the role.
+/// resort whose checks fail does not count, nor does a server whose checks have no result yet.
+///
+/// For an item that follows a role, such as that of a primary, a server may fail its checks: it can
+/// have the item once it gets the role.
 #[must_use]
 pub fn unprotected_items(config: &Config, cluster: impl Into<ClusterState>) -> Vec<UnprotectedItem> {
     unprotected_items_given_problems(config, &cluster.into(), &|_, _| false)
@@ -359,7 +366,7 @@ pub(crate) fn unprotected_items_given_problems(
 ) -> Vec<UnprotectedItem> {
     let mut unprotected = Vec::new();
     let systems = config.systems.iter().enumerate();
-    for (system, spec) in systems.filter(|(_, spec)| spec.kind == SystemKind::Shard && !spec.trial) {
+    for (system, spec) in systems.filter(|(_, spec)| !spec.trial) {
         // The rules without a server, by the server that dies.
         let mut without = BTreeMap::new();
         for (item, item_spec) in spec.items.iter().enumerate() {
@@ -367,7 +374,11 @@ pub(crate) fn unprotected_items_given_problems(
             let mut holders =
                 state.present.items.get(&item_spec.id).into_iter().flat_map(|known| &known.holds);
             let Some(holder) = holders.find(live).copied() else { continue };
-            if item_spec.retired {
+            // Only a replica with a lease needs a quorum to stay.
+            let has_other_replica = spec.kind == SystemKind::Replicate
+                && item_spec.policy.isolated != IsolationPolicy::Drop
+                && holders.any(|other| live(&other) && is_fit(&state.present, item_spec, *other));
+            if item_spec.retired || has_other_replica {
                 continue;
             }
             let item = ItemRef { system, item };
@@ -404,13 +415,30 @@ fn takeover_blocker(
     if voters().filter(live).count() < needed {
         return Some(TakeoverBlocker::Quorum);
     }
+
+    // A lease also ends if its holder lives, and a voter dies that the quorum needs.
+    if item.policy.isolated == IsolationPolicy::Drop {
+        if config.voters.len() <= needed {
+            return Some(TakeoverBlocker::Config);
+        }
+        if config.voters.iter().filter(live).count() <= needed {
+            return Some(TakeoverBlocker::Quorum);
+        }
+    }
+
     let follows_role = config.item_checks(at).any(Check::looks_for_role);
     let fitness = |server| present.items.get(&item.id).and_then(|known| known.unfit.get(&server).copied());
+    let has_result = |server| !matches!(fitness(server), Some(Fitness::Young | Fitness::Unproven));
     let can_take = |server: usize| match follows_role {
-        true => live(&&server) && !has_problem(at, server),
-        false => rules.may_hold(server, at.item) && fitness(server) != Some(Fitness::Unhealthy),
+        true => live(&&server) && has_result(server) && !has_problem(at, server),
+        false => rules.may_hold(server, at.item) && is_fit(present, item, server),
     };
     (!others.any(can_take)).then_some(TakeoverBlocker::Servers)
+}
+
+fn is_fit(present: &ClusterSnapshot, item: &Item, server: usize) -> bool {
+    let fitness = present.items.get(&item.id).and_then(|known| known.unfit.get(&server));
+    fitness.is_none_or(|fitness| *fitness == Fitness::Fit)
 }
 
 fn apply_what_if(

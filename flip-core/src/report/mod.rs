@@ -3,6 +3,7 @@
 pub mod counters;
 pub(crate) mod health;
 pub mod hint;
+mod level;
 pub mod link_compat;
 pub mod outages;
 pub mod record;

@@ -73,6 +73,42 @@ pub struct Status {
     pub sent_bytes: u64,
 }
 
+/// Whether the items are served, and whether they still would be after one more failure.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum HealthLevel {
+    /// All items are served, and the cluster survives the loss of any one server.
+    Ok,
+    /// All items are served, but there is a fault, or some item has no proven standby.
+    Warning,
+    /// Some item is on no server, or only where its checks fail.
+    Critical,
+}
+
+impl HealthLevel {
+    /// Returns its name in the status.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Ok => "ok",
+            Self::Warning => "warning",
+            Self::Critical => "critical",
+        }
+    }
+
+    /// Returns its number in metrics, which is also the exit code of a Nagios plugin.
+    #[must_use]
+    pub const fn code(self) -> u8 {
+        match self {
+            Self::Ok => 0,
+            Self::Warning => 1,
+            Self::Critical => 2,
+        }
+    }
+}
+
 /// Items that no server could take if their holder died, all for the same reasons.
 #[derive(Clone, Debug, Serialize, Deserialize, PartialEq, Eq)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = ExposedStatus))]
@@ -81,8 +117,8 @@ pub struct ExposureStatus {
     pub items: Vec<String>,
     /// The category of the reasons.
     pub by: ExposureCause,
-    /// The items and the reasons in one line: `no other server could take 10.0.0.50 (web2: there is
-    /// no interface eth0)`.
+    /// The items and the reasons in one line: `10.0.0.50 is on web1, with no standby (web2: there
+    /// is no interface eth0)`.
     pub text: String,
 }
 
@@ -94,8 +130,8 @@ pub struct ExposureStatus {
 pub enum ExposureCause {
     /// There is a fault on a server that should be able to take them.
     Trouble,
-    /// All servers that could take them were drained or stopped, have just started, or fail a check
-    /// that only one server has passed at a time so far.
+    /// All servers that could take them were drained or stopped, or fail a check that only one
+    /// server has passed at a time so far; or the checks are paused.
     Operator,
     /// The config lets no other server take them over, even while all are healthy.
     Config,

@@ -17,6 +17,8 @@ use crate::testing;
 pub(crate) enum CheckAnswer {
     Well,
     Sick,
+    /// Only the first of an item's checks fails.
+    FirstFails,
     /// The service reports a different role.
     Other,
     /// Inconclusive: no connection is left.
@@ -173,7 +175,10 @@ impl TestCluster {
                         self.ran[from].push(self.now);
                         let result = match self.answers[from] {
                             CheckAnswer::Well => Ok(()),
-                            CheckAnswer::Sick => Err(CheckFault::Failed("no answer".to_owned())),
+                            CheckAnswer::FirstFails if call.check.check > 0 => Ok(()),
+                            CheckAnswer::Sick | CheckAnswer::FirstFails => {
+                                Err(CheckFault::Failed("no answer".to_owned()))
+                            }
                             CheckAnswer::Other => Err(CheckFault::OtherRole("it is a standby".to_owned())),
                             CheckAnswer::Full => Err(CheckFault::NotAsked("no connection left".to_owned())),
                             CheckAnswer::Slow(ms) => {

@@ -106,7 +106,10 @@ series! {
          unclean: release not confirmed)";
     items_exposed: GaugeFamily = "items_exposed",
         "Items that no server could take over if their holder failed, by cause (trouble: a fault, operator: \
-         the others are drained, stopped, starting or standbys, config: no other server is allowed)";
+         the others are drained, stopped or standbys, config: no other server is allowed)";
+    health_level: Gauge = "health_level",
+        "0 (ok) if all items are served and survive the loss of any server, 1 (warning) if they are only \
+         served, 2 (critical) if some item is not";
     quorum: Gauge = "quorum_seen", "1 when this node sees a quorum, 0 when it is isolated";
     voters_needed: Gauge = "quorum_size", "Votes needed to declare a server down";
     cases_open: Gauge = "cases_open", "Suspected server failures that are not yet resolved (open cases)";
@@ -366,6 +369,7 @@ impl Metrics {
             let count = gauges.exposed.get(&by).copied().unwrap_or_default();
             set_labeled_gauge(&self.series.items_exposed, &[("by", by.name())], count);
         }
+        self.series.health_level.set(node.status(now).level().code().into());
         set_gauge(&self.series.quorum, usize::from(node.has_quorum()));
         set_gauge(&self.series.voters_needed, config.quorum);
         set_gauge(&self.series.cases_open, gauges.cases);

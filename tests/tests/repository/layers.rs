@@ -60,7 +60,16 @@ const FOLDERS: [Folder; 10] = [
     Folder {
         package: "flip-core",
         path: &["report"],
-        layers: &["link_compat shell", "status", "why", "counters outages trial", "record", "hint", "health"],
+        layers: &[
+            "link_compat shell",
+            "status",
+            "why",
+            "counters outages trial",
+            "record",
+            "hint",
+            "health",
+            "level",
+        ],
     },
     Folder {
         package: "flip-core",

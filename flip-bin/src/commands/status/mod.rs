@@ -11,11 +11,23 @@ use flip_core::status::Status;
 
 use crate::cli::StatusArgs;
 use crate::client::{ApiClient, next_status, parse_response};
-use crate::commands::output::{print, print_line};
-use crate::shared::outcome::Outcome;
+use crate::commands::output::{exit_with, print, print_line};
+use crate::shared::outcome::{Failure, Outcome};
+use crate::shared::printable;
 use table::{render, use_colour};
 
+/// The exit code of a Nagios plugin that could not find out.
+const NAGIOS_UNKNOWN: u8 = 3;
+const WAIT_POLL_INTERVAL: Duration = Duration::from_millis(250);
+
 pub fn run(args: &StatusArgs) -> Outcome {
+    if args.nagios {
+        return report_to_nagios(args);
+    }
+    if let Some(seconds) = args.wait {
+        return wait_until_safe(args, Duration::from_secs(seconds));
+    }
+
     let client = ApiClient::from_args(&args.daemon)?;
     if args.watch { watch(&client, args) } else { print_once(&client, args) }
 }
@@ -28,6 +40,50 @@ fn print_once(client: &ApiClient, args: &StatusArgs) -> Outcome {
     }
     print(&if args.json { line } else { render(&status, Duration::ZERO, use_colour(), args.verbose) })?;
     Ok(ExitCode::from(u8::from(!status.healthy())))
+}
+
+/// Returns the status as JSON, and parsed.
+fn fetch(args: &StatusArgs) -> Result<(String, Status), Failure> {
+    let line = ApiClient::from_args(&args.daemon)?.get_text("/v1/status")?;
+    let status = parse_response(&line)?;
+    Ok((line, status))
+}
+
+/// Acts as a Nagios plugin: one line on standard output, also for an error.
+fn report_to_nagios(args: &StatusArgs) -> Outcome {
+    let (state, code, text) = match fetch(args) {
+        Ok((_, status)) => (status.level().name(), status.level().code(), status.in_one_line()),
+        Err(Failure { error, .. }) => ("unknown", NAGIOS_UNKNOWN, format!("{error:#}")),
+    };
+
+    // To Nagios, a bar begins the performance data.
+    let text = printable(&text).replace('|', "/");
+    print_line(&format!("FLIP {}: {text}", state.to_uppercase()))?;
+    Ok(ExitCode::from(code))
+}
+
+/// Waits until any one server may be taken away, and shows the last status. It polls, because the
+/// daemon may not run yet after a reboot.
+fn wait_until_safe(args: &StatusArgs, limit: Duration) -> Outcome {
+    let began = Instant::now();
+    let (line, status) = loop {
+        let fetched = fetch(args);
+        let is_safe = fetched.as_ref().is_ok_and(|(_, status)| status.can_spare_a_server());
+        if is_safe || began.elapsed() >= limit {
+            break fetched?;
+        }
+        std::thread::sleep(WAIT_POLL_INTERVAL);
+    };
+
+    print(&if args.json { line } else { render(&status, Duration::ZERO, use_colour(), args.verbose) })?;
+    if !status.can_spare_a_server() {
+        let seconds = limit.as_secs();
+        return exit_with(
+            1,
+            &format!("error: after {seconds} s, it is still not safe to take a server away"),
+        );
+    }
+    Ok(ExitCode::SUCCESS)
 }
 
 /// Shows every change. On a terminal it redraws the table in place, and once a second because ages

@@ -15,8 +15,8 @@ use crate::shared::remaining::active_servers;
 use flip_core::event::ItemState;
 use flip_core::hint::shell_operand;
 use flip_core::status::{
-    AnnouncementStatus, CatalogStatus, CheckHealth, FederationStatus, HolderStatus, ItemStatus, MemberState,
-    MemberStatus, PrivilegeStatus, SiteStatus, Status,
+    AnnouncementStatus, CatalogStatus, CheckHealth, FederationStatus, HealthLevel, HolderStatus, ItemStatus,
+    MemberState, MemberStatus, PrivilegeStatus, SiteStatus, Status,
 };
 
 pub const GREEN: &str = "32";
@@ -64,6 +64,7 @@ pub fn render(status: &Status, age: Duration, colour: bool, verbose: bool) -> St
     if let Some(consequence) = status.if_one_more_dies() {
         let _ = writeln!(out, "if one more server dies: {consequence}");
     }
+    let _ = writeln!(out, "level: {}", describe_level(status.level(), colour));
     let is_notable = |it: &MemberStatus| {
         it.state != MemberState::Up || it.drained || it.older_release || !it.inactive.is_empty()
     };
@@ -102,6 +103,15 @@ pub fn render(status: &Status, age: Duration, colour: bool, verbose: bool) -> St
         let _ = writeln!(out, "\n{}", describe_privileges(privileges));
     }
     out
+}
+
+fn describe_level(level: HealthLevel, colour: bool) -> String {
+    let (style, meaning) = match level {
+        HealthLevel::Ok => (GREEN, "served, and able to fail over"),
+        HealthLevel::Warning => (YELLOW, "served, but another failure may cause an outage"),
+        _ => (RED, "some item is not served"),
+    };
+    format!("{} ({meaning})", colourize(level.name(), Some(style), colour))
 }
 
 /// Appends the sites as a table; with `items` also what each of them holds.
@@ -685,6 +695,7 @@ mod tests {
         let expected = "\
 degraded: 2 of 3 members live, quorum 2, view 00c0ffee00c0ffee, seen by a
 because bee does not answer; c has not been seen yet; export is active nowhere: may still be on bee; and 3 more
+level: critical (some item is not served)
 
 MEMBER  STATE    SINCE      ADDRESS         PRIORITY  GENERATION  LOSS  NOTES
 a       up       1 min 1 s  192.0.2.1:2200  1         1700000000  -     this node

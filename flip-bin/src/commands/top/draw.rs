@@ -1,7 +1,7 @@
 //! Draws `flip top`, for a terminal of 80 columns and 24 lines or more.
 
 use flip_core::event::ItemState;
-use flip_core::status::{ItemStatus, MemberStatus, SiteStatus, Status};
+use flip_core::status::{HealthLevel, ItemStatus, MemberStatus, SiteStatus, Status};
 use ratatui::Frame;
 use ratatui::layout::Constraint::{Fill, Length, Min};
 use ratatui::layout::{Layout, Rect};
@@ -67,8 +67,12 @@ fn title_line(status: &Status, model: &TopModel) -> Line<'static> {
         ("ISOLATED".to_owned(), Color::Red)
     } else if nowhere > 0 {
         (format!("{nowhere} NOWHERE"), Color::Red)
-    } else if status.healthy() {
+    } else if status.level() == HealthLevel::Critical {
+        ("NOT SERVED".to_owned(), Color::Red)
+    } else if status.level() == HealthLevel::Ok {
         ("healthy".to_owned(), Color::Green)
+    } else if status.healthy() {
+        ("no standby".to_owned(), Color::Yellow)
     } else {
         ("degraded".to_owned(), Color::Yellow)
     };

@@ -46,7 +46,7 @@ use utoipa_axum::routes;
 pub use access::AccessControl;
 pub use error::ApiError;
 pub use listen::{TcpApiListener, UnixApiListener, serve_readers};
-pub use status::StatusSnapshot;
+pub use status::{StatusResponse, StatusSnapshot};
 
 use self::access::ClientRole;
 use self::link::endpoints;

@@ -239,8 +239,8 @@ mod tests {
 
     #[test]
     fn an_event_about_exposed_items_names_them_without_the_problems_of_servers() {
-        let mut record = Record::standby("no other server could take web (b: SECRET (x))".to_owned(), true);
+        let mut record = Record::standby("web is on a, with no standby (b: SECRET (x))".to_owned(), true);
         record.redact();
-        assert_eq!(record.text, format!("no other server could take web ({REDACTED})"));
+        assert_eq!(record.text, format!("web is on a, with no standby ({REDACTED})"));
     }
 }

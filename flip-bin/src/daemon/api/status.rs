@@ -8,7 +8,7 @@ use axum::extract::State;
 use bytes::Bytes;
 use flip_core::config::{Config, SystemKind};
 use flip_core::hint::OperatorHint;
-use flip_core::status::{ItemStatus, KeyStatus, MemberStatus, Status};
+use flip_core::status::{HealthLevel, ItemStatus, KeyStatus, MemberStatus, Status};
 use flip_systems::flip::CommandError;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
@@ -19,6 +19,22 @@ use super::json::{self, PathName, QueryParams};
 use super::stream::{self, SseWriter};
 use super::{ApiState, NODE_RESPONSE_TIMEOUT, with_timeout};
 use crate::daemon::pool::PoolHint;
+
+/// The status with the level of the cluster's health.
+#[derive(Debug, Serialize, ToSchema)]
+#[schema(as = FullStatus)]
+pub struct StatusResponse<'a> {
+    /// Whether the items are served, and would be after one more failure.
+    level: HealthLevel,
+    #[serde(flatten)]
+    status: &'a Status,
+}
+
+impl<'a> StatusResponse<'a> {
+    pub fn new(status: &'a Status) -> Self {
+        Self { level: status.level(), status }
+    }
+}
 
 /// A status and the hints about pools, which depend on the client's role. For watchers, it is
 /// serialized at most once per role.
@@ -59,7 +75,7 @@ impl StatusSnapshot {
         };
         let serialize = || {
             // Serializing a status cannot fail.
-            let line = serde_json::to_string(&self.for_role(role)).unwrap_or_default();
+            let line = serde_json::to_string(&StatusResponse::new(&self.for_role(role))).unwrap_or_default();
             stream::format_event(None, None, &line)
         };
         cached.get_or_init(serialize).clone()
@@ -84,11 +100,11 @@ where
 /// The whole status.
 #[utoipa::path(
     get, path = "/v1/status", tag = "look",
-    responses((status = 200, body = Status, description = "the status"), ErrorResponses),
+    responses((status = 200, body = StatusResponse, description = "the status"), ErrorResponses),
 )]
 pub async fn status(State(api): State<ApiState>, Extension(role): Extension<ClientRole>) -> ApiResult {
     let snapshot = StatusSnapshot::current(&api).await?;
-    json::render_blocking(move || Ok(json::response(&snapshot.for_role(role)))).await
+    json::render_blocking(move || Ok(json::response(&StatusResponse::new(&snapshot.for_role(role))))).await
 }
 
 /// The whole status, at once and after every change.

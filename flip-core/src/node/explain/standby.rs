@@ -7,11 +7,12 @@ use crate::base::fitness::Fitness;
 use crate::base::id::ItemRef;
 use crate::base::limits::{AUTO_VOTER_TARGET, PLANNED_STOP_PERIOD};
 use crate::base::time::Time;
+use crate::config::Check;
 use crate::node::explain::Observer;
 use crate::node::items::base::LowerLayers;
 use crate::placement::plan::stop::impact_of_stop;
-use crate::placement::plan::{self, TakeoverBlocker};
-use crate::report::hint::join_first_names;
+use crate::placement::plan::{self, ClusterState, TakeoverBlocker, UnprotectedItem};
+use crate::report::hint::{join_first_names, pluralize};
 use crate::report::status::{ExposureCause, ExposureStatus, PROBLEMS_FACT};
 use crate::rules::view::Liveness;
 
@@ -45,7 +46,7 @@ impl Observer<'_> {
             return None;
         }
         let pending_voters = self.pending_voters();
-        let mut groups: BTreeMap<ExposureReasons, Vec<ItemRef>> = BTreeMap::new();
+        let mut groups: BTreeMap<ExposureReasons, Vec<UnprotectedItem>> = BTreeMap::new();
         let state = self.items.cluster_state(self.base, now);
         let has_problem = |at, server| self.reported_problem(at, server).is_some();
         for exposed in plan::unprotected_items_given_problems(&cx.config, &state, &has_problem) {
@@ -62,7 +63,7 @@ impl Observer<'_> {
                     pending_voters.clone()
                 }
                 TakeoverBlocker::Config => {
-                    groups.entry((ExposureCause::Config, Vec::new())).or_default().push(at);
+                    groups.entry((ExposureCause::Config, Vec::new())).or_default().push(exposed);
                     continue;
                 }
                 TakeoverBlocker::Quorum => {
@@ -85,11 +86,51 @@ impl Observer<'_> {
             if has_standby && let Some((_, last)) = why.last_mut() {
                 last.push_str(r#"; if this is expected on a standby, set "passes_on": "one" in the check"#);
             }
-            groups.entry((by, why)).or_default().push(at);
+            groups.entry((by, why)).or_default().push(exposed);
         }
         let exposures = groups.iter().map(|((by, why), items)| self.exposure(*by, why, items));
-        let named: BTreeSet<_> = groups.values().flatten().copied().collect();
-        Some(exposures.chain(self.voter_exposure(&named)).collect())
+        let named: BTreeSet<_> = groups.values().flatten().map(|exposed| exposed.item).collect();
+        let unknown = [self.voter_exposure(&named), self.unproven_exposure(&state, &named)];
+        Some(exposures.chain(unknown.into_iter().flatten()).chain(self.unchecked_exposure(&named)).collect())
+    }
+
+    /// Returns the items beyond those `named` whose checks have no result yet on their holder. It
+    /// may be unfit, and then their standby is needed already.
+    fn unproven_exposure(&self, state: &ClusterState, named: &BTreeSet<ItemRef>) -> Option<ExposureStatus> {
+        let cx = &self.base.cx;
+        let mut names = Vec::new();
+        for at in cx.item_refs().filter(|at| cx.has_health_check(*at) && !named.contains(at)) {
+            let Some(known) = state.present.items.get(&cx.item_id(at)) else { continue };
+            let mut on_holders = known.holds.iter().filter_map(|holder| known.unfit.get(holder));
+            if on_holders.any(|fitness| matches!(fitness, Fitness::Young | Fitness::Unproven)) {
+                names.push(cx.config.item_at(at).name.as_str());
+            }
+        }
+
+        (!names.is_empty()).then(|| ExposureStatus {
+            by: ExposureCause::Trouble,
+            text: format!(
+                "the health checks of {} have no result yet on the holder",
+                join_first_names(&names)
+            ),
+            items: names.into_iter().map(str::to_owned).collect(),
+        })
+    }
+
+    /// Returns the items beyond those `named`, while a freeze pauses the health checks.
+    fn unchecked_exposure(&self, named: &BTreeSet<ItemRef>) -> Option<ExposureStatus> {
+        let config = &self.base.cx.config;
+        if !config.checks_pause {
+            return None;
+        }
+
+        let items = config.item_refs().filter(|at| !named.contains(at));
+        let names: Vec<_> = items.map(|at| config.item_at(at).name.clone()).collect();
+        (!names.is_empty()).then(|| ExposureStatus {
+            by: ExposureCause::Operator,
+            text: "health checks are paused, so an item may go to a server whose service is down".to_owned(),
+            items: names,
+        })
     }
 
     /// Returns the leased items beyond those `named`, while the voters change or some cannot grant leases.
@@ -133,19 +174,28 @@ impl Observer<'_> {
         up.map(|server| (*server, StandbyObstacle::fault("becomes a voter in a few seconds"))).collect()
     }
 
-    fn exposure(&self, by: ExposureCause, why: &[(usize, String)], items: &[ItemRef]) -> ExposureStatus {
+    fn exposure(
+        &self,
+        by: ExposureCause,
+        why: &[(usize, String)],
+        items: &[UnprotectedItem],
+    ) -> ExposureStatus {
         let config = &self.base.cx.config;
-        let names = items.iter().map(|at| config.item_at(*at).name.as_str());
-        let names: Vec<_> = names.collect();
+        let names: Vec<_> = items.iter().map(|it| config.item_at(it.item).name.as_str()).collect();
+        let holders: BTreeSet<_> = items.iter().map(|it| it.holder).collect();
+        let holders: Vec<_> = holders.into_iter().map(|holder| config.servers[holder].id.as_str()).collect();
+
         let reasons: Vec<_> =
             why.iter().map(|(server, why)| format!("{}: {why}", config.servers[*server].id)).collect();
         let reasons = match by {
             ExposureCause::Config => "the config has no other server for it, or too few voters".to_owned(),
             _ => reasons.join("; "),
         };
+
+        let subject = format!("{} {}", join_first_names(&names), pluralize(names.len(), "is", "are"));
         ExposureStatus {
             by,
-            text: format!("no other server could take {} ({reasons})", join_first_names(&names)),
+            text: format!("{subject} on {}, with no standby ({reasons})", join_first_names(&holders)),
             items: names.into_iter().map(str::to_owned).collect(),
         }
     }
@@ -166,9 +216,15 @@ impl Observer<'_> {
             format!("{} ({})", config.servers[other].id, self.standby_obstacle(first, other).reason)
         };
         let why: Vec<_> = others.map(why).collect();
+        let follows_role = config.item_checks(first).any(Check::looks_for_role);
         let next = match &why.iter().map(String::as_str).collect::<Vec<_>>()[..] {
             [] if lost.has_quorum => "The config allows no other server to take over".to_owned(),
             [] => "With this config, the cluster has no quorum without this server".to_owned(),
+            // Waiting would never end: a standby fails the check for as long as this server has the
+            // role.
+            _ if lost.has_quorum && follows_role => {
+                format!("Switch over first, so that another server has the role that {} follows", spec.name)
+            }
             others => format!("Wait for {}", join_first_names(others)),
         };
         let names = lost.lost_items.iter().map(|at| config.item_at(*at).name.as_str());
@@ -220,9 +276,13 @@ impl Observer<'_> {
         match items.fitness_on(base, server, at) {
             Fitness::Unhealthy => StandbyObstacle::fault(reported.unwrap_or_else(|| "unhealthy".to_owned())),
             Fitness::Young | Fitness::Unproven if self.may_be_preparing(at, server) => {
-                StandbyObstacle::planned("waiting for health checks or the `notify` program")
+                StandbyObstacle::fault("waiting for health checks or the `notify` program")
             }
-            Fitness::Young | Fitness::Unproven => StandbyObstacle::planned("waiting for health checks"),
+            // It counts as a fault until it is known to be none.
+            Fitness::Young | Fitness::Unproven => StandbyObstacle::fault("waiting for health checks"),
+            Fitness::Fit if server != cx.config.me && gossip.current_facts(members, server).is_none() => {
+                StandbyObstacle::fault("waiting for health checks")
+            }
             Fitness::Fit => StandbyObstacle::fault("not eligible"),
         }
     }

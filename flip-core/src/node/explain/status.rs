@@ -119,7 +119,7 @@ impl Observer<'_> {
             case,
             retired: spec.retired,
             config_differs: members.servers_with_reported_skew().any(|other| other == server),
-            older_release: server != cx.config.me && members.runs_older_release(server),
+            older_release: members.runs_older_release(cx, server),
             drained: gossip.is_drained(cx, server),
             inactive: gossip.inactive_reasons(members, server),
             facts,

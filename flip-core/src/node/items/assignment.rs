@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use crate::base::event::ItemState;
 use crate::base::fitness::Fitness;
-use crate::base::id::ItemRef;
+use crate::base::id::{ItemId, ItemRef};
 use crate::base::time::Time;
 use crate::config::{IsolationPolicy, SystemKind};
 use crate::node::channel::ctx::{Ctx, NodeTimer};
@@ -279,6 +279,15 @@ impl EligibilitySource for NodeEligibilitySource<'_> {
             return Fitness::Young;
         }
         self.items.fitness_on(self.base, server, at)
+    }
+
+    fn check_results(&self, server: usize, at: ItemRef, ids: &[ItemId]) -> Vec<bool> {
+        if server == self.base.cx.config.me {
+            return self.items.own_check_results(at).take(ids.len()).collect();
+        }
+
+        let unfit = &self.base.gossip.facts.of(server).unfit;
+        ids.iter().map(|id| !unfit.contains_key(id)).collect()
     }
 
     fn is_failing(&self, server: usize, at: ItemRef) -> bool {

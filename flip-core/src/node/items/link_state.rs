@@ -38,6 +38,7 @@ use crate::config::{Config, ReleaseMechanism};
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
+use crate::placement::check_results::check_ids;
 use crate::report::status::UnusableStatus;
 
 /// Items that are not `Usable` here.
@@ -243,11 +244,26 @@ impl Items {
         self.health.fitness(at).max(self.links.fitness(at))
     }
 
-    /// Returns the items for which this node is not fit.
+    /// Returns whether this node passes each of an item's checks, and then whether its link works.
+    pub(crate) fn own_check_results(&self, at: ItemRef) -> impl Iterator<Item = bool> {
+        let states = self.health.check_states(at).chain([self.links.fitness(at)]);
+        states.map(|state| state == Fitness::Fit)
+    }
+
+    /// Returns the items for which this node is not fit, and the [checks](check_ids) that they
+    /// fail.
     pub(crate) fn unfit(&self, base: &LowerLayers) -> BTreeMap<ItemId, Fitness> {
         let mut unfit = self.health.unfit(&base.cx);
         for at in self.links.faults.keys().chain(self.links.preparing.keys()) {
             unfit.insert(base.cx.item_id(*at), self.own_fitness(*at));
+        }
+        if unfit.is_empty() {
+            return unfit;
+        }
+
+        for at in base.cx.item_refs().filter(|at| self.own_fitness(*at) == Fitness::Unhealthy) {
+            let results = check_ids(&base.cx.config, at).into_iter().zip(self.own_check_results(at));
+            unfit.extend(results.filter(|(_, passes)| !passes).map(|(id, _)| (id, Fitness::Unhealthy)));
         }
         unfit
     }

@@ -83,8 +83,13 @@ impl Membership {
         self.records.get(server).feature_version >= Some(ITEM_MESSAGE_VERSION)
     }
 
-    /// Returns whether a server is up and runs an older release than this node.
-    pub(crate) fn runs_older_release(&self, server: usize) -> bool {
+    /// Returns whether a server answers, and runs an older release than this node.
+    pub(crate) fn runs_older_release(&self, cx: &Ctx, server: usize) -> bool {
+        server != cx.config.me && self.answers_below_version(server, cx.voting.feature_version())
+    }
+
+    /// Returns whether a server is up, and not known to read host names and freezes in the catalog.
+    pub(crate) fn may_lack_catalog_features(&self, server: usize) -> bool {
         self.view.is_up(server)
             && self.records.get(server).feature_version.is_none_or(|level| level < catalog::FEATURE_VERSION)
     }

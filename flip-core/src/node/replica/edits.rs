@@ -26,7 +26,7 @@ use crate::node::items::host_items::abbreviated_list;
 use crate::node::replica::exchange::is_spread_by_rumor;
 use crate::node::replica::{
     EditRequest, EditWaiter, EntryPush, MAX_PUSH_ATTEMPTS, PUSH_BACKOFF, QueuedChanges, Replica,
-    ReplicaManager, RequestedChange, WriteBatch, WrittenBatch, agreement, forgetting, join, lookups,
+    ReplicaManager, RequestedChange, WriteBatch, WrittenBatch, agreement, join, lookups, older_members,
     voter_edits,
 };
 use crate::report::hint::join_first_names;
@@ -119,7 +119,7 @@ impl ReplicaManager {
             _ => return Ok(()),
         };
         let unsupported = lookups::dns_unsupported(base, &self.adoption.wanted, &change);
-        if !force && let Some(why) = unsupported.or_else(|| forgetting::key_unsupported(base, &change)) {
+        if !force && let Some(why) = unsupported.or_else(|| older_members::key_unsupported(base, &change)) {
             return Err(why.into());
         }
         let deadline = base.cx.now + timeout;
@@ -268,7 +268,7 @@ impl ReplicaManager {
         let Some(push) = self.replica.as_ref().and_then(|replica| replica.pushes.get(&id)) else { return };
         // An older server may be unable to apply it, and only its acknowledgement shows that.
         let mut older = base.members.up_others(&base.cx);
-        older.retain(|server| base.members.runs_older_release(*server));
+        older.retain(|server| base.members.may_lack_catalog_features(*server));
         let has_answered = |server: &usize| push.acked_by.contains(&base.cx.hash_of(*server));
         if push.attempts <= 1 && !older.iter().all(has_answered) {
             return;

@@ -13,13 +13,11 @@ use crate::base::id::ServerHash;
 use crate::base::voter_set::VoterSet;
 use crate::catalog::balance::homes_after_removal;
 use crate::catalog::{self, CatalogKey, History};
-use crate::config::{self, VOTES};
+use crate::config::VOTES;
 use crate::node::channel::ctx::Ctx;
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::{EditRequest, Replica, ReplicaManager, RequestedChange};
-use crate::report::hint::join_names;
 use crate::wire::message::CatalogExchange;
-use crate::wire::voters::AGREEMENT_VERSION;
 
 /// The requester of a removal by `forget_after`, whose answer is logged.
 pub(super) const FORGET_REQUESTER: u64 = u64::MAX - 1;
@@ -114,16 +112,4 @@ impl ReplicaManager {
 pub(super) fn log_removal(cx: &mut Ctx, result: Result<String, String>) {
     let (by, from) = (format!("server {}", cx.config.my().id), cx.local_addr().to_string());
     cx.event(Event::Asked { by, from, what: "forget".into(), result });
-}
-
-/// Returns why a file cannot set `forget_after`; none if it can. An older release refuses the key.
-pub(super) fn key_unsupported(base: &LowerLayers, change: &RequestedChange) -> Option<String> {
-    let RequestedChange::File(text, _) = change else { return None };
-    config::to_json(text)?.get("forget_after")?;
-    let is_older = |server: &usize| base.members.answers_below_version(*server, AGREEMENT_VERSION);
-    let older: Vec<_> = base.cx.others().filter(is_older).collect();
-    let ids = (!older.is_empty()).then(|| join_names(&base.cx.ids(&older)))?;
-    Some(format!(
-        "nothing was changed: `forget_after` requires a newer release on {ids}; upgrade flip there first"
-    ))
 }

@@ -196,7 +196,7 @@ pub(super) fn dns_unsupported(
         RequestedChange::Stays(_) | RequestedChange::Voters(_) | RequestedChange::Forget(..) => None,
     }?;
     let up = base.members.up_others(&base.cx).into_iter();
-    let older: Vec<_> = up.filter(|server| base.members.runs_older_release(*server)).collect();
+    let older: Vec<_> = up.filter(|server| base.members.may_lack_catalog_features(*server)).collect();
     if older.is_empty() {
         return None;
     }

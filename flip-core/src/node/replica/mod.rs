@@ -25,6 +25,7 @@ pub(crate) mod hints;
 pub(crate) mod join;
 mod legacy_voters;
 pub(crate) mod lookups;
+mod older_members;
 mod participation;
 mod privileges;
 mod rebalance;

@@ -76,7 +76,7 @@ impl VoterAgreement {
     }
 
     /// Returns whether a member answers, and takes no part in the agreement.
-    pub(super) fn runs_older_release(&self, base: &LowerLayers, server: usize) -> bool {
+    pub(super) fn predates_agreement(&self, base: &LowerLayers, server: usize) -> bool {
         let spec = &base.cx.config.servers[server];
         !spec.retired
             && base.members.answers_below_version(server, AGREEMENT_VERSION)

@@ -11,6 +11,7 @@ use crate::io::Command;
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::ReplicaManager;
 use crate::report::hint::{OperatorHint, StepPrecondition, join_names};
+use crate::rules::lease::quarantine_duration;
 
 impl VoterAgreement {
     /// Returns whether the set is unsettled, lacks the disk of a voter that is up, or differs from the
@@ -23,15 +24,20 @@ impl VoterAgreement {
         })
     }
 
-    /// Returns the voters that run and cannot grant a lease now, if the others could not spare one more. Only
-    /// voters hear of that at once.
+    /// Returns the voters that run and cannot grant a lease now, if the others could not spare one
+    /// more.
     pub(crate) fn unready_voters(&self, base: &LowerLayers, replica: &ReplicaManager) -> Vec<&str> {
-        let Some(set) = self.set().filter(|_| base.cx.is_voter()) else { return Vec::new() };
+        let Some(set) = self.set() else { return Vec::new() };
         let (mut ready, mut unready) = (0, Vec::new());
         for voter in &set.voters {
-            match self.status_of(base, replica, &voter.name) {
-                Some(status) if status.can_vote => ready += 1,
-                Some(_) => unready.push(voter.name.as_str()),
+            // Only voters hear each other's status at once.
+            let can_vote = match base.cx.is_voter() {
+                true => self.status_of(base, replica, &voter.name).map(|status| status.can_vote),
+                false => is_past_quarantine(base, &voter.name),
+            };
+            match can_vote {
+                Some(true) => ready += 1,
+                Some(false) => unready.push(voter.name.as_str()),
                 None => {}
             }
         }
@@ -76,4 +82,12 @@ impl VoterAgreement {
         let vote = Edit::ChangeServer { id: cx.config.my().id.clone(), change };
         Some(hint.run(StepPrecondition::Gone(absent), Command::from_edits(vec![vote], true)))
     }
+}
+
+/// Returns whether this node has seen a voter up for as long as the quarantine after a start lasts;
+/// none if that voter is not up.
+fn is_past_quarantine(base: &LowerLayers, name: &str) -> Option<bool> {
+    let LowerLayers { cx, members, .. } = base;
+    let server = cx.config.servers.with_id(name).filter(|server| members.view.is_up(*server))?;
+    Some(cx.now.since(members.view.get(server).since) >= quarantine_duration(cx.config.lease))
 }

@@ -396,7 +396,7 @@ impl VoterAgreement {
         }
         self.next_release_check = base.cx.now + POLL_INTERVAL;
 
-        if !base.cx.others().any(|server| self.runs_older_release(base, server)) {
+        if !base.cx.others().any(|server| self.predates_agreement(base, server)) {
             return;
         }
         if self.is_legacy() {

@@ -57,6 +57,8 @@ pub(in crate::sim) struct Machine {
     /// When its timer is due, by the clock of the world.
     pub(super) wake_at: Option<Time>,
     pub(in crate::sim) held: BTreeSet<String>,
+    /// The positions of the health checks that fail here.
+    pub(in crate::sim) failing_checks: BTreeSet<usize>,
     /// The last error that its node has logged about the cluster.
     pub(in crate::sim) last_alert: Option<Alert>,
 }
@@ -85,6 +87,7 @@ impl Machine {
             last_set: None,
             wake_at: None,
             held: BTreeSet::new(),
+            failing_checks: BTreeSet::new(),
             last_alert: None,
         }
     }

@@ -2,7 +2,7 @@
 //! its node by the [`Lifecycle`](crate::lifecycle::Lifecycle), as a daemon or as a program with the library.
 //!
 //! ```text
-//!  churn, orchestrator, admin ─ start, stop, cut, commands ─► Fleet ─ Observation ─► their judges
+//!  churn, orchestrator, admin, survival ─ start, stop, cut, commands ─► Fleet ─ Observation ─► their judges
 //! ```
 //!
 //! The positions of servers change all the time here, which [`SimWorld`](super::SimWorld) cannot do. In
@@ -40,7 +40,7 @@ use crate::base::event::{Event, Reason};
 use crate::base::time::Time;
 use crate::base::voter_set::VoterSet;
 use crate::interface::{Alert, CommandFailure, NodeInput, StopReason};
-use crate::io::HookAction;
+use crate::io::{CheckFault, HookAction};
 use crate::lifecycle::{ExchangeError, LifecycleInput};
 
 /// The clock of the world at the beginning, which is also its wall clock.
@@ -139,6 +139,10 @@ enum RunEvent {
         id: u64,
         released: Option<String>,
         result: Result<(), String>,
+    },
+    Checked {
+        id: u64,
+        result: Result<(), CheckFault>,
     },
     CatalogWritten {
         id: u64,
@@ -244,6 +248,7 @@ impl Fleet {
             RunEvent::LookedUp { name, result } => self.feed(at, NodeInput::LookedUp { name, result }),
             RunEvent::Reply { connection, result } => self.on_reply(connection, result),
             RunEvent::HookDone { id, released, result } => self.on_hook_done(at, id, released, result),
+            RunEvent::Checked { id, result } => self.feed(at, NodeInput::Checked { id, result }),
             RunEvent::CatalogWritten { id, bytes, whole } => self.on_catalog_written(at, id, bytes, whole),
             RunEvent::VoterStateWritten(bytes) => self.on_voter_state_written(at, bytes),
             RunEvent::PortClosed(addr) => self.feed(at, NodeInput::Unreachable { addr }),

@@ -1,17 +1,22 @@
 //! Carries out the outputs of a node. This is the counterpart of `driver.rs` in flip-runtime.
 
+use std::ops::Range;
 use std::time::Duration;
+
+use rand::RngExt;
 
 use super::program::DECLARATION_REQUEST;
 use super::{Exit, Fleet, Observation, ObservedHook, RunEvent};
 use crate::base::event::Event;
 use crate::base::voter_set::Voter;
 use crate::interface::{Effect, NodeInput, NodeOutput, StopReason};
-use crate::io::{HookAction, HookCall};
+use crate::io::{CheckFault, HookAction, HookCall};
 use crate::node::Node;
 
 /// How long each hook takes.
 const HOOK_TIME: Duration = Duration::from_millis(1);
+/// How long a health check takes.
+const CHECK_TIME: Range<Duration> = Duration::from_millis(1)..Duration::from_millis(300);
 
 impl Fleet {
     /// Hands an input to the node of a machine, if that runs, and carries out its outputs.
@@ -79,9 +84,15 @@ impl Fleet {
             }
             // Hooks end within a millisecond.
             Effect::Cancel { .. } => {}
-            // The items are no addresses, and have no checks or scripts.
+            Effect::Check(call) => {
+                let fails = self.machines[at].failing_checks.contains(&call.check.check);
+                let result =
+                    if fails { Err(CheckFault::Failed("connection refused".into())) } else { Ok(()) };
+                let duration = self.rng.random_range(CHECK_TIME);
+                self.schedule_in_run(at, duration, RunEvent::Checked { id: call.id, result });
+            }
+            // The items are no addresses, and have no scripts.
             Effect::Post(_)
-            | Effect::Check(_)
             | Effect::Monitor { .. }
             | Effect::StopAnnouncing { .. }
             | Effect::Probe { .. }

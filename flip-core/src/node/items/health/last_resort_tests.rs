@@ -11,7 +11,7 @@ use crate::config::{
 };
 use crate::io::{Command, Input};
 use crate::placement::plan::{self, ClusterState};
-use crate::report::status::PROBLEMS_FACT;
+use crate::report::status::{HealthLevel, PROBLEMS_FACT};
 use crate::testing::cluster::{CheckAnswer, MS, TestCluster};
 
 fn keep(config: &mut Config) {
@@ -76,13 +76,39 @@ fn a_drained_server_is_the_last_resort_if_the_config_says_so() {
 }
 
 #[test]
+fn a_check_that_fails_everywhere_does_not_switch_off_the_others() {
+    for isolated in [IsolationPolicy::Keep, IsolationPolicy::Drop] {
+        let mut cluster = started(|config| {
+            keep(config);
+            let item = &mut config.systems[0].items[0];
+            item.checks.push(item.checks[0].clone());
+            item.policy.isolated = isolated;
+        });
+        cluster.answers.fill(CheckAnswer::FirstFails);
+        cluster.run(MS(6000));
+        let [holder] = cluster.holders()[..] else { panic!("one server keeps it") };
+
+        let better = (holder + 2) % 3;
+        cluster.answers.fill(CheckAnswer::Sick);
+        cluster.answers[better] = CheckAnswer::FirstFails;
+        cluster.run(MS(6000));
+        assert_eq!(cluster.holders(), [better]);
+
+        cluster.answers.fill(CheckAnswer::FirstFails);
+        cluster.run(MS(6000));
+        assert_eq!(cluster.holders(), [better], "the others are no better");
+        assert_eq!(cluster.nodes[holder].status(cluster.now).level(), HealthLevel::Critical);
+    }
+}
+
+#[test]
 fn a_sick_last_resort_is_no_standby_and_a_role_needs_a_quorum() {
     let mut cluster = started(keep);
     cluster.answers[1..].fill(CheckAnswer::Sick);
     cluster.run(MS(6000));
     let status = cluster.nodes[0].status(cluster.now);
     assert!(
-        status.problems().any(|problem| problem.starts_with("no other server could take")),
+        status.problems().any(|problem| problem.contains("is on a, with no standby")),
         "{}",
         status.summary
     );

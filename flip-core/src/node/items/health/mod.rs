@@ -241,9 +241,14 @@ impl HealthChecks {
         self.systems[at.system].clone().chain(self.items[at.system][at.item].clone())
     }
 
+    /// Returns the state of each of those checks.
+    pub(crate) fn check_states(&self, at: ItemRef) -> impl Iterator<Item = Fitness> {
+        self.checks_of(at).map(|tracker| tracker.state)
+    }
+
     /// Returns how fit this node is for an item, by its health checks.
     pub(crate) fn fitness(&self, at: ItemRef) -> Fitness {
-        match self.checks_of(at).map(|tracker| tracker.state).max() {
+        match self.check_states(at).max() {
             Some(Fitness::Unproven) if self.warming_up => Fitness::Young,
             worst => worst.unwrap_or_default(),
         }

@@ -502,7 +502,7 @@ fn the_standby_of_an_active_standby_service_is_no_problem() {
         cluster.run(MS(30_000));
         assert!(is_healthy(&cluster), "{:?}", cluster.nodes[0].status(cluster.now).in_one_line());
         let line = cluster.nodes[0].status(cluster.now).in_one_line();
-        assert!(line.contains("no other server could take") && line.contains("passes_on"), "{line}");
+        assert!(line.contains("with no standby") && line.contains("passes_on"), "{line}");
     }
 }
 

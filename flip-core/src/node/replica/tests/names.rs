@@ -102,3 +102,17 @@ fn forget_after_waits_until_all_servers_can_read_it() {
     let why = cluster.answers[&requester].clone().expect_err("the others do not agree on their voters");
     assert!(why.contains("`forget_after` requires a newer release on b and c"), "{why}");
 }
+
+#[test]
+fn so_does_a_key_in_an_edit_but_not_its_removal() {
+    let mut cluster = ClusterWorld::new(34);
+    cluster.run(SECOND * 2);
+    let system = cluster.nodes[0].as_ref().expect("it runs").config().systems[0].name.clone();
+    let edit = |value: &str| {
+        format!(r#"[{{"change_system": {{"name": "{system}", "change": {{"observe_interval": {value}}}}}}}]"#)
+    };
+
+    let why = cluster.answer(0, &edit("5000")).expect_err("the others are older");
+    assert!(why.contains("`observe_interval` requires a newer release on b and c"), "{why}");
+    cluster.answer(0, &edit("null")).expect("that is the way back");
+}

@@ -1,0 +1,169 @@
+//! The release that brought each key. A member of an older release cannot read such a key, so it is
+//! refused during a rolling upgrade, and it prevents going back.
+
+use serde_json::{Map, Value};
+
+/// The releases to which a cluster can go back, with the feature versions that their servers state.
+/// Of the three that call themselves 0.1.0, this is the last one.
+pub const EARLIER_RELEASES: [(&str, u16); 2] = [("0.1.0", 3), ("0.1.1", 4)];
+
+/// The keys that the first two releases lack: section of the reference, name and feature version.
+const NEW_KEYS: [(&str, &str, u16); 19] = [
+    ("first", "start", 3),
+    ("first", "stop", 3),
+    ("ip-items", "first", 3),
+    ("settings", "finish", 3),
+    ("systems", "trial", 3),
+    ("bootstrap", "bootstrap_expect", 4),
+    ("bootstrap", "cluster", 4),
+    ("checks", "passes_on", 4),
+    ("checks.http", "cert_file", 4),
+    ("checks.http", "key_file", 4),
+    ("checks.http", "token_file", 4),
+    ("cluster-wide", "edition", 4),
+    ("local", "join", 4),
+    ("pool.script", "script", 4),
+    ("systems", "observe_interval", 4),
+    ("systems", "via", 4),
+    ("timings", "drained_as_last_resort", 4),
+    ("timings", "forget_after", 4),
+    ("local", "$schema", 5),
+];
+
+/// Returns the feature version that brought a key of a section; zero if every release has it.
+#[must_use]
+pub fn version_of_key(section: &str, key: &str) -> u16 {
+    let row = NEW_KEYS.iter().find(|(known_section, name, _)| *known_section == section && *name == key);
+    row.map_or(0, |(_, _, version)| *version)
+}
+
+/// A key of a config that some release cannot read.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct NewKey {
+    /// The keys that lead to it, and its own, with dots between them.
+    pub path: String,
+    /// The feature version that brought it.
+    pub version: u16,
+    /// True if it concerns one server alone, so that the others never read it.
+    pub is_local: bool,
+}
+
+/// Returns the new keys of a config file.
+#[must_use]
+pub fn new_keys(file: &Value) -> Vec<NewKey> {
+    let mut found = NewKeys::default();
+    if let Some(root) = file.as_object() {
+        found.visit_root(root);
+    }
+    found.0
+}
+
+/// Collects the new keys of the parts of a config. Each path ends with a dot, or is empty.
+#[derive(Default)]
+pub(crate) struct NewKeys(pub(crate) Vec<NewKey>);
+
+impl NewKeys {
+    fn visit_root(&mut self, root: &Map<String, Value>) {
+        self.visit("", &["cluster-wide", "timings", "local"], root);
+        if !root.contains_key("servers") {
+            // The file of a joining server has always had `join`.
+            self.0.retain(|key| key.path != "join");
+            self.visit("", &["bootstrap"], root);
+        }
+
+        for (id, server) in objects_in(root.get("servers")) {
+            self.visit_settings(&format!("servers.{id}."), server);
+        }
+        let Some(cluster) = root.get("cluster").and_then(Value::as_object) else { return };
+        self.visit_settings("cluster.", cluster);
+        for (name, system) in objects_in(cluster.get("system").or_else(|| cluster.get("systems"))) {
+            self.visit_system(&format!("cluster.system.{name}."), system);
+        }
+    }
+
+    pub(crate) fn visit_system(&mut self, path: &str, system: &Map<String, Value>) {
+        self.visit(path, &["systems"], system);
+        self.visit_settings(path, system);
+        self.visit_checks(path, system);
+        if let Some(pool) = system.get("pool").and_then(Value::as_object) {
+            self.visit(&format!("{path}pool."), &["pool.script"], pool);
+        }
+
+        for (index, item) in elements_of(system.get("data")) {
+            self.visit_item(&format!("{path}data[{index}]."), item);
+        }
+    }
+
+    pub(crate) fn visit_item(&mut self, path: &str, item: &Map<String, Value>) {
+        self.visit(path, &["ip-items"], item);
+        self.visit_checks(path, item);
+    }
+
+    /// Visits the `config` of a server, the cluster or a system.
+    pub(crate) fn visit_settings(&mut self, path: &str, owner: &Map<String, Value>) {
+        if let Some(settings) = owner.get("config").and_then(Value::as_object) {
+            self.visit(&format!("{path}config."), &["settings"], settings);
+        }
+    }
+
+    fn visit_checks(&mut self, path: &str, owner: &Map<String, Value>) {
+        for (index, check) in elements_of(owner.get("checks")) {
+            let kind = check.get("type").and_then(Value::as_str).unwrap_or_default();
+            self.visit(&format!("{path}checks[{index}]."), &["checks", &format!("checks.{kind}")], check);
+        }
+    }
+
+    fn visit(&mut self, path: &str, sections: &[&str], object: &Map<String, Value>) {
+        for (section, name, version) in NEW_KEYS {
+            // In an edit, `null` removes the key.
+            if sections.contains(&section) && object.get(name).is_some_and(|value| !value.is_null()) {
+                let is_local = matches!(section, "local" | "bootstrap");
+                self.0.push(NewKey { path: format!("{path}{name}"), version, is_local });
+            }
+        }
+    }
+}
+
+/// Returns the values of an object that are objects themselves, with their keys.
+fn objects_in(object: Option<&Value>) -> impl Iterator<Item = (&String, &Map<String, Value>)> {
+    let entries = object.and_then(Value::as_object).into_iter().flatten();
+    entries.filter_map(|(key, value)| Some((key, value.as_object()?)))
+}
+
+/// Returns the elements of an array that are objects, with their positions.
+fn elements_of(array: Option<&Value>) -> impl Iterator<Item = (usize, &Map<String, Value>)> {
+    let elements = array.and_then(Value::as_array).into_iter().flatten().enumerate();
+    elements.filter_map(|(index, value)| Some((index, value.as_object()?)))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn paths(file: &Value) -> Vec<String> {
+        new_keys(file).into_iter().map(|key| format!("{} {}", key.path, key.version)).collect()
+    }
+
+    #[test]
+    fn new_keys_are_found_in_their_places_only() {
+        let checks = json!([{"type": "tcp"}, {"type": "http", "key_file": "k", "passes_on": null}]);
+        let ip = json!({"via": "ec2", "config": {"finish": 1}, "data": ["10.0.0.1", {"checks": checks}]});
+        let file = json!({
+            "edition": 2027, "key_file": "k", "servers": {"via": {}},
+            "cluster": {"systems": {"ip": ip}},
+        });
+        let expected = [
+            "edition 4",
+            "cluster.system.ip.via 4",
+            "cluster.system.ip.config.finish 3",
+            "cluster.system.ip.data[1].checks[1].key_file 4",
+        ];
+        assert_eq!(paths(&file), expected);
+
+        assert_eq!(paths(&json!({"bind": "10.0.0.1", "join": "a"})), [""; 0]);
+        assert_eq!(paths(&json!({"servers": {}, "join": "a"})), ["join 4"]);
+    }
+}

@@ -1,0 +1,46 @@
+//! The level of a cluster's health, as monitoring systems grade it.
+
+use crate::base::event::ItemState;
+use crate::report::status::{ExposureCause, HealthLevel, ItemStatus, Status};
+
+impl Status {
+    /// Returns the level of the cluster's health. Unlike [`Self::healthy`], it makes no allowance
+    /// for what was planned: a server that is stopped or drained is no standby.
+    #[must_use]
+    pub fn level(&self) -> HealthLevel {
+        if !self.items.iter().all(is_served) {
+            HealthLevel::Critical
+        } else if self.healthy() && self.exposed.as_ref().is_some_and(Vec::is_empty) {
+            HealthLevel::Ok
+        } else {
+            HealthLevel::Warning
+        }
+    }
+
+    /// Returns whether any one server may be taken away. That is so at the level `Ok`, and also if
+    /// the only items without a standby are those that the config binds to one server.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn can_spare_a_server(&self) -> bool {
+        let voters = self.members.iter().filter(|member| member.votes && member.state.is_up());
+        let has_spare_voter = voters.count() > self.quorum;
+        let mut exposed = self.exposed.iter().flatten();
+        let are_bound = exposed.all(|exposed| exposed.by == ExposureCause::Config);
+
+        match self.level() {
+            HealthLevel::Ok => true,
+            HealthLevel::Warning => self.healthy() && has_spare_voter && are_bound,
+            HealthLevel::Critical => false,
+        }
+    }
+}
+
+/// Returns whether an item is active where its checks do not fail, or is not for flip to serve.
+fn is_served(item: &ItemStatus) -> bool {
+    if item.trial || item.parked || item.retired || item.outside.is_some() {
+        return true;
+    }
+
+    let mut active = item.holders.iter().filter(|holder| holder.state == ItemState::Active);
+    active.any(|holder| !item.unhealthy_on.contains(&holder.server))
+}

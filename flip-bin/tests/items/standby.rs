@@ -119,7 +119,7 @@ fn a_cluster_that_could_not_lose_a_server_is_not_healthy() {
     for server in ["a", "b", "c"] {
         fs::write(sick(server), "").unwrap();
     }
-    status_says(&local, 1, "\nbecause x and y are active nowhere: unhealthy on a, b and c\n\n");
+    status_says(&local, 1, "\nbecause x and y are active nowhere: unhealthy on a, b and c\nlevel: critical ");
 }
 
 /// Starts three servers with items that need a quorum.

@@ -88,7 +88,9 @@ fn addresses_leave_a_server_whose_postgresql_or_pgbouncer_is_down() {
     assert_eq!(status.items[0].link, Some(LinkCompatState::Failing));
     // All others know why the item is not at home, and that nobody else could take it now.
     let exposed = "with no standby (h0: postgres 127.0.0.1:5432: cannot log in: Connection refused)";
-    cluster.wait_for(2, TIMEOUT, |status| status.problems().any(|trouble| trouble.ends_with(exposed))).unwrap();
+    cluster
+        .wait_for(2, TIMEOUT, |status| status.problems().any(|trouble| trouble.ends_with(exposed)))
+        .unwrap();
     let answer = postgres::ask(&lab, Who::Client, &vip(0).to_string(), PORT, "SELECT 1").unwrap();
     assert_eq!(answer, "1", "the other database answers");
 

@@ -17,7 +17,7 @@ use crate::config::index_map::IndexMap;
 use crate::node::channel::ctx::Ctx;
 use crate::node::membership::Membership;
 use crate::rules::swim::Swim;
-use crate::wire::message::Message;
+use crate::wire::message::{MemberId, Message};
 
 /// By then the servers that are up have the same config.
 const AMBIGUITY_TTL: Duration = Duration::from_secs(10);
@@ -61,6 +61,14 @@ impl Membership {
         let has_collision = subject.is_some_and(|subject| servers.has_collision(subject));
 
         self.is_ambiguous(cx, sender, short) || has_collision && !self.has_same_config(sender)
+    }
+
+    /// Returns whether a sender with another config means this node, by a short id that is not its
+    /// own here. A node that was declared down gets no config before it has accepted that verdict.
+    pub(super) fn is_meant_by(&self, cx: &Ctx, sender: usize, about: MemberId) -> bool {
+        about.generation == cx.generation
+            && !self.has_same_config(sender)
+            && cx.config.servers.with_other_short(ShortId(about.id)).any(|server| server == cx.config.me)
     }
 
     fn has_same_config(&self, server: usize) -> bool {

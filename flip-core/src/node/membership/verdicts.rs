@@ -26,6 +26,10 @@ impl Membership {
 
     /// Handles a verdict from another server.
     pub(crate) fn on_verdict(&mut self, cx: &mut Ctx, from: usize, verdict: Verdict) {
+        if self.is_meant_by(cx, from, verdict.about) {
+            return self.accept_verdict(cx, cx.config.me, verdict);
+        }
+
         let subject = cx.server_of(verdict.about);
         let is_trusted =
             subject.is_some_and(|server| self.takes_verdict_on_trust(cx, from, server, &verdict));

@@ -23,7 +23,8 @@ pub struct Tenures(BTreeMap<u32, Vec<Tenure>>);
 
 impl Tenures {
     fn record(&mut self, line: &Line) {
-        let [word @ ("begin" | "end"), shard, token, nanos] = line.text.split(' ').collect::<Vec<_>>()[..]
+        let [word @ ("begin" | "end" | "dropped"), shard, token, nanos] =
+            line.text.split(' ').collect::<Vec<_>>()[..]
         else {
             return;
         };

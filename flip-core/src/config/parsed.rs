@@ -152,8 +152,8 @@ settings! {
             r#"{"site": "dc-1", "ip": "10.0.0.100", "key_file": "/etc/flip/federation.key"}"#;
         privileges: PrivilegeSettings => flatten(PrivilegeSettings::default());
         lua: ParsedLua => flatten(ParsedLua::defaults());
-        /// The [JSON Schema](cluster.schema.json) with which an editor completes and checks this file.
-        /// flip does not read it.
+        /// The [JSON Schema](cluster.schema.json) with which an editor completes and checks this
+        /// file. flip does not read it.
         schema: Option<LocatedValue<String>> = "$schema",
             WithLocation(Text("a path or a URL", "a path or a URL")), r#""cluster.schema.json""#;
     }

@@ -38,7 +38,7 @@ pub struct SurvivalOutcome {
     pub claims: usize,
     /// The claim that was false, if there was one.
     pub failure: Option<String>,
-    /// What happened, line by line, if that was asked for.
+    /// One line for each notable event, if a timeline was asked for.
     pub timeline: Vec<String>,
 }
 

@@ -22,23 +22,22 @@ const WAIT_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub fn run(args: &StatusArgs) -> Outcome {
     if args.nagios {
-        return report_to_nagios(args);
+        report_to_nagios(args)
+    } else if let Some(seconds) = args.wait {
+        wait_until_safe(args, Duration::from_secs(seconds))
+    } else if args.watch {
+        watch(&ApiClient::from_args(&args.daemon)?, args)
+    } else {
+        print_once(args)
     }
-    if let Some(seconds) = args.wait {
-        return wait_until_safe(args, Duration::from_secs(seconds));
-    }
-
-    let client = ApiClient::from_args(&args.daemon)?;
-    if args.watch { watch(&client, args) } else { print_once(&client, args) }
 }
 
-fn print_once(client: &ApiClient, args: &StatusArgs) -> Outcome {
-    let line = client.get_text("/v1/status")?;
-    let status: Status = parse_response(&line)?;
+fn print_once(args: &StatusArgs) -> Outcome {
+    let (line, status) = fetch(args)?;
     if args.vippy {
         return print(&vippy::render(&status));
     }
-    print(&if args.json { line } else { render(&status, Duration::ZERO, use_colour(), args.verbose) })?;
+    show(args, line, &status)?;
     Ok(ExitCode::from(u8::from(!status.healthy())))
 }
 
@@ -47,6 +46,11 @@ fn fetch(args: &StatusArgs) -> Result<(String, Status), Failure> {
     let line = ApiClient::from_args(&args.daemon)?.get_text("/v1/status")?;
     let status = parse_response(&line)?;
     Ok((line, status))
+}
+
+/// Prints a status as JSON, which is `line`, or as tables.
+fn show(args: &StatusArgs, line: String, status: &Status) -> Outcome {
+    print(&if args.json { line } else { render(status, Duration::ZERO, use_colour(), args.verbose) })
 }
 
 /// Acts as a Nagios plugin: one line on standard output, also for an error.
@@ -75,13 +79,11 @@ fn wait_until_safe(args: &StatusArgs, limit: Duration) -> Outcome {
         std::thread::sleep(WAIT_POLL_INTERVAL);
     };
 
-    print(&if args.json { line } else { render(&status, Duration::ZERO, use_colour(), args.verbose) })?;
+    show(args, line, &status)?;
     if !status.can_spare_a_server() {
-        let seconds = limit.as_secs();
-        return exit_with(
-            1,
-            &format!("error: after {seconds} s, it is still not safe to take a server away"),
-        );
+        let why = format!("after {} s, it is still not safe to take a server away", limit.as_secs());
+        let help = "fix what the first lines of the status name, and run this command again";
+        return exit_with(1, &format!("error: {why}\n  help: {help}"));
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -12,7 +12,7 @@ use crate::report::hint::join_names;
 pub(super) fn key_unsupported(base: &LowerLayers, change: &RequestedChange) -> Option<String> {
     let mut keys = keys_in(change);
     keys.retain(|key| !key.is_local);
-    // Whoever reads the newest key reads the others too.
+    // A release that reads the newest key reads the others too.
     let key = keys.iter().max_by_key(|key| key.version)?;
 
     let older = base.cx.others().filter(|server| base.members.answers_below_version(*server, key.version));

@@ -2,7 +2,8 @@
 //! its node by the [`Lifecycle`](crate::lifecycle::Lifecycle), as a daemon or as a program with the library.
 //!
 //! ```text
-//!  churn, orchestrator, admin, survival ─ start, stop, cut, commands ─► Fleet ─ Observation ─► their judges
+//!  churn, orchestrator, ─ start, stop, cut, commands ─► Fleet ─ Observation ─► their judges
+//!  admin, survival
 //! ```
 //!
 //! The positions of servers change all the time here, which [`SimWorld`](super::SimWorld) cannot do. In

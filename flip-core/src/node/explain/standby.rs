@@ -39,10 +39,11 @@ type ExposureReasons = (ExposureCause, Vec<(usize, String)>);
 
 impl Observer<'_> {
     /// Returns the items that no server could take if their holder died, grouped by the reasons.
-    /// None without a quorum, because that is the bigger problem.
+    /// None without a quorum, because that is the bigger problem, and on a server that is leaving,
+    /// because its view counts on its own vote.
     pub(crate) fn exposed_items(&self, now: Time) -> Option<Vec<ExposureStatus>> {
         let LowerLayers { cx, members, .. } = self.base;
-        if !members.has_quorum || members.is_removed() {
+        if !members.has_quorum || members.is_removed() || members.leaving.is_some() {
             return None;
         }
         let pending_voters = self.pending_voters();
@@ -110,7 +111,7 @@ impl Observer<'_> {
         (!names.is_empty()).then(|| ExposureStatus {
             by: ExposureCause::Trouble,
             text: format!(
-                "the health checks of {} have no result yet on the holder",
+                "the health checks of {} have no result yet on the holder; if that lasts, see `flip why`",
                 join_first_names(&names)
             ),
             items: names.into_iter().map(str::to_owned).collect(),
@@ -128,7 +129,10 @@ impl Observer<'_> {
         let names: Vec<_> = items.map(|at| config.item_at(at).name.clone()).collect();
         (!names.is_empty()).then(|| ExposureStatus {
             by: ExposureCause::Operator,
-            text: "health checks are paused, so an item may go to a server whose service is down".to_owned(),
+            text:
+                "health checks are paused until `flip unfreeze`, so an item may go to a server whose service \
+                   is down"
+                    .to_owned(),
             items: names,
         })
     }

@@ -101,6 +101,7 @@ impl Items {
         if self.health.has_checks {
             self.end_hold_down(base, at);
             self.waive_inconclusive_checks(base, at);
+            self.end_waiver(base, at);
         }
         let demand = self.demand(base, at);
         if demand != ItemDemand::Unclaimed

@@ -51,6 +51,7 @@ use crate::base::fitness::Fitness;
 use crate::base::id::{CheckRef, ItemId, ItemRef};
 use crate::base::limits;
 use crate::base::time::{Time, millis};
+use crate::config::checks::PassesOn;
 use crate::config::index_map::IndexMap;
 use crate::config::{Check, Config, SystemKind, WhenAllFail};
 use crate::node::channel::ctx::Ctx;
@@ -112,6 +113,11 @@ impl CheckTracker {
     /// a role check: ignoring that one could put the item on a standby.
     fn is_never_conclusive(&self) -> bool {
         !self.ever_conclusive && self.inconclusive_runs >= self.spec.fall && !self.spec.looks_for_role()
+    }
+
+    /// Returns whether the check also runs while its item is elsewhere.
+    fn runs_on_standby(&self) -> bool {
+        self.required_item.is_none() && self.spec.passes_on != Some(PassesOn::Holder)
     }
 
     /// Returns whether the check timed out under the load of its item, and passed once that had left.

@@ -209,15 +209,12 @@ impl Items {
         index: usize,
         result: Result<(), CheckFault>,
     ) -> Result<(), CheckFault> {
-        let CheckTracker { added_at: Some(added_at), required_item, spec, .. } = &self.health.trackers[index]
-        else {
-            return result;
-        };
+        let tracker = &self.health.trackers[index];
+        let Some(added_at) = tracker.added_at else { return result };
         // A peer also counts as fit before it has the new config, and if only the holder runs the check.
-        let peers_run_it = required_item.is_none()
-            && spec.passes_on != Some(PassesOn::Holder)
+        let peers_run_it = tracker.runs_on_standby()
             && base.members.all_have_this_config()
-            && base.cx.now.since(*added_at) >= limits::CHECK_WARM_UP_PERIOD;
+            && base.cx.now.since(added_at) >= limits::CHECK_WARM_UP_PERIOD;
         if result.is_ok()
             || peers_run_it && self.items_of_check(base, index).any(|at| self.has_fit_peer(base, at))
         {
@@ -310,6 +307,20 @@ impl Items {
         self.on_preparing(base, at, false);
         for index in self.health.check_indices(at) {
             self.set_fitness(base, index, Fitness::Fit);
+        }
+    }
+
+    /// Ends that waiver once the item is on a fit peer. This server would count as a standby otherwise,
+    /// although its checks have never passed.
+    pub(crate) fn end_waiver(&mut self, base: &mut LowerLayers, at: ItemRef) {
+        for index in self.health.check_indices(at) {
+            let tracker = &self.health.trackers[index];
+            let is_waived = tracker.state == Fitness::Fit && tracker.is_never_conclusive();
+            let is_elsewhere =
+                |at| self.item_state(at).0 == ItemState::Standby && self.is_placed_on_fit_peer(base, at);
+            if is_waived && tracker.runs_on_standby() && self.items_of_check(base, index).all(is_elsewhere) {
+                self.set_fitness(base, index, Fitness::Unproven);
+            }
         }
     }
 

@@ -20,6 +20,8 @@ use crate::wire::message::{Leave, Message};
 pub(crate) struct LeaveState {
     /// When it began.
     pub(crate) since: Time,
+    /// When this node last let a server join since then.
+    pub(crate) admitted_at: Option<Time>,
     /// Members that have not acknowledged the leave message; none until the items are released.
     pub(crate) unacknowledged: Option<BTreeSet<usize>>,
     pub(crate) attempts: u32,

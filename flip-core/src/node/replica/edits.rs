@@ -78,7 +78,7 @@ impl ReplicaManager {
                 "this server does not support runtime changes; edit its config file and restart it".into()
             );
         };
-        if base.members.leaving.is_some() {
+        if base.members.leaving.is_some() && !(join::is_join(requester) && join::needs_successor(base)) {
             return Err("this server is shutting down; try another server".into());
         }
         if is_replaced {

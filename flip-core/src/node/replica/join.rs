@@ -372,6 +372,12 @@ impl ReplicaManager {
         let mut attempts = self.joins.attempts.values_mut();
         let Some(attempt) = attempts.find(|attempt| attempt.requester == requester) else { return };
         attempt.result = Some(result.clone().map(drop));
+        if let Some(leaving) = &mut base.members.leaving
+            && result.is_ok()
+        {
+            leaving.admitted_at = Some(base.cx.now);
+        }
+
         let (by, from) = (format!("server {}", attempt.id), attempt.addr.clone());
         base.cx.event(Event::Asked { by, from, what: "join".into(), result });
     }
@@ -406,6 +412,19 @@ impl ReplicaManager {
             base.members.has_quorum && base.members.leaving.is_none() && !self.awaits_greetings(base);
         JoinResponse::Unknown { quorum }
     }
+}
+
+/// Returns whether a requester is a server that joins.
+pub(super) fn is_join(requester: u64) -> bool {
+    (FIRST_JOIN_REQUESTER..NO_REQUESTER).contains(&requester)
+}
+
+/// Returns whether all members are stopping, so that only a joining server could take their seats.
+pub(super) fn needs_successor(base: &LowerLayers) -> bool {
+    let LowerLayers { cx, members, gossip, .. } = base;
+    let has_said_goodbye = members.leaving.as_ref().is_some_and(|it| it.unacknowledged.is_some());
+    let all_stop = members.up_others(cx).into_iter().all(|server| gossip.is_departing(cx, members, server));
+    cx.config.forget_after.is_some() && members.has_quorum && all_stop && !has_said_goodbye
 }
 
 /// Returns the edit for a server that answers from another address than its entry has. It records that

@@ -727,8 +727,7 @@ impl Replica {
     /// Returns when the queued changes are written, if they are only joins to a large cluster. Servers
     /// that join at once then come in few batches, and each batch costs a datagram between all members.
     fn joins_due(&self, base: &LowerLayers) -> Option<Time> {
-        let is_join =
-            |it: &EditRequest| (join::FIRST_JOIN_REQUESTER..join::NO_REQUESTER).contains(&it.requester);
+        let is_join = |request: &EditRequest| join::is_join(request.requester);
         let queued = &self.queued;
         let has_only_joins =
             queued.entries.is_empty() && queued.file.is_none() && queued.requests.iter().all(is_join);

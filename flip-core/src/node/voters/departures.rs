@@ -127,7 +127,9 @@ impl VoterAgreement {
             return false;
         }
         if set.involves(&cx.config.my().id) {
-            return waited < STOP_DELAY || !set.is_settled() || self.awaits_others(base, replica, set);
+            // A server that has just been admitted needs as long to come up.
+            let may_get_news = cx.now.since(leaving.admitted_at.unwrap_or(leaving.since)) < STOP_DELAY;
+            return may_get_news || !set.is_settled() || self.awaits_others(base, replica, set);
         }
         // A voter that stops too may be about to choose this server.
         let is_stopping = |voter: &usize| {

@@ -17,7 +17,7 @@ metadata: { name: flip, namespace: flip }
 data:
   cluster.json: |
     {
-      "edition": 2027,
+      "edition": 2028,
       "key_file": "/etc/flip-key/key",
       "servers": {
         "node1": { "ip": "10.0.0.1", "systems": ["ip"] },

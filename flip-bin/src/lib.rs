@@ -15,6 +15,7 @@ mod shared;
 use std::io::{self, Write};
 use std::process::ExitCode;
 
+use clap::parser::ValueSource;
 use clap::{CommandFactory, FromArgMatches};
 
 use cli::{Cli, CliCommand, HookCommand, help, man};
@@ -26,8 +27,18 @@ use shared::outcome::{Failure, Outcome};
 
 pub fn main() -> ExitCode {
     let mut command = help::command();
-    let parsed = Cli::from_arg_matches_mut(&mut command.get_matches_mut());
-    let cli = parsed.unwrap_or_else(|error| error.format(&mut command).exit());
+    let mut matches = command.get_matches_mut();
+    let has_default_config = ["check", "export"].iter().any(|name| {
+        let arguments = matches.subcommand_matches(name);
+        arguments.is_some_and(|it| it.value_source("config") == Some(ValueSource::DefaultValue))
+    });
+
+    let parsed = Cli::from_arg_matches_mut(&mut matches);
+    let mut cli = parsed.unwrap_or_else(|error| error.format(&mut command).exit());
+    if has_default_config {
+        use_daemon_config(&mut cli);
+    }
+
     let outcome = match cli.command {
         Some(CliCommand::Check(args)) => check::run(&args),
         Some(CliCommand::Simulate(args)) => simulate::run(&args),
@@ -77,6 +88,20 @@ pub fn main() -> ExitCode {
             let _ = writeln!(io::stderr(), "error: {error:#}");
             ExitCode::from(code)
         }
+    }
+}
+
+/// Gives `flip check` and `flip export` the file of the daemon that runs here, if there is one.
+fn use_daemon_config(cli: &mut Cli) {
+    let (config, state, id) = match &mut cli.command {
+        Some(CliCommand::Check(args)) => (&mut args.config.config, &args.state, &args.config.id),
+        Some(CliCommand::Export(args)) if args.daemon.api.is_none() => {
+            (&mut args.config, &args.daemon.state, &args.daemon.id)
+        }
+        _ => return,
+    };
+    if let Some(path) = paths::daemon_config_path(state, id.as_deref()) {
+        *config = path;
     }
 }
 

@@ -1,8 +1,11 @@
 //! The paths of a daemon's files: the state dir, and in it one folder per server id.
 
 use std::env::split_paths;
-use std::io::{self, ErrorKind};
-use std::os::unix::fs::{MetadataExt, PermissionsExt, lchown};
+use std::ffi::OsString;
+use std::fs::OpenOptions;
+use std::io::{self, ErrorKind, Write};
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, lchown};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
@@ -20,6 +23,9 @@ pub const SOCKET_NAME: &str = "flip.sock";
 /// The subdirectory of the state dir that holds each daemon's read-only socket. No server's
 /// directory can have this name.
 const READ_ONLY_SOCKET_DIR: &str = ".look";
+
+/// The file in a server's folder that has the path of its daemon's config.
+const CONFIG_PATH_FILE: &str = "config_path";
 
 /// The directories and sockets of one daemon.
 pub struct DaemonPaths {
@@ -66,6 +72,30 @@ pub fn state_dir(args: &StateArgs) -> anyhow::Result<PathBuf> {
 /// Returns the folder of one server.
 pub fn server_dir(state_dir: &Path, id: &str) -> PathBuf {
     state_dir.join(file_name(id))
+}
+
+/// Notes which config a daemon runs, for `flip check` and `flip export`.
+pub fn record_config_path(server_dir: &Path, config: &Path) {
+    let Ok(config) = std::path::absolute(config) else { return };
+    let record = server_dir.join(CONFIG_PATH_FILE);
+
+    // The folder may belong to the daemon's user, so no link in it is followed. If this fails, those
+    // commands need `--config`.
+    let _ = std::fs::remove_file(&record);
+    let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&record);
+    let _ = file.and_then(|mut file| file.write_all(config.as_os_str().as_bytes()));
+}
+
+/// Returns the config of the daemon that runs on this host, if it is a file.
+pub fn daemon_config_path(args: &StateArgs, id: Option<&str>) -> Option<PathBuf> {
+    let socket = find_socket(args, id).ok().filter(|socket| UnixStream::connect(socket).is_ok())?;
+    let recorded = std::fs::read(socket.with_file_name(CONFIG_PATH_FILE)).ok()?;
+    let config = PathBuf::from(OsString::from_vec(recorded));
+
+    // A daemon that has dropped root must not make root read a file of its own making.
+    let metadata = config.metadata().ok()?;
+    let is_trusted = [0, rustix::process::geteuid().as_raw()].contains(&metadata.uid());
+    (metadata.is_file() && is_trusted).then_some(config)
 }
 
 /// Returns the path of the read-only socket, which every user of the host may use.

@@ -30,6 +30,9 @@ pub enum NodeInput<'a> {
     Leave,
     /// An authorized command. The answer is a [`NodeOutput::Response`].
     Command { request: u64, command: Command },
+    /// Like a [`Command::File`], with or without [`Command::ByForce`], but the running config becomes equal
+    /// to the file. The answer is a [`NodeOutput::Response`].
+    ReplaceConfig { request: u64, command: Command },
     /// The program vouches that the silent voters are gone. The answer is a [`NodeOutput::Response`].
     ForceQuorum { request: u64 },
     /// Another config of the same cluster, for a node without a catalog.
@@ -146,6 +149,9 @@ pub enum StateWrite {
     Flags(StoredFlags),
     /// Replaces the catalog's file if `whole`, or else appends to it. There is one at a time.
     Catalog { id: u64, bytes: Vec<u8>, whole: bool },
+    /// The config file that was merged last; empty if there is none. It is stored after earlier writes of
+    /// the catalog.
+    LoadedFile(Vec<u8>),
     /// Replaces the voter's state in one step. There is one at a time.
     VoterState(Vec<u8>),
 }

@@ -258,6 +258,13 @@ impl Driver {
         self.deliver(app, NodeInput::Command { request, command });
     }
 
+    /// Like [`Driver::submit`] with a config file, to which the running config becomes equal.
+    #[doc(hidden)]
+    pub fn replace_config(&mut self, app: &mut impl EffectHandler, command: Command, reply: CommandReply) {
+        let request = self.register(reply);
+        self.deliver(app, NodeInput::ReplaceConfig { request, command });
+    }
+
     /// Makes the node go on without the voters that are silent, and later passes the result to `reply`.
     #[doc(hidden)]
     pub fn force_quorum(&mut self, app: &mut impl EffectHandler, reply: CommandReply) {
@@ -484,7 +491,8 @@ impl Driver {
             StateWrite::Generation(_)
             | StateWrite::LongestLease(_)
             | StateWrite::Keys(_)
-            | StateWrite::Flags(_) => Box::new(drop),
+            | StateWrite::Flags(_)
+            | StateWrite::LoadedFile(_) => Box::new(drop),
         };
         let Some(store) = &mut self.store else { return app.store(&self.node, write, done) };
         store.write(write, done);

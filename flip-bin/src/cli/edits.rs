@@ -181,6 +181,10 @@ pub struct ReloadArgs {
     /// Only shows what would change, and which changes made by commands the file would revert.
     #[arg(long)]
     pub dry_run: bool,
+    /// Makes the running config equal to the file. That undoes commands, and removes servers that
+    /// have joined. For files of edition 2028.
+    #[arg(long)]
+    pub replace: bool,
     #[command(flatten)]
     pub force: ForceArgs,
     #[command(flatten)]

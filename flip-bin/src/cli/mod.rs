@@ -101,8 +101,9 @@ pub struct StateArgs {
 pub enum CliCommand {
     /// Checks a config for errors and likely mistakes.
     ///
-    /// If the daemon is running, also shows what `flip reload` would change with this file. Exit
-    /// code: 0 valid, 1 warnings with --strict, 2 errors.
+    /// On a server of the cluster, also shows what `flip reload` would change with this file. Without
+    /// --config, checks the file of the daemon that runs here, if one does. Exit code: 0 valid, 1
+    /// warnings with --strict, 2 errors, or a reload would refuse the file.
     Check(CheckArgs),
     /// Simulates faults in the cluster of a config and measures the outages.
     ///
@@ -269,13 +270,15 @@ pub enum CliCommand {
     ///
     /// All files are checked first: if one has an error, nothing changes, and the error is shown
     /// with file and line. Hooks that are running finish with the old version. A changed config
-    /// applies to the whole cluster if its `version` is higher, else to this server only. SIGHUP
-    /// does the same. Exit code: 0 done, 1 refused, 2 no daemon.
+    /// applies to the whole cluster; before edition 2028, only if its `version` is higher. SIGHUP
+    /// does the same. Exit code: 0 done, 1 refused, 2 no daemon, 3 changed, but not saved by a
+    /// majority in time.
     Reload(ReloadArgs),
     /// Prints the running config as a config file, including changes made by commands.
     ///
-    /// `flip export > new.json` writes a loadable file with the next `version`. Homes set by `flip
-    /// move` are exported as `prefer`. Comments are lost. Exit code: 0 done, 1 refused, 2 no daemon.
+    /// `flip export > new.json` writes a loadable file; before edition 2028, with the next `version`.
+    /// Homes set by `flip move` are exported as `prefer`. Comments are lost. Without --config, the
+    /// per-server settings come from the running daemon's file. Exit code: 0 done, 1 refused, 2 no daemon.
     Export(ExportArgs),
     /// Announces the addresses of an item on this server again.
     ///

@@ -6,18 +6,20 @@
 
 mod downgrade;
 mod names;
+mod reload;
 
 use std::io::{self, Write};
 use std::net::IpAddr;
 use std::path::Path;
 use std::process::ExitCode;
 
-use flip_core::catalog::{self, Catalog};
+use flip_core::catalog::Catalog;
 use flip_core::config::{
     AdminConfig, CheckKind, Config, ConfigProblem, EDITION, Executable, IpItemAddress, IsolationPolicy,
     Severity, edition_changes,
 };
 use flip_core::placement::overloaded_server;
+use flip_runtime::internal::LOADED_FILE;
 use flip_systems::flip::files::{ConfigBundle, host_name};
 use flip_systems::internal::{privileges, tls};
 use flip_systems::ip::{self, HostItem};
@@ -25,7 +27,6 @@ use flip_systems::lua::Scripts;
 use rustls::pki_types::{ServerName, UnixTime};
 
 use crate::cli::CheckArgs;
-use crate::commands::export;
 use crate::commands::output::{exit_with, pluralize};
 use crate::config::{self, ConfigLoadError};
 use crate::daemon::api::AccessControl;
@@ -53,25 +54,31 @@ pub fn run(args: &CheckArgs) -> Outcome {
         let problem = ConfigProblem::at(&bundle.files.source(&file), severity, &path, &message, Some(&help));
         bundle.warnings.push(problem);
     }
+    if bundle.warnings.iter().any(|problem| problem.severity == Severity::Error) {
+        config::print_problems(&bundle.warnings);
+        return Ok(ExitCode::from(2));
+    }
+
+    let stored = stored_catalog(args, &bundle);
+    let mut effect = reload::effect(&bundle, stored.as_ref(), &args.state);
+    if let Ok(effect) = &mut effect {
+        bundle.warnings.append(&mut effect.warnings);
+    }
     if !bundle.warnings.is_empty() {
         config::print_problems(&bundle.warnings);
     }
-    if bundle.warnings.iter().any(|problem| problem.severity == Severity::Error) {
-        return Ok(ExitCode::from(2));
-    }
-    let stored = stored_catalog(args, &bundle);
     if let Some(release) = &args.downgrade_to {
         return downgrade::run(release, &file, bundle.files.text(), stored.as_ref());
     }
-    if let Some(Err(invalid)) = stored.map(|stored| catalog::check_file(&bundle.file, &bundle.local, &stored))
-    {
-        let help = "correct the file, or undo the command; `flip export` prints the running config";
-        return exit_with(
-            2,
-            &format!("error: {file} conflicts with changes made by commands: {invalid}\n  help: {help}"),
-        );
-    }
+
+    let effect = match effect {
+        Ok(effect) => effect,
+        Err(refusal) => return exit_with(2, &refusal),
+    };
     print_summary(args, &bundle, &resolved_lines)?;
+    if let Some(summary) = effect.summary.filter(|_| bundle.joining.is_none()) {
+        writeln!(io::stdout(), "{summary}")?;
+    }
     Ok(ExitCode::from(u8::from(args.strict && !bundle.warnings.is_empty())))
 }
 
@@ -80,8 +87,12 @@ fn stored_catalog(args: &CheckArgs, bundle: &ConfigBundle) -> Option<Catalog> {
     if bundle.elsewhere {
         return None;
     }
+
     let paths = DaemonPaths::new(&args.state, &bundle.config.my().id).ok()?;
-    config::stored_catalog(&paths.server_dir)
+    let mut catalog = config::stored_catalog(&paths.server_dir)?;
+    let loaded = std::fs::read(paths.server_dir.join(LOADED_FILE)).unwrap_or_default();
+    catalog.restore_loaded_file(&loaded, &bundle.local);
+    Some(catalog)
 }
 
 /// Describes a config that has no errors.
@@ -137,8 +148,6 @@ fn print_summary(args: &CheckArgs, bundle: &ConfigBundle, resolved_lines: &[Stri
         let hint = "this host is not one of the configured servers, so its interfaces and programs were not \
          checked; use --id to select a server";
         writeln!(out, "{hint}")?;
-    } else if let Some(effect) = export::reload_effect(&bundle.file, &args.state, &me.id) {
-        writeln!(out, "`flip reload` {effect}")?;
     }
     Ok(())
 }

@@ -1,17 +1,17 @@
-//! `flip export`: prints the running config as a file, and previews the effect of a changed file.
+//! `flip export`: prints the running config as a file.
 
 use std::io::{self, Write};
 
-use flip_core::catalog::{FileLayer, LOCAL_KEYS, Listing};
-use flip_core::config::{self, ConfigSource, bounds};
+use flip_core::catalog::{LOCAL_KEYS, Listing};
+use flip_core::config::{self, ConfigSource, ReloadMode, bounds};
 use flip_systems::flip::files;
 
-use crate::cli::{ExportArgs, StateArgs};
+use crate::cli::ExportArgs;
 use crate::client::ApiClient;
 use crate::commands::output::print_line;
 use crate::shared::outcome::Outcome;
 
-const CATALOG_PATH: &str = "/v1/catalog";
+pub const CATALOG_PATH: &str = "/v1/catalog";
 
 pub fn run(args: &ExportArgs) -> Outcome {
     let list: Listing = ApiClient::from_args(&args.daemon)?.get(CATALOG_PATH)?;
@@ -23,7 +23,11 @@ pub fn run(args: &ExportArgs) -> Outcome {
         let help = "add the per-server settings, such as `key_file`, to the exported config";
         writeln!(io::stderr(), "warning: {error}: {help}")?;
     }
-    let file = list.to_file(local_keys);
+
+    let mut file = list.to_file(local_keys);
+    if let Some(root) = file.as_object_mut().filter(|root| ReloadMode::of(root) == ReloadMode::Merge) {
+        root.shift_remove("version");
+    }
     let fits = |text: &String| text.len() + "\n".len() <= bounds::FILE_BYTES;
     // Indentation takes more room than the items themselves.
     let text = Some(format!("{file:#}")).filter(fits).unwrap_or_else(|| file.to_string());
@@ -39,11 +43,4 @@ pub fn run(args: &ExportArgs) -> Outcome {
         writeln!(io::stderr(), "warning: this config contains secrets, such as `{key}`: {help}")?;
     }
     print_line(&text)
-}
-
-/// Returns what `flip reload` would do with a file, if the daemon of this server runs and this user
-/// may query it.
-pub fn reload_effect(file: &FileLayer, state: &StateArgs, server: &str) -> Option<String> {
-    let list: Listing = ApiClient::from_state_dir(state, Some(server)).ok()?.get(CATALOG_PATH).ok()?;
-    Some(list.compare(file).to_string())
 }

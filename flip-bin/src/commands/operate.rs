@@ -206,7 +206,11 @@ fn send_item_command(args: ItemArgs, action: &str) -> Outcome {
 }
 
 pub fn reload(args: &ReloadArgs) -> Outcome {
-    let path = args.force.append_query("/v1/reload");
+    // A daemon of an older release knows no `replace`, so it is sent only if it is set.
+    let path = match args.replace {
+        true => format!("/v1/reload?replace=true&force={}", args.force.force),
+        false => args.force.append_query("/v1/reload"),
+    };
     let method = if args.dry_run { Method::GET } else { Method::POST };
     send_command(&args.daemon, method, &path, None, RELOAD_TIMEOUT)
 }

@@ -50,7 +50,7 @@ use tracing_appender::non_blocking::WorkerGuard;
 
 use crate::cli::{ConfigArgs, DaemonArgs, LogFormat};
 use crate::config::{self, ConfigLoadError};
-use crate::paths::DaemonPaths;
+use crate::paths::{self, DaemonPaths};
 use crate::shared::journal::{self, SyslogPriority};
 use crate::shared::keys::to_hex;
 use crate::shared::outcome::{Failure, Outcome};
@@ -60,7 +60,7 @@ use federation::FederationHandle;
 use hooks::{DaemonHooks, OutdatedConfig, TurnState};
 use outages::OutageRecorder;
 use privileges::RetainedPrivileges;
-use reload::ConfigReloader;
+use reload::{ConfigReloader, ReloadOptions};
 use stop_signals::StopSignals;
 
 /// A supervisor may signal the process and its group. Signals within this time count as one.
@@ -91,6 +91,7 @@ pub fn run(config_file: PathBuf, args: DaemonArgs) -> Outcome {
     if let Some(discovery) = discovery {
         discovery.register()?;
     }
+    paths::record_config_path(&paths.server_dir, &config_args.config);
     let last_address = server.server().stored.address;
     let mut daemon = Daemon::prepare(bundle, paths, server)?;
     let log = daemon.start_log(&args);
@@ -169,10 +170,16 @@ impl Daemon {
             .map_err(|invalid| Failure { code: EXIT_INVALID_CONFIG, error: invalid.into() })?;
         let watched_items = outages::watched_item_names(previous_config.as_ref().unwrap_or(&startup.config));
         let cluster_version = startup.catalog.file().version;
-        let outdated_config = (!file.is_empty() && file.version < cluster_version)
+        let outdated_config = (!file.is_empty() && !local.merges_file() && file.version < cluster_version)
             .then_some(OutdatedConfig { file_version: file.version, cluster_version });
-        // The cluster's config may need more privileges than the file alone.
-        let privileges = privileges::drop_privileges(&startup.config, &paths)?;
+
+        // The cluster's config may need more privileges than the file alone, and the reverse holds for a
+        // file that is yet to be merged.
+        let mut plan = startup.config.privilege_plan();
+        if bundle.local.merges_file() {
+            plan = privileges::combine(plan, bundle.config.privilege_plan());
+        }
+        let privileges = privileges::drop_privileges(plan, &paths)?;
         Ok(Self { bundle, startup, paths, server, privileges, outdated_config, watched_items })
     }
 
@@ -363,7 +370,7 @@ fn handle_signals(
                 Some(()) = hangup.recv() => {
                     let reloader = Arc::clone(&reloader);
                     // The reloader logs the result.
-                    tokio::spawn(async move { drop(reloader.run(false).await) });
+                    tokio::spawn(async move { drop(reloader.run(ReloadOptions::default()).await) });
                 }
                 Some(()) = announce.recv() => {
                     let node = node.clone();

@@ -1,5 +1,6 @@
 //! Switches to the user and the privileges of the config before anything else starts.
 
+use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, lchown};
@@ -7,7 +8,7 @@ use std::path::Path;
 
 use anyhow::Context;
 use flip_core::config::Config;
-use flip_core::config::privileges::PrivilegePlan;
+use flip_core::config::privileges::{Capability, PrivilegePlan};
 use flip_core::status::PrivilegeStatus;
 use flip_systems::internal::privileges::{self, Identity, ProcessPrivileges};
 use rustix::fs::Mode;
@@ -30,10 +31,26 @@ impl RetainedPrivileges {
     }
 }
 
-/// Drops the privileges that `config` does not need, after making the state dir usable for the new
+/// Returns the plan that suffices for two configs of one server.
+pub fn combine(one: PrivilegePlan, other: PrivilegePlan) -> PrivilegePlan {
+    PrivilegePlan {
+        user: one.user,
+        keep: one.keep.zip(other.keep).map(|(one, other)| union(one, other)),
+        vital: union(one.vital, other.vital),
+        pass_on: union(one.pass_on, other.pass_on),
+        no_new_privileges: one.no_new_privileges && other.no_new_privileges,
+        programs: one.programs.or(other.programs),
+    }
+}
+
+fn union(one: Vec<Capability>, other: Vec<Capability>) -> Vec<Capability> {
+    let all: BTreeSet<_> = one.into_iter().chain(other).collect();
+    all.into_iter().collect()
+}
+
+/// Drops the privileges that `plan` does not keep, after making the state dir usable for the new
 /// user.
-pub fn drop_privileges(config: &Config, paths: &DaemonPaths) -> anyhow::Result<RetainedPrivileges> {
-    let plan = config.privilege_plan();
+pub fn drop_privileges(plan: PrivilegePlan, paths: &DaemonPaths) -> anyhow::Result<RetainedPrivileges> {
     let was_root = geteuid().is_root();
     let identity = prepare_state_dirs(&plan, paths)?;
     privileges::drop_privileges(&plan, identity.as_ref())?;

@@ -8,7 +8,11 @@
 use std::sync::{Arc, Mutex};
 
 use flip_core::Command;
-use flip_core::catalog::{self, EntryChanges, FileChange, FileLayer, LocalSettings, ResolvedScript};
+use flip_core::catalog::{
+    self, Catalog, EntryChanges, FileChange, FileLayer, FileRefusal, LocalSettings, MergePreview, MergeScope,
+    ResolvedScript,
+};
+use flip_core::config::{ConfigSource, ReloadMode};
 use flip_systems::Handle;
 use flip_systems::flip::CommandError;
 use flip_systems::flip::files::{ConfigFiles, ConfigReload};
@@ -20,6 +24,14 @@ use crate::shared::lock;
 
 /// The id of the config's key at the last reload; `None` before the first one.
 pub type ConfigKeyId = Arc<Mutex<Option<String>>>;
+
+/// The flags of a reload.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ReloadOptions {
+    /// True to proceed without unreachable servers.
+    pub force: bool,
+    pub scope: MergeScope,
+}
 
 /// Carries out `flip reload` and SIGHUP.
 pub struct ConfigReloader {
@@ -66,31 +78,33 @@ impl ConfigReloader {
         }
     }
 
-    /// Reads the files and reports the result: to the caller, to the log, and as an event. With
-    /// `force`, it proceeds without unreachable servers.
-    pub async fn run(&self, force: bool) -> Result<String, CommandError> {
+    /// Reads the files and reports the result: to the caller, to the log, and as an event.
+    pub async fn run(&self, options: ReloadOptions) -> Result<String, CommandError> {
         let mut applied = self.applied.lock().await;
-        let result = self.check_and_apply(&mut applied, force).await;
-        self.node.reloaded(result).await
+        match self.check_and_apply(&mut applied, options).await {
+            Ok(done) => self.node.reloaded(Ok(done)).await,
+            // The file is in effect here, so the event reports no failure.
+            Err(CommandError::Late(progress)) => {
+                Err(CommandError::Late(self.node.reloaded(Ok(progress)).await?))
+            }
+            Err(error) => self.node.reloaded(Err(error.to_string())).await,
+        }
     }
 
     /// Reads the files and returns what [`ConfigReloader::run`] would do with the config, and changes
     /// nothing.
-    pub async fn preview(&self) -> Result<String, CommandError> {
+    pub async fn preview(&self, scope: MergeScope) -> Result<String, CommandError> {
         let files = self.files.clone();
         let read =
             tokio::task::spawn_blocking(move || files.again()).await.map_err(|_| CommandError::Ended)?;
         let reloaded = read.map_err(|problems| CommandError::Refused(problems.join("; ")))?;
 
         let running = self.node.catalog().await?;
-        let local = self.local.clone().with_scripts(reloaded.known);
-        let file = reloaded.file.clone();
-        let checked = tokio::task::spawn_blocking(move || catalog::check_file(&file, &local, &running));
-        if let Err(invalid) = checked.await.map_err(|_| CommandError::Ended)? {
-            return Err(CommandError::Refused(invalid.to_string()));
-        }
-
-        Ok(format!("flip reload {}", self.compare(reloaded.file).await?))
+        let local = self.local.clone();
+        // A large config would hold up the loop.
+        let previewed = tokio::task::spawn_blocking(move || preview_file(reloaded, local, &running, scope));
+        let effect = previewed.await.map_err(|_| CommandError::Ended)?.map_err(CommandError::Refused)?;
+        Ok(format!("flip reload {effect}"))
     }
 
     /// Returns what the file changes in the running cluster.
@@ -102,12 +116,16 @@ impl ConfigReloader {
     }
 
     /// Reads and checks everything before it changes anything.
-    async fn check_and_apply(&self, applied: &mut AppliedFiles, force: bool) -> Result<String, String> {
-        let refused = |why: &str| format!("nothing was changed: {why}");
+    async fn check_and_apply(
+        &self,
+        applied: &mut AppliedFiles,
+        options: ReloadOptions,
+    ) -> Result<String, CommandError> {
+        let refused = |why: &str| CommandError::Refused(format!("nothing was changed: {why}"));
         let files = self.files.clone();
         // Reading and compiling would hold up the loop.
         let read = tokio::task::spawn_blocking(move || files.again());
-        let read = read.await.map_err(|error| format!("internal error: {error}"))?;
+        let read = read.await.map_err(|error| CommandError::Refused(format!("internal error: {error}")))?;
         let ConfigReload { text, file, scripts, known, other_key, key_id } =
             read.map_err(|problems| refused(&problems.join("; ")))?;
         self.reload_access().await.map_err(|why| refused(&why))?;
@@ -116,32 +134,31 @@ impl ConfigReloader {
         // Scripts that were deleted may still have to take down their items.
         self.engine.replace(scripts.clone().or(&applied.scripts));
         let script_changes = describe_script_changes(&applied.scripts, &scripts, &restarted);
-        // A file that was rejected at the start may fit by now.
-        let running = self.node.status().await.and_then(|status| status.catalog.clone());
-        let is_rejected = running.is_some_and(|catalog| catalog.invalid.is_some());
-        let is_unchanged = !is_rejected && text == applied.text && known == applied.known_scripts;
-        let done = if is_unchanged {
-            let is_edited = |change: FileChange| {
-                change.version == change.running && change.here != EntryChanges::default()
-            };
-            let hint = "; commands have overridden this file: to return to it, raise its `version`";
-            let hint = if self.compare(file).await.is_ok_and(is_edited) { hint } else { "" };
-            format!("the config did not change{hint}")
-        } else {
-            let change = self.compare(file).await.map_err(|why| refused(&why.to_string()))?;
-            let command = Command::File { text: text.clone(), scripts: known.clone() };
-            let command = if force { Command::ByForce(Box::new(command)) } else { command };
-            match self.node.command(command).await {
-                Ok(done) => done + &change.after(),
-                Err(why) => {
-                    self.engine.replace(before);
-                    if let Err(why) = self.reload_plugins(&applied.scripts).await {
-                        tracing::error!("cannot restart some of the previous plugins: {why}");
-                    }
-                    return Err(format!("{why}; the previous config and scripts stay in use"));
-                }
+
+        let command = Command::File { text: text.clone(), scripts: known.clone() };
+        let command = if options.force { Command::ByForce(Box::new(command)) } else { command };
+        let result = match (options.scope, ReloadMode::of_text(&text)) {
+            (MergeScope::Everything, _) => self.node.replace_config(command).await,
+            (MergeScope::Changes, ReloadMode::Merge) => self.node.command(command).await,
+            (MergeScope::Changes, ReloadMode::Replace) => {
+                let is_same = text == applied.text && known == applied.known_scripts;
+                self.replace_file(file, command, is_same).await
             }
         };
+        let is_late = matches!(result, Err(CommandError::Late(_)));
+        let done = match result {
+            Ok(done) | Err(CommandError::Late(done)) => done,
+            Err(why) => {
+                self.engine.replace(before);
+                if let Err(why) = self.reload_plugins(&applied.scripts).await {
+                    tracing::error!("cannot restart some of the previous plugins: {why}");
+                }
+                return Err(CommandError::Refused(format!(
+                    "{why}; the previous config and scripts stay in use"
+                )));
+            }
+        };
+
         *applied = AppliedFiles { text, known_scripts: known, scripts };
         let key = key_id.map(|id| to_hex(&[id]));
         let is_known = match &key {
@@ -159,7 +176,34 @@ impl ConfigReloader {
             "; the config has a new key: all servers receive it after the next restart, but the current key \
              stays in use until you run `flip key use`"
         };
-        Ok(format!("{script_changes}{done}{key_note}"))
+        let answer = format!("{script_changes}{done}{key_note}");
+        if is_late { Err(CommandError::Late(answer)) } else { Ok(answer) }
+    }
+
+    /// Passes a file with `"reload": "replace"` to the node, unless it `is_same` as the one in use.
+    async fn replace_file(
+        &self,
+        file: FileLayer,
+        command: Command,
+        is_same: bool,
+    ) -> Result<String, CommandError> {
+        let change = self.compare(file).await?;
+
+        // A file that was rejected at the start may fit by now.
+        let running = self.node.status().await.and_then(|status| status.catalog.clone());
+        let is_rejected = running.is_some_and(|catalog| catalog.invalid.is_some());
+        if !is_same || is_rejected {
+            return Ok(self.node.command(command).await? + &change.after());
+        }
+
+        let hint = if change.here == EntryChanges::default() {
+            String::new()
+        } else if change.version < change.running {
+            format!("; warning: this file is ignored, because the cluster runs version {}", change.running)
+        } else {
+            "; commands have overridden this file: to return to it, raise its `version`".to_owned()
+        };
+        Ok(format!("the config did not change{hint}"))
     }
 
     /// Restarts the plugins whose scripts have changed, and returns their names.
@@ -173,6 +217,32 @@ impl ConfigReloader {
         let read = tokio::task::spawn_blocking(move || access.reload()).await;
         read.map_err(|error| format!("internal error: {error}"))?.map_err(|error| format!("{error:#}"))
     }
+}
+
+/// Returns what a reload would do with a file, as the end of a sentence that begins with `flip reload`.
+fn preview_file(
+    reloaded: ConfigReload,
+    running_local: LocalSettings,
+    running: &Catalog,
+    scope: MergeScope,
+) -> Result<String, String> {
+    // The file may be the first one with another `reload`.
+    let source = ConfigSource { file: "the config file", text: &reloaded.text };
+    let (file, local) = running_local
+        .with_scripts(reloaded.known)
+        .read(&source)
+        .map_err(|problems| problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"))?;
+
+    if local.merges_file() {
+        let preview = MergePreview::new(&file, &local, running, scope);
+        return preview.map(|preview| preview.to_string()).map_err(|refusal| refusal.to_string());
+    }
+    if scope == MergeScope::Everything {
+        return Err(FileRefusal::NotMerged.to_string());
+    }
+
+    catalog::check_file(&file, &local, running).map_err(|invalid| invalid.to_string())?;
+    Ok(running.list().compare(&file).to_string())
 }
 
 /// Describes the changes of the scripts to the operator, as the beginning of a longer line. It is

@@ -6,6 +6,7 @@ mod departures;
 mod edit;
 mod faults;
 mod federation;
+mod file_edits;
 mod flood;
 mod join;
 mod kubernetes;

@@ -51,7 +51,13 @@ pub struct EntryChanges {
 
 impl EntryChanges {
     /// Records the change of one entry. `edited` is true if a command has changed it.
-    fn record(&mut self, key: &CatalogKey, running: Option<&Value>, new: Option<&Value>, edited: bool) {
+    pub(super) fn record(
+        &mut self,
+        key: &CatalogKey,
+        running: Option<&Value>,
+        new: Option<&Value>,
+        edited: bool,
+    ) {
         match (running, new) {
             (None, None) => {}
             (None, Some(_)) => self.added.push(key.to_string()),
@@ -287,7 +293,7 @@ impl Listing {
 /// Maximum number of names that a message lists.
 const MAX_LISTED_NAMES: usize = 10;
 
-fn format_names(names: &[String]) -> String {
+pub(super) fn format_names(names: &[String]) -> String {
     match names.len().saturating_sub(MAX_LISTED_NAMES) {
         0 => names.join(", "),
         more => format!("{} and {more} more", names[..MAX_LISTED_NAMES].join(", ")),

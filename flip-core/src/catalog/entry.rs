@@ -5,6 +5,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use bincode::{Decode, Encode};
+use serde::{Deserialize, Serialize};
 
 use crate::base::hash::{HashContext, finalize_u64};
 
@@ -23,6 +24,33 @@ pub enum CatalogKey {
     /// [`CatalogKey::stay`], [`CatalogKey::chosen`], [`CatalogKey::frozen`] and
     /// [`CatalogKey::note`] make keys of this variant too.
     Home(String, String),
+}
+
+/// The key of a server, a system, an item or the cluster's settings, as notes have it in JSON: the name
+/// of a system, and that of its item or else of a server.
+#[derive(Clone, Deserialize, Serialize)]
+pub(super) struct EntryName(Option<String>, Option<String>);
+
+impl EntryName {
+    pub(super) fn of(key: &CatalogKey) -> Self {
+        match key.clone() {
+            CatalogKey::Server(id) => Self(None, Some(id)),
+            CatalogKey::System(name) => Self(Some(name), None),
+            CatalogKey::Item(system, item) => Self(Some(system), Some(item)),
+            CatalogKey::Cluster | CatalogKey::Home(..) => Self(None, None),
+        }
+    }
+}
+
+impl From<EntryName> for CatalogKey {
+    fn from(name: EntryName) -> Self {
+        match name {
+            EntryName(Some(system), Some(item)) => Self::Item(system, item),
+            EntryName(Some(system), None) => Self::System(system),
+            EntryName(None, Some(id)) => Self::Server(id),
+            EntryName(None, None) => Self::Cluster,
+        }
+    }
 }
 
 /// What a [`CatalogKey::Home`] stands for.

@@ -59,6 +59,8 @@ pub struct LocalSettings {
     pub key: ClusterKey,
     /// True if the file is that of a server that joins.
     pub(crate) joins: bool,
+    /// True if the file lists the servers, and has `"reload": "merge"`.
+    pub(crate) merges: bool,
     /// The [`LOCAL_KEYS`] of the file, except for secrets and the id.
     pub(super) top_level_keys: Map<String, Value>,
     /// The `interface` in this server's `config`, from its own file.
@@ -135,6 +137,7 @@ impl LocalSettings {
             id: id.to_owned(),
             key,
             joins: false,
+            merges: false,
             top_level_keys: Map::new(),
             interface: None,
             scripts: Vec::new(),
@@ -151,6 +154,13 @@ impl LocalSettings {
     #[must_use]
     pub const fn bootstrap(&self) -> Option<&BootstrapSettings> {
         self.bootstrap.as_ref()
+    }
+
+    /// Returns whether this server's file is an edit of the running config (`"reload": "merge"`).
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn merges_file(&self) -> bool {
+        self.merges
     }
 
     /// Adds the scripts that this server found.
@@ -207,6 +217,14 @@ impl LocalSettings {
         LOCAL_KEYS.iter().copied().filter(differs).collect()
     }
 
+    /// Returns the end of an answer that names those keys; empty if there are none.
+    pub(crate) fn restart_note(&self, running: &Self) -> String {
+        match self.differing_keys(running).as_slice() {
+            [] => String::new(),
+            keys => format!("; restart the daemon to apply: {}", keys.join(", ")),
+        }
+    }
+
     pub(super) fn scripts(&self) -> Vec<config::NamedScript<'_>> {
         self.scripts.iter().map(ResolvedScript::as_script).collect()
     }
@@ -247,10 +265,11 @@ pub fn open(
 fn split(text: &str, id: &str, key: ClusterKey, scripts: Vec<ResolvedScript>) -> (FileLayer, LocalSettings) {
     let mut local = LocalSettings::alone(id, key).with_scripts(scripts);
     let Some(Value::Object(mut root)) = config::to_json(text) else { return (FileLayer::default(), local) };
+    local.merges = config::ReloadMode::of(&root) == config::ReloadMode::Merge;
     let version = root.remove("version").and_then(|version| version.as_u64()).unwrap_or_default();
     for name in LOCAL_KEYS.iter().copied() {
         if let Some(value) = root.remove(name)
-            && !["id", "key", "key_file", "$schema"].contains(&name)
+            && !["id", "key", "key_file", "$schema", "reload"].contains(&name)
         {
             local.top_level_keys.insert(name.to_owned(), value);
         }
@@ -310,6 +329,11 @@ impl FileLayer {
     /// Returns the global items in the file, each with its system.
     #[must_use]
     pub fn global_items(&self) -> Vec<(String, Value)> {
+        // Most files have none, and need not be parsed for that.
+        if !self.text.contains("\"global\"") {
+            return Vec::new();
+        }
+
         let Ok(root) = serde_json::from_str::<Value>(&self.text) else { return Vec::new() };
         let systems = ["system", "systems"].iter().filter_map(|key| root["cluster"][key].as_object());
         let items = systems.flatten().flat_map(|(name, system)| {
@@ -328,6 +352,22 @@ impl FileLayer {
     /// Returns the value of a key in the file.
     pub(crate) fn value(&self, key: &CatalogKey) -> Option<Arc<str>> {
         self.parts.by_key.get(key).cloned()
+    }
+
+    /// Returns the keys of all entries: the cluster's settings, the servers, and each system before its items.
+    pub(super) fn keys_in_order(&self) -> impl Iterator<Item = CatalogKey> {
+        let servers = self.parts.servers.iter().map(|(id, _)| CatalogKey::Server(id.clone()));
+        let systems = self.parts.systems.iter().flat_map(|system| {
+            let items =
+                system.items.iter().map(|(item, _)| CatalogKey::Item(system.name.clone(), item.clone()));
+            std::iter::once(CatalogKey::System(system.name.clone())).chain(items)
+        });
+        std::iter::once(CatalogKey::Cluster).chain(servers).chain(systems)
+    }
+
+    /// Returns the same content under version 0.
+    pub(super) fn without_version(&self) -> Self {
+        Self { version: 0, hash: hash_without_interfaces(0, parse_value(&self.text)), ..self.clone() }
     }
 
     /// Returns the rank that decides between two layers: the higher version wins, and a file wins

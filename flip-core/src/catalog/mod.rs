@@ -15,6 +15,9 @@
 //! entry of the file is bound to the file's version and expires with it. A record of an entry that
 //! an edit added stays until an edit removes it. Concurrent changes of different settings of one entry
 //! are merged (`patches`).
+//!
+//! With `"reload": "merge"`, the file layer stays the cluster's first file, and later files become records
+//! (`merge`).
 
 pub(crate) mod balance;
 mod bootstrap;
@@ -33,9 +36,11 @@ mod forgotten;
 #[doc(hidden)]
 pub mod homes;
 mod list;
+mod merge;
 mod patches;
 mod plain_items;
 mod records;
+mod replace_warnings;
 mod startup;
 mod store;
 mod votes;
@@ -67,9 +72,14 @@ pub use list::{
     ConflictingEntry, EntryOrigin, ListedFileConflict, ListedItem, ListedServer, ListedSystem, ListedValue,
     Listing,
 };
+#[doc(hidden)]
+pub use merge::{FileRefusal, MergePreview, MergeScope};
+pub(crate) use merge::{LoadedFile, MergePlan};
 pub(crate) use plain_items::is_plain_item_name;
 pub use records::BUCKETS;
 pub(crate) use records::bucket;
+#[doc(hidden)]
+pub use replace_warnings::ReplaceWarning;
 pub use startup::{StartupState, check_file, is_removed_from_cluster, load_at_start};
 pub use store::{Catalog, CatalogDigest, FileMerge};
 pub(crate) use votes::{VoterSnapshot, is_desired_vote, spare_vote_note};

@@ -1,4 +1,4 @@
-//! Merges concurrent changes of different keys of one server, system or item.
+//! Merges concurrent changes of different keys of one entry.
 //!
 //! An entry is one record, and the last writer wins. So a merge patch also writes the entry's *patch log*:
 //! a note with the same stamp, which lists the latest change of each key since the entry was last
@@ -15,10 +15,11 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use super::change::{CatalogTransaction, apply_merge_patch, item_key};
-use super::entry::{CatalogEntry, CatalogKey, CatalogRecord, HomeKey, LamportStamp};
+use super::entry::{CatalogEntry, CatalogKey, CatalogRecord, EntryName, HomeKey, LamportStamp};
 use super::file::{canonical_json, parse_value};
 use super::store::Catalog;
 use crate::base::limits::MAX_CATALOG_ENTRY_LEN;
+use crate::config::ReloadMode;
 
 const NOTE_PREFIX: &str = "patches of ";
 
@@ -38,8 +39,7 @@ const fn successor(stamp: LamportStamp) -> LamportStamp {
 /// The latest change of each key of one entry.
 #[derive(Clone, Deserialize, Serialize)]
 struct PatchLog {
-    /// The entry: the name of a system, of a server, or of both a system and its item.
-    entry: (Option<String>, Option<String>),
+    entry: EntryName,
     /// The stamp of the last replacement of the whole entry, which ends all earlier changes.
     base: Stamp,
     /// The oldest first.
@@ -70,11 +70,7 @@ impl PatchLog {
     }
 
     fn entry(&self) -> CatalogKey {
-        match self.entry.clone() {
-            (Some(system), Some(item)) => CatalogKey::Item(system, item),
-            (Some(system), None) => CatalogKey::System(system),
-            (None, id) => CatalogKey::Server(id.unwrap_or_default()),
-        }
+        self.entry.clone().into()
     }
 
     fn add_patch(&mut self, path: &[String], patch: &Map<String, Value>, stamp: Stamp) {
@@ -120,7 +116,7 @@ impl PatchLog {
 impl CatalogKey {
     /// Returns the key of this entry's patch log; none if such an entry has no log.
     pub(crate) fn patch_log(&self) -> Option<Self> {
-        let has_log = matches!(self, Self::Server(_) | Self::System(_) | Self::Item(..));
+        let has_log = !matches!(self, Self::Home(..));
         has_log.then(|| Self::note(&format!("{NOTE_PREFIX}{:016x}", self.hash())))
     }
 
@@ -130,6 +126,13 @@ impl CatalogKey {
 }
 
 impl Catalog {
+    /// Returns whether files may edit the cluster's settings, which will be `text`. Otherwise only the list
+    /// of voters changes there, and a log would be of no use.
+    fn may_merge_settings(&self, text: &str) -> bool {
+        let settings = serde_json::from_str(text).unwrap_or_default();
+        self.has_merged_files() || ReloadMode::of(&settings) == ReloadMode::Merge
+    }
+
     /// Returns the log that belongs to the present record of an entry, and the entry's value.
     fn current_log(&self, key: &CatalogKey) -> Option<(PatchLog, Value)> {
         let (entry, log_key) = (self.get(key)?, key.patch_log()?);
@@ -170,12 +173,11 @@ impl CatalogTransaction {
         patch: &Map<String, Value>,
         stamp: LamportStamp,
     ) {
-        let entry = match key.clone() {
-            CatalogKey::Server(id) => (None, Some(id)),
-            CatalogKey::System(name) => (Some(name), None),
-            CatalogKey::Item(system, item) => (Some(system), Some(item)),
-            CatalogKey::Cluster | CatalogKey::Home(..) => (None, None),
-        };
+        if key == CatalogKey::Cluster && !catalog.may_merge_settings(&text) {
+            return self.set(catalog, key, text.into(), stamp);
+        }
+
+        let entry = EntryName::of(&key);
         let active = catalog.active(&key).filter(|record| record.value.is_some());
         let base = active.map(|record| pair(record.stamp)).unwrap_or_default();
         // A log whose merge was rejected has changes that the entry lacks. It is not continued.

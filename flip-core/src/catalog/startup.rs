@@ -63,20 +63,21 @@ impl StartupState {
 #[must_use]
 pub fn is_removed_from_cluster(file: &FileLayer, local: &LocalSettings, stored: &Catalog) -> bool {
     let mut catalog = Cow::Borrowed(stored);
-    if !file.is_empty() && file.rank() >= catalog.file().rank() {
+    let replaces = if local.merges { stored.file().is_empty() } else { file.rank() >= stored.file().rank() };
+    if !file.is_empty() && replaces {
         catalog.to_mut().set_file(file.clone());
     }
     catalog.value(&CatalogKey::Server(local.id.clone())).is_none()
 }
 
 /// Checks that a file makes a valid config together with the edits in a catalog, as a start and a
-/// reload require. A file that would be ignored passes.
+/// reload require. A file that would be ignored passes, and so does one with `"reload": "merge"`.
 ///
 /// # Errors
 /// All errors of the merged config, each with its entry.
 #[doc(hidden)]
 pub fn check_file(file: &FileLayer, local: &LocalSettings, stored: &Catalog) -> Result<(), InvalidCatalog> {
-    if !replaces_file(file, stored) {
+    if local.merges || !replaces_file(file, stored) {
         return Ok(());
     }
     merge_file(&mut stored.clone(), file, local).map(drop)
@@ -85,6 +86,9 @@ pub fn check_file(file: &FileLayer, local: &LocalSettings, stored: &Catalog) -> 
 /// Merges the server's own file with the stored catalog. The file layer with the higher version
 /// wins. If the versions are equal, the server's own file wins, because an operator may just have
 /// changed it. A file that conflicts with the stored edits is rejected, and the last config stays.
+///
+/// A file with `"reload": "merge"` only fills an empty catalog here. The node merges it once it has the
+/// latest edits.
 ///
 /// # Errors
 /// If neither the catalog nor the file alone makes a valid config for this server.
@@ -97,7 +101,13 @@ pub fn load_at_start(
     let mut catalog = stored.unwrap_or_default();
     catalog.set_file_tentatively(catalog.file().localized(local));
     notes.extend(local.bootstrap().and_then(|own| own.mismatch(catalog.file())));
-    if !file.is_empty() && file.rank() < catalog.file().rank() {
+    if local.merges {
+        if catalog.file().is_empty() {
+            // With its version, it would replace the base of the cluster that this server may be part of.
+            catalog.set_file(file.without_version());
+        }
+        catalog.own_files.unmerged = (!catalog.has_loaded(file)).then(|| file.clone());
+    } else if !file.is_empty() && file.rank() < catalog.file().rank() {
         notes.push(format!(
             "ignoring the config file: its version {} is older than the cluster's version {}",
             file.version,
@@ -107,7 +117,7 @@ pub fn load_at_start(
 
     let mut composed = compose::config(&catalog, local);
     catalog.has_edited_voters = false;
-    if replaces_file(file, &catalog) {
+    if !local.merges && replaces_file(file, &catalog) {
         let mut merged = catalog.clone();
         match (merge_file(&mut merged, file, local), &composed) {
             // The file stays out of the catalog, from where it would spread to the other servers.

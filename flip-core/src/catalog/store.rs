@@ -10,6 +10,7 @@ use std::sync::OnceLock;
 
 use super::entry::{COUNT_MAX, CatalogEntry, CatalogKey, CatalogRecord, LamportStamp};
 use super::file::FileLayer;
+use super::merge::LoadedFile;
 use super::records::{BUCKETS, RecordTable};
 use crate::base::hash::finalize_u64;
 use crate::base::id::ServerHash;
@@ -37,6 +38,16 @@ pub struct Catalog {
     pub(crate) has_edited_voters: bool,
     /// Why this server's own file was rejected at the start. It is not stored.
     pub(crate) file_rejection: Option<String>,
+    /// They are not replicated.
+    pub(crate) own_files: OwnFiles,
+}
+
+/// The config files of a server with `"reload": "merge"`.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct OwnFiles {
+    pub(crate) loaded: Option<LoadedFile>,
+    /// The file with which it has started, until that is merged.
+    pub(crate) unmerged: Option<FileLayer>,
 }
 
 /// Another server's file of the same version.
@@ -98,6 +109,7 @@ impl Catalog {
             file_conflicts: BTreeMap::new(),
             has_edited_voters: false,
             file_rejection: None,
+            own_files: OwnFiles::default(),
         }
     }
 
@@ -438,7 +450,7 @@ impl Catalog {
     pub fn ended_by(&self, version: u64) -> Vec<CatalogKey> {
         let current = self.file.version;
         let ended = self.records().filter(|(_, record)| current < version && record.bound == Some(current));
-        ended.map(|(key, _)| key).filter(|key| !key.is_patch_log()).cloned().collect()
+        ended.map(|(key, _)| key).filter(|key| !key.is_note()).cloned().collect()
     }
 
     fn purge_tombstones(&mut self) {

@@ -43,7 +43,7 @@ impl Catalog {
     /// Returns whether a server has no vote only because enough others had one when it joined.
     #[must_use]
     pub(crate) fn is_spare_voter(&self, id: &str) -> bool {
-        self.has_spare_vote_note(id) && !self.file().lists_voters()
+        self.has_spare_vote_note(id) && !self.file_lists_voters()
     }
 
     pub(crate) fn has_spare_vote_note(&self, id: &str) -> bool {
@@ -153,7 +153,7 @@ impl CatalogTransaction {
         let ids = catalog.server_ids();
         let listed = catalog.listed_voters();
         let has_room = listed.as_ref().map_or(ids.len(), Vec::len) < limits::MAX_ALL_VOTING_SERVERS;
-        let promised = has_room && votes.unwrap_or_else(|| !catalog.file().lists_voters());
+        let promised = has_room && votes.unwrap_or_else(|| !catalog.file_lists_voters());
         // In a large cluster, flip chooses the voters.
         let voters_are_automatic = listed.is_none() && !has_room;
         if ids.is_empty() || voters_are_automatic {
@@ -238,9 +238,12 @@ impl CatalogTransaction {
     }
 
     fn set_voters(&mut self, catalog: &mut Catalog, voters: Vec<String>, stamp: LamportStamp) {
+        let patch = Map::from_iter([(VOTERS_KEY.to_owned(), voters.into())]);
         let mut settings = catalog.cluster_settings();
-        settings.insert(VOTERS_KEY.into(), voters.into());
-        self.set(catalog, CatalogKey::Cluster, file::canonical_json(&Value::Object(settings)).into(), stamp);
+        settings.extend(patch.clone());
+
+        let text = file::canonical_json(&Value::Object(settings));
+        self.set_patched(catalog, CatalogKey::Cluster, text, &patch, stamp);
     }
 
     /// Keeps the votes when a later config file without `voters` takes effect: servers that had no

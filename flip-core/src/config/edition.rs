@@ -12,12 +12,15 @@ use super::problem::Problems;
 use super::raw::{self, Fields, JsonNode};
 use super::source::LocatedValue;
 use super::{
-    Check, CheckKind, ConfigSource, Failback, IP_TICKLE, IsolationPolicy, NamedScript, SystemKind,
-    WhenAllFail, handlers, hooks, ip, programs,
+    Check, CheckKind, ConfigSource, Failback, IP_TICKLE, IsolationPolicy, NamedScript, ReloadMode,
+    SystemKind, WhenAllFail, handlers, hooks, ip, programs,
 };
 
 /// The newest edition.
-pub const EDITION: u64 = 2027;
+pub const EDITION: u64 = 2028;
+pub(super) const FIRST_EDITION: u64 = 2027;
+/// The first edition whose files are merged into the running config.
+pub(super) const MERGING_EDITION: u64 = 2028;
 
 /// The shortest default of a check's `timeout`.
 const MIN_DEFAULT_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
@@ -25,7 +28,8 @@ const MIN_DEFAULT_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 /// The edition of the file that is being read.
 #[derive(Default)]
 pub(super) struct Edition {
-    is_newest: bool,
+    /// Zero if the file has none.
+    year: u64,
     /// The defaults of the newest edition that would change this file.
     changes: BTreeSet<&'static str>,
 }
@@ -33,22 +37,44 @@ pub(super) struct Edition {
 impl Edition {
     /// The key's row reports an invalid value.
     pub(super) fn of(root: &JsonNode) -> Self {
-        Self { is_newest: root.child("edition").is_some(), changes: BTreeSet::new() }
+        let year = root.child("edition").map(|node| node.as_u64().unwrap_or(EDITION));
+        Self { year: year.unwrap_or_default(), changes: BTreeSet::new() }
     }
 
-    /// Gives a key that the file does not have its newest default. Returns whether that changed it.
+    /// Gives a key that the file does not have the default of the first edition. Returns whether that
+    /// changed it.
     fn set_default<T: PartialEq>(&mut self, field: &mut T, newest: T, change: &'static str) -> bool {
-        let differs = *field != newest;
-        if differs && self.is_newest {
+        self.set_default_since(FIRST_EDITION, field, newest, change)
+    }
+
+    /// Like [`Self::set_default`], for the default of a later edition.
+    fn set_default_since<T: PartialEq>(
+        &mut self,
+        year: u64,
+        field: &mut T,
+        newest: T,
+        change: &'static str,
+    ) -> bool {
+        if *field == newest {
+            return false;
+        }
+
+        if self.year >= year {
             *field = newest;
-        } else if differs {
+        } else {
             self.changes.insert(change);
         }
-        differs && self.is_newest
+        self.year >= year
+    }
+
+    /// Returns whether a `quorum` below the majority counts only while there are two voters. It is meant
+    /// for a pair, and is easily forgotten when a third server joins.
+    pub(super) const fn limits_quorum_to_pairs(&self) -> bool {
+        self.year >= 2028
     }
 }
 
-/// Returns what `"edition": 2027` would change in a file without that key, in one line each.
+/// Returns what the newest edition would change in a file, in one line each.
 #[must_use]
 pub fn edition_changes(source: &ConfigSource) -> Vec<&'static str> {
     let Some(root) = raw::try_parse(source.text) else { return Vec::new() };
@@ -76,6 +102,10 @@ pub(super) fn apply_to_check(check: &mut Check, node: &JsonNode, fields: &Fields
         let message = "this check seems to test for a role, but counts as one that all servers pass";
         problems.warning(&node.at, message, r#"set "passes_on" to "one" for a role, or to "all""#);
     }
+    if check.expected_passes().is_none() {
+        let change = "a standby that fails a check is a fault (`passes_on`)";
+        problems.edition.set_default_since(2028, &mut check.passes_on, Some(PassesOn::All), change);
+    }
 }
 
 /// Sets all other defaults. Call it after those of `isolated`.
@@ -85,8 +115,15 @@ pub(super) fn apply(
     scripts: &[NamedScript],
     edition: &mut Edition,
 ) {
+    if root.child("reload").is_none() {
+        let change = "the file changes only what was edited in it, and needs no `version` (`reload`)";
+        edition.set_default_since(MERGING_EDITION, &mut parsed.local.reload, ReloadMode::Merge, change);
+    }
+
     let rules = &mut parsed.timings.rules;
-    if root.child("spread_systems").is_none() && (edition.is_newest || parsed.cluster.systems.len() > 1) {
+    if root.child("spread_systems").is_none()
+        && (edition.year >= FIRST_EDITION || parsed.cluster.systems.len() > 1)
+    {
         edition.set_default(&mut rules.spread_systems, true, "`spread_systems` is on");
     }
     if root.child("drained_as_last_resort").is_none() {
@@ -210,9 +247,30 @@ mod tests {
     #[test]
     fn an_older_file_is_told_what_would_differ() {
         let changes = |top| edition_changes(&ConfigSource { file: "", text: &text(top) });
-        assert_eq!(changes("").len(), 8, "{:?}", changes(""));
-        assert_eq!(changes(r#""spread_systems": false,"#).len(), 7);
-        assert_eq!(changes(r#""edition": 2027,"#), [""; 0]);
+        assert_eq!(changes("").len(), 10, "{:?}", changes(""));
+        assert_eq!(changes(r#""spread_systems": false,"#).len(), 9);
+        assert_eq!(changes(r#""edition": 2027,"#).len(), 2);
+        assert_eq!(changes(r#""edition": 2028,"#), [""; 0]);
+    }
+
+    #[test]
+    fn from_2028_on_all_servers_pass_a_check_unless_it_asks_for_a_role() {
+        let expected = |top, item: usize| config(top).systems[0].items[item].checks[0].expected_passes();
+        assert_eq!(expected(r#""edition": 2027,"#, 1), None);
+        assert_eq!(expected(r#""edition": 2028,"#, 1), Some(PassesOn::All));
+        assert_eq!(expected(r#""edition": 2028,"#, 3), Some(PassesOn::One));
+    }
+
+    #[test]
+    fn from_2028_on_the_quorum_of_a_pair_ends_with_the_third_voter() {
+        let quorum = |edition: u64, count: u8| {
+            let servers: Vec<_> = (1..=count).map(|n| format!(r#""s{n}": {{"ip": "10.0.0.{n}"}}"#)).collect();
+            let servers = servers.join(",");
+            let text =
+                format!(r#"{{"edition": {edition}, "id": "s1", "quorum": 1, "servers": {{{servers}}}}}"#);
+            load(&ConfigSource { file: "", text: &text }, &ConfigOverrides::default()).unwrap().config.quorum
+        };
+        assert_eq!([quorum(2027, 3), quorum(2028, 2), quorum(2028, 3)], [1, 1, 2]);
     }
 
     #[test]

@@ -9,7 +9,7 @@ use jsonc_parser::ast::Value;
 
 use super::admin::{self, AdminConfig};
 use super::constraints::{self, ParsedConstraints};
-use super::edition::{self, EDITION, Edition};
+use super::edition::{self, EDITION, Edition, FIRST_EDITION};
 use super::federation::{self, FederationConfig};
 use super::forms::{
     Custom, FILE_PATH, Millis, OneOf, Optional, PORT, ReadLater, Text, WholeNumber, WithLocation,
@@ -27,8 +27,8 @@ use super::scripts::{self, ParsedLua};
 use super::source::{LocatedValue, SourceLocation};
 use super::{
     Check, ClusterRules, DEFAULT_ORPHAN_TTL, DEFAULT_PORT, HostName, ItemPolicy, LogLevel, NamedScript,
-    PrivilegeSettings, Profile, SystemKind, Timing, bounds, checks, first, handlers, ip, policy, privileges,
-    secrets,
+    PrivilegeSettings, Profile, ReloadMode, SystemKind, Timing, bounds, checks, first, handlers, ip, policy,
+    privileges, secrets,
 };
 
 /// The sections of the reference that describe the top of a file.
@@ -62,18 +62,19 @@ settings! {
         cluster: ParsedCluster = "cluster", Custom("an object", read_cluster),
             r#"{"system": {"ip": {"config": {"interface": "eth0"}, "data": ["10.0.0.100"]}}}"#,
             default_text "no systems", default ParsedCluster::defaults();
-        /// The version of this file. All servers run the file with the highest version, so raise it
-        /// when you [change the file](operating.md#change-the-config).
+        /// The version of this file; one below the cluster's is refused. With `"reload": "replace"`,
+        /// raise it with [each change](operating.md#a-file-that-replaces-the-config).
         version: u64 = "version", Custom("a whole number", read_version), "7", default_json 0;
         /// Selects [better defaults](#editions). Set it in each new config.
-        edition: Option<u64> = "edition", Optional(WholeNumber("an edition", EDITION..=EDITION)), "2027";
+        edition: Option<u64> = "edition", Optional(WholeNumber("an edition", FIRST_EDITION..=EDITION)), "2028";
         /// The servers that [vote](failover.md#voters) on whether a silent server is down.
         voters: Option<LocatedValue<Vec<LocatedValue<String>>>> = "voters",
             WithLocation(Custom("an array of server ids", read_voters)), r#"["web1", "web2", "vote"]"#,
             default_text "all servers; {LARGE_CLUSTER_VOTERS} voters in clusters of more than \
                 {MAX_ALL_VOTING_SERVERS} servers";
         /// How many voters must find a server silent before it counts as down. With a lower number
-        /// than the default, both sides of a split network may hold the same items.
+        /// than the default, both sides of a split network may hold the same items; from edition 2028 on,
+        /// that counts only for two voters.
         quorum: Option<LocatedValue<u64>> = "quorum",
             Optional(Custom("1 to the number of voters", read_quorum)), "2",
             default_text "more than half of the voters";
@@ -136,6 +137,10 @@ settings! {
         seeds: Vec<SeedAddress> = "join",
             Custom("`\"HOST\"` or `\"HOST:PORT\"`, or an array of such addresses", join::read_seeds),
             r#"["flip.example.net", "10.0.0.2:2201"]"#, default_text "`--join`, which overrides it";
+        /// `merge`: a reload or a start applies [what was changed in the file](operating.md#the-config-file),
+        /// and keeps what commands have done. `replace`: the file with the highest `version` replaces
+        /// the previous one.
+        reload: ReloadMode = "reload", OneOf(&ReloadMode::NAMES), r#""merge""#;
         /// The lowest level that is logged; `fatal` logs only the error that stops the daemon.
         /// `--log-level` overrides it.
         log_level: LogLevel = "log_level", OneOf(&LOG_LEVELS), r#""debug""#, default LogLevel::Info;

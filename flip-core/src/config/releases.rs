@@ -3,12 +3,14 @@
 
 use serde_json::{Map, Value};
 
+use super::edition::MERGING_EDITION;
+
 /// The releases to which a cluster can go back, with the feature versions that their servers state.
 /// Of the three that call themselves 0.1.0, this is the last one.
 pub const EARLIER_RELEASES: [(&str, u16); 2] = [("0.1.0", 3), ("0.1.1", 4)];
 
 /// The keys that the first two releases lack: section of the reference, name and feature version.
-const NEW_KEYS: [(&str, &str, u16); 19] = [
+const NEW_KEYS: [(&str, &str, u16); 20] = [
     ("first", "start", 3),
     ("first", "stop", 3),
     ("ip-items", "first", 3),
@@ -28,7 +30,11 @@ const NEW_KEYS: [(&str, &str, u16); 19] = [
     ("timings", "drained_as_last_resort", 4),
     ("timings", "forget_after", 4),
     ("local", "$schema", 5),
+    ("local", "reload", 5),
 ];
+
+/// The feature version that brought edition 2028.
+const MERGING_EDITION_VERSION: u16 = 5;
 
 /// Returns the feature version that brought a key of a section; zero if every release has it.
 #[must_use]
@@ -66,6 +72,11 @@ pub(crate) struct NewKeys(pub(crate) Vec<NewKey>);
 impl NewKeys {
     fn visit_root(&mut self, root: &Map<String, Value>) {
         self.visit("", &["cluster-wide", "timings", "local"], root);
+        if root.get("edition").and_then(Value::as_u64) >= Some(MERGING_EDITION)
+            && let Some(key) = self.0.iter_mut().find(|key| key.path == "edition")
+        {
+            key.version = MERGING_EDITION_VERSION;
+        }
         if !root.contains_key("servers") {
             // The file of a joining server has always had `join`.
             self.0.retain(|key| key.path != "join");

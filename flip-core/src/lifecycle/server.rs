@@ -7,7 +7,10 @@ use std::time::Duration;
 use serde_json::{Map, Value};
 
 use super::interface::WaitReason;
-use crate::catalog::{self, Catalog, CatalogKey, FileLayer, InvalidCatalog, LocalSettings, StartupState};
+use crate::catalog::{
+    self, Catalog, CatalogKey, FileLayer, InvalidCatalog, LocalSettings, MergePreview, MergeScope,
+    StartupState,
+};
 use crate::config::{Config, ResolvedHosts, SeedAddress};
 use crate::node::setup::{HostSetup, NodeSetup, Protocol};
 use crate::wire::stored::{StoredFlags, StoredKeys, StoredVoterState};
@@ -35,6 +38,8 @@ pub struct ServerFile {
 pub struct StoredMembership {
     /// The catalog, even if it no longer names this server.
     pub catalog: Option<Catalog>,
+    /// The last [`StateWrite::LoadedFile`](crate::interface::StateWrite::LoadedFile).
+    pub loaded_file: Vec<u8>,
     /// The vote on the founders. It counts only while there is no catalog.
     pub vote: Vec<u8>,
     /// Where the server listened.
@@ -197,8 +202,21 @@ impl Server {
         local: &mut LocalSettings,
         is_local: IsLocal<'_>,
     ) -> Result<StartupState, InvalidCatalog> {
-        let mut startup = catalog::load_at_start(&self.file.layer, local, self.stored.catalog.clone())?;
-        startup.listen(local, self.file.config.my().addr, self.stored.address, is_local);
+        let mut stored = self.stored.catalog.clone();
+        if let Some(catalog) = &mut stored {
+            catalog.restore_loaded_file(&self.stored.loaded_file, local);
+        }
+        let mut startup = catalog::load_at_start(&self.file.layer, local, stored)?;
+
+        let (known, own) = (startup.config.my().addr, self.file.config.my().addr);
+        if known != own && is_local(own) && moves_to(own, &startup.catalog, local) {
+            // A daemon cannot change its address later, when the file is merged.
+            let note_count = startup.notes.len();
+            startup.listen(local, own, None, |addr| addr == own);
+            startup.notes.truncate(note_count);
+        } else {
+            startup.listen(local, own, self.stored.address, is_local);
+        }
         Ok(startup)
     }
 
@@ -231,6 +249,15 @@ impl Server {
             is_federation: false,
         }
     }
+}
+
+/// Returns whether the file that is yet to be merged gives this server an address.
+fn moves_to(addr: SocketAddr, catalog: &Catalog, local: &LocalSettings) -> bool {
+    let Some(file) = &catalog.own_files.unmerged else { return false };
+    let Ok(MergePreview { config, .. }) = MergePreview::new(file, local, catalog, MergeScope::Changes) else {
+        return false;
+    };
+    config.servers.get(config.me).is_some_and(|me| me.addr == addr)
 }
 
 /// Returns the command that adds the server of a config to a cluster.

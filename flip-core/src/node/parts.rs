@@ -14,6 +14,7 @@ use crate::base::event::{Event, Refusal};
 use crate::base::id::{ItemId, ItemRef};
 use crate::base::limits;
 use crate::base::time::Time;
+use crate::catalog::MergeScope;
 use crate::config::Config;
 use crate::interface::{Effect, HostState, NodeInput, NodeOutput, StateWrite, StopReason};
 use crate::io::Command;
@@ -70,6 +71,9 @@ impl NodeParts {
             NodeInput::Suspended { by } => items.on_suspended(base, by),
             NodeInput::Leave => self.on_leave(),
             NodeInput::Command { request, command } => self.on_command(request, &command),
+            NodeInput::ReplaceConfig { request, command } => {
+                replica.on_file_command(base, request, &command, MergeScope::Everything);
+            }
             NodeInput::ForceQuorum { request } => {
                 if self.with_discovery(|discovery, parts| discovery.on_force_quorum(parts, request)).is_none()
                 {
@@ -427,7 +431,10 @@ impl NodeParts {
             | Command::KeyRemove { .. } => {
                 return gossip.on_key_command(cx, members, asker, plain, force);
             }
-            Command::Edit { .. } | Command::File { .. } | Command::ByForce(_) => {
+            Command::File { .. } => {
+                return replica.on_file_command(base, asker, command, MergeScope::Changes);
+            }
+            Command::Edit { .. } | Command::ByForce(_) => {
                 return replica.on_edit_command(base, asker, command);
             }
         };

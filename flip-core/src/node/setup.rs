@@ -202,6 +202,7 @@ impl NodeParts {
         let replica = Replica::new(catalog, local, cx.generation);
         cx.pending_voters = replica.pending_voters(&cx.config);
         self.replica.replica = Some(replica);
+        self.replica.start_file_merge(&mut self.base);
     }
 
     /// Makes a node with a catalog take part in the agreement on the voters.

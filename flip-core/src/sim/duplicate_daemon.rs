@@ -282,7 +282,8 @@ impl SimWorld {
                 StateWrite::Generation(_)
                 | StateWrite::LongestLease(_)
                 | StateWrite::Keys(_)
-                | StateWrite::Flags(_),
+                | StateWrite::Flags(_)
+                | StateWrite::LoadedFile(_),
             )
             | NodeOutput::Effect(
                 Effect::Config(_)

@@ -637,6 +637,8 @@ impl SimWorld {
                 }
             }
             StateWrite::Catalog { id, bytes, whole } => self.store_catalog(index, id, bytes, whole),
+            // Only the fleet has files that are merged.
+            StateWrite::LoadedFile(_) => {}
             StateWrite::VoterState(bytes) => self.store_voter_state(index, bytes),
         }
     }

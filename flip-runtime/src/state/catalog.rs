@@ -1,5 +1,5 @@
 //! The catalog on disk: one file, which is replaced as a whole or appended to. A background thread
-//! writes it, and also the flags and the voter's state.
+//! writes it, and also the flags, the voter's state and the config file that was merged last.
 //!
 //! A write is reported as done once it is on the disk: the file is synced, and so is the folder if
 //! the file was replaced. A damaged file, or one of a later release, is renamed; the other servers
@@ -21,12 +21,16 @@ use crate::os::lock;
 /// The largest catalog that is read. A longer file counts as damaged.
 const MAX_CATALOG_BYTES: usize = 512 << 20;
 const FILE_NAME: &str = "catalog";
+/// The file with the config file that was merged last.
+pub const LOADED_FILE: &str = "loaded";
 
 enum WriteJob {
     /// A write of the catalog, and the callback for its result.
     Catalog { bytes: Vec<u8>, whole: bool, done: StoreCallback },
     /// The same for the voter's state.
     Voters { bytes: Vec<u8>, done: StoreCallback },
+    /// A write of the config file that was merged last.
+    Loaded(Vec<u8>),
     /// A write of the newest flags.
     Flags,
     /// Answered once all earlier jobs are done.
@@ -54,6 +58,12 @@ impl StateWriter {
     pub fn store_voter_state(&self, bytes: Vec<u8>, done: StoreCallback) {
         // The thread exits only when this writer is dropped.
         let _ = self.jobs.send(WriteJob::Voters { bytes, done });
+    }
+
+    /// Queues a write of the config file that was merged last.
+    pub(crate) fn store_loaded_file(&self, bytes: Vec<u8>) {
+        // The thread exits only when this writer is dropped.
+        let _ = self.jobs.send(WriteJob::Loaded(bytes));
     }
 
     /// Queues a write of the flags.
@@ -131,6 +141,15 @@ impl StateDir {
                 // A failover may have to raise the ceiling of tokens, also on a full disk.
                 let written = replace_in_place(&dir, voters::FILE_NAME, &bytes);
                 done(written.map_err(|error| format!("{}: {error}", dir.join(voters::FILE_NAME).display())));
+            }
+            Some(WriteJob::Loaded(bytes)) => {
+                if let Err(error) = replace_file(&dir, LOADED_FILE, &bytes) {
+                    let file = dir.join(LOADED_FILE);
+                    tracing::warn!(
+                        "cannot write {}: {error}; the next start compares the config file with an earlier one",
+                        file.display()
+                    );
+                }
             }
             Some(WriteJob::Flags) => {
                 let flags = lock(&newest_flags).take();

@@ -16,7 +16,7 @@
 //!   (rule R4).
 
 mod addresses;
-mod catalog;
+pub(crate) mod catalog;
 mod commands;
 pub mod disk;
 mod flags;

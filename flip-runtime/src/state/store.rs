@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use flip_core::config::Config;
 use flip_core::event::Event;
-use flip_core::internal::limits::MAX_JOIN_REQUEST_LEN;
+use flip_core::internal::limits::{MAX_CATALOG_FILE_LEN, MAX_JOIN_REQUEST_LEN};
 use flip_core::internal::{StateWrite, StoredMembership, StoredNodeState};
 use flip_core::{Node, Time};
 
 use super::addresses::AddressCache;
+use super::catalog::LOADED_FILE;
 use super::{BOOTSTRAP_FILE, PendingStateWrites, StateDir, StateWriter, StoreCallback};
 use crate::os::lock;
 
@@ -18,6 +19,8 @@ impl StateDir {
     pub(crate) fn load_membership(&self, notes: &mut Vec<String>) -> io::Result<StoredMembership> {
         Ok(StoredMembership {
             catalog: self.load_catalog(notes)?,
+            // The limit leaves room for its header.
+            loaded_file: self.read(LOADED_FILE, 2 * MAX_CATALOG_FILE_LEN)?.unwrap_or_default(),
             vote: self.read(BOOTSTRAP_FILE, MAX_JOIN_REQUEST_LEN)?.unwrap_or_default(),
             address: self.last_address(),
             members: self.last_members(),
@@ -105,6 +108,7 @@ impl StateStore {
             StateWrite::Keys(keys) => self.pending.store_keys(&self.dir, &keys),
             StateWrite::Flags(flags) => self.writer.store_flags(&flags),
             StateWrite::Catalog { bytes, whole, .. } => self.writer.store_catalog(bytes, whole, done),
+            StateWrite::LoadedFile(bytes) => self.writer.store_loaded_file(bytes),
             StateWrite::VoterState(bytes) => self.writer.store_voter_state(bytes, done),
         }
         self.publish_problems();

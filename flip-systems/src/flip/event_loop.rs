@@ -304,6 +304,8 @@ impl EffectHandler for EventLoop {
             StateWrite::Keys(keys) => self.program.store_keys(&keys),
             StateWrite::Flags(flags) => self.program.store_marks(&flags),
             StateWrite::Catalog { bytes, whole, .. } => self.program.store_catalog(bytes, whole, done),
+            // Such a program merges its file at each start as a server without state does.
+            StateWrite::LoadedFile(_) => {}
             StateWrite::VoterState(bytes) => self.program.store_voter_state(bytes, done),
         }
     }
@@ -431,6 +433,17 @@ impl EventLoop {
         // The command changes the status, and the next caller must see that.
         self.cached_status = None;
         driver.submit(self, command, reply);
+    }
+
+    pub(super) fn replace_config(
+        &mut self,
+        driver: &mut Driver,
+        command: Command,
+        reply: oneshot::Sender<Result<String, super::CommandError>>,
+    ) {
+        tracing::info!("asked to make the running config equal to the config file");
+        self.cached_status = None;
+        driver.replace_config(self, command, reply);
     }
 
     pub(super) fn report(&mut self, mut record: Record) {

@@ -183,6 +183,14 @@ impl Handle {
         self.submit_from(RequestOrigin::Operator, command).await
     }
 
+    /// Like [`Handle::command`] with a config file, to which the running config becomes equal.
+    #[doc(hidden)]
+    pub async fn replace_config(&self, command: Command) -> Result<String, CommandError> {
+        let (reply, response) = oneshot::channel();
+        self.send(move |event_loop, driver| event_loop.replace_config(driver, command, reply)).await;
+        response.await.map_err(|_| CommandError::Ended)?
+    }
+
     async fn submit_from(
         &self,
         origin: RequestOrigin,

@@ -19,8 +19,8 @@ pub(super) fn run(release: &str, file: &str, text: &str, stored: Option<&Catalog
     }
 
     if !lines.is_empty() {
-        let help = "remove them from the file on all servers, raise its `version`, and run `flip reload`; \
-                    remove a key that a command has set with `KEY=null`";
+        let help = "remove them from the output of `flip export`, give it a higher `version` than the cluster's, \
+                    and reload it on all servers; remove a key that a command has set with `KEY=null`";
         let list = lines.join("\n  ");
         return exit_with(
             2,

@@ -7,6 +7,7 @@ use std::time::Duration;
 use axum::extract::State;
 use axum::response::Response;
 use flip_core::Command;
+use flip_core::catalog::MergeScope;
 use flip_systems::flip::CommandError;
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
@@ -15,7 +16,7 @@ use super::error::{ApiError, ApiResult, ErrorResponses};
 use super::guard::AuditResult;
 use super::json::{self, JsonBody, PathName, QueryParams};
 use super::{ApiState, NODE_RESPONSE_TIMEOUT, with_timeout};
-use crate::daemon::reload::ConfigReloader;
+use crate::daemon::reload::{ConfigReloader, ReloadOptions};
 use crate::shared::api::CommandResponse;
 use crate::shared::keys::{HexKey, KeyId, KeyToAdd};
 
@@ -134,27 +135,51 @@ pub async fn announce_all(State(api): State<ApiState>) -> ApiResult {
     run_command(&api, Command::Announce { item: None }).await
 }
 
+/// The flags of a reload.
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct ReloadQuery {
+    /// Proceed even if servers whose agreement is needed are unreachable.
+    #[serde(default)]
+    force: bool,
+    /// Make the running config equal to the file, which must have `"reload": "merge"`.
+    #[serde(default)]
+    replace: bool,
+}
+
+impl ReloadQuery {
+    const fn options(&self) -> ReloadOptions {
+        let scope = if self.replace { MergeScope::Everything } else { MergeScope::Changes };
+        ReloadOptions { force: self.force, scope }
+    }
+}
+
 /// Reads the config, scripts, tokens and certificates again. All files are checked first: if one
 /// has an error, nothing changes.
 #[utoipa::path(
     post, path = "/v1/reload", tag = "operate",
-    params(ForceQuery),
+    params(ReloadQuery),
     responses((status = 200, body = CommandResponse, description = "the command result"), ErrorResponses),
 )]
-pub async fn reload(State(api): State<ApiState>, QueryParams(query): QueryParams<ForceQuery>) -> ApiResult {
+pub async fn reload(State(api): State<ApiState>, QueryParams(query): QueryParams<ReloadQuery>) -> ApiResult {
     // Spawned, so that the reload continues if the client disconnects.
     let reload = reloader(&api)?;
-    let run = tokio::spawn(async move { reload.run(query.force).await });
+    let run = tokio::spawn(async move { reload.run(query.options()).await });
     await_command(RELOAD_TIMEOUT, async { run.await.unwrap_or(Err(CommandError::Ended)) }).await
 }
 
 /// Shows what `POST` would change, without changing anything. Not for readers.
 #[utoipa::path(
     get, path = "/v1/reload", tag = "operate",
+    params(ReloadQuery),
     responses((status = 200, body = CommandResponse, description = "the pending changes"), ErrorResponses),
 )]
-pub async fn reload_preview(State(api): State<ApiState>) -> ApiResult {
-    await_command(RELOAD_TIMEOUT, reloader(&api)?.preview()).await
+pub async fn reload_preview(
+    State(api): State<ApiState>,
+    QueryParams(query): QueryParams<ReloadQuery>,
+) -> ApiResult {
+    await_command(RELOAD_TIMEOUT, reloader(&api)?.preview(query.options().scope)).await
 }
 
 fn reloader(api: &ApiState) -> Result<Arc<ConfigReloader>, ApiError> {

@@ -460,7 +460,7 @@ impl SiteLeader {
             let mut systems = config.systems.iter().filter(|known| known.name == system);
             systems.any(|system| system.items.iter().any(|item| item.name == name))
         };
-        for (system, value) in catalog.file().global_items() {
+        for (system, value) in catalog.global_items() {
             let value = with_default_name(value);
             let Some(name) = value["name"].as_str().map(str::to_owned) else { continue };
             let known = (system.clone(), name);

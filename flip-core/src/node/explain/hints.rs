@@ -350,7 +350,7 @@ impl Observer<'_> {
                 hint = hint.run(intent, Command::Undrain { server: id.to_owned() });
             }
             let edition =
-                r#"to let drained servers step in, set "edition": 2027 or `drained_as_last_resort`"#;
+                r#"to let drained servers step in, set "edition": 2028 or `drained_as_last_resort`"#;
             return Some(if cx.config.rules.drained_as_last_resort { hint } else { hint.act(edition) });
         }
         let down = cx.ids(candidates);
@@ -389,7 +389,7 @@ impl Observer<'_> {
         let at = items.iter().map(|item| ItemRef { system, item: *item }).find(could_stay)?;
         let problem =
             format!("{} was released because its checks fail on all servers", spec.items[at.item].name);
-        let act = r#"if a server should keep it in that case, set "when_all_fail": "keep", the default of "edition": 2027"#;
+        let act = r#"if a server should keep it in that case, set "when_all_fail": "keep", the default of "edition": 2028"#;
         Some(OperatorHint::new(problem).act(act))
     }
 

@@ -36,9 +36,9 @@ impl Observer<'_> {
         summary
     }
 
-    /// Returns whether the node has finished starting: it knows the state of every server, and has
-    /// acquired or tried the addresses that are initially assigned to it. It does not wait for
-    /// items that scripts, programs or `first` bring up, because those may be services that wait
+    /// Returns whether the node has finished starting: it knows the state of every server, has merged
+    /// its config file, and has acquired or tried the addresses that are initially assigned to it. It
+    /// does not wait for items that scripts, programs or `first` bring up, because those may be services that wait
     /// for this start.
     ///
     /// Both conditions have a time limit: a cluster in which no other server runs must not keep a
@@ -54,7 +54,8 @@ impl Observer<'_> {
             return now >= discovery_deadline;
         }
         let discovered = known || now >= discovery_deadline;
-        discovered && (self.addresses_settled() || now >= discovery_deadline + STARTUP_HOOKS_TIMEOUT)
+        let is_settled = self.addresses_settled() && !self.cluster.has_pending_file();
+        discovered && (is_settled || now >= discovery_deadline + STARTUP_HOOKS_TIMEOUT)
     }
 
     fn addresses_settled(&self) -> bool {

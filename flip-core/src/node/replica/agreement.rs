@@ -54,14 +54,14 @@ impl ReplicaManager {
     /// Returns the voters that the catalog asks for in this founding; none if it makes no config.
     pub(crate) fn voter_goal(&self, founding: u64) -> Option<VoterGoal> {
         let catalog = &self.replica.as_ref().filter(|replica| replica.config_error.is_none())?.catalog;
-        let (wanted, file_lists_voters) = (&self.adoption.wanted, catalog.file().lists_voters());
+        let (wanted, file_lists_voters) = (&self.adoption.wanted, catalog.file_lists_voters());
         let mut goal = VoterGoal::default();
         for (position, server) in wanted.servers.iter().enumerate() {
             let (id, is_listed) = (&server.id, wanted.voters.contains(&position));
             // The list is one entry, which concurrent edits overwrite. So a server that has joined gets
             // no vote just by being in it.
             // With `forget_after`, neither does a founder that has handed its vote over.
-            let is_founder = || catalog.file().value(&CatalogKey::Server(id.clone())).is_some();
+            let is_founder = || catalog.file_lists_server(id);
             let is_voter_of_file =
                 || is_listed && (file_lists_voters || wanted.forget_after.is_none() && is_founder());
             let desired = catalog.desired_vote(id, founding);

@@ -15,7 +15,7 @@ use crate::catalog::balance::is_balanced_in_rounds;
 use crate::catalog::homes::Receivers;
 use crate::catalog::{
     self, CatalogEntry, CatalogKey, CatalogTransaction, ComposedConfig, Edit, EntryWarning, FileLayer,
-    HomeKey, LamportStamp, LocalSettings, ResolvedScript, VoterSnapshot, homes,
+    FileRefusal, HomeKey, LamportStamp, LocalSettings, ReplaceWarning, ResolvedScript, VoterSnapshot, homes,
 };
 use crate::config::{Config, ConfigSource, Severity, System};
 use crate::interface::{CommandFailure, FailureKind};
@@ -52,7 +52,9 @@ const MAX_WARNINGS: usize = 3;
 #[derive(Clone, Default)]
 pub(crate) struct StagedFile {
     file: Option<FileLayer>,
-    local: Option<LocalSettings>,
+    /// A file that became an edit.
+    pub(super) merged: Option<FileLayer>,
+    pub(super) local: Option<LocalSettings>,
 }
 
 impl ReplicaManager {
@@ -72,15 +74,43 @@ impl ReplicaManager {
         command: &Command,
     ) -> Result<(), CommandFailure> {
         let (command, force) = command.split_force();
+        if !(join::is_join(requester) && join::needs_successor(base)) {
+            refuse_if_leaving(base)?;
+        }
+        self.check_editable(force)?;
+
+        let (change, local, timeout) = match command {
+            Command::Edit { edits, .. } if edits.len() > limits::MAX_EDITS_PER_COMMAND => {
+                let max = limits::MAX_EDITS_PER_COMMAND;
+                return Err(
+                    format!("too many edits in one request: {}, the limit is {max}", edits.len()).into()
+                );
+            }
+            Command::Edit { edits, local, timeout, .. } => {
+                (RequestedChange::Edits(edits.clone()), *local, *timeout)
+            }
+            Command::File { text, scripts } => {
+                (RequestedChange::File(text.clone(), scripts.clone()), true, limits::PROPOSAL_TTL)
+            }
+            _ => return Ok(()),
+        };
+        let deadline = base.cx.now + timeout;
+        let request = EditRequest { requester, change, local, force, deadline, voters_agreed: false };
+        let request = self.check_supported(base, request)?;
+        if let Some(replica) = &mut self.replica {
+            replica.queued.requests.push_back(request);
+        }
+        Ok(())
+    }
+
+    /// Returns the replica, unless it takes no change now.
+    pub(super) fn check_editable(&mut self, force: bool) -> Result<&Replica, CommandFailure> {
         let is_replaced = self.is_replaced();
         let Some(replica) = &mut self.replica else {
             return Err(
                 "this server does not support runtime changes; edit its config file and restart it".into()
             );
         };
-        if base.members.leaving.is_some() && !(join::is_join(requester) && join::needs_successor(base)) {
-            return Err("this server is shutting down; try another server".into());
-        }
         if is_replaced {
             return Err("this server is joining another cluster; try again in a moment".into());
         }
@@ -103,29 +133,20 @@ impl ReplicaManager {
         if replica.queued.requests.len() + replica.pushes.len() >= limits::MAX_PENDING_EDITS {
             return Err("too many changes are waiting to be saved; try again later".into());
         }
-        let (change, local, timeout) = match command {
-            Command::Edit { edits, .. } if edits.len() > limits::MAX_EDITS_PER_COMMAND => {
-                let max = limits::MAX_EDITS_PER_COMMAND;
-                return Err(
-                    format!("too many edits in one request: {}, the limit is {max}", edits.len()).into()
-                );
-            }
-            Command::Edit { edits, local, timeout, .. } => {
-                (RequestedChange::Edits(edits.clone()), *local, *timeout)
-            }
-            Command::File { text, scripts } => {
-                (RequestedChange::File(text.clone(), scripts.clone()), true, limits::PROPOSAL_TTL)
-            }
-            _ => return Ok(()),
-        };
-        let unsupported = lookups::dns_unsupported(base, &self.adoption.wanted, &change);
-        if !force && let Some(why) = unsupported.or_else(|| older_members::key_unsupported(base, &change)) {
-            return Err(why.into());
+        Ok(replica)
+    }
+
+    /// Passes a request on, unless the release of some member cannot read it.
+    pub(super) fn check_supported(
+        &self,
+        base: &LowerLayers,
+        request: EditRequest,
+    ) -> Result<EditRequest, CommandFailure> {
+        let unsupported = lookups::dns_unsupported(base, &self.adoption.wanted, &request.change);
+        match unsupported.or_else(|| older_members::key_unsupported(base, &request.change)) {
+            Some(why) if !request.force => Err(why.into()),
+            _ => Ok(request),
         }
-        let deadline = base.cx.now + timeout;
-        let request = EditRequest { requester, change, local, force, deadline, voters_agreed: false };
-        replica.queued.requests.push_back(request);
-        Ok(())
     }
 
     /// Writes into the catalog where items stay.
@@ -381,6 +402,28 @@ impl ReplicaManager {
     }
 }
 
+pub(super) fn refuse_if_leaving(base: &LowerLayers) -> Result<(), CommandFailure> {
+    match base.members.leaving {
+        Some(_) => Err("this server is shutting down; try another server".into()),
+        None => Ok(()),
+    }
+}
+
+/// Splits the text of a reloaded file into the cluster's part and this server's.
+pub(super) fn read_file(
+    running: &LocalSettings,
+    text: &str,
+    scripts: &[ResolvedScript],
+) -> Result<(FileLayer, LocalSettings), String> {
+    let source = ConfigSource { file: "the config file", text };
+    running.clone().with_scripts(scripts.to_vec()).read(&source).map_err(|problems| {
+        let errors = problems.iter().filter(|problem| problem.severity == Severity::Error);
+        let errors =
+            errors.map(|error| format!("line {}, column {}: {}", error.line, error.column, error.message));
+        format!("nothing was changed: {}", errors.collect::<Vec<_>>().join("; "))
+    })
+}
+
 /// Returns the pause after a push was sent. In a large cluster it doubles: an answer is more likely to be
 /// late there than lost.
 fn push_backoff(base: &LowerLayers, push: &EntryPush) -> Duration {
@@ -477,6 +520,7 @@ impl Replica {
             (batch.file, batch.file_sender) = (staged.file, None);
         }
         batch.local = staged.local;
+        batch.merged = staged.merged;
         batch.entries = changes.entries(&self.catalog);
         batch.entries.extend(plain_entries);
         batch.own_entries = changes.entries_since(&self.catalog, own_start);
@@ -533,8 +577,7 @@ impl Replica {
         answers: &mut EditResults,
     ) -> (Vec<EditWaiter>, Option<ComposedConfig>) {
         let first = changes.len();
-        let one_by_one = requests.len() <= 1
-            || requests.iter().any(|request| matches!(request.change, RequestedChange::File(..)));
+        let one_by_one = requests.len() <= 1 || requests.iter().any(|request| request.change.is_file());
         let mut accepted = Vec::new();
         if !one_by_one {
             let mut refused = EditResults::new();
@@ -569,16 +612,23 @@ impl Replica {
             let file_before = self.catalog.file().clone();
             let result = self.apply_request(&request, changes, staged).and_then(|description| {
                 let present = composed.as_ref().map_or(running, |composed| composed.config());
-                let tentative = self.compose_tentative(changes, start, staged, present)?;
+                let tentative = self.compose_tentative(changes, start, staged, present);
+                let tentative = tentative.map_err(|why| match request.change {
+                    RequestedChange::Merge(_) => {
+                        format!("nothing was changed: {}", FileRefusal::Conflict(why))
+                    }
+                    _ => why,
+                })?;
                 match request.change {
                     RequestedChange::Edits(_) if !request.force => {
                         self.check_privileges(present, tentative.config())?
                     }
-                    RequestedChange::File(..) if !request.force => {
+                    RequestedChange::File(..) | RequestedChange::Merge(_) if !request.force => {
                         check_scripts_present(present, tentative.config())?
                     }
                     RequestedChange::Edits(_)
                     | RequestedChange::File(..)
+                    | RequestedChange::Merge(_)
                     | RequestedChange::Stays(_)
                     | RequestedChange::Voters(_)
                     | RequestedChange::Forget(..) => {}
@@ -673,6 +723,7 @@ impl Replica {
                     ids.join(", ")
                 ))
             }
+            RequestedChange::Merge(merge) => self.apply_merge(merge, changes, staged),
             RequestedChange::File(text, scripts) => {
                 let snapshot = VoterSnapshot::of(&self.catalog);
                 let description = self.apply_file(text, scripts, staged)?;
@@ -700,13 +751,7 @@ impl Replica {
         staged: &mut StagedFile,
     ) -> Result<String, String> {
         let local = staged.local.as_ref().unwrap_or(&self.local).clone().with_scripts(scripts.to_vec());
-        let source = ConfigSource { file: "the config file", text };
-        let (file, own) = local.read(&source).map_err(|problems| {
-            let errors = problems.iter().filter(|problem| problem.severity == Severity::Error);
-            let errors = errors
-                .map(|error| format!("line {}, column {}: {}", error.line, error.column, error.message));
-            format!("nothing was changed: {}", errors.collect::<Vec<_>>().join("; "))
-        })?;
+        let (file, own) = read_file(&local, text, scripts)?;
         let current = self.catalog.file();
         let (version, before) = (file.version, current.version);
         if !file.is_empty() && file.rank() < current.rank() {
@@ -719,10 +764,7 @@ impl Replica {
             staged.local = Some(local);
             return Ok(format!("the config file is ignored: {older}"));
         }
-        let restart_note = match own.differing_keys(&local).as_slice() {
-            [] => String::new(),
-            keys => format!("; restart the daemon to apply: {}", keys.join(", ")),
-        };
+        let restart_note = own.restart_note(&local);
         let mismatch = own.bootstrap().and_then(|own| own.mismatch(current));
         staged.local = Some(own);
         if let Some(mismatch) = mismatch {
@@ -736,16 +778,22 @@ impl Replica {
                 file{restart_note}"
             ));
         }
-        self.catalog.set_file_tentatively(file.clone());
-        staged.file = Some(file);
-        Ok(if version > before {
+
+        let mut description = if version > before {
             format!("version {version} of the config file now applies to the whole cluster{restart_note}")
         } else {
             format!(
                 "the config file applies to this server only, because its version is still {version}; \
                  increase `version` to apply the file to all servers{restart_note}"
             )
-        })
+        };
+        for warning in ReplaceWarning::about_commands(&file, &self.catalog) {
+            description += &format!("; warning: {}", warning.message);
+        }
+
+        self.catalog.set_file_tentatively(file.clone());
+        staged.file = Some(file);
+        Ok(description)
     }
 
     /// Returns the short id of this server. It is not the hash of its id if another server has that
@@ -761,7 +809,7 @@ impl Replica {
     /// While the others are unreachable, this server may not know their newest stamps: its disk may
     /// be lost or stale. It then uses stamps above any that they can have made, so that its edits
     /// win when they are back. An empty catalog may also be a lost one.
-    fn next_stamp(&self, changes: &CatalogTransaction) -> LamportStamp {
+    pub(super) fn next_stamp(&self, changes: &CatalogTransaction) -> LamportStamp {
         let next = self.catalog.next_stamp(self.own_short_id().0);
         let is_up_to_date = self.has_synced && self.catalog.count() > 0;
         let least = if is_up_to_date { 0 } else { self.generation.saturating_mul(MAX_EDITS_PER_GENERATION) };
@@ -810,6 +858,7 @@ impl Replica {
         };
         let mut composed = composed.map_err(|invalid| invalid.to_string())?;
         if staged.file.is_none()
+            && staged.merged.is_none()
             && let Some(dangling) =
                 self.new_warnings(changes, start, &composed).find(|warning| warning.is_dangling)
         {

@@ -5,6 +5,7 @@
 //! removed or did not know yet. No counter shows that, because new stamps raise it. So a server adopts
 //! a higher floor only if the records then are the same, or after a full sync.
 
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -16,7 +17,8 @@ use crate::base::time::Time;
 use crate::base::{limits, quorum};
 use crate::catalog::disk::size_of_entry;
 use crate::catalog::{
-    BUCKETS, Catalog, CatalogDigest, CatalogEntry, CatalogKey, CatalogRecord, FileLayer, bucket,
+    BUCKETS, Catalog, CatalogDigest, CatalogEntry, CatalogKey, CatalogRecord, FileLayer, LocalSettings,
+    bucket,
 };
 use crate::node::channel::ctx::Ctx;
 use crate::node::items::base::LowerLayers;
@@ -272,6 +274,7 @@ impl ReplicaManager {
         }
         if let Some(event) = conflict {
             base.cx.event(event);
+            self.schedule_catalog_timer(base);
         }
         if has_stored_catalog {
             self.schedule_promotion(base, server);
@@ -467,7 +470,7 @@ impl ReplicaManager {
         if exchange.after.is_none() && replica.queued.entries.len() == known {
             replica.pulls.fruitless.insert(peer, (catalog.digest().records, exchange.brief.records));
         }
-        if exchange.after.is_none() && replica.agreement.founding.is_some() {
+        if exchange.after.is_none() {
             replica.agreement.pulled_at.insert(peer, request.began);
         }
         if exchange.after.is_none() && exchange.brief.complete {
@@ -543,11 +546,16 @@ impl ReplicaManager {
 impl Replica {
     /// Returns whether another server's file layer replaces this one's.
     ///
-    /// Of two files of one version, an operator has to choose. The library's come from two
-    /// bootstraps, and nobody could edit them, so their hashes decide.
+    /// Of two files of one version, an operator has to choose, unless files are merged. The library's
+    /// come from two bootstraps, and nobody could edit them, so their hashes decide.
     pub(super) fn prefers_file(&self, rank: (u64, bool), hash: u64) -> bool {
         let own = self.catalog.file();
-        rank > own.rank() || rank == own.rank() && self.local.library.is_some() && hash > own.hash
+        let LocalSettings { joins, merges, library, .. } = self.local;
+        match rank.cmp(&own.rank()) {
+            Ordering::Equal if library.is_some() => hash > own.hash,
+            Ordering::Equal => (joins || merges) && self.catalog.prefers_base(hash, merges),
+            order => order.is_gt(),
+        }
     }
 
     /// Adopts the higher floor of another catalog, or asks for the full sync that must come first.
@@ -591,6 +599,14 @@ impl Replica {
         // A tombstone is purged only below the floor.
         let is_above_floor = |own: &CatalogRecord| own.value.is_some() && own.stamp.count > page.brief.floor;
         self.local.joins && is_missing && self.catalog.get(&key).is_some_and(is_above_floor)
+    }
+
+    /// Returns whether this server has started without state, and a page of another catalog shows that only
+    /// its own file names it so far.
+    pub(crate) fn is_newcomer(&self, page: &CatalogExchange) -> bool {
+        let key = CatalogKey::Server(self.local.id.clone());
+        let is_blank = self.catalog.is_empty() && self.catalog.loaded_file().is_none();
+        self.local.merges && is_blank && page.entries.iter().all(|(entry, _)| *entry != key)
     }
 
     /// Returns the records that the requester does not have, up to the length of a page.

@@ -6,10 +6,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
 use crate::base::event::Event;
 use crate::base::id::ServerHash;
+use crate::base::limits::MAX_ALL_VOTING_SERVERS;
 use crate::base::voter_set::VoterSet;
 use crate::catalog::balance::homes_after_removal;
 use crate::catalog::{self, CatalogKey, History};
@@ -77,6 +78,8 @@ impl ReplicaManager {
             && let Some(entry) = self.own_entry(cx)
         {
             members.repeat_join(cx, by, Value::Object(entry).to_string());
+        } else if members.is_removed() && replica.is_newcomer(page) {
+            members.repeat_join(cx, by, newcomer_entry(cx).to_string());
         }
     }
 
@@ -101,12 +104,24 @@ impl ReplicaManager {
         if let Some(goal) = cx.voting.set().and_then(|set| self.voter_goal(set.founding.id)) {
             if !goal.allows(&local.id) {
                 entry.insert(VOTES.into(), false.into());
-            } else if goal.voters.contains(&local.id) && catalog.file().lists_voters() {
+            } else if goal.voters.contains(&local.id) && catalog.file_lists_voters() {
                 entry.insert(VOTES.into(), true.into());
             }
         }
         Some(entry)
     }
+}
+
+/// Returns the entry with which a server joins that only its own file names. The merge of that file adds
+/// the rest, which may depend on other changes in it.
+fn newcomer_entry(cx: &Ctx) -> Value {
+    let addr = cx.local_addr();
+    let mut entry = json!({ "ip": addr.ip(), "port": addr.port() });
+    // In a large cluster, flip chooses the voters.
+    if cx.is_voter() && cx.config.servers.len() <= MAX_ALL_VOTING_SERVERS {
+        entry[VOTES] = true.into();
+    }
+    entry
 }
 
 pub(super) fn log_removal(cx: &mut Ctx, result: Result<String, String>) {

@@ -102,6 +102,12 @@ impl ReplicaManager {
                 OperatorHint::new(problem).act("correct the file or undo the command, and run `flip reload`"),
             );
         }
+        if self.has_pending_file() && !base.members.has_quorum {
+            let problem =
+                "the changes in the config file wait for a quorum; still running the previous config";
+            let act = "if the other voters are gone for good, run `flip reload --force`";
+            hints.push(OperatorHint::new(problem).act(act));
+        }
         let unplaceable = base.cx.item_refs().filter(|at| base.cx.has_no_eligible_server(*at));
         for at in unplaceable.take(MAX_HINTS_PER_KIND) {
             let system = &base.cx.config.systems[at.system];

@@ -25,7 +25,7 @@ use crate::interface::{CommandFailure, FailureKind, NodeOutput};
 use crate::io::Command;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
-use crate::node::replica::{ReplicaManager, forgetting};
+use crate::node::replica::{ReplicaManager, file_merge, forgetting};
 use crate::rules::loss::PingPurpose;
 use crate::wire::join::{
     JoinDirection, JoinRequest, JoinRequestFrame, JoinResponse, JoinResponseFrame, open, seal,
@@ -323,7 +323,7 @@ impl ReplicaManager {
 
         let mut edits = Vec::new();
         if !value.contains_key(VOTES) {
-            let listed = self.replica.as_ref().is_some_and(|replica| replica.catalog.file().lists_voters());
+            let listed = self.replica.as_ref().is_some_and(|replica| replica.catalog.file_lists_voters());
             let Config { servers, voters, .. } = &*base.cx.config;
             let replaces_voter =
                 previous.is_some_and(|old| voters.iter().any(|at| servers[*at].id == old.id));
@@ -350,6 +350,8 @@ impl ReplicaManager {
     ) {
         if requester == forgetting::FORGET_REQUESTER {
             forgetting::log_removal(&mut base.cx, result.map_err(|failure| failure.message));
+        } else if requester == file_merge::STARTUP_REQUESTER {
+            self.on_startup_merge_done(&mut base.cx, result);
         } else if requester >= FIRST_JOIN_REQUESTER {
             self.on_join_done(base, requester, result.map_err(|failure| failure.message));
         } else {
@@ -416,7 +418,7 @@ impl ReplicaManager {
 
 /// Returns whether a requester is a server that joins.
 pub(super) fn is_join(requester: u64) -> bool {
-    (FIRST_JOIN_REQUESTER..NO_REQUESTER).contains(&requester)
+    (FIRST_JOIN_REQUESTER..file_merge::STARTUP_REQUESTER).contains(&requester)
 }
 
 /// Returns whether all members are stopping, so that only a joining server could take their seats.

@@ -182,6 +182,10 @@ pub(super) fn dns_unsupported(
         let name = ip.and_then(Value::as_str).filter(|ip| is_host_name(ip))?;
         (!wanted.hosts().any(|(_, host)| *host.name == *name)).then(|| name.to_owned())
     };
+    let in_file = |text: &str| {
+        let file = config::to_json(text)?;
+        file.get("servers")?.as_object()?.values().find_map(|server| is_new(server.get("ip")))
+    };
     let name = match change {
         RequestedChange::Edits(edits) => edits.iter().find_map(|edit| match edit {
             Edit::SetServer { value: entry, .. } | Edit::ChangeServer { change: entry, .. } => {
@@ -189,10 +193,8 @@ pub(super) fn dns_unsupported(
             }
             _ => None,
         }),
-        RequestedChange::File(text, _) => config::to_json(text).and_then(|file| {
-            let servers = file.get("servers")?.as_object()?;
-            servers.values().find_map(|server| is_new(server.get("ip")))
-        }),
+        RequestedChange::File(text, _) => in_file(text),
+        RequestedChange::Merge(merge) => in_file(&merge.file.text),
         RequestedChange::Stays(_) | RequestedChange::Voters(_) | RequestedChange::Forget(..) => None,
     }?;
     let up = base.members.up_others(&base.cx).into_iter();

@@ -20,6 +20,7 @@ pub(crate) mod agreement;
 mod balancer;
 pub(crate) mod edits;
 pub(crate) mod exchange;
+mod file_merge;
 mod forgetting;
 pub(crate) mod hints;
 pub(crate) mod join;
@@ -136,6 +137,7 @@ pub(crate) struct Replica {
     pub(crate) conflict_count: u64,
     voter_changes: legacy_voters::VoterChanges,
     agreement: agreement::AgreementState,
+    file_merges: file_merge::FileMerges,
     /// The privileges that this program kept when it started; none if it gave up nothing.
     retained_privileges: Option<PrivilegePlan>,
 }
@@ -215,11 +217,19 @@ enum RequestedChange {
     Edits(Vec<Edit>),
     /// By system and item, the id of the server where it stays; none if it goes home.
     Stays(Vec<(String, String, Option<String>)>),
+    /// A file with `"reload": "replace"`.
     File(String, Vec<ResolvedScript>),
+    Merge(Box<file_merge::MergeRequest>),
     /// The copy of the agreed voters for older releases.
     Voters(Vec<String>),
     /// The removal of servers that have been away for this long.
     Forget(Vec<String>, Duration),
+}
+
+impl RequestedChange {
+    const fn is_file(&self) -> bool {
+        matches!(self, Self::File(..) | Self::Merge(_))
+    }
 }
 
 /// The requester of an accepted change, who waits for the answer.
@@ -243,6 +253,8 @@ struct WriteBatch {
     /// The server that sent the file; none if it is this server's own.
     file_sender: Option<ServerHash>,
     local: Option<LocalSettings>,
+    /// This server's own file, if its changes are among the entries.
+    merged: Option<FileLayer>,
     synced_from: SyncSources,
     acks: Vec<(ServerHash, u64)>,
     waiters: Vec<EditWaiter>,
@@ -385,6 +397,7 @@ impl ReplicaManager {
         let idle = replica.storing.is_none();
         let acks = if idle { std::mem::take(&mut replica.queued.acks) } else { Vec::new() };
         let count = replica.catalog.count();
+        replica.save_loaded(&mut base.cx);
         self.replica = Some(replica);
         self.acknowledge(base, acks, count);
         self.propose(base);
@@ -459,6 +472,13 @@ impl ReplicaManager {
         if let Some(local) = batch.local {
             replica.local = local;
             replica.catalog.file_rejection = None;
+            if !replica.local.merges {
+                replica.forget_loaded();
+            }
+        }
+        if let Some(file) = batch.merged {
+            replica.set_loaded(file);
+            replica.save_loaded(&mut base.cx);
         }
         replica.record_synced_from(batch.synced_from, &self.adoption.wanted);
         let count = replica.catalog.count();
@@ -528,6 +548,7 @@ impl ReplicaManager {
         self.drive_proposal(base);
         self.propose_due_promotions(base);
         self.rebalance_if_due(base);
+        self.poll_file_merges(base);
         if let Some(replica) = &mut self.replica
             && replica.digest_due.take_if(|at| *at <= base.cx.now).is_some()
         {
@@ -548,7 +569,8 @@ impl ReplicaManager {
             replica.apply_due(min_apply_interval(base)).into_iter().chain(replica.joins_due(base)).min();
         let pull = replica.pulls.due(replica.is_busy());
         let own = [pull, run, replica.voter_changes.due(), replica.digest_due, replica.rebalance_due];
-        base.cx.timers.set_or_cancel(NodeTimer::Catalog, pushes.chain(own.into_iter().flatten()).min());
+        let own = own.into_iter().flatten().chain(replica.file_merge_due());
+        base.cx.timers.set_or_cancel(NodeTimer::Catalog, pushes.chain(own).min());
     }
 }
 
@@ -600,6 +622,7 @@ impl Replica {
             conflict_count: 0,
             voter_changes: legacy_voters::VoterChanges::new(next),
             agreement: agreement::AgreementState::default(),
+            file_merges: file_merge::FileMerges::default(),
             retained_privileges: None,
         }
     }

@@ -29,6 +29,7 @@ pub(super) fn key_unsupported(base: &LowerLayers, change: &RequestedChange) -> O
 fn keys_in(change: &RequestedChange) -> Vec<NewKey> {
     match change {
         RequestedChange::File(text, _) => to_json(text).as_ref().map(new_keys).unwrap_or_default(),
+        RequestedChange::Merge(merge) => to_json(&merge.file.text).as_ref().map(new_keys).unwrap_or_default(),
         RequestedChange::Edits(edits) => {
             let mut found = NewKeys::default();
             for edit in edits {

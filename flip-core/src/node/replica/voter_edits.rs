@@ -78,7 +78,10 @@ impl Replica {
                 RequestedChange::File(..) => {
                     after.voters.len() < after.servers.len() && !self.catalog.file().lists_voters()
                 }
-                RequestedChange::Stays(_) | RequestedChange::Voters(_) | RequestedChange::Forget(..) => false,
+                RequestedChange::Merge(_)
+                | RequestedChange::Stays(_)
+                | RequestedChange::Voters(_)
+                | RequestedChange::Forget(..) => false,
             };
         if changed.is_empty() && !awaits_founding
             || request.force

@@ -24,6 +24,7 @@ pub(super) const DISK_FULL: &str = "no space left on device";
 #[derive(Clone, Debug)]
 pub(in crate::sim) struct Disk {
     pub(super) catalog: Vec<u8>,
+    pub(super) loaded_file: Vec<u8>,
     pub(super) vote: Vec<u8>,
     pub(super) address: Option<SocketAddr>,
     pub(super) members: Vec<SocketAddr>,
@@ -37,6 +38,7 @@ pub(in crate::sim) struct Disk {
 impl Disk {
     pub(in crate::sim) const EMPTY: Self = Self {
         catalog: Vec::new(),
+        loaded_file: Vec::new(),
         vote: Vec::new(),
         address: None,
         members: Vec::new(),
@@ -59,6 +61,7 @@ impl Disk {
     pub(super) fn membership(&self) -> StoredMembership {
         StoredMembership {
             catalog: self.catalog(),
+            loaded_file: self.loaded_file.clone(),
             vote: self.vote.clone(),
             address: self.address,
             members: self.members.clone(),
@@ -122,9 +125,17 @@ impl Fleet {
                 self.schedule_in_run(at, WRITE_RETRY_INTERVAL, RunEvent::RetryLeaseWrite(lease));
             }
             // The next generation comes from the wall clock then.
-            StateWrite::Generation(_) | StateWrite::Keys(_) | StateWrite::Flags(_) if is_full => {}
+            StateWrite::Generation(_)
+            | StateWrite::Keys(_)
+            | StateWrite::Flags(_)
+            | StateWrite::LoadedFile(_)
+                if is_full => {}
             StateWrite::LongestLease(lease) => machine.disk.lease = Some(lease),
             StateWrite::Generation(generation) => machine.disk.generation = Some(generation),
+            StateWrite::LoadedFile(bytes) => {
+                let delay = longest.mul_f64(self.rng.random_range(0.2..1.0));
+                self.schedule_in_run(at, delay, RunEvent::LoadedFileWritten(bytes));
+            }
             StateWrite::Keys(keys) => machine.disk.keys = Some(keys),
             StateWrite::Flags(flags) => machine.disk.flags = Some(flags),
         }

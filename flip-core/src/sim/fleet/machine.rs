@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use super::disk::{Disk, WRITE_TIME};
 use super::program::Program;
-use super::startup::Startup;
+use super::startup::{Startup, read_file};
 use crate::base::time::Time;
 use crate::base::voter_set::{DiskId, SetId, VoterSet};
+use crate::catalog::FileLayer;
 use crate::config::Config;
 use crate::interface::Alert;
 use crate::lifecycle::WaitReason;
@@ -90,6 +91,11 @@ impl Machine {
             failing_checks: BTreeSet::new(),
             last_alert: None,
         }
+    }
+
+    /// Returns the cluster's part of its config file.
+    pub(in crate::sim) fn file_layer(&self) -> FileLayer {
+        read_file(&self.file).layer
     }
 
     /// Returns whether a process runs here, with a node or without.

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!  churn, orchestrator, ─ start, stop, cut, commands ─► Fleet ─ Observation ─► their judges
-//!  admin, survival
+//!  admin, survival, file_edits
 //! ```
 //!
 //! The positions of servers change all the time here, which [`SimWorld`](super::SimWorld) cannot do. In
@@ -151,6 +151,7 @@ enum RunEvent {
         whole: bool,
     },
     VoterStateWritten(Vec<u8>),
+    LoadedFileWritten(Vec<u8>),
     /// The host at this address has answered a datagram with ICMP "port unreachable".
     PortClosed(SocketAddr),
     RetryLeaseWrite(Duration),
@@ -252,6 +253,7 @@ impl Fleet {
             RunEvent::Checked { id, result } => self.feed(at, NodeInput::Checked { id, result }),
             RunEvent::CatalogWritten { id, bytes, whole } => self.on_catalog_written(at, id, bytes, whole),
             RunEvent::VoterStateWritten(bytes) => self.on_voter_state_written(at, bytes),
+            RunEvent::LoadedFileWritten(bytes) => self.machines[at].disk.loaded_file = bytes,
             RunEvent::PortClosed(addr) => self.feed(at, NodeInput::Unreachable { addr }),
             RunEvent::RetryLeaseWrite(lease) => self.retry_lease_write(at, lease),
             RunEvent::Declare => self.declare(at),

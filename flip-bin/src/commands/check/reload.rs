@@ -1,0 +1,79 @@
+//! Tells what a reload or a restart would do with a file on this server.
+
+use flip_core::catalog::{self, Catalog, FileRefusal, Listing, MergePreview, MergeScope, ReplaceWarning};
+use flip_core::config::{ConfigProblem, Severity};
+use flip_systems::flip::files::ConfigBundle;
+
+use crate::cli::StateArgs;
+use crate::client::ApiClient;
+use crate::commands::export::CATALOG_PATH;
+
+/// The result of a comparison with the running config.
+#[derive(Default)]
+pub(super) struct ReloadEffect {
+    /// The last lines of the summary; none if nothing is known.
+    pub(super) summary: Option<String>,
+    pub(super) warnings: Vec<ConfigProblem>,
+}
+
+/// `stored` is the catalog in this server's state dir, if this user may read that.
+///
+/// # Errors
+/// The message for the operator, if a reload would refuse the file.
+pub(super) fn effect(
+    bundle: &ConfigBundle,
+    stored: Option<&Catalog>,
+    state: &StateArgs,
+) -> Result<ReloadEffect, String> {
+    if bundle.elsewhere {
+        return Ok(ReloadEffect::default());
+    }
+
+    let summary = match stored.filter(|stored| !stored.file().is_empty()) {
+        Some(stored) if bundle.local.merges_file() => {
+            Some(format!("`flip reload` {}", preview(bundle, stored)?))
+        }
+        None if bundle.local.merges_file() => listing(bundle, state).map(|_| {
+            "to see what `flip reload` would change, run this as the user of the daemon, or as root"
+                .to_owned()
+        }),
+        _ => listing(bundle, state).map(|list| format!("`flip reload` {}", list.compare(&bundle.file))),
+    };
+
+    let warnings = match stored {
+        Some(stored) if !bundle.local.merges_file() => replace_warnings(bundle, stored)?,
+        _ => Vec::new(),
+    };
+    Ok(ReloadEffect { summary, warnings })
+}
+
+fn preview(bundle: &ConfigBundle, stored: &Catalog) -> Result<MergePreview, String> {
+    MergePreview::new(&bundle.file, &bundle.local, stored, MergeScope::Changes).map_err(|refusal| {
+        match refusal {
+            FileRefusal::Conflict(why) => conflict_message(bundle, &why),
+            _ => format!("error: {refusal}"),
+        }
+    })
+}
+
+fn replace_warnings(bundle: &ConfigBundle, stored: &Catalog) -> Result<Vec<ConfigProblem>, String> {
+    catalog::check_file(&bundle.file, &bundle.local, stored)
+        .map_err(|invalid| conflict_message(bundle, &invalid.to_string()))?;
+
+    let file = bundle.files.file();
+    let source = bundle.files.source(&file);
+    let locate = |warning: ReplaceWarning| {
+        ConfigProblem::at(&source, Severity::Warning, &["version"], &warning.message, Some(&warning.help))
+    };
+    Ok(ReplaceWarning::all(&bundle.file, stored).into_iter().map(locate).collect())
+}
+
+fn conflict_message(bundle: &ConfigBundle, why: &str) -> String {
+    let help = "correct the file, or undo the command; `flip export` prints the running config";
+    format!("error: {} conflicts with changes made by commands: {why}\n  help: {help}", bundle.files.file())
+}
+
+/// Returns the running config, if the daemon of this server runs and this user may query it.
+fn listing(bundle: &ConfigBundle, state: &StateArgs) -> Option<Listing> {
+    ApiClient::from_state_dir(state, Some(&bundle.config.my().id)).ok()?.get(CATALOG_PATH).ok()
+}

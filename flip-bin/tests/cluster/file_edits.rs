@@ -1,0 +1,125 @@
+//! Config files of edition 2028, which change only what was edited in them.
+
+use std::path::PathBuf;
+
+use flip_core::status::Status;
+use flip_tests::local::{Local, name};
+use serde_json::{Map, Value, json};
+
+use crate::support::{TIMEOUT, flip};
+
+/// Three daemons, each with a copy of the file.
+struct Servers {
+    local: Local,
+    dir: tempfile::TempDir,
+    first: Value,
+}
+
+impl Servers {
+    fn start(edition: u64) -> Self {
+        let extra = Map::from_iter([("edition".to_owned(), json!(edition))]);
+        let local = Local::prepare(flip(), 3, 0, &["x"], extra).unwrap();
+        let first = serde_json::from_slice(&std::fs::read(local.config()).unwrap()).unwrap();
+
+        let mut servers = Self { local, dir: tempfile::tempdir().unwrap(), first };
+        for n in 0..3 {
+            servers.put(n, &["x"]);
+            servers.boot(n);
+        }
+        servers.await_items(&["x"]);
+        servers
+    }
+
+    fn path(&self, n: usize) -> PathBuf {
+        self.dir.path().join(name(n))
+    }
+
+    fn put(&self, n: usize, items: &[&str]) {
+        let mut file = self.first.clone();
+        file["cluster"]["system"]["items"]["data"] = json!(items);
+        std::fs::write(self.path(n), file.to_string()).unwrap();
+    }
+
+    fn boot(&mut self, n: usize) {
+        self.local.start_with(n, &self.path(n), &["--id", &name(n)]).unwrap();
+    }
+
+    /// Runs a command, which must end with `code`. Returns its output.
+    fn flip(&self, n: usize, words: &[&str], code: i32) -> String {
+        let out = self.local.command_about(n, words).output().unwrap();
+        let text = String::from_utf8([out.stdout, out.stderr].concat()).unwrap();
+        assert_eq!(out.status.code(), Some(code), "{words:?}: {text}");
+        text
+    }
+
+    fn await_items(&self, items: &[&str]) {
+        let has_items =
+            |status: &Status| status.items.iter().map(|item| item.item.as_str()).eq(items.iter().copied());
+        self.local.until_all(3, TIMEOUT, |status| status.healthy() && has_items(status));
+    }
+}
+
+#[test]
+#[ignore = "system"]
+fn files_and_commands_each_change_their_own_part() {
+    let mut servers = Servers::start(2028);
+    servers.flip(0, &["system", "set", "items", "failback=never"], 0);
+
+    // Without `--config`, the check finds the daemon's file.
+    servers.put(0, &["x", "y"]);
+    let preview = servers.flip(0, &["check"], 0);
+    assert!(preview.contains("would, on all servers, add item items/y\n"), "{preview}");
+    assert!(preview.contains("system items (failback) was changed by a command"), "{preview}");
+    servers.flip(0, &["reload"], 0);
+    servers.await_items(&["x", "y"]);
+
+    // Another server's older file is edited, and applied by a restart.
+    servers.put(1, &["x", "z"]);
+    servers.local.kill(1).unwrap();
+    servers.boot(1);
+    servers.await_items(&["x", "y", "z"]);
+    let exported = servers.flip(2, &["export"], 0);
+    assert!(exported.contains(r#""failback": "never""#) && !exported.contains(r#""version""#), "{exported}");
+
+    // The first file is an old copy by now, and only --replace goes back to it.
+    servers.put(0, &["x"]);
+    assert!(servers.flip(0, &["check"], 2).contains("old copy"));
+    assert!(servers.flip(0, &["reload"], 1).contains("old copy"));
+    assert!(
+        servers
+            .flip(0, &["reload", "--replace", "--dry-run"], 0)
+            .contains("remove item items/y, item items/z")
+    );
+    servers.flip(0, &["reload", "--replace"], 0);
+    servers.await_items(&["x"]);
+    assert!(servers.flip(0, &["check"], 0).contains("the file matches the running config"));
+}
+
+#[test]
+#[ignore = "system"]
+fn a_cluster_moves_to_edition_2028_and_back() {
+    let mut servers = Servers::start(2027);
+    servers.flip(0, &["system", "set", "items", "failback=never"], 0);
+
+    servers.first["version"] = json!(1);
+    servers.put(0, &["x", "y"]);
+    assert!(servers.flip(0, &["check", "--strict"], 1).contains("undoes what commands did to system items"));
+
+    servers.first["edition"] = json!(2028);
+    for n in 0..3 {
+        servers.put(n, &["x", "y"]);
+        servers.flip(n, &["reload"], 0);
+    }
+    servers.await_items(&["x", "y"]);
+    assert!(servers.flip(1, &["export"], 0).contains(r#""failback": "never""#));
+    assert!(servers.flip(1, &["check", "--downgrade-to", "0.1.1"], 2).contains("edition"));
+
+    servers.first["edition"] = json!(2027);
+    servers.first["version"] = json!(2);
+    for n in 0..3 {
+        servers.put(n, &["x", "y"]);
+        servers.flip(n, &["reload"], 0);
+    }
+    servers.await_items(&["x", "y"]);
+    servers.flip(1, &["check", "--downgrade-to", "0.1.1"], 0);
+}

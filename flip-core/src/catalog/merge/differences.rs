@@ -1,0 +1,79 @@
+//! Compares the running config with a file, and tells where each difference comes from.
+
+use super::entries::{self, Entries, EntryChange, FileEdit, GLOBAL_ITEMS, Settings, VOTERS};
+use crate::catalog::entry::CatalogKey;
+use crate::catalog::file::FileLayer;
+use crate::catalog::store::Catalog;
+
+const BY_FILE: &str = "by another server's file";
+const BY_COMMAND: &str = "by a command";
+
+impl Catalog {
+    /// Returns the edit that makes the running config equal to a file. It leaves alone what flip keeps
+    /// by itself: the items of pools and federations, and its copy of the voters.
+    pub(super) fn edit_to_equal(&self, file: &Entries, me: &str) -> FileEdit {
+        let mut running = Entries::of_running(self).seen_by(me);
+        running.0.retain(|key, settings| file.0.contains_key(key) || !is_managed_item(key, settings));
+
+        let mut edit = running.edit_to(file);
+        if let Some(EntryChange::Change(paths)) = edit.get_mut(&CatalogKey::Cluster) {
+            let voters = vec![VOTERS.to_owned()];
+            let [present, listed] =
+                [&running, file].map(|it| sorted_names(it.value(&CatalogKey::Cluster, &voters)));
+            if present == listed || listed.is_none() && !self.file_lists_voters() {
+                paths.remove(&voters);
+            }
+
+            paths.remove(&vec![GLOBAL_ITEMS.to_owned()]);
+            if paths.is_empty() {
+                edit.remove(&CatalogKey::Cluster);
+            }
+        }
+        edit
+    }
+
+    /// Returns a line for each entry in which the running config differs from the file of the server `me`.
+    pub(crate) fn differences_from(&self, file: &FileLayer, me: &str) -> Vec<String> {
+        let file = Entries::of_file(file).seen_by(me);
+        let applied = self.applied_entries();
+
+        let mut lines = Vec::new();
+        for (key, change) in self.edit_to_equal(&file, me) {
+            let is_applied = applied.0.contains_key(&key);
+            match change {
+                EntryChange::Add(_) if is_applied => lines.push(format!("{key} was removed {BY_COMMAND}")),
+                EntryChange::Add(_) => lines.push(format!("{key} was removed {BY_FILE}")),
+                EntryChange::Remove if is_applied => lines.push(format!("{key} was added {BY_FILE}")),
+                EntryChange::Remove if matches!(key, CatalogKey::Server(_)) => {
+                    lines.push(format!("{key} has joined, or was added {BY_COMMAND}"));
+                }
+                EntryChange::Remove => lines.push(format!("{key} was added {BY_COMMAND}")),
+                EntryChange::Change(paths) => {
+                    let (by_command, by_file): (Vec<_>, Vec<_>) =
+                        paths.iter().partition(|path| applied.value(&key, path) == file.value(&key, path));
+                    for (paths, origin) in [(by_command, BY_COMMAND), (by_file, BY_FILE)] {
+                        if !paths.is_empty() {
+                            lines.push(format!(
+                                "{} was changed {origin}",
+                                entries::name_with_keys(&key, paths)
+                            ));
+                        }
+                    }
+                }
+            }
+        }
+        lines
+    }
+}
+
+fn is_managed_item(key: &CatalogKey, settings: &Settings) -> bool {
+    let has_flag = |name: &str| settings.get(&vec![name.to_owned()]).is_some_and(|value| *value == true);
+    matches!(key, CatalogKey::Item(..)) && (has_flag("pool") || has_flag("global"))
+}
+
+/// Returns the names in a list of voters, whose order means nothing.
+fn sorted_names(list: Option<&serde_json::Value>) -> Option<Vec<&str>> {
+    let mut names: Vec<_> = list?.as_array()?.iter().filter_map(|name| name.as_str()).collect();
+    names.sort_unstable();
+    Some(names)
+}

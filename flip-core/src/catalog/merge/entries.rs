@@ -1,0 +1,199 @@
+//! A config as a set of single keys, in which neither the layout of a file nor the order of its entries
+//! is left.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde_json::{Map, Value, json};
+
+use crate::base::hash::finalize_u64;
+use crate::catalog::compare::format_names;
+use crate::catalog::entry::CatalogKey;
+use crate::catalog::file::{self, FileLayer, parse_value};
+use crate::catalog::store::Catalog;
+use crate::config::DEFAULT_PORT;
+
+/// The names that lead to a key within its entry. It is empty for an item that is a list, which counts as
+/// one key.
+pub(super) type KeyPath = Vec<String>;
+
+/// The keys of one entry.
+pub(super) type Settings = BTreeMap<KeyPath, Value>;
+
+/// The changes between two configs.
+pub(super) type FileEdit = BTreeMap<CatalogKey, EntryChange>;
+
+/// Stands for the global items of a federation among the cluster's settings. They are part of a file, but
+/// no entries of this catalog.
+pub(super) const GLOBAL_ITEMS: &str = "global items";
+pub(super) const VOTERS: &str = "voters";
+
+/// The change of one entry.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum EntryChange {
+    /// It is new, and has these keys.
+    Add(BTreeSet<KeyPath>),
+    /// These keys have another value, or are gone.
+    Change(BTreeSet<KeyPath>),
+    Remove,
+}
+
+impl EntryChange {
+    /// Returns whether other entries may have dangling references afterwards.
+    pub(super) fn may_leave_references(&self, key: &CatalogKey) -> bool {
+        match (key, self) {
+            (CatalogKey::Server(_) | CatalogKey::System(_), Self::Remove) => true,
+            (CatalogKey::Server(_), Self::Change(paths)) => {
+                paths.iter().any(|path| *path == ["systems"] || *path == ["system"])
+            }
+            (CatalogKey::Cluster, Self::Change(paths)) => paths.iter().any(|path| *path == [VOTERS]),
+            _ => false,
+        }
+    }
+}
+
+/// All entries of a config, each with its keys.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Entries(pub(super) BTreeMap<CatalogKey, Settings>);
+
+impl Entries {
+    pub(super) fn of_file(file: &FileLayer) -> Self {
+        let mut entries = Self::default();
+        entries.insert(CatalogKey::Cluster, &file.value(&CatalogKey::Cluster).unwrap_or_default());
+        for (id, value) in &file.parts.servers {
+            entries.insert(CatalogKey::Server(id.clone()), value);
+        }
+        for system in &file.parts.systems {
+            entries.insert_system(&system.name, &system.value, &system.items);
+        }
+
+        let global_items = file.global_items();
+        if !global_items.is_empty() {
+            let cluster = entries.0.entry(CatalogKey::Cluster).or_default();
+            cluster.insert(vec![GLOBAL_ITEMS.to_owned()], json!(global_items));
+        }
+        entries
+    }
+
+    /// Returns the entries that are in effect.
+    pub(super) fn of_running(catalog: &Catalog) -> Self {
+        let effective = catalog.effective();
+        let mut entries = Self::default();
+        entries.insert(CatalogKey::Cluster, &effective.cluster);
+        for (id, value) in &effective.servers {
+            entries.insert(CatalogKey::Server(id.clone()), value);
+        }
+        for system in &effective.systems {
+            entries.insert_system(&system.name, &system.value, &system.items);
+        }
+        entries
+    }
+
+    fn insert(&mut self, key: CatalogKey, text: &str) {
+        let settings = settings_of(&key, parse_value(text));
+        self.0.insert(key, settings);
+    }
+
+    fn insert_system(&mut self, name: &str, text: &str, items: &[(String, impl AsRef<str>)]) {
+        self.insert(CatalogKey::System(name.to_owned()), text);
+
+        let is_ip = file::is_ip(name, &parse_value(text));
+        for (item, value) in items {
+            let key = CatalogKey::Item(name.to_owned(), item.clone());
+            let settings = settings_of(&key, long_form(parse_value(value.as_ref()), is_ip));
+            self.0.insert(key, settings);
+        }
+    }
+
+    /// Leaves out the interfaces of the other servers, because each server's own file decides on its own.
+    pub(super) fn seen_by(mut self, me: &str) -> Self {
+        let own = CatalogKey::Server(me.to_owned());
+        for (key, settings) in self.0.iter_mut().filter(|(key, _)| **key != own) {
+            settings.retain(|path, _| !is_interface(key, path));
+        }
+        self
+    }
+
+    pub(super) fn value(&self, key: &CatalogKey, path: &KeyPath) -> Option<&Value> {
+        self.0.get(key)?.get(path)
+    }
+
+    /// Returns a hash that is equal for all servers' copies of one file.
+    pub(super) fn hash(&self) -> u64 {
+        let mut hasher = blake3::Hasher::new_derive_key("flip merged file v1");
+        for (key, settings) in &self.0 {
+            let shared: Vec<_> = settings.iter().filter(|(path, _)| !is_interface(key, path)).collect();
+            hasher.update(&key.hash().to_be_bytes());
+            hasher.update(json!(shared).to_string().as_bytes());
+        }
+        finalize_u64(&hasher)
+    }
+
+    /// Returns the changes that lead from these entries to `new`.
+    pub(super) fn edit_to(&self, new: &Self) -> FileEdit {
+        let mut edit = FileEdit::new();
+        for key in self.0.keys().filter(|key| !new.0.contains_key(key)) {
+            edit.insert(key.clone(), EntryChange::Remove);
+        }
+
+        for (key, after) in &new.0 {
+            match self.0.get(key) {
+                Some(before) if before == after => {}
+                Some(before) => {
+                    let paths = before.keys().chain(after.keys());
+                    let changed = paths.filter(|path| before.get(*path) != after.get(*path));
+                    edit.insert(key.clone(), EntryChange::Change(changed.cloned().collect()));
+                }
+                None => drop(edit.insert(key.clone(), EntryChange::Add(after.keys().cloned().collect()))),
+            }
+        }
+        edit
+    }
+}
+
+pub(super) fn is_interface(key: &CatalogKey, path: &KeyPath) -> bool {
+    matches!(key, CatalogKey::Server(_)) && *path == ["config", "interface"]
+}
+
+/// Returns an item that is only a text as the object that means the same.
+pub(super) fn long_form(item: Value, is_ip: bool) -> Value {
+    match item {
+        Value::String(text) if is_ip => json!({ "ip": text }),
+        Value::String(text) => json!({ "name": text }),
+        other => other,
+    }
+}
+
+/// Splits an entry into its keys.
+pub(super) fn settings_of(key: &CatalogKey, value: Value) -> Settings {
+    let mut settings = Settings::new();
+    match value {
+        Value::Object(object) => add_settings(&mut settings, &[], object),
+        list => drop(settings.insert(KeyPath::new(), list)),
+    }
+
+    // flip writes the port along with a new address, and no file needs to have it.
+    if matches!(key, CatalogKey::Server(_)) {
+        settings.retain(|path, value| *path != ["port"] || *value != DEFAULT_PORT);
+    }
+    settings
+}
+
+fn add_settings(settings: &mut Settings, above: &[String], object: Map<String, Value>) {
+    for (name, value) in object {
+        // An empty `pool` is an error, say, but these two mean nothing if they are empty.
+        let is_container = name == "config" || name == "cluster";
+        let path = [above, &[name]].concat();
+        match value {
+            Value::Null => {}
+            Value::Object(inner) if is_container || !inner.is_empty() => add_settings(settings, &path, inner),
+            value => drop(settings.insert(path, value)),
+        }
+    }
+}
+
+/// Returns an entry with some of its keys, as in `system ip (checks, config.interface)`.
+pub(super) fn name_with_keys<'p>(key: &CatalogKey, paths: impl IntoIterator<Item = &'p KeyPath>) -> String {
+    let paths = paths.into_iter().filter(|path| !path.is_empty());
+    let names: Vec<_> = paths.map(|path| path.join(".")).collect();
+    if names.is_empty() { key.to_string() } else { format!("{key} ({})", format_names(&names)) }
+}

@@ -1,0 +1,270 @@
+//! The catalog's notes about the files that were merged. Older releases store and replicate them unread.
+//!
+//! | note | holds |
+//! | --- | --- |
+//! | `applied HASH` | an entry or a key that a file has changed since the base |
+//! | `seen HASH` | nothing: a file with this hash was loaded |
+//! | `latest file` | the hash of the file that was merged last, and the highest `version` |
+//! | `base HASH` | since when a server has this base, if another one has a different base |
+//!
+//! Each key has a note of its own, so that concurrent changes of one entry do not overwrite each other. All
+//! but the last kind expire with the base, as the edits do that they describe.
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::entries::{Entries, EntryChange, GLOBAL_ITEMS, KeyPath, VOTERS};
+use super::{FileRefusal, MergePlan};
+use crate::base::hash::finalize_u64;
+use crate::base::limits::MAX_CATALOG_ENTRY_LEN;
+use crate::catalog::change::CatalogTransaction;
+use crate::catalog::edit::Edit;
+use crate::catalog::entry::{CatalogKey, CatalogRecord, EntryName, HomeKey, LamportStamp};
+use crate::catalog::store::Catalog;
+
+const APPLIED_PREFIX: &str = "applied ";
+const SEEN_PREFIX: &str = "seen ";
+const LATEST_FILE: &str = "latest file";
+const BASE_PREFIX: &str = "base ";
+
+/// How many files are remembered. An older one is no longer recognized as an old copy.
+const MAX_SEEN_FILES: usize = 1000;
+
+/// The value that a file gave an entry or a key last.
+#[derive(Deserialize, Serialize)]
+#[serde(rename_all = "snake_case")]
+enum Applied {
+    /// An entry was added with these keys, or removed. That ends the earlier notes of its keys.
+    Entry(EntryName, Option<Vec<(KeyPath, Value)>>),
+    /// A key was set or removed.
+    Key(EntryName, KeyPath, Option<Value>),
+}
+
+#[derive(Deserialize, Serialize)]
+struct LatestFile {
+    hash: u64,
+    version: u64,
+}
+
+/// Returns the key of the note about an entry, or about one of its keys.
+fn applied_note(key: &CatalogKey, path: Option<&KeyPath>) -> CatalogKey {
+    let mut hasher = blake3::Hasher::new();
+    hasher.update(&key.hash().to_be_bytes()).update(json!(path).to_string().as_bytes());
+    CatalogKey::note(&format!("{APPLIED_PREFIX}{:016x}", finalize_u64(&hasher)))
+}
+
+fn seen_note(hash: u64) -> CatalogKey {
+    CatalogKey::note(&format!("{SEEN_PREFIX}{hash:016x}"))
+}
+
+fn base_note_name(hash: u64) -> String {
+    format!("{BASE_PREFIX}{hash:016x}")
+}
+
+impl Catalog {
+    fn read_note<T: DeserializeOwned>(&self, key: &CatalogKey) -> Option<T> {
+        serde_json::from_str(&self.value(key)?).ok()
+    }
+
+    /// Returns the notes of one kind that are in effect, the oldest first.
+    fn notes_with_prefix(&self, prefix: &str) -> Vec<&CatalogKey> {
+        let is_of_kind =
+            |key: &CatalogKey| matches!(key.as_home(), Some(HomeKey::Note(name)) if name.starts_with(prefix));
+        let mut notes: Vec<_> = self.records().filter(|(key, _)| is_of_kind(key)).collect();
+        notes.retain(|(_, record)| record.value.is_some() && self.is_in_effect(record));
+        notes.sort_by_key(|(_, record)| record.stamp);
+        notes.into_iter().map(|(key, _)| key).collect()
+    }
+
+    /// Returns the base with all changes that files have made to it.
+    pub(super) fn applied_entries(&self) -> Entries {
+        let mut entries = Entries::of_file(self.file());
+        for note in self.notes_with_prefix(APPLIED_PREFIX) {
+            match self.read_note(note) {
+                Some(Applied::Entry(name, Some(settings))) => {
+                    entries.0.insert(name.into(), settings.into_iter().collect());
+                }
+                Some(Applied::Entry(name, None)) => drop(entries.0.remove(&name.into())),
+                Some(Applied::Key(name, path, value)) => {
+                    let Some(settings) = entries.0.get_mut(&name.into()) else { continue };
+                    match value {
+                        Some(value) => settings.insert(path, value),
+                        None => settings.remove(&path),
+                    };
+                }
+                None => {}
+            }
+        }
+        entries
+    }
+
+    /// Returns the value that a later file than the base gave a setting of the cluster, if one did.
+    fn applied_setting(&self, name: &str) -> Option<Option<Value>> {
+        match self.read_note(&applied_note(&CatalogKey::Cluster, Some(&vec![name.to_owned()])))? {
+            Applied::Key(_, _, value) => Some(value),
+            Applied::Entry(..) => None,
+        }
+    }
+
+    /// Returns whether the config file names the voters.
+    pub(crate) fn file_lists_voters(&self) -> bool {
+        self.applied_setting(VOTERS).map_or_else(|| self.file().lists_voters(), |voters| voters.is_some())
+    }
+
+    /// Returns whether the config file names a server.
+    pub(crate) fn file_lists_server(&self, id: &str) -> bool {
+        let key = CatalogKey::Server(id.to_owned());
+        match self.read_note(&applied_note(&key, None)) {
+            Some(Applied::Entry(_, settings)) => settings.is_some(),
+            Some(Applied::Key(..)) | None => self.file().value(&key).is_some(),
+        }
+    }
+
+    /// Returns the global items in the config file, each with its system.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn global_items(&self) -> Vec<(String, Value)> {
+        match self.applied_setting(GLOBAL_ITEMS) {
+            Some(items) => items.and_then(|items| serde_json::from_value(items).ok()).unwrap_or_default(),
+            None => self.file().global_items(),
+        }
+    }
+
+    pub(super) fn has_seen(&self, hash: u64) -> bool {
+        self.value(&seen_note(hash)).is_some() || Entries::of_file(self.file()).hash() == hash
+    }
+
+    fn latest_file(&self) -> Option<LatestFile> {
+        self.read_note(&CatalogKey::note(LATEST_FILE))
+    }
+
+    pub(super) fn latest_file_hash(&self) -> Option<u64> {
+        self.latest_file().map(|latest| latest.hash)
+    }
+
+    /// Returns whether any file but the base has been merged.
+    pub(in crate::catalog) fn has_merged_files(&self) -> bool {
+        self.value(&CatalogKey::note(LATEST_FILE)).is_some()
+    }
+
+    /// Returns the highest `version` that a file of this cluster is known to have had.
+    pub(super) fn highest_version(&self) -> u64 {
+        let merged = self.latest_file().map_or(0, |latest| latest.version);
+        let loaded = self.loaded_file().map_or(0, |loaded| loaded.file.version);
+        self.file().version.max(merged).max(loaded)
+    }
+
+    /// Returns the earliest time, in milliseconds, from which some server is known to have a base.
+    pub(super) fn base_since(&self, hash: u64) -> Option<u64> {
+        self.read_note(&CatalogKey::note(&base_note_name(hash)))
+    }
+
+    /// Returns the latest of those times.
+    pub(super) fn newest_base_since(&self) -> Option<u64> {
+        self.notes_with_prefix(BASE_PREFIX).into_iter().filter_map(|note| self.read_note(note)).max()
+    }
+
+    /// Returns whether another server's base of the same version replaces this one.
+    ///
+    /// A server without state starts with its own file as the base, which may be an old copy or a new
+    /// edit. The base that has been in use longer is the cluster's.
+    pub(crate) fn prefers_base(&self, hash: u64, merges_files: bool) -> bool {
+        let Some(theirs) = self.base_since(hash).filter(|_| hash != self.file().hash) else { return false };
+        let own = [self.base_since(self.file().hash), self.loaded_file().map(|loaded| loaded.since)];
+
+        match own.into_iter().flatten().min() {
+            Some(own) => (theirs, hash) < (own, self.file().hash),
+            // A server that has joined waits for both claims. The first one may be a newcomer's.
+            None => merges_files,
+        }
+    }
+
+    /// Returns the edit by which this server speaks for its base, if that is contested.
+    pub(crate) fn base_claim(&self) -> Option<Edit> {
+        let since = self.loaded_file().filter(|_| !self.file_conflicts().is_empty())?.since;
+        let is_needed = self.base_since(self.file().hash).is_none_or(|claimed| since < claimed);
+        is_needed
+            .then(|| Edit::SetNote { name: base_note_name(self.file().hash), text: Some(since.to_string()) })
+    }
+}
+
+impl CatalogTransaction {
+    /// Records in *applied* that a file has changed an entry.
+    pub(super) fn record_applied(
+        &mut self,
+        catalog: &mut Catalog,
+        key: &CatalogKey,
+        change: &EntryChange,
+        plan: &MergePlan<'_>,
+        stamp: LamportStamp,
+    ) -> Result<(), FileRefusal> {
+        let MergePlan { entries: file, applied: before, .. } = plan;
+        let name = EntryName::of(key);
+        let mut notes = Vec::new();
+        match change {
+            EntryChange::Add(_) => {
+                let settings = file.0.get(key).cloned().unwrap_or_default();
+                notes.push((
+                    applied_note(key, None),
+                    Applied::Entry(name, Some(settings.into_iter().collect())),
+                ));
+            }
+            EntryChange::Change(paths) => {
+                for path in paths {
+                    let value = file.value(key, path).cloned();
+                    notes.push((
+                        applied_note(key, Some(path)),
+                        Applied::Key(name.clone(), path.clone(), value),
+                    ));
+                }
+            }
+            EntryChange::Remove => {
+                // Entries that come and go must leave nothing behind.
+                for path in before.0.get(key).into_iter().flat_map(|settings| settings.keys()) {
+                    self.remove_if_present(catalog, applied_note(key, Some(path)), stamp);
+                }
+                match catalog.file().value(key) {
+                    Some(_) => notes.push((applied_note(key, None), Applied::Entry(name, None))),
+                    None => self.remove_if_present(catalog, applied_note(key, None), stamp),
+                }
+            }
+        }
+
+        for (note, applied) in notes {
+            let text = json!(applied).to_string();
+            if text.len() > MAX_CATALOG_ENTRY_LEN {
+                let why =
+                    format!("{key} is too large to change: the maximum is {MAX_CATALOG_ENTRY_LEN} bytes");
+                return Err(FileRefusal::Conflict(why));
+            }
+            self.set_bound_note(catalog, note, &text, stamp);
+        }
+        Ok(())
+    }
+
+    /// Records a file as seen, and as the latest one.
+    pub(super) fn record_seen(
+        &mut self,
+        catalog: &mut Catalog,
+        hash: u64,
+        version: u64,
+        stamp: LamportStamp,
+    ) {
+        let latest = LatestFile { hash, version: version.max(catalog.highest_version()) };
+        self.set_bound_note(catalog, CatalogKey::note(LATEST_FILE), &json!(latest).to_string(), stamp);
+        self.set_bound_note(catalog, seen_note(hash), "true", stamp);
+
+        let seen = catalog.notes_with_prefix(SEEN_PREFIX);
+        let excess = seen.len().saturating_sub(MAX_SEEN_FILES);
+        for note in seen.into_iter().take(excess).cloned().collect::<Vec<_>>() {
+            self.remove(catalog, note, stamp);
+        }
+    }
+
+    /// Sets a note that expires with the base.
+    fn set_bound_note(&mut self, catalog: &mut Catalog, key: CatalogKey, text: &str, stamp: LamportStamp) {
+        let bound = Some(catalog.file().version);
+        self.put(catalog, key, CatalogRecord { value: Some(text.into()), stamp, born: stamp, bound });
+    }
+}

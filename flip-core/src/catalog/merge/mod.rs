@@ -1,0 +1,306 @@
+//! A config file as an edit (`"reload": "merge"`): it changes what its author has changed in it, and
+//! nothing else. That is a three-way merge, as in `kubectl apply`.
+//!
+//! | state | kept by | is |
+//! | --- | --- | --- |
+//! | *loaded* | each server | the file that it loaded last (`loaded`) |
+//! | *applied* | the catalog | for each key, the value that a file gave it last (`history`) |
+//! | *seen* | the catalog | the hashes of all files that were loaded (`history`) |
+//!
+//! - F1: Only keys that differ from *loaded* count. Without a state dir, all keys count.
+//! - F2: Of these, only keys that differ from *applied* become an edit. So one change on three hosts is
+//!   one change.
+//! - F3: An earlier file is a revert if *loaded* equals *applied*. Otherwise it is an old copy, and changes
+//!   nothing.
+//!
+//! The file layer of the catalog stays the cluster's first file, its *base*. Later files are records on top
+//! of it, like commands, so the two cannot hide each other.
+
+mod differences;
+mod entries;
+mod history;
+mod loaded;
+mod patch;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use self::entries::{Entries, EntryChange, FileEdit};
+pub(crate) use self::loaded::LoadedFile;
+use super::change::CatalogTransaction;
+use super::compare::EntryChanges;
+use super::compose;
+use super::entry::{CatalogKey, LamportStamp};
+use super::file::{FileLayer, LocalSettings};
+use super::store::Catalog;
+use crate::base::id::ShortId;
+use crate::config::Config;
+
+/// How much of a file counts.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum MergeScope {
+    /// The keys that its author has changed.
+    #[default]
+    Changes,
+    /// All of it: the running config becomes equal to the file (`flip reload --replace`).
+    Everything,
+}
+
+/// Why a file changes nothing.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum FileRefusal {
+    /// It is an earlier file, which would make these changes.
+    OldCopy(EntryChanges),
+    /// Its `version` is below the cluster's.
+    OlderVersion {
+        /// The version of the file.
+        file: u64,
+        /// The highest version that a file has had.
+        cluster: u64,
+    },
+    /// Its changes make no valid config with those of commands and other files.
+    Conflict(String),
+    /// All of it was to count, but it has `"reload": "replace"`.
+    NotMerged,
+}
+
+impl fmt::Display for FileRefusal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::OldCopy(changes) => write!(
+                f,
+                "the config file is an old copy, and would {changes}; install the current file, or run `flip \
+                 reload --replace` to go back to this one"
+            ),
+            Self::OlderVersion { file, cluster } => write!(
+                f,
+                "the config file has version {file}, but the cluster runs version {cluster}; remove `version` \
+                 from the file, or raise it"
+            ),
+            Self::NotMerged => f.write_str(
+                "--replace is for a file with \"reload\": \"merge\"; raise the `version` of this one instead",
+            ),
+            Self::Conflict(why) => write!(f, "the config file conflicts with the running config: {why}"),
+        }
+    }
+}
+
+impl std::error::Error for FileRefusal {}
+
+/// The changes that a file is about to make in a catalog.
+pub(crate) struct MergePlan<'f> {
+    file: &'f FileLayer,
+    entries: Entries,
+    applied: Entries,
+    /// The changes of *applied*.
+    of_applied: FileEdit,
+    /// The changes of the running config.
+    of_running: FileEdit,
+    /// True if the file has to be recorded as the latest one.
+    is_news: bool,
+}
+
+impl<'f> MergePlan<'f> {
+    /// Plans the merge of a file that the server `me` loads.
+    ///
+    /// # Errors
+    /// If the file is an old copy, or has an old version.
+    pub(crate) fn new(
+        catalog: &Catalog,
+        file: &'f FileLayer,
+        me: &str,
+        scope: MergeScope,
+    ) -> Result<Self, FileRefusal> {
+        let entries = Entries::of_file(file).seen_by(me);
+        let applied = catalog.applied_entries().seen_by(me);
+        let loaded = catalog.loaded_file().map(|loaded| Entries::of_file(&loaded.file).seen_by(me));
+        let is_seen = catalog.has_seen(entries.hash());
+
+        let mut of_applied = applied.edit_to(&entries);
+        let of_running = match scope {
+            MergeScope::Everything => catalog.edit_to_equal(&entries, me),
+            MergeScope::Changes => {
+                if let Some(loaded) = &loaded {
+                    of_applied = common_changes(&loaded.edit_to(&entries), of_applied);
+                }
+
+                // The rest of the latest file still counts: a server that had missed an earlier one may
+                // have brought only a part of it.
+                let is_latest = catalog.latest_file_hash() == Some(entries.hash());
+                let is_deliberate = loaded.is_some_and(|loaded| is_latest || loaded.hash() == applied.hash());
+                if is_seen && !is_deliberate && changes_shared_keys(&of_applied) {
+                    return Err(FileRefusal::OldCopy(describe(&of_applied)));
+                }
+                of_applied.clone()
+            }
+        };
+
+        let cluster_version = catalog.highest_version();
+        if (1..cluster_version).contains(&file.version) && !of_running.is_empty() {
+            return Err(FileRefusal::OlderVersion { file: file.version, cluster: cluster_version });
+        }
+
+        let raises_version = file.version > cluster_version && catalog.loaded_file().is_some();
+        let is_news = !is_seen || !of_applied.is_empty() || raises_version;
+        Ok(Self { file, entries, applied, of_applied, of_running, is_news })
+    }
+
+    /// Returns whether the catalog stays as it is.
+    pub(crate) fn is_empty(&self) -> bool {
+        !self.is_news && self.of_running.is_empty()
+    }
+
+    /// Returns the keys of the changed entries. Those of the file are in its order, which new entries keep.
+    /// The removed ones come last, so that a new server finds the voters as they were.
+    fn changed_keys(&self) -> Vec<CatalogKey> {
+        let changed: BTreeSet<_> = self.of_applied.keys().chain(self.of_running.keys()).collect();
+        let removed = changed.iter().rev().filter(|key| !self.entries.0.contains_key(key));
+
+        let mut keys: Vec<_> = self.file.keys_in_order().filter(|key| changed.contains(key)).collect();
+        keys.extend(removed.map(|key| (*key).clone()));
+        keys
+    }
+
+    /// Makes the changes, with stamps from `first` on. Returns what has changed in the running config.
+    ///
+    /// # Errors
+    /// If an entry cannot be stored. The resulting config is not checked here.
+    pub(crate) fn apply(
+        &self,
+        catalog: &mut Catalog,
+        changes: &mut CatalogTransaction,
+        first: LamportStamp,
+    ) -> Result<EntryChanges, FileRefusal> {
+        let servers_before = catalog.server_ids();
+        let mut stamp = first;
+        let mut done = BTreeMap::new();
+
+        for key in &self.changed_keys() {
+            // Of two concurrent changes, the same one must win in both places. So they share a stamp.
+            stamp.count += 1;
+            if let Some(change) = self.of_applied.get(key) {
+                changes.record_applied(catalog, key, change, self, stamp)?;
+            }
+            if let Some(change) = self.of_running.get(key)
+                && let Some(made) = changes.merge_entry(catalog, key, change, self, stamp)?
+            {
+                done.insert(key.clone(), made);
+            }
+        }
+
+        stamp.count += 1;
+        if self.is_news {
+            changes.record_seen(catalog, self.entries.hash(), self.file.version, stamp);
+        }
+        if done.iter().any(|(key, change)| change.may_leave_references(key)) {
+            changes.remove_dangling_references(catalog, &servers_before, changes.len(), stamp);
+        }
+        Ok(describe(&done))
+    }
+}
+
+/// Returns the changes of `news` that the author has made `here` too (F1 and F2).
+fn common_changes(here: &FileEdit, news: FileEdit) -> FileEdit {
+    let mut common = FileEdit::new();
+    for (key, new) in news {
+        let change = match (here.get(&key), new) {
+            (Some(EntryChange::Remove), EntryChange::Remove) => EntryChange::Remove,
+            (Some(EntryChange::Add(_)), new @ EntryChange::Add(_)) => new,
+            (Some(EntryChange::Add(own) | EntryChange::Change(own)), EntryChange::Change(paths)) => {
+                EntryChange::Change(own & &paths)
+            }
+            // Among these is a change of an entry that another file has removed since.
+            _ => continue,
+        };
+
+        if !matches!(&change, EntryChange::Change(paths) if paths.is_empty()) {
+            common.insert(key, change);
+        }
+    }
+    common
+}
+
+/// Returns whether an edit has more than this server's interface, in which the copies of one file may differ.
+fn changes_shared_keys(edit: &FileEdit) -> bool {
+    edit.iter().any(|(key, change)| match change {
+        EntryChange::Change(paths) => paths.iter().any(|path| !entries::is_interface(key, path)),
+        EntryChange::Add(_) | EntryChange::Remove => true,
+    })
+}
+
+/// Names the entries and keys of an edit. Values are left out, because they may be secrets.
+fn describe(edit: &FileEdit) -> EntryChanges {
+    let mut described = EntryChanges::default();
+    for (key, change) in edit {
+        match change {
+            EntryChange::Add(_) => described.added.push(key.to_string()),
+            EntryChange::Remove => described.removed.push(key.to_string()),
+            EntryChange::Change(paths) => described.changed.push(entries::name_with_keys(key, paths)),
+        }
+    }
+    described
+}
+
+/// The effect that a reload of a file would have.
+#[derive(Debug)]
+pub struct MergePreview {
+    /// The changes on all servers.
+    pub changes: EntryChanges,
+    /// The entries in which the running config would still differ from the file, each with the cause.
+    pub differences: Vec<String>,
+    pub(crate) config: Config,
+}
+
+impl MergePreview {
+    /// Merges a file into a copy of the catalog, by the same steps as a reload and a start.
+    ///
+    /// # Errors
+    /// If these would refuse the file.
+    pub fn new(
+        file: &FileLayer,
+        local: &LocalSettings,
+        stored: &Catalog,
+        scope: MergeScope,
+    ) -> Result<Self, FileRefusal> {
+        let mut catalog = stored.clone();
+        catalog.set_file_tentatively(stored.file().localized(local));
+        let plan = MergePlan::new(&catalog, file, &local.id, scope)?;
+
+        let stamp = catalog.next_stamp(ShortId::of(&local.id).0);
+        let changes = plan.apply(&mut catalog, &mut CatalogTransaction::default(), stamp)?;
+        let config =
+            compose::config(&catalog, local).map_err(|invalid| FileRefusal::Conflict(invalid.to_string()))?;
+
+        Ok(Self { changes, differences: catalog.differences_from(file, &local.id), config })
+    }
+}
+
+/// The effect of a reload, as the end of a sentence that begins with `flip reload`. More lines may follow.
+impl fmt::Display for MergePreview {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        /// A cluster that commands have built up may differ in thousands of items.
+        const MAX_LISTED_DIFFERENCES: usize = 20;
+
+        match (self.changes == EntryChanges::default(), self.differences.is_empty()) {
+            (true, true) => return f.write_str("would change nothing: the file matches the running config"),
+            (true, false) => f.write_str("would change nothing")?,
+            (false, _) => write!(f, "would, on all servers, {}", self.changes)?,
+        }
+        if self.differences.is_empty() {
+            return Ok(());
+        }
+
+        f.write_str("\nthe running config would still differ from the file:")?;
+        for line in self.differences.iter().take(MAX_LISTED_DIFFERENCES) {
+            write!(f, "\n  {line}")?;
+        }
+        if let Some(more @ 1..) = self.differences.len().checked_sub(MAX_LISTED_DIFFERENCES) {
+            write!(f, "\n  and {more} more")?;
+        }
+        f.write_str(
+            "\n`flip export` prints the running config; `flip reload --replace` makes it equal to the file",
+        )
+    }
+}

@@ -1,0 +1,266 @@
+//! An admin edits config files of edition 2028, rolls them out, types commands and restores backups, with
+//! crashes and cuts in between. Whenever the cluster is at rest, all servers must run what was asked for.
+//!
+//! In half of the seeds, one template goes to all servers, as with Ansible. In the others, the admin edits
+//! the file of whichever server is at hand, and never copies it.
+
+mod document;
+mod judge;
+mod loads;
+mod steps;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use rand::RngExt;
+
+use self::document::{Document, Key, address};
+use self::judge::{Judge, WriteId};
+use self::loads::{FileWrite, Load};
+use super::fleet::files::name_of;
+use super::fleet::{Exit, Fleet, Observation};
+use crate::base::event::Event;
+use crate::interface::StopReason;
+use crate::io::HookAction;
+
+const STEPS: usize = 16;
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How long a cluster may take to be healthy. A server that has crashed several times is in hold-down.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(330);
+
+/// How a seed ended.
+#[derive(Clone, Debug, Default)]
+pub struct FileEditOutcome {
+    /// How often the config was compared with what was asked for.
+    pub comparisons: usize,
+    /// How often flip refused an earlier file of the template, and the admin had to use `--replace`.
+    pub refusals: usize,
+    /// What went wrong, if anything did.
+    pub failure: Option<String>,
+    /// One line for each notable event, if a timeline was asked for.
+    pub timeline: Vec<String>,
+}
+
+/// Plays the admin of a seed, up to the first failure.
+#[must_use]
+pub fn run_file_edits(seed: u64, with_timeline: bool) -> FileEditOutcome {
+    let mut admin = Admin::new(seed, with_timeline);
+    admin.rest();
+    for _ in 0..STEPS {
+        if admin.outcome.failure.is_none() {
+            admin.take_step();
+        }
+    }
+    admin.rest();
+
+    FileEditOutcome { timeline: admin.fleet.timeline.unwrap_or_default(), ..admin.outcome }
+}
+
+struct Admin {
+    fleet: Fleet,
+    judge: Judge,
+    outcome: FileEditOutcome,
+    is_pair: bool,
+    /// The machines that belong to the cluster, with the file on each.
+    files: BTreeMap<usize, Document>,
+    /// The file that each has loaded last, as far as that is certain.
+    loaded: BTreeMap<usize, Document>,
+    /// None if the admin edits each file by hand.
+    template: Option<Document>,
+    /// The changes of files since the last rest.
+    file_writes: Vec<FileWrite>,
+    /// All files that were ever written.
+    history: BTreeSet<Document>,
+    /// The files that are known to have been loaded, which a backup may have.
+    backups: Vec<Document>,
+    /// The keys that some file has had, and lost again.
+    removed_keys: BTreeSet<Key>,
+    /// The reloads and starts that have not ended, by machine.
+    loads: BTreeMap<usize, Load>,
+    /// The commands that have no answer yet, by request.
+    commands: BTreeMap<u64, WriteId>,
+    /// True if, since the last rest, a file may have come after a later one, or was an earlier one again.
+    may_refuse_template: bool,
+    needs_replace: bool,
+    /// True from a crash or a cut until the next rest.
+    has_fault: bool,
+    /// The number of hooks that have brought an item up or down.
+    moves: usize,
+    /// The source of values and request ids.
+    counter: u64,
+}
+
+impl Admin {
+    fn new(seed: u64, with_timeline: bool) -> Self {
+        let mut fleet = Fleet::new(seed, with_timeline);
+        let server_count = [2, 3, 3, 3, 4, 5][fleet.rng.random_range(0..6)];
+        let first = Document((0..server_count).map(|at| (Key::Server(at), 0)).collect());
+
+        let mut admin = Self {
+            template: fleet.rng.random::<bool>().then(|| first.clone()),
+            fleet,
+            judge: Judge::default(),
+            outcome: FileEditOutcome::default(),
+            is_pair: server_count == 2,
+            files: BTreeMap::new(),
+            loaded: BTreeMap::new(),
+            file_writes: Vec::new(),
+            history: BTreeSet::from([first.clone()]),
+            backups: vec![first.clone()],
+            removed_keys: BTreeSet::new(),
+            loads: BTreeMap::new(),
+            commands: BTreeMap::new(),
+            may_refuse_template: false,
+            needs_replace: false,
+            has_fault: false,
+            moves: 0,
+            counter: 0,
+        };
+        admin.judge.reset(first.clone());
+        for at in 0..server_count {
+            admin.fleet.add_machine(name_of(at), address(at, 0), String::new());
+            admin.put_file(at, first.clone());
+        }
+        admin
+    }
+
+    fn next_number(&mut self) -> u64 {
+        self.counter += 1;
+        self.counter
+    }
+
+    fn fail(&mut self, why: String) {
+        self.fleet.note(None, || format!("BROKEN: {why}"));
+        self.outcome.failure.get_or_insert(why);
+    }
+
+    fn run(&mut self, time: Duration) {
+        let end = self.fleet.now + time;
+        loop {
+            while let Some((at, observation)) = self.fleet.next_observation() {
+                self.observe(at, observation);
+            }
+            if !self.fleet.advance(end) {
+                return self.poll_starts();
+            }
+        }
+    }
+
+    /// Returns whether the condition has come true in time.
+    fn run_until(&mut self, timeout: Duration, is_done: impl Fn(&Self) -> bool) -> bool {
+        let end = self.fleet.now + timeout;
+        self.run(Duration::ZERO);
+        while !is_done(self) && self.fleet.now < end {
+            self.run(POLL_INTERVAL);
+        }
+        is_done(self)
+    }
+
+    fn observe(&mut self, at: usize, observation: Observation) {
+        match observation {
+            Observation::Response { request, result } => match self.commands.remove(&request) {
+                Some(write) if result.is_ok() => self.judge.confirm(write),
+                Some(_) => {}
+                None => self.on_reload_answer(at, request, result),
+            },
+            Observation::Event(Event::Reloaded { result }) => {
+                self.fleet.note(Some(at), || format!("merges its file: {result:?}"));
+                if result.is_err() {
+                    self.on_start_refusal(at);
+                }
+            }
+            Observation::Hook(hook) if matches!(hook.action, HookAction::Alive | HookAction::Down) => {
+                self.moves += 1;
+                if hook.action == HookAction::Alive && !self.is_pair && !hook.other_holders.is_empty() {
+                    self.fail(format!("{} has two holders", hook.item));
+                }
+            }
+            Observation::Exited(Exit::Stopped(StopReason::Left)) => {}
+            Observation::Exited(exit) if self.files.contains_key(&at) => {
+                self.fail(format!("{} has ended by itself: {exit:?}", name_of(at)));
+            }
+            _ => {}
+        }
+    }
+
+    /// Ends all faults, completes the rollout, and compares the cluster with what was asked for.
+    fn rest(&mut self) {
+        if self.outcome.failure.is_some() {
+            return;
+        }
+
+        self.fleet.note(None, || "== rest".into());
+        self.fleet.heal_network();
+        for at in self.files.keys().copied().collect::<Vec<_>>() {
+            if !self.fleet.machines[at].has_process() {
+                self.boot(at);
+            }
+        }
+        self.await_health();
+        self.has_fault = false;
+
+        self.complete_loads();
+        self.await_health();
+        let running = self.running_config();
+        if let Err(why) = self.judge.check(&running) {
+            self.fail(why);
+        }
+
+        self.outcome.comparisons += 1;
+        self.file_writes.clear();
+        self.commands.clear();
+        self.may_refuse_template = false;
+    }
+
+    fn await_health(&mut self) {
+        if !self.run_until(RECOVERY_TIMEOUT, |admin| admin.problem().is_none()) {
+            self.fail(self.problem().unwrap_or_default());
+        }
+    }
+
+    /// Returns why the cluster is not at rest.
+    fn problem(&self) -> Option<String> {
+        if !self.has_one_catalog() {
+            return Some("some servers do not run, or have another catalog".into());
+        }
+
+        self.files.keys().find_map(|at| {
+            let machine = &self.fleet.machines[*at];
+            let (node, now) = (machine.node.as_ref()?, machine.clock.local(self.fleet.now));
+            if node.parts.replica.has_pending_file() {
+                return Some(format!("{} has not merged its file", machine.name));
+            }
+            Some(format!("{} says: {}", machine.name, node.status(now).problem_summary()?))
+        })
+    }
+
+    fn has_one_catalog(&self) -> bool {
+        let digest = |at: &usize| {
+            let digest = self.fleet.machines[*at].node.as_ref()?.catalog()?.digest();
+            digest.complete.then_some((digest.file, digest.records))
+        };
+        let digests: BTreeSet<_> = self.files.keys().map(digest).collect();
+        digests.len() == 1 && !digests.contains(&None)
+    }
+
+    fn running_config(&self) -> Document {
+        let mut catalogs =
+            self.files.keys().filter_map(|at| self.fleet.machines[*at].node.as_ref()?.catalog());
+        catalogs.next().map(Document::of_catalog).unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// `scripts/dev/sim --files` runs many more.
+    #[test]
+    fn a_cluster_runs_what_its_admin_has_asked_for() {
+        for seed in 1..=6 {
+            let outcome = run_file_edits(seed, true);
+            assert_eq!(outcome.failure, None, "seed {seed}:\n{}", outcome.timeline.join("\n"));
+            assert!(outcome.comparisons >= 2, "seed {seed}");
+        }
+    }
+}

@@ -95,6 +95,7 @@ purpose() {
         nginx) echo "nginx, to look at the page through a proxy" ;;
         promtool) echo "promtool of Prometheus, to test the alert rules" ;;
         groff) echo "groff, to check the manual page" ;;
+        ansible-playbook) echo "Ansible, to run the role of the examples" ;;
         tmux) echo "tmux, to try the terminal view" ;;
         */systemd) echo "systemd, to try the packages under it" ;;
         python3) echo "Python, for the tools that compare the API and make packages" ;;

@@ -95,6 +95,12 @@ impl Machine {
         Ok(machine)
     }
 
+    /// Returns the number of its first process, whose namespaces `nsenter` can enter.
+    #[must_use]
+    pub const fn init(&self) -> u32 {
+        self.init
+    }
+
     /// Runs lines of a shell as root, as a user would type them.
     ///
     /// # Errors

@@ -13,14 +13,14 @@ use flip_tests::until::until;
 
 use crate::support::{TIMEOUT, flip};
 
-const PACKAGE: &str = concat!("flip-cluster_", env!("CARGO_PKG_VERSION"), "_amd64.deb");
+pub const PACKAGE: &str = concat!("flip-cluster_", env!("CARGO_PKG_VERSION"), "_amd64.deb");
 
-fn root() -> PathBuf {
+pub fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
 /// Returns the Debian package of the tested program, or the one that `FLIP_PACKAGE` names.
-fn package() -> Vec<u8> {
+pub fn package() -> Vec<u8> {
     if let Some(made) = std::env::var_os("FLIP_PACKAGE") {
         return fs::read(made).unwrap();
     }

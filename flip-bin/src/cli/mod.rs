@@ -28,7 +28,7 @@ use values::{parse_duration, parse_new_item};
 /// The config file, unless the command line names another one.
 pub const DEFAULT_CONFIG_PATH: &str = "/etc/flip/cluster.json";
 
-/// Keeps virtual IP addresses reachable when servers fail.
+/// Keeps addresses, jobs and services on one server each, and moves them when a server fails.
 ///
 /// Without a command, flip runs the daemon in the foreground. The daemon joins the cluster of the
 /// config and holds its share of the items. SIGTERM stops it and releases them; SIGUSR1 announces

@@ -371,6 +371,11 @@ impl FileChange {
     /// file would change if it applied to all servers.
     #[must_use]
     pub fn after(&self) -> String {
+        // Such a file is ignored.
+        if self.version < self.running {
+            return String::new();
+        }
+
         let applies_to_all = self.version > self.running;
         let mut removed: BTreeSet<_> = self.here.removed.iter().cloned().collect();
         if applies_to_all {

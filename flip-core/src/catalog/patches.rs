@@ -19,7 +19,6 @@ use super::entry::{CatalogEntry, CatalogKey, CatalogRecord, EntryName, HomeKey, 
 use super::file::{canonical_json, parse_value};
 use super::store::Catalog;
 use crate::base::limits::MAX_CATALOG_ENTRY_LEN;
-use crate::config::ReloadMode;
 
 const NOTE_PREFIX: &str = "patches of ";
 
@@ -126,13 +125,6 @@ impl CatalogKey {
 }
 
 impl Catalog {
-    /// Returns whether files may edit the cluster's settings, which will be `text`. Otherwise only the list
-    /// of voters changes there, and a log would be of no use.
-    fn may_merge_settings(&self, text: &str) -> bool {
-        let settings = serde_json::from_str(text).unwrap_or_default();
-        self.has_merged_files() || ReloadMode::of(&settings) == ReloadMode::Merge
-    }
-
     /// Returns the log that belongs to the present record of an entry, and the entry's value.
     fn current_log(&self, key: &CatalogKey) -> Option<(PatchLog, Value)> {
         let (entry, log_key) = (self.get(key)?, key.patch_log()?);
@@ -173,7 +165,8 @@ impl CatalogTransaction {
         patch: &Map<String, Value>,
         stamp: LamportStamp,
     ) {
-        if key == CatalogKey::Cluster && !catalog.may_merge_settings(&text) {
+        // Otherwise only the list of voters changes in the cluster's settings, and a log would be of no use.
+        if key == CatalogKey::Cluster && !catalog.merges_files() {
             return self.set(catalog, key, text.into(), stamp);
         }
 

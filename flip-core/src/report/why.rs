@@ -401,7 +401,8 @@ pub struct MoveSummary {
     pub server: String,
     /// The kind of move.
     pub what: MoveKind,
-    /// The cause, as `reason` in events; none if the answering node cannot know it.
+    /// The cause, as `reason` in events, or `last_resort` if it came to a drained server; none if the
+    /// answering node cannot know it.
     pub trigger: Option<String>,
 }
 
@@ -419,7 +420,8 @@ pub struct ItemMoveSummary {
     pub server: String,
     /// The kind of move.
     pub what: MoveKind,
-    /// The cause, as `reason` in events; none if the answering node cannot know it.
+    /// The cause, as `reason` in events, or `last_resort` if it came to a drained server; none if the
+    /// answering node cannot know it.
     pub trigger: Option<String>,
 }
 

@@ -65,6 +65,10 @@ pub fn render(status: &Status, age: Duration, colour: bool, verbose: bool) -> St
         let _ = writeln!(out, "if one more server dies: {consequence}");
     }
     let _ = writeln!(out, "level: {}", describe_level(status.level(), colour));
+    // Without a quorum the tables show little, and a hint has the cause, such as the removal of this server.
+    if !status.has_quorum {
+        write_hints(&mut out, status, colour);
+    }
     let is_notable = |it: &MemberStatus| {
         it.state != MemberState::Up || it.drained || it.older_release || !it.inactive.is_empty()
     };
@@ -87,11 +91,8 @@ pub fn render(status: &Status, age: Duration, colour: bool, verbose: bool) -> St
         out.push('\n');
         write_sites(&mut out, federation, true, colour);
     }
-    if !status.hints.is_empty() {
-        out.push('\n');
-        for hint in &status.hints {
-            let _ = writeln!(out, "{} {}", colourize("hint:", Some(YELLOW), colour), printable(hint));
-        }
+    if status.has_quorum {
+        write_hints(&mut out, status, colour);
     }
     if let Some(catalog) = status.catalog.as_ref().filter(|catalog| verbose || !catalog.complete) {
         let _ = writeln!(out, "\n{}", describe_catalog(catalog));
@@ -154,6 +155,15 @@ pub const fn item_style(state: ItemState) -> &'static str {
         ItemState::Active => GREEN,
         ItemState::Acquiring | ItemState::Releasing => YELLOW,
         ItemState::Failing | ItemState::Unclean => RED,
+    }
+}
+
+fn write_hints(out: &mut String, status: &Status, colour: bool) {
+    if !status.hints.is_empty() {
+        out.push('\n');
+    }
+    for hint in &status.hints {
+        let _ = writeln!(out, "{} {}", colourize("hint:", Some(YELLOW), colour), printable(hint));
     }
 }
 

@@ -22,6 +22,7 @@ use crate::catalog::change::CatalogTransaction;
 use crate::catalog::edit::Edit;
 use crate::catalog::entry::{CatalogKey, CatalogRecord, EntryName, HomeKey, LamportStamp};
 use crate::catalog::store::Catalog;
+use crate::config::ReloadMode;
 
 const APPLIED_PREFIX: &str = "applied ";
 const SEEN_PREFIX: &str = "seen ";
@@ -143,9 +144,11 @@ impl Catalog {
         self.latest_file().map(|latest| latest.hash)
     }
 
-    /// Returns whether any file but the base has been merged.
-    pub(in crate::catalog) fn has_merged_files(&self) -> bool {
+    /// Returns whether a file has been merged, or the edition says that files are.
+    pub(crate) fn merges_files(&self) -> bool {
+        let settings = self.value(&CatalogKey::Cluster).unwrap_or_default();
         self.value(&CatalogKey::note(LATEST_FILE)).is_some()
+            || ReloadMode::of_text(&settings) == ReloadMode::Merge
     }
 
     /// Returns the highest `version` that a file of this cluster is known to have had.

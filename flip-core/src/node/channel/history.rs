@@ -35,6 +35,8 @@ pub(crate) struct PastMove {
     pub(crate) server: ServerHash,
     pub(crate) kind: MoveKind,
     pub(crate) trigger: Option<Reason>,
+    /// True if the server was drained at that time.
+    pub(crate) was_drained: bool,
     pub(crate) at: Time,
 }
 

@@ -281,6 +281,7 @@ impl Observer<'_> {
         let had = |server: &usize| {
             members.view.is_up(*server)
                 && members.is_unreachable(*server)
+                && !members.is_heard_indirectly(cx, *server, cx.now)
                 && self.base.published_state(*server, at) == Some(ItemState::Active)
         };
         cx.others().filter(had).collect()

@@ -480,11 +480,14 @@ impl Observer<'_> {
     /// Returns a move with names instead of ids; none if its server has left the config.
     pub(crate) fn summarize_move(&self, moved: &PastMove, now: Time) -> Option<MoveSummary> {
         let server = self.base.cx.server_with(moved.server)?;
+        let is_last_resort =
+            moved.kind == MoveKind::Came && moved.was_drained && moved.trigger == Some(Reason::Drain);
+        let trigger = if is_last_resort { Some("last_resort") } else { moved.trigger.map(Reason::name) };
         Some(MoveSummary {
             ago_ms: millis(now.since(moved.at)),
             server: self.base.cx.server_name(server),
             what: moved.kind,
-            trigger: moved.trigger.map(|reason| reason.name().to_owned()),
+            trigger: trigger.map(str::to_owned),
         })
     }
 

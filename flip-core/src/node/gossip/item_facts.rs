@@ -80,7 +80,14 @@ impl Gossip {
         let held = held.filter(|(_, (state, _))| is_held(state)).map(|(item, _)| *item);
         let server = cx.hash_of(server);
         for item in held {
-            cx.history.record_move(PastMove { item, server, kind: MoveKind::Died, trigger: None, at });
+            cx.history.record_move(PastMove {
+                item,
+                server,
+                kind: MoveKind::Died,
+                trigger: None,
+                was_drained: false,
+                at,
+            });
         }
     }
 

@@ -13,6 +13,8 @@ use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
 use crate::node::items::holder_probe::HolderProbeStep;
+use crate::node::membership::cases::OPPOSING_BALLOT_WINDOWS;
+use crate::wire::items::ITEM_MESSAGE_VERSION;
 use crate::wire::voters::AGREEMENT_VERSION;
 
 /// How long an item waits for its first home. It is longer than the first voters may take to write that.
@@ -107,7 +109,8 @@ impl Items {
         // too.
         let recent = now - (base.cx.config.timing.window() + limits::BROADCAST_RETRANSMIT_INTERVAL);
         let has_answered = proven.is_some_and(|proven| proven >= recent) && since < now;
-        (!has_answered).then_some(TakeWait::HolderPong(holder))
+        (!has_answered && !is_drained_behind_others(base, holder, since, now))
+            .then_some(TakeWait::HolderPong(holder))
     }
 
     /// Sends the request that can end the wait, and schedules the next step of the item.
@@ -143,6 +146,20 @@ impl Items {
             TakeWait::Lease => base.leases.request_lease(&mut base.cx, at),
         }
     }
+}
+
+/// Returns whether a drained holder is heard through other voters. Their word stands in for its pong, if it
+/// is newer than the move: it also proves that this node is not cut off.
+fn is_drained_behind_others(base: &LowerLayers, holder: usize, since: Time, now: Time) -> bool {
+    let LowerLayers { cx, members, gossip, .. } = base;
+    // Only a voter hears from the others about this node, and only this release acts on that.
+    let will_release =
+        cx.config.voters.contains(&holder) && !members.answers_below_version(holder, ITEM_MESSAGE_VERSION);
+
+    gossip.is_drained(cx, holder)
+        && will_release
+        && now >= since + cx.config.timing.window() * OPPOSING_BALLOT_WINDOWS
+        && members.is_heard_indirectly(cx, holder, now)
 }
 
 /// Returns the wait for a server that still runs an item's `first`. An older release is not waited for,

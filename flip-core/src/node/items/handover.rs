@@ -115,7 +115,8 @@ impl Items {
         let Some((since, successor)) = self.confirmed_successor(base, at) else {
             return Some(ReleaseWait::Successor);
         };
-        if !base.members.answers_since_stall(successor) {
+        // The voters' word on a silent successor is newer than any stall, which ends all cases.
+        if base.members.is_responsive(successor) && !base.members.answers_since_stall(successor) {
             return Some(ReleaseWait::SuccessorPong(successor));
         }
         let item = self.table.at(at);
@@ -184,11 +185,15 @@ impl Items {
     }
 
     /// Returns since when a successor has published that it holds an item, and which one. The
-    /// report of a silent server does not count, because it may be outdated.
+    /// report of a silent server does not count, because it may be outdated. For a drain it is enough
+    /// that other voters hear that server.
     pub(crate) fn confirmed_successor(&self, base: &LowerLayers, at: ItemRef) -> Option<(Time, usize)> {
         let id = base.cx.item_id(at);
-        let answers =
-            |holder: &usize| base.members.view.is_up(*holder) && base.members.is_responsive(*holder);
+        let is_drained = base.gossip.is_drained(&base.cx, base.cx.config.me);
+        let answers = |holder: &usize| {
+            base.members.is_up_and_responsive(*holder)
+                || is_drained && base.members.is_heard_indirectly(&base.cx, *holder, base.cx.now)
+        };
         // If the item belongs only to servers with another config, any holder can be the successor.
         // Two holders must not leave it to each other, so the one with the lower id keeps it.
         let own = base.cx.config.my().short;

@@ -25,7 +25,15 @@ impl Items {
         // The end of a hook does not say why the hook was called.
         let trigger = if why == Reason::HookDone { self.table.at(at).reason } else { why };
         let (item, server) = (base.cx.item_id(at), base.cx.own_hash());
-        base.cx.history.record_move(PastMove { item, server, kind, trigger: Some(trigger), at: base.cx.now });
+        let was_drained = base.gossip.is_drained(&base.cx, base.cx.config.me);
+        base.cx.history.record_move(PastMove {
+            item,
+            server,
+            kind,
+            trigger: Some(trigger),
+            was_drained,
+            at: base.cx.now,
+        });
     }
 
     /// Records the changes that another server publishes for its items.
@@ -46,7 +54,8 @@ impl Items {
                 Reason::Failback if !self.was_elsewhere(base, at, server) => Reason::Home,
                 reason => reason,
             });
-            let moved = PastMove { item: *item, server: peer, kind, trigger, at: base.cx.now };
+            let was_drained = base.gossip.is_drained(&base.cx, server);
+            let moved = PastMove { item: *item, server: peer, kind, trigger, was_drained, at: base.cx.now };
             base.cx.history.record_move(moved);
         }
     }

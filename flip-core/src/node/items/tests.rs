@@ -521,3 +521,24 @@ fn the_last_server_does_not_sit_out_its_pause() {
     cluster.run(Duration::from_secs(3));
     assert_eq!(cluster.state(0), ItemState::Active);
 }
+
+#[test]
+fn a_drain_works_between_two_servers_that_hear_each_other_only_through_a_third() {
+    let mut cluster = TestCluster::new("abc", |config| config.servers[2].systems.clear());
+    cluster.run(MS(5000));
+    let [holder] = cluster.holders()[..] else { panic!("{:?}", cluster.states()) };
+
+    cluster.apart = Some([0, 1]);
+    cluster.run(MS(5000));
+    assert_eq!(cluster.holders(), [holder]);
+    let seen_by_standby = cluster.nodes[1 - holder].status(cluster.now);
+    assert_eq!(seen_by_standby.level(), crate::report::status::HealthLevel::Warning);
+
+    let server = cluster.nodes[holder].config().my().id.clone();
+    cluster.feed(holder, Input::Command { asker: 1, command: Command::Drain { server } });
+    for _ in 0..100 {
+        cluster.run(MS(50));
+        assert!(!cluster.holders().is_empty());
+    }
+    assert_eq!(cluster.holders(), [1 - holder]);
+}

@@ -32,6 +32,9 @@ use crate::wire::message::{Ballot, MemberId, Message, Verdict};
 /// servers probe each other. Otherwise they are asked after a quarter of the window.
 pub(crate) const PINGS_BEFORE_SUSPICION: u32 = 1;
 
+/// For how many windows a voter's word counts that it hears the subject.
+pub(crate) const OPPOSING_BALLOT_WINDOWS: u32 = 3;
+
 /// Number of cases about servers that were never seen that are opened at once. The others wait
 /// until these have had a window.
 const MAX_NEVER_SEEN_CASES: usize = 64;
@@ -447,7 +450,16 @@ impl Membership {
             return Vec::new();
         }
         let generation = self.view.get(server).generation;
-        self.ballots.opposed(server, generation, now, cx.config.timing.window() * 3).collect()
+        self.ballots
+            .opposed(server, generation, now, cx.config.timing.window() * OPPOSING_BALLOT_WINDOWS)
+            .collect()
+    }
+
+    /// Returns whether a server does not answer here, but so many other voters hear it that it has a quorum
+    /// with them. They pass on its facts, and this node's.
+    pub(crate) fn is_heard_indirectly(&self, cx: &Ctx, server: usize, now: Time) -> bool {
+        let witnesses = self.heard_by(cx, server, now).len();
+        witnesses > 0 && quorum::has_contact(witnesses, cx.config.quorum)
     }
 
     /// Declares a server down if a quorum of Down ballots is valid.

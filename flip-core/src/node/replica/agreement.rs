@@ -168,7 +168,10 @@ impl ReplicaManager {
 
     /// Answers all edits that wait for the voters if the change is done, else those whose deadline has passed.
     pub(crate) fn answer_voter_edits(&mut self, base: &mut LowerLayers, progress: VoterChangeProgress) {
-        let Some(replica) = &mut self.replica else { return };
+        let Some(replica) = self.replica.as_mut().filter(|it| !it.agreement.waiters.is_empty()) else {
+            return;
+        };
+        let awaits_newcomer = !replica.pending_voters(&base.cx.config).is_empty();
         let is_due =
             |waiter: &mut EditWaiter| progress == VoterChangeProgress::Done || waiter.deadline <= base.cx.now;
         let due: Vec<_> = replica.agreement.waiters.extract_if(.., is_due).collect();
@@ -176,7 +179,10 @@ impl ReplicaManager {
         for EditWaiter { requester, description, .. } in due {
             match progress {
                 VoterChangeProgress::Done => {
-                    let voters = describe_voters(&base.cx.config);
+                    let mut voters = describe_voters(&base.cx.config);
+                    if base.cx.config.quorum == base.cx.config.voters.len() && !awaits_newcomer {
+                        voters += "; warning: there is no failover if a voter fails, so add servers until three vote";
+                    }
                     self.answer_edit(base, requester, Ok(format!("{description}; {voters}")));
                 }
                 // With a long lease, that is the usual answer.

@@ -830,7 +830,11 @@ impl Replica {
         composed: &'c ComposedConfig,
     ) -> impl Iterator<Item = &'c EntryWarning> + use<'c> {
         let known = self.composed.as_ref().map_or(&[][..], ComposedConfig::warnings);
-        let changed: BTreeSet<CatalogKey> = changes.keys().skip(start).cloned().collect();
+        let mut changed: BTreeSet<CatalogKey> = changes.keys().skip(start).cloned().collect();
+        // The voters may seat others than the list has. The answer says so once they have agreed.
+        if self.agreement.founding.is_some() {
+            changed.remove(&CatalogKey::Cluster);
+        }
         let is_new =
             move |warning: &&EntryWarning| changed.contains(&warning.key) && !known.contains(warning);
         composed.warnings().iter().filter(is_new)

@@ -196,11 +196,10 @@ impl ReplicaManager {
         let their_rank = (theirs.version, theirs.file != 0);
         let newer = replica.prefers_file(their_rank, theirs.file);
         let same_version = their_rank == replica.catalog.file().rank() && !newer;
-        let mut conflict = None;
+        let mut is_new_conflict = false;
         if same_version && own.file != theirs.file {
             if replica.catalog.record_file_conflict(peer, theirs.file) {
-                replica.conflict_count += 1;
-                conflict = Some(Event::CatalogConflict { server, version: theirs.version });
+                is_new_conflict = true;
             }
         } else {
             replica.catalog.clear_file_conflict(peer);
@@ -272,9 +271,8 @@ impl ReplicaManager {
             self.drive_pull(base);
             self.schedule_catalog_timer(base);
         }
-        if let Some(event) = conflict {
-            base.cx.event(event);
-            self.schedule_catalog_timer(base);
+        if is_new_conflict {
+            self.on_file_conflict(base, server, theirs.version);
         }
         if has_stored_catalog {
             self.schedule_promotion(base, server);
@@ -282,6 +280,18 @@ impl ReplicaManager {
         }
         if self.replica.as_ref().is_some_and(|replica| replica.completeness_unsaved) {
             self.write_next(base);
+        }
+    }
+
+    /// Handles another file of the same version. Where files are merged, that is normal for a server without
+    /// state, and ends by itself.
+    fn on_file_conflict(&mut self, base: &mut LowerLayers, server: usize, version: u64) {
+        let Some(replica) = &mut self.replica else { return };
+        if replica.local.merges || replica.local.joins && replica.catalog.merges_files() {
+            self.schedule_catalog_timer(base);
+        } else {
+            replica.conflict_count += 1;
+            base.cx.event(Event::CatalogConflict { server, version });
         }
     }
 

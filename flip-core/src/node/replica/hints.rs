@@ -6,7 +6,9 @@ use std::collections::BTreeMap;
 use serde_json::{Map, Value};
 
 use crate::base::id::ServerHash;
+use crate::base::quorum::majority;
 use crate::catalog::{Catalog, Edit, EntryChanges, PER_HOST_INTERFACE_HINT, describe_changes_by_server};
+use crate::config::Config;
 use crate::io::Command;
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::ReplicaManager;
@@ -43,6 +45,25 @@ fn file_conflict_hint(catalog: &Catalog, me: &str, name: impl Fn(&ServerHash) ->
     );
     let has_interface = by_hash.values().any(|(_, changes)| changes.as_ref().is_some_and(|it| it.interface));
     if has_interface { hint.act(PER_HOST_INTERFACE_HINT) } else { hint }
+}
+
+/// Returns a hint if the file of a pair still sets the quorum after more servers have joined. `flip check`
+/// sees only the two.
+fn outgrown_quorum_hint(config: &Config, catalog: &Catalog) -> Option<OperatorHint> {
+    let (quorum, voters) = (config.quorum, config.voters.len());
+    let has_joined = |voter: &usize| !catalog.file_lists_server(&config.servers[*voter].id);
+    if voters <= 2 || quorum >= majority(voters) || !config.voters.iter().any(has_joined) {
+        return None;
+    }
+
+    let problem = format!(
+        "quorum {quorum} is not a majority of {voters} voters: in a network partition, both sides may hold the \
+         same items"
+    );
+    Some(
+        OperatorHint::new(problem)
+            .act("remove `quorum` from the config file, raise its `version`, and run `flip reload`"),
+    )
 }
 
 fn no_eligible_server_hint(system: &str, item: &str) -> OperatorHint {
@@ -108,6 +129,7 @@ impl ReplicaManager {
             let act = "if the other voters are gone for good, run `flip reload --force`";
             hints.push(OperatorHint::new(problem).act(act));
         }
+        hints.extend(outgrown_quorum_hint(&base.cx.config, &replica.catalog));
         let unplaceable = base.cx.item_refs().filter(|at| base.cx.has_no_eligible_server(*at));
         for at in unplaceable.take(MAX_HINTS_PER_KIND) {
             let system = &base.cx.config.systems[at.system];

@@ -69,6 +69,7 @@ impl VoterAgreement {
             return None;
         }
         let cause = match blank[..] {
+            [] if set.is_settled() => "that takes a majority of the voters".to_owned(),
             [] => "a voter change has not finished".to_owned(),
             _ => format!("{} started with an empty state dir and cannot vote yet", join_names(&blank)),
         };

@@ -236,6 +236,13 @@ impl<'a> OutageEvidence<'a> {
                     format!("the daemon on {server} was not running for {length}")
                 }
                 EvidenceKind::CutOff if concerns => format!("{server} was isolated or stalled for {length}"),
+                // Each daemon begins without a quorum, which does not explain a much longer outage.
+                EvidenceKind::NoQuorumOrStalled
+                    if is_also(EvidenceKind::Recording, span.from)
+                        && (span.to - span.from) * 10 < to - from =>
+                {
+                    continue;
+                }
                 EvidenceKind::NoQuorumOrStalled if concerns && !is_also(EvidenceKind::CutOff, span.from) => {
                     format!("{server} had no quorum or was stalled for {length}")
                 }

@@ -6,7 +6,8 @@ use std::borrow::Cow;
 use super::EventLevel::{Debug, Error, Info, Warning};
 use super::{EventLevel, Record, fractional_millis};
 use crate::base::event::{AbstainReason, CaseCause, Event, ItemState, Reason, Refusal};
-use crate::config::{Config, IsolationPolicy, format_mac};
+use crate::base::id::CheckRef;
+use crate::config::{Check, Config, IsolationPolicy, format_mac};
 use crate::io::HookAction;
 use crate::report::shell::shell_operand;
 
@@ -182,6 +183,10 @@ pub(super) fn event_record(event: &Event, config: &Config) -> Record {
                 ItemState::Failing if *reason == Reason::Unusable => {
                     plain("item", Debug, "item failed on this server")
                 }
+                // A check has an event of its own, and a standby that fails it has lost nothing.
+                ItemState::Failing if *reason == Reason::HealthCheck && *from == ItemState::Standby => {
+                    plain("item", Info, "this server is not eligible for the item while its check fails")
+                }
                 ItemState::Failing => plain("item", Error, "item failed on this server"),
                 ItemState::Unclean => {
                     plain("item", Error, "failed to release the item in time: it may still be active")
@@ -265,8 +270,13 @@ pub(super) fn event_record(event: &Event, config: &Config) -> Record {
             Record { error: Some(error.clone()), failures, fall: Some(u64::from(*fall)), ..record }
         }
         Event::Health { check, healthy } => {
-            let record =
-                if *healthy { plain("health", Info, "healthy") } else { plain("health", Error, "unhealthy") };
+            let record = match healthy {
+                true => plain("health", Info, "healthy"),
+                false if is_role_check(config, *check) => {
+                    plain("health", Info, "unhealthy, as is normal for a standby")
+                }
+                false => plain("health", Error, "unhealthy"),
+            };
             Record { on: Some(*healthy), ..record.with_check(config, *check) }
         }
 
@@ -509,4 +519,8 @@ impl Reason {
             Self::HookDone => "hook_done",
         }
     }
+}
+
+fn is_role_check(config: &Config, at: CheckRef) -> bool {
+    config.check(at).is_some_and(Check::looks_for_role)
 }

@@ -282,7 +282,14 @@ fn the_history_is_bounded() {
     let history = &mut cluster.nodes[0].parts.base.cx.history;
     for n in 0..2 * limits::MOVE_HISTORY_LEN.max(limits::LEASE_REFUSAL_HISTORY_LEN) {
         let (item, server, at) = (ItemId(n as u64), ServerHash(1), cluster.now);
-        history.record_move(PastMove { item, server, kind: MoveKind::Came, trigger: None, at });
+        history.record_move(PastMove {
+            item,
+            server,
+            kind: MoveKind::Came,
+            was_drained: false,
+            trigger: None,
+            at,
+        });
         history.record_claim_response(item, server, Some(Duration::from_secs(9)), at);
     }
     assert_eq!(

@@ -146,7 +146,7 @@ fn two_of_three_servers_are_lost() {
 }
 
 #[test]
-#[ignore = "system"]
+#[ignore = "long, because it takes over a minute"]
 fn two_of_three_sites_are_lost() {
     let address = vip(10);
     let item = json!({ "ip": format!("{address}/24"), "global": true, "isolated": "drop", "prefer": "b" });

@@ -10,6 +10,7 @@ use flip_tests::lab::{INTERFACE, Lab, Who, host_ip, vip};
 use flip_tests::machine::{Machine, text};
 use flip_tests::probe::{Holders, wait_held};
 use flip_tests::until::until;
+use rustix::fs::{FlockOperation, flock};
 
 use crate::support::{TIMEOUT, flip};
 
@@ -24,6 +25,21 @@ pub fn package() -> Vec<u8> {
     if let Some(made) = std::env::var_os("FLIP_PACKAGE") {
         return fs::read(made).unwrap();
     }
+
+    // Each test is a process of its own, and making the package takes most of their processor time.
+    let cache = Path::new(env!("CARGO_TARGET_TMPDIR"));
+    let lock = fs::File::create(cache.join("package.lock")).unwrap();
+    flock(&lock, FlockOperation::LockExclusive).unwrap();
+
+    let run = std::env::var("NEXTEST_RUN_ID").unwrap_or_else(|_| std::process::id().to_string());
+    if fs::read_to_string(cache.join("package.run")).ok().as_ref() != Some(&run) {
+        fs::write(cache.join(PACKAGE), make_package()).unwrap();
+        fs::write(cache.join("package.run"), run).unwrap();
+    }
+    fs::read(cache.join(PACKAGE)).unwrap()
+}
+
+fn make_package() -> Vec<u8> {
     let dir = tempfile::tempdir().unwrap();
     let program = dir.path().join("flip");
     // The symbols are some hundred megabytes.
@@ -122,7 +138,7 @@ fn keepalived(host: usize) -> String {
 }
 
 #[test]
-#[ignore = "interop"]
+#[ignore = "long, because it takes over a minute"]
 fn a_user_of_keepalived_comes_over_by_the_docs_and_goes_back() {
     let [import, start, status, shown, outages, report, end, stop_old, begin, start_old] =
         &typed("docs/keepalived.md", "Trial")[..]

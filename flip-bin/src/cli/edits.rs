@@ -65,7 +65,7 @@ pub struct MoveArgs {
 #[derive(Debug, Subcommand)]
 pub enum ServerCommand {
     /// Adds a server to the end of the list. Start its daemon with `--join`, or with a config file
-    /// that lists the server and has a higher version.
+    /// that lists the server.
     Add {
         /// The server's id.
         #[arg(value_name = "ID")]

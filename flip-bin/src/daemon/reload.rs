@@ -233,16 +233,18 @@ fn preview_file(
         .read(&source)
         .map_err(|problems| problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"))?;
 
+    let restart_note = local.restart_note();
     if local.merges_file() {
-        let preview = MergePreview::new(&file, &local, running, scope);
-        return preview.map(|preview| preview.to_string()).map_err(|refusal| refusal.to_string());
+        let preview =
+            MergePreview::new(&file, &local, running, scope).map_err(|refusal| refusal.to_string())?;
+        return Ok(format!("{preview}{restart_note}"));
     }
     if scope == MergeScope::Everything {
         return Err(FileRefusal::NotMerged.to_string());
     }
 
     catalog::check_file(&file, &local, running).map_err(|invalid| invalid.to_string())?;
-    Ok(running.list().compare(&file).to_string())
+    Ok(format!("{}{restart_note}", running.list().compare(&file)))
 }
 
 /// Describes the changes of the scripts to the operator, as the beginning of a longer line. It is

@@ -97,6 +97,30 @@ fn files_and_commands_each_change_their_own_part() {
 
 #[test]
 #[ignore = "system"]
+fn a_daemon_whose_file_is_refused_keeps_its_config_and_is_degraded() {
+    let mut servers = Servers::start(2028);
+    servers.first["version"] = json!(5);
+    servers.put(0, &["x", "y"]);
+    servers.flip(0, &["reload"], 0);
+
+    servers.first["version"] = json!(4);
+    servers.put(1, &["x", "z"]);
+    servers.local.kill(1).unwrap();
+    servers.boot(1);
+    let is_refused =
+        |status: &Status| status.catalog.as_ref().is_some_and(|catalog| catalog.invalid.is_some());
+    servers.local.watch(1).unwrap().until(TIMEOUT, is_refused).unwrap();
+    assert!(servers.flip(1, &["status"], 1).contains("the cluster runs version 5"));
+
+    // The edit is not lost by that.
+    servers.first["version"] = json!(6);
+    servers.put(1, &["x", "z"]);
+    servers.flip(1, &["reload"], 0);
+    servers.await_items(&["x", "y", "z"]);
+}
+
+#[test]
+#[ignore = "system"]
 fn a_cluster_moves_to_edition_2028_and_back() {
     let mut servers = Servers::start(2027);
     servers.flip(0, &["system", "set", "items", "failback=never"], 0);

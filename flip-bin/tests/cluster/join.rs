@@ -121,6 +121,10 @@ fn two_servers_join_at_once_and_are_like_the_others_from_then_on() {
     std::fs::write(&e, text.replace("debug", "info")).unwrap();
     let said = ask(&local, 4, &["reload"]);
     assert!(said.contains("contains only local settings; restart the daemon to apply: log_level"), "{said}");
+    let said = ask(&local, 4, &["reload"]);
+    assert!(said.contains("restart the daemon to apply: log_level"), "{said}");
+    let said = ask(&local, 4, &["status"]);
+    assert!(said.contains("wait for a restart: log_level"), "{said}");
     everywhere(&local, 5, |status| whole(status, 5));
 }
 

@@ -152,7 +152,8 @@ fn the_page_of_commands_is_current() {
          [files](#files) are at the end.",
     );
     let top = Help::of("");
-    let (_, groups) = top.lists.split_last().unwrap();
+    // The options of the daemon come before the groups of commands.
+    let (_, groups) = top.lists.split_first().unwrap();
     for (group, commands) in groups {
         let row = |[name, about]: &Entry| [format!("[`flip {name}`](#flip-{name})"), about.trim().to_owned()];
         page.table([group, ""], commands.iter().map(row));

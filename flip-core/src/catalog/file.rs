@@ -63,6 +63,8 @@ pub struct LocalSettings {
     pub(crate) merges: bool,
     /// The [`LOCAL_KEYS`] of the file, except for secrets and the id.
     pub(super) top_level_keys: Map<String, Value>,
+    /// Those that the daemon was started with; none until a reload.
+    keys_at_start: Option<Map<String, Value>>,
     /// The `interface` in this server's `config`, from its own file.
     pub(super) interface: Option<Value>,
     pub(super) scripts: Vec<ResolvedScript>,
@@ -139,6 +141,7 @@ impl LocalSettings {
             joins: false,
             merges: false,
             top_level_keys: Map::new(),
+            keys_at_start: None,
             interface: None,
             scripts: Vec::new(),
             address_change: None,
@@ -210,16 +213,19 @@ impl LocalSettings {
         &self.scripts
     }
 
-    /// Returns the keys that differ from those of another file. They take effect at the next start
-    /// of the daemon.
-    pub(crate) fn differing_keys(&self, other: &Self) -> Vec<&'static str> {
-        let differs = |name: &&str| self.top_level_keys.get(*name) != other.top_level_keys.get(*name);
+    /// Returns the keys that have changed since the daemon started. They take effect at its next
+    /// start.
+    pub(crate) fn pending_restart(&self) -> Vec<&'static str> {
+        let Some(at_start) = &self.keys_at_start else { return Vec::new() };
+        let differs = |name: &&str| self.top_level_keys.get(*name) != at_start.get(*name);
         LOCAL_KEYS.iter().copied().filter(differs).collect()
     }
 
     /// Returns the end of an answer that names those keys; empty if there are none.
-    pub(crate) fn restart_note(&self, running: &Self) -> String {
-        match self.differing_keys(running).as_slice() {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn restart_note(&self) -> String {
+        match self.pending_restart().as_slice() {
             [] => String::new(),
             keys => format!("; restart the daemon to apply: {}", keys.join(", ")),
         }
@@ -244,6 +250,7 @@ impl LocalSettings {
             config::load_with_key(source, &overrides, &self.key)?;
         }
         let (file, mut local) = split(source.text, &self.id, self.key.clone(), self.scripts.clone());
+        local.keys_at_start = Some(self.keys_at_start.as_ref().unwrap_or(&self.top_level_keys).clone());
         local.address_change = self.address_change;
         local.seed_addresses.clone_from(&self.seed_addresses);
         local.resolved_hosts.clone_from(&self.resolved_hosts);

@@ -93,6 +93,7 @@ impl std::error::Error for FileRefusal {}
 pub(crate) struct MergePlan<'f> {
     file: &'f FileLayer,
     entries: Entries,
+    hash: u64,
     applied: Entries,
     /// The changes of *applied*.
     of_applied: FileEdit,
@@ -116,7 +117,8 @@ impl<'f> MergePlan<'f> {
         let entries = Entries::of_file(file).seen_by(me);
         let applied = catalog.applied_entries().seen_by(me);
         let loaded = catalog.loaded_file().map(|loaded| Entries::of_file(&loaded.file).seen_by(me));
-        let is_seen = catalog.has_seen(entries.hash());
+        let hash = entries.hash();
+        let is_seen = catalog.has_seen(hash);
 
         let mut of_applied = applied.edit_to(&entries);
         let of_running = match scope {
@@ -128,9 +130,9 @@ impl<'f> MergePlan<'f> {
 
                 // The rest of the latest file still counts: a server that had missed an earlier one may
                 // have brought only a part of it.
-                let is_latest = catalog.latest_file_hash() == Some(entries.hash());
-                let is_deliberate = loaded.is_some_and(|loaded| is_latest || loaded.hash() == applied.hash());
-                if is_seen && !is_deliberate && changes_shared_keys(&of_applied) {
+                let is_latest = catalog.latest_file_hash() == Some(hash);
+                let is_deliberate = |loaded: Entries| is_latest || loaded.hash() == applied.hash();
+                if is_seen && changes_shared_keys(&of_applied) && !loaded.is_some_and(is_deliberate) {
                     return Err(FileRefusal::OldCopy(describe(&of_applied)));
                 }
                 of_applied.clone()
@@ -144,7 +146,7 @@ impl<'f> MergePlan<'f> {
 
         let raises_version = file.version > cluster_version && catalog.loaded_file().is_some();
         let is_news = !is_seen || !of_applied.is_empty() || raises_version;
-        Ok(Self { file, entries, applied, of_applied, of_running, is_news })
+        Ok(Self { file, entries, hash, applied, of_applied, of_running, is_news })
     }
 
     /// Returns whether the catalog stays as it is.
@@ -192,7 +194,7 @@ impl<'f> MergePlan<'f> {
 
         stamp.count += 1;
         if self.is_news {
-            changes.record_seen(catalog, self.entries.hash(), self.file.version, stamp);
+            changes.record_seen(catalog, self.hash, self.file.version, stamp);
         }
         if done.iter().any(|(key, change)| change.may_leave_references(key)) {
             changes.remove_dangling_references(catalog, &servers_before, changes.len(), stamp);

@@ -654,7 +654,11 @@ impl Replica {
                     };
                     let description = description + &new_voters + &warnings;
                     composed = Some(tentative);
-                    accepted.push(request.waiter(description));
+
+                    // A file without news leaves no majority to wait for.
+                    let mut waiter = request.waiter(description);
+                    waiter.local |= request.change.is_file() && changes.len() == start;
+                    accepted.push(waiter);
                 }
                 Err(why) => answers.push((request.requester, Err(why))),
             }
@@ -764,7 +768,7 @@ impl Replica {
             staged.local = Some(local);
             return Ok(format!("the config file is ignored: {older}"));
         }
-        let restart_note = own.restart_note(&local);
+        let restart_note = own.restart_note();
         let mismatch = own.bootstrap().and_then(|own| own.mismatch(current));
         staged.local = Some(own);
         if let Some(mismatch) = mismatch {

@@ -163,7 +163,8 @@ impl ReplicaManager {
             let Some(replica) = &mut self.replica else { return };
 
             if is_ready {
-                replica.queue_merge(request, base.cx.now);
+                let deadline = base.cx.now + limits::PROPOSAL_TTL;
+                replica.queued.requests.push_back(EditRequest { deadline, local: false, ..request });
             } else if base.cx.now < request.deadline {
                 replica.file_merges.reloads.push((request, since));
             } else {
@@ -291,16 +292,6 @@ impl Replica {
         }
     }
 
-    fn queue_merge(&mut self, mut request: EditRequest, now: Time) {
-        request.deadline = now + limits::PROPOSAL_TTL;
-        if let RequestedChange::Merge(merge) = &request.change {
-            // Without an edit there is no majority to wait for.
-            let plan = MergePlan::new(&self.catalog, &merge.file, &self.local.id, merge.scope);
-            request.local = plan.is_ok_and(|plan| plan.is_empty());
-        }
-        self.queued.requests.push_back(request);
-    }
-
     fn queue_startup_merge(&mut self, cx: &mut Ctx, change: RequestedChange) {
         let RequestedChange::Merge(merge) = &change else { return };
         let file = merge.file.clone();
@@ -380,7 +371,7 @@ impl Replica {
             false => format!("config file applied to all servers: {made}"),
         };
         if let Some(own) = local {
-            description += &own.restart_note(&self.local);
+            description += &own.restart_note();
             staged.local = Some(own.clone().with_answers(self.local.answers().clone()));
         }
         if !self.catalog.differences_from(file, &self.local.id).is_empty() {

@@ -129,6 +129,11 @@ impl ReplicaManager {
             let act = "if the other voters are gone for good, run `flip reload --force`";
             hints.push(OperatorHint::new(problem).act(act));
         }
+        let pending = replica.local.pending_restart();
+        if !pending.is_empty() {
+            let problem = format!("changes in the config file wait for a restart: {}", pending.join(", "));
+            hints.push(OperatorHint::new(problem).act(format!("restart the daemon on {}", replica.local.id)));
+        }
         hints.extend(outgrown_quorum_hint(&base.cx.config, &replica.catalog));
         let unplaceable = base.cx.item_refs().filter(|at| base.cx.has_no_eligible_server(*at));
         for at in unplaceable.take(MAX_HINTS_PER_KIND) {

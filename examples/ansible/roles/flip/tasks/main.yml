@@ -35,3 +35,8 @@
   ansible.builtin.command: flip reload
   register: flip_reload
   changed_when: "'applied to all servers' in flip_reload.stdout"
+
+- name: Show the settings that wait for a restart
+  ansible.builtin.debug:
+    var: flip_reload.stdout
+  when: "'restart the daemon' in flip_reload.stdout"

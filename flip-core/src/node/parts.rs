@@ -820,6 +820,9 @@ impl NodeParts {
             }
         }
         gossip.on_flags(cx, members, from, state.marks);
+        if !std::mem::replace(&mut gossip.sync.knows_flags, true) {
+            cx.changes.step_all_items = true;
+        }
     }
 
     /// Merges what another server knows of one member.

@@ -419,7 +419,9 @@ impl Observer<'_> {
             TakeWait::Holder(holder) | TakeWait::OtherConfig(holder) | TakeWait::FormerLease(holder) => {
                 waits.push(WaitReason::OtherConfig { holder: name(holder) });
             }
-            TakeWait::HolderPong(holder) => waits.push(WaitReason::AsksHolder { holder: name(holder) }),
+            TakeWait::HolderPong(holder) | TakeWait::Flags(holder) => {
+                waits.push(WaitReason::AsksHolder { holder: name(holder) })
+            }
             TakeWait::Stop(holder) => waits.push(WaitReason::Releasing { from: name(holder) }),
             TakeWait::Probe(_) => waits.extend(self.arp_witness_wait(at, now)),
             TakeWait::Home(_) | TakeWait::OtherVersion => waits.push(WaitReason::Settling),

@@ -202,6 +202,7 @@ impl Gossip {
         let own = self.digest(cx, members, server);
         members.on_config_hashes(cx, server, digest.electorate, digest.content, changing);
         let differs = digest.members != own.members || digest.facts != own.facts || digest.marks != own.marks;
+        self.sync.knows_flags |= digest.marks == own.marks;
         cx.history.record_digest_comparison(cx.hash_of(server), differs, cx.now);
         // In a large cluster some news is nearly always on its way, and the whole state is long.
         let patience = if cx.is_large_cluster() { limits::STALE_FACTS_TIMEOUT } else { Duration::ZERO };
@@ -310,6 +311,8 @@ pub(crate) struct SyncState {
     pub(super) facts_requested_at: BTreeMap<usize, Time>,
     /// Since when all digests of other servers have differed from this node's.
     differs_since: Option<Time>,
+    /// True once another server has sent all its flags, or a digest that matches this node's.
+    pub(crate) knows_flags: bool,
 }
 
 impl SyncState {
@@ -334,6 +337,7 @@ impl SyncState {
             digest_due: _,
             facts_requested_at,
             differs_since: _,
+            knows_flags: _,
         } = self;
         *state_requested_from = state_requested_from.and_then(|server| to.server(server));
         to.by_server(facts_requested_at);

@@ -33,6 +33,9 @@ pub(crate) enum TakeWait {
     Stop(usize),
     /// This server has the item, and has to prove that it is alive.
     HolderPong(usize),
+    /// This server has the item, and this node does not know yet whether it was drained while it
+    /// was away.
+    Flags(usize),
     /// This server may still have an address of the item, under the lease of a former config.
     FormerLease(usize),
     /// Another host may answer for the item.
@@ -100,6 +103,12 @@ impl Items {
             let is_kept = base.members.is_responsive(holder) && keeps(&holder);
             return is_kept.then_some(TakeWait::Holder(holder));
         }
+
+        let must_release = base.gossip.must_release_all(&base.cx, &base.members, holder);
+        if !base.gossip.sync.knows_flags && !must_release {
+            return Some(TakeWait::Flags(holder));
+        }
+
         let since = self.table.at(at).acquisition.wanted_since.unwrap_or(now);
         let proven = base.members.last_proven_alive(holder).filter(|proven| *proven >= since);
         if proven.is_some() && keeps(&holder) {
@@ -133,6 +142,10 @@ impl Items {
             TakeWait::HolderPong(holder) => {
                 let since = *self.table.at_mut(at).acquisition.wanted_since.get_or_insert(base.cx.now);
                 base.members.ping_holder(&mut base.cx, at, holder, since);
+            }
+            TakeWait::Flags(holder) => {
+                base.gossip.request_state(&mut base.cx, &base.members, holder);
+                base.cx.timers.set_earlier(NodeTimer::Item(at), base.cx.now + base.cx.item_retry_interval());
             }
             TakeWait::FormerLease(server) => {
                 if server != base.cx.config.me && base.members.view.is_up(server) {

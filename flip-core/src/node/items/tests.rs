@@ -523,6 +523,32 @@ fn the_last_server_does_not_sit_out_its_pause() {
 }
 
 #[test]
+fn a_server_that_was_drained_while_it_was_down_takes_nothing_when_it_starts() {
+    let mut cluster = TestCluster::new("abc", |_| {});
+    cluster.run(MS(5000));
+    let [home] = cluster.holders()[..] else { panic!("{:?}", cluster.states()) };
+
+    cluster.cut[home] = true;
+    cluster.run(MS(5000));
+    let server = cluster.nodes[home].config().my().id.clone();
+    let id = server.chars().next().unwrap();
+    cluster.feed((home + 1) % 3, Input::Command { asker: 1, command: Command::Drain { server } });
+    cluster.run(MS(5000));
+
+    // This network carries no streams, so the first state does not arrive.
+    cluster.nodes[home] = TestCluster::node("abc", id, 2, cluster.now, &|_: &mut Config| {});
+    cluster.cut[home] = false;
+    cluster.events.clear();
+    cluster.feed(home, Input::Timeout);
+    cluster.run(MS(20_000));
+
+    let is_move = |event: &Event| matches!(event, Event::Item { .. });
+    let moves: Vec<_> = cluster.events.iter().filter(|(_, event)| is_move(event)).collect();
+    assert!(moves.is_empty(), "{moves:?}");
+    assert_eq!(cluster.holders().len(), 1);
+}
+
+#[test]
 fn a_drain_works_between_two_servers_that_hear_each_other_only_through_a_third() {
     let mut cluster = TestCluster::new("abc", |config| config.servers[2].systems.clear());
     cluster.run(MS(5000));

@@ -805,6 +805,8 @@ impl NodeParts {
             return;
         }
         reached!("state: full state was exchanged over TCP");
+        // An answer with one server's facts has neither members nor flags.
+        let is_whole = !state.members.is_empty();
         self.items.start_member_batch();
         for known in state.members {
             self.on_member_record(from, known);
@@ -812,15 +814,18 @@ impl NodeParts {
         self.items.finish_member_batch(&mut self.base);
         let LowerLayers { cx, members, gossip, .. } = &mut self.base;
         for (id, facts) in state.facts {
-            let server = cx.server_of(MemberId { id, generation: 0 });
-            if let Some(server) = server.filter(|server| *server != cx.config.me)
-                && !members.may_mix_up_facts(cx, from, id)
-            {
+            let Some(server) = cx.server_of(MemberId { id, generation: 0 }) else { continue };
+            if members.may_mix_up_facts(cx, from, id) {
+                continue;
+            }
+            if server == cx.config.me {
+                gossip.refute_facts(cx, members, &facts);
+            } else {
                 gossip.merge_facts(cx, server, &facts);
             }
         }
         gossip.on_flags(cx, members, from, state.marks);
-        if !std::mem::replace(&mut gossip.sync.knows_flags, true) {
+        if is_whole && !std::mem::replace(&mut gossip.sync.knows_flags, true) {
             cx.changes.step_all_items = true;
         }
     }

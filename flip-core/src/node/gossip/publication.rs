@@ -61,6 +61,22 @@ impl Gossip {
         self.schedule_repetition(cx, members);
     }
 
+    /// Refutes facts about this node that it has never published, as SWIM refutes a suspicion: it
+    /// publishes its own with a higher number. They can be those of a server that had its short id.
+    pub(crate) fn refute_facts(&mut self, cx: &mut Ctx, members: &Membership, rumour: &FactsMessage) {
+        let own = self.facts.of(cx.config.me);
+        if rumour.generation != cx.generation || rumour.seq <= own.seq {
+            return;
+        }
+
+        // No delta is sent, because the others would apply it to the wrong facts.
+        let seq = rumour.seq.saturating_add(1);
+        let facts = MemberFacts { generation: cx.generation, seq, ..own.clone() };
+        cx.facts_seq = seq;
+        self.facts.put(cx.config.me, facts);
+        self.repeat_facts(cx, members);
+    }
+
     /// Repeats this node's facts to all servers that are up.
     pub(crate) fn repeat_facts(&mut self, cx: &mut Ctx, members: &Membership) {
         let facts = self.facts.to_wire(cx.config.me, cx.now, false);

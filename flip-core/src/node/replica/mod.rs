@@ -382,13 +382,11 @@ impl ReplicaManager {
     pub(crate) fn write_next(&mut self, base: &mut LowerLayers) {
         self.store_fetched_catalog(&mut base.cx);
         let Some(mut replica) = self.replica.take() else { return };
+        let mut answers = Vec::new();
         if replica.storing.is_none() && replica.joins_due(base) <= Some(base.cx.now) {
             replica.agreement.is_unfounded = base.cx.voting.is_unfounded();
             replica.has_balancer = base.expects_balancer();
-            let answers = replica.start_batch(&self.adoption.wanted);
-            for (requester, result) in answers {
-                self.answer_edit(base, requester, result.map_err(CommandFailure::from));
-            }
+            answers = replica.start_batch(&self.adoption.wanted);
             if let Some((id, bytes, whole)) = replica.next_write() {
                 base.cx.emit(StateWrite::Catalog { id, bytes, whole });
             }
@@ -399,6 +397,11 @@ impl ReplicaManager {
         let count = replica.catalog.count();
         replica.save_loaded(&mut base.cx);
         self.replica = Some(replica);
+
+        // The replica has to be back for this, because it records a refusal of the file of the start.
+        for (requester, result) in answers {
+            self.answer_edit(base, requester, result.map_err(CommandFailure::from));
+        }
         self.acknowledge(base, acks, count);
         self.propose(base);
     }
@@ -569,7 +572,9 @@ impl ReplicaManager {
             replica.apply_due(min_apply_interval(base)).into_iter().chain(replica.joins_due(base)).min();
         let pull = replica.pulls.due(replica.is_busy());
         let own = [pull, run, replica.voter_changes.due(), replica.digest_due, replica.rebalance_due];
-        let own = own.into_iter().flatten().chain(replica.file_merge_due());
+        // A timer that is set in the past would be taken for a stall.
+        let merge = replica.file_merge_due().map(|due| due.max(base.cx.now));
+        let own = own.into_iter().flatten().chain(merge);
         base.cx.timers.set_or_cancel(NodeTimer::Catalog, pushes.chain(own).min());
     }
 }

@@ -142,7 +142,7 @@ impl ConfigReloader {
             (MergeScope::Changes, ReloadMode::Merge) => self.node.command(command).await,
             (MergeScope::Changes, ReloadMode::Replace) => {
                 let is_same = text == applied.text && known == applied.known_scripts;
-                self.replace_file(file, command, is_same).await
+                self.replace_file(file, command, is_same, applied).await
             }
         };
         let is_late = matches!(result, Err(CommandError::Late(_)));
@@ -186,6 +186,7 @@ impl ConfigReloader {
         file: FileLayer,
         command: Command,
         is_same: bool,
+        applied: &AppliedFiles,
     ) -> Result<String, CommandError> {
         let change = self.compare(file).await?;
 
@@ -196,6 +197,8 @@ impl ConfigReloader {
             return Ok(self.node.command(command).await? + &change.after());
         }
 
+        let restart_note = self.restart_note(applied).await?;
+
         let hint = if change.here == EntryChanges::default() {
             String::new()
         } else if change.version < change.running {
@@ -203,7 +206,21 @@ impl ConfigReloader {
         } else {
             "; commands have overridden this file: to return to it, raise its `version`".to_owned()
         };
-        Ok(format!("the config did not change{hint}"))
+        Ok(format!("the config did not change{hint}{restart_note}"))
+    }
+
+    /// Names the settings of the file in use that differ from those of the daemon's start.
+    async fn restart_note(&self, applied: &AppliedFiles) -> Result<String, CommandError> {
+        let at_start = self.local.clone().with_scripts(applied.known_scripts.clone());
+        let text = applied.text.clone();
+        let read = move || {
+            let (_, local) = at_start.read(&ConfigSource { file: "the config file", text: &text }).ok()?;
+            Some(local.restart_note())
+        };
+
+        // A large config would hold up the loop.
+        let note = tokio::task::spawn_blocking(read).await.map_err(|_| CommandError::Ended)?;
+        Ok(note.unwrap_or_default())
     }
 
     /// Restarts the plugins whose scripts have changed, and returns their names.

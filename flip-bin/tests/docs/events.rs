@@ -251,7 +251,7 @@ fn the_page_of_events_is_current() {
     add_words(&mut page, "ItemState", ["state", "on this server"]);
     page.add(
         "## Reasons\n\nThese are the values of `reason` and `cause` in an `item` event, and of \
-         `flip.reason` in scripts.",
+         `flip.reason` in scripts, where\n[three have other names](lua.md).",
     );
     add_words(&mut page, "Reason", ["reason", "why the item comes or goes"]);
     add_words(&mut page, "CaseCause", ["`reason` of `case_opened`", "why the server is suspected"]);

@@ -32,10 +32,11 @@ fn all_on(status: &Status, server: &str) -> bool {
     })
 }
 
-/// Half a switch is broken: the third server reaches both. A wait without an end says why.
+/// Half a switch is broken: the third server reaches both. A drain works, and a wait without an
+/// end says why.
 #[test]
 #[ignore = "system"]
-fn what_a_drain_waits_for_is_named() {
+fn a_drain_crosses_a_partial_partition_and_a_move_names_its_wait() {
     let spec = ClusterSpec { arbiters: 1, ..ClusterSpec::new(2, 2, "balanced") };
     let mut cluster = Cluster::start(spec, flip()).unwrap();
     cluster.wait_healthy(TIMEOUT).unwrap();
@@ -47,19 +48,28 @@ fn what_a_drain_waits_for_is_named() {
             "h1 does not answer this server, but is reachable from h2. Check the network between h0 and h1";
         cluster.wait_for(0, TIMEOUT, |status| status.hints.iter().any(|hint| hint == path)).unwrap();
     };
+    let status = cluster.wait_for(0, TIMEOUT, Status::healthy).unwrap();
+    let on_h0 = status.items.iter().find(|item| item.holders.iter().any(|holder| holder.server == "h0"));
+    let item = &on_h0.unwrap().item;
+
     cut(&cluster);
     let state = cluster.socket(0).parent().and_then(Path::parent).unwrap().to_owned();
     let mut flip = Command::new(flip());
-    flip.args(["drain", "h0", "--id", "h0", "--state-dir"]).arg(state).stderr(Stdio::piped());
-    let mut drain = flip.spawn().unwrap();
-    let mut said = BufReader::new(drain.stderr.take().unwrap()).lines().map(Result::unwrap);
+    flip.args(["move", item, "h1", "--id", "h0", "--state-dir"]).arg(state).stderr(Stdio::piped());
+    let mut moving = flip.spawn().unwrap();
+    let mut said = BufReader::new(moving.stderr.take().unwrap()).lines().map(Result::unwrap);
     let waits = said.find(|line| line.contains(" waits: ")).expect("a reason");
     let path = "h1 does not answer h0, although h2 still reaches that server: \
         check the network path between h0 and h1";
     assert!(waits.contains(path), "{waits}");
     cluster.lab().heal().unwrap();
-    assert!(drain.wait().unwrap().success(), "{:?}", said.collect::<Vec<_>>());
+    assert!(moving.wait().unwrap().success(), "{:?}", said.collect::<Vec<_>>());
+    tell(&cluster, 0, &["move", item, "h0"]);
+    cluster.wait_healthy(TIMEOUT).unwrap();
 
+    cut(&cluster);
+    tell(&cluster, 0, &["drain", "h0"]);
+    cluster.lab().heal().unwrap();
     tell(&cluster, 0, &["undrain", "h0"]);
     cluster.wait_healthy(TIMEOUT).unwrap();
     cut(&cluster);

@@ -40,6 +40,8 @@ pub(super) struct Load {
     own_writes: Vec<WriteId>,
     /// True if flip is expected to take the file for an old copy.
     pub(super) is_backup: bool,
+    /// The start that had not merged its file when this reload began. It goes on if the reload fails.
+    pending_start: Option<Box<Self>>,
 }
 
 impl Admin {
@@ -130,7 +132,9 @@ impl Admin {
                 own_writes.extend((write.load_count == 1).then_some(write.id));
             }
         }
-        self.loads.insert(at, Load { request, file, writes, own_writes, is_backup: false });
+
+        let pending_start = self.loads.remove(&at).filter(|load| load.request.is_none()).map(Box::new);
+        self.loads.insert(at, Load { request, file, writes, own_writes, is_backup: false, pending_start });
     }
 
     pub(super) fn on_reload_answer(
@@ -162,7 +166,7 @@ impl Admin {
             Err(failure) if failure.kind == FailureKind::Refused && !self.has_fault => {
                 self.fail(format!("{} has refused a reload without a cause: {failure}", name_of(at)));
             }
-            Err(_) => {}
+            Err(_) => self.loads.extend(load.pending_start.map(|start| (at, *start))),
         }
     }
 
@@ -174,14 +178,19 @@ impl Admin {
     }
 
     pub(super) fn on_start_refusal(&mut self, at: usize) {
-        let is_start = self.loads.get(&at).is_some_and(|load| load.request.is_none());
         let catalog = self.fleet.machines[at].node.as_ref().and_then(|node| node.catalog());
         let is_final = catalog.is_some_and(|catalog| catalog.own_files.unmerged.is_none());
-        if is_start
-            && is_final
-            && let Some(load) = self.loads.remove(&at)
-        {
-            self.on_old_copy(at, &load);
+        if !is_final {
+            return;
+        }
+        let Some(load) = self.loads.get_mut(&at) else { return };
+
+        let start = match load.request {
+            Some(_) => load.pending_start.take().map(|start| *start),
+            None => self.loads.remove(&at),
+        };
+        if let Some(start) = start {
+            self.on_old_copy(at, &start);
         }
     }
 

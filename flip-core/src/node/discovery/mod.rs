@@ -319,12 +319,13 @@ impl Discovery {
 
     fn rejoin_if_needed(&self, parts: &mut ClusterParts<'_>, from: SocketAddr, member: &MemberSummary) {
         let ClusterParts { base, replica, voters } = parts;
-        let is_own_founding =
-            voters.set().zip(member.set.as_ref()).is_some_and(|(own, set)| own.founding == set.founding);
-        if !is_own_founding {
+        let (Some(own), Some(theirs)) = (voters.set(), &member.set) else { return };
+        if own.founding != theirs.founding {
             return;
         }
-        if member.has_majority {
+
+        // A majority of other voters says nothing about those of this member.
+        if member.has_majority && own.voters == theirs.voters {
             voters.note_reported_majority(base);
         }
 

@@ -174,9 +174,8 @@ impl Orchestrator {
 
     pub(super) fn check_exit(&mut self, at: usize, exit: &Exit) {
         // The operator has asked for that. The edit was lost, and a snapshot has brought it back.
-        if matches!(exit, Exit::Stopped(StopReason::Removed)) && self.readmitted.remove(&at) {
-            self.replicas.retain(|replica| *replica != at);
-            self.forced_out.push(at);
+        if matches!(exit, Exit::Stopped(StopReason::Removed)) && self.readmitted.contains(&at) {
+            self.dismiss(at);
         }
 
         // A start that fails is an error that the program sees, and the process is started again.
@@ -257,6 +256,7 @@ impl Orchestrator {
             }
             if second % HINT_INTERVAL_S == 0 {
                 self.readmit_forced_out();
+                self.dismiss_readmitted();
                 self.follow_hint();
             }
         }

@@ -338,6 +338,27 @@ impl Orchestrator {
         }
     }
 
+    /// Undoes that for a server whose removal a snapshot has brought back, once it has noticed.
+    pub(super) fn dismiss_readmitted(&mut self) {
+        for at in self.readmitted.clone() {
+            let machines = &self.fleet.machines;
+            let has_noticed =
+                machines[at].node.as_ref().is_some_and(|node| node.parts.base.members.is_removed());
+            let mut others = self.replicas.iter().filter(|other| **other != at);
+            let is_unlisted = others.all(|other| !machines[*other].members().contains(&machines[at].name));
+
+            if has_noticed && is_unlisted {
+                self.dismiss(at);
+            }
+        }
+    }
+
+    pub(super) fn dismiss(&mut self, at: usize) {
+        self.readmitted.remove(&at);
+        self.replicas.retain(|replica| *replica != at);
+        self.forced_out.push(at);
+    }
+
     fn type_hinted_command(&mut self) {
         // A server that was removed by force has stopped for good, even if a snapshot still names it.
         let stopped = self.forced_out.iter().filter(|at| self.fleet.machines[**at].node.is_none());

@@ -178,10 +178,14 @@ pub(super) fn settings_of(key: &CatalogKey, value: Value) -> Settings {
     settings
 }
 
+/// Returns whether an object of this name means nothing if it is empty. An empty `pool`, say, is an error.
+pub(super) fn is_container(name: &str) -> bool {
+    name == "config" || name == "cluster"
+}
+
 fn add_settings(settings: &mut Settings, above: &[String], object: Map<String, Value>) {
     for (name, value) in object {
-        // An empty `pool` is an error, say, but these two mean nothing if they are empty.
-        let is_container = name == "config" || name == "cluster";
+        let is_container = is_container(&name);
         let path = [above, &[name]].concat();
         match value {
             Value::Null => {}

@@ -2,7 +2,7 @@
 //!
 //! | note | holds |
 //! | --- | --- |
-//! | `applied HASH` | an entry or a key that a file has changed since the base |
+//! | `applied HASH` | an entry or a key that a file has changed since the base, and when |
 //! | `seen HASH` | nothing: a file with this hash was loaded |
 //! | `latest file` | the hash of the file that was merged last, and the highest `version` |
 //! | `base HASH` | since when a server has this base, if another one has a different base |
@@ -14,8 +14,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::entries::{Entries, EntryChange, GLOBAL_ITEMS, KeyPath, VOTERS};
-use super::{FileRefusal, MergePlan};
+use super::entries::{Entries, EntryChange, FileEdit, GLOBAL_ITEMS, KeyPath, VOTERS};
+use super::{FileRefusal, MergePlan, WaitPeriod};
 use crate::base::hash::finalize_u64;
 use crate::base::limits::MAX_CATALOG_ENTRY_LEN;
 use crate::catalog::change::CatalogTransaction;
@@ -31,6 +31,15 @@ const BASE_PREFIX: &str = "base ";
 
 /// How many files are remembered. An older one is no longer recognized as an old copy.
 const MAX_SEEN_FILES: usize = 1000;
+
+#[derive(Deserialize, Serialize)]
+struct AppliedNote {
+    #[serde(flatten)]
+    change: Applied,
+    /// When the file was loaded, in milliseconds since 1970.
+    #[serde(default)]
+    loaded_at: u64,
+}
 
 /// The value that a file gave an entry or a key last.
 #[derive(Deserialize, Serialize)]
@@ -68,6 +77,10 @@ impl Catalog {
         serde_json::from_str(&self.value(key)?).ok()
     }
 
+    fn read_applied(&self, note: &CatalogKey) -> Option<Applied> {
+        self.read_note(note).map(|note: AppliedNote| note.change)
+    }
+
     /// Returns the notes of one kind that are in effect, the oldest first.
     fn notes_with_prefix(&self, prefix: &str) -> Vec<&CatalogKey> {
         let is_of_kind =
@@ -82,7 +95,7 @@ impl Catalog {
     pub(super) fn applied_entries(&self) -> Entries {
         let mut entries = Entries::of_file(self.file());
         for note in self.notes_with_prefix(APPLIED_PREFIX) {
-            match self.read_note(note) {
+            match self.read_applied(note) {
                 Some(Applied::Entry(name, Some(settings))) => {
                     entries.0.insert(name.into(), settings.into_iter().collect());
                 }
@@ -100,9 +113,26 @@ impl Catalog {
         entries
     }
 
+    /// Takes out of an edit the entries and keys that other files have changed while it waited (F4).
+    pub(super) fn drop_overtaken_changes(&self, edit: &mut FileEdit, waited: WaitPeriod) {
+        let is_overtaken = |key: &CatalogKey, path: Option<&KeyPath>| {
+            let note = self.read_note::<AppliedNote>(&applied_note(key, path));
+            note.is_some_and(|note| waited.contains(note.loaded_at))
+        };
+
+        edit.retain(|key, change| {
+            if is_overtaken(key, None) {
+                return false;
+            }
+            let EntryChange::Change(paths) = change else { return true };
+            paths.retain(|path| !is_overtaken(key, Some(path)));
+            !paths.is_empty()
+        });
+    }
+
     /// Returns the value that a later file than the base gave a setting of the cluster, if one did.
     fn applied_setting(&self, name: &str) -> Option<Option<Value>> {
-        match self.read_note(&applied_note(&CatalogKey::Cluster, Some(&vec![name.to_owned()])))? {
+        match self.read_applied(&applied_note(&CatalogKey::Cluster, Some(&vec![name.to_owned()])))? {
             Applied::Key(_, _, value) => Some(value),
             Applied::Entry(..) => None,
         }
@@ -116,7 +146,7 @@ impl Catalog {
     /// Returns whether the config file names a server.
     pub(crate) fn file_lists_server(&self, id: &str) -> bool {
         let key = CatalogKey::Server(id.to_owned());
-        match self.read_note(&applied_note(&key, None)) {
+        match self.read_applied(&applied_note(&key, None)) {
             Some(Applied::Entry(_, settings)) => settings.is_some(),
             Some(Applied::Key(..)) | None => self.file().value(&key).is_some(),
         }
@@ -234,8 +264,8 @@ impl CatalogTransaction {
             }
         }
 
-        for (note, applied) in notes {
-            let text = json!(applied).to_string();
+        for (note, change) in notes {
+            let text = json!(AppliedNote { change, loaded_at: plan.loaded_at }).to_string();
             if text.len() > MAX_CATALOG_ENTRY_LEN {
                 let why =
                     format!("{key} is too large to change: the maximum is {MAX_CATALOG_ENTRY_LEN} bytes");

@@ -12,6 +12,7 @@
 //!   one change.
 //! - F3: An earlier file is a revert if *loaded* equals *applied*. Otherwise it is an old copy, and changes
 //!   nothing.
+//! - F4: A file that had to wait for its merge leaves alone the keys that a later file has changed meanwhile.
 //!
 //! The file layer of the catalog stays the cluster's first file, its *base*. Later files are records on top
 //! of it, like commands, so the two cannot hide each other.
@@ -46,6 +47,22 @@ pub enum MergeScope {
     Changes,
     /// All of it: the running config becomes equal to the file (`flip reload --replace`).
     Everything,
+}
+
+/// The time that a file has waited for its merge, in milliseconds since 1970.
+///
+/// Only a file whose time falls into this period counts as a later one. So a server with a wrong clock
+/// cannot keep the others from changing a key.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct WaitPeriod {
+    pub(crate) loaded_at: u64,
+    pub(crate) now: u64,
+}
+
+impl WaitPeriod {
+    const fn contains(self, time: u64) -> bool {
+        self.loaded_at < time && time <= self.now
+    }
 }
 
 /// Why a file changes nothing.
@@ -94,6 +111,7 @@ pub(crate) struct MergePlan<'f> {
     file: &'f FileLayer,
     entries: Entries,
     hash: u64,
+    loaded_at: u64,
     applied: Entries,
     /// The changes of *applied*.
     of_applied: FileEdit,
@@ -113,6 +131,7 @@ impl<'f> MergePlan<'f> {
         file: &'f FileLayer,
         me: &str,
         scope: MergeScope,
+        waited: WaitPeriod,
     ) -> Result<Self, FileRefusal> {
         let entries = Entries::of_file(file).seen_by(me);
         let applied = catalog.applied_entries().seen_by(me);
@@ -127,6 +146,7 @@ impl<'f> MergePlan<'f> {
                 if let Some(loaded) = &loaded {
                     of_applied = common_changes(&loaded.edit_to(&entries), of_applied);
                 }
+                catalog.drop_overtaken_changes(&mut of_applied, waited);
 
                 // The rest of the latest file still counts: a server that had missed an earlier one may
                 // have brought only a part of it.
@@ -146,7 +166,16 @@ impl<'f> MergePlan<'f> {
 
         let raises_version = file.version > cluster_version && catalog.loaded_file().is_some();
         let is_news = !is_seen || !of_applied.is_empty() || raises_version;
-        Ok(Self { file, entries, hash, applied, of_applied, of_running, is_news })
+        Ok(Self {
+            file,
+            entries,
+            hash,
+            loaded_at: waited.loaded_at,
+            applied,
+            of_applied,
+            of_running,
+            is_news,
+        })
     }
 
     /// Returns whether the catalog stays as it is.
@@ -268,7 +297,7 @@ impl MergePreview {
     ) -> Result<Self, FileRefusal> {
         let mut catalog = stored.clone();
         catalog.set_file_tentatively(stored.file().localized(local));
-        let plan = MergePlan::new(&catalog, file, &local.id, scope)?;
+        let plan = MergePlan::new(&catalog, file, &local.id, scope, WaitPeriod::default())?;
 
         let stamp = catalog.next_stamp(ShortId::of(&local.id).0);
         let changes = plan.apply(&mut catalog, &mut CatalogTransaction::default(), stamp)?;

@@ -150,6 +150,11 @@ fn merge_patch(running: &Value, wanted: &Settings, changed: &BTreeSet<KeyPath>) 
     // An object goes with its last key. It would be an error otherwise, as an empty `pool` is.
     for path in removed {
         for parent in (1..path.len()).rev().map(|len| &path[..len]) {
+            // Its removal would also take a key that another server adds at this moment.
+            if parent.last().is_some_and(|name| entries::is_container(name)) {
+                break;
+            }
+
             let result = apply_merge_patch(running.clone(), &patch);
             let left = parent.iter().fold(&result, |value, name| &value[name]);
             if left.as_object().is_some_and(Map::is_empty) && !wanted.contains_key(parent) {

@@ -31,6 +31,8 @@ fn read(file: &Value, id: &str) -> (FileLayer, LocalSettings) {
 struct Cluster {
     catalog: Catalog,
     loaded: BTreeMap<&'static str, LoadedFile>,
+    /// How long the next file has waited.
+    waited: WaitPeriod,
 }
 
 impl Cluster {
@@ -38,7 +40,7 @@ impl Cluster {
         let (layer, local) = read(first, "a");
         let catalog = load_at_start(&layer, &local, None).unwrap().catalog;
         let loaded = ["a", "b", "c"].map(|id| (id, LoadedFile::new(layer.clone(), &catalog, 1)));
-        Self { catalog, loaded: loaded.into() }
+        Self { catalog, loaded: loaded.into(), waited: WaitPeriod::default() }
     }
 
     fn store(&mut self, changes: &CatalogTransaction) {
@@ -53,7 +55,7 @@ impl Cluster {
         MergePreview::new(&layer, &local, &self.catalog, scope)?;
 
         let (mut changes, stamp) = (CatalogTransaction::default(), self.catalog.next_stamp(1));
-        let made = MergePlan::new(&self.catalog, &layer, id, scope)?.apply(
+        let made = MergePlan::new(&self.catalog, &layer, id, scope, self.waited)?.apply(
             &mut self.catalog,
             &mut changes,
             stamp,
@@ -121,6 +123,26 @@ fn an_edit_of_an_older_file_keeps_the_changes_of_another_one() {
     let other = with_setting("when_all_fail", json!("release"));
     assert_eq!(cluster.load("b", &other), "change system ip (when_all_fail)");
     assert_eq!(cluster.differences(&other), ["system ip (failback) was changed by another server's file"]);
+}
+
+#[test]
+fn a_file_that_has_waited_does_not_undo_a_later_one() {
+    // The last file is from a server whose clock is far ahead.
+    for (other_loaded_at, failback) in [(5, "auto"), (15, "never"), (1000, "auto")] {
+        let mut cluster = Cluster::new(&file(|_| ()));
+        cluster.waited = WaitPeriod { loaded_at: other_loaded_at, now: other_loaded_at };
+        cluster.load("a", &with_setting("failback", json!("never")));
+
+        let mut late = with_setting("failback", json!("auto"));
+        late["cluster"]["system"]["ip"]["when_all_fail"] = json!("release");
+        cluster.waited = WaitPeriod { loaded_at: 10, now: 20 };
+        cluster.load("b", &late);
+
+        assert_eq!(
+            [&cluster.system()["failback"], &cluster.system()["when_all_fail"]],
+            [failback, "release"]
+        );
+    }
 }
 
 #[test]

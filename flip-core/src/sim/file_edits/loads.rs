@@ -7,6 +7,7 @@ use rand::seq::SliceRandom;
 use super::Admin;
 use super::document::{Document, Key};
 use super::judge::WriteId;
+use crate::catalog::FileLayer;
 use crate::interface::{CommandFailure, FailureKind, NodeInput};
 use crate::io::Command;
 use crate::sim::fleet::files::name_of;
@@ -34,6 +35,7 @@ pub(super) struct Load {
     /// None for a start.
     request: Option<u64>,
     file: Document,
+    layer: FileLayer,
     /// The changes that count once it has succeeded.
     writes: Vec<WriteId>,
     /// Those that no other load has had, so that a majority has them when this one is answered.
@@ -134,7 +136,9 @@ impl Admin {
         }
 
         let pending_start = self.loads.remove(&at).filter(|load| load.request.is_none()).map(Box::new);
-        self.loads.insert(at, Load { request, file, writes, own_writes, is_backup: false, pending_start });
+        let layer = self.fleet.machines[at].file_layer();
+        let load = Load { request, file, layer, writes, own_writes, is_backup: false, pending_start };
+        self.loads.insert(at, load);
     }
 
     pub(super) fn on_reload_answer(
@@ -160,7 +164,7 @@ impl Admin {
                 }
                 self.loaded.insert(at, load.file);
             }
-            Err(failure) if failure.kind == FailureKind::Refused && self.has_loaded(at) => {
+            Err(failure) if failure.kind == FailureKind::Refused && self.has_loaded(at, &load) => {
                 self.on_old_copy(at, &load);
             }
             Err(failure) if failure.kind == FailureKind::Refused && !self.has_fault => {
@@ -170,11 +174,10 @@ impl Admin {
         }
     }
 
-    /// Returns whether a server has loaded the file that it has now.
-    fn has_loaded(&self, at: usize) -> bool {
-        let machine = &self.fleet.machines[at];
-        let catalog = machine.node.as_ref().and_then(|node| node.catalog());
-        catalog.is_some_and(|catalog| catalog.has_loaded(&machine.file_layer()))
+    /// Returns whether a server has loaded the file of a load. Its disk may have a later one by now.
+    fn has_loaded(&self, at: usize, load: &Load) -> bool {
+        let catalog = self.fleet.machines[at].node.as_ref().and_then(|node| node.catalog());
+        catalog.is_some_and(|catalog| catalog.has_loaded(&load.layer))
     }
 
     pub(super) fn on_start_refusal(&mut self, at: usize) {

@@ -15,6 +15,8 @@ use crate::sim::fleet::files::{ITEMS, name_of};
 
 /// No server is added to so many.
 const MAX_SERVERS: usize = 6;
+/// A healthy cluster has made all of its moves after so long.
+const QUIET_PERIOD: Duration = Duration::from_secs(10);
 
 impl Admin {
     pub(super) fn take_step(&mut self) {
@@ -211,8 +213,8 @@ impl Admin {
     }
 
     fn sort_file(&mut self, at: usize) {
-        // Hooks for the last change may be due yet.
-        self.run(Duration::from_secs(2));
+        // Hooks for the last change, or a failback, may be due yet.
+        self.run(QUIET_PERIOD);
         let moves = self.moves;
         self.put_file(at, self.files[&at].clone());
         self.reload(at);

@@ -2,7 +2,7 @@
 //!
 //! | note | holds |
 //! | --- | --- |
-//! | `applied HASH` | an entry or a key that a file has changed since the base, and when |
+//! | `applied HASH` | an entry or a key that a file has changed since the base |
 //! | `seen HASH` | nothing: a file with this hash was loaded |
 //! | `latest file` | the hash of the file that was merged last, and the highest `version` |
 //! | `base HASH` | since when a server has this base, if another one has a different base |
@@ -14,8 +14,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::entries::{Entries, EntryChange, FileEdit, GLOBAL_ITEMS, KeyPath, VOTERS};
-use super::{FileRefusal, MergePlan, WaitPeriod};
+use super::entries::{Entries, EntryChange, GLOBAL_ITEMS, KeyPath, VOTERS};
+use super::{FileRefusal, MergePlan};
 use crate::base::hash::finalize_u64;
 use crate::base::limits::MAX_CATALOG_ENTRY_LEN;
 use crate::catalog::change::CatalogTransaction;
@@ -31,14 +31,15 @@ const BASE_PREFIX: &str = "base ";
 
 /// How many files are remembered. An older one is no longer recognized as an old copy.
 const MAX_SEEN_FILES: usize = 1000;
+const MAX_PREVIOUS_VALUE_LEN: usize = MAX_CATALOG_ENTRY_LEN / 8;
 
 #[derive(Deserialize, Serialize)]
 struct AppliedNote {
     #[serde(flatten)]
     change: Applied,
-    /// When the file was loaded, in milliseconds since 1970.
-    #[serde(default)]
-    loaded_at: u64,
+    /// The value that files gave the key before.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    previous: Option<Value>,
 }
 
 /// The value that a file gave an entry or a key last.
@@ -81,6 +82,11 @@ impl Catalog {
         self.read_note(note).map(|note: AppliedNote| note.change)
     }
 
+    /// Returns the value that a key had in *applied* before its last change.
+    pub(super) fn previous_value(&self, key: &CatalogKey, path: &KeyPath) -> Option<Value> {
+        self.read_note::<AppliedNote>(&applied_note(key, Some(path)))?.previous
+    }
+
     /// Returns the notes of one kind that are in effect, the oldest first.
     fn notes_with_prefix(&self, prefix: &str) -> Vec<&CatalogKey> {
         let is_of_kind =
@@ -111,23 +117,6 @@ impl Catalog {
             }
         }
         entries
-    }
-
-    /// Takes out of an edit the entries and keys that other files have changed while it waited (F4).
-    pub(super) fn drop_overtaken_changes(&self, edit: &mut FileEdit, waited: WaitPeriod) {
-        let is_overtaken = |key: &CatalogKey, path: Option<&KeyPath>| {
-            let note = self.read_note::<AppliedNote>(&applied_note(key, path));
-            note.is_some_and(|note| waited.contains(note.loaded_at))
-        };
-
-        edit.retain(|key, change| {
-            if is_overtaken(key, None) {
-                return false;
-            }
-            let EntryChange::Change(paths) = change else { return true };
-            paths.retain(|path| !is_overtaken(key, Some(path)));
-            !paths.is_empty()
-        });
     }
 
     /// Returns the value that a later file than the base gave a setting of the cluster, if one did.
@@ -265,7 +254,14 @@ impl CatalogTransaction {
         }
 
         for (note, change) in notes {
-            let text = json!(AppliedNote { change, loaded_at: plan.loaded_at }).to_string();
+            let previous = match &change {
+                Applied::Key(_, path, _) => before.value(key, path).cloned(),
+                Applied::Entry(..) => None,
+            };
+            // A long value is forgotten, so that it leaves room for the new one.
+            let previous = previous.filter(|value| value.to_string().len() <= MAX_PREVIOUS_VALUE_LEN);
+
+            let text = json!(AppliedNote { change, previous }).to_string();
             if text.len() > MAX_CATALOG_ENTRY_LEN {
                 let why =
                     format!("{key} is too large to change: the maximum is {MAX_CATALOG_ENTRY_LEN} bytes");

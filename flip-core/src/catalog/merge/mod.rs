@@ -10,9 +10,10 @@
 //! - F1: Only keys that differ from *loaded* count. Without a state dir, all keys count.
 //! - F2: Of these, only keys that differ from *applied* become an edit. So one change on three hosts is
 //!   one change.
-//! - F3: An earlier file is a revert if *loaded* equals *applied*. Otherwise it is an old copy, and changes
-//!   nothing.
-//! - F4: A file that had to wait for its merge leaves alone the keys that a later file has changed meanwhile.
+//! - F3: An earlier file is a revert if *loaded* equals *applied* or the latest file. Otherwise it is an old
+//!   copy, and changes nothing.
+//! - F4: Files may be merged out of order. If a key then gets its previous value back from a server that has
+//!   not loaded the one in between, that change has been made before. It does not undo a later command.
 //!
 //! The file layer of the catalog stays the cluster's first file, its *base*. Later files are records on top
 //! of it, like commands, so the two cannot hide each other.
@@ -25,6 +26,7 @@ mod patch;
 #[cfg(test)]
 mod tests;
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
@@ -47,22 +49,6 @@ pub enum MergeScope {
     Changes,
     /// All of it: the running config becomes equal to the file (`flip reload --replace`).
     Everything,
-}
-
-/// The time that a file has waited for its merge, in milliseconds since 1970.
-///
-/// Only a file whose time falls into this period counts as a later one. So a server with a wrong clock
-/// cannot keep the others from changing a key.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct WaitPeriod {
-    pub(crate) loaded_at: u64,
-    pub(crate) now: u64,
-}
-
-impl WaitPeriod {
-    const fn contains(self, time: u64) -> bool {
-        self.loaded_at < time && time <= self.now
-    }
 }
 
 /// Why a file changes nothing.
@@ -111,7 +97,6 @@ pub(crate) struct MergePlan<'f> {
     file: &'f FileLayer,
     entries: Entries,
     hash: u64,
-    loaded_at: u64,
     applied: Entries,
     /// The changes of *applied*.
     of_applied: FileEdit,
@@ -131,7 +116,6 @@ impl<'f> MergePlan<'f> {
         file: &'f FileLayer,
         me: &str,
         scope: MergeScope,
-        waited: WaitPeriod,
     ) -> Result<Self, FileRefusal> {
         let entries = Entries::of_file(file).seen_by(me);
         let applied = catalog.applied_entries().seen_by(me);
@@ -146,16 +130,24 @@ impl<'f> MergePlan<'f> {
                 if let Some(loaded) = &loaded {
                     of_applied = common_changes(&loaded.edit_to(&entries), of_applied);
                 }
-                catalog.drop_overtaken_changes(&mut of_applied, waited);
 
                 // The rest of the latest file still counts: a server that had missed an earlier one may
                 // have brought only a part of it.
-                let is_latest = catalog.latest_file_hash() == Some(hash);
-                let is_deliberate = |loaded: Entries| is_latest || loaded.hash() == applied.hash();
-                if is_seen && changes_shared_keys(&of_applied) && !loaded.is_some_and(is_deliberate) {
+                let latest = catalog.latest_file_hash();
+                let is_deliberate = |loaded: &Entries| {
+                    let loaded = loaded.hash();
+                    latest == Some(hash) || latest == Some(loaded) || loaded == applied.hash()
+                };
+                if is_seen && changes_shared_keys(&of_applied) && !loaded.as_ref().is_some_and(is_deliberate)
+                {
                     return Err(FileRefusal::OldCopy(describe(&of_applied)));
                 }
-                of_applied.clone()
+
+                let mut of_running = of_applied.clone();
+                if let Some(loaded) = &loaded {
+                    drop_repeated_changes(&mut of_running, catalog, &entries, loaded, &applied);
+                }
+                of_running
             }
         };
 
@@ -166,16 +158,7 @@ impl<'f> MergePlan<'f> {
 
         let raises_version = file.version > cluster_version && catalog.loaded_file().is_some();
         let is_news = !is_seen || !of_applied.is_empty() || raises_version;
-        Ok(Self {
-            file,
-            entries,
-            hash,
-            loaded_at: waited.loaded_at,
-            applied,
-            of_applied,
-            of_running,
-            is_news,
-        })
+        Ok(Self { file, entries, hash, applied, of_applied, of_running, is_news })
     }
 
     /// Returns whether the catalog stays as it is.
@@ -253,6 +236,28 @@ fn common_changes(here: &FileEdit, news: FileEdit) -> FileEdit {
     common
 }
 
+/// Takes the changes out of an edit that would undo a command although a file has made them before (F4).
+fn drop_repeated_changes(
+    edit: &mut FileEdit,
+    catalog: &Catalog,
+    file: &Entries,
+    loaded: &Entries,
+    applied: &Entries,
+) {
+    // Nearly always there is no such key.
+    let running = LazyCell::new(|| Entries::of_running(catalog));
+
+    edit.retain(|key, change| {
+        let EntryChange::Change(paths) = change else { return true };
+        paths.retain(|path| {
+            let is_repeated = loaded.value(key, path) != applied.value(key, path)
+                && catalog.previous_value(key, path).is_some_and(|it| file.value(key, path) == Some(&it));
+            !is_repeated || running.value(key, path) == applied.value(key, path)
+        });
+        !paths.is_empty()
+    });
+}
+
 /// Returns whether an edit has more than this server's interface, in which the copies of one file may differ.
 fn changes_shared_keys(edit: &FileEdit) -> bool {
     edit.iter().any(|(key, change)| match change {
@@ -297,7 +302,7 @@ impl MergePreview {
     ) -> Result<Self, FileRefusal> {
         let mut catalog = stored.clone();
         catalog.set_file_tentatively(stored.file().localized(local));
-        let plan = MergePlan::new(&catalog, file, &local.id, scope, WaitPeriod::default())?;
+        let plan = MergePlan::new(&catalog, file, &local.id, scope)?;
 
         let stamp = catalog.next_stamp(ShortId::of(&local.id).0);
         let changes = plan.apply(&mut catalog, &mut CatalogTransaction::default(), stamp)?;

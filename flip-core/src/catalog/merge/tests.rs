@@ -31,8 +31,6 @@ fn read(file: &Value, id: &str) -> (FileLayer, LocalSettings) {
 struct Cluster {
     catalog: Catalog,
     loaded: BTreeMap<&'static str, LoadedFile>,
-    /// How long the next file has waited.
-    waited: WaitPeriod,
 }
 
 impl Cluster {
@@ -40,7 +38,7 @@ impl Cluster {
         let (layer, local) = read(first, "a");
         let catalog = load_at_start(&layer, &local, None).unwrap().catalog;
         let loaded = ["a", "b", "c"].map(|id| (id, LoadedFile::new(layer.clone(), &catalog, 1)));
-        Self { catalog, loaded: loaded.into(), waited: WaitPeriod::default() }
+        Self { catalog, loaded: loaded.into() }
     }
 
     fn store(&mut self, changes: &CatalogTransaction) {
@@ -55,7 +53,7 @@ impl Cluster {
         MergePreview::new(&layer, &local, &self.catalog, scope)?;
 
         let (mut changes, stamp) = (CatalogTransaction::default(), self.catalog.next_stamp(1));
-        let made = MergePlan::new(&self.catalog, &layer, id, scope, self.waited)?.apply(
+        let made = MergePlan::new(&self.catalog, &layer, id, scope)?.apply(
             &mut self.catalog,
             &mut changes,
             stamp,
@@ -126,22 +124,24 @@ fn an_edit_of_an_older_file_keeps_the_changes_of_another_one() {
 }
 
 #[test]
-fn a_file_that_has_waited_does_not_undo_a_later_one() {
-    // The last file is from a server whose clock is far ahead.
-    for (other_loaded_at, failback) in [(5, "auto"), (15, "never"), (1000, "auto")] {
+fn a_change_that_comes_again_after_a_late_file_does_not_undo_a_command() {
+    let with_priority = |priority: u64, failback: &str| {
+        let mut file = with_setting("failback", json!(failback));
+        file["servers"]["a"]["priority"] = json!(priority);
+        file
+    };
+
+    for (command, priority) in [(None, 7), (Some(10), 10)] {
         let mut cluster = Cluster::new(&file(|_| ()));
-        cluster.waited = WaitPeriod { loaded_at: other_loaded_at, now: other_loaded_at };
-        cluster.load("a", &with_setting("failback", json!("never")));
+        cluster.load("a", &with_priority(7, "auto"));
+        cluster.load("b", &with_priority(5, "auto"));
+        if let Some(priority) = command {
+            cluster.command(json!({"change_server": {"id": "a", "change": {"priority": priority}}}));
+        }
 
-        let mut late = with_setting("failback", json!("auto"));
-        late["cluster"]["system"]["ip"]["when_all_fail"] = json!("release");
-        cluster.waited = WaitPeriod { loaded_at: 10, now: 20 };
-        cluster.load("b", &late);
-
-        assert_eq!(
-            [&cluster.system()["failback"], &cluster.system()["when_all_fail"]],
-            [failback, "release"]
-        );
+        cluster.load("c", &with_priority(7, "never"));
+        assert_eq!(cluster.running()["servers"]["a"]["priority"], priority);
+        assert_eq!(cluster.system()["failback"], "never");
     }
 }
 

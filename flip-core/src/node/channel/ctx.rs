@@ -71,13 +71,6 @@ impl Ctx {
         }
     }
 
-    /// Returns the wall clock at a time since the start, in milliseconds since 1970. It is an estimate.
-    pub(crate) fn wall_clock_ms(&self, at: Time) -> u64 {
-        // A generation is at least the wall clock at the start.
-        let uptime_ms = u64::try_from(at.since(self.started).as_millis()).unwrap_or(u64::MAX);
-        self.generation.saturating_add(uptime_ms)
-    }
-
     /// Returns the digest of the config that this node works with.
     pub(crate) const fn config_digest(&self) -> u32 {
         fold_config_digest(self.voters_hash, self.content_hash)

@@ -17,7 +17,7 @@ use crate::base::time::Time;
 use crate::base::{limits, quorum};
 use crate::catalog::{
     CatalogTransaction, Edit, EntryChanges, FileLayer, FileRefusal, LoadedFile, LocalSettings, MergePlan,
-    MergeScope, ResolvedScript, WaitPeriod,
+    MergeScope, ResolvedScript,
 };
 use crate::config::ReloadMode;
 use crate::interface::{CommandFailure, StateWrite};
@@ -42,7 +42,6 @@ pub(super) struct MergeRequest {
     /// The settings of a reloaded file for this server. At a start, it has them already.
     pub(super) local: Option<LocalSettings>,
     pub(super) scope: MergeScope,
-    waited: WaitPeriod,
 }
 
 /// The merges that wait.
@@ -64,11 +63,6 @@ enum StartupMerge {
     Pulling(Time),
     Queued,
     RetryAt(Time),
-}
-
-/// Returns the time from `since` until now, by the wall clock.
-fn wait_period(cx: &Ctx, since: Time) -> WaitPeriod {
-    WaitPeriod { loaded_at: cx.wall_clock_ms(since), now: cx.wall_clock_ms(cx.now) }
 }
 
 impl ReplicaManager {
@@ -123,13 +117,21 @@ impl ReplicaManager {
         // An incomplete catalog is no reason to refuse, because the reload waits for the latest edits.
         let replica = self.check_editable(true)?;
         let (file, local) = read_file(&replica.local, text, scripts)?;
-        let waited = wait_period(&base.cx, base.cx.now);
-        Ok(RequestedChange::Merge(Box::new(MergeRequest { file, local: Some(local), scope, waited })))
+        Ok(RequestedChange::Merge(Box::new(MergeRequest { file, local: Some(local), scope })))
     }
 
     /// Keeps a reload until this server has the latest edits.
     fn queue_reload(&mut self, base: &mut LowerLayers, request: EditRequest) {
         let Some(replica) = &mut self.replica else { return };
+
+        // The file of the start is outdated now, and must not be merged later if this reload fails. One that
+        // was refused stays, because the server is degraded until some file works.
+        if let RequestedChange::Merge(merge) = &request.change
+            && replica.catalog.file_rejection.is_none()
+        {
+            replica.catalog.own_files.unmerged.take_if(|file| file.text != merge.file.text);
+        }
+
         replica.file_merges.reloads.push((request, base.cx.now));
         replica.file_merges.next_poll = base.cx.now;
         self.poll_file_merges(base);
@@ -165,14 +167,11 @@ impl ReplicaManager {
 
     fn poll_reloads(&mut self, base: &mut LowerLayers) {
         let Some(replica) = &mut self.replica else { return };
-        for (mut request, since) in std::mem::take(&mut replica.file_merges.reloads) {
+        for (request, since) in std::mem::take(&mut replica.file_merges.reloads) {
             let is_ready = request.force || self.is_unchanged(&request) || self.has_latest_edits(base, since);
             let Some(replica) = &mut self.replica else { return };
 
             if is_ready {
-                if let RequestedChange::Merge(merge) = &mut request.change {
-                    merge.waited = wait_period(&base.cx, since);
-                }
                 let deadline = base.cx.now + limits::PROPOSAL_TTL;
                 replica.queued.requests.push_back(EditRequest { deadline, local: false, ..request });
             } else if base.cx.now < request.deadline {
@@ -216,8 +215,7 @@ impl ReplicaManager {
             return;
         }
 
-        let waited = wait_period(&base.cx, base.cx.started);
-        let merge = MergeRequest { file, local: None, scope: MergeScope::Changes, waited };
+        let merge = MergeRequest { file, local: None, scope: MergeScope::Changes };
         let change = RequestedChange::Merge(Box::new(merge));
         if let Some(why) = older_members::key_unsupported(base, &change) {
             return self.on_startup_merge_done(&mut base.cx, Err(why.into()));
@@ -308,8 +306,7 @@ impl Replica {
         let file = merge.file.clone();
 
         // These two write nothing to the catalog, so they also work on a full disk.
-        let plan = MergePlan::new(&self.catalog, &file, &self.local.id, merge.scope, merge.waited);
-        match plan.map(|plan| plan.is_empty()) {
+        match MergePlan::new(&self.catalog, &file, &self.local.id, merge.scope).map(|plan| plan.is_empty()) {
             Ok(true) => self.set_loaded(file),
             Err(refusal @ FileRefusal::OldCopy(_)) => {
                 cx.event(Event::Reloaded { result: Err(format!("nothing was changed: {refusal}")) });
@@ -357,7 +354,7 @@ impl Replica {
         changes: &mut CatalogTransaction,
         staged: &mut StagedFile,
     ) -> Result<String, String> {
-        let MergeRequest { file, local, scope, waited } = merge;
+        let MergeRequest { file, local, scope } = merge;
         let is_outdated =
             local.is_none() && (self.catalog.own_files.unmerged.is_none() || staged.merged.is_some());
         if is_outdated {
@@ -365,7 +362,7 @@ impl Replica {
         }
 
         let stamp = self.next_stamp(changes);
-        let plan = MergePlan::new(&self.catalog, file, &self.local.id, *scope, *waited);
+        let plan = MergePlan::new(&self.catalog, file, &self.local.id, *scope);
         let made = match plan.and_then(|plan| plan.apply(&mut self.catalog, changes, stamp)) {
             Ok(made) => made,
             Err(refusal) => {

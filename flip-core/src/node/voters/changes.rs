@@ -17,7 +17,8 @@ use crate::wire::voters::{VoterSource, VoterStatus};
 
 /// Returns the seconds since 1970, as far as they can be the number of a set.
 pub(super) fn wall_clock_seconds(cx: &Ctx) -> u64 {
-    (cx.wall_clock_ms(cx.now) / 1000).min(MAX_FOUNDING_NUMBER)
+    // A generation is at least the wall clock at the start, in milliseconds.
+    (cx.generation / 1000 + cx.now.since(cx.started).as_secs()).min(MAX_FOUNDING_NUMBER)
 }
 
 impl VoterAgreement {

@@ -93,6 +93,14 @@ impl Admin {
         self.fleet.note(Some(at), || format!("$ flip reload ({request})"));
         self.begin_load(at, Some(request));
         self.fleet.feed(at, NodeInput::Command { request, command: self.file_command(at) });
+
+        // The reload of another file cancels the merge of the start.
+        let catalog = self.fleet.machines[at].node.as_ref().and_then(|node| node.catalog());
+        if catalog.is_some_and(|catalog| catalog.own_files.unmerged.is_none())
+            && let Some(load) = self.loads.get_mut(&at)
+        {
+            load.pending_start = None;
+        }
     }
 
     fn file_command(&self, at: usize) -> Command {

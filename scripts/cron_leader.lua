@@ -3,34 +3,31 @@
 --   */5 * * * *  root  [ -e /run/flip-cron/reports ] && /usr/local/bin/reports
 --
 -- Settings: `directory`, which must be there.
-local function path(item, config)
-  local name = if type(item) == "table" then item.name else item
-  if name:find("/", 1, true) or name:sub(1, 1) == "." then
-    error("an item of cron_leader is the name of a file, found " .. name)
-  end
-  if config.directory == nil then
+
+local function path(config: Settings): string
+  if string.find(flip.item, "/", 1, true) or string.sub(flip.item, 1, 1) == "." then
+    error("an item of cron_leader is the name of a file, found " .. flip.item)
+  elseif config.directory == nil then
     error("`directory` is missing in the settings")
   end
-  return config.directory .. "/" .. name
+  return `{config.directory}/{flip.item}`
 end
 
-local function run(command, arguments, options)
-  local code, _, err = flip.exec(command, arguments, options)
-  if code ~= 0 then
-    return false, err
-  end
-  return true
+local function run(command: string, arguments: { string }, options: ExecOptions?): (boolean, string)
+  local code, _, stderr = flip.exec(command, arguments, options)
+  return code == 0, stderr
 end
 
-return {
-  alive = function(item, config)
-    return run("tee", { path(item, config) }, { stdin = flip.node .. "\n" })
+local script: Script = {
+  alive = function(_, config)
+    return run("tee", { path(config) }, { stdin = flip.node .. "\n" })
   end,
-  down = function(item, config)
-    return run("rm", { "-f", path(item, config) })
+  down = function(_, config)
+    return run("rm", { "-f", path(config) })
   end,
   -- A crash leaves the file behind, and the next start finds it.
-  observe = function(item, config)
-    return (pcall(flip.read, path(item, config)))
+  observe = function(_, config)
+    return (pcall(flip.read, path(config)))
   end,
 }
+return script

@@ -3,30 +3,29 @@
 -- reason otherwise.
 --
 -- Settings: `alive_command`, `down_command`: a path, or a list with the path and arguments that come first.
-local function run(command, item, config)
-  if command == nil then
-    return true
+
+local function run(command: any, config: Settings): (boolean, string?)
+  if not command then
+    return true, nil
   end
-  local list = if type(command) == "table" then table.clone(command) else { command }
-  local path = table.remove(list, 1)
-  table.insert(list, if type(item) == "table" then item.name else item)
-  table.insert(list, flip.json.encode(config))
+
+  local is_list = type(command) == "table"
+  local arguments: { string } = if is_list then table.clone(command :: any) else { command :: any }
+  local path = table.remove(arguments, 1) or ""
+  table.insert(arguments, flip.item)
+  table.insert(arguments, flip.json.encode(config))
+
   -- The hook's own time is the limit.
-  local code, out, err = flip.exec(path, list, { timeout = 3600000, env = { FLIP_REASON = flip.reason, FLIP_NODE = flip.node } })
-  if #out > 0 then
-    flip.log.debug(out)
+  local env = { FLIP_REASON = flip.reason, FLIP_NODE = flip.node }
+  local code, stdout, stderr = flip.exec(path, arguments, { timeout = 3600000, env = env })
+  if #stdout > 0 then
+    flip.log.debug(stdout)
   end
-  if code ~= 0 then
-    return false, `{path} ended with {code}: {err}`
-  end
-  return true
+  return code == 0, `{path} ended with {code}: {stderr}`
 end
 
-return {
-  alive = function(item, config)
-    return run(config.alive_command, item, config)
-  end,
-  down = function(item, config)
-    return run(config.down_command, item, config)
-  end,
+local script: Script = {
+  alive = function(_, config) return run(config.alive_command, config) end,
+  down = function(_, config) return run(config.down_command, config) end,
 }
+return script

@@ -10,7 +10,17 @@ export type Member = {
 	id: string, address: string, state: "unknown" | "up" | "suspect" | "down" | "left", is_self: boolean,
 	arbiter: boolean, drained: boolean, inactive: { string }, generation: string,
 }
-export type Item = { item: string, wanted: { string }, holders: { [string]: string } }
+export type Item = { item: string, addresses: { string }, wanted: { string }, holders: { [string]: string } }
+export type HttpErrorKind = "local" | "tls" | "too_large" | "connection" | "timeout"
+
+export type Settings = { [string]: any }
+export type Hook = (item: any, config: Settings) -> ...any
+export type Script = {
+	settings: { string }?, observe_interval: number?, preflight_interval: number?,
+	alive: Hook?, down: Hook?, observe: Hook?, announce: Hook?, preflight: Hook?, check: Hook?, post: Hook?,
+	items: ((config: Settings, version: string?) -> ...any)?,
+	validate_config: ((config: Settings, items: { Settings }) -> ...any)?,
+}
 
 declare flip: {
 	--- The name of the item, always as a string.
@@ -29,13 +39,17 @@ declare flip: {
 	token: string?,
 	--- Ends the call. flip makes it again after this time, unless the item has left; that is no failure before the system's `timeout` is over.
 	later: (ms: number, reason: string?) -> never,
-	--- Returns this daemon's value of that name if it is younger than `seconds`, else keeps the result of `make`, which runs once for all callers. Nil is not kept.
+	--- Returns this daemon's value of that name if it is younger than `seconds`, else keeps the result of `make`, which runs once for all callers. Nil is not kept. Above 32 MiB, the oldest value gives way.
 	cached: <T>(name: string, seconds: number, make: (() -> T)?) -> T,
 	--- Sends one request, and follows no redirect. No answer is an error; a bad status is not. `lines` returns after so many lines of the body. Header names are in lower case.
 	http: (request: Request) -> Response,
+	--- Like `http`, but returns nil, the error and its kind. Only `connection` and `timeout` may pass by themselves.
+	try_http: (request: Request) -> (Response?, string?, HttpErrorKind?),
+	--- Sends up to 16 requests at once. Returns the position of the first one to end, and what `try_http` would. The others are cancelled.
+	http_any: (requests: { Request }) -> (number, Response?, string?, HttpErrorKind?),
 	--- Runs a program without a shell, and returns its exit code, standard output and standard error. A signal gives 128 plus its number; a timeout is an error.
 	exec: (program: string, args: { string }?, options: ExecOptions?) -> (number, string, string),
-	--- Returns the content of a file.
+	--- Returns the content of a file. A relative path begins at the config, as in `exec` and `http`.
 	read: (path: string) -> string,
 	--- Returns a variable of the daemon's environment.
 	env: (name: string) -> string?,
@@ -61,8 +75,28 @@ declare flip: {
 	every: (ms: number, callback: () -> ()) -> (),
 	--- In a plugin: calls a function at an event.
 	on: (event: "up" | "down" | "view" | "stop", callback: (any) -> ()) -> (),
+	state: {
+		--- Returns a value that all scripts of this daemon share, until it ends.
+		get: (name: string) -> any,
+		--- Stores a value, for so long if that is given; nil removes it. All state together may have 32 MiB.
+		set: (name: string, value: any, seconds: number?) -> (),
+		--- Stores a value unless there is one, and returns whether it did. That serves as a lock.
+		add: (name: string, value: any, seconds: number?) -> boolean,
+		--- Adds to a number, and returns the sum. `seconds` counts only if there was none.
+		incr: (name: string, step: number, seconds: number?) -> number,
+	},
+	item_state: {
+		--- Like `state`, for this item alone; under `via`, for this address. It is cleared after `down`.
+		get: (name: string) -> any,
+		--- Like `state.set`.
+		set: (name: string, value: any, seconds: number?) -> (),
+		--- Like `state.add`.
+		add: (name: string, value: any, seconds: number?) -> boolean,
+		--- Like `state.incr`.
+		incr: (name: string, step: number, seconds: number?) -> number,
+	},
 	log: {
-		--- Logs one line.
+		--- Logs one line. Tables are shown as JSON.
 		debug: (...any) -> (),
 		--- Logs one line, as `print` does.
 		info: (...any) -> (),
@@ -78,7 +112,7 @@ declare flip: {
 		decode: (text: string) -> any,
 		--- Marks a table as an array.
 		array: <T>(list: { T }) -> { T },
-		--- The `null` of JSON.
+		--- The `null` of JSON. It counts as true in a condition, so compare with it.
 		null: any,
 	},
 	ip: {
@@ -90,3 +124,72 @@ declare flip: {
 		announce: (address: string, interface: string) -> (),
 	},
 }
+
+export type JsonOptions = {
+	name: string?, token: string?, accept: { any }?, retry: boolean?,
+	headers: { [string]: string }?, timeout: number?, lines: number?, proxy: string?,
+	ca_file: string?, cert_file: string?, key_file: string?,
+}
+export type ApiModule = {
+	json: (method: string, url: string, body: any?, options: JsonOptions?) -> (any, any),
+	request: (name: string, request: Request, accept: { number }?, retry: boolean?) -> Response,
+	back_off: (url: string, why: string, retry_after: string?) -> never,
+	spend: (budget: string, limit: number, seconds: number) -> boolean,
+	need: (config: Settings, name: string) -> any,
+	secret: (config: Settings, name: string, variable: string?) -> string,
+	validate_urls: (config: Settings, names: { string }) -> (),
+}
+
+export type EncodeModule = {
+	base64: (text: string) -> string,
+	url: (text: any) -> string,
+	form: (fields: Settings) -> string,
+}
+
+export type IpRangeModule = {
+	canonical: (address: string) -> string?,
+	family: (address: string) -> string,
+	prefix_length: (netmask: string) -> number,
+	contains: (ranges: any, address: string) -> boolean,
+	each: (ranges: any, family: string) -> () -> string?,
+}
+
+export type XmlModule = {
+	escape: (text: any) -> string,
+	find: (text: string?, name: string) -> string?,
+}
+
+export type AwsPartition = { domain: string, region: string, route53: string? }
+export type AwsApiModule = {
+	partition: (region: string) -> AwsPartition,
+	source: (config: Settings) -> string,
+	metadata: (config: Settings, path: string, retry: boolean?) -> string?,
+	fact: (config: Settings, path: string) -> any,
+	request: (
+		config: Settings, name: string, service: string, region: string, request: Request, accept: { number }?
+	) -> (string, number),
+	ec2: (config: Settings, action: string, fields: Settings, accept: { number }?) -> string,
+}
+
+export type ListOptions = { summarize: ((any) -> any)?, summarize_row: (({ any }) -> any)?, is_optional: boolean? }
+export type Watch = { path: string, query: Settings, version: string }
+export type KubeApiModule = {
+	request: (config: Settings, method: string, path: string, body: any?, options: JsonOptions?) -> (any, any),
+	list: (config: Settings, path: string, query: Settings, options: ListOptions?) -> (any, string),
+	next_event: (config: Settings, watches: { Watch }, seconds: number) -> (number?, any),
+	wait_for_change: (config: Settings, path: string, query: Settings, version: string) -> boolean,
+	set_status: (config: Settings, resource: string, object: any, status: any, retry: boolean?) -> boolean,
+	warn: (config: Settings, kind: string, object: any, reason: string, message: string) -> (),
+}
+
+export type Modules = {
+	api: ApiModule, ["@flip/api"]: ApiModule,
+	encode: EncodeModule, ["@flip/encode"]: EncodeModule,
+	ip_range: IpRangeModule, ["@flip/ip_range"]: IpRangeModule,
+	xml: XmlModule, ["@flip/xml"]: XmlModule,
+	aws_api: AwsApiModule, ["@flip/aws_api"]: AwsApiModule,
+	kube_api: KubeApiModule, ["@flip/kube_api"]: KubeApiModule,
+	[string]: any,
+}
+-- Without the literal, the checker would widen the name to `string`.
+declare require: <Name>(name: Name | "") -> index<Modules, Name>

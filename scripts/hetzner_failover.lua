@@ -1,74 +1,235 @@
--- Routes a failover address of Hetzner's dedicated servers to this server. See docs/clouds.md.
+-- Routes a failover address or subnet of Hetzner's dedicated servers to this server. See docs/clouds.md.
 --
 -- Hetzner answers when the address is routed: after 40 to 60 seconds, at most 180. So the system needs
 -- `"timeout": 240000`. An account may ask for 50 switches and 100 states an hour, and three refused
--- logins block the server for ten minutes.
+-- logins block the server for ten minutes. So no request is repeated that cannot succeed.
 
-local api, encode = require("api"), require("encode")
+local api = require("api")
+local encode = require("encode")
+local ip_range = require("ip_range")
 
-local LONGEST_SWITCH, LEAST_TIMEOUT, BLOCK_SECONDS = 180000, 60000, 600
+local LONGEST_SWITCH = 180000
+local LEAST_TIMEOUT = 60000
+local SWITCHES_PER_HOUR = 50
+-- For so many seconds a refusal is remembered, and the list of the account's addresses.
+local MEMORY_SECONDS = 600
 
--- Returns the status, the code of an error, and the server to which the address is routed.
-local function robot(config, method, body)
-  local user, password = api.secret(config, "user", "HETZNER_USER"), api.secret(config, "password", "HETZNER_PASSWORD")
-  local refusal, answer = `hetzner_failover: {flip.sha256(`{user}:{password}`)} is refused`, nil
-  local function send()
-    answer = api.request("Hetzner", {
-      method = method,
-      url = `{config.endpoint or "https://robot-ws.your-server.de"}/failover/{config.ip or flip.item}`,
-      headers = { authorization = `Basic {encode.base64(`{user}:{password}`)}`, ["content-type"] = "application/x-www-form-urlencoded" },
-      body = body, timeout = body and LONGEST_SWITCH, proxy = config.proxy,
-    }, { 500 })
-    return answer.status == 401 or nil
-  end
-  -- Queries take turns inside the cache, so only one of them tries a wrong password.
-  if body then
-    send()
-  elseif flip.cached(refusal, BLOCK_SECONDS, send) then
-    error(`Hetzner refuses user {user} with this password; flip asks again with another, or after 10 minutes`, 0)
-  end
-  return answer.status, answer.body:match('"code":%s*"(.-)"'), answer.body:match('"active_server_ip":%s*"(.-)"')
+local LIMIT_KEY = "hetzner_failover: the limit is used up"
+local LIMIT_REASON = `Hetzner's limit of {SWITCHES_PER_HOUR} switches an hour is used up`
+local BUSY_REASON = "another switch of the address is under way"
+
+local function address_of(config: Settings): string
+  return config.ip or flip.item
 end
 
-local function observe(_, config)
+-- Returns this server's main address of the item's family.
+local function own_address(config: Settings): string
+  if ip_range.family(address_of(config)) == "IPv6" and config.server_ipv6 then
+    return api.need(config, "server_ipv6")
+  end
+
+  local own = api.need(config, "server_ip")
+  if ip_range.family(own) ~= ip_range.family(address_of(config)) then
+    error(`\`server_ip\` is of another family than {address_of(config)}: set \`server_ipv6\` as well`, 0)
+  end
+  return own
+end
+
+local function is_own_address(config: Settings, server: any): boolean
+  return type(server) == "string" and ip_range.canonical(server) == ip_range.canonical(own_address(config))
+end
+
+-- Returns the status, and the answer's JSON.
+local function robot(config: Settings, method: string, path: string, body: string?): (number, any)
+  local user = api.secret(config, "user", "HETZNER_USER")
+  local login = `{user}:{api.secret(config, "password", "HETZNER_PASSWORD")}`
+  local login_key = `hetzner_failover: login {flip.sha256(login)}`
+  local refusal = `Hetzner refuses user {user} with this password; flip asks again with another, or after 10 minutes`
+
+  -- Only one request tries a login that may be wrong.
+  local login_state = if flip.state.add(login_key, "on trial", 5) then "new" else flip.state.get(login_key)
+  if login_state == "refused" then
+    error(refusal, 0)
+  elseif login_state == "on trial" then
+    flip.later(200, "waiting for Hetzner to accept the login")
+  end
+
+  local answer = api.request("Hetzner", {
+    method = method,
+    url = (config.endpoint or "https://robot-ws.your-server.de") .. path,
+    headers = {
+      authorization = `Basic {encode.base64(login)}`,
+      ["content-type"] = "application/x-www-form-urlencoded",
+    },
+    body = body,
+    timeout = if body then LONGEST_SWITCH else nil,
+    proxy = config.proxy,
+  }, { 500 })
+
+  flip.state.set(login_key, if answer.status == 401 then "refused" else "accepted", MEMORY_SECONDS)
+  if answer.status == 401 then
+    error(refusal, 0)
+  end
+  local is_json, value = pcall(flip.json.decode, answer.body)
+  return answer.status, if is_json and type(value) == "table" then value else {}
+end
+
+local function error_code(answer: any): string?
+  return answer.error and answer.error.code
+end
+
+local function subnet_key(config: Settings): string
+  return `hetzner_failover: subnet of {address_of(config)}`
+end
+
+-- Returns the address by which Hetzner knows the item, as far as that is known. For a subnet, and so for all
+-- of IPv6, it is the network address.
+local function failover_ip(config: Settings): string
+  return flip.state.get(subnet_key(config)) or address_of(config)
+end
+
+-- Finds that address in the account's list.
+local function look_up(config: Settings)
+  local all = flip.cached(`hetzner_failover: list of {flip.system}`, MEMORY_SECONDS, function()
+    local status, answer = robot(config, "GET", "/failover")
+    if status ~= 200 and status ~= 404 then
+      error(`Hetzner answered {status}: {error_code(answer)}`, 0)
+    end
+    return if status == 200 then answer else {}
+  end)
+
+  for _, entry in all do
+    local subnet = `{entry.failover.ip}/{ip_range.prefix_length(entry.failover.netmask)}`
+    if ip_range.contains(subnet, address_of(config)) then
+      return flip.state.set(subnet_key(config), entry.failover.ip)
+    end
+  end
+
+  local why = `the account has no failover address or subnet with {address_of(config)}`
+  flip.state.set(`hetzner_failover: {address_of(config)} is unknown`, why, MEMORY_SECONDS)
+  error(why, 0)
+end
+
+-- Returns the status, and the JSON that says where the address is routed.
+local function query(config: Settings): (number, any)
+  local unknown = flip.state.get(`hetzner_failover: {address_of(config)} is unknown`)
+  if unknown then
+    error(unknown, 0)
+  end
+
+  local status, answer = robot(config, "GET", `/failover/{failover_ip(config)}`)
+  if status == 404 then
+    look_up(config)
+    return robot(config, "GET", `/failover/{failover_ip(config)}`)
+  end
+  return status, answer
+end
+
+local function observe(_: any, config: Settings): (boolean, string?)
   -- `down` does nothing, so a daemon that starts need not know.
-  if flip.reason == "adopted" then return false end
-  local status, code, server = robot(config, "GET")
-  if status ~= 200 then error(`Hetzner answered {status}: {code}`, 0) end
-  return server == api.need(config, "server_ip"), `Hetzner routes it to {server}`
+  if flip.reason == "adopted" then
+    return false, nil
+  end
+
+  local status, answer = query(config)
+  if status ~= 200 then
+    error(`Hetzner answered {status}: {error_code(answer)}`, 0)
+  end
+  local server = answer.failover.active_server_ip
+  return is_own_address(config, server), `Hetzner routes it to {if type(server) == "string" then server else "no server"}`
 end
 
-local function alive(_, config)
-  local own, pause = api.need(config, "server_ip"), config.pause or 10000
-  if flip.timeout < LEAST_TIMEOUT then
-    return false, `Hetzner needs 40 to 60 s for a switch, and hooks of this system have {flip.timeout / 1000} s: set its "timeout" to 240000`
+local function timeout_problem(): string?
+  if flip.timeout >= LEAST_TIMEOUT then
+    return nil
   end
-  if flip.cached("hetzner_failover: limit", BLOCK_SECONDS) then
-    return flip.later(6 * pause, "Hetzner's limit of 50 switches an hour is used up")
+  local seconds = flip.timeout / 1000
+  return `Hetzner needs 40 to 60 s for a switch, and hooks of this system have {seconds} s: set its "timeout" to 240000`
+end
+
+-- Asks for the switch. `former` is the server that has the address now.
+local function switch(config: Settings, former: string, pause: number): (boolean, string?)
+  local ip, own = failover_ip(config), own_address(config)
+  local busy_key = `hetzner_failover: {ip} is leaving {former}`
+  local refusal_key = `hetzner_failover: {ip} cannot go to {own}`
+
+  local refusal = flip.state.get(refusal_key)
+  if refusal then
+    return false, refusal
   end
-  -- If this is refused by its own limit, the switch tells.
-  local _, _, server = robot(config, "GET")
-  if server == own then return true end
-  local lock = `hetzner_failover: {config.ip or flip.item} is leaving {server}`
-  if flip.cached(lock, 4 * pause / 1000) then return flip.later(pause, "another switch of the address is under way") end
-  local status, code = robot(config, "POST", encode.form({ active_server_ip = own }))
+  -- Several addresses of one subnet need one switch.
+  if not flip.state.add(busy_key, true, LONGEST_SWITCH / 1000) then
+    flip.later(pause, BUSY_REASON)
+  elseif not api.spend("Hetzner's switches", SWITCHES_PER_HOUR, 3600) then
+    flip.state.set(busy_key, nil)
+    flip.later(6 * pause, LIMIT_REASON)
+  end
+
+  local status, answer = robot(config, "POST", `/failover/{ip}`, encode.form({ active_server_ip = own }))
+  local code = error_code(answer)
+  flip.state.set(busy_key, nil)
+
   if status == 200 or code == "FAILOVER_ALREADY_ROUTED" then
-    return true
+    return true, nil
   elseif code == "FAILOVER_LOCKED" then
-    flip.cached(lock, 0, os.time)
-    return flip.later(pause, "another switch of the address is under way")
+    -- A query tells when that one has ended, and does not count as a switch.
+    flip.state.set(busy_key, true, 4 * pause / 1000)
+    flip.later(pause, BUSY_REASON)
   elseif code == "RATE_LIMIT_EXCEEDED" then
-    flip.cached("hetzner_failover: limit", 0, os.time)
-    return flip.later(6 * pause, "Hetzner's limit of 50 switches an hour is used up")
+    flip.state.set(LIMIT_KEY, true, MEMORY_SECONDS)
+    flip.later(6 * pause, LIMIT_REASON)
   end
-  return false, `Hetzner answered {status}: {code}`
+
+  local why = `Hetzner answered {status}: {code}`
+  if status < 500 then
+    flip.state.set(refusal_key, why, MEMORY_SECONDS)
+  end
+  return false, why
 end
 
-return {
-  settings = { "server_ip", "user", "password", "password_file", "pause", "endpoint", "proxy" },
-  observe_interval = 1800000,
-  observe = observe,
+local function alive(_: any, config: Settings): (boolean, string?)
+  local pause = config.pause or 10000
+  own_address(config)
+  if timeout_problem() then
+    return false, timeout_problem()
+  elseif flip.state.get(LIMIT_KEY) then
+    flip.later(6 * pause, LIMIT_REASON)
+  end
+
+  -- If the query is refused by its own limit, the switch tells.
+  local _, answer = query(config)
+  local server = answer.failover and answer.failover.active_server_ip
+  if is_own_address(config, server) then
+    return true, nil
+  end
+  return switch(config, tostring(server), pause)
+end
+
+-- Robot has no dry run. This shows that the login works, and that the account has the address.
+local function preflight(_: any, config: Settings): (boolean, string?)
+  own_address(config)
+  look_up(config)
+  return timeout_problem() == nil, timeout_problem()
+end
+
+local function validate_config(config: Settings)
+  api.validate_urls(config, { "endpoint", "proxy" })
+  for _, name in { "server_ip", "server_ipv6" } do
+    if config[name] and not ip_range.canonical(tostring(config[name])) then
+      error(`\`{name}\` must be the server's main address, but is "{config[name]}"`, 0)
+    end
+  end
+end
+
+local script: Script = {
+  settings = { "server_ip", "server_ipv6", "user", "password", "password_file", "pause", "endpoint", "proxy" },
+  validate_config = validate_config,
+  preflight_interval = 1800000,
+  preflight = preflight,
   alive = alive,
   -- The next holder takes the address.
   down = function() end,
+  observe_interval = 1800000,
+  observe = observe,
 }
+return script

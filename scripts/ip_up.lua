@@ -2,15 +2,9 @@
 -- native one's place, copy it under another name: native handlers come first.
 --
 -- item: an address, with a prefix or without. Settings: `interface`.
-local function address_of(item)
-  return if type(item) == "table" then item.name else item
-end
 
-return {
-  alive = function(item, config)
-    flip.ip.add(address_of(item), config.interface)
-  end,
-  announce = function(item, config)
-    flip.ip.announce(address_of(item), config.interface)
-  end,
+local script: Script = {
+  alive = function(_, config) flip.ip.add(flip.item, config.interface) end,
+  announce = function(_, config) flip.ip.announce(flip.item, config.interface) end,
 }
+return script

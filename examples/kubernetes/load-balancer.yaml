@@ -4,6 +4,8 @@
 #   kubectl apply -f load-balancer.yaml
 #   flip keygen | kubectl -n flip create secret generic flip --from-file=key=/dev/stdin
 #   kubectl label nodes node1 node2 node3 flip=yes
+#
+# A node that gets the label later joins by itself.
 apiVersion: v1
 kind: Namespace
 metadata:
@@ -24,6 +26,7 @@ data:
         "node2": { "ip": "10.0.0.2", "systems": ["ip"] },
         "node3": { "ip": "10.0.0.3", "systems": ["ip"] }
       },
+      "join_systems": ["ip"],
       "cluster": { "system": { "ip": {
         "pool": { "script": "kubernetes" },
         "failback": "never",
@@ -42,7 +45,8 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata: { name: flip }
 rules:
-  - { apiGroups: [""], resources: [services], verbs: [list, watch] }
+  - { apiGroups: [""], resources: [services, nodes], verbs: [list, watch] }
+  - { apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch] }
   - { apiGroups: [""], resources: [services/status], verbs: [patch] }
   - { apiGroups: [""], resources: [events], verbs: [create] }
 ---
@@ -83,6 +87,12 @@ spec:
           livenessProbe:
             exec: { command: [/usr/bin/flip, members] }
             timeoutSeconds: 5
+          # With `minReadySeconds`, a rolling update stops at a node whose daemon does not come up.
+          readinessProbe:
+            exec: { command: [/usr/bin/flip, members] }
+            timeoutSeconds: 5
+          resources:
+            requests: { cpu: 50m, memory: 64Mi }
           securityContext:
             capabilities: { drop: [ALL], add: [NET_ADMIN, NET_RAW] }
           volumeMounts:

@@ -78,6 +78,8 @@ pub enum NodeInput<'a> {
     Observed { item: ItemRef, present: bool },
     /// A local dependency of an item has failed or recovered.
     Usable { item: ItemRef, trouble: Option<String> },
+    /// The `preflight` hook of the item's script has ended.
+    Preflight { item: ItemRef, result: Result<(), String> },
     /// The item's `notify` program has started or finished.
     Preparing { item: ItemId, runs: bool },
     /// A command of an item has failed right after its start, or a program's handler has failed.

@@ -1,6 +1,7 @@
 //! The interface for flip's own crates. **Nothing here is stable:** it may change in any release.
 
 pub use crate::base::{codec, limits};
+pub use crate::config::nearest::nearest;
 pub use crate::embedded::{
     Declaration, DeclarationConflict, DeclarationKind, EditScope, ItemTurn, MemberSettings, MemberTiming,
     fair_share, is_plain_item_name, is_shard_of, item_names, item_owner, shard_count,
@@ -14,6 +15,7 @@ pub use crate::lifecycle::{
     NodeRun, Server, ServerFile, StoredMembership, StoredNodeState, WaitReason,
 };
 pub use crate::node::released::{internal_input, released_output};
+pub use crate::node::replica::validation::SystemValidator;
 pub use crate::node::setup::{HostSetup, NodeSetup, Protocol};
 pub use crate::report::{counters, link_compat, outages, trial};
 pub use crate::rules::member_fact::{MEMBER_FACT, format_warm_up};

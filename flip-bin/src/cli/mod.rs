@@ -581,10 +581,10 @@ pub struct HookRunArgs {
     pub system: String,
     /// The hook.
     pub hook: HookArg,
-    /// The item, as in `data` of the config. `items` takes none.
+    /// The item, as in `data` of the config. `items` takes none, nor does the `preflight` of a pool.
     #[arg(required_if_eq_any = ["alive", "down", "check", "observe", "announce", "post"].map(|hook| ("hook", hook)))]
     pub item: Option<String>,
-    /// Answers the script's HTTP requests from this file, and fails if they differ from it. Nothing waits.
+    /// Answers the script's HTTP requests and programs from this file, and fails if they differ from it. Nothing waits or acts.
     #[arg(long, value_name = "FILE")]
     pub answers: Option<PathBuf>,
     /// Writes such a file from the real answers, without secrets.
@@ -602,6 +602,8 @@ pub enum HookArg {
     Check,
     /// Asks the script whether the item is here.
     Observe,
+    /// Asks the script whether this server could take the item over.
+    Preflight,
     /// Announces the item.
     Announce,
     /// Runs the script under `post`, as after the item has arrived.

@@ -54,6 +54,7 @@ pub fn run(args: &CheckArgs) -> Outcome {
         let problem = ConfigProblem::at(&bundle.files.source(&file), severity, &path, &message, Some(&help));
         bundle.warnings.push(problem);
     }
+    bundle.warnings.extend(bundle.script_errors());
     if bundle.warnings.iter().any(|problem| problem.severity == Severity::Error) {
         config::print_problems(&bundle.warnings);
         return Ok(ExitCode::from(2));

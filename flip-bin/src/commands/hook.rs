@@ -2,7 +2,8 @@
 //! which runs in the same sandbox as in the daemon.
 
 use std::collections::BTreeMap;
-use std::io::{self, Write};
+use std::fs::File;
+use std::io::{self, Read as _, Write};
 use std::path::Path;
 use std::process::ExitCode;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -20,6 +21,7 @@ use flip_systems::flip::files::ConfigBundle;
 use flip_systems::internal::Systems;
 use flip_systems::internal::clock;
 use flip_systems::lua::host::{HostFuture, ScriptLogLine};
+use flip_systems::lua::limits::MAX_RECORDING_BYTES;
 use flip_systems::lua::recording::Recording;
 use flip_systems::lua::{
     CallReport, Engine, EngineSetup, Host, Log, LuaChecks, LuaPost, LuaSystem, ScriptCall, ScriptHook,
@@ -37,15 +39,25 @@ use crate::shared::outcome::Outcome;
 const EXIT_NOT_RUN: u8 = 2;
 
 pub fn run(args: &HookRunArgs) -> Outcome {
-    let ConfigBundle { config, scripts, .. } = match config::read_cluster_config(&args.config) {
+    let bundle = match config::read_cluster_config(&args.config) {
         Ok(read) => read,
         Err(ConfigLoadError(text)) => return not_run(&text),
     };
+    let errors = bundle.script_errors();
+    if !errors.is_empty() {
+        config::print_problems(&errors);
+    }
+
+    let ConfigBundle { config, scripts, .. } = bundle;
     let config = Arc::new(config);
     let Some(system) = config.systems.iter().position(|system| system.name == args.system) else {
         let known: Vec<_> = config.systems.iter().map(|system| system.name.as_str()).collect();
         return not_run(&format!("error: unknown system {}; available: {}", args.system, known.join(", ")));
     };
+    if let Some(name) = config.missing_script(system) {
+        return not_run(&format!("error: the script \"{name}\" of system {} is missing", args.system));
+    }
+
     let recording = match args.answers.as_deref().map(read_recording).transpose() {
         Ok(recording) => Arc::new(recording.unwrap_or_default()),
         Err(error) => return not_run(&format!("error: {error:#}")),
@@ -53,11 +65,15 @@ pub fn run(args: &HookRunArgs) -> Outcome {
     let host = Arc::new(StandaloneHost { config: Arc::clone(&config), facts: Mutex::default() });
     let setup = EngineSetup { host, log: Arc::new(StdoutLog), ..EngineSetup::of(&config, scripts) };
     let engine = Arc::new(Engine::new(setup)?);
-    engine.set_recording(Arc::clone(&recording));
+    if args.answers.is_some() || args.record.is_some() {
+        engine.set_recording(Arc::clone(&recording));
+    }
+
     let spec = &config.systems[system];
     let item = spec.items.iter().position(|item| args.item.as_ref().is_some_and(|name| item.is_called(name)));
     let code = match item {
         _ if args.hook == HookArg::Items => print_pool(&engine, spec)?,
+        None if args.hook == HookArg::Preflight && args.item.is_none() => run_pool_preflight(&engine, spec)?,
         Some(item) => run_hook(args, &config, ItemRef { system, item }, engine)?,
         None => {
             return not_run(&format!(
@@ -80,7 +96,12 @@ pub fn run(args: &HookRunArgs) -> Outcome {
 }
 
 fn read_recording(path: &Path) -> anyhow::Result<Recording> {
-    let read = || anyhow::Ok(Recording::parse(&std::fs::read_to_string(path)?)?);
+    let read = || {
+        let mut text = String::new();
+        File::open(path)?.take(MAX_RECORDING_BYTES as u64 + 1).read_to_string(&mut text)?;
+        anyhow::ensure!(text.len() <= MAX_RECORDING_BYTES, "it exceeds {} MiB", MAX_RECORDING_BYTES >> 20);
+        Ok(Recording::parse(&text)?)
+    };
     read().with_context(|| format!("cannot read the answers in {}", path.display()))
 }
 
@@ -92,27 +113,68 @@ fn run_hook(args: &HookRunArgs, config: &Arc<Config>, at: ItemRef, engine: Arc<E
         HookArg::Down => (ScriptHook::Down, Reason::Home),
         HookArg::Check => (ScriptHook::Check, Reason::Home),
         HookArg::Observe => (ScriptHook::Observe, Reason::Drift),
+        HookArg::Preflight => return run_preflight(engine, system, at, timeout),
         HookArg::Announce => (ScriptHook::Announce, Reason::HookDone),
         HookArg::Post | HookArg::Items => (ScriptHook::Post, Reason::Home),
     };
     let what = format!("{} {} {}", system.name, hook.name(), args.item.as_deref().unwrap_or_default());
     let context = Context { reason, timeout, lifetime: Lifetime::ENDLESS };
-    let scripted = LuaSystem::new(Arc::clone(&engine), system, timeout);
-    let calls = scripted.map(|scripted| scripted.calls(hook, at.item, &context)).unwrap_or_default();
+    let scripted = LuaSystem::new(Arc::clone(&engine), system, timeout).ok();
+    let calls = scripted.as_ref().map(|it| it.calls(hook, at.item, &context)).unwrap_or_default();
+    let script = scripted.as_ref().zip(calls.first()).map(|(scripted, call)| (scripted, &call.script));
+
+    let mut checks = system.checks.iter().chain(&system.items[at.item].checks);
+    let acts_for_real =
+        hook != ScriptHook::Check || checks.any(|check| !matches!(check.kind, CheckKind::Lua { .. }));
     let has_checks = !system.checks.is_empty() || !system.items[at.item].checks.is_empty();
-    match (hook, calls.first().map(|call| &call.script)) {
+
+    match (hook, script) {
         (ScriptHook::Post, _) => run_post(&engine, system, at, &what, timeout),
-        (_, Some(script)) if script.has(hook) => run_script(&engine, calls, &what),
+        (_, Some((scripted, script))) if script.has(hook) => run_script(scripted, calls, &what),
+        (ScriptHook::Check, _) | (_, None) if args.answers.is_some() && acts_for_real => {
+            not_run("error: --answers is for scripts, but this hook would act for real")
+        }
         (ScriptHook::Check, script) if has_checks || script.is_none() => run_checks(config, at, engine),
-        (_, Some(script)) => not_run(&format!("error: {} has no function `{}`", script.file, hook.name())),
+        (_, Some((_, script))) => {
+            not_run(&format!("error: {} has no function `{}`", script.file, hook.name()))
+        }
         (ScriptHook::Alive | ScriptHook::Down, None) => run_native_hook(config, at, hook, &what, timeout),
         (_, None) => not_run(&format!("error: system {} has no script with `{}`", system.name, hook.name())),
     }
 }
 
-fn run_script(engine: &Engine, calls: Vec<ScriptCall>, what: &str) -> Outcome {
+fn run_preflight(engine: Arc<Engine>, system: &System, at: ItemRef, timeout: Duration) -> Outcome {
+    let start = Instant::now();
+    let scripted = LuaSystem::new(engine, system, timeout).ok();
+    let run = async { scripted?.run_preflight(at.item).await };
+
+    match unless_interrupted(run)? {
+        None => not_run("interrupted"),
+        Some(None) => not_run(&format!("error: system {} has no script with `preflight`", system.name)),
+        Some(Some(result)) => {
+            let what = format!("{} preflight {}", system.name, system.items[at.item].name);
+            print_result(&what, result, &format!("in {}", format_millis(start.elapsed())))
+        }
+    }
+}
+
+fn run_pool_preflight(engine: &Engine, system: &System) -> Outcome {
+    let start = Instant::now();
+    match unless_interrupted(pool::preflight(engine, system))? {
+        None => not_run("interrupted"),
+        Some(None) => {
+            not_run(&format!("error: system {} has no pool with `preflight`: name an item", system.name))
+        }
+        Some(Some((_, result))) => {
+            let what = format!("{} preflight", system.name);
+            print_result(&what, result, &format!("in {}", format_millis(start.elapsed())))
+        }
+    }
+}
+
+fn run_script(system: &LuaSystem, calls: Vec<ScriptCall>, what: &str) -> Outcome {
     for call in calls {
-        let Some(report) = unless_interrupted(engine.call(call))? else { return not_run("interrupted") };
+        let Some(report) = unless_interrupted(system.run_call(call))? else { return not_run("interrupted") };
         let code = print_report(what, &report)?;
         if code != ExitCode::SUCCESS {
             return Ok(code);

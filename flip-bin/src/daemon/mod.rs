@@ -35,7 +35,7 @@ use std::time::Duration;
 use anyhow::{Context, anyhow};
 use flip_core::Time;
 use flip_core::catalog::{self, StartupState};
-use flip_core::config::LogLevel;
+use flip_core::config::{LogLevel, Severity};
 use flip_core::wire::ring::key_id;
 use flip_runtime::environment::Host;
 use flip_runtime::internal::{StartingServer, StateStore};
@@ -187,7 +187,14 @@ impl Daemon {
     fn start_log(&self, args: &DaemonArgs) -> WorkerGuard {
         let level = args.log_level.map_or(self.startup.config.log_level, LogLevel::from);
         let guard = log::start(args.log, level);
-        let warnings = &self.bundle.warnings;
+
+        // Earlier releases started in spite of these errors.
+        let errors = self.bundle.script_errors().into_iter();
+        let tolerated = errors.map(|mut error| {
+            error.severity = Severity::Warning;
+            error
+        });
+        let warnings = &Vec::from_iter(self.bundle.warnings.iter().cloned().chain(tolerated));
         match args.log {
             LogFormat::Text if warnings.is_empty() || level > LogLevel::Warning => {}
             LogFormat::Text => config::print_problems(warnings),
@@ -289,7 +296,7 @@ impl Daemon {
 
         // The tasks that need a started node.
         tokio::spawn(freeze_expiry::watch(node.clone()));
-        tokio::spawn(problems::watch(node.clone()));
+        tokio::spawn(problems::watch(node.clone(), pools.clone()));
         if let Some(federation) = &federation {
             tokio::spawn(federation.clone().run());
         }

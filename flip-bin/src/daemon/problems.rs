@@ -14,13 +14,14 @@ use std::time::Duration;
 use flip_core::config::{Check, Config};
 use flip_core::event::ItemState;
 use flip_core::record::Record;
-use flip_core::status::{ExposureCause, PROBLEMS_FACT, Status};
+use flip_core::status::{ExposureCause, POOL_PROBLEM_PREFIX, PREFLIGHT_CHECK, PROBLEMS_FACT, Status};
 use flip_systems::Handle;
 use flip_systems::internal::clock;
 use flip_systems::lua::Host;
 use tokio::sync::broadcast::error::{RecvError, TryRecvError};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
+use super::pool::PoolProblems;
 use crate::shared::programs::missing_programs;
 
 /// The shortest interval between status checks.
@@ -34,7 +35,7 @@ const MAX_PROBLEM_BYTES: usize = 120;
 const MAX_TOTAL_PROBLEM_BYTES: usize = 400;
 
 /// Checks the status after events, until the node stops.
-pub async fn watch(node: Handle) {
+pub async fn watch(node: Handle, pools: PoolProblems) {
     let mut events = node.events();
     let mut published = BTreeMap::new();
     let mut standby = StandbyMonitor::default();
@@ -48,7 +49,8 @@ pub async fn watch(node: Handle) {
         let programs = tokio::task::spawn_blocking(move || missing_programs(&shared));
         let mut problems = item_problems(&status, &config);
         problems.extend(programs.await.unwrap_or_default());
-        let problems = truncate_problems(problems);
+        // Only its key makes the cluster `degraded`, so a pool comes first if space is short.
+        let problems = truncate_problems(pool_problems(&pools, &config).into_iter().chain(problems));
         if problems != published {
             let text = if problems.is_empty() { None } else { serde_json::to_string(&problems).ok() };
             // If scripts need all the space, the others show no reasons.
@@ -72,7 +74,12 @@ pub async fn watch(node: Handle) {
         if has_events {
             continue;
         }
-        let next = events.recv();
+        let next = async {
+            tokio::select! {
+                event = events.recv() => event,
+                () = pools.failed() => Err(RecvError::Lagged(0)),
+            }
+        };
         // The reason of a problem may change without an event.
         let refresh = (!published.is_empty()).then(Instant::now);
         let event =
@@ -153,7 +160,7 @@ fn item_problems(status: &Status, config: &Config) -> BTreeMap<String, String> {
             problems.insert(format!("{}/{}", item.system, item.item), conflict);
         }
         let failing = item.holders.iter().any(|h| h.server == status.node && h.state == ItemState::Failing);
-        if !failing {
+        if !failing && item.checks.iter().all(|check| check.check != PREFLIGHT_CHECK) {
             continue;
         }
         let spec = config.systems.iter().find(|system| system.name == item.system);
@@ -179,8 +186,21 @@ fn item_problems(status: &Status, config: &Config) -> BTreeMap<String, String> {
     problems
 }
 
+/// Returns the errors of the scripts of pools that have been failing for a while.
+fn pool_problems(pools: &PoolProblems, config: &Config) -> Vec<(String, String)> {
+    let mut problems = Vec::new();
+    for system in config.systems.iter().filter(|system| system.hooks.pool.is_some()) {
+        if let Some((why, duration)) = pools.of(&system.name)
+            && duration >= REPORT_DELAY
+        {
+            problems.push((format!("{POOL_PROBLEM_PREFIX}{}", system.name), why));
+        }
+    }
+    problems
+}
+
 /// Shortens the texts, and leaves out the last ones if there are too many.
-fn truncate_problems(problems: BTreeMap<String, String>) -> BTreeMap<String, String> {
+fn truncate_problems(problems: impl IntoIterator<Item = (String, String)>) -> BTreeMap<String, String> {
     let mut bytes = 0;
     let mut kept = BTreeMap::new();
     for (key, why) in problems {
@@ -210,7 +230,7 @@ mod tests {
 
     #[test]
     fn texts_stay_within_the_space_of_facts() {
-        let many = (0..50).map(|n| (format!("ip/{n:02}"), "x".repeat(300))).collect();
+        let many = (0..50).map(|n| (format!("ip/{n:02}"), "x".repeat(300)));
         let kept = truncate_problems(many);
         assert_eq!(kept.keys().collect::<Vec<_>>(), ["ip/00", "ip/01", "ip/02"]);
         assert!(kept.values().all(|why| why.len() <= MAX_PROBLEM_BYTES && why.ends_with('…')));

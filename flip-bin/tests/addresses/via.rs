@@ -42,3 +42,41 @@ fn a_primary_without_its_address_is_demoted_at_the_start() {
         assert!(!cluster.log(1).contains("adopted"), "{}", cluster.log(1));
     }
 }
+
+/// Each address of a group needs two calls, and the second one needs three. It logs all calls.
+const SLOW_SCRIPT: &str = r#"
+return {
+  alive = function(_, config)
+    local calls = flip.item_state.incr("calls", 1)
+    print(`call {calls} for {config.ip} on {config.interface}`)
+    if calls < (if config.ip == "192.0.2.2" then 3 else 2) then flip.later(10) end
+  end,
+  items = function() return false, "the API is gone" end,
+}"#;
+
+#[test]
+#[ignore = "system"]
+fn the_addresses_of_a_group_move_side_by_side_and_a_failing_pool_is_degraded() {
+    let dir = tempfile::tempdir().unwrap();
+    fs::write(dir.path().join("slow.lua"), SLOW_SCRIPT).unwrap();
+
+    let spec = ClusterSpec::new(3, 1, "balanced");
+    let mut config = spec.config();
+    config["scripts_dir"] = json!(dir.path());
+    let system = &mut config["cluster"]["system"]["ip"];
+    system["via"] = json!("slow");
+    system["pool"] = json!({"script": "slow"});
+    system["data"] = json!([{"name": "web", "ip": ["192.0.2.1", "192.0.2.2"], "servers": ["h0"]}]);
+    let mut cluster = Cluster::prepare(spec, flip()).unwrap();
+    cluster.set_config(&config).unwrap();
+    (0..3).for_each(|n| cluster.restart(n).unwrap());
+
+    // Another server than the one that calls the script.
+    let summary = || cluster.status(2).map(|status| status.summary).unwrap_or_default();
+    until("the report", TIMEOUT, summary, || summary() == "degraded: the pool of system ip fails on h0");
+
+    let log = cluster.log(0);
+    let position = |call: u8, address: u8| log.find(&format!("call {call} for 192.0.2.{address} on eth0"));
+    assert!(position(1, 2).is_some() && position(1, 2) < position(2, 1), "{log}");
+    assert!(position(3, 2).is_some() && position(3, 1).is_none(), "{log}");
+}

@@ -42,7 +42,7 @@ fn the_lua_script_of_the_readme_starts_and_stops_its_unit() {
     fs::create_dir(dir.join("scripts")).unwrap();
     fs::write(dir.join("scripts/service.lua"), script).unwrap();
     stand_in(dir, "systemctl");
-    for (hook, action) in [("alive", "start"), ("down", "stop")] {
+    for (hook, action) in [("alive", "start"), ("down", "stop"), ("observe", "is-active")] {
         let mut command = Command::new(flip());
         command.current_dir(dir).args(["hook", "run", "--config", "cluster.json", "jobs", hook, "reports"]);
         assert_eq!(calls_of(&mut command, dir), [action, "reports"]);

@@ -9,8 +9,17 @@ use crate::support::{flip, text};
 
 /// Returns the exit code, and all that is printed.
 fn hook_run(dir: &Path, args: &str) -> (i32, String) {
+    hook_run_with(dir, args, &[])
+}
+
+fn hook_run_with(dir: &Path, args: &str, variables: &[(&str, &str)]) -> (i32, String) {
     let mut command = Command::new(flip());
-    command.env_clear().current_dir(dir).args(["hook", "run", "--config", "cluster.json"]);
+    command.env_clear().envs(variables.iter().copied()).current_dir(dir).args([
+        "hook",
+        "run",
+        "--config",
+        "cluster.json",
+    ]);
     let output = command.args(args.split(' ')).output().unwrap();
     (output.status.code().unwrap(), text(&output.stdout) + &text(&output.stderr))
 }
@@ -24,6 +33,12 @@ fn the_built_in_scripts_handle_each_kind_of_answer() {
         ("aws alive 10.0.1.50", "throttled", 0, "EC2 answered 503"),
         ("aws alive 10.0.1.50", "refused", 1, "this operation. (UnauthorizedOperation)"),
         ("aws observe 10.0.1.50", "accepted-but-failed", 1, "EC2 has it elsewhere"),
+        ("aws preflight 10.0.1.50", "could-take", 0, ": ok"),
+        ("aws preflight 10.0.1.50", "no-role", 1, "this instance has no IAM role"),
+        ("aws preflight 203.0.113.7", "dry-run", 0, ": ok"),
+        ("hetzner_cloud preflight 203.0.113.9", "read-only", 1, "403: the token is readonly"),
+        ("hetzner_cloud alive 203.0.113.9", "assigned", 0, ": ok"),
+        ("hetzner_cloud alive 10.0.0.9", "alias", 0, ": ok"),
         ("hetzner_cloud alive 203.0.113.9", "takes", 0, "Hetzner is moving the address"),
         ("hetzner_cloud alive 203.0.113.9", "has-it", 0, ": ok"),
         ("hetzner_cloud alive 203.0.113.9", "throttled", 0, "Hetzner answered 429"),
@@ -34,16 +49,25 @@ fn the_built_in_scripts_handle_each_kind_of_answer() {
         ("hetzner_failover alive 203.0.113.9", "throttled", 1, "limit of 50 switches an hour"),
         ("hetzner_failover alive 203.0.113.9", "refused", 1, "Hetzner refuses user me"),
         ("hetzner_failover alive 203.0.113.9", "accepted-but-failed", 1, "500: FAILOVER_NOT_COMPLETE"),
-        ("route53 alive www.example.com", "takes", 0, ": ok"),
+        ("hetzner_failover alive 203.0.113.9", "subnet", 0, ": ok"),
+        ("hetzner_failover alive 203.0.113.9", "unknown", 1, "has no failover address or subnet with"),
+        ("hetzner_failover preflight 203.0.113.9", "could-take", 0, ": ok"),
+        ("route53 alive www.example.com", "takes", 0, "Route 53 is updating its name servers"),
+        ("route53 alive www.example.com", "may-not-wait", 0, "allow route53:GetChange"),
+        ("route53 preflight www.example.com", "has-it", 0, ": ok"),
         ("route53 observe www.example.com", "has-it", 0, ": ok"),
         ("route53 alive www.example.com", "throttled", 0, "Rate exceeded"),
         ("route53 alive www.example.com", "refused", 1, "403: Not authorized"),
         ("route53 observe www.example.com", "accepted-but-failed", 1, "the record points elsewhere"),
-        ("kubernetes items", "takes", 0, r#""health_port":30001"#),
+        ("kubernetes items", "takes", 0, r#"["10.0.0.130","fd00::100"]"#),
+        ("kubernetes items", "takes", 0, r#""servers":["b"]"#),
+        ("kubernetes items", "takes", 0, r#""servers":["a","b"]"#),
+        ("kubernetes items", "shared", 0, "10.0.0.130 is shared with tcp.default"),
+        ("kubernetes items", "older-role", 0, r#""health_port":30001"#),
+        ("kubernetes items", "too-large", 0, r#"["10.0.0.130"]"#),
         ("kubernetes items", "has-it", 0, r#"["10.0.0.130"]"#),
         ("kubernetes items", "throttled", 1, "Kubernetes answered 429"),
         ("kubernetes items", "refused", 1, "403: services is forbidden"),
-        ("kubernetes items", "accepted-but-failed", 1, "a Service has changed"),
     ];
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/answers");
     for (hook, file, code, part) in cases {
@@ -61,11 +85,32 @@ fn the_built_in_scripts_handle_each_kind_of_answer() {
 }
 
 #[test]
+fn aws_finds_its_keys_in_each_source_and_its_endpoint_in_another_partition() {
+    let identity = [
+        ("AWS_WEB_IDENTITY_TOKEN_FILE", "aws/credentials"),
+        ("AWS_ROLE_ARN", "flip"),
+        ("AWS_REGION", "cn-north-1"),
+    ];
+    let sources: [(&str, &[(&str, &str)]); 3] = [
+        ("profile", &[("AWS_PROFILE", "flip"), ("AWS_SHARED_CREDENTIALS_FILE", "aws/credentials")]),
+        ("container", &[("AWS_CONTAINER_CREDENTIALS_FULL_URI", "http://container.test/keys")]),
+        ("web-identity", &identity),
+    ];
+
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/answers");
+    for (file, variables) in sources {
+        let (ended, told) =
+            hook_run_with(&dir, &format!("aws alive 10.0.1.50 --answers aws/{file}.json"), variables);
+        assert_eq!(ended, 0, "{file}: {told}");
+    }
+}
+
+#[test]
 fn a_recording_has_no_secrets_and_plays_without_the_server() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     let server = std::thread::spawn(move || {
-        for body in [r#"{"session_token": "SECRET-1"}"#, "SECRET-2", r#"{"holder": "a"}"#] {
+        for body in [r#"{"jwt": "SECRET-1"}"#, "SECRET-2", r#"{"holder": "a"}"#] {
             let (mut stream, _) = listener.accept().unwrap();
             assert!(stream.read(&mut [0; 4096]).unwrap() > 0);
             write!(

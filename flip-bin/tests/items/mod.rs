@@ -10,3 +10,4 @@ mod run;
 mod run_page;
 mod shutdown;
 mod standby;
+mod standby_scripts;

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::checks::{DEFAULT_CHECK_TIMEOUT, PassesOn};
-use super::parsed::{self, ParsedConfig, ParsedSetting};
+use super::parsed::{self, ParsedConfig, ParsedSetting, ParsedSystem};
 use super::problem::Problems;
 use super::raw::{self, Fields, JsonNode};
 use super::source::LocatedValue;
@@ -167,6 +167,13 @@ pub(super) fn apply(
                 change,
             );
         }
+        if has_question(system, scripts) {
+            let change = "a script's `observe` or `check` that returns nothing says no";
+            edition.set_default_since(2028, &mut system.hooks.nil_means_no, true, change);
+        } else {
+            // A script may be missing here, or get such a function at a reload.
+            system.hooks.nil_means_no = edition.year >= 2028;
+        }
         let mut has_tickle =
             parsed.cluster.config.iter().chain(&system.config).any(|it| it.key.value == IP_TICKLE);
         let change = "clients' connections are reset after a move (`tickle`)";
@@ -177,6 +184,15 @@ pub(super) fn apply(
                 .push(ParsedSetting { value: LocatedValue { value: true.into(), at: key.at.clone() }, key });
         }
     }
+}
+
+/// Returns whether a script of the system has the function `observe`, or is a health check.
+fn has_question(system: &ParsedSystem, scripts: &[NamedScript]) -> bool {
+    let name = system.hooks.via.clone().unwrap_or_else(|| handlers::alive_name(system));
+    let mut checks = system.checks.iter().chain(system.items.iter().flat_map(|item| &item.checks));
+
+    super::scripts::has_function(&name, "observe", scripts)
+        || checks.any(|check| matches!(check.kind, CheckKind::Lua { .. }))
 }
 
 #[cfg(test)]

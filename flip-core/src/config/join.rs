@@ -19,6 +19,7 @@ use super::{ClusterKey, Config, DEFAULT_PORT, VOTES, bounds, first, handlers, ke
 
 /// The address at which the others reach the server. A file with this key is a file for joining.
 pub const BIND: &str = "bind";
+const JOIN_SYSTEMS: &str = "join_systems";
 pub(crate) const BOOTSTRAP_EXPECT: &str = "bootstrap_expect";
 
 settings! {
@@ -100,6 +101,56 @@ pub fn is_join_config(text: &str) -> bool {
     let Some(root) = raw::try_parse(text) else { return false };
     let root = JsonNode::root(&root);
     root.child(BIND).is_some() && root.child("servers").is_none()
+}
+
+/// Turns a file with `join_systems` into a file for joining, if it does not list the server `id`.
+/// `address_towards` returns this host's address on the route to a listed server.
+///
+/// # Errors
+/// One line for the operator, if this host has no route to any of them.
+#[doc(hidden)]
+pub fn join_config_of_unlisted(
+    text: &str,
+    id: &str,
+    address_towards: impl Fn(&SeedAddress) -> Option<IpAddr>,
+) -> Result<Option<String>, String> {
+    // Most files need not be parsed for this.
+    let root = if text.contains(JOIN_SYSTEMS) { super::to_json(text) } else { None };
+    let Some(Value::Object(mut root)) = root else { return Ok(None) };
+    let (Some(systems), Some(Value::Object(servers))) = (root.remove(JOIN_SYSTEMS), root.remove("servers"))
+    else {
+        return Ok(None);
+    };
+    if servers.contains_key(id) {
+        return Ok(None);
+    }
+
+    let seeds: Vec<_> = servers.values().filter_map(seed_of_server).collect();
+    let bind = seeds.iter().find_map(address_towards);
+    let bind =
+        bind.ok_or_else(|| format!("{id} is not in `servers`, and cannot join: it has no route to them"))?;
+    let as_text = |SeedAddress { host, port }: &SeedAddress| match host.contains(':') {
+        true => format!("[{host}]:{port}"),
+        false => format!("{host}:{port}"),
+    };
+
+    root.retain(|key, _| key != "reload" && super::LOCAL_KEYS.contains(&key.as_str()));
+    root.insert("id".into(), id.into());
+    root.insert(BIND.into(), json!(bind));
+    root.insert("systems".into(), systems);
+    root.entry("join").or_insert_with(|| seeds.iter().map(as_text).collect());
+    Ok(Some(format!("{:#}", Value::Object(root))))
+}
+
+fn seed_of_server(server: &Value) -> Option<SeedAddress> {
+    let ip = &server["ip"];
+    let host = ip.get(0).unwrap_or(ip).as_str()?.to_owned();
+    let port = server["port"].as_u64().and_then(|port| port.try_into().ok());
+    Some(SeedAddress { host, port: port.unwrap_or(DEFAULT_PORT) })
+}
+
+pub(super) fn read_systems(node: &JsonNode, problems: &mut Problems) -> Option<Vec<LocatedValue<String>>> {
+    super::constraints::read_names(node, "the name of a system", problems)
 }
 
 /// Reads a file for joining.
@@ -315,6 +366,24 @@ mod tests {
             "{:?}",
             typo.warnings
         );
+    }
+
+    #[test]
+    fn a_server_that_is_not_listed_joins_if_the_file_allows_that() {
+        let file = r#"{
+            "edition": 2028, "key": "hunter2hunter2hunter2", "log_level": "debug", "join_systems": ["ip"],
+            "servers": {"a": {"ip": ["fd00::1", "10.0.0.1"]}, "b": {"ip": "10.0.0.2", "port": 7000}},
+        }"#;
+        let over_ipv4 = |seed: &SeedAddress| seed.host.starts_with("10.").then(|| [10, 0, 0, 4].into());
+
+        let joining = text(&join_config_of_unlisted(file, "d", over_ipv4).unwrap().unwrap()).unwrap();
+        assert_eq!(Value::Object(joining.entry), json!({"ip": "10.0.0.4", "port": 2200, "systems": ["ip"]}));
+        assert_eq!(joining.members, ["fd00::1", "10.0.0.2:7000"].map(|seed| seed.parse().unwrap()));
+        assert_eq!(joining.config.log_level, crate::config::LogLevel::Debug);
+
+        assert_eq!(join_config_of_unlisted(file, "b", over_ipv4), Ok(None));
+        assert_eq!(join_config_of_unlisted(&file.replace("join_systems", "join"), "d", over_ipv4), Ok(None));
+        assert!(join_config_of_unlisted(file, "d", |_| None).unwrap_err().contains("no route"));
     }
 
     #[test]

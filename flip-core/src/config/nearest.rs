@@ -4,7 +4,8 @@ use super::raw::format_names;
 
 /// Returns the name in `known` that is nearest to `word`, unless all are too different for a typing
 /// error.
-pub(crate) fn nearest<'k>(word: &str, known: impl IntoIterator<Item = &'k str>) -> Option<&'k str> {
+#[must_use]
+pub fn nearest<'k>(word: &str, known: impl IntoIterator<Item = &'k str>) -> Option<&'k str> {
     let folded = word.to_ascii_lowercase();
     let length = folded.chars().count();
     let mut best: Option<(usize, &str)> = None;

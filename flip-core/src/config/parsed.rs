@@ -137,6 +137,11 @@ settings! {
         seeds: Vec<SeedAddress> = "join",
             Custom("`\"HOST\"` or `\"HOST:PORT\"`, or an array of such addresses", join::read_seeds),
             r#"["flip.example.net", "10.0.0.2:2201"]"#, default_text "`--join`, which overrides it";
+        /// With this key, a server that `servers` does not list [joins](kubernetes.md#nodes) through those
+        /// that it does, and takes part in these systems.
+        join_systems: Option<Vec<LocatedValue<String>>> = "join_systems",
+            Optional(Custom("an array of system names", join::read_systems)), r#"["ip"]"#,
+            default_text "such a server does not start";
         /// `merge`: a reload or a start applies [what was changed in the file](operating.md#the-config-file),
         /// and keeps what commands have done. `replace`: the file with the highest `version` replaces
         /// the previous one.

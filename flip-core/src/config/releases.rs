@@ -10,7 +10,7 @@ use super::edition::MERGING_EDITION;
 pub const EARLIER_RELEASES: [(&str, u16); 2] = [("0.1.0", 3), ("0.1.1", 4)];
 
 /// The keys that the first two releases lack: section of the reference, name and feature version.
-const NEW_KEYS: [(&str, &str, u16); 20] = [
+const NEW_KEYS: [(&str, &str, u16); 21] = [
     ("first", "start", 3),
     ("first", "stop", 3),
     ("ip-items", "first", 3),
@@ -30,6 +30,7 @@ const NEW_KEYS: [(&str, &str, u16); 20] = [
     ("timings", "drained_as_last_resort", 4),
     ("timings", "forget_after", 4),
     ("local", "$schema", 5),
+    ("local", "join_systems", 5),
     ("local", "reload", 5),
 ];
 

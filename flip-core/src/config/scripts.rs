@@ -244,12 +244,16 @@ pub(super) fn find<'s>(name: &str, scripts: &[NamedScript<'s>]) -> Option<Script
     scripts.iter().find(|script| script.name == name).map(|script| script.found)
 }
 
+/// Returns whether a script exists, and returns a function of this name.
+pub(super) fn has_function(script: &str, function: &str, scripts: &[NamedScript]) -> bool {
+    matches!(find(script, scripts), Some(ScriptFileStatus::Functions(all)) if all.iter().any(|it| it == function))
+}
+
 /// Warns of an `observe_interval` without a function to call.
 pub(super) fn check_observe(system: &ParsedSystem, scripts: &[NamedScript], problems: &mut Problems) {
     let Some(at) = system.given_keys.at("observe_interval") else { return };
     let name = system.hooks.via.clone().unwrap_or_else(|| super::handlers::alive_name(system));
-    if !matches!(find(&name, scripts), Some(ScriptFileStatus::Functions(all)) if all.iter().any(|one| one == "observe"))
-    {
+    if !has_function(&name, "observe", scripts) {
         let message = format!("`observe_interval` has no effect: `{name}` has no function `observe`");
         problems.warning(at, message, "remove this key");
     }

@@ -135,6 +135,7 @@ impl NodeParts {
 
             NodeInput::Observed { item, present } => items.on_observed(base, item, present),
             NodeInput::Usable { item, trouble } => items.on_usable(base, item, trouble),
+            NodeInput::Preflight { item, result } => items.on_preflight(base, item, result),
             NodeInput::Preparing { item, runs } => {
                 if let Some(at) = base.cx.find_item(item) {
                     items.on_preparing(base, at, runs);

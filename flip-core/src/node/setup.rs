@@ -23,6 +23,7 @@ use crate::node::leases::NodeLeases;
 use crate::node::membership::Membership;
 use crate::node::membership::seeds::SeedDiscovery;
 use crate::node::parts::NodeParts;
+use crate::node::replica::validation::SystemValidator;
 use crate::node::replica::{Replica, ReplicaManager};
 use crate::node::voters::VoterAgreement;
 use crate::rules::swim::Swim;
@@ -75,6 +76,8 @@ pub struct HostSetup {
     pub has_leftover_commands: bool,
     /// The privileges that the process has kept, if it has dropped any. Edits that need more are refused.
     pub retained_privileges: Option<PrivilegePlan>,
+    /// Asks the scripts of a system whether they accept an edit of it.
+    pub validator: Option<SystemValidator>,
 }
 
 impl HostSetup {
@@ -86,6 +89,7 @@ impl HostSetup {
             leftovers: Vec::new(),
             has_leftover_commands: false,
             retained_privileges: None,
+            validator: None,
         }
     }
 }
@@ -100,7 +104,7 @@ impl Node {
     pub fn restore(setup: NodeSetup, now: Time) -> Self {
         let NodeSetup { config, seed, generation, protocol, keys, flags, longest_lease, host, is_federation } =
             setup;
-        let HostSetup { is_fenced, leftovers, has_leftover_commands, retained_privileges } = host;
+        let HostSetup { is_fenced, leftovers, has_leftover_commands, retained_privileges, validator } = host;
 
         let mut parts = NodeParts::new(config, generation, seed, keys, now);
         parts.base.cx.is_federation = is_federation;
@@ -130,6 +134,9 @@ impl Node {
         }
         if let Some(privileges) = retained_privileges {
             parts.replica.set_retained_privileges(privileges);
+        }
+        if let Some(validator) = validator {
+            parts.replica.set_validator(validator);
         }
 
         parts.base.leases.set_fenced(&mut parts.base.cx, is_fenced);

@@ -2,7 +2,9 @@
 
 use crate::base::event::ItemState;
 use crate::report::hint::{join_first_names, join_names, pluralize};
-use crate::report::status::{CheckHealth, ExposureCause, ItemStatus, MemberState, MemberStatus, Status};
+use crate::report::status::{
+    CheckHealth, ExposureCause, ItemStatus, MemberState, MemberStatus, POOL_PROBLEM_PREFIX, Status,
+};
 
 impl Status {
     /// Returns true if the cluster is healthy: there is a quorum, every member is up and past its
@@ -48,7 +50,18 @@ impl Status {
             items.chain(unhealthy).chain(drained).chain(self.conflicts()).chain(self.unmonitored_items());
         let config_error = self.catalog.as_ref().and_then(|catalog| catalog.invalid.as_ref());
         let config = config_error.map(|_| format!("{} cannot apply the latest config", self.node));
-        quorum.into_iter().chain(config).chain(members).chain(items).chain(exposed).chain(leases)
+        let pools = self.failing_pools();
+        let pools = pools.map(|(system, server)| format!("the pool of system {system} fails on {server}"));
+        quorum.into_iter().chain(config).chain(members).chain(items).chain(exposed).chain(pools).chain(leases)
+    }
+
+    /// Returns each system whose pool's script keeps failing, and the server that calls it.
+    #[doc(hidden)]
+    pub fn failing_pools(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.members.iter().filter(|member| member.state.is_up()).flat_map(|member| {
+            let systems = member.troubles.keys().filter_map(|key| key.strip_prefix(POOL_PROBLEM_PREFIX));
+            systems.map(|system| (system, member.id.as_str()))
+        })
     }
 
     /// Describes the items held here whose checks keep being inconclusive.

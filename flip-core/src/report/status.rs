@@ -156,6 +156,15 @@ impl ExposureCause {
 /// by system or `system/item`.
 pub const PROBLEMS_FACT: &str = "flip/troubles";
 
+/// The name under which a failed `preflight` hook stands among the checks of an item.
+#[doc(hidden)]
+pub const PREFLIGHT_CHECK: &str = "preflight";
+
+/// The beginning of the key under which a server reports the failing pool of a system. No name of a
+/// system has a space.
+#[doc(hidden)]
+pub const POOL_PROBLEM_PREFIX: &str = "pool of ";
+
 /// A hint as data: a problem and its remedy.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]

@@ -82,7 +82,7 @@ async fn verify_response(check: &HttpCheck, response: Response<ResponseBody>) ->
     if check.body_equals.is_none() && check.body_contains.is_none() {
         return Ok(());
     }
-    let body = http::read_body(response.into_body(), MAX_BODY_LEN, None).await?;
+    let body = http::read_body(response.into_body(), MAX_BODY_LEN, None).await.map_err(String::from)?;
     let body_start = || one_line(&String::from_utf8_lossy(&body).chars().take(60).collect::<String>());
     if let Some(expected) = &check.body_equals
         && body != expected.as_bytes()

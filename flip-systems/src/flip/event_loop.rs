@@ -63,6 +63,7 @@ pub(super) enum Wakeup {
     Drift(ItemRef, bool),
     /// The item is referenced as in `Drift`.
     Report(ItemRef, SystemReport),
+    Preflight(ItemRef, Result<(), String>),
     /// A `notify` program has started (true) or finished preparing this server for the item.
     Preparing(ItemId, bool),
     Request(LoopRequest),
@@ -212,6 +213,7 @@ impl EffectHandler for EventLoop {
             Some(request) = self.inbox.requests.recv() => Wakeup::Request(request),
             message = self.systems.next_message() => Wakeup::BusMessage(message),
             confirmed = self.systems.confirmed() => Wakeup::Confirmation(confirmed),
+            (item, result) = self.systems.reports().next_preflight() => Wakeup::Preflight(item, result),
         }
     }
 
@@ -242,6 +244,11 @@ impl EffectHandler for EventLoop {
             Wakeup::Report(item, report) => {
                 if let Some(item) = self.systems.locate(item) {
                     self.handle_report(driver, item, report);
+                }
+            }
+            Wakeup::Preflight(item, result) => {
+                if let Some(item) = self.systems.locate(item) {
+                    driver.deliver(self, NodeInput::Preflight { item, result });
                 }
             }
             Wakeup::Preparing(item, runs) => driver.deliver(self, NodeInput::Preparing { item, runs }),

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::fs::Metadata;
 use std::io::{ErrorKind, Read as _};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, ToSocketAddrs as _, UdpSocket};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
@@ -59,6 +60,29 @@ pub struct ConfigBundle {
     /// True if [`inspect`] read it on a host that is none of its servers. It is then read as on the
     /// first server.
     pub elsewhere: bool,
+}
+
+impl ConfigBundle {
+    /// Returns the errors that do not stop a daemon, because earlier releases started with them: a system
+    /// that its script refuses, and a script with a wrong suffix.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn script_errors(&self) -> Vec<ConfigProblem> {
+        let file = self.files.file();
+        let source = self.files.source(&file);
+
+        let mut errors = Vec::new();
+        for (position, system) in self.config.systems.iter().enumerate() {
+            let Some(name) = self.config.missing_script(position) else { continue };
+            let Some(help) = self.files.misnamed_script(name) else { continue };
+            let (path, message) =
+                (["cluster", "system", &system.name], format!("there is no script \"{name}\""));
+            errors.push(ConfigProblem::at(&source, Severity::Error, &path, &message, Some(&help)));
+        }
+        #[cfg(feature = "lua")]
+        errors.extend(crate::lua::settings::refusals(&source, &self.config, &self.scripts));
+        errors
+    }
 }
 
 /// The reason why a config could not be read.
@@ -177,7 +201,6 @@ fn read_config(
     trust::trust_owner_of(path);
     let native_handlers: Vec<_> = registry.known().map(str::to_owned).collect();
     let source = ConfigSource { file: "", text: &text };
-    let script_names = script_names(&source, &native_handlers);
     let host_name = host_name();
     let id =
         id.map(str::to_owned).or_else(|| config::find_local_server(&source, &host_name, is_local_address));
@@ -187,6 +210,9 @@ fn read_config(
     let id = id.or(fallback_id);
     // A pipe can be read only once.
     let translated = path.is_file() && self::read_text(path).is_ok_and(|own| own != text);
+
+    let text = text_for_server(text, id.as_deref(), &host_name).map_err(ReadError::File)?;
+    let script_names = script_names(&ConfigSource { file: "", text: &text }, &native_handlers);
     let files = ConfigFiles {
         path: path.to_owned(),
         dir: install_path.parent().unwrap_or(Path::new("")).to_owned(),
@@ -214,8 +240,29 @@ fn read_config(
     }
     bundle.warnings.extend(exposed_secret_warning(&files));
     #[cfg(feature = "lua")]
-    bundle.warnings.extend(crate::lua::settings::unknown_keys(&source, &bundle.config, &bundle.scripts));
+    bundle.warnings.extend(crate::lua::settings::warnings(&source, &bundle.config, &bundle.scripts));
     Ok(bundle)
+}
+
+/// Returns a config as a server reads it. For one that it does not list, `join_systems` makes it a file
+/// for joining.
+fn text_for_server(text: String, id: Option<&str>, host_name: &str) -> Result<String, String> {
+    let source = ConfigSource { file: "", text: &text };
+    let by_host_name = || config::fallback_server_id(&source, host_name).and(host_name.split('.').next());
+    let Some(id) = id.or_else(by_host_name) else { return Ok(text) };
+
+    Ok(config::join_config_of_unlisted(&text, id, address_towards)?.unwrap_or(text))
+}
+
+/// Returns the address from which this host would send to a member. Nothing is sent.
+fn address_towards(member: &SeedAddress) -> Option<IpAddr> {
+    (member.host.as_str(), member.port).to_socket_addrs().ok()?.find_map(|to| {
+        let any: IpAddr =
+            if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+        let socket = UdpSocket::bind((any, 0)).ok()?;
+        socket.connect(to).ok()?;
+        Some(socket.local_addr().ok()?.ip())
+    })
 }
 
 /// Warns about a secret in a config that every user of this host can read. It is not an error,
@@ -265,6 +312,7 @@ impl ConfigFiles {
     /// Everything that is wrong with them: one line for each problem, with file and line.
     pub fn again(&self) -> Result<ConfigReload, Vec<String>> {
         let text = (self.reader)(&self.path).map_err(|why| vec![why])?;
+        let text = text_for_server(text, self.id.as_deref(), &self.host_name).map_err(|why| vec![why])?;
         let mut key = PLACEHOLDER_KEY.to_vec();
         let mut is_key_known = true;
         if let Some(path) = config::key_file_path(&ConfigSource { file: "", text: &text }) {
@@ -329,10 +377,26 @@ impl ConfigFiles {
         self.dir.join(path)
     }
 
+    fn scripts_dir(&self) -> PathBuf {
+        self.resolve_path(self.script_names.dir.as_deref().unwrap_or(DEFAULT_SCRIPTS_DIR))
+    }
+
+    /// Returns the remedy if a script is missing only because of the suffix of its name or of its file.
+    fn misnamed_script(&self, name: &str) -> Option<String> {
+        let dir = self.scripts_dir();
+        if let Some(stem) = name.strip_suffix(".lua").filter(|_| dir.join(name).exists()) {
+            return Some(format!("a script is named without its suffix: write \"{stem}\""));
+        }
+
+        let stem = name.strip_suffix(".luau").unwrap_or(name);
+        let file = Some(dir.join(format!("{stem}.luau"))).filter(|file| file.exists())?;
+        Some(format!("flip does not read {}: rename it to {stem}.lua, and write \"{stem}\"", file.display()))
+    }
+
     fn load(&self, key_file: Option<&[u8]>) -> Result<ConfigBundle, Vec<ConfigProblem>> {
         let file = self.file();
-        let dir = self.resolve_path(self.script_names.dir.as_deref().unwrap_or(DEFAULT_SCRIPTS_DIR));
-        let mut scripts = Scripts::default();
+        let dir = self.scripts_dir();
+        let mut scripts = Scripts::for_config_in(&self.dir);
         // Edits of the catalog, earlier or later ones, may name scripts that the file does not. So
         // all scripts of the directory are loaded.
         let mut others = BTreeSet::from_iter(script::list(&dir));

@@ -110,6 +110,7 @@ series! {
     health_level: Gauge = "health_level",
         "0 (ok) if all items are served and survive the loss of any server, 1 (warning) if they are only \
          served, 2 (critical) if some item is not";
+    pool_failing: GaugeFamily = "pool_failing", "1 while the script of a pool keeps failing, else 0, by system";
     quorum: Gauge = "quorum_seen", "1 when this node sees a quorum, 0 when it is isolated";
     voters_needed: Gauge = "quorum_size", "Votes needed to declare a server down";
     cases_open: Gauge = "cases_open", "Suspected server failures that are not yet resolved (open cases)";
@@ -369,7 +370,13 @@ impl Metrics {
             let count = gauges.exposed.get(&by).copied().unwrap_or_default();
             set_labeled_gauge(&self.series.items_exposed, &[("by", by.name())], count);
         }
-        self.series.health_level.set(node.status(now).level().code().into());
+        let status = node.status(now);
+        self.series.health_level.set(status.level().code().into());
+        self.series.pool_failing.clear();
+        for system in config.systems.iter().filter(|system| system.hooks.pool.is_some()) {
+            let is_failing = status.failing_pools().any(|(name, _)| name == system.name);
+            set_labeled_gauge(&self.series.pool_failing, &[("system", &system.name)], is_failing.into());
+        }
         set_gauge(&self.series.quorum, usize::from(node.has_quorum()));
         set_gauge(&self.series.voters_needed, config.quorum);
         set_gauge(&self.series.cases_open, gauges.cases);

@@ -534,6 +534,7 @@ impl Builder {
     pub async fn start(self) -> Result<Flip, Error> {
         let builder = self.bind().await?;
         let Self { config, mut registry, mut checks, program, ports, handle, inbox, .. } = builder;
+        let validator = builder.engine.as_ref().map(|engine| engine.validator());
         if let Some(engine) = builder.engine {
             checks.get_or_insert_with(|| Arc::new(LuaChecks::new(Arc::clone(&engine), Arc::clone(&config))));
             registry.scripts(engine);
@@ -556,6 +557,7 @@ impl Builder {
             }
         };
         node.setup.host.retained_privileges = builder.retained_privileges;
+        node.setup.host.validator = validator;
 
         let sockets = HostSockets::new(port, listener);
         let sockets = sockets.map_err(|source| Error::Kernel { doing: "create a timer", source })?;

@@ -95,7 +95,7 @@ impl Registry {
         drift: &Arc<Drift>,
         key: &'static str,
     ) -> Result<Arc<dyn System>, OpenError> {
-        let SystemAssignment { system, config, position, .. } = *assigned;
+        let SystemAssignment { system, config, .. } = *assigned;
         let timeout = system.hooks.timeout.unwrap_or(config.timing.hook_timeout);
         let engine = self.lua.clone().ok_or_else(|| system.hooks.via.clone().unwrap_or_default());
         let opened = engine.and_then(|engine| LuaSystem::new(engine, system, timeout));
@@ -105,7 +105,7 @@ impl Registry {
             name,
             known: vec!["any script in the scripts directory".to_owned()],
         })?;
-        Ok(Arc::new(opened.reporting_to(drift, position)))
+        Ok(Arc::new(opened.reporting_to(drift, assigned)))
     }
 
     /// Returns the system whose hooks are scripts or programs; none if a registered handler has it.

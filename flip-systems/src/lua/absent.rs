@@ -21,6 +21,10 @@ impl Engine {
     pub(crate) fn script(&self, _: &str) -> Option<()> {
         match self.0 {}
     }
+
+    pub(crate) fn validator(&self) -> flip_core::internal::SystemValidator {
+        match self.0 {}
+    }
 }
 
 /// An empty set of scripts.
@@ -28,6 +32,10 @@ impl Engine {
 pub struct Scripts(());
 
 impl Scripts {
+    pub(crate) const fn for_config_in(_: &std::path::Path) -> Self {
+        Self(())
+    }
+
     pub(crate) fn add(&mut self, script: script::Script) {
         match script.never {}
     }
@@ -50,7 +58,11 @@ impl LuaSystem {
         match engine.0 {}
     }
 
-    pub(crate) fn reporting_to(self, _: &Arc<crate::system::Drift>, _: usize) -> Self {
+    pub(crate) fn reporting_to(
+        self,
+        _: &Arc<crate::system::Drift>,
+        _: &crate::system::SystemAssignment<'_>,
+    ) -> Self {
         self
     }
 }

@@ -1,14 +1,19 @@
 //! One call of a script's function in a new state, and the messages for its errors.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use flip_core::config::System;
 use mlua::{IntoLua, LuaString, Table, Value};
+use serde_json::Map;
 
 use super::api::ApiContext;
 use super::engine::{CallReport, EngineContext, ScriptCall, ScriptOutcome};
+use super::library::BUILT_IN_PREFIX;
 use super::meter::{Meter, MeteredCall, StopReason};
 use super::sandbox::Sandbox;
+use super::script::Script;
 use super::{json, limits};
 use crate::system::token::fencing_token;
 
@@ -17,8 +22,19 @@ use crate::system::token::fencing_token;
 pub(super) enum EntryPoint {
     /// The one for the call's hook.
     Hook,
+    /// The same, but the hook says no if it returns nothing.
+    Question,
+    /// `preflight`, whatever the call's hook.
+    Preflight,
     /// `items` of a pool, with the version of its last list.
     Items(Option<String>),
+}
+
+impl EntryPoint {
+    /// Returns the entry point for `observe` and `check` in a system.
+    pub(super) const fn question_of(system: &System) -> Self {
+        if system.hooks.nil_means_no { Self::Question } else { Self::Hook }
+    }
 }
 
 /// The report of one call, with what a [`CallReport`] has no field for.
@@ -34,7 +50,9 @@ pub(super) async fn execute(shared: &Arc<EngineContext>, call: &ScriptCall, entr
     let start = Instant::now();
     let meter = Arc::new(Meter::new(shared.limits.steps, shared.measure_cpu));
     let context = ApiContext::new(shared, Arc::clone(&meter), &call.script);
-    let context = Arc::new(ApiContext { system: call.system.clone(), item: call.item.clone(), ..context });
+    let address = call.own.as_ref().and_then(|own| own.get("ip")?.as_str()).unwrap_or_default().to_owned();
+    let context =
+        Arc::new(ApiContext { system: call.system.clone(), item: call.item.clone(), address, ..context });
     let (mut retry_after, mut values, mut memory) = (None, serde_json::Value::Null, 0);
     let result = match shared.sandbox(call.script.libraries, &context) {
         Ok(sandbox) => {
@@ -76,16 +94,22 @@ async fn run_in_sandbox(
     meter.start(call.timeout);
     let arguments = || {
         let chunk = sandbox.load(&call.script)?;
-        let (function, argument) = match (entry, &call.own) {
-            (EntryPoint::Items(version), _) => ("items", version.clone().into_lua(&sandbox.lua)?),
-            (EntryPoint::Hook, Some(own)) => {
-                (call.hook.name(), Value::Table(json::object(&sandbox.lua, own, meter)?))
-            }
-            (EntryPoint::Hook, None) => (call.hook.name(), call.item.as_str().into_lua(&sandbox.lua)?),
+        let function = match entry {
+            EntryPoint::Hook | EntryPoint::Question => call.hook.name(),
+            EntryPoint::Preflight => "preflight",
+            EntryPoint::Items(_) => "items",
         };
+        let argument = match (entry, &call.own) {
+            (EntryPoint::Items(version), _) => version.clone().into_lua(&sandbox.lua)?,
+            (_, Some(own)) => Value::Table(json::object(&sandbox.lua, own, meter)?),
+            (_, None) => call.item.as_str().into_lua(&sandbox.lua)?,
+        };
+
         let globals = globals_table(shared, sandbox, call)?;
         globals.raw_set("action", function)?;
-        Ok((chunk, function, call.hook.is_optional(), argument, config_table(sandbox, call)?, globals))
+        let config = config_table(sandbox, call)?;
+        let is_question = matches!(entry, EntryPoint::Question);
+        Ok((chunk, function, call.hook.is_optional(), argument, config, globals, is_question))
     };
     // Not a Lua thread of our own: dropping this future also drops the futures that it awaits
     // within the state.
@@ -125,8 +149,21 @@ fn wait_timeout_message(sandbox: &Sandbox, timeout: Duration) -> Option<String> 
     Some(format!("{source}:{line}: took longer than {timeout:?} and was stopped in flip.{function}"))
 }
 
+/// Returns a system's settings, overridden by those under the script's own name.
+pub(super) fn settings_of_script<'c>(
+    script: &Script,
+    config: &'c Map<String, serde_json::Value>,
+) -> Cow<'c, Map<String, serde_json::Value>> {
+    let own = config.get(&script.name).and_then(|own| own.as_object());
+    let Some(own) = own.filter(|_| script.has_own_settings()) else { return Cow::Borrowed(config) };
+
+    let mut settings = config.clone();
+    settings.extend(own.clone());
+    Cow::Owned(settings)
+}
+
 fn config_table(sandbox: &Sandbox, call: &ScriptCall) -> mlua::Result<Table> {
-    let table = json::object(&sandbox.lua, &call.config, &sandbox.meter)?;
+    let table = json::object(&sandbox.lua, &settings_of_script(&call.script, &call.config), &sandbox.meter)?;
     for (key, value) in call.own.iter().flatten() {
         if key != "name" && key != "isolated" {
             table.raw_set(key.as_str(), json::to_lua(&sandbox.lua, value, &sandbox.meter)?)?;
@@ -169,7 +206,12 @@ pub(super) fn describe_error(error: &mlua::Error, context: &ApiContext) -> Strin
         mlua::Error::MemoryError(_) => {
             format!("{file}: exceeded the memory limit of {} MiB (`lua_memory`)", limits.memory >> 20)
         }
-        mlua::Error::RuntimeError(text) => prefix_with_file(text, file),
+        mlua::Error::RuntimeError(text) => match line_of_library_call(text, file) {
+            Some(line) => {
+                prefix_with_file(&format!("{file}:{line}: {}", without_library_location(text)), file)
+            }
+            None => prefix_with_file(text, file),
+        },
         mlua::Error::CallbackError { traceback, cause } => {
             let cause = describe_error(cause, context);
             let has_location = cause.strip_prefix(file).is_some_and(|rest| rest.starts_with(':'));
@@ -184,6 +226,26 @@ pub(super) fn describe_error(error: &mlua::Error, context: &ApiContext) -> Strin
         }
         other => prefix_with_file(&other.to_string(), file),
     }
+}
+
+/// Returns the script's line from which it has called a built-in module that failed.
+fn line_of_library_call(error: &str, file: &str) -> Option<u32> {
+    let (message, stack) = error.split_once("\nstack traceback:")?;
+    let frames: Vec<_> = stack.lines().map(str::trim_start).collect();
+    let own = frames.iter().position(|frame| frame.starts_with(file))?;
+
+    let is_from_library = frames[..own].iter().any(|frame| frame.starts_with(BUILT_IN_PREFIX));
+    if !is_from_library || message.starts_with(file) {
+        return None;
+    }
+    let mut location = frames[own].strip_prefix(file)?.split(|c: char| !c.is_ascii_digit());
+    location.nth(1)?.parse().ok()
+}
+
+/// Removes a place such as `@flip/api:43: `, which is of no use to the author of a script.
+fn without_library_location(error: &str) -> &str {
+    let located = error.strip_prefix(BUILT_IN_PREFIX).and_then(|rest| rest.split_once(": "));
+    located.map_or(error, |(_, message)| message)
 }
 
 /// Returns the message without its stack, beginning with the file.

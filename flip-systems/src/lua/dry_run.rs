@@ -3,17 +3,18 @@
 //! The body of a hook fails at its first action, or returns no table.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use flip_core::config::bounds::OBSERVE_INTERVAL;
 use mlua::thread::ThreadStatus;
-use mlua::{MultiValue, Value};
+use mlua::{Function, IntoLuaMulti, MultiValue, Value};
 
 use super::api::ApiContext;
 use super::engine::{EngineContext, EngineSetup};
 use super::host::{Log, ScriptLogLine};
 use super::limits::ScriptLimits;
 use super::meter::Meter;
+use super::sandbox::Sandbox;
 use super::script::{Form, Script};
 
 /// The limits for a chunk that defines its functions.
@@ -33,29 +34,54 @@ pub(super) struct ScriptShape {
     pub(super) settings: Option<Vec<String>>,
     /// How often it wants `observe` to be called.
     pub(super) observe_interval: Option<Duration>,
+    pub(super) preflight_interval: Option<Duration>,
+}
+
+/// A state in which the functions of flip have no effect, and which runs on the caller's thread.
+pub(super) struct DryRun {
+    pub(super) sandbox: Sandbox,
+    pub(super) context: Arc<ApiContext>,
+}
+
+impl DryRun {
+    pub(super) fn start(script: &Script, steps: u64, timeout: Duration) -> mlua::Result<Self> {
+        let limits = ScriptLimits { steps, ..ScriptLimits::default() };
+        let setup = EngineSetup { log: Arc::new(NullLog), limits, ..EngineSetup::new("") };
+        let shared = Arc::new(EngineContext::new(&setup)?);
+
+        let meter = Arc::new(Meter::new(steps, false));
+        let context = Arc::new(ApiContext { is_dry_run: true, ..ApiContext::new(&shared, meter, script) });
+        let sandbox = shared.sandbox(script.libraries, &context)?;
+        sandbox.meter.start(timeout);
+        Ok(Self { sandbox, context })
+    }
+
+    /// Runs a function to its end, or until the meter stops it.
+    pub(super) fn call(&self, function: Function, arguments: impl IntoLuaMulti) -> mlua::Result<MultiValue> {
+        let Sandbox { lua, meter, .. } = &self.sandbox;
+        let thread = lua.create_thread(function)?;
+
+        // A busy script yields each millisecond.
+        let mut returned = thread.resume::<MultiValue>(arguments)?;
+        while thread.status() == ThreadStatus::Resumable && meter.stop_reason().is_none() && !meter.expired()
+        {
+            returned = thread.resume::<MultiValue>(())?;
+        }
+
+        match thread.status() {
+            ThreadStatus::Finished => Ok(returned),
+            _ => Err(mlua::Error::runtime("the script was stopped")),
+        }
+    }
 }
 
 /// Returns the form of a chunk that returned nothing or a table; `None` if it failed, tried to
 /// have a side effect, or returned another value.
 pub(super) fn inspect(script: &Script) -> Option<(Form, ScriptShape)> {
-    let setup =
-        EngineSetup { log: Arc::new(NullLog), limits: ScriptLimits::default(), ..EngineSetup::new("") };
-    let shared = Arc::new(EngineContext::new(&setup).ok()?);
-    let meter = Arc::new(Meter::new(MAX_STEPS, false));
-    let context = Arc::new(ApiContext { is_dry_run: true, ..ApiContext::new(&shared, meter, script) });
-    let sandbox = shared.sandbox(script.libraries, &context).ok()?;
-    let chunk = sandbox.load(script).ok()?;
-    let thread = sandbox.lua.create_thread(chunk).ok()?;
-    sandbox.meter.start(DRY_RUN_TIMEOUT);
-    let deadline = Instant::now() + DRY_RUN_TIMEOUT;
-    let mut returned = thread.resume::<MultiValue>(("", sandbox.lua.create_table().ok()?)).ok()?;
-    let may_run = || sandbox.meter.stop_reason().is_none() && Instant::now() < deadline;
-    while thread.status() == ThreadStatus::Resumable && may_run() {
-        returned = thread.resume::<MultiValue>(()).ok()?;
-    }
-    if thread.status() != ThreadStatus::Finished {
-        return None;
-    }
+    let run = DryRun::start(script, MAX_STEPS, DRY_RUN_TIMEOUT).ok()?;
+    let sandbox = &run.sandbox;
+    let returned = run.call(sandbox.load(script).ok()?, ("", sandbox.lua.create_table().ok()?)).ok()?;
+
     let table = match returned.front() {
         None | Some(Value::Nil) => return Some((Form::Body, ScriptShape::default())),
         Some(Value::Table(table)) => table,
@@ -70,10 +96,15 @@ pub(super) fn inspect(script: &Script) -> Option<(Form, ScriptShape)> {
         }
     }
     names.sort();
-    let interval = table.raw_get("observe_interval").ok().flatten();
+
+    let interval = |key| {
+        let ms: u64 = table.raw_get::<Option<u64>>(key).ok().flatten()?;
+        Some(Duration::from_millis(ms.max(*OBSERVE_INTERVAL.start())))
+    };
     let shape = ScriptShape {
         settings: table.raw_get("settings").ok().flatten(),
-        observe_interval: interval.map(|ms: u64| Duration::from_millis(ms.max(*OBSERVE_INTERVAL.start()))),
+        observe_interval: interval("observe_interval"),
+        preflight_interval: interval("preflight_interval"),
     };
     Some((Form::Functions(names), shape))
 }

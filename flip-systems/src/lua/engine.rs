@@ -1,23 +1,28 @@
 //! Runs the hooks of scripts. Each call gets a new Lua state, and runs on the engine's own threads.
 
-use std::sync::{Arc, OnceLock, PoisonError, RwLock};
-use std::time::Duration;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
+use std::time::{Duration, Instant};
 
 use flip_core::config::Config;
+use flip_core::internal::SystemValidator;
+use flip_runtime::os::lock;
 use mlua::StdLib;
 use serde_json::Map;
 use tokio::runtime::{Builder, Runtime};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 
 use super::api::ApiContext;
 use super::api::cache::Cache;
+use super::api::state::StateStore;
 use super::call::{self, Attempt, EntryPoint};
 use super::host::{Host, Log, NullHost, ScriptLogLevel, ScriptLogLine, TracingLog};
 use super::limits::{self, ScriptLimits};
 use super::recording::Recording;
 use super::sandbox::{self, Sandbox};
 use super::script::{Script, Scripts};
+use super::validation;
 use crate::ip::ScriptAddresses;
 use crate::system::token::{fencing_token, with_token};
 
@@ -140,6 +145,11 @@ pub(super) struct EngineContext {
     /// Separate, so that calls of `observe` that hang hold up no other hook.
     observe_permits: Semaphore,
     pub(super) cache: Cache,
+    pub(super) state: StateStore,
+    /// The directory at which relative paths begin.
+    config_dir: Option<PathBuf>,
+    /// The sum of the pauses that were skipped because answers are replayed.
+    skipped_time: Mutex<Duration>,
     /// The answers that replace the network, or are copied from it.
     pub(super) recording: OnceLock<Arc<Recording>>,
 }
@@ -206,6 +216,7 @@ pub struct Engine {
     pub(super) shared: Arc<EngineContext>,
     /// The scripts for new calls; running calls keep theirs.
     scripts: RwLock<Scripts>,
+    reloads: watch::Sender<()>,
 }
 
 impl Drop for Engine {
@@ -228,7 +239,12 @@ impl Engine {
         let runtime = builder.worker_threads(threads).thread_name("flip-lua").enable_all().build()?;
         let shared =
             Arc::new(EngineContext::new(&setup).map_err(|error| std::io::Error::other(error.to_string()))?);
-        Ok(Self { runtime: Some(runtime), shared, scripts: RwLock::new(setup.scripts) })
+        Ok(Self {
+            runtime: Some(runtime),
+            shared,
+            scripts: RwLock::new(setup.scripts),
+            reloads: watch::Sender::default(),
+        })
     }
 
     /// Returns the current script of this name.
@@ -247,9 +263,25 @@ impl Engine {
     /// and plugins keep theirs ([`Plugins::reload`](super::Plugins::reload)).
     pub fn replace(&self, scripts: Scripts) {
         *self.scripts.write().unwrap_or_else(PoisonError::into_inner) = scripts;
+        self.reloads.send_replace(());
     }
 
-    /// Passes all HTTP requests of scripts through a recording. Only the first call has an effect.
+    /// Returns a channel that changes whenever the scripts are replaced.
+    pub(super) fn reloads(&self) -> watch::Receiver<()> {
+        self.reloads.subscribe()
+    }
+
+    /// Returns the function by which a node asks the current scripts whether they accept an edit.
+    pub(crate) fn validator(self: &Arc<Self>) -> SystemValidator {
+        let engine = Arc::clone(self);
+        Arc::new(move |system| validation::validate(system, |name| engine.script(name)))
+    }
+
+    pub(super) fn clear_item_state(&self, system: &str, item: &str) {
+        self.shared.state.clear_item(system, item);
+    }
+
+    /// Passes all HTTP requests and programs of scripts through a recording. Only the first call has an effect.
     #[doc(hidden)]
     pub fn set_recording(&self, recording: Arc<Recording>) {
         self.shared.recording.get_or_init(|| recording);
@@ -258,12 +290,20 @@ impl Engine {
     /// Runs a call. If the script asks for it (`flip.later`), it is called again until its timeout is
     /// over. Dropping the future cancels it, and kills all processes that it started.
     pub fn call(&self, call: ScriptCall) -> impl Future<Output = CallReport> + Send + use<> {
+        self.call_at(call, EntryPoint::Hook)
+    }
+
+    pub(super) fn call_at(
+        &self,
+        call: ScriptCall,
+        entry: EntryPoint,
+    ) -> impl Future<Output = CallReport> + Send + use<> {
         let shared = Arc::clone(&self.shared);
         let attempt = self.run(async move {
             let mut spent = Duration::ZERO;
             let has_diverged = || shared.recording.get().is_some_and(|it| it.has_diverged());
             loop {
-                let attempt = shared.execute(&call, &EntryPoint::Hook).await;
+                let attempt = shared.execute(&call, &entry).await;
                 spent += attempt.report.wall + attempt.retry_after.unwrap_or_default();
                 match (attempt.retry_after, &attempt.report.result) {
                     (Some(delay), Ok(ScriptOutcome::No(why))) if spent < call.timeout && !has_diverged() => {
@@ -339,6 +379,9 @@ impl EngineContext {
             call_permits: Semaphore::new(limits::MAX_CONCURRENT_CALLS),
             observe_permits: Semaphore::new(limits::MAX_CONCURRENT_OBSERVATIONS),
             cache: Cache::default(),
+            state: StateStore::default(),
+            config_dir: setup.scripts.config_dir().map(PathBuf::from),
+            skipped_time: Mutex::default(),
             recording: OnceLock::new(),
         })
     }
@@ -353,9 +396,28 @@ impl EngineContext {
 
     /// Waits, unless recorded answers stand in for the network.
     pub(super) async fn sleep(&self, pause: Duration) {
-        if !self.recording.get().is_some_and(|recording| recording.is_replay()) {
-            tokio::time::sleep(pause).await;
+        match self.replay() {
+            Some(_) => *lock(&self.skipped_time) += pause,
+            None => tokio::time::sleep(pause).await,
         }
+    }
+
+    /// Returns the time by which values of the state expire. It includes the pauses that were skipped.
+    pub(super) fn now(&self) -> Instant {
+        Instant::now() + *lock(&self.skipped_time)
+    }
+
+    /// Returns the recorded answers, if they stand in for the network and for programs.
+    pub(super) fn replay(&self) -> Option<&Recording> {
+        self.recording.get().map(Arc::as_ref).filter(|recording| recording.is_replay())
+    }
+
+    /// Lets a relative path begin at the config. If it exists only in the working directory, it stays as
+    /// it is, because earlier releases looked there.
+    pub(super) fn resolve_path(&self, path: PathBuf) -> PathBuf {
+        let Some(dir) = self.config_dir.as_ref().filter(|_| path.is_relative()) else { return path };
+        let beside_config = dir.join(&path);
+        if !beside_config.exists() && path.exists() { path } else { beside_config }
     }
 
     /// Creates a new state for one script.
@@ -366,8 +428,6 @@ impl EngineContext {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Instant;
-
     use super::*;
 
     /// A waiting state owns the future that it awaits, and this future refers to the state. Both

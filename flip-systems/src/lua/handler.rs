@@ -1,18 +1,20 @@
 //! [`LuaSystem`]: a system whose `alive` and `down` name Lua scripts, or the script under `via` of a
 //! system of addresses. It turns each hook into a [`ScriptCall`] on the engine.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use flip_core::Lifetime;
-use flip_core::config::{Item, System as SystemSpec};
+use flip_core::config::{Interface, Item, System as SystemSpec};
 use flip_core::event::Reason;
 use flip_core::id::ItemRef;
-use serde_json::Map;
+use serde_json::{Map, Value};
 use tokio::task::JoinSet;
 
-use super::call::EntryPoint;
+use super::call::{Attempt, EntryPoint};
 use super::engine::{CallReport, Engine, ScriptCall, ScriptHook, ScriptOutcome};
+use super::preflight::{Preflights, Reporter};
 use crate::system::program_hooks::reason;
 use crate::system::{
     Context, Drift, HookFuture, ObserveFuture, PresenceFuture, System, SystemAssignment, delay,
@@ -24,24 +26,103 @@ const STARTUP_OBSERVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A system whose hooks are scripts.
 pub struct LuaSystem {
-    engine: Arc<Engine>,
+    caller: Arc<ScriptCaller>,
+    is_via: bool,
+    /// Receives late answers of `observe`.
+    reporter: Option<Reporter>,
+    preflights: Option<Preflights>,
+    remove_on_start: bool,
+    /// By item, the addresses of a group for which `alive` has succeeded while others are not done.
+    finished_addresses: Arc<Mutex<BTreeMap<usize, BTreeSet<usize>>>>,
+}
+
+/// Makes the calls of a system's scripts.
+pub(super) struct ScriptCaller {
+    pub(super) engine: Arc<Engine>,
     /// Names of scripts: each call uses the script that has the name at that time.
     alive: String,
     down: String,
     system: String,
-    is_via: bool,
     settings: Mutex<CallSettings>,
-    /// Receives late answers of `observe`, with the number of this system.
-    drift: Option<(Arc<Drift>, usize)>,
-    remove_on_start: bool,
 }
 
 /// The parts of the config that may change while items are up.
 struct CallSettings {
-    config: Arc<Map<String, serde_json::Value>>,
+    config: Arc<Map<String, Value>>,
     items: Vec<Item>,
-    /// The time limit of `observe`.
+    /// The items that this server may not hold.
+    ineligible: BTreeSet<usize>,
+    /// The time limit of `observe` and `preflight`.
     timeout: Duration,
+    question: EntryPoint,
+}
+
+/// Returns an item as its script gets it; none if it is only a name. Each address of a group is an entry.
+pub(super) fn entries_of(item: &Item) -> Vec<Option<Map<String, Value>>> {
+    let Some(ip) = &item.ip else { return vec![item.own.clone()] };
+
+    let mut entries = Vec::new();
+    for part in &ip.parts {
+        let mut entry = item.own.clone().unwrap_or_default();
+        entry.insert("name".into(), item.name.clone().into());
+        entry.insert("ip".into(), part.net.addr().to_string().into());
+        if let Interface::Name(name) = &part.interface {
+            entry.insert("interface".into(), name.to_string().into());
+        }
+        entries.push(Some(entry));
+    }
+    entries
+}
+
+/// Returns whether the config lets this server hold an item.
+fn is_eligible(assigned: &SystemAssignment<'_>, item: &Item) -> bool {
+    let config = assigned.config;
+    let takes_part = config.my().systems.iter().any(|at| config.systems[*at].name == assigned.system.name);
+    takes_part && item.may_be_on(config.me) && !item.retired
+}
+
+impl ScriptCaller {
+    fn calls(&self, hook: ScriptHook, item: usize, reason: &str, timeout: Duration) -> Vec<ScriptCall> {
+        let settings = lock(&self.settings);
+        let script = self.engine.script(if hook == ScriptHook::Down { &self.down } else { &self.alive });
+        let Some((spec, script)) = settings.items.get(item).zip(script) else { return Vec::new() };
+
+        let call = |own| ScriptCall {
+            own,
+            config: Arc::clone(&settings.config),
+            reason: reason.to_owned(),
+            timeout,
+            ..ScriptCall::new(&script, hook, &self.system, &spec.name)
+        };
+        entries_of(spec).into_iter().map(call).collect()
+    }
+
+    pub(super) fn item_count(&self) -> usize {
+        lock(&self.settings).items.len()
+    }
+
+    pub(super) fn item_name(&self, item: usize) -> String {
+        lock(&self.settings).items.get(item).map(|item| item.name.clone()).unwrap_or_default()
+    }
+
+    pub(super) fn needs_preflight(&self, item: usize) -> bool {
+        let has_hook = self.engine.script(&self.alive).is_some_and(|script| script.has_function("preflight"));
+        has_hook && !lock(&self.settings).ineligible.contains(&item)
+    }
+
+    pub(super) fn preflight_interval(&self) -> Option<Duration> {
+        self.engine.script(&self.alive)?.shape.preflight_interval
+    }
+
+    /// Calls `preflight` for each address of an item, up to the first failure.
+    pub(super) async fn preflight(&self, item: usize) -> Result<(), String> {
+        let timeout = lock(&self.settings).timeout;
+        // As `observe`, it must not hold up a hook that moves an item.
+        for call in self.calls(ScriptHook::Observe, item, "preflight", timeout) {
+            hook_result(self.engine.call_at(call, EntryPoint::Preflight).await)?;
+        }
+        Ok(())
+    }
 }
 
 impl LuaSystem {
@@ -55,22 +136,35 @@ impl LuaSystem {
         for name in [&alive, &down] {
             engine.script(name).ok_or_else(|| name.clone())?;
         }
-        let settings =
-            CallSettings { config: Arc::new(system.config.clone()), items: system.items.clone(), timeout };
+
+        let settings = CallSettings {
+            config: Arc::new(system.config.clone()),
+            items: system.items.clone(),
+            ineligible: BTreeSet::new(),
+            timeout,
+            question: EntryPoint::question_of(system),
+        };
+        let caller =
+            ScriptCaller { engine, alive, down, system: system.name.clone(), settings: settings.into() };
         Ok(Self {
-            engine,
-            alive,
-            down,
-            system: system.name.clone(),
+            caller: Arc::new(caller),
             is_via: via.is_some(),
-            settings: Mutex::new(settings),
-            drift: None,
+            reporter: None,
+            preflights: None,
             remove_on_start: system.hooks.remove_on_start,
+            finished_addresses: Arc::default(),
         })
     }
 
-    pub(crate) fn reporting_to(self, drift: &Arc<Drift>, number: usize) -> Self {
-        Self { drift: Some((Arc::clone(drift), number)), ..self }
+    /// Makes it report to a node, and starts its preflights. Must be called within a tokio runtime.
+    pub(crate) fn reporting_to(self, drift: &Arc<Drift>, assigned: &SystemAssignment<'_>) -> Self {
+        let items = assigned.system.items.iter().enumerate();
+        let ineligible = items.filter(|(_, item)| !is_eligible(assigned, item)).map(|(at, _)| at);
+        lock(&self.caller.settings).ineligible = ineligible.collect();
+
+        let reporter = Reporter { drift: Arc::clone(drift), system: assigned.position };
+        let preflights = Preflights::start(Arc::clone(&self.caller), reporter.clone());
+        Self { reporter: Some(reporter), preflights: Some(preflights), ..self }
     }
 
     /// Creates the call of `hook` for an item; `None` if there is no such item.
@@ -83,30 +177,31 @@ impl LuaSystem {
     #[doc(hidden)]
     #[must_use]
     pub fn calls(&self, hook: ScriptHook, item: usize, context: &Context) -> Vec<ScriptCall> {
-        let settings = lock(&self.settings);
-        let script = self.engine.script(if hook == ScriptHook::Down { &self.down } else { &self.alive });
-        let Some((spec, script)) = settings.items.get(item).zip(script) else { return Vec::new() };
-        let call = ScriptCall {
-            own: spec.own.clone(),
-            config: Arc::clone(&settings.config),
-            reason: reason(context.reason).to_owned(),
-            timeout: context.timeout,
-            ..ScriptCall::new(&script, hook, &self.system, &spec.name)
+        self.caller.calls(hook, item, reason(context.reason), context.timeout)
+    }
+
+    /// Runs one of those calls by the rules of this system's edition.
+    #[doc(hidden)]
+    pub fn run_call(&self, call: ScriptCall) -> impl Future<Output = CallReport> + Send + use<> {
+        let entry = match call.hook {
+            ScriptHook::Observe | ScriptHook::Check => lock(&self.caller.settings).question.clone(),
+            _ => EntryPoint::Hook,
         };
-        let Some(ip) = &spec.ip else { return vec![call] };
-        let for_address = |address: String| {
-            let mut own = spec.own.clone().unwrap_or_default();
-            own.extend([("name".to_owned(), spec.name.clone().into()), ("ip".to_owned(), address.into())]);
-            ScriptCall { own: Some(own), ..call.clone() }
-        };
-        ip.parts.iter().map(|part| for_address(part.net.addr().to_string())).collect()
+        self.caller.engine.call_at(call, entry)
+    }
+
+    /// Runs the script's `preflight` for an item; `None` if it has no such function.
+    #[doc(hidden)]
+    pub async fn run_preflight(&self, item: usize) -> Option<Result<(), String>> {
+        if self.caller.needs_preflight(item) { Some(self.caller.preflight(item).await) } else { None }
     }
 
     fn run_hook(&self, hook: ScriptHook, item: usize, context: &Context) -> HookFuture {
-        let calls = self.calls(hook, item, context);
+        let mut calls = self.calls(hook, item, context);
         let Some(script) = calls.first().map(|call| Arc::clone(&call.script)) else {
             return Box::pin(std::future::ready(Err(format!("no item {item}"))));
         };
+
         let observes = script.has(ScriptHook::Observe);
         let is_skipped = match hook {
             // An address that was found here may belong elsewhere. `observe` follows if it does not.
@@ -114,35 +209,51 @@ impl LuaSystem {
             ScriptHook::Down => self.is_via && !script.has(hook),
             _ => !script.has(hook),
         };
-        let engine = Arc::clone(&self.engine);
+        calls.retain(|_| !is_skipped);
+
+        let caller = Arc::clone(&self.caller);
+        let finished_addresses = Arc::clone(&self.finished_addresses);
         Box::pin(async move {
             // The node calls `alive` again if it asks for that, unless the item has left by then.
-            let is_scheduled = hook == ScriptHook::Alive && delay::request(None);
-            for call in calls.into_iter().filter(|_| !is_skipped) {
-                if is_scheduled {
-                    let attempt = engine.call_once(call, EntryPoint::Hook).await;
+            if hook == ScriptHook::Alive && delay::request(None) {
+                let mut finished = lock(&finished_addresses).remove(&item).unwrap_or_default();
+                if let Some(attempt) = try_alive(&caller.engine, calls, &mut finished).await {
+                    lock(&finished_addresses).insert(item, finished);
                     delay::request(attempt.retry_after);
-                    hook_result(attempt.report)?;
-                } else {
-                    hook_result(engine.call(call).await)?;
+                    return hook_result(attempt.report);
                 }
+                delay::request(script.shape.observe_interval.filter(|_| observes));
+                return Ok(());
             }
-            delay::request(script.shape.observe_interval.filter(|_| is_scheduled && observes));
+
+            if hook == ScriptHook::Down {
+                lock(&finished_addresses).remove(&item);
+            }
+            for call in calls {
+                hook_result(caller.engine.call(call).await)?;
+            }
+            if hook == ScriptHook::Down {
+                caller.engine.clear_item_state(&caller.system, &caller.item_name(item));
+            }
             Ok(())
         })
     }
 
     /// Calls `observe`. If it fails, a warning with this consequence is logged.
     fn presence(&self, item: usize, reason: Reason, consequence: &'static str) -> PresenceFuture {
-        let context = Context { reason, timeout: lock(&self.settings).timeout, lifetime: Lifetime::ENDLESS };
+        let settings = lock(&self.caller.settings);
+        let context = Context { reason, timeout: settings.timeout, lifetime: Lifetime::ENDLESS };
+        let question = settings.question.clone();
+        drop(settings);
+
         let calls = self.calls(ScriptHook::Observe, item, &context);
         // A group is left over if one of its addresses is here, and needs repair if one is missing.
         let decisive_answer = reason == Reason::Adopted;
-        let engine = Arc::clone(&self.engine);
+        let engine = Arc::clone(&self.caller.engine);
         Box::pin(async move {
             for call in calls {
                 let item = call.script.has(ScriptHook::Observe).then(|| call.item.clone())?;
-                let attempt = engine.call_once(call, EntryPoint::Hook).await;
+                let attempt = engine.call_once(call, question.clone()).await;
                 let is_here = match attempt.report.result {
                     Ok(ScriptOutcome::Yes | ScriptOutcome::Absent) => true,
                     Ok(ScriptOutcome::No(_)) if attempt.retry_after.is_none() => false,
@@ -158,6 +269,30 @@ impl LuaSystem {
             Some(!decisive_answer)
         })
     }
+}
+
+/// Calls `alive` once for all addresses that are not `finished`, side by side. Returns the attempt that
+/// decides what comes next: a failure, or else the one that wants to be called again first.
+async fn try_alive(
+    engine: &Engine,
+    calls: Vec<ScriptCall>,
+    finished: &mut BTreeSet<usize>,
+) -> Option<Attempt> {
+    let open = calls.into_iter().enumerate().filter(|(address, _)| !finished.contains(address));
+    // A call begins when it is made, not when it is awaited.
+    let running: Vec<_> =
+        open.map(|(address, call)| (address, engine.call_once(call, EntryPoint::Hook))).collect();
+
+    let mut unfinished = Vec::new();
+    for (address, attempt) in running {
+        let attempt = attempt.await;
+        if matches!(attempt.report.result, Ok(ScriptOutcome::Yes | ScriptOutcome::Absent)) {
+            finished.insert(address);
+        } else {
+            unfinished.push(attempt);
+        }
+    }
+    unfinished.into_iter().min_by_key(|attempt| attempt.retry_after)
 }
 
 /// Converts a report into the result of a hook.
@@ -184,11 +319,11 @@ impl System for LuaSystem {
     /// Calls the script's `observe` for all items at once, if it has one. If it fails, the item counts
     /// as not here, and a warning is logged.
     fn observe(&self) -> ObserveFuture {
-        let count = lock(&self.settings).items.len();
+        let count = self.caller.item_count();
         let consequence = "assuming that the item is not on this server";
         let queries: Vec<_> =
             (0..count).map(|item| (item, self.presence(item, Reason::Adopted, consequence))).collect();
-        let (drift, remove_on_start) = (self.drift.clone(), self.remove_on_start);
+        let (reporter, remove_on_start) = (self.reporter.clone(), self.remove_on_start);
         Box::pin(async move {
             let queries = queries.into_iter().map(|(item, query)| async move { (item, query.await) });
             let (mut queries, mut here) = (JoinSet::from_iter(queries), Vec::new());
@@ -197,9 +332,9 @@ impl System for LuaSystem {
                     here.extend(answer.ok().and_then(|(item, present)| present?.then_some(item)));
                 }
             };
-            if let Some((drift, system)) = drift {
+            if let Some(reporter) = reporter {
                 if tokio::time::timeout(STARTUP_OBSERVE_TIMEOUT, collect).await.is_err() && remove_on_start {
-                    tokio::spawn(report_late_answers(queries, drift, system));
+                    tokio::spawn(report_late_answers(queries, reporter));
                 }
             } else {
                 collect.await;
@@ -213,20 +348,41 @@ impl System for LuaSystem {
         self.presence(item, Reason::Drift, "the item stays as it is")
     }
 
+    fn forget(&self, item: usize) {
+        lock(&self.caller.settings).ineligible.insert(item);
+        lock(&self.finished_addresses).remove(&item);
+        self.caller.engine.clear_item_state(&self.caller.system, &self.caller.item_name(item));
+        if let Some(preflights) = &self.preflights {
+            preflights.restart(item);
+        }
+    }
+
     fn configure(&self, assigned: &SystemAssignment<'_>, items: &[(usize, &Item)]) {
-        let mut settings = lock(&self.settings);
+        let mut settings = lock(&self.caller.settings);
+        let has_new_settings = *settings.config != assigned.system.config;
         settings.config = Arc::new(assigned.system.config.clone());
         settings.timeout = assigned.system.hooks.timeout.unwrap_or(assigned.config.timing.hook_timeout);
-        for (at, item) in items {
-            settings.items[*at].clone_from(item);
+        settings.question = EntryPoint::question_of(assigned.system);
+
+        for (at, item) in items.iter().copied() {
+            let has_new_eligibility = match is_eligible(assigned, item) {
+                true => settings.ineligible.remove(&at),
+                false => settings.ineligible.insert(at),
+            };
+            let has_changed = has_new_settings || has_new_eligibility || settings.items[at].own != item.own;
+            settings.items[at].clone_from(item);
+
+            if has_changed && let Some(preflights) = &self.preflights {
+                preflights.restart(at);
+            }
         }
     }
 }
 
-async fn report_late_answers(mut queries: JoinSet<(usize, Option<bool>)>, drift: Arc<Drift>, system: usize) {
+async fn report_late_answers(mut queries: JoinSet<(usize, Option<bool>)>, reporter: Reporter) {
     while let Some(answer) = queries.join_next().await {
         if let Ok((item, Some(true))) = answer {
-            drift.put(ItemRef { system, item }, true);
+            reporter.drift.put(ItemRef { system: reporter.system, item }, true);
         }
     }
 }

@@ -21,7 +21,7 @@ pub(super) const SCRIPTS: [(&str, &str); 5] =
     sources!("built_in": "aws", "hetzner_cloud", "hetzner_failover", "kubernetes", "route53");
 
 /// The prefix of a name that means a built-in module, whatever the folder of scripts has.
-const BUILT_IN_PREFIX: &str = "@flip/";
+pub(super) const BUILT_IN_PREFIX: &str = "@flip/";
 
 /// The source of a script or a module.
 pub(super) struct Source {

@@ -17,6 +17,14 @@ pub const MAX_CONCURRENT_CALLS: usize = 64;
 pub const MAX_CONCURRENT_OBSERVATIONS: usize = 32;
 /// The maximum number of values in `flip.cached`. The oldest one gives way.
 pub const MAX_CACHE_ENTRIES: usize = 4096;
+/// The memory of all values in `flip.cached`, in bytes. The oldest one gives way.
+pub const MAX_CACHE_BYTES: usize = 32 << 20;
+/// The memory of all values in `flip.state` and `flip.item_state`, in bytes.
+pub const MAX_STATE_BYTES: usize = 32 << 20;
+/// The longest file of recorded answers, in bytes.
+pub const MAX_RECORDING_BYTES: usize = 32 << 20;
+/// The maximum number of requests in one call of `flip.http_any`.
+pub const MAX_CONCURRENT_REQUESTS: usize = 16;
 /// Longest script, in bytes.
 pub const MAX_SCRIPT_BYTES: usize = 1 << 20;
 /// The maximum number of scripts of one config.

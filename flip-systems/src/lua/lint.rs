@@ -2,6 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use flip_core::internal::nearest;
+
+use super::api;
 use super::engine::ScriptHook;
 
 /// Standard Lua functions that the sandbox lacks, each with its replacement.
@@ -16,12 +19,25 @@ const UNAVAILABLE_FUNCTIONS: [(&str, &str); 6] = [
 
 /// Returns the remedy for each line that names a function which scripts do not have.
 pub(super) fn hints_by_line(text: &str) -> BTreeMap<usize, String> {
-    let remedy = |line: &str| {
-        let (name, instead) =
-            UNAVAILABLE_FUNCTIONS.iter().find(|(name, _)| word_matches(line, name).next().is_some())?;
-        Some(format!("`{name}` is not available in scripts: {instead}"))
-    };
+    let remedy = |line| unavailable_function(line).or_else(|| misspelt_function(line));
     code_lines(text).zip(1..).filter_map(|(line, number)| Some((number, remedy(line)?))).collect()
+}
+
+fn unavailable_function(line: &str) -> Option<String> {
+    let (name, instead) =
+        UNAVAILABLE_FUNCTIONS.iter().find(|(name, _)| word_matches(line, name).next().is_some())?;
+    Some(format!("`{name}` is not available in scripts: {instead}"))
+}
+
+fn misspelt_function(line: &str) -> Option<String> {
+    let members = word_matches(line, "flip").filter_map(|(_, after)| after.strip_prefix('.'));
+    let mut names = members.filter_map(|member| member.split(|c| !is_identifier_char(c)).next());
+    let name = names.find(|name| !name.is_empty() && !api::NAMES.contains(name))?;
+
+    Some(match nearest(name, api::NAMES) {
+        Some(near) => format!("`flip.{name}` does not exist: did you mean `flip.{near}`?"),
+        None => format!("`flip.{name}` does not exist"),
+    })
 }
 
 /// Returns the hook for which a script has a function that nobody calls. If such a script returns

@@ -36,11 +36,13 @@ pub mod plugin;
 #[doc(hidden)]
 pub mod pool;
 mod post_and_checks;
+mod preflight;
 #[doc(hidden)]
 pub mod recording;
 mod sandbox;
 pub mod script;
 pub(crate) mod settings;
+mod validation;
 
 pub use engine::{CallReport, Engine, EngineSetup, ScriptCall, ScriptHook, ScriptOutcome};
 pub use handler::LuaSystem;

@@ -1,4 +1,4 @@
-//! Calls the function `items` of a pool's script.
+//! Calls the functions `items` and `preflight` of a pool's script.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -60,6 +60,24 @@ pub async fn list(engine: &Engine, system: &System, version: Option<String>) -> 
         }
     };
     Ok(PoolList { items, version: next_version })
+}
+
+/// Asks a pool's script whether this server could take over the calls of `items`. Returns the time until it
+/// wants to be asked again, and its answer; none if it has no function `preflight`.
+pub async fn preflight(engine: &Engine, system: &System) -> Option<(Duration, Result<(), String>)> {
+    let script = engine.script(system.hooks.pool.as_ref()?)?;
+    // A script that is under `via` too is asked for each item.
+    if !script.has_function("preflight") || system.hooks.via == system.hooks.pool {
+        return None;
+    }
+
+    let mut call = ScriptCall::new(&script, ScriptHook::Observe, &system.name, &system.name);
+    call.config = Arc::new(system.config.clone());
+    call.reason = "preflight".to_owned();
+    call.timeout = system.hooks.timeout.unwrap_or(call.timeout);
+
+    let result = hook_result(engine.call_at(call, EntryPoint::Preflight).await);
+    Some((script.shape.preflight_interval.unwrap_or(super::preflight::DEFAULT_INTERVAL), result))
 }
 
 fn named_entry(item: &Value) -> Option<Map<String, Value>> {

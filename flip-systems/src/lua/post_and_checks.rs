@@ -8,6 +8,7 @@ use flip_core::config::Config;
 use flip_core::id::CheckRef;
 use serde_json::{Map, Value, json};
 
+use super::call::EntryPoint;
 use super::engine::{Engine, ScriptCall, ScriptHook};
 use super::handler::hook_result;
 use crate::check::{ScriptRun, Scripts};
@@ -90,6 +91,7 @@ impl Scripts for LuaChecks {
             ..ScriptCall::new(&compiled, ScriptHook::Check, &system.name, name)
         };
         let engine = Arc::clone(&self.engine);
-        Box::pin(async move { hook_result(engine.call(call).await) })
+        let question = EntryPoint::question_of(system);
+        Box::pin(async move { hook_result(engine.call_at(call, question).await) })
     }
 }

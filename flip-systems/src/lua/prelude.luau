@@ -4,7 +4,7 @@
 -- Arguments: a loader that creates flip's native functions by name; the setting `unsafe_lua`.
 local native, unsafe = ...
 
-local error, type, select, setmetatable, pairs = error, type, select, setmetatable, pairs
+local error, type, setmetatable = error, type, setmetatable
 local rawlen, rawget, rawset, running = rawlen, rawget, rawset, coroutine.running
 local info = debug.info
 
@@ -160,18 +160,13 @@ flip = lazy("", {
 	log = lazy("log.", nil),
 	json = lazy("json.", nil),
 	ip = lazy("ip.", nil),
+	state = lazy("state.", nil),
+	item_state = lazy("item_state.", nil),
 })
 
-local function output(level)
-	return function(...)
-		local parts = {}
-		for at = 1, select("#", ...) do
-			parts[at] = tostring((select(at, ...)))
-		end
-		flip.log[level](table.concat(parts, " "))
-	end
+print = function(...)
+	flip.log.info(...)
 end
-print = output("info")
 
 if not unsafe then
 	for _, name in { "collectgarbage", "getfenv", "setfenv", "loadstring", "newproxy", "gcinfo", "debug" } do
@@ -179,8 +174,13 @@ if not unsafe then
 	end
 end
 
-local function verdict(result, why)
-	if result == nil or result == true then
+local function verdict(is_question, result, why)
+	-- A reason is a string. `api.json` returns nil and a number for an empty answer.
+	if result == nil and type(why) == "string" then
+		return false, why
+	elseif result == nil and is_question then
+		return false, "the script returned nothing; expected true, or false and a reason"
+	elseif result == nil or result == true then
 		return true
 	elseif result == false then
 		return false, if why == nil then "the script returned false" else tostring(why)
@@ -191,8 +191,9 @@ end
 -- Runs one call: the chunk, and then the function for this hook if the chunk returned a table.
 -- Returns true; false and the reason for a failure; or nil and the mistake in the script.
 -- A third result is true if the script has no function for an optional hook. A fourth one has the
--- results of a pool's `items`, whose last version stands in place of the item.
-local function run(chunk, hook, optional, item, config, globals)
+-- results of a pool's `items`, whose last version stands in place of the item. So does the list of
+-- items for `validate_config`.
+local function run(chunk, hook, optional, item, config, globals, is_question)
 	main, context = running(), globals
 	local result, why = chunk(item, config)
 	if type(result) == "table" then
@@ -203,16 +204,19 @@ local function run(chunk, hook, optional, item, config, globals)
 			end
 			return nil, "the script has no function `" .. hook .. "`"
 		end
-		if hook ~= "items" then
-			return verdict(f(item, config))
+		if hook == "validate_config" then
+			return verdict(false, f(config, item))
+		elseif hook ~= "items" then
+			return verdict(is_question, f(item, config))
 		end
 		local items, version = f(config, item)
-		if items == false then
-			return verdict(items, version)
+		-- Nil and a string mean "unchanged" only in answer to a version.
+		if items == false or items == nil and item == nil and type(version) == "string" then
+			return verdict(false, items, version)
 		end
 		return true, nil, false, { items = items, version = version }
 	end
-	return verdict(result, why)
+	return verdict(is_question, result, why)
 end
 
 local function wait_location()

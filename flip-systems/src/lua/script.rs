@@ -130,6 +130,16 @@ impl Script {
         size_of::<Self>() + self.name.capacity() + self.file.capacity() + self.bytecode.capacity()
     }
 
+    pub(super) fn has_function(&self, name: &str) -> bool {
+        matches!(&self.form, Form::Functions(names) if names.iter().any(|known| known == name))
+    }
+
+    /// Returns whether the key of `config` that has its name holds settings for it alone. A script that
+    /// does not list its `settings` may use that key for something else.
+    pub(super) fn has_own_settings(&self) -> bool {
+        self.shape.settings.as_ref().is_some_and(|settings| !settings.contains(&self.name))
+    }
+
     /// Returns whether it has something to run for this hook. The body of a hook works for bringing
     /// items up, taking them down and checking them, whatever its name.
     #[must_use]
@@ -138,7 +148,7 @@ impl Script {
             Form::Body => {
                 matches!(hook, ScriptHook::Alive | ScriptHook::Down | ScriptHook::Check | ScriptHook::Post)
             }
-            Form::Functions(names) => names.iter().any(|name| name == hook.name()),
+            Form::Functions(_) => self.has_function(hook.name()),
         }
     }
 }
@@ -173,9 +183,19 @@ fn compile_source(Source { file, text }: &Source) -> Result<Vec<u8>, String> {
 #[derive(Clone, Debug, Default)]
 pub struct Scripts {
     by_name: BTreeMap<String, Arc<Script>>,
+    config_dir: Option<PathBuf>,
 }
 
 impl Scripts {
+    /// Returns an empty set for a config in this directory, at which the scripts' relative paths begin.
+    pub(crate) fn for_config_in(dir: &Path) -> Self {
+        Self { by_name: BTreeMap::new(), config_dir: std::path::absolute(dir_or_cwd(dir)).ok() }
+    }
+
+    pub(super) fn config_dir(&self) -> Option<&Path> {
+        self.config_dir.as_deref()
+    }
+
     /// Returns the script of this name, or else the built-in one.
     #[must_use]
     pub fn get(&self, name: &str) -> Option<&Arc<Script>> {

@@ -1,52 +1,122 @@
-//! Finds keys of a config that neither flip nor a system's scripts read. A script lists its own keys
-//! under `settings`.
+//! Finds the mistakes in a config that only its scripts reveal. A script lists its own keys under
+//! `settings`, and may refuse a system by `validate_config`.
 
-use flip_core::config::{self, Config, ConfigProblem, ConfigSource, Severity, reference};
+use std::collections::BTreeMap;
+use std::sync::Arc;
 
-use super::Scripts;
+use flip_core::config::{self, Config, ConfigProblem, ConfigSource, Severity, System, reference};
+use flip_core::internal::nearest;
+use serde_json::Value;
 
-/// Returns a warning for each such key in the `config` of a system or in one of its items.
-pub(crate) fn unknown_keys(
-    source: &ConfigSource<'_>,
-    config: &Config,
-    scripts: &Scripts,
-) -> Vec<ConfigProblem> {
+use super::script::{Form, Script};
+use super::{Scripts, validation};
+
+/// Each problem is located by a pass through the file.
+const MAX_UNKNOWN_KEYS: usize = 20;
+
+/// The functions that a script may lack, so that a typo in their names is no error.
+const OPTIONAL_HOOKS: [&str; 5] = ["down", "observe", "announce", "preflight", validation::FUNCTION];
+
+/// A warning about a system.
+struct Finding {
+    /// The keys that lead from the system to the place.
+    path: Vec<String>,
+    message: String,
+    help: String,
+}
+
+/// Returns warnings about keys that nothing reads, and about hooks that nothing calls.
+pub(crate) fn warnings(source: &ConfigSource<'_>, config: &Config, scripts: &Scripts) -> Vec<ConfigProblem> {
     let mut warnings = Vec::new();
     let mut root = None;
     for system in &config.systems {
-        let hooks = &system.hooks;
-        let names = [&system.alive, &system.down]
-            .into_iter()
-            .chain([&hooks.via, &hooks.pool, &hooks.post].into_iter().flatten());
-        let lists: Option<Vec<_>> =
-            names.filter_map(|name| scripts.get(name)).map(|script| script.shape.settings.clone()).collect();
-        // A script without a list may read any key.
-        let Some(mut settings) = lists.filter(|lists| !lists.is_empty()).map(|lists| lists.concat()) else {
+        let scripts = validation::scripts_of(system, |name| scripts.get(name).cloned());
+        if scripts.is_empty() {
             continue;
-        };
-        settings.sort();
-        settings.dedup();
+        }
+
         let root = root.get_or_insert_with(|| config::to_json(source.text).unwrap_or_default());
-        let given = &root["cluster"]["system"][&system.name];
-        let items = given["data"].as_array().into_iter().flatten().zip(0..);
-        let items =
-            items.map(|(item, at)| (format!("data/{at}"), item, &["items", "ip-items", "addresses"][..]));
-        for (path, object, sections) in
-            items.chain([("config".to_owned(), &given["config"], &["settings"][..])])
-        {
-            let own = reference::keys_at(sections);
-            let keys = object.as_object().into_iter().flat_map(|object| object.keys());
-            for key in keys.filter(|key| !settings.contains(key) && !own.contains(&key.as_str())) {
-                let path: Vec<_> = ["cluster", "system", &system.name]
-                    .into_iter()
-                    .chain(path.split('/'))
-                    .chain([key.as_str()])
-                    .collect();
-                let message = format!("unknown key `{key}`: neither flip nor the system's script reads it");
-                let help = format!("the script's settings are: {}", settings.join(", "));
-                warnings.push(ConfigProblem::at(source, Severity::Warning, &path, &message, Some(&help)));
-            }
+        let mut findings = unknown_keys(&root["cluster"]["system"][&system.name], &scripts);
+        findings.extend(scripts.iter().flat_map(|script| misspelt_hooks(script)));
+
+        for Finding { path, message, help } in findings {
+            let mut full_path = vec!["cluster", "system", &system.name];
+            full_path.extend(path.iter().map(String::as_str));
+            warnings.push(ConfigProblem::at(source, Severity::Warning, &full_path, &message, Some(&help)));
         }
     }
     warnings
+}
+
+/// Returns an error for each system that one of its scripts refuses.
+pub(crate) fn refusals(source: &ConfigSource<'_>, config: &Config, scripts: &Scripts) -> Vec<ConfigProblem> {
+    let refusal = |system: &System| {
+        let why = validation::validate(system, |name| scripts.get(name).cloned()).err()?;
+        Some(ConfigProblem::at(source, Severity::Error, &["cluster", "system", &system.name], &why, None))
+    };
+    config.systems.iter().filter_map(refusal).collect()
+}
+
+/// Returns one warning for each unknown key, at its first place.
+fn unknown_keys(system: &Value, scripts: &[Arc<Script>]) -> Vec<Finding> {
+    // A script without a list may read any key.
+    let lists: Option<Vec<_>> = scripts.iter().map(|script| script.shape.settings.clone()).collect();
+    let Some(mut settings) = lists.map(|lists| lists.concat()) else { return Vec::new() };
+    settings.sort();
+    settings.dedup();
+
+    let mut unknown = UnknownKeys::default();
+    let shared = settings.iter().map(String::as_str);
+    let of_items: Vec<_> =
+        shared.clone().chain(reference::keys_at(&["items", "ip-items", "addresses"])).collect();
+    for (at, item) in system["data"].as_array().into_iter().flatten().enumerate() {
+        unknown.visit(item, &["data", &at.to_string()], &of_items);
+    }
+
+    let mut of_config: Vec<_> = shared.chain(reference::keys_at(&["settings"])).collect();
+    for script in scripts.iter().filter(|script| script.has_own_settings()) {
+        let own: Vec<_> = script.shape.settings.iter().flatten().map(String::as_str).collect();
+        unknown.visit(&system["config"][&script.name], &["config", &script.name], &own);
+        of_config.push(&script.name);
+    }
+    unknown.visit(&system["config"], &["config"], &of_config);
+
+    let finding = |(key, (path, count)): (String, (Vec<String>, usize))| {
+        let places = if count > 1 { format!(" in {count} places") } else { String::new() };
+        Finding {
+            path,
+            message: format!("unknown key `{key}`{places}: neither flip nor the system's script reads it"),
+            help: format!("the script's settings are: {}", settings.join(", ")),
+        }
+    };
+    unknown.0.into_iter().take(MAX_UNKNOWN_KEYS).map(finding).collect()
+}
+
+/// By key, its first path and how often it occurs.
+#[derive(Default)]
+struct UnknownKeys(BTreeMap<String, (Vec<String>, usize)>);
+
+impl UnknownKeys {
+    fn visit(&mut self, object: &Value, path: &[&str], known: &[&str]) {
+        let keys = object.as_object().into_iter().flat_map(|object| object.keys());
+        for key in keys.filter(|key| !known.contains(&key.as_str())) {
+            let first = || (path.iter().map(ToString::to_string).chain([key.clone()]).collect(), 0);
+            self.0.entry(key.clone()).or_insert_with(first).1 += 1;
+        }
+    }
+}
+
+fn misspelt_hooks(script: &Script) -> Vec<Finding> {
+    let Form::Functions(functions) = &script.form else { return Vec::new() };
+    let absent = OPTIONAL_HOOKS.into_iter().filter(|hook| !script.has_function(hook));
+
+    let finding = |function: &String| {
+        let hook = nearest(function, absent.clone())?;
+        Some(Finding {
+            path: Vec::new(),
+            message: format!("{} returns the function `{function}`, which flip never calls", script.file),
+            help: format!("did you mean `{hook}`?"),
+        })
+    };
+    functions.iter().filter_map(finding).collect()
 }

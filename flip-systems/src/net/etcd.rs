@@ -402,6 +402,7 @@ impl Etcd {
             ..HttpRequest::default()
         })
         .await
+        .map_err(String::from)
     }
 }
 

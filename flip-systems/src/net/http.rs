@@ -4,6 +4,7 @@
 //! names one, so the response comes from the requested server.
 
 use std::convert::Infallible;
+use std::io::ErrorKind;
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
@@ -12,7 +13,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use http_body_util::combinators::UnsyncBoxBody;
-use http_body_util::{BodyExt, Full, Limited};
+use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
 use hyper::body::{Body, Bytes, Frame, Incoming};
 use hyper::client::conn::http1;
 use hyper::header::{CONTENT_LENGTH, HOST, HeaderValue};
@@ -20,8 +21,11 @@ use hyper::{Method, Request, Response, Uri};
 use hyper_util::rt::TokioIo;
 use percent_encoding::percent_decode_str;
 use rustls::ClientConfig;
+use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
 
 use crate::net::tls::{self, TrustAnchors};
 
@@ -59,14 +63,76 @@ pub(crate) struct HttpResponse {
     pub(crate) body: Vec<u8>,
 }
 
-/// Sends a request, and reads the whole response.
-pub(crate) async fn send(request: HttpRequest) -> Result<HttpResponse, String> {
-    let url = origin(&request.url);
-    let timeout = request.timeout;
-    match tokio::time::timeout(timeout, fetch(request)).await {
-        Ok(result) => result.map_err(|error| format!("http: {url}: {error}")),
-        Err(_) => Err(format!("http: {url}: no answer within {timeout:?}")),
+/// The reason why a request has no response.
+#[derive(Clone, Debug)]
+pub(crate) struct HttpError {
+    pub(crate) kind: HttpErrorKind,
+    /// One line for the operator.
+    pub(crate) message: String,
+}
+
+/// Tells a caller whether to try again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum HttpErrorKind {
+    /// This host cannot send it: a setting is wrong, a file is missing, or there is no route.
+    Local,
+    /// The two ends do not accept each other's certificate or protocol.
+    Tls,
+    /// The response exceeds the limit.
+    TooLarge,
+    /// The name was not resolved, or the connection was refused or lost. That may pass.
+    Connection,
+    /// No whole response came in time. That may pass.
+    Timeout,
+}
+
+impl HttpErrorKind {
+    #[cfg(feature = "lua")]
+    pub(crate) const fn name(self) -> &'static str {
+        match self {
+            Self::Local => "local",
+            Self::Tls => "tls",
+            Self::TooLarge => "too_large",
+            Self::Connection => "connection",
+            Self::Timeout => "timeout",
+        }
     }
+
+    pub(crate) fn with(self, message: impl ToString) -> HttpError {
+        HttpError { kind: self, message: message.to_string() }
+    }
+}
+
+impl HttpError {
+    fn context(self, context: &str) -> Self {
+        Self { message: format!("{context}: {}", self.message), ..self }
+    }
+}
+
+impl From<HttpError> for String {
+    fn from(error: HttpError) -> Self {
+        error.message
+    }
+}
+
+fn local_error(message: impl ToString) -> HttpError {
+    HttpErrorKind::Local.with(message)
+}
+
+fn connection_error(message: impl ToString) -> HttpError {
+    HttpErrorKind::Connection.with(message)
+}
+
+/// Sends a request, and reads the whole response.
+pub(crate) async fn send(request: HttpRequest) -> Result<HttpResponse, HttpError> {
+    let context = format!("http: {}", origin(&request.url));
+    let timeout = request.timeout;
+
+    let result = tokio::time::timeout(timeout, fetch(request)).await;
+    let result =
+        result.unwrap_or_else(|_| Err(HttpErrorKind::Timeout.with(format!("no answer within {timeout:?}"))));
+    result.map_err(|error| error.context(&context))
 }
 
 /// Returns the scheme, host and port of a URL, for errors. All other parts may be secrets, and
@@ -113,49 +179,63 @@ impl Target {
         })
     }
 
-    async fn connect(&self) -> Result<TcpStream, String> {
-        let stream = TcpStream::connect((self.host.as_str(), self.port)).await;
-        let stream = stream.map_err(|error| format!("cannot connect: {error}"))?;
+    async fn connect(&self) -> Result<TcpStream, HttpError> {
+        let stream = TcpStream::connect((self.host.as_str(), self.port)).await.map_err(|error| {
+            // This host has no route, or its own firewall forbids the connection.
+            let is_local =
+                matches!(error.kind(), ErrorKind::NetworkUnreachable | ErrorKind::PermissionDenied);
+            let kind = if is_local { HttpErrorKind::Local } else { HttpErrorKind::Connection };
+            kind.with(format!("cannot connect: {error}"))
+        })?;
+
         // Otherwise the request waits for the delayed ACK of the TLS handshake's last message.
         let _ = stream.set_nodelay(true);
         Ok(stream)
     }
 
     /// Asks this proxy for a tunnel to `target` (RFC 9110, CONNECT).
-    async fn tunnel(&self, target: &Self) -> Result<TcpStream, String> {
+    async fn tunnel(&self, target: &Self) -> Result<TcpStream, HttpError> {
         let mut stream = self.connect().await?;
         let to = format!("{}:{}", target.uri.host().unwrap_or_default(), target.port);
         let login = self.login.as_ref().map(|login| format!("Proxy-Authorization: {login}\r\n"));
         let request = format!("CONNECT {to} HTTP/1.1\r\nHost: {to}\r\n{}\r\n", login.unwrap_or_default());
-        stream.write_all(request.as_bytes()).await.map_err(|error| error.to_string())?;
+        stream.write_all(request.as_bytes()).await.map_err(connection_error)?;
         // Byte by byte, because what follows the head belongs to the tunnel.
         let mut head = String::new();
         while !head.ends_with("\r\n\r\n") && head.len() < MAX_PROXY_RESPONSE_LEN {
-            head.push(stream.read_u8().await.map_err(|error| error.to_string())?.into());
+            head.push(stream.read_u8().await.map_err(connection_error)?.into());
         }
         let status = head.split(' ').nth(1).unwrap_or_default();
         if status.starts_with('2') {
-            Ok(stream)
-        } else {
-            Err(format!("refused with status {}", status.escape_default()))
+            return Ok(stream);
         }
+
+        // With 5xx the proxy has not reached the target. Otherwise it does not serve this host.
+        let kind = if status.starts_with('5') { HttpErrorKind::Connection } else { HttpErrorKind::Local };
+        Err(kind.with(format!("refused with status {}", status.escape_default())))
     }
 }
 
-async fn fetch(request: HttpRequest) -> Result<HttpResponse, String> {
+async fn fetch(request: HttpRequest) -> Result<HttpResponse, HttpError> {
     let HttpRequest {
         method, url, mut headers, body, ca_file, identity, max_response_len, lines, proxy, ..
     } = request;
-    let target = Target::parse(&url)?;
-    let of_proxy = |error| format!("proxy: {error}");
-    let proxy = proxy.as_deref().map(Target::parse).transpose().map_err(of_proxy)?;
+    let target = Target::parse(&url).map_err(local_error)?;
+    let of_proxy = |error: HttpError| error.context("proxy");
+    let proxy = proxy.as_deref().map(Target::parse).transpose().map_err(local_error).map_err(of_proxy)?;
+    // Before any connection, so that a missing file is reported even if the target is down.
+    let tls_config = match target.is_tls {
+        true => Some(tls_config(ca_file, identity).await.map_err(local_error)?),
+        false => None,
+    };
+
     let mut path = target.uri.path_and_query().map_or("/", |path| path.as_str()).to_owned();
     let mut defaults =
         vec![("user-agent", Some(USER_AGENT.to_owned())), ("authorization", target.login.clone())];
     let stream = match &proxy {
         None => target.connect().await?,
         Some(proxy) if proxy.is_tls => {
-            return Err(of_proxy("expected a URL that begins with http://".to_owned()));
+            return Err(of_proxy(local_error("expected a URL that begins with http://")));
         }
         Some(proxy) if target.is_tls => proxy.tunnel(&target).await.map_err(of_proxy)?,
         Some(proxy) => {
@@ -168,20 +248,32 @@ async fn fetch(request: HttpRequest) -> Result<HttpResponse, String> {
     headers.extend(
         defaults.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?.into_bytes()))),
     );
-    let request = build_request(&method, &path, &target.authority, &headers, body)?;
-    let response = if target.is_tls {
-        let config = tls_config(ca_file, identity).await?;
-        exchange(tls::handshake(stream, &target.host, config).await?, request).await
-    } else {
-        exchange(stream, request).await
+    let request = build_request(&method, &path, &target.authority, &headers, body).map_err(local_error)?;
+
+    let response = match tls_config {
+        Some(config) => exchange(start_tls(stream, &target.host, config).await?, request).await,
+        None => exchange(stream, request).await,
     };
-    let (head, body) = response.map_err(describe_error)?.into_parts();
+    let (head, body) = response.map_err(describe_error).map_err(connection_error)?.into_parts();
     let headers = head.headers.iter().map(|(name, value)| (name.to_string(), value.as_bytes().to_vec()));
     let headers = headers.collect();
     Ok(HttpResponse {
         status: head.status.as_u16(),
         headers,
         body: read_body(body, max_response_len, lines).await?,
+    })
+}
+
+async fn start_tls(
+    stream: TcpStream,
+    host: &str,
+    config: Arc<ClientConfig>,
+) -> Result<TlsStream<TcpStream>, HttpError> {
+    let name = tls::server_name(host).map_err(local_error)?;
+    TlsConnector::from(config).connect(name, stream).await.map_err(|error| {
+        let is_refusal = error.get_ref().is_some_and(|cause| cause.is::<rustls::Error>());
+        let kind = if is_refusal { HttpErrorKind::Tls } else { HttpErrorKind::Connection };
+        kind.with(tls::describe_failed_handshake(host, &error))
     })
 }
 
@@ -264,11 +356,14 @@ pub(crate) async fn read_body(
     body: ResponseBody,
     max_len: usize,
     lines: Option<usize>,
-) -> Result<Vec<u8>, String> {
+) -> Result<Vec<u8>, HttpError> {
     let (mut body, mut bytes) = (Limited::new(body, max_len), Vec::new());
     while let Some(frame) = body.frame().await {
-        let frame =
-            frame.map_err(|error| format!("cannot read the body (at most {max_len} bytes): {error}"))?;
+        let frame = frame.map_err(|error| {
+            let is_too_large = error.is::<LengthLimitError>();
+            let kind = if is_too_large { HttpErrorKind::TooLarge } else { HttpErrorKind::Connection };
+            kind.with(format!("cannot read the body (at most {max_len} bytes): {error}"))
+        })?;
         bytes.extend(frame.into_data().unwrap_or_default());
         let mut line_ends = (1..).zip(&bytes).filter(|(_, byte)| **byte == b'\n');
         if let Some((end, _)) = lines.and_then(|lines| line_ends.nth(lines.saturating_sub(1))) {

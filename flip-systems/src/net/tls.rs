@@ -94,7 +94,11 @@ pub(crate) async fn handshake<S: AsyncRead + AsyncWrite + Unpin>(
 ) -> Result<TlsStream<S>, String> {
     let server = server_name(name)?;
     let connected = TlsConnector::from(client).connect(server, stream).await;
-    connected.map_err(|error| format!("TLS handshake with {name} failed: {}", explain(&error)))
+    connected.map_err(|error| describe_failed_handshake(name, &error))
+}
+
+pub(crate) fn describe_failed_handshake(name: &str, error: &io::Error) -> String {
+    format!("TLS handshake with {name} failed: {}", explain(error))
 }
 
 /// The end of hints that say where to put a trusted certificate.

@@ -7,6 +7,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use flip_core::hint::shell_path;
+use rustix::fs::StatVfsMountFlags;
 use rustix::process::{getegid, geteuid};
 use rustix::thread::capabilities;
 
@@ -67,13 +68,23 @@ fn others_may_write(file: &Path) -> Option<String> {
             mode: metadata.mode(),
             is_dir: metadata.is_dir(),
         };
-        Some((path, check_permissions(path, permissions, &trusted)?))
+        let command = check_permissions(path, permissions, &trusted)?;
+        (!is_kubernetes_volume(path)).then_some((path, command))
     })?;
     let what = if culprit == file { "the file".to_owned() } else { culprit.display().to_string() };
     let file = file.display();
     Some(format!(
         "refusing to run {file} with elevated privileges: other users can modify {what}; run: {command}"
     ))
+}
+
+/// Returns whether a directory is a ConfigMap or a Secret. These have mode 0777, but only the kubelet reaches
+/// them for writing. A read-only mount alone proves nothing: systemd makes one of the whole disk.
+fn is_kubernetes_volume(dir: &Path) -> bool {
+    let is_read_only = rustix::fs::statvfs(dir).is_ok_and(|it| it.f_flag.contains(StatVfsMountFlags::RDONLY));
+    let has_kubelet_link =
+        dir.join("..data").symlink_metadata().is_ok_and(|it| it.is_symlink() && it.uid() == 0);
+    is_read_only && has_kubelet_link
 }
 
 /// Returns the command that removes write access of others, if they have it.

@@ -230,6 +230,8 @@ pub struct Drift {
     change_ready: Notify,
     reports: Mutex<BTreeMap<(ItemRef, SystemReportKind), SystemReport>>,
     report_ready: Notify,
+    preflights: Mutex<BTreeMap<ItemRef, Result<(), String>>>,
+    preflight_ready: Notify,
 }
 
 /// The kind of a report. A later one replaces an earlier one of the same kind that was not taken
@@ -280,6 +282,17 @@ impl Drift {
 
     pub(crate) async fn next_report(&self) -> (ItemRef, SystemReport) {
         wait_for(&self.report_ready, || self.take_report()).await
+    }
+
+    /// Queues the result of a script's `preflight`.
+    #[cfg(feature = "lua")]
+    pub(crate) fn report_preflight(&self, item: ItemRef, result: Result<(), String>) {
+        lock(&self.preflights).insert(item, result);
+        self.preflight_ready.notify_one();
+    }
+
+    pub(crate) async fn next_preflight(&self) -> (ItemRef, Result<(), String>) {
+        wait_for(&self.preflight_ready, || lock(&self.preflights).pop_first()).await
     }
 
     pub(crate) async fn next_change(&self) -> (ItemRef, bool) {

@@ -85,6 +85,7 @@ impl System for ViaSystem {
 
     fn forget(&self, item: usize) {
         self.addresses.forget(item);
+        self.script.forget(item);
     }
 
     fn configure(&self, assigned: &SystemAssignment<'_>, items: &[(usize, &Item)]) {

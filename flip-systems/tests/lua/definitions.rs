@@ -17,8 +17,21 @@ export type Member = {
 \tid: string, address: string, state: \"unknown\" | \"up\" | \"suspect\" | \"down\" | \"left\", is_self: boolean,
 \tarbiter: boolean, drained: boolean, inactive: { string }, generation: string,
 }
-export type Item = { item: string, wanted: { string }, holders: { [string]: string } }
+export type Item = { item: string, addresses: { string }, wanted: { string }, holders: { [string]: string } }
+export type HttpErrorKind = \"local\" | \"tls\" | \"too_large\" | \"connection\" | \"timeout\"
+
+export type Settings = { [string]: any }
+export type Hook = (item: any, config: Settings) -> ...any
+export type Script = {
+\tsettings: { string }?, observe_interval: number?, preflight_interval: number?,
+\talive: Hook?, down: Hook?, observe: Hook?, announce: Hook?, preflight: Hook?, check: Hook?, post: Hook?,
+\titems: ((config: Settings, version: string?) -> ...any)?,
+\tvalidate_config: ((config: Settings, items: { Settings }) -> ...any)?,
+}
 ";
+
+/// The types of the built-in modules. `scripts/dev/luau` checks the modules against them.
+const MODULES: &str = include_str!("modules.d.luau");
 
 /// The name below `flip`, the type and the meaning of each part of the API.
 const API: &[(&str, &str, &str)] = &[
@@ -41,7 +54,7 @@ const API: &[(&str, &str, &str)] = &[
     (
         "cached",
         "<T>(name: string, seconds: number, make: (() -> T)?) -> T",
-        "Returns this daemon's value of that name if it is younger than `seconds`, else keeps the result of `make`, which runs once for all callers. Nil is not kept.",
+        "Returns this daemon's value of that name if it is younger than `seconds`, else keeps the result of `make`, which runs once for all callers. Nil is not kept. Above 32 MiB, the oldest value gives way.",
     ),
     (
         "http",
@@ -49,11 +62,25 @@ const API: &[(&str, &str, &str)] = &[
         "Sends one request, and follows no redirect. No answer is an error; a bad status is not. `lines` returns after so many lines of the body. Header names are in lower case.",
     ),
     (
+        "try_http",
+        "(request: Request) -> (Response?, string?, HttpErrorKind?)",
+        "Like `http`, but returns nil, the error and its kind. Only `connection` and `timeout` may pass by themselves.",
+    ),
+    (
+        "http_any",
+        "(requests: { Request }) -> (number, Response?, string?, HttpErrorKind?)",
+        "Sends up to 16 requests at once. Returns the position of the first one to end, and what `try_http` would. The others are cancelled.",
+    ),
+    (
         "exec",
         "(program: string, args: { string }?, options: ExecOptions?) -> (number, string, string)",
         "Runs a program without a shell, and returns its exit code, standard output and standard error. A signal gives 128 plus its number; a timeout is an error.",
     ),
-    ("read", "(path: string) -> string", "Returns the content of a file."),
+    (
+        "read",
+        "(path: string) -> string",
+        "Returns the content of a file. A relative path begins at the config, as in `exec` and `http`.",
+    ),
     ("env", "(name: string) -> string?", "Returns a variable of the daemon's environment."),
     ("sleep", "(ms: number) -> ()", "Waits."),
     ("sha256", "(text: string) -> string", "Returns the digest in hexadecimal digits."),
@@ -90,7 +117,35 @@ const API: &[(&str, &str, &str)] = &[
         "(event: \"up\" | \"down\" | \"view\" | \"stop\", callback: (any) -> ()) -> ()",
         "In a plugin: calls a function at an event.",
     ),
-    ("log.debug", "(...any) -> ()", "Logs one line."),
+    (
+        "state.get",
+        "(name: string) -> any",
+        "Returns a value that all scripts of this daemon share, until it ends.",
+    ),
+    (
+        "state.set",
+        "(name: string, value: any, seconds: number?) -> ()",
+        "Stores a value, for so long if that is given; nil removes it. All state together may have 32 MiB.",
+    ),
+    (
+        "state.add",
+        "(name: string, value: any, seconds: number?) -> boolean",
+        "Stores a value unless there is one, and returns whether it did. That serves as a lock.",
+    ),
+    (
+        "state.incr",
+        "(name: string, step: number, seconds: number?) -> number",
+        "Adds to a number, and returns the sum. `seconds` counts only if there was none.",
+    ),
+    (
+        "item_state.get",
+        "(name: string) -> any",
+        "Like `state`, for this item alone; under `via`, for this address. It is cleared after `down`.",
+    ),
+    ("item_state.set", "(name: string, value: any, seconds: number?) -> ()", "Like `state.set`."),
+    ("item_state.add", "(name: string, value: any, seconds: number?) -> boolean", "Like `state.add`."),
+    ("item_state.incr", "(name: string, step: number, seconds: number?) -> number", "Like `state.incr`."),
+    ("log.debug", "(...any) -> ()", "Logs one line. Tables are shown as JSON."),
     ("log.info", "(...any) -> ()", "Logs one line, as `print` does."),
     ("log.warn", "(...any) -> ()", "Logs one line."),
     ("log.error", "(...any) -> ()", "Logs one line."),
@@ -101,7 +156,7 @@ const API: &[(&str, &str, &str)] = &[
     ),
     ("json.decode", "(text: string) -> any", "Parses JSON."),
     ("json.array", "<T>(list: { T }) -> { T }", "Marks a table as an array."),
-    ("json.null", "any", "The `null` of JSON."),
+    ("json.null", "any", "The `null` of JSON. It counts as true in a condition, so compare with it."),
     (
         "ip.add",
         "(address: string, interface: string) -> ()",
@@ -129,7 +184,7 @@ fn definitions() -> String {
         }
         text.extend(group.map(|_| "\t},\n"));
     }
-    text + "}\n"
+    format!("{text}}}\n\n{MODULES}")
 }
 
 fn page() -> String {
@@ -140,7 +195,7 @@ fn page() -> String {
     for (name, kind, meaning) in API {
         writeln!(text, "| `flip.{name}` | `{}` | {meaning} |", kind.replace('|', "\\|")).unwrap();
     }
-    format!("{text}\n~~~lua\n{TYPES}~~~\n")
+    format!("{text}\n~~~lua\n{TYPES}~~~\n\n## Modules\n\n~~~lua\n{MODULES}~~~\n")
 }
 
 #[test]

@@ -196,7 +196,11 @@ fn errors_name_file_and_line() {
         ),
         ("table", "error({ code = 5 })", "scripts/table.lua: "),
         ("lines", "error('one\\ntwo')", "scripts/lines.lua:1: one two"),
-        ("unknown", "flip.nothing()", "scripts/unknown.lua:1: attempt to call a nil value"),
+        (
+            "unknown",
+            "flip.nothing()",
+            "scripts/unknown.lua:1: attempt to call a nil value; `flip.nothing` does not exist",
+        ),
     ];
     let bench = Bench::new(&cases.map(|(name, text, _)| (name, text)));
     for (name, _, expected) in cases {

@@ -11,13 +11,13 @@ use flip_systems::lua::{Engine, EngineSetup, ScriptCall, ScriptHook, ScriptOutco
 use crate::support::{cloud, tls};
 
 /// An engine for a folder of scripts.
-struct Folder {
+pub(super) struct Folder {
     engine: Engine,
     dir: tempfile::TempDir,
 }
 
 impl Folder {
-    fn new(files: &[(&str, &str)]) -> Self {
+    pub(super) fn new(files: &[(&str, &str)]) -> Self {
         let dir = tempfile::tempdir().unwrap();
         for (name, text) in files {
             std::fs::write(dir.path().join(format!("{name}.lua")), text).unwrap();
@@ -29,12 +29,12 @@ impl Folder {
         Self { engine: Engine::new(EngineSetup { scripts, ..EngineSetup::new("web1") }).unwrap(), dir }
     }
 
-    fn call(&self, name: &str) -> ScriptCall {
+    pub(super) fn call(&self, name: &str) -> ScriptCall {
         ScriptCall::new(&self.engine.script(name).unwrap(), ScriptHook::Alive, "s", "x")
     }
 
     /// Runs calls at the same time. Messages are without the folder.
-    fn run(&self, calls: Vec<ScriptCall>) -> Vec<Result<(), String>> {
+    pub(super) fn run(&self, calls: Vec<ScriptCall>) -> Vec<Result<(), String>> {
         let calls: Vec<_> = calls.into_iter().map(|call| self.engine.call(call)).collect();
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         let results = calls.into_iter().map(|call| match runtime.block_on(call).result {
@@ -47,7 +47,7 @@ impl Folder {
     }
 }
 
-fn run(text: &str) -> Result<(), String> {
+pub(super) fn run(text: &str) -> Result<(), String> {
     let folder = Folder::new(&[("main", text)]);
     folder.run(vec![folder.call("main")]).remove(0)
 }
@@ -104,6 +104,7 @@ fn the_modules_encode_and_count_as_the_rfcs_say() {
           for address in range.each(ranges, family) do found ..= address .. " " end
           assert(found == all, found)
         end
+        assert(range.prefix_length("255.255.255.248") == 29 and range.prefix_length("ffff:ffff:ffff:ffff::") == 64)
         assert(range.contains("2001:db8::/64", "2001:db8::5") and not range.contains(ranges, "10.0.1.1"))
         assert(not pcall(range.contains, "10.0.0.9-10.0.0.1", "10.0.0.5"))"#;
     assert_eq!(run(text), Ok(()));
@@ -203,14 +204,16 @@ fn a_proxy_gets_its_own_login_and_tunnels_tls() {
 }
 
 #[test]
-fn built_in_scripts_list_their_settings() {
+fn built_in_scripts_test_their_settings_and_their_standbys() {
     for name in ["aws", "hetzner_cloud", "hetzner_failover", "kubernetes", "route53"] {
         let script =
             Scripts::default().get(name).map(Arc::clone).unwrap_or_else(|| panic!("{name} does not compile"));
         assert!(matches!(script.form, script::Form::Functions(_)), "{name}");
         let text =
             std::fs::read_to_string(format!("{}/../scripts/{name}.lua", env!("CARGO_MANIFEST_DIR"))).unwrap();
-        assert!(text.contains("settings = {"), "{name}");
+        for key in ["settings = {", "preflight = ", "validate_config = "] {
+            assert!(text.contains(key), "{name} lacks {key}");
+        }
     }
 }
 

@@ -1,5 +1,6 @@
 //! Lua scripts.
 
+mod contract;
 mod definitions;
 mod docs;
 mod hooks;

@@ -154,9 +154,7 @@ fn route53_writes_the_record_and_signs_it() {
 
     answers.send((403, "<e><Message>The security token is invalid</Message></e>")).unwrap();
     let refused = run(&engine, "route53", ScriptHook::Alive, "www.example.com", &config);
-    assert!(
-        refused.unwrap_err().ends_with("route53.lua: Route 53 answered 403: The security token is invalid")
-    );
+    assert!(refused.unwrap_err().ends_with(": Route 53 answered 403: The security token is invalid"));
     assert_eq!(
         run(&engine, "route53", ScriptHook::Down, "www.example.com", &config),
         Ok(ScriptOutcome::Yes),

@@ -90,7 +90,7 @@ k delete services --field-selector metadata.name!=kubernetes --wait=false >/dev/
 say "externalTrafficPolicy: Local, with kube-proxy"
 for n in 2 3; do
     echo '{"apiVersion": "v1", "kind": "Node", "metadata": {"name": "h'$n'"},
-        "status": {"addresses": [{"type": "InternalIP", "address": "'"$LAB_NET.$n"'"}]}}' | k create -f - >/dev/null
+        "status": {"conditions": [{"type": "Ready", "status": "True"}], "addresses": [{"type": "InternalIP", "address": "'"$LAB_NET.$n"'"}]}}' | k create -f - >/dev/null
     background "h$n" "proxy$n" kube-proxy --kubeconfig "$LAB/kubeconfig" --proxy-mode nftables --hostname-override "h$n" \
         --oom-score-adj 0 --conntrack-max-per-core 0 --conntrack-tcp-timeout-established 0 --conntrack-tcp-timeout-close-wait 0
     mkdir "$LAB/pod$n"

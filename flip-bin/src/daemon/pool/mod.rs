@@ -26,6 +26,7 @@ use flip_systems::flip::CommandError;
 use flip_systems::internal::clock;
 use flip_systems::internal::etcd::{Etcd, PoolListing, Revision};
 use flip_systems::lua::Engine;
+use tokio::sync::Notify;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval};
@@ -55,9 +56,23 @@ pub(crate) struct PoolHint {
 
 /// The current error of each failing pool and since when it fails, by system.
 #[derive(Clone, Default)]
-pub struct PoolProblems(Arc<Mutex<BTreeMap<String, (String, Time)>>>);
+pub struct PoolProblems {
+    by_system: Arc<Mutex<BTreeMap<String, (String, Time)>>>,
+    has_failed: Arc<Notify>,
+}
 
 impl PoolProblems {
+    /// Returns the error of a system's pool, and for how long it has been failing.
+    pub(crate) fn of(&self, system: &str) -> Option<(String, Duration)> {
+        let all = lock(&self.by_system);
+        all.get(system).map(|(why, since)| (why.clone(), clock::now().since(*since)))
+    }
+
+    /// Waits until a poll has failed.
+    pub(crate) async fn failed(&self) {
+        self.has_failed.notified().await;
+    }
+
     /// Returns a hint for each failing pool.
     pub(crate) fn hints(&self) -> Vec<PoolHint> {
         let hint = |(system, (why, since)): (&String, &(String, Time))| {
@@ -65,12 +80,12 @@ impl PoolProblems {
             let summary = format!("the pool of system {system} has been failing for {time}");
             PoolHint { summary, error: why.clone() }
         };
-        lock(&self.0).iter().map(hint).collect()
+        lock(&self.by_system).iter().map(hint).collect()
     }
 
     /// Records the result of a poll. Each error is logged once.
     fn record(&self, system: &str, outcome: Result<(), String>) {
-        let mut all = lock(&self.0);
+        let mut all = lock(&self.by_system);
         if let Err(why) = outcome {
             let known = all.get(system);
             if known.is_none_or(|(known, _)| *known != why) {
@@ -78,6 +93,7 @@ impl PoolProblems {
             }
             let since = known.map_or_else(clock::now, |(_, since)| *since);
             all.insert(system.to_owned(), (why, since));
+            self.has_failed.notify_one();
         } else if all.remove(system).is_some() {
             tracing::info!("the pool of system {system} is available again");
         }
@@ -92,7 +108,7 @@ pub async fn watch(node: Handle, engine: Arc<Engine>, problems: PoolProblems, di
         let config = node.config();
         let pools: Vec<Arc<EtcdPool>> = config.my_pools().cloned().collect();
         let scripted = script::pools(&config);
-        lock(&problems.0).retain(|system, _| pools.iter().any(|pool| pool.system == *system));
+        lock(&problems.by_system).retain(|system, _| pools.iter().any(|pool| pool.system == *system));
         let mut reconcilers = JoinSet::new();
         for pool in &pools {
             let own = etcd_discovery::with_own_password(pool, &dir);
@@ -106,12 +122,22 @@ pub async fn watch(node: Handle, engine: Arc<Engine>, problems: PoolProblems, di
                 problems.clone(),
             ));
         }
-        while node.config().my_pools().eq(&pools) && script::pools(&node.config()) == scripted {
+
+        // A script's list may depend on the servers.
+        let has_same_servers = |now: &Config| scripted.is_empty() || server_ids(now).eq(server_ids(&config));
+        let is_unchanged = |now: &Config| {
+            now.my_pools().eq(&pools) && script::pools(now) == scripted && has_same_servers(now)
+        };
+        while is_unchanged(&node.config()) {
             if matches!(events.recv().await, Err(RecvError::Closed)) {
                 return;
             }
         }
     }
+}
+
+fn server_ids(config: &Config) -> impl Iterator<Item = &str> {
+    config.servers.iter().map(|server| server.id.as_str())
 }
 
 /// Keeps the items of a system in line with its pool.

@@ -1,5 +1,6 @@
 //! Pools that a script lists. The first live server of the system calls the script while it has a
-//! quorum, and edits the catalog to match the list. After an error all items stay as they are.
+//! quorum, and edits the catalog to match the list. After an error all items stay as they are. The other
+//! servers call its `preflight`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,6 +18,7 @@ use crate::shared::lock;
 /// The time between two calls of a script that does not wait for changes itself.
 const DEFAULT_POLL_INTERVAL: Duration = Duration::from_secs(5);
 const ERROR_BACKOFF: Duration = Duration::from_secs(2);
+const PREFLIGHT_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// The least time between two calls, and between two checks which server is to make them.
 const MIN_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -30,13 +32,32 @@ pub(super) fn pools(config: &Config) -> Vec<(&str, &str, &Map<String, Value>)> {
 
 /// Follows the pool of a system whenever that is this server's job.
 pub(super) async fn follow(node: Handle, engine: Arc<Engine>, system: String, problems: PoolProblems) {
-    while wait_until_in_charge(&node, &system, true).await.is_some() {
+    loop {
+        tokio::select! {
+            in_charge = wait_until_in_charge(&node, &system, true) => if in_charge.is_none() { return },
+            () = repeat_preflight(&node, &engine, &system, &problems) => {}
+        }
+
         tokio::select! {
             _ = wait_until_in_charge(&node, &system, false) => {}
             _ = reconcile(&node, &engine, &system, &problems) => {}
         }
-        lock(&problems.0).remove(&system);
+        lock(&problems.by_system).remove(&system);
     }
+}
+
+/// Reports if this server could not take over from the one in charge. It never returns.
+async fn repeat_preflight(node: &Handle, engine: &Engine, name: &str, problems: &PoolProblems) {
+    loop {
+        let config = node.config();
+        let Some(system) = config.systems.iter().find(|system| system.name == name) else { break };
+        let Some((interval, result)) = pool::preflight(engine, system).await else { break };
+
+        let pause = if result.is_ok() { interval } else { interval.min(PREFLIGHT_RETRY_DELAY) };
+        problems.record(name, result.map_err(|why| format!("preflight: {why}")));
+        tokio::time::sleep(pause).await;
+    }
+    std::future::pending().await
 }
 
 /// Waits until this server is the one to call the script, or is not. Returns none if the node has ended.

@@ -278,6 +278,7 @@ impl Observer<'_> {
             return StandbyObstacle::fault(reported.unwrap_or_else(|| "hooks are failing".to_owned()));
         }
         match items.fitness_on(base, server, at) {
+            Fitness::Unproven if reported.is_some() => StandbyObstacle::fault(reported.unwrap_or_default()),
             Fitness::Unhealthy => StandbyObstacle::fault(reported.unwrap_or_else(|| "unhealthy".to_owned())),
             Fitness::Young | Fitness::Unproven if self.may_be_preparing(at, server) => {
                 StandbyObstacle::fault("waiting for health checks or the `notify` program")

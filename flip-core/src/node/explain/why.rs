@@ -273,7 +273,17 @@ impl Observer<'_> {
         let is_local = server == self.base.cx.config.me;
         let unusable = if is_local { self.items.unusable_status(self.base, at, now) } else { None };
         let returns_in_ms = unusable.as_ref().and_then(|unusable| unusable.returns_in_ms);
-        match self.items.fitness_on(self.base, server, at) {
+        let fails_preflight = match is_local {
+            true => self.items.preflights.fitness(at) != Fitness::Fit,
+            false => self.reported_problem(at, server).is_some(),
+        };
+        let fitness = match self.items.fitness_on(self.base, server, at) {
+            // It has an error to show, as a check has.
+            Fitness::Unproven if fails_preflight => Fitness::Unhealthy,
+            fitness => fitness,
+        };
+
+        match fitness {
             Fitness::Fit => {}
             Fitness::Young | Fitness::Unproven if self.may_be_preparing(at, server) => {
                 against.push(PlacementObstacle::Preparing { for_ms: returns_in_ms });

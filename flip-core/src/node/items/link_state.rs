@@ -239,9 +239,9 @@ impl Items {
         base.cx.timers.set_or_cancel(NodeTimer::LinkRecovery, self.links.next_deadline(mature));
     }
 
-    /// Returns how fit this node is for an item, by its health checks and its link state.
+    /// Returns how fit this node is for an item, by its health checks, its link state and its preflight.
     pub(crate) fn own_fitness(&self, at: ItemRef) -> Fitness {
-        self.health.fitness(at).max(self.links.fitness(at))
+        self.health.fitness(at).max(self.links.fitness(at)).max(self.preflights.fitness(at))
     }
 
     /// Returns whether this node passes each of an item's checks, and then whether its link works.
@@ -255,6 +255,9 @@ impl Items {
     pub(crate) fn unfit(&self, base: &LowerLayers) -> BTreeMap<ItemId, Fitness> {
         let mut unfit = self.health.unfit(&base.cx);
         for at in self.links.faults.keys().chain(self.links.preparing.keys()) {
+            unfit.insert(base.cx.item_id(*at), self.own_fitness(*at));
+        }
+        for at in self.preflights.items().filter(|at| self.own_fitness(**at) != Fitness::Fit) {
             unfit.insert(base.cx.item_id(*at), self.own_fitness(*at));
         }
         if unfit.is_empty() {
@@ -272,6 +275,7 @@ impl Items {
     pub(crate) fn is_any_unfit(&self, base: &LowerLayers) -> bool {
         !self.links.faults.is_empty()
             || !self.links.preparing.is_empty()
+            || !self.preflights.is_empty()
             || base.cx.others().any(|server| !base.gossip.facts.of(server).unfit.is_empty())
     }
 

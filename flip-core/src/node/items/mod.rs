@@ -38,6 +38,7 @@ pub(crate) mod outdated;
 pub(crate) mod own_address;
 pub(crate) mod pending_changes;
 pub(crate) mod post;
+mod preflight;
 pub(crate) mod queue;
 pub(crate) mod retry;
 pub(crate) mod steps;
@@ -67,6 +68,7 @@ pub(crate) struct Items {
     pub(crate) health: HealthChecks,
     pub(crate) passes: PassHistory,
     pub(crate) links: LinkFaults,
+    pub(crate) preflights: preflight::PreflightFailures,
     pub(crate) host_items: HostItems,
     /// Since when the host has lacked the address that this node uses to talk to its peers.
     pub(crate) own_address_lost_at: Option<Time>,
@@ -100,6 +102,7 @@ impl Items {
             health,
             passes,
             links,
+            preflights,
             host_items,
             own_address_lost_at: _,
             reachable,
@@ -109,7 +112,8 @@ impl Items {
             waiting_versions: _,
         } = self;
         table.reindex(to, new, now);
-        let forgot = [links.reindex(to, old, new), host_items.reindex(to, old, new)];
+        let forgot =
+            [links.reindex(to, old, new), preflights.reindex(to, old, new), host_items.reindex(to, old, new)];
         if forgot.contains(&true) {
             // The other servers still keep these items away from this host, or leave them to it.
             table.fitness_changed();

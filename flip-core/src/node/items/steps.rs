@@ -102,6 +102,7 @@ impl Items {
             self.end_hold_down(base, at);
             self.waive_inconclusive_checks(base, at);
             self.end_waiver(base, at);
+            self.update_preflight_waiver(base, at);
         }
         let demand = self.demand(base, at);
         if demand != ItemDemand::Unclaimed

@@ -598,6 +598,7 @@ impl Replica {
                 && self.restart_warning(running, tentative.config()).is_empty()
                 && unplaceable_warning(running, tentative.config()).is_empty()
                 && self.warnings(changes, first, &tentative).is_empty()
+                && self.validate_systems(running, tentative.config()).is_ok()
             {
                 answers.append(&mut refused);
                 return (accepted, Some(tentative));
@@ -632,6 +633,9 @@ impl Replica {
                     | RequestedChange::Stays(_)
                     | RequestedChange::Voters(_)
                     | RequestedChange::Forget(..) => {}
+                }
+                if !request.force {
+                    self.validate_systems(present, tentative.config())?;
                 }
                 let needs_consent = self.needs_voter_consent(running, tentative.config(), &request)?;
                 let description = description + &self.restart_warning(present, tentative.config());

@@ -33,6 +33,7 @@ mod rebalance;
 #[cfg(test)]
 pub(crate) mod tests;
 mod tombstones;
+pub(crate) mod validation;
 mod voter_edits;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -140,6 +141,8 @@ pub(crate) struct Replica {
     file_merges: file_merge::FileMerges,
     /// The privileges that this program kept when it started; none if it gave up nothing.
     retained_privileges: Option<PrivilegePlan>,
+    /// None if the driver has no scripts.
+    validator: Option<validation::SystemValidator>,
 }
 
 /// Returns whether entries of servers are debounced like those of items. Under rule R9 they never are,
@@ -629,6 +632,7 @@ impl Replica {
             agreement: agreement::AgreementState::default(),
             file_merges: file_merge::FileMerges::default(),
             retained_privileges: None,
+            validator: None,
         }
     }
 

@@ -9,6 +9,7 @@ use std::time::Instant;
 use mlua::{Lua, Value};
 use tokio::sync::OwnedMutexGuard;
 
+use super::state::size_in_memory;
 use super::{ApiContext, NativeLookup, text, to_lua_result};
 use crate::lua::{json, limits};
 use flip_runtime::os::lock;
@@ -17,9 +18,22 @@ use flip_runtime::os::lock;
 type CacheEntry = Option<(Instant, serde_json::Value)>;
 type SharedEntry = Arc<tokio::sync::Mutex<CacheEntry>>;
 
-/// The entries of all scripts by name, each with the time of its last use.
+/// The entries of all scripts by name.
 #[derive(Default)]
-pub(in crate::lua) struct Cache(Mutex<BTreeMap<String, (Instant, SharedEntry)>>);
+pub(in crate::lua) struct Cache(Mutex<Slots>);
+
+#[derive(Default)]
+struct Slots {
+    by_name: BTreeMap<String, Slot>,
+    bytes: usize,
+}
+
+struct Slot {
+    entry: SharedEntry,
+    used_at: Instant,
+    /// The size of its name and its value.
+    bytes: usize,
+}
 
 /// The entries that one call has locked.
 #[derive(Default)]
@@ -33,14 +47,40 @@ impl CacheLocks {
 
 impl Cache {
     fn entry(&self, name: &str) -> SharedEntry {
-        let mut entries = lock(&self.0);
-        let entry = entries.remove(name).map(|(_, entry)| entry).unwrap_or_default();
-        if entries.len() >= limits::MAX_CACHE_ENTRIES {
-            let oldest = entries.values().map(|(used, _)| *used).min();
-            entries.retain(|_, (used, _)| Some(*used) != oldest);
+        let mut slots = lock(&self.0);
+        if let Some(slot) = slots.by_name.get_mut(name) {
+            slot.used_at = Instant::now();
+            return Arc::clone(&slot.entry);
         }
-        entries.insert(name.to_owned(), (Instant::now(), Arc::clone(&entry)));
+
+        let entry = SharedEntry::default();
+        let slot = Slot { entry: Arc::clone(&entry), used_at: Instant::now(), bytes: name.len() };
+        slots.bytes += slot.bytes;
+        slots.by_name.insert(name.to_owned(), slot);
+        slots.evict();
         entry
+    }
+
+    /// Records the size of an entry's new value.
+    fn resize(&self, name: &str, value: Option<&serde_json::Value>) {
+        let slots = &mut *lock(&self.0);
+        let Some(slot) = slots.by_name.get_mut(name) else { return };
+
+        slots.bytes -= slot.bytes;
+        slot.bytes = name.len() + value.map_or(0, size_in_memory);
+        slots.bytes += slot.bytes;
+        slots.evict();
+    }
+}
+
+impl Slots {
+    /// Drops the least recently used entries until the rest is within the limits.
+    fn evict(&mut self) {
+        while self.by_name.len() > limits::MAX_CACHE_ENTRIES || self.bytes > limits::MAX_CACHE_BYTES {
+            let oldest = self.by_name.iter().min_by_key(|(_, slot)| slot.used_at);
+            let Some(name) = oldest.map(|(name, _)| name.clone()) else { return };
+            self.bytes -= self.by_name.remove(&name).map_or(0, |slot| slot.bytes);
+        }
     }
 }
 
@@ -73,6 +113,7 @@ pub(super) fn create_store(lua: &Lua, context: Arc<ApiContext>) -> NativeLookup 
         let entry = lock(&context.cache_locks.0).remove(&name);
         let json = (!value.is_nil()).then(|| json::from_lua(lua, &value, &context.meter)).transpose();
         if let (Some(mut entry), Ok(json)) = (entry, &json) {
+            context.shared.cache.resize(&name, json.as_ref());
             *entry = json.clone().map(|json| (Instant::now(), json));
         }
         to_lua_result(lua, json.map(drop).map_err(|error| format!("cached: {error}")))

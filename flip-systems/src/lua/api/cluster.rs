@@ -105,6 +105,8 @@ fn items(lua: &Lua, system: &str, status: &Status) -> mlua::Result<ApiResult<Tab
     for item in status.items.iter().filter(|item| item.system == system) {
         let entry = lua.create_table()?;
         entry.raw_set("item", item.item.as_str())?;
+        let addresses = item.addresses.iter().filter_map(|address| address.split('/').next());
+        entry.raw_set("addresses", lua.create_sequence_from(addresses)?)?;
         entry.raw_set("wanted", lua.create_sequence_from(item.wanted.iter().map(String::as_str))?)?;
         let holders = lua.create_table()?;
         for holder in &item.holders {

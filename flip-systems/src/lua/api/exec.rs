@@ -12,21 +12,30 @@ use crate::process::runner::{self, RunError, RunOptions};
 /// See [`RunOptions::drain_timeout`].
 const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_millis(200);
 
-pub(super) struct ExecRequest {
-    pub(super) command: Command,
-    pub(super) stdin: Vec<u8>,
-    pub(super) timeout: Duration,
+pub(in crate::lua) struct ExecRequest {
+    pub(in crate::lua) command: Command,
+    pub(in crate::lua) stdin: Vec<u8>,
+    pub(in crate::lua) timeout: Duration,
 }
 
-pub(super) struct ExecOutput {
+pub(in crate::lua) struct ExecOutput {
     /// The exit code, or 128 plus the signal that killed the process, as in a shell.
-    pub(super) code: i32,
-    pub(super) stdout: Vec<u8>,
-    pub(super) stderr: Vec<u8>,
+    pub(in crate::lua) code: i32,
+    pub(in crate::lua) stdout: Vec<u8>,
+    pub(in crate::lua) stderr: Vec<u8>,
+}
+
+impl ExecRequest {
+    /// Returns the program and its arguments, with spaces between them.
+    pub(in crate::lua) fn command_line(&self) -> String {
+        let command = self.command.as_std();
+        let words = std::iter::once(command.get_program()).chain(command.get_args());
+        words.map(|word| word.to_string_lossy()).collect::<Vec<_>>().join(" ")
+    }
 }
 
 /// Runs a process until it exits. Dropping the future kills its process group.
-pub(super) async fn run(request: ExecRequest) -> Result<ExecOutput, String> {
+pub(in crate::lua) async fn run(request: ExecRequest) -> Result<ExecOutput, String> {
     let ExecRequest { mut command, stdin, timeout } = request;
     let name = command.as_std().get_program().to_string_lossy().into_owned();
     let options = RunOptions { input: &stdin, drain_timeout: OUTPUT_DRAIN_TIMEOUT, run_key: None };

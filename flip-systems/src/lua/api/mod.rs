@@ -5,12 +5,13 @@
 mod address;
 pub(super) mod cache;
 pub(super) mod cluster;
-mod exec;
+pub(super) mod exec;
+mod http;
+pub(super) mod state;
 mod strings;
 
 use std::ffi::OsString;
 use std::io::Read;
-use std::num::NonZeroUsize;
 use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
@@ -18,9 +19,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
 
-use mlua::{
-    BString, FromLuaMulti, Function, IntoLua, IntoLuaMulti, Lua, LuaString, MultiValue, Table, Value,
-};
+use mlua::{BString, FromLuaMulti, Function, IntoLuaMulti, Lua, LuaString, MultiValue, Table, Value};
 
 use super::engine::EngineContext;
 use super::host::{ScriptLogLevel, ScriptLogLine};
@@ -30,7 +29,6 @@ use super::meter::Meter;
 use super::plugin::PluginRegistry;
 use super::sandbox;
 use super::script::{Modules, Script};
-use crate::net::http;
 
 /// The context for the functions of one state.
 pub(super) struct ApiContext {
@@ -42,6 +40,8 @@ pub(super) struct ApiContext {
     pub(super) system: String,
     /// The item; empty for a plugin.
     pub(super) item: String,
+    /// The address of the item that this call is for; empty if it has none.
+    pub(super) address: String,
     pub(super) logged_lines: AtomicU32,
     /// True if the script is only inspected: then no function has an effect.
     pub(super) is_dry_run: bool,
@@ -74,6 +74,7 @@ impl ApiContext {
             file: script.file.clone(),
             system: String::new(),
             item: String::new(),
+            address: String::new(),
             logged_lines: AtomicU32::new(0),
             is_dry_run: false,
             plugin: None,
@@ -98,6 +99,41 @@ pub(super) fn create_native_loader(lua: &Lua, context: Arc<ApiContext>) -> mlua:
         Ok(create_function(lua, &name, &context)?.unwrap_or((Value::Nil, false)))
     })
 }
+
+/// The names in the table `flip`.
+pub(super) const NAMES: [&str; 31] = [
+    "item",
+    "system",
+    "node",
+    "action",
+    "reason",
+    "timeout",
+    "token",
+    "later",
+    "cached",
+    "state",
+    "item_state",
+    "http",
+    "try_http",
+    "http_any",
+    "exec",
+    "read",
+    "env",
+    "sleep",
+    "sha256",
+    "hmac_sha256",
+    "hex",
+    "members",
+    "items",
+    "set_fact",
+    "get_facts",
+    "active",
+    "every",
+    "on",
+    "log",
+    "json",
+    "ip",
+];
 
 /// Functions without side effects whose results never change.
 const PURE_FUNCTIONS: [&str; 11] = [
@@ -139,7 +175,7 @@ fn create_function(lua: &Lua, name: &str, context: &Arc<ApiContext>) -> NativeLo
     let asynchronous = |f: Function| Ok(Some((Value::Function(f), true)));
     let log_level = ScriptLogLevel::NAMES.iter().find(|(known, _)| name.strip_prefix("log.") == Some(known));
     if let Some(&(_, level)) = log_level {
-        let write = move |lua: &Lua, parts: MultiValue| to_lua_result(lua, log(&context, level, &parts));
+        let write = move |lua: &Lua, parts: MultiValue| to_lua_result(lua, log(lua, &context, level, &parts));
         return synchronous(lua.create_function(write)?);
     }
     if context.is_dry_run && !PURE_FUNCTIONS.contains(&name) {
@@ -211,22 +247,34 @@ fn create_function(lua: &Lua, name: &str, context: &Arc<ApiContext>) -> NativeLo
             })?)
         }
         "read" => asynchronous(async_function(lua, context, |context, path: Value| async move {
-            let content = read(bytes("read", &path)?).await?;
+            let path = OsString::from_vec(bytes("read", &path)?);
+            let content = read(context.shared.resolve_path(path.into())).await?;
             context.note_secret(&content);
             Ok(BString::from(content))
         })?),
-        "exec" => asynchronous(async_function(lua, context, |_, (command, args, options)| async move {
-            let output = exec::run(parse_exec_request(&command, &args, &options)?).await?;
-            Ok((output.code, BString::from(output.stdout), BString::from(output.stderr)))
-        })?),
-        "http" => asynchronous(async_function(lua, context, |context, options: Value| async move {
-            let request = parse_http_request(&options)?;
-            match context.shared.recording.get() {
-                Some(recording) => recording.send(request).await,
-                None => http::send(request).await,
-            }
-        })?),
+        "exec" => {
+            asynchronous(async_function(lua, context, |context, (command, args, options)| async move {
+                let request = parse_exec_request(&context, &command, &args, &options)?;
+                let output = match context.shared.recording.get() {
+                    Some(recording) => recording.exec(request).await?,
+                    None => exec::run(request).await?,
+                };
+                Ok((output.code, BString::from(output.stdout), BString::from(output.stderr)))
+            })?)
+        }
+        "http" => asynchronous(async_function(lua, context, http::send)?),
+        "try_http" => asynchronous(async_function(lua, context, http::try_send)?),
+        "http_any" => asynchronous(async_function(lua, context, http::send_any)?),
         "every" | "on" => super::plugin::create_function(lua, name, &context),
+        _ if name.starts_with("state.") || name.starts_with("item_state.") => {
+            state::create_function(lua, name, context)
+        }
+        _ if name.starts_with("ip.") && context.shared.replay().is_some() => {
+            let note = format!("flip.{name} is skipped with --answers").into_lua_multi(lua)?;
+            synchronous(lua.create_function(move |lua, ()| {
+                to_lua_result(lua, log(lua, &context, ScriptLogLevel::Info, &note))
+            })?)
+        }
         _ if name.starts_with("ip.") => address::create_function(lua, name, &context),
         _ => cluster::create_function(lua, name, &context),
     }
@@ -250,15 +298,12 @@ where
 }
 
 /// Writes all arguments in one line, with a space between them, as `print` does.
-fn log(context: &ApiContext, level: ScriptLogLevel, parts: &MultiValue) -> ApiResult<()> {
+fn log(lua: &Lua, context: &ApiContext, level: ScriptLogLevel, parts: &MultiValue) -> ApiResult<()> {
     let lines = context.logged_lines.fetch_add(1, Relaxed);
     if lines > limits::MAX_LOG_LINES {
         return Ok(());
     }
-    let parts = parts.iter().map(|part| match part {
-        Value::String(text) => text.to_string_lossy(),
-        other => other.to_string().unwrap_or_else(|_| format!("a {}", other.type_name())),
-    });
+    let parts = parts.iter().map(|part| describe_value(lua, part, &context.meter));
     let text = parts.collect::<Vec<_>>().join(" ");
     let mut text: String = text.chars().map(|c| if c.is_control() && c != '\t' { ' ' } else { c }).collect();
     if text.len() > limits::MAX_LOG_LINE_BYTES {
@@ -274,6 +319,21 @@ fn log(context: &ApiContext, level: ScriptLogLevel, parts: &MultiValue) -> ApiRe
     let ApiContext { shared, file, system, item, .. } = context;
     shared.log.line(&ScriptLogLine { level, script: file, system, item, text: &text });
     Ok(())
+}
+
+/// Returns a value as text. Tables and `null` are shown as JSON, because their addresses tell nothing.
+fn describe_value(lua: &Lua, value: &Value, meter: &Meter) -> String {
+    let is_json = match value {
+        Value::String(text) => return text.to_string_lossy(),
+        Value::Table(table) => {
+            table.metatable().is_none_or(|meta| !meta.contains_key("__tostring").unwrap_or(true))
+        }
+        other => other.is_null(),
+    };
+
+    let json = is_json.then(|| json::from_lua(lua, value, meter).ok()).flatten();
+    let text = json.map_or_else(|| value.to_string(), |json| Ok(json.to_string()));
+    text.unwrap_or_else(|_| format!("a {}", value.type_name()))
 }
 
 /// Marks a table as a JSON array.
@@ -311,8 +371,7 @@ fn env(lua: &Lua, name: &Value, context: &ApiContext) -> ApiResult<Option<LuaStr
     lua.create_string(value.into_vec()).map(Some).map_err(|error| error.to_string())
 }
 
-async fn read(path: Vec<u8>) -> ApiResult<Vec<u8>> {
-    let path = PathBuf::from(OsString::from_vec(path));
+async fn read(path: PathBuf) -> ApiResult<Vec<u8>> {
     let work = tokio::task::spawn_blocking(move || {
         let failed = |error: std::io::Error| format!("read: {}: {error}", path.display());
         // Opened without blocking: a FIFO would occupy the thread forever.
@@ -415,8 +474,18 @@ fn reject_unknown_keys(function: &str, options: &Table, known: &[&str]) -> ApiRe
     Ok(())
 }
 
-fn parse_exec_request(command: &Value, args: &Value, options: &Value) -> ApiResult<exec::ExecRequest> {
-    let mut command = tokio::process::Command::new(OsString::from_vec(bytes("exec", command)?));
+fn parse_exec_request(
+    context: &ApiContext,
+    command: &Value,
+    args: &Value,
+    options: &Value,
+) -> ApiResult<exec::ExecRequest> {
+    let program = bytes("exec", command)?;
+    let is_path = program.contains(&b'/');
+    let program = PathBuf::from(OsString::from_vec(program));
+    let program = if is_path { context.shared.resolve_path(program) } else { program };
+
+    let mut command = tokio::process::Command::new(program);
     match args {
         Value::Nil => {}
         Value::Table(table) => {
@@ -444,64 +513,4 @@ fn parse_exec_request(command: &Value, args: &Value, options: &Value) -> ApiResu
         stdin = optional_field("exec", options, "stdin", bytes)?.unwrap_or_default();
     }
     Ok(exec::ExecRequest { command, stdin, timeout: timeout("exec", options)? })
-}
-
-fn parse_http_request(options: &Value) -> ApiResult<http::HttpRequest> {
-    let Value::Table(options) = options else {
-        return Err(format!("http: expected a table with `url`, found {}", options.type_name()));
-    };
-    reject_unknown_keys(
-        "http",
-        options,
-        &[
-            "method",
-            "url",
-            "headers",
-            "body",
-            "timeout",
-            "ca_file",
-            "cert_file",
-            "key_file",
-            "lines",
-            "proxy",
-        ],
-    )?;
-    let identity = match (
-        optional_field("http", options, "cert_file", text)?,
-        optional_field("http", options, "key_file", text)?,
-    ) {
-        (Some(certificate), Some(key)) => Some([certificate, key]),
-        (None, None) => None,
-        _ => return Err("http: `cert_file` and `key_file` must be set together".to_owned()),
-    };
-    let lines = optional_field("http", options, "lines", text)?
-        .map(|lines| lines.parse::<NonZeroUsize>())
-        .transpose();
-    let lines = lines.map_err(|_| "http: lines: expected a whole number, at least 1")?;
-    let ca_file = optional_field("http", options, "ca_file", text)?;
-    let method = optional_field("http", options, "method", text)?.unwrap_or_else(|| "GET".to_owned());
-    let body = optional_field("http", options, "body", bytes)?.unwrap_or_default();
-    Ok(http::HttpRequest {
-        method,
-        url: text("http: url", &field(options, "url")?)?,
-        headers: string_pairs("http: headers", &field(options, "headers")?)?,
-        body,
-        timeout: timeout("http", Some(options))?,
-        ca_file,
-        identity,
-        lines: lines.map(NonZeroUsize::get),
-        proxy: optional_field("http", options, "proxy", text)?,
-        max_response_len: MAX_TEXT_BYTES,
-    })
-}
-
-impl IntoLua for http::HttpResponse {
-    fn into_lua(self, lua: &Lua) -> mlua::Result<Value> {
-        let headers = self.headers.into_iter().map(|(name, value)| (name, BString::from(value)));
-        let table = lua.create_table()?;
-        table.raw_set("status", self.status)?;
-        table.raw_set("headers", lua.create_table_from(headers)?)?;
-        table.raw_set("body", BString::from(self.body))?;
-        Ok(Value::Table(table))
-    }
 }

@@ -1,9 +1,16 @@
--- Requests to a provider's API. No answer, 429 and 5xx end the call with `flip.later`.
+-- Requests to a provider's API.
+--
+-- A failure that may pass ends the call with `flip.later`, because another server would fare no better:
+-- no answer, 429 and 5xx. Any other one is an error, so that the next server gets its turn.
 
 -- A request that got lost is repeated after this many milliseconds.
 local FIRST_TIMEOUT = 3000
 -- For this many seconds after such a timeout, requests to the host get the rest of their hook's time.
 local SLOW_HOST_TTL = 3600
+-- A host that has not failed for this many seconds begins again with the shortest pause.
+local FAILURE_TTL = 120
+
+local TRANSIENT_ERRORS: { [string]: boolean } = { connection = true, timeout = true }
 
 local api = {}
 
@@ -11,71 +18,183 @@ local api = {}
 local loaded_at = os.clock()
 
 -- Returns the milliseconds that this hook may still wait. A tenth is kept for ending in order.
-local function time_left()
+local function time_left(): number
   local limit = (flip.timeout or 0) * 0.9
   return math.floor(limit - (os.clock() - loaded_at) * 1000)
 end
 
+-- Returns the host and the port of a URL, without a login.
+local function host_of(url: string): string
+  local authority = string.match(url, "^%a+://([^/]*)") or ""
+  return string.match(authority, "[^@]*$") or ""
+end
+
+local function is_listed(list: { any }?, value: any): boolean
+  return list ~= nil and table.find(list, value) ~= nil
+end
+
+-- Returns the provider's own words in an answer that reports an error.
+local function message_of(answer: Response): string
+  local in_json = string.match(answer.body, '"message":%s*"(.-[^\\])"')
+  local message = in_json or string.match(answer.body, "<Message>(.-)</Message>")
+  return message or string.sub(answer.body, 1, 200)
+end
+
+local function describe(name: string, answer: Response): string
+  local message = message_of(answer)
+  return if message == "" then `{name} answered {answer.status}` else `{name} answered {answer.status}: {message}`
+end
+
 -- Returns a setting that must be there.
-function api.need(config, name)
+function api.need(config: Settings, name: string): any
   local value = config[name]
-  if value == nil or value == "" then error(`\`{name}\` is missing in the settings`, 0) end
+  if value == nil or value == "" then
+    error(`\`{name}\` is missing in the settings`, 0)
+  end
   return value
 end
 
 -- Returns the content of the file under NAME_file, else the setting NAME, else a variable of the
 -- daemon's environment. Settings go to all servers, and files do not.
-function api.secret(config, name, variable)
+function api.secret(config: Settings, name: string, variable: string?): string
   local file = config[name .. "_file"]
-  local value = if file then flip.read(file):match("^%s*(.-)%s*$") else config[name] or variable and flip.env(variable)
+  local value = config[name]
+  if file then
+    value = string.match(flip.read(file), "^%s*(.-)%s*$")
+  elseif not value and variable then
+    value = flip.env(variable)
+  end
   return api.need({ [name] = value }, name)
 end
 
--- Ends the call, and asks for another one. The pause grows from 0.3 s while the host keeps failing.
-function api.back_off(url, why, retry_after)
-  local since = flip.cached(`api: {url:match("^%a+://([^/]*)")} fails`, 120, os.clock)
-  local pause = (300 + (os.clock() - since) * 60) * (1 + math.random() / 2)
-  return flip.later(math.clamp((tonumber(retry_after) or 0) * 1000, pause, 3600000), why)
+-- For `validate_config`: raises an error if one of these settings is there, but is no URL.
+function api.validate_urls(config: Settings, names: { string })
+  for _, name in names do
+    local url = config[name]
+    if url ~= nil and not string.match(tostring(url), "^https?://[^/]") then
+      error(`\`{name}\` must be a URL that begins with http:// or https://`, 0)
+    end
+  end
 end
 
--- Like flip.http. The default timeout is 3 s, or the rest of the hook's time if the host or its name
--- server has been slower. `name` stands for the provider in messages. `accept` lists statuses that
--- the caller handles itself.
-function api.request(name, request, accept)
-  local slow_host = `api: {request.url:match("^%a+://([^/]*)")} is slow`
+-- Counts a request against a budget that all scripts of this daemon share. Returns false if more than
+-- `limit` have been counted in this window of `seconds`.
+function api.spend(budget: string, limit: number, seconds: number): boolean
+  return flip.state.incr(`api: budget of {budget}`, 1, seconds) <= limit
+end
+
+-- Returns the milliseconds until the next try. They grow from 0.3 s while the host keeps failing.
+local function pause_after_failure(host: string, retry_after: string?): number
+  local key = `api: {host} fails since`
+  local since = flip.state.get(key) or os.clock()
+  flip.state.set(key, since, FAILURE_TTL)
+
+  local pause = (300 + (os.clock() - since) * 60) * (1 + math.random() / 2)
+  local requested = (tonumber(retry_after or "") or 0) * 1000
+  return math.min(math.max(requested, pause), 3600000)
+end
+
+-- Ends the call, and asks for another one.
+function api.back_off(url: string, why: string, retry_after: string?): never
+  return flip.later(pause_after_failure(host_of(url), retry_after), why)
+end
+
+local function give_up_or_wait(retry: boolean?, pause: number, why: string): never
+  if retry == false then
+    error(why, 0)
+  end
+  return flip.later(pause, why)
+end
+
+-- The default timeout is 3 s, or the rest of the hook's time if the host or its name server has been slower.
+local function send(request: Request): (Response?, string?, HttpErrorKind?)
+  local slow_key = `api: {host_of(request.url)} is slow`
   if not request.timeout then
-    local is_slow = flip.cached(slow_host, SLOW_HOST_TTL)
     request = table.clone(request)
-    request.timeout = if is_slow then math.max(time_left(), FIRST_TIMEOUT) else FIRST_TIMEOUT
+    request.timeout = if flip.state.get(slow_key) then math.max(time_left(), FIRST_TIMEOUT) else FIRST_TIMEOUT
   end
 
   local sent_at = os.clock()
-  local ok, answer = pcall(flip.http, request)
+  local answer, why, kind = flip.try_http(request)
   if (os.clock() - sent_at) * 1000 >= FIRST_TIMEOUT then
-    flip.cached(slow_host, 0, function() return true end)
+    flip.state.set(slow_key, true, SLOW_HOST_TTL)
   end
-
-  if not ok then return api.back_off(request.url, `{name}: {answer:match("http: (.*)") or answer}`) end
-  if (answer.status == 429 or answer.status >= 500) and not table.find(accept or {}, answer.status) then
-    return api.back_off(request.url, `{name} answered {answer.status}`, answer.headers["retry-after"])
-  end
-  return answer
+  return answer, why, kind
 end
 
--- Sends and returns JSON. `options` are those of flip.http, and: `name`; `token` for a bearer token;
--- `accept`, a list of statuses beside 2xx that are no error. The second result is the status.
-function api.json(method, url, body, options)
-  local request = table.clone(options or {})
-  local name, accept = request.name or url:match("^%a+://([^/]*)"):match("[^@]*$"), request.accept or {}
-  local headers = { ["content-type"] = body and "application/json", authorization = request.token and `Bearer {request.token}` }
-  for key, value in request.headers or {} do headers[key] = value end
-  request.name, request.accept, request.token = nil, nil, nil
-  request.method, request.url, request.headers, request.body = method, url, headers, body and flip.json.encode(body)
-  local answer = api.request(name, request, accept)
-  if answer.status >= 300 and not table.find(accept, answer.status) then
-    error(`{name} answered {answer.status}: {answer.body:match('"message":%s*"(.-[^\\])"') or answer.body:sub(1, 200)}`, 0)
+-- Returns the answer; or nil and the kind of an error that `accept` lists.
+local function exchange(name: string, request: Request, accept: { any }?, retry: boolean?): (Response?, string?)
+  local host = host_of(request.url)
+  local throttled_key = `api: {host} is throttled`
+
+  -- The limit is the account's, so the other items wait as well.
+  local throttled = flip.state.get(throttled_key)
+  if throttled then
+    give_up_or_wait(retry, throttled.pause, throttled.why)
   end
-  return if answer.body == "" then nil else flip.json.decode(answer.body), answer.status
+
+  local answer, error_text, kind = send(request)
+  if not answer then
+    local why = `{name}: {string.gsub(error_text or "", "^http: ", "")}`
+    if is_listed(accept, kind) then
+      return nil, kind
+    elseif not TRANSIENT_ERRORS[kind or ""] then
+      error(why, 0)
+    end
+    return give_up_or_wait(retry, pause_after_failure(host, nil), why), nil
+  end
+
+  if (answer.status == 429 or answer.status >= 500) and not is_listed(accept, answer.status) then
+    local pause, why = pause_after_failure(host, answer.headers["retry-after"]), describe(name, answer)
+    if answer.status == 429 then
+      flip.state.set(throttled_key, { pause = pause, why = why }, pause / 1000)
+    end
+    give_up_or_wait(retry, pause, why)
+  elseif answer.status < 400 then
+    flip.state.set(`api: {host} fails since`, nil)
+  end
+  return answer, nil
+end
+
+-- Like flip.http. `name` stands for the provider in messages. `accept` lists the statuses of 429 and 5xx
+-- that the caller handles itself. With `retry` false, each failure is an error that `pcall` catches.
+function api.request(name: string, request: Request, accept: { number }?, retry: boolean?): Response
+  local answer = exchange(name, request, accept :: any, retry)
+  return answer :: Response
+end
+
+-- Sends and returns JSON. `options` are those of flip.http, and: `name` and `retry`, as above; `token` for a
+-- bearer token; `accept`, the statuses beside 2xx and the kinds of errors that the caller handles. The
+-- second result is the status, or that kind.
+function api.json(method: string, url: string, body: any?, options: JsonOptions?): (any, any)
+  local request: any = table.clone((options or {}) :: any)
+  local name, accept, retry, token = request.name, request.accept, request.retry, request.token
+  request.name, request.accept, request.retry, request.token = nil, nil, nil, nil
+  name = name or (if host_of(url) == "" then "the API" else host_of(url))
+
+  local headers: { [string]: any } = {}
+  headers["content-type"] = body and "application/json"
+  headers.authorization = token and `Bearer {token}`
+  for key, value in (request.headers or {}) :: { [string]: string } do
+    headers[string.lower(key)] = value
+  end
+
+  request.method, request.url, request.headers = method, url, headers
+  request.body = body and flip.json.encode(body)
+  local answer, kind = exchange(name, request, accept, retry)
+  if not answer then
+    return nil, kind
+  elseif answer.status >= 300 and not is_listed(accept, answer.status) then
+    error(describe(name, answer), 0)
+  end
+
+  local is_json, value = pcall(flip.json.decode, answer.body)
+  if is_json then
+    return value, answer.status
+  elseif answer.body ~= "" and answer.status < 300 then
+    error(`{name} answered {answer.status}, but not with JSON: {string.sub(answer.body, 1, 200)}`, 0)
+  end
+  return nil, answer.status
 end
 
 return api

@@ -4,29 +4,39 @@ local DIGITS = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/
 
 local encode = {}
 
-function encode.base64(text)
-  local groups = text:gsub("..?.?", function(group)
-    local bits, digits = string.unpack(">I3", group .. "\0\0"), ""
-    for shift = 18, 18 - 6 * #group, -6 do
-      local at = bit32.extract(bits, shift, 6) + 1
-      digits ..= DIGITS:sub(at, at)
-    end
-    return digits .. ("="):rep(3 - #group)
-  end)
-  return groups
+-- Encodes up to three bytes.
+local function base64_group(group: string): string
+  local bits = string.unpack(">I3", group .. "\0\0")
+  local digits = ""
+  for shift = 18, 18 - 6 * #group, -6 do
+    local at = bit32.extract(bits, shift, 6) + 1
+    digits ..= string.sub(DIGITS, at, at)
+  end
+  return digits .. string.rep("=", 3 - #group)
+end
+
+function encode.base64(text: string): string
+  return (string.gsub(text, "..?.?", base64_group))
 end
 
 -- Escapes all but the unreserved characters of RFC 3986.
-function encode.url(text)
-  return (tostring(text):gsub("[^%w%-_.~]", function(char) return ("%%%02X"):format(char:byte()) end))
+function encode.url(text: any): string
+  return (string.gsub(tostring(text), "[^%w%-_.~]", function(char: string): string
+    return string.format("%%%02X", string.byte(char))
+  end))
 end
 
 -- Returns a query, or the body of a form, sorted by name.
-function encode.form(fields)
-  local names = {}
-  for name in fields do table.insert(names, name) end
+function encode.form(fields: Settings): string
+  local names: { string } = {}
+  for name in fields do
+    table.insert(names, name)
+  end
   table.sort(names)
-  for at, name in names do names[at] = `{encode.url(name)}={encode.url(fields[name])}` end
+
+  for at, name in names do
+    names[at] = `{encode.url(name)}={encode.url(fields[name])}`
+  end
   return table.concat(names, "&")
 end
 

@@ -1,101 +1,162 @@
 -- IP addresses and ranges of them. Inside, an address is a string of 4 or 16 bytes, which Lua can compare.
 
-local function parse(text)
-  local octets = { text:match("^(%d%d?%d?)%.(%d%d?%d?)%.(%d%d?%d?)%.(%d%d?%d?)$") }
-  if #octets == 4 then
-    local ok, bytes = pcall(string.char, table.unpack(octets))
-    return if ok then bytes else nil
-  end
-  local function groups(part)
-    local bytes = ""
-    for _, group in if part == "" then {} else part:split(":") do
-      if not group:match("^%x%x?%x?%x?$") then return nil end
-      bytes ..= string.pack(">I2", tonumber(group, 16))
+local function parse_ipv4(text: string): string?
+  local octets = string.split(text, ".")
+  local bytes = ""
+  for _, octet in octets do
+    local value = tonumber(string.match(octet, "^%d%d?%d?$") or "")
+    if not value or value > 255 then
+      return nil
     end
+    bytes ..= string.char(value)
+  end
+  return if #bytes == 4 then bytes else nil
+end
+
+-- Parses the groups on one side of "::".
+local function parse_groups(part: string): string?
+  local bytes = ""
+  if part == "" then
     return bytes
   end
-  local before, after = text:match("^(.-)::(.*)$")
-  local head, tail = groups(before or text), groups(after or "")
-  if not head or not tail or (if before then #head + #tail > 14 else #head ~= 16) then return nil end
-  return head .. ("\0"):rep(16 - #head - #tail) .. tail
+
+  for _, group in string.split(part, ":") do
+    if not string.match(group, "^%x%x?%x?%x?$") then
+      return nil
+    end
+    bytes ..= string.pack(">I2", tonumber(group, 16))
+  end
+  return bytes
+end
+
+local function parse(text: string): string?
+  if not string.find(text, ":", 1, true) then
+    return parse_ipv4(text)
+  end
+
+  local before, after = string.match(text, "^(.-)::(.*)$")
+  local head, tail = parse_groups(before or text), parse_groups(after or "")
+  if not head or not tail then
+    return nil
+  end
+
+  local missing = 16 - #head - #tail
+  local is_complete = if before then missing >= 2 else missing == 0
+  return if is_complete then head .. string.rep("\0", missing) .. tail else nil
 end
 
 -- IPv6 is written as RFC 5952 says: the longest run of zeros becomes "::".
-local function format(bytes)
-  if #bytes == 4 then return table.concat({ bytes:byte(1, 4) }, ".") end
-  local text = (":%x"):rep(8):format(string.unpack((">I2"):rep(8), bytes)) .. ":"
-  for zeros = 8, 2, -1 do
-    local from, to = text:find((":0"):rep(zeros) .. ":", 1, true)
-    if from then return text:sub(2, from - 1) .. "::" .. text:sub(to + 1, -2) end
+local function format(bytes: string): string
+  if #bytes == 4 then
+    return string.format("%d.%d.%d.%d", string.byte(bytes, 1, 4))
   end
-  return text:sub(2, -2)
-end
 
-local function successor(bytes)
-  local head, last, carried = bytes:match("^(.*)([^\255])(\255*)$")
-  return head and head .. string.char(last:byte() + 1) .. ("\0"):rep(#carried)
-end
-
--- Returns the first and the last address of "A", "A-B" or "A/PREFIX".
-local function bounds(range)
-  local from, separator, rest = range:match("^%s*([%x.:]*)%s*([-/]?)%s*(.-)%s*$")
-  local first = parse(from)
-  local last = if separator == "-" then parse(rest) elseif separator == "" and rest == "" then first else nil
-  local prefix = separator == "/" and tonumber(rest:match("^%d+$"))
-  if first and prefix and prefix <= 8 * #first then
-    local network = first
-    first, last = "", ""
-    for at = 1, #network do
-      local size = 2 ^ math.clamp(8 * at - prefix, 0, 8)
-      local low = network:byte(at) // size * size
-      first, last = first .. string.char(low), last .. string.char(low + size - 1)
+  local text = ":"
+  for at = 1, 16, 2 do
+    text ..= string.format("%x:", (string.unpack(">I2", bytes, at)))
+  end
+  for zeros = 8, 2, -1 do
+    local from, to = string.find(text, string.rep(":0", zeros) .. ":", 1, true)
+    if from and to then
+      return string.sub(text, 2, from - 1) .. "::" .. string.sub(text, to + 1, -2)
     end
   end
-  if not first or not last or #first ~= #last or first > last then
-    error(`found "{range}", expected a range such as 10.0.0.100-10.0.0.200 or fd00::100/120`, 0)
+  return string.sub(text, 2, -2)
+end
+
+local function successor(bytes: string): string?
+  local head, last, carried = string.match(bytes, "^(.*)([^\255])(\255*)$")
+  if not head or not last or not carried then
+    return nil
+  end
+  return head .. string.char(string.byte(last) + 1) .. string.rep("\0", #carried)
+end
+
+-- Returns the first and the last address of a subnet.
+local function subnet_bounds(address: string, prefix: number): (string, string)
+  local first, last = "", ""
+  for at = 1, #address do
+    local size = 2 ^ math.clamp(8 * at - prefix, 0, 8)
+    local low = string.byte(address, at) // size * size
+    first ..= string.char(low)
+    last ..= string.char(low + size - 1)
   end
   return first, last
 end
 
-local function list(ranges)
-  return if type(ranges) == "table" then ranges else { ranges }
+-- Returns the first and the last address of "A", "A-B" or "A/PREFIX".
+local function bounds(range: string): (string, string)
+  local from, separator, rest = string.match(tostring(range), "^%s*([%x.:]*)%s*([-/]?)%s*(.-)%s*$")
+  local first = parse(from or "")
+  local last = if separator == "-" then parse(rest or "") elseif separator == "" and rest == "" then first else nil
+
+  local prefix = if separator == "/" then tonumber(string.match(rest or "", "^%d+$") or "") else nil
+  if first and prefix and prefix <= 8 * #first then
+    return subnet_bounds(first, prefix)
+  elseif first and last and #first == #last and first <= last then
+    return first, last
+  end
+  error(`found "{range}", expected a range such as 10.0.0.100-10.0.0.200 or fd00::100/120`, 0)
+end
+
+local function list(ranges: any): { string }
+  return if type(ranges) == "table" then ranges :: any else { ranges }
 end
 
 local ip_range = {}
 
 -- Returns the usual spelling of an address, or nil if it is none.
-function ip_range.canonical(address)
+function ip_range.canonical(address: string): string?
   local bytes = parse(address)
-  return bytes and format(bytes)
+  return if bytes then format(bytes) else nil
 end
 
 -- Returns "IPv4" or "IPv6".
-function ip_range.family(address)
-  return if address:find(":", 1, true) then "IPv6" else "IPv4"
+function ip_range.family(address: string): string
+  return if string.find(address, ":", 1, true) then "IPv6" else "IPv4"
+end
+
+-- Returns the number of bits that are set in a netmask.
+function ip_range.prefix_length(netmask: string): number
+  local bytes = parse(netmask) or ""
+  local length = 0
+  for at = 1, #bytes do
+    length += 8 - bit32.countrz(string.byte(bytes, at) + 256)
+  end
+  return length
 end
 
 -- Returns whether a range, or one of a list, has the address.
-function ip_range.contains(ranges, address)
+function ip_range.contains(ranges: any, address: string): boolean
   local bytes = parse(address) or ""
   for _, range in list(ranges) do
     local first, last = bounds(range)
-    if #bytes == #first and first <= bytes and bytes <= last then return true end
+    if #bytes == #first and first <= bytes and bytes <= last then
+      return true
+    end
   end
   return false
 end
 
 -- Returns a function that yields the addresses of one family in turn, and then nil.
-function ip_range.each(ranges, family)
-  return coroutine.wrap(function()
-    for _, range in list(ranges) do
-      local bytes, last = bounds(range)
-      while bytes and bytes <= last and (#bytes == 4) == (family == "IPv4") do
-        coroutine.yield(format(bytes))
-        bytes = successor(bytes)
+function ip_range.each(ranges: any, family: string): () -> string?
+  local remaining = table.clone(list(ranges))
+  -- It is empty between two ranges.
+  local bytes, last = "", ""
+
+  return function(): string?
+    while bytes == "" or bytes > last or (#bytes == 4) ~= (family == "IPv4") do
+      local range = table.remove(remaining, 1)
+      if not range then
+        return nil
       end
+      bytes, last = bounds(range)
     end
-    while true do coroutine.yield(nil) end
-  end)
+
+    local address = bytes
+    bytes = successor(address) or ""
+    return format(address)
+  end
 end
 
 return ip_range

@@ -271,7 +271,7 @@ impl HealthChecks {
 }
 
 impl Items {
-    /// Returns the last results of an item's health checks on this node.
+    /// Returns the last results of an item's health checks on this node, and a failed preflight.
     pub(crate) fn check_status(&self, at: ItemRef, now: Time) -> Vec<CheckStatus> {
         let status = |tracker: &CheckTracker| CheckStatus {
             check: tracker.spec.kind.to_string(),
@@ -288,7 +288,7 @@ impl Items {
             error_ms: tracker.error.as_ref().map(|(_, at)| millis(now.since(*at))),
             unanswered: tracker.inconclusive_runs > 0 && tracker.state != Fitness::Unhealthy,
         };
-        self.health.checks_of(at).map(status).collect()
+        self.health.checks_of(at).map(status).chain(self.preflights.status(at, now)).collect()
     }
 
     /// Returns how fit a server is for an item, by its own facts. A server that has published

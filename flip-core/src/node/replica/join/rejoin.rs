@@ -206,6 +206,7 @@ impl ReplicaManager {
         let mut replica = Replica::new(catalog, former.local, former.generation);
         replica.next_id = former.next_id;
         replica.retained_privileges = former.retained_privileges;
+        replica.validator = former.validator;
         replica.queued.requests = former.queued.requests;
         replica.agreement = former.agreement;
         replica.agreement.pulled_at.clear();

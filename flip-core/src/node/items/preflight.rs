@@ -1,0 +1,202 @@
+//! The results of a script's `preflight` hook, by which a server shows that it could take an item over.
+//!
+//! A failure is no fault of the item: its holder serves it as before. So the server only counts as
+//! `Unproven`. It keeps what it has, is no standby, and takes an item only if no other server may. An API
+//! that is down for all servers thus moves nothing, and does not prevent a failover either.
+
+use std::collections::BTreeMap;
+
+use crate::base::event::{Event, ItemState};
+use crate::base::fitness::Fitness;
+use crate::base::id::ItemRef;
+use crate::base::time::{Time, millis};
+use crate::config::Config;
+use crate::config::index_map::IndexMap;
+use crate::node::items::Items;
+use crate::node::items::base::LowerLayers;
+use crate::report::status::{CheckHealth, CheckStatus, PREFLIGHT_CHECK};
+
+/// The items whose last preflight has failed here.
+#[derive(Debug, Default)]
+pub(crate) struct PreflightFailures(BTreeMap<ItemRef, PreflightFailure>);
+
+#[derive(Debug)]
+struct PreflightFailure {
+    error: String,
+    since: Time,
+    last: Time,
+    count: u32,
+    /// True while the item has no other server, so that this one tries anyway.
+    is_waived: bool,
+}
+
+impl PreflightFailures {
+    /// Remaps positions after a config change. The driver tests a redefined item again.
+    pub(crate) fn reindex(&mut self, to: &IndexMap, old: &Config, new: &Config) -> bool {
+        let count = self.0.len();
+        self.0.retain(|at, _| {
+            let Some(now) = to.item(*at) else { return false };
+            let system = &new.systems[now.system];
+            old.systems[at.system].looks_like(system)
+                && system.sees_as_one(old.item_at(*at), new.item_at(now))
+        });
+
+        to.by_item(&mut self.0);
+        self.0.len() < count
+    }
+
+    pub(crate) fn items(&self) -> impl Iterator<Item = &ItemRef> {
+        self.0.keys()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(crate) fn fitness(&self, at: ItemRef) -> Fitness {
+        match self.0.get(&at) {
+            Some(failure) if !failure.is_waived => Fitness::Unproven,
+            Some(_) | None => Fitness::Fit,
+        }
+    }
+
+    /// Returns a failure in the form of a health check.
+    pub(crate) fn status(&self, at: ItemRef, now: Time) -> Option<CheckStatus> {
+        let failure = self.0.get(&at)?;
+        Some(CheckStatus {
+            check: PREFLIGHT_CHECK.to_owned(),
+            health: CheckHealth::Unhealthy,
+            since_ms: millis(now.since(failure.since)),
+            failures: failure.count,
+            error: Some(failure.error.clone()),
+            error_ms: Some(millis(now.since(failure.last))),
+            unanswered: false,
+        })
+    }
+}
+
+impl Items {
+    pub(crate) fn on_preflight(&mut self, base: &mut LowerLayers, at: ItemRef, result: Result<(), String>) {
+        if !base.cx.config.has_item(at) {
+            return;
+        }
+
+        let now = base.cx.now;
+        match (self.preflights.0.get_mut(&at), &result) {
+            (None, Ok(())) => return,
+            (Some(failure), Err(error)) => {
+                failure.error.clone_from(error);
+                failure.last = now;
+                failure.count = failure.count.saturating_add(1);
+                return;
+            }
+            (Some(_), Ok(())) => drop(self.preflights.0.remove(&at)),
+            (None, Err(error)) => {
+                let failure = PreflightFailure {
+                    error: error.clone(),
+                    since: now,
+                    last: now,
+                    count: 1,
+                    is_waived: false,
+                };
+                self.preflights.0.insert(at, failure);
+            }
+        }
+
+        // The error itself is not for readers of the events.
+        let trouble = result.err().map(|_| "the `preflight` hook has failed".to_owned());
+        base.cx.event(Event::Usable { item: at, trouble });
+        self.table.fitness_changed();
+    }
+
+    /// Ignores a failure while the item has no server, until it is active on one. Only an item with health
+    /// checks needs that: placement gives any other to an unproven server by itself.
+    pub(crate) fn update_preflight_waiver(&mut self, base: &LowerLayers, at: ItemRef) {
+        let Some(was_waived) = self.preflights.0.get(&at).map(|failure| failure.is_waived) else { return };
+
+        let is_nowhere = self.table.placed && self.assigned_holders(base, at).is_empty();
+        let is_served = self.item_state(at).0 == ItemState::Active || self.is_placed_on_fit_peer(base, at);
+        let is_waived = is_nowhere || was_waived && !is_served;
+
+        if is_waived != was_waived {
+            self.preflights.0.entry(at).and_modify(|failure| failure.is_waived = is_waived);
+            self.table.fitness_changed();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::interface::NodeInput;
+    use crate::io::Input;
+    use crate::report::status::HealthLevel;
+    use crate::testing::cluster::{ITEM, MS, TestCluster};
+
+    /// Returns clusters whose first server holds the item, with a health check and without.
+    fn clusters() -> [TestCluster; 2] {
+        [true, false].map(|has_check| {
+            let mut cluster = TestCluster::new("abc", |config| {
+                config.systems[0].items[0].checks.retain(|_| has_check);
+            });
+            cluster.run(MS(5000));
+            assert_eq!(cluster.holders(), [0]);
+            cluster
+        })
+    }
+
+    fn report(cluster: &mut TestCluster, node: usize, result: Result<(), &str>) {
+        let input = NodeInput::Preflight { item: ITEM, result: result.map_err(str::to_owned) };
+        cluster.nodes[node].handle_input(input, cluster.now);
+        cluster.feed(node, Input::Timeout);
+        cluster.run(MS(500));
+    }
+
+    fn cut_off_holder(cluster: &mut TestCluster) {
+        cluster.cut[0] = true;
+        cluster.run(MS(5000));
+    }
+
+    #[test]
+    fn a_server_that_could_not_take_over_is_passed_over() {
+        for mut cluster in clusters() {
+            report(&mut cluster, 1, Err("no IAM role"));
+            let own = cluster.nodes[1].status(cluster.now);
+            assert_eq!(own.items[0].local_problem().as_deref(), Some("preflight: no IAM role"));
+
+            cut_off_holder(&mut cluster);
+            assert!(cluster.holders().ends_with(&[2]) && !cluster.holders().contains(&1));
+        }
+    }
+
+    #[test]
+    fn an_api_that_is_down_for_all_moves_nothing_and_is_reported() {
+        for mut cluster in clusters() {
+            let level = |cluster: &TestCluster| cluster.nodes[2].status(cluster.now).level();
+            assert_eq!(level(&cluster), HealthLevel::Ok);
+
+            for node in 0..3 {
+                report(&mut cluster, node, Err("503"));
+                assert_eq!(cluster.holders(), [0]);
+            }
+            assert_eq!(level(&cluster), HealthLevel::Warning);
+
+            for node in [2, 1, 0] {
+                report(&mut cluster, node, Ok(()));
+                assert_eq!(cluster.holders(), [0]);
+            }
+            assert_eq!(level(&cluster), HealthLevel::Ok);
+        }
+    }
+
+    #[test]
+    fn one_server_tries_anyway_if_all_have_failed() {
+        for mut cluster in clusters() {
+            (0..3).for_each(|node| report(&mut cluster, node, Err("503")));
+
+            cut_off_holder(&mut cluster);
+            let mut holders = cluster.holders();
+            holders.retain(|holder| *holder != 0);
+            assert_eq!(holders.len(), 1, "{:?}", cluster.states());
+        }
+    }
+}

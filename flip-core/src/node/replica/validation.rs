@@ -1,0 +1,54 @@
+//! Lets the scripts of a system refuse an edit (`validate_config`). The core runs no script, so its
+//! driver passes a function that does.
+
+use std::sync::Arc;
+
+use crate::config::{Config, System};
+use crate::node::replica::{Replica, ReplicaManager};
+
+/// Returns why the scripts of a system refuse it. It must have no effect, and depend on nothing but the
+/// system and its scripts.
+pub type SystemValidator = Arc<dyn Fn(&System) -> Result<(), String> + Send + Sync>;
+
+impl ReplicaManager {
+    pub(crate) fn set_validator(&mut self, validator: SystemValidator) {
+        if let Some(replica) = &mut self.replica {
+            replica.validator = Some(validator);
+        }
+    }
+}
+
+impl Replica {
+    /// Returns an error if a change gives a script a new reason to refuse its system. A reason that it had
+    /// before blocks nothing: it may take several edits to end it.
+    pub(super) fn validate_systems(&self, running: &Config, wanted: &Config) -> Result<(), String> {
+        let Some(validate) = &self.validator else { return Ok(()) };
+
+        for system in
+            wanted.systems.iter().filter(|system| system.has_script() || system.hooks.pool.is_some())
+        {
+            let before = running.systems.iter().find(|before| before.name == system.name);
+            if before.is_some_and(|before| !has_news_for_scripts(before, system)) {
+                continue;
+            }
+
+            let Err(why) = validate(system) else { continue };
+            if before.is_none_or(|before| validate(before).err().as_ref() != Some(&why)) {
+                return Err(format!("nothing was changed: system {}: {why}", system.name));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns whether scripts see anything in `after` that `before` lacks. A removal is always allowed.
+fn has_news_for_scripts(before: &System, after: &System) -> bool {
+    if !before.looks_like(after) || before.config != after.config || before.hooks != after.hooks {
+        return true;
+    }
+
+    // Both have their items in the same order.
+    let mut earlier = before.items.iter();
+    let mut items = after.items.iter();
+    !items.all(|item| earlier.any(|it| it.name == item.name && it.own == item.own && it.ip == item.ip))
+}

@@ -1,0 +1,119 @@
+//! `flip.http`, and its two forms that return an error with its kind instead of raising it.
+
+use std::num::NonZeroUsize;
+use std::sync::Arc;
+
+use mlua::{BString, IntoLua, IntoLuaMulti, Lua, MultiValue, Value};
+use tokio::task::JoinSet;
+
+use super::{
+    ApiContext, ApiResult, bytes, field, optional_field, reject_unknown_keys, string_pairs, text, timeout,
+};
+use crate::lua::limits::{MAX_CONCURRENT_REQUESTS, MAX_TEXT_BYTES};
+use crate::net::http::{self, HttpError, HttpRequest, HttpResponse};
+
+const OPTIONS: [&str; 10] =
+    ["method", "url", "headers", "body", "timeout", "ca_file", "cert_file", "key_file", "lines", "proxy"];
+
+/// The response; or nil, the message and the kind of the error.
+pub(super) struct HttpOutcome(Result<HttpResponse, HttpError>);
+
+pub(super) async fn send(context: Arc<ApiContext>, options: Value) -> ApiResult<HttpResponse> {
+    let HttpOutcome(result) = try_send(context, options).await?;
+    result.map_err(|error| error.message)
+}
+
+/// Fails only if the options are wrong, which is a mistake in the script.
+pub(super) async fn try_send(context: Arc<ApiContext>, options: Value) -> ApiResult<HttpOutcome> {
+    let request = parse_request(&context, &options)?;
+    Ok(HttpOutcome(send_or_replay(context, request).await))
+}
+
+/// Sends several requests at once. Returns the position and the outcome of the first one to end, and cancels
+/// the others.
+pub(super) async fn send_any(context: Arc<ApiContext>, list: Value) -> ApiResult<(usize, HttpOutcome)> {
+    let list = list.as_table().filter(|list| (1..=MAX_CONCURRENT_REQUESTS).contains(&list.raw_len()));
+    let list =
+        list.ok_or_else(|| format!("http_any: expected a list of 1 to {MAX_CONCURRENT_REQUESTS} requests"))?;
+
+    let mut requests = Vec::new();
+    for (position, options) in (1..).zip(list.sequence_values::<Value>()) {
+        let options = options.map_err(|error| error.to_string())?;
+        requests.push((position, parse_request(&context, &options)?));
+    }
+
+    // A recording has only the request that ended.
+    if let Some(recording) = context.shared.replay() {
+        let expected = requests.iter().position(|(_, request)| recording.expects(request));
+        requests = vec![requests.swap_remove(expected.unwrap_or_default())];
+    }
+
+    let mut running = JoinSet::new();
+    for (position, request) in requests {
+        let response = send_or_replay(Arc::clone(&context), request);
+        running.spawn(async move { (position, HttpOutcome(response.await)) });
+    }
+    let first = running.join_next().await.and_then(Result::ok);
+    first.ok_or_else(|| "http_any: flip is shutting down".to_owned())
+}
+
+async fn send_or_replay(context: Arc<ApiContext>, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+    match context.shared.recording.get() {
+        Some(recording) => recording.send(request).await,
+        None => http::send(request).await,
+    }
+}
+
+fn parse_request(context: &ApiContext, options: &Value) -> ApiResult<HttpRequest> {
+    let Value::Table(options) = options else {
+        return Err(format!("http: expected a table with `url`, found {}", options.type_name()));
+    };
+    reject_unknown_keys("http", options, &OPTIONS)?;
+
+    let file = |key| {
+        let path = optional_field("http", options, key, text)?;
+        ApiResult::Ok(path.map(|path| context.shared.resolve_path(path.into()).display().to_string()))
+    };
+    let identity = match (file("cert_file")?, file("key_file")?) {
+        (Some(certificate), Some(key)) => Some([certificate, key]),
+        (None, None) => None,
+        _ => return Err("http: `cert_file` and `key_file` must be set together".to_owned()),
+    };
+
+    let lines = optional_field("http", options, "lines", text)?;
+    let lines = lines.map(|lines| lines.parse::<NonZeroUsize>()).transpose();
+    let lines = lines.map_err(|_| "http: lines: expected a whole number, at least 1")?;
+
+    Ok(HttpRequest {
+        method: optional_field("http", options, "method", text)?.unwrap_or_else(|| "GET".to_owned()),
+        url: text("http: url", &field(options, "url")?)?,
+        headers: string_pairs("http: headers", &field(options, "headers")?)?,
+        body: optional_field("http", options, "body", bytes)?.unwrap_or_default(),
+        timeout: timeout("http", Some(options))?,
+        ca_file: file("ca_file")?,
+        identity,
+        lines: lines.map(NonZeroUsize::get),
+        proxy: optional_field("http", options, "proxy", text)?,
+        max_response_len: MAX_TEXT_BYTES,
+    })
+}
+
+impl IntoLua for HttpResponse {
+    fn into_lua(self, lua: &Lua) -> mlua::Result<Value> {
+        let headers = self.headers.into_iter().map(|(name, value)| (name, BString::from(value)));
+        let table = lua.create_table()?;
+        table.raw_set("status", self.status)?;
+        table.raw_set("headers", lua.create_table_from(headers)?)?;
+        table.raw_set("body", BString::from(self.body))?;
+        Ok(Value::Table(table))
+    }
+}
+
+impl IntoLuaMulti for HttpOutcome {
+    fn into_lua_multi(self, lua: &Lua) -> mlua::Result<MultiValue> {
+        match self.0 {
+            Ok(response) => response.into_lua_multi(lua),
+            Err(error) => (Value::Nil, error.message, error.kind.name()).into_lua_multi(lua),
+        }
+    }
+}

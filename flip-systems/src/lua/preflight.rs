@@ -1,0 +1,116 @@
+//! Calls a script's `preflight` for each item that this server may hold: at the start, after a change of
+//! its settings, after a reload, and then at long intervals. The node decides what follows from a failure.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use flip_core::id::ItemRef;
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+
+use super::handler::ScriptCaller;
+use crate::system::Drift;
+
+pub(super) const DEFAULT_INTERVAL: Duration = Duration::from_secs(600);
+/// The pause after a failure doubles from the first of these to the second.
+const FIRST_RETRY_DELAY: Duration = Duration::from_secs(5);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
+
+/// The preflights of one system's items. Dropping it cancels them.
+pub(super) struct Preflights {
+    changed_items: mpsc::UnboundedSender<usize>,
+    _supervisor: JoinSet<()>,
+}
+
+/// Where the results go.
+#[derive(Clone)]
+pub(super) struct Reporter {
+    pub(super) drift: Arc<Drift>,
+    /// The number of the system.
+    pub(super) system: usize,
+}
+
+impl Preflights {
+    /// Must be called within a tokio runtime.
+    pub(super) fn start(caller: Arc<ScriptCaller>, reporter: Reporter) -> Self {
+        // An item is in it at most once for each change of the config.
+        let (changed_items, changes) = mpsc::unbounded_channel();
+        let mut supervisor = JoinSet::new();
+        supervisor.spawn(supervise(caller, reporter, changes));
+        Self { changed_items, _supervisor: supervisor }
+    }
+
+    /// Tests an item again, or no longer if this server may not hold it any more.
+    pub(super) fn restart(&self, item: usize) {
+        // The supervisor ends only with the runtime.
+        let _ = self.changed_items.send(item);
+    }
+}
+
+impl Reporter {
+    fn report(&self, item: usize, result: Result<(), String>) {
+        self.drift.report_preflight(ItemRef { system: self.system, item }, result);
+    }
+}
+
+/// Keeps one task running for each item that needs one.
+async fn supervise(
+    caller: Arc<ScriptCaller>,
+    reporter: Reporter,
+    mut changes: mpsc::UnboundedReceiver<usize>,
+) {
+    let mut reloads = caller.engine.reloads();
+    let mut tasks: BTreeMap<usize, JoinSet<()>> = BTreeMap::new();
+    let mut due = 0..caller.item_count();
+
+    loop {
+        for item in due {
+            let was_running = tasks.remove(&item).is_some();
+            if caller.needs_preflight(item) {
+                tasks.entry(item).or_default().spawn(repeat(Arc::clone(&caller), reporter.clone(), item));
+            } else if was_running {
+                reporter.report(item, Ok(()));
+            }
+        }
+
+        due = tokio::select! {
+            Some(item) = changes.recv() => item..item + 1,
+            Ok(()) = reloads.changed() => 0..caller.item_count(),
+            else => return,
+        };
+    }
+}
+
+async fn repeat(caller: Arc<ScriptCaller>, reporter: Reporter, item: usize) {
+    let interval = caller.preflight_interval().unwrap_or(DEFAULT_INTERVAL);
+    let mut retry_delay = FIRST_RETRY_DELAY;
+    let mut last_result = Ok(());
+
+    loop {
+        let result = caller.preflight(item).await;
+        if result != last_result {
+            log_result(&caller, item, &result);
+        }
+        reporter.report(item, result.clone());
+
+        if result.is_ok() {
+            retry_delay = FIRST_RETRY_DELAY;
+            tokio::time::sleep(interval).await;
+        } else {
+            tokio::time::sleep(retry_delay.min(interval)).await;
+            retry_delay = (2 * retry_delay).min(MAX_RETRY_DELAY);
+        }
+        last_result = result;
+    }
+}
+
+fn log_result(caller: &ScriptCaller, item: usize, result: &Result<(), String>) {
+    let item = caller.item_name(item);
+    match result {
+        Ok(()) => tracing::info!(item, "`preflight` succeeds again"),
+        Err(error) => {
+            tracing::warn!(item, error, "`preflight` failed: this server could not take the item over")
+        }
+    }
+}

@@ -1,0 +1,85 @@
+//! Asks the scripts of a system whether they accept its config (`validate_config`).
+//!
+//! The function runs on the caller's thread, which is the node's loop for an edit. So it can neither wait
+//! nor act, and has far less time than a hook.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use flip_core::config::System;
+use mlua::{FromLuaMulti as _, LuaString};
+use serde_json::{Map, Value};
+
+use super::call::{describe_error, settings_of_script};
+use super::dry_run::DryRun;
+use super::handler::entries_of;
+use super::json;
+use super::meter::StopReason;
+use super::script::Script;
+
+pub(super) const FUNCTION: &str = "validate_config";
+
+const MAX_STEPS: u64 = 5_000_000;
+const TIMEOUT: Duration = Duration::from_millis(200);
+
+/// Returns the scripts that a system names for its hooks and its pool, each once.
+pub(super) fn scripts_of(system: &System, find: impl Fn(&str) -> Option<Arc<Script>>) -> Vec<Arc<Script>> {
+    let hooks = &system.hooks;
+    let others = [&hooks.via, &hooks.pool, &hooks.post].into_iter().flatten();
+
+    let mut names: Vec<_> = [&system.alive, &system.down].into_iter().chain(others).collect();
+    names.sort();
+    names.dedup();
+    names.into_iter().filter_map(|name| find(name)).collect()
+}
+
+/// Returns the first objection of a system's scripts.
+pub(super) fn validate(system: &System, find: impl Fn(&str) -> Option<Arc<Script>>) -> Result<(), String> {
+    let scripts = scripts_of(system, find);
+    scripts.iter().filter(|script| script.has_function(FUNCTION)).try_for_each(|script| ask(script, system))
+}
+
+fn ask(script: &Script, system: &System) -> Result<(), String> {
+    let run =
+        DryRun::start(script, MAX_STEPS, TIMEOUT).map_err(|error| format!("{}: {error}", script.file))?;
+    let answer = call_function(&run, script, system);
+
+    // That depends on the load of this host, and is no reason to refuse anything.
+    let meter = &run.sandbox.meter;
+    if answer.is_err() && meter.expired() && meter.stop_reason() != Some(StopReason::Steps) {
+        tracing::warn!(script = script.file, "`{FUNCTION}` took longer than {TIMEOUT:?}, and was skipped");
+        return Ok(());
+    }
+    match answer {
+        Ok((Some(true), _)) => Ok(()),
+        Ok((_, why)) => {
+            Err(format!("{}: {}", script.file, why.map(|why| why.to_string_lossy()).unwrap_or_default()))
+        }
+        Err(error) => Err(describe_error(&error, &run.context)),
+    }
+}
+
+fn call_function(
+    run: &DryRun,
+    script: &Script,
+    system: &System,
+) -> mlua::Result<(Option<bool>, Option<LuaString>)> {
+    let (lua, meter) = (&run.sandbox.lua, &run.sandbox.meter);
+
+    let items = lua.create_table()?;
+    for item in system.items.iter().filter(|item| !item.retired) {
+        for entry in entries_of(item) {
+            let mut entry = entry.unwrap_or_default();
+            entry.insert("name".into(), item.name.clone().into());
+            items.raw_push(json::object(lua, &entry, meter)?)?;
+        }
+    }
+
+    let config = json::object(lua, &settings_of_script(script, &system.config), meter)?;
+    let globals = Map::from_iter([("system".to_owned(), Value::from(system.name.clone()))]);
+    let globals = json::object(lua, &globals, meter)?;
+
+    let arguments = (run.sandbox.load(script)?, FUNCTION, true, items, config, globals);
+    let results = run.call(run.sandbox.run.clone(), arguments)?;
+    <_>::from_lua_multi(results, lua)
+}

@@ -229,7 +229,8 @@ fn a_route_or_rule_that_somebody_deletes_is_back() {
         route && rule
     };
     assert!(there(), "{}", ip(cluster.lab(), h0, "rule show"));
-    for deletes in ["route flush table 100", "rule del lookup 100"] {
+    // Not `route flush`, which repeats until the table is empty, and so races with the repair.
+    for deletes in ["route del 192.0.2.0/24 table 100", "rule del lookup 100"] {
         ip(cluster.lab(), h0, deletes);
         // `ip` itself takes some milliseconds to look.
         let begin = Instant::now();

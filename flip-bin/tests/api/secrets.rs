@@ -19,7 +19,10 @@ const MARK: &str = "s3cr3t";
 /// programs and of the daemon's own files, and objects and lists of other keys.
 const PUBLIC: &[(&str, &str)] = &[
     ("cluster-wide", "servers cluster version voters quorum"),
-    ("local", "id join key_file cluster_id witness admin federation user scripts_dir plugins $schema"),
+    (
+        "local",
+        "id join join_systems key_file cluster_id witness admin federation user scripts_dir plugins $schema",
+    ),
     ("witness", "ping"),
     ("admin", "listen token_file read_token_file tls hosts"),
     ("admin.tls", "cert key client_ca"),

@@ -137,7 +137,7 @@ fn an_addition_outlives_the_server_that_makes_it() {
 fn a_hook_moves_a_global_name() {
     let dns = json!({ "dns": { "alive": "route53", "down": "route53", "config": {
         "endpoint": format!("http://{}:8053", host_ip(Who::Client)),
-        "zone": "Z1", "address": "SITE", "access_key": "AKID", "secret_key": "secret",
+        "zone": "Z1", "address": "SITE", "ttl": 1, "access_key": "AKID", "secret_key": "secret",
     } } });
     let sites = Sites::start(flip(), &[], &dns).unwrap();
     let at = (host_ip(Who::Client), 8053);
@@ -147,14 +147,17 @@ fn a_hook_moves_a_global_name() {
         for stream in service.incoming() {
             let mut stream = stream.unwrap();
             let mut request = String::new();
-            while !request.contains("</ChangeResourceRecordSetsRequest>") {
+            // The preflight reads the zone.
+            let is_read = |request: &str| request.starts_with("GET ") && request.ends_with("\r\n\r\n");
+            while !is_read(&request) && !request.contains("</ChangeResourceRecordSetsRequest>") {
                 let mut part = [0; 4096];
                 let length = stream.read(&mut part).unwrap();
+                assert!(length > 0, "the request is incomplete: {request}");
                 request.push_str(&String::from_utf8_lossy(&part[..length]));
             }
             let answer = b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\nConnection: close\r\n\r\n<ok/>";
             stream.write_all(answer).unwrap();
-            if changes.send(request).is_err() {
+            if !is_read(&request) && changes.send(request).is_err() {
                 return;
             }
         }

@@ -157,7 +157,8 @@ fn built_in_scripts_still_have_their_settings() {
         let (name, settings) = line.split_once(": ").unwrap();
         let script =
             fs::read_to_string(format!("{}/../scripts/{name}.lua", env!("CARGO_MANIFEST_DIR"))).unwrap();
-        let listed = script.lines().find(|line| line.contains("settings = {")).unwrap();
+        let (_, from_settings) = script.split_once("settings = {").unwrap();
+        let (listed, _) = from_settings.split_once('}').unwrap();
         for setting in settings.split(' ') {
             assert!(listed.contains(&format!("{setting:?}")), "{name} has lost {setting}");
         }

@@ -21,12 +21,19 @@ fn row(family: &str) -> [String; 4] {
 
 #[test]
 fn the_page_of_metrics_is_current() {
-    // Only a site of a federation has all metrics.
+    // Only a site of a federation that has a pool has all metrics.
     let keys = tempfile::tempdir().unwrap();
     secret(keys.path(), "key", &"5a".repeat(32));
     let site =
         json!({"site": "s", "ip": "127.0.0.2", "port": free_port(), "key_file": keys.path().join("key")});
-    let daemon = One::start_until(json!({}), json!({"federation": site}), |status| status.has_quorum);
+    let scripts = tempfile::tempdir().unwrap();
+    std::fs::write(scripts.path().join("empty.lua"), "return { items = function() return {} end }").unwrap();
+    let systems = json!({
+        "items": {"alive": "memory_up", "down": "memory_down", "data": ["one"]},
+        "ip": {"config": {"interface": "lo"}, "pool": {"script": "empty"}},
+    });
+    let config = json!({"federation": site, "scripts_dir": scripts.path(), "cluster": {"system": systems}});
+    let daemon = One::start_until(json!({}), config, |status| status.has_quorum);
     let mut rows: Vec<_> =
         daemon.ask("GET", "/metrics", None).body.split("# HELP ").skip(1).map(row).collect();
     rows.sort();

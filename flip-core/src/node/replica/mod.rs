@@ -37,6 +37,7 @@ pub(crate) mod validation;
 mod voter_edits;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -141,8 +142,8 @@ pub(crate) struct Replica {
     file_merges: file_merge::FileMerges,
     /// The privileges that this program kept when it started; none if it gave up nothing.
     retained_privileges: Option<PrivilegePlan>,
-    /// None if the driver has no scripts.
-    validator: Option<validation::SystemValidator>,
+    /// None if the driver has no scripts. It has no effects, so a `Node` stays `UnwindSafe`, as released.
+    validator: Option<AssertUnwindSafe<validation::SystemValidator>>,
 }
 
 /// Returns whether entries of servers are debounced like those of items. Under rule R9 they never are,

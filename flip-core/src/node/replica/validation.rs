@@ -1,6 +1,7 @@
 //! Lets the scripts of a system refuse an edit (`validate_config`). The core runs no script, so its
 //! driver passes a function that does.
 
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
 use crate::config::{Config, System};
@@ -13,7 +14,7 @@ pub type SystemValidator = Arc<dyn Fn(&System) -> Result<(), String> + Send + Sy
 impl ReplicaManager {
     pub(crate) fn set_validator(&mut self, validator: SystemValidator) {
         if let Some(replica) = &mut self.replica {
-            replica.validator = Some(validator);
+            replica.validator = Some(AssertUnwindSafe(validator));
         }
     }
 }
@@ -22,7 +23,7 @@ impl Replica {
     /// Returns an error if a change gives a script a new reason to refuse its system. A reason that it had
     /// before blocks nothing: it may take several edits to end it.
     pub(super) fn validate_systems(&self, running: &Config, wanted: &Config) -> Result<(), String> {
-        let Some(validate) = &self.validator else { return Ok(()) };
+        let Some(AssertUnwindSafe(validate)) = &self.validator else { return Ok(()) };
 
         for system in
             wanted.systems.iter().filter(|system| system.has_script() || system.hooks.pool.is_some())

@@ -27,6 +27,7 @@ from werkzeug.serving import make_server
 LAB, NETWORK, REGION = Path(sys.argv[1]), sys.argv[2], "eu-west-1"
 ACTIONS = ["AssignPrivateIpAddresses", "AssociateAddress", "DescribeAddresses", "DescribeRouteTables", "ReplaceRoute"]
 THROTTLED = "<Response><Errors><Error><Code>RequestLimitExceeded</Code></Error></Errors></Response>"
+WOULD_SUCCEED = "<Response><Errors><Error><Code>DryRunOperation</Code></Error></Errors></Response>"
 
 moto = DomainDispatcherApplication(create_backend_app)
 backend = ec2_backends["123456789012"][REGION]
@@ -70,6 +71,19 @@ def metadata(request: dict[str, Any]) -> tuple[str, str]:
     return ("404 Not Found", "") if entry is None else ("200 OK", entry)
 
 
+def dry_run_route(request: dict[str, Any], start: Callable[..., Any]) -> Iterable[bytes]:
+    """Lets moto judge a ReplaceRoute, and undoes it: unlike EC2, moto ignores its DryRun."""
+    before = [(route, route.interface) for table in backend.route_tables.values() for route in table.routes]
+    statuses: list[str] = []
+    answer = list(moto(request, lambda status, *_: statuses.append(status)))
+    for route, interface in before:
+        route.interface = interface
+
+    is_allowed = statuses[0].startswith("200")
+    start("412 Precondition Failed" if is_allowed else statuses[0], [])
+    return [WOULD_SUCCEED.encode()] if is_allowed else answer
+
+
 def application(request: dict[str, Any], start: Callable[..., Any]) -> Iterable[bytes]:
     is_metadata = request["PATH_INFO"].startswith("/latest/")
     with lock, (LAB / "requests").open("a") as log:
@@ -80,8 +94,11 @@ def application(request: dict[str, Any], start: Callable[..., Any]) -> Iterable[
             return [text.encode()]
         body = request["wsgi.input"].read(int(request.get("CONTENT_LENGTH") or 0))
         request["wsgi.input"] = io.BytesIO(body)
-        answer = list(moto(request, start))
         fields = dict(parse_qsl(body.decode()))
+        if fields.get("DryRun") and fields["Action"] == "ReplaceRoute":
+            return dry_run_route(request, start)
+
+        answer = list(moto(request, start))
         address = fields.get("PrivateIpAddress.1")
         if fields.get("AllowReassignment") and address in secondary_addresses(fields["NetworkInterfaceId"]):
             # Unlike EC2, moto leaves the address on the old interface too.

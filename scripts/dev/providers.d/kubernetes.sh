@@ -49,8 +49,11 @@ for ((round = 0; round < rounds; round++)); do
     gap drain "$LAB_NET.128" drain
     gap power "$LAB_NET.128" power_off
 done
+
+# Without its API, the cluster is `degraded` although it can fail over.
+can_fail_over() { { flip h1 status || true; } | grep 'the remaining servers take over its items'; }
 kill -STOP "$api_pid"
-for ((round = 0; round < rounds; round++)); do gap hung "$LAB_NET.128" power_off; done
+for ((round = 0; round < rounds; round++)); do is_repaired=can_fail_over gap hung "$LAB_NET.128" power_off; done
 kill -CONT "$api_pid"
 report drain "flip drain"
 report power "the holder loses its power"

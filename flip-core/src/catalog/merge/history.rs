@@ -40,6 +40,16 @@ struct AppliedNote {
     /// The value that files gave the key before.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     previous: Option<Value>,
+    /// True if the server that made the change had not loaded `previous`. Its file may be the older one.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    concurrent: bool,
+}
+
+/// The value that a key had in *applied* before its last change.
+pub(super) struct PreviousValue {
+    pub(super) value: Value,
+    /// True if it was replaced by a server that had not loaded it.
+    pub(super) is_concurrent: bool,
 }
 
 /// The value that a file gave an entry or a key last.
@@ -83,8 +93,9 @@ impl Catalog {
     }
 
     /// Returns the value that a key had in *applied* before its last change.
-    pub(super) fn previous_value(&self, key: &CatalogKey, path: &KeyPath) -> Option<Value> {
-        self.read_note::<AppliedNote>(&applied_note(key, Some(path)))?.previous
+    pub(super) fn previous_value(&self, key: &CatalogKey, path: &KeyPath) -> Option<PreviousValue> {
+        let note: AppliedNote = self.read_note(&applied_note(key, Some(path)))?;
+        Some(PreviousValue { value: note.previous?, is_concurrent: note.concurrent })
     }
 
     /// Returns the notes of one kind that are in effect, the oldest first.
@@ -254,14 +265,14 @@ impl CatalogTransaction {
         }
 
         for (note, change) in notes {
-            let previous = match &change {
-                Applied::Key(_, path, _) => before.value(key, path).cloned(),
-                Applied::Entry(..) => None,
+            let (previous, concurrent) = match &change {
+                Applied::Key(_, path, _) => (before.value(key, path).cloned(), plan.has_skipped(key, path)),
+                Applied::Entry(..) => (None, false),
             };
             // A long value is forgotten, so that it leaves room for the new one.
             let previous = previous.filter(|value| value.to_string().len() <= MAX_PREVIOUS_VALUE_LEN);
 
-            let text = json!(AppliedNote { change, previous }).to_string();
+            let text = json!(AppliedNote { change, previous, concurrent }).to_string();
             if text.len() > MAX_CATALOG_ENTRY_LEN {
                 let why =
                     format!("{key} is too large to change: the maximum is {MAX_CATALOG_ENTRY_LEN} bytes");

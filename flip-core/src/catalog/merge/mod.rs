@@ -12,8 +12,9 @@
 //!   one change.
 //! - F3: An earlier file is a revert if *loaded* equals *applied* or the latest file. Otherwise it is an old
 //!   copy, and changes nothing.
-//! - F4: Files may be merged out of order. If a key then gets its previous value back from a server that has
-//!   not loaded the one in between, that change has been made before. It does not undo a later command.
+//! - F4: Files may be merged out of order. A key that gets its previous value back is a revert only if the
+//!   order of the two values is known: each was replaced by a server that had loaded it. Otherwise that
+//!   change has been made before, and does not undo a later command.
 //!
 //! The file layer of the catalog stays the cluster's first file, its *base*. Later files are records on top
 //! of it, like commands, so the two cannot hide each other.
@@ -30,7 +31,7 @@ use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use self::entries::{Entries, EntryChange, FileEdit};
+use self::entries::{Entries, EntryChange, FileEdit, KeyPath};
 pub(crate) use self::loaded::LoadedFile;
 use super::change::CatalogTransaction;
 use super::compare::EntryChanges;
@@ -98,6 +99,7 @@ pub(crate) struct MergePlan<'f> {
     entries: Entries,
     hash: u64,
     applied: Entries,
+    loaded: Option<Entries>,
     /// The changes of *applied*.
     of_applied: FileEdit,
     /// The changes of the running config.
@@ -158,12 +160,17 @@ impl<'f> MergePlan<'f> {
 
         let raises_version = file.version > cluster_version && catalog.loaded_file().is_some();
         let is_news = !is_seen || !of_applied.is_empty() || raises_version;
-        Ok(Self { file, entries, hash, applied, of_applied, of_running, is_news })
+        Ok(Self { file, entries, hash, applied, loaded, of_applied, of_running, is_news })
     }
 
     /// Returns whether the catalog stays as it is.
     pub(crate) fn is_empty(&self) -> bool {
         !self.is_news && self.of_running.is_empty()
+    }
+
+    /// Returns whether another file has given a key a value that this server has not loaded.
+    fn has_skipped(&self, key: &CatalogKey, path: &KeyPath) -> bool {
+        self.loaded.as_ref().is_some_and(|loaded| loaded.value(key, path) != self.applied.value(key, path))
     }
 
     /// Returns the keys of the changed entries. Those of the file are in its order, which new entries keep.
@@ -250,8 +257,9 @@ fn drop_repeated_changes(
     edit.retain(|key, change| {
         let EntryChange::Change(paths) = change else { return true };
         paths.retain(|path| {
-            let is_repeated = loaded.value(key, path) != applied.value(key, path)
-                && catalog.previous_value(key, path).is_some_and(|it| file.value(key, path) == Some(&it));
+            let Some(previous) = catalog.previous_value(key, path) else { return true };
+            let is_unordered = previous.is_concurrent || loaded.value(key, path) != applied.value(key, path);
+            let is_repeated = is_unordered && file.value(key, path) == Some(&previous.value);
             !is_repeated || running.value(key, path) == applied.value(key, path)
         });
         !paths.is_empty()

@@ -146,6 +146,22 @@ fn a_change_that_comes_again_after_a_late_file_does_not_undo_a_command() {
 }
 
 #[test]
+fn a_server_that_catches_up_after_its_late_file_keeps_a_command_but_a_revert_undoes_it() {
+    let with_priority = |priority: u64| file(|file| file["servers"]["a"]["priority"] = json!(priority));
+
+    // Only a has loaded 7, so only there 5 is known to be the later value.
+    for (server, priority) in [("b", 10), ("a", 7)] {
+        let mut cluster = Cluster::new(&file(|_| ()));
+        cluster.load("a", &with_priority(7));
+        cluster.load(server, &with_priority(5));
+        cluster.command(json!({"change_server": {"id": "a", "change": {"priority": 10}}}));
+
+        cluster.load(server, &with_priority(7));
+        assert_eq!(cluster.running()["servers"]["a"]["priority"], priority, "on {server}");
+    }
+}
+
+#[test]
 fn a_backup_changes_nothing_but_a_revert_does() {
     let first = file(|_| ());
     let mut cluster = Cluster::new(&first);

@@ -1,9 +1,10 @@
 //! The event loop that drives a node.
 //!
-//! The [`Node`] of flip-core is a state machine without I/O. The [`Driver`] waits for sockets, timers
-//! and finished tasks, passes each to the node as an input, and carries out the resulting outputs. It
-//! handles one input with all its outputs before it takes the next. One pass through the loop is a *turn*.
-//! The network and the state dir are its own business; hooks and events are left to its caller.
+//! The [`Node`] of flip-core is a state machine without I/O. The [`Driver`] waits for sockets,
+//! timers and finished tasks, passes each to the node as an input, and carries out the resulting
+//! outputs. It handles one input with all its outputs before it takes the next. One pass through
+//! the loop is a *turn*. The driver handles the network and the state dir; hooks and events are
+//! left to its caller.
 
 pub(crate) mod handler;
 mod released;
@@ -22,6 +23,7 @@ use flip_core::internal::{
 use flip_core::wire::filter::HeaderFilter;
 use flip_core::{Command, HookAction, HookCall, Node, Time};
 use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::JoinSet;
 
 use self::handler::EffectHandler;
 pub use self::released::Application;
@@ -33,7 +35,7 @@ use crate::state::store::StateStore;
 
 /// How many datagrams are taken in one turn, so that a flood does not delay the timers.
 pub const MAX_DATAGRAMS_PER_TURN: usize = 256;
-/// How long a turn takes datagrams, however few they are, and how long it takes frames.
+/// How long a turn may spend on datagrams, however few they are. Frames get the same time.
 const MAX_RECEIVE_TIME: Duration = Duration::from_millis(20);
 /// The time that a leaving node gets beyond its handover and hooks, before the loop gives up.
 const SHUTDOWN_MARGIN: Duration = Duration::from_secs(5);
@@ -127,10 +129,12 @@ pub struct Driver {
     store: Option<StateStore>,
     /// The node's filter, shared with the tasks that serve streams.
     filter: watch::Sender<Arc<HeaderFilter>>,
-    frames: (mpsc::Sender<StreamEvent>, mpsc::Receiver<StreamEvent>),
+    frame_sender: mpsc::Sender<StreamEvent>,
+    frames: mpsc::Receiver<StreamEvent>,
     /// The channel for the response to the stream request that is being handled.
     stream_reply: Option<oneshot::Sender<Vec<u8>>>,
-    completions: (mpsc::UnboundedSender<Completion>, mpsc::UnboundedReceiver<Completion>),
+    completion_sender: mpsc::UnboundedSender<Completion>,
+    completions: mpsc::UnboundedReceiver<Completion>,
     /// The results of effects that the node has not been given yet.
     results: VecDeque<NodeInput<'static>>,
     /// The callers that wait for the response to a command.
@@ -160,15 +164,20 @@ impl Driver {
         mut sockets: Box<dyn Sockets>,
     ) -> Self {
         sockets.configure(node.config());
+        let (frame_sender, frames) = mpsc::channel(32);
+        let (completion_sender, completions) = mpsc::unbounded_channel();
+
         Self {
             filter: watch::Sender::new(Arc::clone(node.filter())),
             node,
             sockets,
             env,
             store,
-            frames: mpsc::channel(32),
+            frame_sender,
+            frames,
             stream_reply: None,
-            completions: mpsc::unbounded_channel(),
+            completion_sender,
+            completions,
             results: VecDeque::new(),
             pending_commands: HashMap::new(),
             last_id: 0,
@@ -183,20 +192,24 @@ impl Driver {
 
     /// Runs until the node has left.
     ///
-    /// Each turn handles the timers that are due, then the event that ended the wait, then one result
-    /// of the disk, then a limited number of frames and of datagrams. So no flood of any kind delays
-    /// the release of items.
+    /// Each turn handles the timers that are due, then the event that ended the wait, then one
+    /// result of the disk, then a limited number of frames and of datagrams. So no flood of any
+    /// kind delays the release of items.
     ///
     /// # Errors
     /// When the kernel does not let the loop wait.
     #[doc(hidden)]
     pub async fn drive(&mut self, app: &mut impl EffectHandler) -> io::Result<Exit> {
         // Dropping the set ends the task.
-        let _server = tokio::task::JoinSet::from_iter([self
-            .sockets
-            .serve(self.filter.subscribe(), self.frames.0.clone())]);
+        let mut server = JoinSet::new();
+        server.spawn(self.sockets.serve(self.filter.subscribe(), self.frame_sender.clone()));
         let mut buffer = [0; RECV_BUFFER_SIZE];
-        let (mut wakeup, mut completion, mut frame) = (None, None, None);
+
+        // The event that ends a wait is kept in one of these until the timers were handled.
+        let mut wakeup = None;
+        let mut completion = None;
+        let mut frame = None;
+
         self.deliver(app, NodeInput::Timeout);
         loop {
             self.handle_due_timers(app);
@@ -206,11 +219,13 @@ impl Driver {
             if self.exit == Some(Exit::Aborted) {
                 return Ok(Exit::Aborted);
             }
-            if let Some(completion) = completion.take().or_else(|| self.completions.1.try_recv().ok()) {
+
+            if let Some(completion) = completion.take().or_else(|| self.completions.try_recv().ok()) {
                 self.handle_completion(app, completion);
             }
             self.receive_frames(app, frame.take());
             let has_more_datagrams = self.receive_datagrams(app, &mut buffer);
+
             // A datagram may make a timer due at once, which need not cost another turn.
             if self.exit.is_none() {
                 self.handle_due_timers(app);
@@ -220,11 +235,12 @@ impl Driver {
                 self.pending_commands.clear();
                 return Ok(exit);
             }
+
             tokio::select! {
                 biased;
                 next = app.wait() => wakeup = Some(next),
-                next = self.completions.1.recv() => completion = next,
-                next = self.frames.1.recv() => frame = next,
+                next = self.completions.recv() => completion = next,
+                next = self.frames.recv() => frame = next,
                 result = self.sockets.wait(deadline), if !has_more_datagrams => result?,
                 // Lets the other tasks of this thread run, including hooks.
                 () = tokio::task::yield_now(), if has_more_datagrams => {}
@@ -265,7 +281,8 @@ impl Driver {
         self.deliver(app, NodeInput::ReplaceConfig { request, command });
     }
 
-    /// Makes the node go on without the voters that are silent, and later passes the result to `reply`.
+    /// Makes the node go on without the voters that are silent, and later passes the result to
+    /// `reply`.
     #[doc(hidden)]
     pub fn force_quorum(&mut self, app: &mut impl EffectHandler, reply: CommandReply) {
         let request = self.register(reply);
@@ -309,17 +326,23 @@ impl Driver {
         }
     }
 
-    /// Returns the time at which the next turn is due.
+    /// Does the work that follows the inputs of a turn. Returns when the next turn is due.
     fn end_turn(&mut self, app: &mut impl EffectHandler) -> Option<Time> {
-        self.filter.send_if_modified(|filter| {
-            let old = std::mem::replace(filter, Arc::clone(self.node.filter()));
-            !Arc::ptr_eq(filter, &old)
-        });
-
+        self.publish_filter();
         let write_retry = self.end_turn_of_store();
-        let deadlines =
-            [write_retry, app.end_turn(self), self.node.poll_timeout(), self.shutdown_deadline(app)];
+        let app_deadline = app.end_turn(self);
+
+        let deadlines = [write_retry, app_deadline, self.node.poll_timeout(), self.shutdown_deadline(app)];
         deadlines.into_iter().flatten().min()
+    }
+
+    /// Gives the tasks that serve streams the node's filter, if it has a new one.
+    fn publish_filter(&self) {
+        self.filter.send_if_modified(|published| {
+            let is_new = !Arc::ptr_eq(published, self.node.filter());
+            *published = Arc::clone(self.node.filter());
+            is_new
+        });
     }
 
     /// Returns when failed writes are repeated.
@@ -339,6 +362,7 @@ impl Driver {
             app.record_lag(now.since(due));
             self.deliver(app, NodeInput::Timeout);
         }
+
         if self.shutdown_deadline(app).is_some_and(|deadline| deadline <= now) {
             self.exit.get_or_insert(Exit::Late);
         }
@@ -347,16 +371,22 @@ impl Driver {
     /// Returns the deadline for leaving; `None` if the node was not asked to leave.
     fn shutdown_deadline(&self, app: &impl EffectHandler) -> Option<Time> {
         let since = self.leaving_since?;
-        let hooks = self.node.config().timing.hook_timeout + app.grace_period();
-        let handover_deadline = since + (HANDOVER_TIMEOUT + hooks).max(self.node.vote_handover_timeout());
+        let hook_time = self.node.config().timing.hook_timeout + app.grace_period();
+        let handover_time = (HANDOVER_TIMEOUT + hook_time).max(self.node.vote_handover_timeout());
+
+        let handover_deadline = since + handover_time;
         Some(handover_deadline.max(self.release_deadline) + SHUTDOWN_MARGIN)
     }
 
-    /// Gives the `down` hook of each item its whole timeout, also if it had to wait for others. Retries
-    /// get no extra time, so that a shutdown ends.
+    /// Gives the `down` hook of each item its whole timeout, also if it had to wait for others.
+    /// Retries get no extra time, so that a shutdown ends.
     fn extend_shutdown_for(&mut self, call: &HookCall) {
-        let is_release = self.leaving_since.is_some() && call.action == HookAction::Down;
-        if is_release && self.releases.insert(call.item) {
+        if self.leaving_since.is_none() || call.action != HookAction::Down {
+            return;
+        }
+
+        let is_first_attempt = self.releases.insert(call.item);
+        if is_first_attempt {
             self.release_deadline = self.release_deadline.max(self.env.now() + call.timeout);
         }
     }
@@ -367,30 +397,46 @@ impl Driver {
                 self.deliver(app, NodeInput::CatalogStored { id, result })
             }
             Completion::VoterStateStored(result) => {
-                let had_failed = std::mem::replace(&mut self.is_voter_state_unsaved, result.is_err());
-                if !had_failed && let Err(error) = &result {
-                    tracing::error!(
-                        "cannot write {error}; until it can, this server may grant no new leases, and takes \
-                         no part in voter changes; check the free space and permissions of the state dir"
-                    );
-                }
+                self.note_voter_state_write(&result);
                 self.deliver(app, NodeInput::VoterStateStored { succeeded: result.is_ok() });
             }
             Completion::LookupDone(name, result) => {
-                match &result {
-                    Err(why) if self.unresolved_names.insert(name.clone()) => {
-                        tracing::warn!("cannot resolve {name}: {why}; retrying");
-                    }
-                    Ok(_) if self.unresolved_names.remove(&name) => tracing::info!("resolved {name}"),
-                    _ => {}
-                }
+                self.note_lookup(&name, &result);
                 self.deliver(app, NodeInput::LookedUp { name, result });
             }
         }
     }
 
-    /// Takes at most [`MAX_DATAGRAMS_PER_TURN`] datagrams, within [`MAX_RECEIVE_TIME`]. Returns whether
-    /// there may be more.
+    /// Logs the first of a series of failed writes.
+    fn note_voter_state_write(&mut self, result: &Result<(), String>) {
+        if let Err(error) = result
+            && !self.is_voter_state_unsaved
+        {
+            tracing::error!(
+                "cannot write {error}; until it can, this server may grant no new leases, and takes no part \
+                 in voter changes; check the free space and permissions of the state dir"
+            );
+        }
+        self.is_voter_state_unsaved = result.is_err();
+    }
+
+    /// Logs when a name ceases to resolve, and when it resolves again.
+    fn note_lookup(&mut self, name: &str, result: &Result<Vec<IpAddr>, String>) {
+        if let Err(why) = result {
+            let is_first_failure = self.unresolved_names.insert(name.to_owned());
+            if is_first_failure {
+                tracing::warn!("cannot resolve {name}: {why}; retrying");
+            }
+        } else {
+            let had_failed = self.unresolved_names.remove(name);
+            if had_failed {
+                tracing::info!("resolved {name}");
+            }
+        }
+    }
+
+    /// Takes at most [`MAX_DATAGRAMS_PER_TURN`] datagrams, within [`MAX_RECEIVE_TIME`]. Returns
+    /// whether there may be more.
     fn receive_datagrams(&mut self, app: &mut impl EffectHandler, buffer: &mut [u8]) -> bool {
         let deadline = self.env.now() + MAX_RECEIVE_TIME;
         for _ in 0..MAX_DATAGRAMS_PER_TURN {
@@ -401,6 +447,7 @@ impl Driver {
                 Some(UdpEvent::Unreachable { addr }) => self.deliver(app, NodeInput::Unreachable { addr }),
                 None => return false,
             }
+
             if self.env.now() >= deadline {
                 break;
             }
@@ -408,17 +455,17 @@ impl Driver {
         true
     }
 
-    /// Handles the frames that wait, within [`MAX_RECEIVE_TIME`]. With one frame in each turn, a busy node
-    /// would answer joins and pulls too late, and they would be repeated.
-    fn receive_frames(&mut self, app: &mut impl EffectHandler, mut first: Option<StreamEvent>) {
-        let mut deadline = None;
-        while let Some(frame) = first.take().or_else(|| self.frames.1.try_recv().ok()) {
-            let deadline = *deadline.get_or_insert_with(|| self.env.now() + MAX_RECEIVE_TIME);
-            self.handle_frame(app, frame);
+    /// Handles the frames that wait, within [`MAX_RECEIVE_TIME`]. With one frame in each turn, a
+    /// busy node would answer joins and pulls too late, and they would be repeated.
+    fn receive_frames(&mut self, app: &mut impl EffectHandler, received: Option<StreamEvent>) {
+        let Some(first) = received.or_else(|| self.frames.try_recv().ok()) else { return };
+        let deadline = self.env.now() + MAX_RECEIVE_TIME;
 
-            if self.env.now() >= deadline {
-                break;
-            }
+        self.handle_frame(app, first);
+        while self.env.now() < deadline
+            && let Ok(frame) = self.frames.try_recv()
+        {
+            self.handle_frame(app, frame);
         }
     }
 
@@ -450,7 +497,7 @@ impl Driver {
             match output {
                 NodeOutput::Datagram { to, data } => self.sockets.send_to(&data, to),
                 NodeOutput::Stream { to, data } => {
-                    tokio::spawn(self.sockets.ask(to, data, self.frames.0.clone()));
+                    tokio::spawn(self.sockets.ask(to, data, self.frame_sender.clone()));
                 }
                 NodeOutput::StreamReply { data, .. } => {
                     if let Some(reply) = self.stream_reply.take() {
@@ -474,7 +521,7 @@ impl Driver {
 
     fn start_lookup(&self, name: String) {
         let env = Arc::clone(&self.env);
-        let completions = self.completions.0.clone();
+        let completions = self.completion_sender.clone();
         tokio::spawn(async move {
             let result = env.resolve(&name).await;
             // The loop may have stopped meanwhile.
@@ -488,16 +535,19 @@ impl Driver {
                 self.store_callback(move |result| Completion::CatalogStored(id, result))
             }
             StateWrite::VoterState(_) => self.store_callback(Completion::VoterStateStored),
+            // The node does not wait for these.
             StateWrite::Generation(_)
             | StateWrite::LongestLease(_)
             | StateWrite::Keys(_)
             | StateWrite::Flags(_)
             | StateWrite::LoadedFile(_) => Box::new(drop),
         };
+
         let Some(store) = &mut self.store else { return app.store(&self.node, write, done) };
         store.write(write, done);
 
-        // A virtual clock does not wait for the writer's thread, so a write could seem to take minutes.
+        // A virtual clock does not wait for the writer's thread, so a write could seem to take
+        // minutes.
         if self.env.has_virtual_clock() {
             store.flush();
         }
@@ -507,22 +557,28 @@ impl Driver {
         &self,
         completion: impl FnOnce(Result<(), String>) -> Completion + Send + 'static,
     ) -> StoreCallback {
-        let completions = self.completions.0.clone();
-        // The loop may have stopped meanwhile.
-        Box::new(move |result| drop(completions.send(completion(result))))
+        let completions = self.completion_sender.clone();
+        Box::new(move |result| {
+            // The loop may have stopped meanwhile.
+            let _ = completions.send(completion(result));
+        })
     }
 
     fn apply_effect(&mut self, app: &mut impl EffectHandler, effect: Effect) {
-        if let Effect::Config(config) = &effect {
-            self.sockets.configure(config);
+        match &effect {
+            Effect::Config(config) => self.sockets.configure(config),
+            Effect::Hook(call) => self.extend_shutdown_for(call),
+            Effect::Event(event) => {
+                if let Some(store) = &mut self.store {
+                    store.note_event(event);
+                }
+            }
+            _ => {}
         }
-        if let Effect::Hook(call) = &effect {
-            self.extend_shutdown_for(call);
+
+        if let Some(result) = app.handle_effect(&self.node, effect) {
+            self.results.push_back(result);
         }
-        if let (Effect::Event(event), Some(store)) = (&effect, &mut self.store) {
-            store.note_event(event);
-        }
-        self.results.extend(app.handle_effect(&self.node, effect));
     }
 
     fn on_stopped(&mut self, reason: StopReason) {

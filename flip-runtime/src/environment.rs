@@ -1,5 +1,5 @@
-//! A node's clock, random bytes and network, as a parameter: those of the [`Host`], or virtual ones in a
-//! test.
+//! A node's clock, random bytes and network, as a parameter: those of the [`Host`], or virtual ones
+//! in a test.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -153,11 +153,13 @@ impl Sockets for HostSockets {
         Box::pin(async move {
             tokio::select! {
                 biased;
-                result = self.alarm.wait(deadline) => return result,
-                received = self.extra_networks.recv() => self.received = received,
-                result = self.port.readable() => return result,
+                result = self.alarm.wait(deadline) => result,
+                received = self.extra_networks.recv() => {
+                    self.received = received;
+                    Ok(())
+                }
+                result = self.port.readable() => result,
             }
-            Ok(())
         })
     }
 

@@ -25,15 +25,20 @@ const HOST: &Host = &Host { source: None };
 /// # Errors
 /// One line for the operator, if there is none.
 pub async fn resolve(env: &dyn Environment, members: &[SeedAddress]) -> Result<Vec<SocketAddr>, String> {
-    let (mut all, mut errors) = (Vec::new(), Vec::new());
+    let mut addresses = Vec::new();
+    let mut errors = Vec::new();
     for SeedAddress { host, port } in members {
-        let found = if let Ok(ip) = host.parse() { Ok(vec![ip]) } else { env.resolve(host).await };
+        let found = match host.parse() {
+            Ok(ip) => Ok(vec![ip]),
+            Err(_) => env.resolve(host).await,
+        };
         match found {
-            Ok(found) => all.extend(found.into_iter().map(|ip| SocketAddr::new(ip, *port))),
+            Ok(ips) => addresses.extend(ips.into_iter().map(|ip| SocketAddr::new(ip, *port))),
             Err(why) => errors.push(format!("cannot resolve {host}: {why}")),
         }
     }
-    if all.is_empty() && !errors.is_empty() { Err(errors.join("; ")) } else { Ok(all) }
+
+    if addresses.is_empty() && !errors.is_empty() { Err(errors.join("; ")) } else { Ok(addresses) }
 }
 
 /// Sends a request to the program that runs the node at an address, and returns its response. The
@@ -51,11 +56,14 @@ pub async fn ask_program(
     let mut query = ProgramQuery::new(key, cluster_id, text, random(HOST)?);
     // Once the node has proved that it has the key, a closed connection means that it restarts.
     let mut has_key = false;
+
     loop {
         // A host that is down sends no reset, so the exchange is limited to the caller's deadline.
         let request = query.question(random(HOST)?);
         let exchange = timeout_at(deadline, stream::exchange(None, to, &request));
-        let why = match exchange.await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
+        let result = exchange.await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+
+        let why = match result {
             Ok(response) => match query.answer(&response) {
                 Ok(ProgramQueryStep::Answer(text)) => return Ok(text),
                 Ok(ProgramQueryStep::Refused(why)) => return Err(why),
@@ -74,6 +82,7 @@ pub async fn ask_program(
             }
             Err(error) => format!("the server does not answer: {error}"),
         };
+
         if Instant::now() + POLL_INTERVAL >= deadline {
             return Err(why);
         }

@@ -3,8 +3,8 @@
 //!
 //! **This crate has no stable API.** To embed flip in your program, use `flip-cluster`.
 //!
-//! It builds on any Unix. On Linux it also uses `CLOCK_BOOTTIME`, timerfd and the error queue of UDP
-//! sockets.
+//! It builds on any Unix. On Linux it also uses `CLOCK_BOOTTIME`, timerfd and the error queue of
+//! UDP sockets.
 #![deny(unsafe_code)]
 #![warn(missing_docs)]
 

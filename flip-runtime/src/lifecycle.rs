@@ -1,5 +1,5 @@
-//! The I/O of a server's [`Lifecycle`]: it loads the state dir, gets the server into its cluster, and
-//! prepares the node. The daemon and the library take the same steps:
+//! The I/O of a server's [`Lifecycle`]: it loads the state dir, gets the server into its cluster,
+//! and prepares the node. The daemon and the library take the same steps:
 //!
 //! ```text
 //!  StartingServer::load ─► enter ─► Server::startup ─► restore ─► Driver
@@ -24,10 +24,11 @@ use crate::net::udp::{RECV_BUFFER_SIZE, UdpEvent};
 use crate::state::store::StateStore;
 use crate::state::{BOOTSTRAP_FILE, StateDir};
 
-/// How long a start waits for the names of the seeds. A member also knows its peers from the catalog.
+/// How long a start waits for the names of the seeds. A member also knows its peers from the
+/// catalog.
 const SEED_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What the daemon and the library do differently while a server gets into its cluster.
+/// The steps in which the daemon and the library differ while a server gets into its cluster.
 pub trait LifecycleHost {
     /// Returns whether the server can listen at an address.
     fn is_local(&self, addr: SocketAddr) -> bool;
@@ -61,7 +62,7 @@ pub struct StartingServer {
     dir: Option<StateDir>,
 }
 
-/// What a node and its driver start with.
+/// The state with which a node and its driver start.
 pub struct RestoredNode {
     /// The setup of the node.
     pub setup: NodeSetup,
@@ -97,7 +98,8 @@ impl StartingServer {
     /// Resumes, joins or bootstraps, and returns when the node can start.
     ///
     /// # Errors
-    /// If the server is refused for good, has not joined within `join_timeout`, or cannot store the result.
+    /// If the server is refused for good, has not joined within `join_timeout`, or cannot store the
+    /// result.
     pub async fn enter(
         &mut self,
         env: &dyn Environment,
@@ -130,8 +132,8 @@ impl StartingServer {
                     LifecycleOutput::ReceiveDatagram => awaits_datagram = true,
                     LifecycleOutput::AcceptConnections => {
                         let sockets = host.sockets().map_err(join_failed)?;
-                        tasks
-                            .accept(&self.server.file.config, |filter, frames| sockets.serve(filter, frames));
+                        let config = &self.server.file.config;
+                        tasks.accept(config, |filter, frames| sockets.serve(filter, frames));
                     }
                     LifecycleOutput::StoreVote(vote) => self.store_vote(&vote)?,
                     LifecycleOutput::StoreCatalog(catalog) => self.store_catalog(&catalog)?,
@@ -155,8 +157,8 @@ impl StartingServer {
         dir.store_catalog(catalog).map_err(EnterError::Io)
     }
 
-    /// Loads the rest of the state, and stores the new generation. `startup` and `local` are those of
-    /// [`Server::startup`]. This starts a thread, so a daemon drops its privileges first.
+    /// Loads the rest of the state, and stores the new generation. `startup` and `local` are those
+    /// of [`Server::startup`]. This starts a thread, so a daemon drops its privileges first.
     ///
     /// # Errors
     /// If a file cannot be read, or the kernel has no thread or no random bytes.
@@ -195,6 +197,8 @@ async fn seed_addresses(env: &dyn Environment, file: &ServerFile) -> Vec<SocketA
             addresses.extend(resolve(env, std::slice::from_ref(seed)).await.unwrap_or_default());
         }
     };
+
+    // After a timeout, the addresses that were found until then still count.
     let _ = timeout(SEED_LOOKUP_TIMEOUT, lookups).await;
     addresses
 }

@@ -26,11 +26,10 @@ impl Alarm {
         if at == self.deadline {
             return Ok(());
         }
+
         // A value of zero would disable the timer.
         let nanos = at.map_or(0, |at| at.as_nanos().max(1));
-        let part = |nanos: u64| i64::try_from(nanos).unwrap_or(i64::MAX);
-        let value = Timespec { tv_sec: part(nanos / 1_000_000_000), tv_nsec: part(nanos % 1_000_000_000) };
-        let spec = Itimerspec { it_interval: Timespec { tv_sec: 0, tv_nsec: 0 }, it_value: value };
+        let spec = Itimerspec { it_interval: timespec(0), it_value: timespec(nanos) };
         timerfd_settime(self.fd.get_ref(), TimerfdTimerFlags::ABSTIME, &spec)?;
         self.deadline = at;
         Ok(())
@@ -44,4 +43,9 @@ impl Alarm {
         self.deadline = None;
         Ok(())
     }
+}
+
+const fn timespec(nanos: u64) -> Timespec {
+    // Both parts are far below `i64::MAX`.
+    Timespec { tv_sec: (nanos / 1_000_000_000) as i64, tv_nsec: (nanos % 1_000_000_000) as i64 }
 }

@@ -40,9 +40,11 @@ pub fn wall_millis() -> u64 {
 pub fn generation() -> u64 {
     static LAST: AtomicU64 = AtomicU64::new(0);
     let wall = wall_millis();
-    let next = |last: u64| wall.max(last + 1);
-    // The closure always returns a value, so this cannot fail. It returns the previous value.
-    LAST.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |last| Some(next(last))).map_or(wall, next)
+
+    // The closure always returns a value, so the update cannot fail.
+    let (Ok(last) | Err(last)) =
+        LAST.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |last| Some(wall.max(last + 1)));
+    wall.max(last + 1)
 }
 
 fn read(clock: ClockId) -> Time {
@@ -78,9 +80,11 @@ impl SuspendDetector {
     }
 
     fn compare(&mut self, ahead: Duration) -> Option<Duration> {
-        let suspended = ahead
-            .checked_sub(self.boottime_offset)
-            .filter(|suspended| *suspended >= SUSPEND_DETECTION_MARGIN)?;
+        let suspended = ahead.checked_sub(self.boottime_offset)?;
+        if suspended < SUSPEND_DETECTION_MARGIN {
+            return None;
+        }
+
         self.boottime_offset = ahead;
         Some(suspended)
     }
@@ -94,6 +98,7 @@ fn boottime_offset() -> Duration {
         let before = now();
         let monotonic = read(ClockId::Monotonic);
         let after = now();
+
         best = best.max(before.since(monotonic));
         if after.since(before) < SUSPEND_DETECTION_MARGIN / 2 {
             break;

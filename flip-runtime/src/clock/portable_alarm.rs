@@ -9,7 +9,11 @@ impl Alarm {
 
     /// Waits until `deadline`. Cancel safe.
     pub async fn wait(&mut self, deadline: Option<flip_core::Time>) -> std::io::Result<()> {
-        tokio::time::sleep(deadline.map_or(std::time::Duration::MAX, |at| at.since(super::now()))).await;
+        let delay = match deadline {
+            Some(deadline) => deadline.since(super::now()),
+            None => std::time::Duration::MAX,
+        };
+        tokio::time::sleep(delay).await;
         Ok(())
     }
 }

@@ -1,4 +1,4 @@
-//! What the event loop leaves to the user of a node.
+//! The work that the event loop leaves to the user of a node.
 
 use std::time::Duration;
 
@@ -8,8 +8,8 @@ use flip_core::{Node, Time};
 use super::Driver;
 use crate::state::StoreCallback;
 
-/// The user of a node: the daemon's systems, or a program's handlers. The loop calls these methods between
-/// two inputs, so they must not block.
+/// The user of a node: the daemon's systems, or a program's handlers. The loop calls these methods
+/// between two inputs, so they must not block.
 pub trait EffectHandler: Send {
     /// An event that ends the loop's wait.
     type Wakeup: Send;
@@ -23,8 +23,8 @@ pub trait EffectHandler: Send {
     /// Carries out an effect. The node gets the result before any other input.
     fn handle_effect(&mut self, node: &Node, effect: Effect) -> Option<NodeInput<'static>>;
 
-    /// Stores the state of a node that has no state dir. The node waits for `done` only after a write of
-    /// the catalog or of the voter's state.
+    /// Stores the state of a node that has no state dir. The node waits for `done` only after a
+    /// write of the catalog or of the voter's state.
     fn store(&mut self, node: &Node, write: StateWrite, done: StoreCallback);
 
     /// Called at the end of each turn. Returns the latest time for the next turn, if one is needed.

@@ -1,5 +1,5 @@
-//! The released way to use a [`Driver`], as an adapter around [`EffectHandler`]. flip's own crates do not
-//! use it.
+//! The released way to use a [`Driver`], as an adapter around [`EffectHandler`]. flip's own crates
+//! do not use it.
 
 use std::io;
 use std::sync::Arc;
@@ -60,7 +60,10 @@ impl<A: Application> EffectHandler for A {
             }
             // The trait has no way to call `observe`.
             Effect::Monitor { id, .. } => Some(NodeInput::Monitored { item: id, present: None }),
-            effect => self.handle_output(node, released_output(effect.into())?).map(internal_input),
+            effect => {
+                let output = released_output(effect.into())?;
+                self.handle_output(node, output).map(internal_input)
+            }
         }
     }
 

@@ -115,15 +115,16 @@ pub async fn catalog_by_name(
     ask_members(HOST, target, on_failure).await
 }
 
-/// Like [`join_by_name`], but if no seed is in a cluster, the seeds found one. It
-/// goes on until it is dropped. Call it only for a server that has no stored catalog, not even one from
-/// which it was removed. `settings` come from [`flip_core::catalog::LocalSettings::bootstrap`].
+/// Like [`join_by_name`], but if no seed is in a cluster, the seeds found one. It goes on until it
+/// is dropped. Call it only for a server that has no stored catalog, not even one from which it was
+/// removed. `settings` come from [`flip_core::catalog::LocalSettings::bootstrap`].
 ///
-/// `serve` accepts connections at this server's TCP port, as [`serve`](crate::net::stream::serve) does.
+/// `serve` accepts connections at this server's TCP port, as [`serve`](crate::net::stream::serve)
+/// does.
 ///
-/// `store` keeps this server's vote durably, and `stored` is what it got last, or empty. A program without
-/// a disk keeps nothing, so each of its restarts counts as a lost disk. `on_wait` gets the reason after
-/// each round without success.
+/// `store` keeps this server's vote durably, and `stored` is what it got last, or empty. A program
+/// without a disk keeps nothing, so each of its restarts counts as a lost disk. `on_wait` gets the
+/// reason after each round without success.
 ///
 /// # Errors
 /// One line for the operator: the server cannot store its vote, or was refused for good.
@@ -148,10 +149,17 @@ async fn ask_members(
     on_failure: impl FnMut(&str),
 ) -> Result<Catalog, String> {
     let procedure = JoinProcedure::join(target, random(env)?, env.now());
-    let store_vote = |_: &[u8]| unreachable!("only a server that bootstraps votes");
-    run(env, procedure, JoinTasks::new(env), store_vote, on_failure).await
+    run(
+        env,
+        procedure,
+        JoinTasks::new(env),
+        |_| unreachable!("only a server that bootstraps votes"),
+        on_failure,
+    )
+    .await
 }
 
+/// Does the I/O of a procedure until it has a catalog or has failed.
 async fn run(
     env: &dyn Environment,
     mut procedure: JoinProcedure,

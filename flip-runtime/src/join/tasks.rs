@@ -24,19 +24,22 @@ pub(crate) struct JoinTasks<'a> {
     exchanges: JoinSet<LifecycleInput>,
     /// Accepts connections, and never ends.
     acceptor: BoxFuture<'static, ()>,
-    requests: (FrameSender, mpsc::Receiver<StreamEvent>),
+    request_sender: FrameSender,
+    requests: mpsc::Receiver<StreamEvent>,
     /// The connection of the request that is being handled.
     requester: Option<oneshot::Sender<Vec<u8>>>,
 }
 
 impl<'a> JoinTasks<'a> {
     pub(crate) fn new(env: &'a dyn Environment) -> Self {
+        let (request_sender, requests) = mpsc::channel(1);
         Self {
             env,
             lookup: None,
             exchanges: JoinSet::new(),
             acceptor: Box::pin(pending()),
-            requests: mpsc::channel(1),
+            request_sender,
+            requests,
             requester: None,
         }
     }
@@ -64,7 +67,7 @@ impl<'a> JoinTasks<'a> {
     ) {
         let sealer = PacketSealer::new(Arc::new(config.clone()), KeyRing::new(config.key.clone()), 0);
         let (_, filter) = watch::channel(Arc::clone(sealer.filter()));
-        self.acceptor = serve(filter, self.requests.0.clone());
+        self.acceptor = serve(filter, self.request_sender.clone());
     }
 
     pub(crate) fn reply(&mut self, data: Vec<u8>) {
@@ -91,7 +94,7 @@ impl<'a> JoinTasks<'a> {
                 resolved
             }
             Some(response) = self.exchanges.join_next() => response.expect("no exchange panics or is aborted"),
-            Some(StreamEvent::Request { data, reply }) = self.requests.1.recv() => {
+            Some(StreamEvent::Request { data, reply }) = self.requests.recv() => {
                 self.requester = Some(reply);
                 LifecycleInput::Request { data }
             }

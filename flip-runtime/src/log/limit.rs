@@ -18,13 +18,14 @@ pub struct LogRateLimiter {
 }
 
 impl LogRateLimiter {
-    /// Counts one more line, and returns whether it is written. Call [`Self::take_suppressed`] first,
-    /// or the count of the last window goes into the next one.
+    /// Counts one more line, and returns whether it is written. Call [`Self::take_suppressed`]
+    /// first, or the count of the last window goes into the next one.
     pub fn try_acquire(&mut self, now: Time) -> bool {
         if self.window_start.is_none_or(|since| now.since(since) >= RATE_LIMIT_WINDOW) {
             self.window_start = Some(now);
             self.written = 0;
         }
+
         let is_allowed = self.written < MAX_LINES_PER_WINDOW;
         if is_allowed {
             self.written += 1;

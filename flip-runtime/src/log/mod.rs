@@ -55,7 +55,8 @@ macro_rules! write_line {
     };
 }
 
-/// After this many removals or additions of an address in a row, another program is the likely cause.
+/// After this many removals or additions of an address in a row, another program is the likely
+/// cause.
 const REPEATED_DRIFT_THRESHOLD: u64 = 5;
 /// Names programs that remove foreign addresses, and the setting that prevents it
 /// (systemd.network(5)).
@@ -70,13 +71,25 @@ const REPEAT_SUPPRESSION_WINDOW: Duration = Duration::from_secs(60);
 /// suppressed ones: a flood of datagrams must not fill the disk.
 #[derive(Debug, Default)]
 pub struct EventLogger {
-    /// When each kind was last logged, and how many were suppressed since.
-    repeats: BTreeMap<RateLimitKey, (Time, u64)>,
+    repeats: BTreeMap<RateLimitKey, Repeats>,
     /// Limits for items that are announced again, and for those that others confirm. Both happen to
     /// all items at once, for instance when a member comes up.
     announced_limit: LogRateLimiter,
     confirmed_limit: LogRateLimiter,
     is_for_library: bool,
+}
+
+/// When a kind of record was last logged, and how many were suppressed since.
+#[derive(Debug)]
+struct Repeats {
+    logged_at: Time,
+    suppressed: u64,
+}
+
+impl Repeats {
+    fn is_suppressing(&self, now: Time) -> bool {
+        now.since(self.logged_at) < REPEAT_SUPPRESSION_WINDOW
+    }
 }
 
 /// The kinds of records that are logged at most once per [`REPEAT_SUPPRESSION_WINDOW`].
@@ -109,7 +122,10 @@ impl EventLogger {
 
     /// Returns when [`EventLogger::report_suppressed`] has something to write.
     pub fn next_deadline(&self) -> Option<Time> {
-        self.announced_limit.next_deadline().into_iter().chain(self.confirmed_limit.next_deadline()).min()
+        [self.announced_limit.next_deadline(), self.confirmed_limit.next_deadline()]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Logs how many lines about announcements were suppressed.
@@ -125,13 +141,10 @@ impl EventLogger {
     /// Writes a record, unless there are too many of its kind.
     pub fn record(&mut self, record: &Record, now: Time) {
         self.report_suppressed(now);
+
         match record.kind.as_ref() {
-            "reannounced" if !self.announced_limit.try_acquire(now) => {
-                write_record(record, EventLevel::Debug, &record.text, None)
-            }
-            "confirmed" if !self.confirmed_limit.try_acquire(now) => {
-                write_record(record, EventLevel::Debug, &record.text, None)
-            }
+            "reannounced" => write_limited(record, &mut self.announced_limit, now),
+            "confirmed" => write_limited(record, &mut self.confirmed_limit, now),
             "stalled" => {
                 if let Some(left_out) = self.check_rate_limit(RateLimitKey::Stalled, now) {
                     write_record(record, record.level, &record.text, Some(left_out));
@@ -139,14 +152,7 @@ impl EventLogger {
             }
             "refused" => {
                 write_record(record, record.level, &record.text, None);
-                let why = record.reason.clone().unwrap_or_default();
-                let hint = if self.is_for_library { library_refusal_hint(&why) } else { refusal_hint(&why) };
-                if let Some(hint) = hint
-                    && let Some(left_out) = self.check_rate_limit(RateLimitKey::Refused(why), now)
-                {
-                    let text = format!("{}: {hint}", record.text);
-                    write_record(record, EventLevel::Warning, &text, Some(left_out));
-                }
+                self.advise_on_refusal(record, now);
             }
             "drift" if record.times.is_some_and(|times| times >= REPEATED_DRIFT_THRESHOLD) => {
                 let is_removal = record.on == Some(false);
@@ -162,25 +168,43 @@ impl EventLogger {
         }
     }
 
-    /// Returns whether an item's change of state only undoes a drift whose repeats are being counted.
+    /// Warns, with advice, if the reason for dropping a datagram points to a misconfiguration.
+    fn advise_on_refusal(&mut self, record: &Record, now: Time) {
+        let why = record.reason.clone().unwrap_or_default();
+        let hint = if self.is_for_library { library_refusal_hint(&why) } else { refusal_hint(&why) };
+        let Some(hint) = hint else { return };
+
+        if let Some(left_out) = self.check_rate_limit(RateLimitKey::Refused(why), now) {
+            let text = format!("{}: {hint}", record.text);
+            write_record(record, EventLevel::Warning, &text, Some(left_out));
+        }
+    }
+
+    /// Returns whether an item's change of state only undoes a drift whose repeats are being
+    /// counted.
     fn is_repeated_repair(&self, record: &Record, now: Time) -> bool {
         if record.cause.as_deref() != Some(Reason::Drift.name()) || record.level != EventLevel::Info {
             return false;
         }
-        let repeats = self.repeats.get(&RateLimitKey::drift(record, record.to == Some(ItemState::Active)));
-        repeats.is_some_and(|(logged_at, _)| now.since(*logged_at) < REPEAT_SUPPRESSION_WINDOW)
+
+        // An item that becomes active again undoes a removal.
+        let is_removal = record.to == Some(ItemState::Active);
+        let repeats = self.repeats.get(&RateLimitKey::drift(record, is_removal));
+        repeats.is_some_and(|repeats| repeats.is_suppressing(now))
     }
 
     /// Returns how many records were suppressed before this one; `None` if this one is suppressed
     /// too.
     fn check_rate_limit(&mut self, key: RateLimitKey, now: Time) -> Option<u64> {
-        if let Some((logged_at, suppressed)) = self.repeats.get_mut(&key)
-            && now.since(*logged_at) < REPEAT_SUPPRESSION_WINDOW
+        if let Some(repeats) = self.repeats.get_mut(&key)
+            && repeats.is_suppressing(now)
         {
-            *suppressed += 1;
+            repeats.suppressed += 1;
             return None;
         }
-        Some(self.repeats.insert(key, (now, 0)).map_or(0, |(_, suppressed)| suppressed))
+
+        let previous = self.repeats.insert(key, Repeats { logged_at: now, suppressed: 0 });
+        Some(previous.map_or(0, |repeats| repeats.suppressed))
     }
 }
 
@@ -197,16 +221,25 @@ fn refusal_hint(why: &str) -> Option<&'static str> {
     }
 }
 
-/// An unknown sender needs no advice there: it has just joined, or is about to join again.
+/// Like [`refusal_hint`], in the terms of flip-cluster.
 fn library_refusal_hint(why: &str) -> Option<&'static str> {
     if why == Refusal::Cluster.name() {
         Some(
             "it is for another name, secret or address than this member's; behind a port mapping set \
              `advertise`, and to change the secret see `Builder::also_accept`",
         )
+    } else if why == Refusal::Sender.name() {
+        // An unknown sender needs no advice: it has just joined, or is about to join again.
+        None
     } else {
-        refusal_hint(why).filter(|_| why != Refusal::Sender.name())
+        refusal_hint(why)
     }
+}
+
+/// Writes a record at its own level while the limit allows it, and for debugging beyond that.
+fn write_limited(record: &Record, limit: &mut LogRateLimiter, now: Time) {
+    let level = if limit.try_acquire(now) { record.level } else { EventLevel::Debug };
+    write_record(record, level, &record.text, None);
 }
 
 /// Writes one line with all fields of the record.

@@ -15,6 +15,7 @@ pub(super) fn enable_error_queue(socket: BorrowedFd<'_>, v6: bool) -> io::Result
     let (level, name) =
         if v6 { (libc::IPPROTO_IPV6, libc::IPV6_RECVERR) } else { (libc::IPPROTO_IP, libc::IP_RECVERR) };
     let on: libc::c_int = 1;
+
     // SAFETY: the descriptor is open for as long as it is borrowed; value and length belong to a
     // live `c_int`.
     let result = unsafe {
@@ -29,8 +30,8 @@ pub(super) fn enable_error_queue(socket: BorrowedFd<'_>, v6: bool) -> io::Result
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
-/// Takes one entry from the error queue of `socket`. Returns the destination of the datagram that failed,
-/// if its own host reports that nobody listens there.
+/// Takes one entry from the error queue of `socket`. Returns the destination of the datagram that
+/// failed, if its own host reports that nobody listens there.
 ///
 /// # Errors
 /// `WouldBlock` when the queue is empty.
@@ -42,6 +43,7 @@ pub(super) fn take_queued_error(socket: BorrowedFd<'_>) -> io::Result<Option<Soc
     let mut data = [0u8; 1];
     let mut name = SockAddrStorage::zeroed();
     let mut iov = libc::iovec { iov_base: data.as_mut_ptr().cast(), iov_len: data.len() };
+
     // SAFETY: all-zero bytes are a valid `msghdr`.
     let mut message: libc::msghdr = unsafe { zeroed() };
     message.msg_name = (&raw mut name).cast();
@@ -50,6 +52,7 @@ pub(super) fn take_queued_error(socket: BorrowedFd<'_>) -> io::Result<Option<Soc
     message.msg_iovlen = 1;
     message.msg_control = control.as_mut_ptr().cast();
     message.msg_controllen = size_of_val(&control) as _;
+
     loop {
         // SAFETY: every pointer in `message` is to a live local with the length given next to it.
         let result = unsafe {
@@ -63,14 +66,17 @@ pub(super) fn take_queued_error(socket: BorrowedFd<'_>) -> io::Result<Option<Soc
             return Err(error);
         }
     }
+
     // SAFETY: the kernel has written an address of this length, or left the zeros.
     let to = unsafe { SockAddr::new(name, message.msg_namelen) }.as_socket();
+
     // SAFETY: the kernel filled `message`; CMSG_FIRSTHDR and CMSG_NXTHDR stay within
     // msg_controllen.
     let mut header = unsafe { libc::CMSG_FIRSTHDR(&raw const message) };
     while !header.is_null() {
         // SAFETY: CMSG_FIRSTHDR and CMSG_NXTHDR give null or a complete header.
         let cmsg = unsafe { header.read_unaligned() };
+
         let is_error = matches!(
             (cmsg.cmsg_level, cmsg.cmsg_type),
             (libc::IPPROTO_IP, libc::IP_RECVERR) | (libc::IPPROTO_IPV6, libc::IPV6_RECVERR)
@@ -84,10 +90,12 @@ pub(super) fn take_queued_error(socket: BorrowedFd<'_>) -> io::Result<Option<Soc
             let payload = unsafe { libc::CMSG_DATA(header) };
             // SAFETY: as above.
             let error = unsafe { payload.cast::<libc::sock_extended_err>().read_unaligned() };
+            // These are the types and codes of "port unreachable" (RFC 792, RFC 4443).
             let is_port_unreachable = matches!(
                 (error.ee_origin, error.ee_type, error.ee_code),
                 (libc::SO_EE_ORIGIN_ICMP, 3, 3) | (libc::SO_EE_ORIGIN_ICMP6, 1, 4)
             );
+
             // The sender of the ICMP error follows as a socket address (SO_EE_OFFENDER).
             let mut offender = SockAddrStorage::zeroed();
             let rest = (length - extended).min(size_of::<SockAddrStorage>());
@@ -97,8 +105,10 @@ pub(super) fn take_queued_error(socket: BorrowedFd<'_>) -> io::Result<Option<Soc
             }
             // SAFETY: as for the destination.
             let offender = unsafe { SockAddr::new(offender, rest as libc::socklen_t) }.as_socket();
-            let offender = offender.map(|addr| addr.ip());
-            return Ok(to.filter(|to| is_port_unreachable && offender == Some(to.ip())));
+
+            // Only the destination's own host knows that nobody listens; a router does not.
+            let is_from_destination = offender.map(|addr| addr.ip()) == to.map(|addr| addr.ip());
+            return Ok(if is_port_unreachable && is_from_destination { to } else { None });
         }
         // SAFETY: `header` came from this `message`.
         header = unsafe { libc::CMSG_NXTHDR(&raw const message, header) };

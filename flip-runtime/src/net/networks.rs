@@ -3,7 +3,7 @@
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use flip_core::config::Config;
@@ -26,16 +26,14 @@ pub(crate) struct ExtraNetworks {
     ports: HashMap<SocketAddr, Arc<UdpPort>>,
     /// The socket for each address of another server.
     by_address: HashMap<SocketAddr, Arc<UdpPort>>,
-    events: (mpsc::Sender<QueuedEvent>, mpsc::Receiver<QueuedEvent>),
+    event_sender: mpsc::Sender<QueuedEvent>,
+    events: mpsc::Receiver<QueuedEvent>,
 }
 
 impl ExtraNetworks {
     pub(crate) fn new() -> Self {
-        Self {
-            ports: HashMap::new(),
-            by_address: HashMap::new(),
-            events: mpsc::channel(RECEIVE_QUEUE_CAPACITY),
-        }
+        let (event_sender, events) = mpsc::channel(RECEIVE_QUEUE_CAPACITY);
+        Self { ports: HashMap::new(), by_address: HashMap::new(), event_sender, events }
     }
 
     /// Opens what a config needs, and closes the rest. Call it within a tokio runtime.
@@ -43,6 +41,7 @@ impl ExtraNetworks {
         let own = &config.my().more;
         self.ports.retain(|address, _| own.contains(address));
         self.by_address.clear();
+
         for (network, address) in own.iter().enumerate() {
             let Some(port) = self.get_or_bind(*address) else { continue };
             let others = config.servers.iter().enumerate().filter(|(at, _)| *at != config.me);
@@ -56,6 +55,7 @@ impl ExtraNetworks {
         if let Some(port) = self.ports.get(&address) {
             return Some(Arc::clone(port));
         }
+
         // The interface may not be up yet, and that must not delay the start.
         let port = match UdpPort::bind_freebind(address) {
             Ok(port) => Arc::new(port),
@@ -64,22 +64,8 @@ impl ExtraNetworks {
                 return None;
             }
         };
-        let weak = Arc::downgrade(&port);
-        let events = self.events.0.clone();
-        tokio::spawn(async move {
-            let mut buffer = [0; RECV_BUFFER_SIZE];
-            while let Some(port) = weak.upgrade() {
-                let received = tokio::time::timeout(SOCKET_CHECK_INTERVAL, port.recv(&mut buffer)).await;
-                let event = match received {
-                    Ok(Ok(event @ UdpEvent::Datagram { len, .. })) => (event, buffer[..len].to_vec()),
-                    Ok(Ok(event)) => (event, Vec::new()),
-                    Ok(Err(_)) => return,
-                    Err(_) => continue,
-                };
-                // The loop may have ended.
-                let _ = events.try_send(event);
-            }
-        });
+
+        tokio::spawn(forward_events(Arc::downgrade(&port), self.event_sender.clone()));
         self.ports.insert(address, Arc::clone(&port));
         Some(port)
     }
@@ -91,6 +77,25 @@ impl ExtraNetworks {
 
     /// Waits for the next datagram. Cancel safe.
     pub(crate) async fn recv(&mut self) -> Option<QueuedEvent> {
-        self.events.1.recv().await
+        self.events.recv().await
+    }
+}
+
+/// Passes the events of a socket to the loop, until the socket is no longer needed.
+async fn forward_events(port: Weak<UdpPort>, events: mpsc::Sender<QueuedEvent>) {
+    let mut buffer = [0; RECV_BUFFER_SIZE];
+    while let Some(port) = port.upgrade() {
+        let Ok(received) = tokio::time::timeout(SOCKET_CHECK_INTERVAL, port.recv(&mut buffer)).await else {
+            continue;
+        };
+        // It fails only when the runtime shuts down.
+        let Ok(event) = received else { return };
+
+        let data = match event {
+            UdpEvent::Datagram { len, .. } => buffer[..len].to_vec(),
+            UdpEvent::Unreachable { .. } => Vec::new(),
+        };
+        // The queue may be full, or the loop may have ended.
+        let _ = events.try_send((event, data));
     }
 }

@@ -108,27 +108,30 @@ pub async fn serve(listener: TcpListener, filter: FilterWatch, frames: FrameSend
 pub(crate) async fn serve_shared(listener: Arc<TcpListener>, filter: FilterWatch, frames: FrameSender) {
     let limiter = Arc::new(ConnectionLimiter::default());
     loop {
-        match listener.accept().await {
-            Ok((stream, from)) => {
-                let servers = filter.borrow().servers_at(from.ip());
-                let Some(permit) = limiter.admit(from.ip(), servers) else {
-                    tracing::debug!(%from, "closed a connection: too many connections from the same address");
-                    continue;
-                };
-                let (filter, frames) = (filter.clone(), frames.clone());
-                tokio::spawn(async move {
-                    // The peer retries after a failure.
-                    if let Err(error) = serve_connection(stream, &permit, &filter, frames).await {
-                        tracing::debug!(%from, %error, "closed a connection");
-                    }
-                });
-            }
+        let (stream, from) = match listener.accept().await {
+            Ok(connection) => connection,
             // Most likely out of file descriptors: other connections have to end first.
             Err(error) => {
                 tracing::warn!(%error, "cannot accept a connection");
                 tokio::time::sleep(Duration::from_secs(1)).await;
+                continue;
             }
-        }
+        };
+
+        let servers = filter.borrow().servers_at(from.ip());
+        let Some(permit) = limiter.admit(from.ip(), servers) else {
+            tracing::debug!(%from, "closed a connection: too many connections from the same address");
+            continue;
+        };
+
+        let filter = filter.clone();
+        let frames = frames.clone();
+        tokio::spawn(async move {
+            // The peer retries after a failure.
+            if let Err(error) = serve_connection(stream, &permit, &filter, frames).await {
+                tracing::debug!(%from, %error, "closed a connection");
+            }
+        });
     }
 }
 
@@ -138,19 +141,24 @@ async fn serve_connection(
     filter: &FilterWatch,
     frames: FrameSender,
 ) -> io::Result<()> {
-    let mut first = [0; 4 + HEADER_LEN];
-    timeout(HEADER_TIMEOUT, stream.read_exact(&mut first)).await??;
-    let (len, head) = first.split_first_chunk().expect("the length comes first");
-    let (len, head) = (u32::from_be_bytes(*len) as usize, head.first_chunk().expect("the header follows"));
-    let admitted = filter.borrow().frame(head, len);
+    let mut prefix = [0; 4 + HEADER_LEN];
+    timeout(HEADER_TIMEOUT, stream.read_exact(&mut prefix)).await??;
+    let (len_bytes, rest) = prefix.split_first_chunk().expect("the length comes first");
+    let len = u32::from_be_bytes(*len_bytes) as usize;
+    let header = rest.first_chunk().expect("the header follows");
+
+    let admitted = filter.borrow().frame(header, len);
     admitted.map_err(|why| io::Error::other(format!("rejected a frame of {len} bytes: {why:?}")))?;
+
     let exchange = async {
         let _slot = permit.acquire_slot().await;
-        let data = read_frame_rest(&mut stream, head.to_vec(), len).await?;
+        let data = read_frame_rest(&mut stream, header.to_vec(), len).await?;
+
         let (reply, answer) = oneshot::channel();
         if frames.send(StreamEvent::Request { data, reply }).await.is_err() {
             return Ok(());
         }
+
         match answer.await {
             Ok(data) => write_frame(&mut stream, &data).await,
             // Refused: the connection is closed without an answer.
@@ -165,9 +173,9 @@ async fn serve_connection(
 pub async fn ask(from: IpAddr, to: SocketAddr, data: Vec<u8>, frames: FrameSender) {
     let frame = match connect_and_exchange(Some(from), to, &data).await {
         Ok(data) => StreamEvent::Reply(data),
-        Err((error, connected)) => {
+        Err(FailedExchange { error, connected_at }) => {
             tracing::debug!(%to, %error, "no response to a TCP request");
-            let fault = match connected {
+            let fault = match connected_at {
                 None => StreamFault::Unreachable(error.to_string()),
                 // A peer that refuses to answer closes the connection at once. One that gives up
                 // after `HEADER_TIMEOUT` did not receive the request.
@@ -188,28 +196,34 @@ pub async fn ask(from: IpAddr, to: SocketAddr, data: Vec<u8>, frames: FrameSende
 /// was established. A peer that refuses the frame closes the connection:
 /// [`io::ErrorKind::UnexpectedEof`].
 pub async fn exchange(from: Option<IpAddr>, to: SocketAddr, data: &[u8]) -> io::Result<Vec<u8>> {
-    connect_and_exchange(from, to, data).await.map_err(|(error, connected)| match error.kind() {
-        kind @ io::ErrorKind::TimedOut if connected.is_some() => io::Error::new(kind, StuckExchange),
-        _ => error,
+    connect_and_exchange(from, to, data).await.map_err(|FailedExchange { error, connected_at }| {
+        let is_stuck = error.kind() == io::ErrorKind::TimedOut && connected_at.is_some();
+        if is_stuck { io::Error::new(io::ErrorKind::TimedOut, StuckExchange) } else { error }
     })
 }
 
-/// Sends one frame and returns the answer. An error comes with the time at which the peer accepted
-/// the connection, if it did.
+struct FailedExchange {
+    error: io::Error,
+    /// When the peer accepted the connection, if it did.
+    connected_at: Option<Instant>,
+}
+
+/// Sends one frame and returns the answer.
 async fn connect_and_exchange(
     from: Option<IpAddr>,
     to: SocketAddr,
     data: &[u8],
-) -> Result<Vec<u8>, (io::Error, Option<Instant>)> {
-    let mut connected = None;
+) -> Result<Vec<u8>, FailedExchange> {
+    let mut connected_at = None;
     let exchange = async {
         let mut stream = connect(from, to).await?;
-        connected = Some(Instant::now());
+        connected_at = Some(Instant::now());
         round_trip(&mut stream, data).await
     };
+
     let answer =
         timeout(EXCHANGE_TIMEOUT, exchange).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
-    answer.map_err(|error| (error, connected))
+    answer.map_err(|error| FailedExchange { error, connected_at })
 }
 
 async fn connect(from: Option<IpAddr>, to: SocketAddr) -> io::Result<TcpStream> {
@@ -232,6 +246,7 @@ async fn round_trip(stream: &mut TcpStream, data: &[u8]) -> io::Result<Vec<u8>> 
         }
         read_frame_rest(stream, Vec::new(), len).await
     };
+
     answer.await.map_err(|error| match error.kind() {
         // The peer closed the connection before it had read everything.
         io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe => io::ErrorKind::UnexpectedEof.into(),

@@ -136,7 +136,8 @@ impl fmt::Display for BindError {
 impl std::error::Error for BindError {
     fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
         // An explanation by this program is already part of the text.
-        Some(&self.source).filter(|source| source.get_ref().is_none()).map(|source| source as _)
+        let is_explained = self.source.get_ref().is_some();
+        if is_explained { None } else { Some(&self.source) }
     }
 }
 
@@ -160,22 +161,25 @@ impl UdpPort {
 
     fn open(addr: SocketAddr, freebind: bool) -> io::Result<Self> {
         let socket = super::open_socket(addr, Type::DGRAM, freebind)?;
+
         // Options whose failure is ignored are improvements only.
-        drop(socket.set_recv_buffer_size(SOCKET_BUFFER_SIZE));
-        drop(socket.set_send_buffer_size(SOCKET_BUFFER_SIZE));
+        let _ = socket.set_recv_buffer_size(SOCKET_BUFFER_SIZE);
+        let _ = socket.set_send_buffer_size(SOCKET_BUFFER_SIZE);
         if addr.is_ipv6() {
             socket.set_only_v6(true)?;
-            drop(socket.set_tclass_v6(TRAFFIC_CLASS));
+            let _ = socket.set_tclass_v6(TRAFFIC_CLASS);
         } else {
-            drop(socket.set_tos_v4(TRAFFIC_CLASS));
+            let _ = socket.set_tos_v4(TRAFFIC_CLASS);
         }
+
         #[cfg(target_os = "linux")]
         {
             super::error_queue::enable_error_queue(std::os::fd::AsFd::as_fd(&socket), addr.is_ipv6())?;
             let _ = rustix::net::sockopt::set_socket_recv_buffer_size_force(&socket, SOCKET_BUFFER_SIZE);
             // Must follow the traffic class, which sets a priority too.
-            drop(socket.set_priority(PRIORITY));
+            let _ = socket.set_priority(PRIORITY);
         }
+
         socket.bind(&addr.into())?;
         Ok(Self { socket: super::register_readable(socket)?, counters: Mutex::default() })
     }
@@ -206,6 +210,7 @@ impl UdpPort {
                 return event;
             }
         }
+
         // Each error reported here is in the error queue as well. The limit is for a kernel that
         // would report one forever.
         for _ in 0..4 {
@@ -242,8 +247,13 @@ impl UdpPort {
     #[cfg(target_os = "linux")]
     fn take_error(&self) -> io::Result<Option<UdpEvent>> {
         let closed = super::error_queue::take_queued_error(std::os::fd::AsFd::as_fd(&self.socket))?;
-        let counters = &mut *lock(&self.counters);
-        *if closed.is_some() { &mut counters.port_unreachable } else { &mut counters.other_errors } += 1;
+
+        let mut counters = lock(&self.counters);
+        if closed.is_some() {
+            counters.port_unreachable += 1;
+        } else {
+            counters.other_errors += 1;
+        }
         Ok(closed.map(|addr| UdpEvent::Unreachable { addr }))
     }
 
@@ -257,6 +267,7 @@ impl UdpPort {
     pub fn send_to(&self, data: &[u8], to: SocketAddr) {
         let socket = self.socket.get_ref();
         let address = SockAddr::from(to);
+
         let mut result = socket.send_to(data, &address);
         if let Err(error) = &result
             && !is_full(error)
@@ -266,6 +277,7 @@ impl UdpPort {
             lock(&self.counters).send_retried += 1;
             result = socket.send_to(data, &address);
         }
+
         let mut counters = lock(&self.counters);
         match result {
             Ok(_) => counters.sent += 1,

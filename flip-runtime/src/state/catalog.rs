@@ -7,15 +7,15 @@
 
 use std::fs::File;
 use std::io::{self, Write};
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
-use super::StoreCallback;
 use flip_core::catalog::{Catalog, disk};
 use flip_core::internal::stored::{CorruptFile, StoredFlags};
 
 use super::disk::{replace_file, replace_in_place, spawn_writer};
-use super::{Context, StateDir, voters};
+use super::{Context, StateDir, StoreCallback, voters};
 use crate::os::lock;
 
 /// The largest catalog that is read. A longer file counts as damaged.
@@ -47,9 +47,8 @@ pub struct StateWriter {
 impl StateWriter {
     /// Writes the catalog, and passes the result to `done`.
     pub fn store_catalog(&self, bytes: Vec<u8>, whole: bool, done: StoreCallback) {
-        if let Err(mpsc::SendError(WriteJob::Catalog { done, .. })) =
-            self.jobs.send(WriteJob::Catalog { bytes, whole, done })
-        {
+        let sent = self.jobs.send(WriteJob::Catalog { bytes, whole, done });
+        if let Err(mpsc::SendError(WriteJob::Catalog { done, .. })) = sent {
             done(Err("the catalog writer thread has exited".into()));
         }
     }
@@ -69,7 +68,8 @@ impl StateWriter {
     /// Queues a write of the flags.
     pub fn store_flags(&self, flags: &StoredFlags) {
         let mut pending = lock(&self.pending_flags);
-        if pending.replace(flags.clone()).is_none() {
+        let is_queued = pending.replace(flags.clone()).is_some();
+        if !is_queued {
             // The thread exits only when this writer is dropped.
             let _ = self.jobs.send(WriteJob::Flags);
         }
@@ -90,10 +90,11 @@ impl StateDir {
     pub fn load_catalog(&self, notes: &mut Vec<String>) -> io::Result<Option<Catalog>> {
         let path = self.dir.join(FILE_NAME);
         let Some(bytes) = self.read(FILE_NAME, MAX_CATALOG_BYTES + 1)? else { return Ok(None) };
+
         let read = if bytes.len() > MAX_CATALOG_BYTES { Err(CorruptFile) } else { disk::read(&bytes) };
         match read {
-            Ok((catalog, torn)) => {
-                if torn {
+            Ok((catalog, is_torn)) => {
+                if is_torn {
                     let file = path.display();
                     notes.push(format!("ignoring an incomplete write at the end of {file}"));
                 }
@@ -120,55 +121,80 @@ impl StateDir {
 
     /// Starts the thread that writes the catalog. It exits when the writer is dropped.
     pub fn spawn_writer(&self) -> io::Result<StateWriter> {
-        let dir = self.dir.clone();
-        let pending_flags = Arc::<Mutex<Option<StoredFlags>>>::default();
-        let newest_flags = Arc::clone(&pending_flags);
-        let mut file = None;
-        let jobs = spawn_writer("catalog", Duration::MAX, move |job| match job {
-            Some(WriteJob::Catalog { bytes, whole, done }) => {
-                let result = if whole {
-                    replace_file(&dir, FILE_NAME, &bytes).map(|new| file = Some(new))
-                } else {
-                    append(&mut file, &bytes)
-                };
-                if result.is_err() {
-                    // The file may end with a partial write, so the next write must replace it.
-                    file = None;
-                }
-                done(result.map_err(|error| format!("{}: {error}", dir.join(FILE_NAME).display())));
+        let pending_flags = Arc::default();
+        let mut worker =
+            WriteWorker { dir: self.dir.clone(), catalog: None, pending_flags: Arc::clone(&pending_flags) };
+
+        let spawned = spawn_writer("catalog", Duration::MAX, move |job| {
+            if let Some(job) = job {
+                worker.run(job);
             }
-            Some(WriteJob::Voters { bytes, done }) => {
-                // A failover may have to raise the ceiling of tokens, also on a full disk.
-                let written = replace_in_place(&dir, voters::FILE_NAME, &bytes);
-                done(written.map_err(|error| format!("{}: {error}", dir.join(voters::FILE_NAME).display())));
-            }
-            Some(WriteJob::Loaded(bytes)) => {
-                if let Err(error) = replace_file(&dir, LOADED_FILE, &bytes) {
-                    let file = dir.join(LOADED_FILE);
-                    tracing::warn!(
-                        "cannot write {}: {error}; the next start compares the config file with an earlier one",
-                        file.display()
-                    );
-                }
-            }
-            Some(WriteJob::Flags) => {
-                let flags = lock(&newest_flags).take();
-                if let Some(flags) = flags {
-                    super::flags::write(&dir, &flags);
-                }
-            }
-            Some(WriteJob::Barrier(done)) => drop(done.send(())),
-            None => {}
         });
-        let jobs = jobs.with_context(|| "cannot start the catalog writer thread".into())?;
+        let jobs = spawned.with_context(|| "cannot start the catalog writer thread".into())?;
         Ok(StateWriter { jobs, pending_flags })
     }
 }
 
-fn append(file: &mut Option<File>, bytes: &[u8]) -> io::Result<()> {
-    let file = file.as_mut().ok_or_else(|| io::Error::other("cannot append: the file is not open"))?;
-    file.write_all(bytes)?;
-    file.sync_data()
+/// The state of the thread that does the writes.
+struct WriteWorker {
+    dir: PathBuf,
+    /// The catalog's file, while it can be appended to.
+    catalog: Option<File>,
+    pending_flags: Arc<Mutex<Option<StoredFlags>>>,
+}
+
+impl WriteWorker {
+    fn run(&mut self, job: WriteJob) {
+        match job {
+            WriteJob::Catalog { bytes, whole, done } => {
+                let written = self.write_catalog(&bytes, whole);
+                if written.is_err() {
+                    // The file may end with a partial write, so the next write must replace it.
+                    self.catalog = None;
+                }
+                done(written.map_err(|error| self.describe_error(FILE_NAME, &error)));
+            }
+            WriteJob::Voters { bytes, done } => {
+                // A failover may have to raise the ceiling of tokens, also on a full disk.
+                let written = replace_in_place(&self.dir, voters::FILE_NAME, &bytes);
+                done(written.map_err(|error| self.describe_error(voters::FILE_NAME, &error)));
+            }
+            WriteJob::Loaded(bytes) => {
+                if let Err(error) = replace_file(&self.dir, LOADED_FILE, &bytes) {
+                    tracing::warn!(
+                        "cannot write {}; the next start compares the config file with an earlier one",
+                        self.describe_error(LOADED_FILE, &error)
+                    );
+                }
+            }
+            WriteJob::Flags => {
+                // The lock is released before the write, so that the loop never waits for the disk.
+                let flags = lock(&self.pending_flags).take();
+                if let Some(flags) = flags {
+                    super::flags::write(&self.dir, &flags);
+                }
+            }
+            WriteJob::Barrier(done) => {
+                let _ = done.send(());
+            }
+        }
+    }
+
+    fn write_catalog(&mut self, bytes: &[u8], whole: bool) -> io::Result<()> {
+        if whole {
+            self.catalog = Some(replace_file(&self.dir, FILE_NAME, bytes)?);
+            return Ok(());
+        }
+
+        let file =
+            self.catalog.as_mut().ok_or_else(|| io::Error::other("cannot append: the file is not open"))?;
+        file.write_all(bytes)?;
+        file.sync_data()
+    }
+
+    fn describe_error(&self, name: &str, error: &io::Error) -> String {
+        format!("{}: {error}", self.dir.join(name).display())
+    }
 }
 
 #[cfg(test)]

@@ -1,8 +1,9 @@
 //! Records whether commands of `flip run` have run since the machine booted. If the daemon crashes,
 //! they may outlive it for the rest of a lease.
 
-use super::{Context, StateDir};
 use std::io;
+
+use super::{Context, StateDir};
 
 /// Holds the id of the boot in which commands ran.
 const FILE_NAME: &str = "commands";
@@ -20,9 +21,13 @@ impl StateDir {
 
     /// Returns whether commands from before the restart may still run.
     pub fn commands_may_be_running(&self) -> bool {
-        let read = |path| std::fs::read(path).ok();
-        read(self.dir.join(FILE_NAME))
-            .is_some_and(|stored| read(BOOT_ID_PATH.into()).is_none_or(|boot| boot == stored))
+        let Ok(stored_boot) = std::fs::read(self.dir.join(FILE_NAME)) else { return false };
+
+        match std::fs::read(BOOT_ID_PATH) {
+            Ok(boot) => boot == stored_boot,
+            // Without the id, nothing shows that the machine has booted since.
+            Err(_) => true,
+        }
     }
 }
 

@@ -14,18 +14,20 @@ pub fn replace_file(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<File> {
     let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
     file.write_all(bytes)?;
     file.sync_all()?;
+
     std::fs::rename(&temporary, dir.join(name))?;
     File::open(dir)?.sync_all()?;
     Ok(file)
 }
 
-/// Like [`replace_file`], for a file of one block, but without new disk space. The content goes into the
-/// block of a spare file, and the two then swap their names.
+/// Like [`replace_file`], for a file of one block, but without new disk space. The content goes
+/// into the block of a spare file, and the two then swap their names.
 #[cfg(target_os = "linux")]
 pub(super) fn replace_in_place(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
     use rustix::fs::{CWD, RenameFlags, renameat_with};
 
-    let (path, spare) = (dir.join(name), dir.join(format!("{name}.spare")));
+    let path = dir.join(name);
+    let spare = dir.join(format!("{name}.spare"));
     overwrite(&spare, bytes)?;
 
     // The first write has no file to swap with, and some file systems cannot swap.
@@ -35,6 +37,7 @@ pub(super) fn replace_in_place(dir: &Path, name: &str, bytes: &[u8]) -> io::Resu
         // The state is stored, so a disk that has no room for the next spare is no error yet.
         let _ = overwrite(&spare, bytes);
     }
+
     File::open(dir)?.sync_all()
 }
 
@@ -65,8 +68,9 @@ pub fn spawn_writer<Job: Send + 'static>(
     std::thread::Builder::new().name(name.to_owned()).spawn(move || {
         loop {
             match jobs.recv_timeout(idle_interval) {
+                Ok(job) => write(Some(job)),
+                Err(RecvTimeoutError::Timeout) => write(None),
                 Err(RecvTimeoutError::Disconnected) => return,
-                job => write(job.ok()),
             }
         }
     })?;

@@ -1,7 +1,8 @@
 //! The key ring on disk: a file that only its owner may read.
 
-use flip_core::internal::stored::{MAX_FILE_LEN, StoredKeys};
 use std::io;
+
+use flip_core::internal::stored::{MAX_FILE_LEN, StoredKeys};
 
 use super::{Context, StateDir};
 
@@ -12,8 +13,8 @@ impl StateDir {
         written.with_context(|| format!("cannot store the keys in {}", self.dir.join("keys").display()))
     }
 
-    /// Reads the keys of the previous run. A damaged file is renamed: the key of the config is
-    /// left, and the others know the rest.
+    /// Reads the keys of the previous run. A damaged file is renamed: the config still has its key,
+    /// and the other servers know the rest.
     pub fn load_keys(&self) -> io::Result<Option<StoredKeys>> {
         let Some(bytes) = self.read("keys", MAX_FILE_LEN + 1)? else { return Ok(None) };
         match StoredKeys::from_bytes(&bytes) {

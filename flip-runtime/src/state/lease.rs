@@ -19,15 +19,18 @@ impl StateDir {
     pub fn longest_lease(&self) -> io::Result<Option<Duration>> {
         let Some(bytes) = self.read("lease", 64)? else { return Ok(None) };
         let number = std::str::from_utf8(&bytes).ok().and_then(|text| text.trim_end().parse().ok());
-        let stored = number.map(Duration::from_millis).filter(|lease| *lease <= limits::MAX_LEASE_TTL);
-        if stored.is_none() {
-            tracing::warn!(
-                file = %self.dir.join("lease").display(), wait = ?limits::MAX_LEASE_TTL,
-                "the stored lease duration is damaged: no leases will be granted until the maximum lease \
-                 duration has elapsed"
-            );
+        if let Some(lease) = number.map(Duration::from_millis)
+            && lease <= limits::MAX_LEASE_TTL
+        {
+            return Ok(Some(lease));
         }
-        Ok(Some(stored.unwrap_or(limits::MAX_LEASE_TTL)))
+
+        tracing::warn!(
+            file = %self.dir.join("lease").display(), wait = ?limits::MAX_LEASE_TTL,
+            "the stored lease duration is damaged: no leases will be granted until the maximum lease \
+             duration has elapsed"
+        );
+        Ok(Some(limits::MAX_LEASE_TTL))
     }
 }
 

@@ -1,7 +1,7 @@
 //! The state dir: the files that survive a restart, and the lock that keeps a second daemon out.
 //!
-//! A generation (SWIM's incarnation number) tells the runs of one server apart. It is stored here; the
-//! other files have a submodule each.
+//! A generation (SWIM's incarnation number) tells the runs of one server apart. It is stored here;
+//! the other files have a submodule each.
 //!
 //! # Guarantees for generations
 //!
@@ -31,14 +31,13 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use crate::clock;
-pub use catalog::StateWriter;
 use flip_core::Start;
 use rustix::fs::{FlockOperation, flock};
 
-pub use write_retry::PendingStateWrites;
-
+pub use self::catalog::StateWriter;
 use self::disk::replace_file;
+pub use self::write_retry::PendingStateWrites;
+use crate::clock;
 
 /// Called with the result of a write; `Err` carries one line for the operator.
 pub type StoreCallback = Box<dyn FnOnce(Result<(), String>) + Send>;
@@ -58,6 +57,8 @@ impl<T> Context<T> for io::Result<T> {
 pub const BOOTSTRAP_FILE: &str = "bootstrap";
 /// The file with the generation, and its copy.
 const GENERATION_FILES: [&str; 2] = ["generation", "generation.copy"];
+/// How many damaged copies of one file are kept.
+const MAX_DAMAGED_FILES: usize = 1000;
 
 /// One server's directory in the state dir, locked until this is dropped.
 pub struct StateDir {
@@ -72,45 +73,34 @@ impl StateDir {
         Self::open_as(dir, "--state-dir")
     }
 
-    /// Creates the folder if it is missing, readable by its owner only, and locks it. `setting` is the
-    /// option that names it, for errors.
+    /// Creates the folder if it is missing, readable by its owner only, and locks it. `setting` is
+    /// the option that names it, for errors.
     pub fn open_as(dir: &Path, setting: &str) -> io::Result<Self> {
         let help = format!("; choose another directory with {setting}");
         let cannot = |verb: &str| format!("cannot {verb} the state dir {}{help}", dir.display());
         DirBuilder::new().recursive(true).mode(0o700).create(dir).with_context(|| cannot("create"))?;
-        let path = dir.join("lock");
         let folder = File::open(dir).with_context(|| cannot("read"))?;
-        let file =
-            OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(&path);
-        let mut file = match file {
-            Err(error) if is_disk_unwritable(&error) => None,
-            file => Some(file.with_context(|| cannot("write to"))?),
-        };
-        let is_locked_by_other =
-            |lock: &File, path: &Path| match flock(lock, FlockOperation::NonBlockingLockExclusive) {
-                Ok(()) => Ok(false),
-                Err(rustix::io::Errno::WOULDBLOCK) => Ok(true),
-                Err(error) => Err(error.into()).with_context(|| format!("cannot lock {}", path.display())),
-            };
+
+        let lock_path = dir.join("lock");
+        let mut lock_file = open_lock_file(&lock_path).with_context(|| cannot("write to"))?;
+
         // Not every file system can lock folders, and an earlier release locks only the file.
-        let by_folder = is_locked_by_other(&folder, dir);
-        let is_taken = match &file {
-            Some(file) => by_folder.unwrap_or(false) || is_locked_by_other(file, &path)?,
-            None => by_folder?,
+        let folder_locked = try_lock(&folder, dir);
+        let is_locked = match &lock_file {
+            Some(file) => folder_locked.unwrap_or(true) && try_lock(file, &lock_path)?,
+            None => folder_locked?,
         };
-        if is_taken {
-            let mut pid = String::new();
-            // The process id is only a hint for the operator.
-            let _ = file.as_mut().map(|file| file.take(32).read_to_string(&mut pid));
-            let pid = pid.trim();
+        if !is_locked {
+            let pid = lock_file.as_mut().map(read_pid).unwrap_or_default();
             let why = format!("another flip daemon (process {pid}) is using the state dir {}", dir.display());
             return Err(io::Error::new(io::ErrorKind::ResourceBusy, format!("{why}; stop it{help}")));
         }
-        if let Some(file) = &mut file {
+
+        if let Some(file) = &mut lock_file {
             // The process id is only a hint for the operator, so a full disk does not matter.
             let _ = file.set_len(0).and_then(|()| writeln!(file, "{}", std::process::id()));
         }
-        Ok(Self { dir: dir.to_owned(), _locks: (folder, file) })
+        Ok(Self { dir: dir.to_owned(), _locks: (folder, lock_file) })
     }
 
     /// Returns a generation that is larger than all before. The caller has to store it before using
@@ -130,6 +120,7 @@ impl StateDir {
         let [file, copy] = GENERATION_FILES;
         let line = format!("{generation}{}", voters::GENERATION_MARK);
         let written = self.write(file, line.as_bytes()).and_then(|()| self.write(copy, line.as_bytes()));
+
         let files = format!("the files {file} and {copy} in {}", self.dir.display());
         written.with_context(|| format!("cannot write the generation number to {files}"))
     }
@@ -138,12 +129,13 @@ impl StateDir {
     pub fn read(&self, name: &str, limit: usize) -> io::Result<Option<Vec<u8>>> {
         let path = self.dir.join(name);
         let mut bytes = Vec::new();
-        match File::open(&path) {
+        let read = match File::open(&path) {
             Ok(file) => file.take(limit as u64).read_to_end(&mut bytes),
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => Err(error),
-        }
-        .with_context(|| format!("cannot read {}", path.display()))?;
+        };
+
+        read.with_context(|| format!("cannot read {}", path.display()))?;
         Ok(Some(bytes))
     }
 
@@ -157,10 +149,14 @@ impl StateDir {
         let path = self.dir.join(name);
         let Some(bytes) = self.read(name, 64)? else { return Ok(None) };
         let number = std::str::from_utf8(&bytes).ok().and_then(|text| text.trim_end().parse::<u64>().ok());
-        // Such a large number would leave no room to grow, and cannot come from this code.
-        if let Some(number) = number.filter(|number| *number > 0 && *number < u64::MAX / 2) {
+
+        // A larger number would leave no room to grow, and cannot come from this code.
+        if let Some(number) = number
+            && (1..u64::MAX / 2).contains(&number)
+        {
             return Ok(Some(number));
         }
+
         let aside = self.quarantine(name);
         tracing::warn!(
             file = %path.display(), set_aside = %aside.display(),
@@ -173,11 +169,43 @@ impl StateDir {
     /// Renames a damaged file, so that the operator can look at it. If the disk does not allow
     /// that, the file keeps its name until it is written again.
     fn quarantine(&self, name: &str) -> PathBuf {
-        let aside = |n: usize| self.dir.join(format!("{name}.damaged.{n}"));
-        let free = (1..1000).map(aside).find(|path| !path.exists()).unwrap_or_else(|| aside(1000));
+        // If all names are taken, the last one is overwritten.
+        let mut aside = PathBuf::new();
+        for n in 1..=MAX_DAMAGED_FILES {
+            aside = self.dir.join(format!("{name}.damaged.{n}"));
+            if !aside.exists() {
+                break;
+            }
+        }
+
         let path = self.dir.join(name);
-        if std::fs::rename(&path, &free).is_ok() { free } else { path }
+        if std::fs::rename(&path, &aside).is_ok() { aside } else { path }
     }
+}
+
+/// Opens or creates the lock file; `None` if the disk does not allow that.
+fn open_lock_file(path: &Path) -> io::Result<Option<File>> {
+    match OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(path) {
+        Ok(file) => Ok(Some(file)),
+        Err(error) if is_disk_unwritable(&error) => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+/// Takes the exclusive lock of a file or folder. Returns false if somebody else has it.
+fn try_lock(file: &File, path: &Path) -> io::Result<bool> {
+    match flock(file, FlockOperation::NonBlockingLockExclusive) {
+        Ok(()) => Ok(true),
+        Err(rustix::io::Errno::WOULDBLOCK) => Ok(false),
+        Err(error) => Err(error.into()).with_context(|| format!("cannot lock {}", path.display())),
+    }
+}
+
+/// Returns the process id in a lock file. It is only a hint for the operator, so it may be empty.
+fn read_pid(lock_file: &mut File) -> String {
+    let mut pid = String::new();
+    let _ = lock_file.take(32).read_to_string(&mut pid);
+    pid.trim().to_owned()
 }
 
 /// Returns whether the disk is full, over quota, or read-only.

@@ -39,8 +39,8 @@ impl StateDir {
     }
 }
 
-/// The state dir of a running node. A full disk costs the server none of its items: failed writes are
-/// repeated, and [`StorageProblems`] says what is at risk meanwhile.
+/// The state dir of a running node. A full disk costs the server none of its items: failed writes
+/// are repeated, and [`StorageProblems`] says what is at risk meanwhile.
 pub struct StateStore {
     dir: StateDir,
     writer: StateWriter,
@@ -120,7 +120,9 @@ impl StateStore {
     }
 
     pub(crate) const fn note_event(&mut self, event: &Event) {
-        self.has_new_addresses |= matches!(event, Event::ConfigChanged { .. } | Event::MemberUp { .. });
+        if matches!(event, Event::ConfigChanged { .. } | Event::MemberUp { .. }) {
+            self.has_new_addresses = true;
+        }
     }
 
     /// Does the writes that are due. Returns when failed ones are repeated.
@@ -128,6 +130,7 @@ impl StateStore {
         if std::mem::take(&mut self.has_new_addresses) {
             self.addresses.update(node);
         }
+
         if self.pending.next_deadline().is_some_and(|due| due <= now) {
             self.pending.retry_if_due(&self.dir, now);
             self.publish_problems();

@@ -20,22 +20,31 @@ impl StateDir {
     pub fn load_voter_state(&self) -> io::Result<StoredVoterState> {
         let mut generations = Vec::new();
         for name in GENERATION_FILES {
-            generations.extend(self.read(name, 64)?);
-        }
-        if generations.iter().any(|file| file.ends_with(GENERATION_MARK.as_bytes())) {
-            return Ok(self
-                .read(FILE_NAME, MAX_FILE_LEN)?
-                .map_or(StoredVoterState::Empty, StoredVoterState::Written));
-        }
-        // It must be gone before the mark is back. Storing the generation syncs the folder.
-        let path = self.dir.join(FILE_NAME);
-        match std::fs::remove_file(&path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound && path.exists() => {
-                Err(error).with_context(|| format!("cannot remove the outdated file {}", path.display()))
+            if let Some(content) = self.read(name, 64)? {
+                generations.push(content);
             }
-            _ if generations.is_empty() => Ok(StoredVoterState::Empty),
-            _ => Ok(StoredVoterState::OlderRelease),
         }
+
+        let is_marked = generations.iter().any(|content| content.ends_with(GENERATION_MARK.as_bytes()));
+        if is_marked {
+            return Ok(match self.read(FILE_NAME, MAX_FILE_LEN)? {
+                Some(bytes) => StoredVoterState::Written(bytes),
+                None => StoredVoterState::Empty,
+            });
+        }
+
+        // The outdated file must be gone before the mark is back. Storing the generation syncs the
+        // folder.
+        let path = self.dir.join(FILE_NAME);
+        if let Err(error) = std::fs::remove_file(&path)
+            && error.kind() != io::ErrorKind::NotFound
+            && path.exists()
+        {
+            return Err(error).with_context(|| format!("cannot remove the outdated file {}", path.display()));
+        }
+
+        let has_run_before = !generations.is_empty();
+        Ok(if has_run_before { StoredVoterState::OlderRelease } else { StoredVoterState::Empty })
     }
 }
 

@@ -6,23 +6,35 @@ use std::collections::BTreeSet;
 use std::io;
 use std::time::Duration;
 
-use crate::clock;
 use flip_core::Time;
 use flip_core::config::Config;
 use flip_core::internal::lease::must_store_lease;
 use flip_core::internal::stored::StoredKeys;
 
 use super::StateDir;
+use crate::clock;
 
 /// The pause before failed writes are repeated.
 const WRITE_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
+/// A value that could not be stored, with the error of the last attempt.
+struct FailedWrite<T> {
+    value: T,
+    error: String,
+}
+
+impl<T> FailedWrite<T> {
+    fn hint(&self, risk: &str) -> String {
+        format!("{}: free up disk space; until then, {risk}", self.error)
+    }
+}
+
 /// The data that is still to be written, each with the error of the last attempt.
 #[derive(Default)]
 pub struct PendingStateWrites {
-    generation: Option<(u64, String)>,
-    lease: Option<(Duration, String)>,
-    keys: Option<(StoredKeys, String)>,
+    generation: Option<FailedWrite<u64>>,
+    lease: Option<FailedWrite<Duration>>,
+    keys: Option<FailedWrite<StoredKeys>>,
     /// The stored lease duration does not cover the leases that this run may grant.
     lease_not_persisted: bool,
     /// Each error is logged only once.
@@ -31,8 +43,8 @@ pub struct PendingStateWrites {
 }
 
 impl PendingStateWrites {
-    /// Stores the generation of this run. The disk must also have the duration of this run's leases,
-    /// because the next run has to wait until they have expired (rule R4).
+    /// Stores the generation of this run. The disk must also have the duration of this run's
+    /// leases, because the next run has to wait until they have expired (rule R4).
     pub fn start(state: &StateDir, generation: u64, stored: Option<Duration>, config: &Config) -> Self {
         let mut writes = Self::default();
         writes.store_generation(state, generation);
@@ -48,30 +60,34 @@ impl PendingStateWrites {
     /// Stores the generation, now or at a retry.
     pub fn store_generation(&mut self, state: &StateDir, generation: u64) {
         let stored = state.store_generation(generation);
-        self.generation = self.record_failure(stored).map(|error| (generation, error));
+        self.generation = self.check_write(generation, stored);
     }
 
     /// Stores the longest lease duration, now or at a retry.
     pub fn store_lease(&mut self, state: &StateDir, lease: Duration) {
         let stored = state.store_lease(lease);
-        self.lease = self.record_failure(stored).map(|error| (lease, error));
-        self.lease_not_persisted &= self.lease.is_some();
+        self.lease = self.check_write(lease, stored);
+        if self.lease.is_none() {
+            self.lease_not_persisted = false;
+        }
     }
 
     /// Stores the keys, now or at a retry.
     pub fn store_keys(&mut self, state: &StateDir, keys: &StoredKeys) {
         let stored = state.store_keys(keys);
-        self.keys = self.record_failure(stored).map(|error| (keys.clone(), error));
+        self.keys = self.check_write(keys.clone(), stored);
     }
 
-    /// Notes a failed write, and returns its error.
-    fn record_failure(&mut self, stored: io::Result<()>) -> Option<String> {
-        let error = format!("{}", stored.err()?);
-        if self.logged_errors.insert(error.clone()) {
+    /// If the write of a value has failed, schedules a retry, and returns what that has to repeat.
+    fn check_write<T>(&mut self, value: T, stored: io::Result<()>) -> Option<FailedWrite<T>> {
+        let error = stored.err()?.to_string();
+        let is_new_error = self.logged_errors.insert(error.clone());
+        if is_new_error {
             tracing::error!("{error}; continuing, and retrying every {} s", WRITE_RETRY_INTERVAL.as_secs());
         }
+
         self.retry_at = Some(clock::now() + WRITE_RETRY_INTERVAL);
-        Some(error)
+        Some(FailedWrite { value, error })
     }
 
     /// Returns whether the next run will know how long the leases of this one last.
@@ -89,16 +105,19 @@ impl PendingStateWrites {
         if self.retry_at.is_none_or(|next| next > now) {
             return;
         }
+
+        // A write that fails again sets a new time.
         self.retry_at = None;
-        if let Some((generation, _)) = self.generation {
-            self.store_generation(state, generation);
+        if let Some(failed) = self.generation.take() {
+            self.store_generation(state, failed.value);
         }
-        if let Some((lease, _)) = self.lease {
-            self.store_lease(state, lease);
+        if let Some(failed) = self.lease.take() {
+            self.store_lease(state, failed.value);
         }
-        if let Some((keys, _)) = self.keys.take() {
-            self.store_keys(state, &keys);
+        if let Some(failed) = self.keys.take() {
+            self.store_keys(state, &failed.value);
         }
+
         if self.retry_at.is_none() {
             tracing::info!("the state dir is writable again");
             self.logged_errors.clear();
@@ -107,20 +126,23 @@ impl PendingStateWrites {
 
     /// Returns hints for `flip status` about data that is at risk while the disk is full.
     pub fn hints(&self) -> impl Iterator<Item = String> + '_ {
-        let hint = |error: &str, risk: &str| format!("{error}: free up disk space; until then, {risk}");
-        let risk = "do not set the system clock back, because the next start depends on the clock";
-        let generation = self.generation.as_ref().map(|(_, error)| hint(error, risk));
-        let lease = self.lease.as_ref().map(|(lease, error)| {
-            if self.lease_not_persisted {
-                return hint(error, "this server grants no leases for \"drop\" items");
-            }
-            let ms = lease.as_millis();
-            let risk = "or two servers may hold a \"drop\" item";
-            hint(error, &format!("do not start this server with a `lease` below {ms} ms, {risk}"))
+        let generation = self.generation.as_ref().map(|failed| {
+            failed.hint("do not set the system clock back, because the next start depends on the clock")
         });
-        let risk = "the new key will be lost at a restart";
-        let keys = self.keys.as_ref().map(|(_, error)| hint(error, risk));
+        let lease = self.lease.as_ref().map(|failed| failed.hint(&self.lease_risk(failed.value)));
+        let keys = self.keys.as_ref().map(|failed| failed.hint("the new key will be lost at a restart"));
+
         [generation, lease, keys].into_iter().flatten()
+    }
+
+    fn lease_risk(&self, lease: Duration) -> String {
+        if self.lease_not_persisted {
+            return "this server grants no leases for \"drop\" items".to_owned();
+        }
+        format!(
+            "do not start this server with a `lease` below {} ms, or two servers may hold a \"drop\" item",
+            lease.as_millis()
+        )
     }
 }
 

@@ -34,8 +34,8 @@ struct ConnectionCounts {
 }
 
 impl ConnectionCounts {
-    const fn count_mut(&mut self, member: bool) -> &mut usize {
-        if member { &mut self.members } else { &mut self.non_members }
+    const fn count_mut(&mut self, is_member: bool) -> &mut usize {
+        if is_member { &mut self.members } else { &mut self.non_members }
     }
 }
 
@@ -53,18 +53,20 @@ impl ConnectionLimiter {
     /// Admits a connection; `None` if a limit is reached. `servers` is the number of configured
     /// servers with that source address: zero for a non-member.
     pub(super) fn admit(self: &Arc<Self>, from: IpAddr, servers: usize) -> Option<ConnectionPermit> {
-        let member = servers > 0;
-        let source = if member { from } else { source_prefix(from) };
+        let is_member = servers > 0;
+        let source = if is_member { from } else { source_prefix(from) };
+
         let mut counts = self.counts();
         let from_source = counts.by_source.get(&source).copied().unwrap_or(0);
-        if from_source >= MAX_CONNECTIONS_PER_ADDRESS * servers.max(1)
-            || *counts.count_mut(member) >= MAX_CONNECTIONS_PER_CLASS
-        {
+        let is_source_full = from_source >= MAX_CONNECTIONS_PER_ADDRESS * servers.max(1);
+        let is_class_full = *counts.count_mut(is_member) >= MAX_CONNECTIONS_PER_CLASS;
+        if is_source_full || is_class_full {
             return None;
         }
+
         counts.by_source.insert(source, from_source + 1);
-        *counts.count_mut(member) += 1;
-        Some(ConnectionPermit { limiter: Arc::clone(self), source, member })
+        *counts.count_mut(is_member) += 1;
+        Some(ConnectionPermit { limiter: Arc::clone(self), source, is_member })
     }
 
     fn counts(&self) -> MutexGuard<'_, ConnectionCounts> {
@@ -85,7 +87,7 @@ fn source_prefix(from: IpAddr) -> IpAddr {
 pub(super) struct ConnectionPermit {
     limiter: Arc<ConnectionLimiter>,
     source: IpAddr,
-    member: bool,
+    is_member: bool,
 }
 
 impl ConnectionPermit {
@@ -93,7 +95,7 @@ impl ConnectionPermit {
     pub(super) async fn acquire_slot(&self) -> SemaphorePermit<'_> {
         let slot = tokio::select! {
             biased;
-            slot = self.limiter.member_slots.acquire(), if self.member => slot,
+            slot = self.limiter.member_slots.acquire(), if self.is_member => slot,
             slot = self.limiter.shared_slots.acquire() => slot,
         };
         slot.expect("nobody closes the semaphores")
@@ -103,7 +105,8 @@ impl ConnectionPermit {
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         let mut counts = self.limiter.counts();
-        *counts.count_mut(self.member) -= 1;
+        *counts.count_mut(self.is_member) -= 1;
+
         if let Some(from_source) = counts.by_source.get_mut(&self.source) {
             *from_source -= 1;
             if *from_source == 0 {

@@ -13,8 +13,8 @@ use crate::cluster::Cluster;
 use crate::error::Error;
 use crate::test::Network;
 
-/// How long a member may be silent before it counts as dead. Its items move when their leases have run
-/// out.
+/// How long a member may be silent before it counts as dead. Its items move when their leases have
+/// run out.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Profile {
@@ -48,8 +48,8 @@ pub struct Builder(Settings);
 
 impl Cluster {
     /// Begins the settings for the cluster of this name. Its secret encrypts and authenticates all
-    /// traffic: use 64 random hexadecimal digits, as from `openssl rand -hex 32`. Any other text counts
-    /// as a passphrase.
+    /// traffic: use 64 random hexadecimal digits, as from `openssl rand -hex 32`. Any other text
+    /// counts as a passphrase.
     pub fn builder(name: impl Into<String>, secret: impl AsRef<[u8]>) -> Builder {
         Builder(Settings {
             name: name.into(),
@@ -78,7 +78,8 @@ impl Cluster {
     /// # Panics
     /// Outside of a tokio runtime.
     pub async fn local() -> Result<Self, Error> {
-        // The secret protects nothing. As a key, it needs no slow derivation.
+        // Without sockets, the secret protects nothing. In the form of a key, it needs no slow
+        // derivation.
         let Builder(settings) = Self::builder("local", "01".repeat(32)).id("local");
         Builder(Settings { is_standalone: true, ..settings }).join().await
     }
@@ -100,57 +101,59 @@ impl Builder {
         self
     }
 
-    /// Sets the IP address and port to listen on, by UDP and TCP. The default is `0.0.0.0:2200`. With
-    /// port 0, the kernel chooses one.
+    /// Sets the IP address and port to listen on, by UDP and TCP. The default is `0.0.0.0:2200`.
+    /// With port 0, the kernel chooses one.
     pub fn bind(mut self, addr: impl Display) -> Self {
         self.0.bind = addr.to_string();
         self
     }
 
-    /// Sets the address at which the others reach this member: an IP address, with or without a port.
-    /// The default is the bound address; for `0.0.0.0` or `[::]`, the source address of the route to the seeds.
+    /// Sets the address at which the others reach this member: an IP address, with or without a
+    /// port. The default is the bound address; for `0.0.0.0` or `[::]`, the source address of the
+    /// route to the seeds.
     pub fn advertise(mut self, addr: impl Display) -> Self {
         self.0.advertise = Some(addr.to_string());
         self
     }
 
-    /// Sets where to find the cluster: addresses or DNS names, with port 2200 unless they have one. All
-    /// addresses of a name count. Give every process the same list.
+    /// Sets where to find the cluster: addresses or DNS names, with port 2200 unless they have one.
+    /// All addresses of a name count. Give every process the same list.
     ///
-    /// If no seed is in a cluster, the seeds found one by a vote. Without seeds, the process founds one
-    /// alone; [`Cluster::local`] does that faster. **Use three seeds or a [state
-    /// dir](Self::state_dir) in production:** a sole seed that restarts without one, while it is
-    /// cut off, founds a second cluster. Seeds listen for their former cluster for 1 s before they
-    /// found one, and a sole seed admits others after 4 s.
+    /// If no seed is in a cluster, the seeds found one by a vote. Without seeds, the process founds
+    /// one alone; [`Cluster::local`] does that faster. **Use three seeds or a
+    /// [state dir](Self::state_dir) in production:** a sole seed that restarts without one, while
+    /// it is cut off, founds a second cluster. Seeds listen for their former cluster for 1 s before
+    /// they found one, and a sole seed admits others after 4 s.
     pub fn seeds(mut self, seeds: impl IntoIterator<Item: Display>) -> Self {
         self.0.seeds = seeds.into_iter().map(|seed| seed.to_string().trim().to_owned()).collect();
         self.0.seeds.retain(|seed| !seed.is_empty());
         self
     }
 
-    /// Sets how many seeds found the cluster. The default is 3, because a DNS name may show only some
-    /// processes at first; or fewer, if fewer seeds are listed and all are IP addresses.
+    /// Sets how many seeds found the cluster. The default is 3, because a DNS name may show only
+    /// some processes at first; or fewer, if fewer seeds are listed and all are IP addresses.
     pub const fn expect(mut self, seeds: usize) -> Self {
         self.0.expect = Some(seeds);
         self
     }
 
-    /// Sets the member's unique name: up to 64 letters, digits, `.`, `_` and `-`. The default is made from
-    /// its address, as in `10.0.0.4-2200`.
+    /// Sets the member's unique name: up to 64 letters, digits, `.`, `_` and `-`. The default is
+    /// made from its address, as in `10.0.0.4-2200`.
     pub fn id(mut self, id: impl Into<String>) -> Self {
         self.0.id = Some(id.into());
         self
     }
 
-    /// Adds a tag that the other members can read, such as the port of your own service. A member may have
-    /// 31 tags, with about 850 bytes in all. A key has up to 48 letters, digits, spaces, `.`, `_`, `-` and `/`.
+    /// Adds a tag that the other members can read, such as the port of your own service. A member
+    /// may have 31 tags, with about 850 bytes in all. A key has up to 48 letters, digits, spaces,
+    /// `.`, `_`, `-` and `/`.
     pub fn tag(mut self, key: impl Into<String>, value: impl Display) -> Self {
         self.0.tags.insert(key.into(), value.to_string());
         self
     }
 
-    /// Names the zone, rack or machine of this member, as its [tag](Self::tag) `zone`. The voters are spread
-    /// over the zones. A member without one counts as being in its /24 or /64.
+    /// Names the zone, rack or machine of this member, as its [tag](Self::tag) `zone`. The voters
+    /// are spread over the zones. A member without one counts as being in its /24 or /64.
     pub fn zone(self, name: impl Into<String>) -> Self {
         self.tag(ZONE_FACT, name.into())
     }
@@ -170,13 +173,13 @@ impl Builder {
         self
     }
 
-    /// Lets the cluster get its quorum back by itself after most voters were lost for good, as the pods of a
-    /// Deployment are. If the [seeds](Self::seeds)' DNS name has not listed them for this long, and all
-    /// addresses that it does list agree, the members go on without them, with higher tokens. Set it on
-    /// every member.
+    /// Lets the cluster get its quorum back by itself after most voters were lost for good, as the
+    /// pods of a Deployment are. If the [seeds](Self::seeds)' DNS name has not listed them for this
+    /// long, and all addresses that it does list agree, the members go on without them, with higher
+    /// tokens. Set it on every member.
     ///
-    /// **This trusts DNS as a first start does.** If voters that it no longer lists still run behind a cut,
-    /// each item has two holders until the cut ends. By default, the members wait for
+    /// **This trusts DNS as a first start does.** If voters that it no longer lists still run
+    /// behind a cut, each item has two holders until the cut ends. By default, the members wait for
     /// [`force_quorum`](Cluster::force_quorum).
     pub const fn recover_after(mut self, delay: Duration) -> Self {
         self.0.recover_after = Some(delay);
@@ -194,9 +197,11 @@ impl Builder {
     }
 
     /// Stores the member's state in a folder below `dir`, named after its [id](Self::id). Then the
-    /// cluster and its items survive a restart of all members at once. By default nothing is stored.
+    /// cluster and its items survive a restart of all members at once. By default nothing is
+    /// stored.
     ///
-    /// A member without an `id` keeps its first one at a new address, if `dir` has no other member's folder.
+    /// A member without an `id` keeps its first one at a new address, if `dir` has no other
+    /// member's folder.
     pub fn state_dir(mut self, dir: impl Into<PathBuf>) -> Self {
         self.0.state_dir = Some(dir.into());
         self
@@ -212,10 +217,12 @@ impl Builder {
     /// Starts the member on a thread of its own, and returns when it is in the cluster.
     ///
     /// While the seeds do not answer, or have another name or secret, it keeps trying, and logs the
-    /// reason as a `tracing` warning. To give up, drop the future, as [`tokio::time::timeout`] does.
+    /// reason as a `tracing` warning. To give up, drop the future, as [`tokio::time::timeout`]
+    /// does.
     ///
     /// # Errors
-    /// If a setting is not valid, the port or the state dir is in use, or the cluster refuses the id.
+    /// If a setting is not valid, the port or the state dir is in use, or the cluster refuses the
+    /// id.
     ///
     /// # Panics
     /// Outside of a tokio runtime.

@@ -64,15 +64,14 @@ impl Cluster {
     /// # Errors
     /// If the key is not valid, or the tags would be too long.
     pub async fn set_tag(&self, key: impl Into<String>, value: impl Display) -> Result<(), Error> {
-        let result =
-            self.0.command(Command::SetFact { key: key.into(), value: Some(value.to_string()) }).await;
-        result.map_err(|error| Error::of_command(error, ErrorKind::InvalidInput))?;
-        // The answer comes after the next snapshot.
-        self.0.config().await.map(drop)
+        let command = Command::SetFact { key: key.into(), value: Some(value.to_string()) };
+        self.0.command(command).await.map_err(|error| Error::of_command(error, ErrorKind::InvalidInput))?;
+
+        self.0.wait_for_snapshot().await
     }
 
-    /// Runs `handler` on one of the members that call this with the same name: the leader. It stays there
-    /// until that member leaves or dies.
+    /// Runs `handler` on one of the members that call this with the same name: the leader. It stays
+    /// there until that member leaves or dies.
     ///
     /// # Errors
     /// As [`Cluster::spread`].
@@ -87,7 +86,8 @@ impl Cluster {
     /// Like [`Cluster::spread`], for `count` shards. [`System::owner_of`] finds the owner of a key.
     ///
     /// # Errors
-    /// As [`Cluster::spread`], and if `count` is zero or the cluster has this system with another count.
+    /// As [`Cluster::spread`], and if `count` is zero or the cluster has this system with another
+    /// count.
     pub async fn shards<F: Future<Output = ()> + Send + 'static>(
         &self,
         name: &str,
@@ -97,21 +97,21 @@ impl Cluster {
         self.system(name).shards(count).run_infallible(handler).await
     }
 
-    /// Spreads up to 10,000 items evenly over the members that call this with the same name, and runs
-    /// `handler` for each item that this member owns. When members come or go, few items move.
+    /// Spreads up to 10,000 items evenly over the members that call this with the same name, and
+    /// runs `handler` for each item that this member owns. When members come or go, few items move.
     ///
-    /// Listed items that the cluster lacks are added, and none is removed. For items that come and go,
-    /// list none, and use [`System::add`] and [`System::remove`].
+    /// Listed items that the cluster lacks are added, and none is removed. For items that come and
+    /// go, list none, and use [`System::add`] and [`System::remove`].
     ///
-    /// Each handler is a task on the runtime that called [`join`](crate::Builder::join). If it ends or
-    /// panics before its lease is [revoked](Lease::revoked), it starts again a second later. If it
-    /// keeps panicking, [another member gets the item](crate::SystemBuilder::run). If the lease
+    /// Each handler is a task on the runtime that called [`join`](crate::Builder::join). If it ends
+    /// or panics before its lease is [revoked](Lease::revoked), it starts again a second later. If
+    /// it keeps panicking, [another member gets the item](crate::SystemBuilder::run). If the lease
     /// runs out, its future is dropped. [`Cluster::system`] has further settings.
     ///
     /// # Errors
-    /// If the name or an item is not valid, or this process has used the name already. A name has up to
-    /// 64 letters, digits, `.`, `_` and `-`. Also if the cluster lacks a part of the system, and no majority
-    /// of the voters has stored it within 30 s.
+    /// If the name or an item is not valid, or this process has used the name already. A name has
+    /// up to 64 letters, digits, `.`, `_` and `-`. Also if the cluster lacks a part of the system,
+    /// and no majority of the voters has stored it within 30 s.
     pub async fn spread<T: Item, F: Future<Output = ()> + Send + 'static>(
         &self,
         name: &str,
@@ -121,13 +121,15 @@ impl Cluster {
         self.system(name).items(items).run_infallible(handler).await
     }
 
-    /// Sends a message to all other members, as one datagram each. It may be lost or overtaken, and never
-    /// arrives twice. A member accepts 200 a second from each sender.
+    /// Sends a message to all other members, as one datagram each. It may be lost or overtaken, and
+    /// never arrives twice. A member accepts 200 a second from each sender.
     ///
     /// # Errors
-    /// If topic and content have more than 999 bytes together, or this process is no longer a member.
+    /// If topic and content have more than 999 bytes together, or this process is no longer a
+    /// member.
     pub fn broadcast(&self, topic: &str, bytes: impl AsRef<[u8]>) -> Result<(), Error> {
-        let is_sent = self.0.send(Request::Broadcast(Message::encode(topic, bytes.as_ref())?));
+        let data = Message::encode(topic, bytes.as_ref())?;
+        let is_sent = self.0.send(Request::Broadcast(data));
         if is_sent { Ok(()) } else { Err(Error::stopped()) }
     }
 
@@ -138,22 +140,23 @@ impl Cluster {
         Messages(receiver)
     }
 
-    /// Makes the cluster go on without the voters that do not answer. Call it on one member, when the log says
-    /// `no quorum` and you know that these voters are gone for good. With a quorum, it changes nothing.
+    /// Makes the cluster go on without the voters that do not answer. Call it on one member, when
+    /// the log says `no quorum` and you know that these voters are gone for good. With a quorum, it
+    /// changes nothing.
     ///
-    /// Leases are granted again after a few seconds, with higher tokens. Items that only the missing voters
-    /// knew are missing until one of them returns. **If those voters still run behind a cut, each item has
-    /// two holders** until the cut ends.
+    /// Leases are granted again after a few seconds, with higher tokens. Items that only the
+    /// missing voters knew are missing until one of them returns. **If those voters still run
+    /// behind a cut, each item has two holders** until the cut ends.
     ///
     /// # Errors
     /// If this process is leaving, or no longer a member.
     pub async fn force_quorum(&self) -> Result<(), Error> {
-        let result = self.0.force_quorum().await;
-        result.map(drop).map_err(|error| Error::of_command(error, ErrorKind::Stopped))
+        self.0.force_quorum().await.map_err(|error| Error::of_command(error, ErrorKind::Stopped))?;
+        Ok(())
     }
 
-    /// Revokes all leases, waits for the handlers, hands over this member's vote, and leaves. The port is
-    /// free afterwards. If the future is dropped, the process still leaves.
+    /// Revokes all leases, waits for the handlers, hands over this member's vote, and leaves. The
+    /// port is free afterwards. If the future is dropped, the process still leaves.
     ///
     /// # Errors
     /// If a handler has failed or was dropped before it had finished, the handover took too long,

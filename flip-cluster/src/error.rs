@@ -7,8 +7,8 @@ use flip_core::config::{ConfigProblem, Severity};
 use flip_core::internal::DeclarationConflict;
 use flip_runtime::driver::CommandError;
 
-/// Why an operation has failed. Its text says what to do; `Debug` prints that text too, for a `main` that
-/// returns it.
+/// Why an operation has failed. Its text says what to do; `Debug` prints that text too, for a
+/// `main` that returns it.
 #[derive(Clone)]
 pub struct Error {
     kind: ErrorKind,
@@ -23,7 +23,8 @@ pub enum ErrorKind {
     InvalidInput,
     /// The port or the state dir cannot be used.
     Io,
-    /// It contradicts the cluster: another member has the id, or a system has another number of shards.
+    /// It contradicts the cluster: another member has the id, or a system has another number of
+    /// shards.
     Conflict,
     /// Too few members have answered in time. A change may still take effect.
     TimedOut,
@@ -50,12 +51,13 @@ impl Error {
         Self::new(ErrorKind::Stopped, "this process is no longer a member of the cluster; join it again")
     }
 
-    /// Reports the first error in a config that was made from the program's settings.
+    /// Reports the first error among `problems`, under the name that the builder has for its key.
     pub(crate) fn of_config(problems: Vec<ConfigProblem>) -> Self {
         let first = problems.into_iter().find(|problem| problem.severity == Severity::Error);
         let Some(ConfigProblem { path, message, .. }) = first else {
             return Self::invalid("invalid settings");
         };
+
         let setting = match &*path {
             "cluster_id" => "name",
             "key_file" => "secret",

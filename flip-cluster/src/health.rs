@@ -23,7 +23,7 @@ pub struct Health {
 }
 
 impl Health {
-    /// That of a process that is not in the cluster.
+    /// The health of a process that is not in the cluster.
     pub(crate) const OUTSIDE: Self =
         Self { is_ready: false, has_quorum: false, voters: 0, voters_up: 0, starting: 0, failing: 0 };
 }

@@ -13,7 +13,8 @@ use crate::error::HandlerError;
 
 /// A fencing token: a number that grows from each holder of an item to the next.
 ///
-/// Send it with every write, and let the receiver refuse a token below the highest that it has seen.
+/// Send it with every write, and let the receiver refuse a token below the highest that it has
+/// seen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Token(u64);
 
@@ -34,8 +35,8 @@ impl fmt::Display for Token {
 /// The right to an item, for as long as [`is_held`](Self::is_held) is true. No other member has it
 /// meanwhile.
 ///
-/// A process can be paused between that check and its next write. Only the [`token`](Self::token) closes
-/// this gap, and only if the receiver of the write checks it.
+/// A process can be paused between that check and its next write. Only the [`token`](Self::token)
+/// closes this gap, and only if the receiver of the write checks it.
 ///
 /// A clone is the same lease, for example for the tasks that serve requests.
 #[derive(Clone)]
@@ -61,8 +62,8 @@ impl<T> Lease<T> {
         self.grant.is_held()
     }
 
-    /// Completes when the item has to leave this process. Finish and return then: the next holder starts
-    /// when the handler has returned, or has been dropped after its
+    /// Completes when the item has to leave this process. Finish and return then: the next holder
+    /// starts when the handler has returned, or has been dropped after its
     /// [grace period](crate::SystemBuilder::grace) of 10 seconds by default. Cancel safe.
     pub async fn revoked(&self) {
         self.grant.revoked().await;
@@ -71,7 +72,8 @@ impl<T> Lease<T> {
     /// Ends the handler's [warm-up](crate::SystemBuilder::warm_up), so that this member becomes the
     /// item's owner. Without a warm-up, it does nothing.
     pub fn ready(&self) {
-        if !self.grant.is_ready.swap(true, Ordering::AcqRel) {
+        let was_ready = self.grant.is_ready.swap(true, Ordering::AcqRel);
+        if !was_ready {
             self.grant.report(HandlerEvent::Ready);
         }
     }
@@ -79,7 +81,8 @@ impl<T> Lease<T> {
     /// Asks for a planned move of the item: the lease is [revoked](Self::revoked), and the item
     /// stays away for 30 s at least. If no other member can take it, it returns after a second.
     pub fn resign(&self) {
-        if !self.grant.has_resigned.swap(true, Ordering::AcqRel) {
+        let had_resigned = self.grant.has_resigned.swap(true, Ordering::AcqRel);
+        if !had_resigned {
             self.grant.report(HandlerEvent::Resigned);
         }
     }
@@ -106,7 +109,7 @@ pub(crate) struct HandlerReport {
 
 /// The state that all leases of a node share.
 pub(crate) struct SharedLeaseState {
-    /// The expiry of those that are settled, in nanoseconds.
+    /// The expiry of the leases that are settled, in nanoseconds.
     pub(crate) until: AtomicU64,
     pub(crate) reports: mpsc::UnboundedSender<HandlerReport>,
 }
@@ -165,8 +168,8 @@ impl Grant {
     }
 
     pub(crate) fn is_held(&self) -> bool {
-        // In the reverse order of the node's stores, so that no later extension counts for a lease that has
-        // ceased to share it.
+        // The loads are in the reverse order of the node's stores, so that no later extension
+        // counts for a lease that has ceased to share the expiry.
         let shared_until = self.shared.until.load(Ordering::Acquire);
         let is_shared = self.is_shared.load(Ordering::Acquire);
         let own_until = self.until.load(Ordering::Acquire);

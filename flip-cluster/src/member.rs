@@ -90,8 +90,8 @@ pub enum Change {
     Left(Member),
     /// A majority of the voters has found it silent, or it has restarted without leaving.
     Died(Member),
-    /// This process does not reach a majority of the voters. Its leases run out, and its list of members
-    /// may be stale.
+    /// This process does not reach a majority of the voters. Its leases run out, and its list of
+    /// members may be stale.
     Isolated,
     /// It reaches a majority again.
     Reconnected,
@@ -124,19 +124,30 @@ impl Membership {
     /// Returns the changes that turn `known` into this.
     pub(crate) fn changes_since(&self, known: &Self) -> VecDeque<Change> {
         let mut changes = VecDeque::new();
-        for (_, gone) in known.members.iter().filter(|(id, member)| self.members.get(*id) != Some(member)) {
-            let has_died = gone.0.has_died.load(Ordering::Relaxed);
-            changes.push_back(if has_died { Change::Died(gone.clone()) } else { Change::Left(gone.clone()) });
-        }
-        for (id, member) in &self.members {
-            match known.members.get(id).filter(|old| *old == member) {
-                None => changes.push_back(Change::Joined(member.clone())),
-                Some(old) if !old.tags().eq(member.tags()) => {
-                    changes.push_back(Change::Updated(member.clone()))
-                }
-                Some(_) => {}
+
+        // A member that has restarted is not equal to its former run, so it goes and joins.
+        for (id, member) in &known.members {
+            if self.members.get(id) == Some(member) {
+                continue;
+            }
+            if member.0.has_died.load(Ordering::Relaxed) {
+                changes.push_back(Change::Died(member.clone()));
+            } else {
+                changes.push_back(Change::Left(member.clone()));
             }
         }
+
+        for (id, member) in &self.members {
+            match known.members.get(id) {
+                Some(old) if old == member => {
+                    if !old.tags().eq(member.tags()) {
+                        changes.push_back(Change::Updated(member.clone()));
+                    }
+                }
+                _ => changes.push_back(Change::Joined(member.clone())),
+            }
+        }
+
         if self.is_isolated != known.is_isolated {
             changes.push_back(if self.is_isolated { Change::Isolated } else { Change::Reconnected });
         }
@@ -147,8 +158,8 @@ impl Membership {
 /// The stream of [`Cluster::changes`](crate::Cluster::changes).
 ///
 /// It yields the difference between what its reader has seen and what is. So it begins with a
-/// [`Change::Joined`] for every member, this process included, and it cannot lag: a slow reader only misses
-/// a member that came and went in between.
+/// [`Change::Joined`] for every member, this process included, and it cannot lag: a slow reader
+/// only misses a member that came and went in between.
 #[derive(Debug)]
 #[must_use = "streams do nothing unless they are polled"]
 pub struct Changes {
@@ -173,6 +184,7 @@ impl Stream for Changes {
             let current = self.current.load_full();
             self.queued = current.changes_since(&self.known);
             self.known = current;
+
             if self.queued.is_empty() && ready!(self.wakeups.poll_recv(cx)).is_none() {
                 break;
             }

@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 use crate::error::Error;
 use crate::member::Member;
 
-/// The number of these messages among the core's user messages. The daemon's systems use lower ones.
+/// The topic of broadcasts among the core's user messages. The daemon's systems use lower ones.
 pub(crate) const BROADCAST_TOPIC: u8 = 32;
 
 /// A message from [`Cluster::broadcast`](crate::Cluster::broadcast).
@@ -39,11 +39,9 @@ impl Message {
     pub(crate) fn decode(from: &Member, data: &[u8]) -> Option<Self> {
         let (topic_len, rest) = data.split_first()?;
         let (topic, bytes) = rest.split_at_checked(usize::from(*topic_len))?;
-        Some(Self {
-            from: from.clone(),
-            topic: str::from_utf8(topic).ok()?.to_owned(),
-            bytes: bytes.to_vec(),
-        })
+        let topic = str::from_utf8(topic).ok()?;
+
+        Some(Self { from: from.clone(), topic: topic.to_owned(), bytes: bytes.to_vec() })
     }
 
     /// Returns the sender.
@@ -65,8 +63,8 @@ impl Message {
     }
 }
 
-/// The stream of [`Cluster::messages`](crate::Cluster::messages). While 1,024 messages are unread, it
-/// drops further ones.
+/// The stream of [`Cluster::messages`](crate::Cluster::messages). While 1,024 messages are unread,
+/// it drops further ones.
 #[derive(Debug)]
 #[must_use = "streams do nothing unless they are polled"]
 pub struct Messages(pub(crate) mpsc::Receiver<Message>);

@@ -7,8 +7,8 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use flip_core::catalog::Edit;
-use flip_core::config::{self, Config, ConfigOverrides, ConfigSource, RUN_HANDLERS};
-use flip_core::internal::{Declaration, DeclarationKind, EditScope, is_plain_item_name};
+use flip_core::config::Config;
+use flip_core::internal::{Declaration, DeclarationKind, EditScope, check_system_names, is_plain_item_name};
 use serde_json::json;
 use tokio::sync::{mpsc, watch};
 
@@ -21,8 +21,8 @@ use crate::owners::Owners;
 /// The most items of one declaration.
 pub(crate) const MAX_ITEMS: usize = 10_000;
 
-/// A value that can be an item: members exchange it as text of up to 255 bytes. Everything with `Display`
-/// and `FromStr` has this trait.
+/// A value that can be an item: members exchange it as text of up to 255 bytes. Everything with
+/// `Display` and `FromStr` has this trait.
 pub trait Item: Display + FromStr + Send + Sync + 'static {}
 
 impl<T: Display + FromStr + Send + Sync + 'static> Item for T {}
@@ -73,7 +73,7 @@ impl<T: Item> System<T> {
     ) -> Result<Self, Error> {
         let items = item_names(name, items)?;
         if let Some(replaced) = replaces {
-            item_names::<T>(replaced, [])?;
+            check_system_names(replaced, &[]).map_err(Error::of_config)?;
         }
         let count = items.len();
         let is_observer = handler.is_none();
@@ -82,6 +82,7 @@ impl<T: Item> System<T> {
         let system = DeclaredSystem::new(handler, limits, shard_count);
         let (view, owners_changed) = system.subscribe();
         agent.declare(&Declaration { name, kind, items: &items, replaces }, system).await?;
+
         Ok(Self {
             agent: Arc::clone(agent),
             name: name.into(),
@@ -135,19 +136,20 @@ impl<T: Item> System<T> {
         Some(Lease { item: name.parse().ok()?, grant })
     }
 
-    /// Adds an item for the whole cluster, unless it is there. It returns when a majority of the voters
-    /// has the item, also if it was there before.
+    /// Adds an item for the whole cluster, unless it is there. It returns when a majority of the
+    /// voters has the item, also if it was there before.
     ///
     /// # Errors
-    /// If the system does not come from [`spread`](crate::Cluster::spread), the item is not valid, or
-    /// no majority answers.
+    /// If the system does not come from [`spread`](crate::Cluster::spread), the item is not valid,
+    /// or no majority answers.
     pub async fn add(&self, item: T) -> Result<(), Error> {
         let items = item_names(&self.name, [item])?;
         let declaration = Declaration { name: &self.name, kind: self.kind, items: &items, replaces: None };
+
         self.change(|config| {
             let mut edits = declaration.edits(config, EditScope::Items).map_err(Error::of_conflict)?;
             if self.is_observer {
-                // That one would make this member a candidate for the items.
+                // Such an edit would make this member a candidate for the items.
                 edits.retain(|edit| !matches!(edit, Edit::ChangeServer { .. }));
             }
             Ok(edits)
@@ -160,12 +162,15 @@ impl<T: Item> System<T> {
     /// # Errors
     /// As [`System::add`].
     pub async fn remove(&self, item: &T) -> Result<(), Error> {
-        let (system, item) = (self.name.to_string(), item.to_string());
+        let system = self.name.to_string();
+        let item = item.to_string();
         let is_valid = item_names(&system, [item.clone()]).is_ok();
 
-        // The others may have it although this member does not, and only what is there can be removed.
+        // The others may have the item although this member does not. Only an item that is there
+        // can be removed, so it is set first.
         let set = Edit::SetItem { system: system.clone(), value: json!(item), new: false };
         let edits = vec![set, Edit::RemoveItem { system, item }];
+
         self.change(|config| {
             let may_exist = is_valid && config.systems.iter().any(|system| *system.name == *self.name);
             Ok(if may_exist { edits.clone() } else { Vec::new() })
@@ -190,13 +195,13 @@ impl System<String> {
 }
 
 impl System<Shard> {
-    /// Returns the shard of a key. The hash is the same in all versions of flip, and on all machines.
+    /// Returns the shard of a key. The hash is the same in all versions of flip, and on all
+    /// machines.
     pub fn shard_of(&self, key: impl AsRef<[u8]>) -> Shard {
-        // FNV-1a. Its high bits mix badly, so the finalizer of SplitMix64 follows.
-        let step = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3);
-        let mut hash = key.as_ref().iter().fold(0xcbf2_9ce4_8422_2325, step);
-        hash = (hash ^ (hash >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        hash = (hash ^ (hash >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        // The high bits of FNV-1a mix badly, so the finalizer of SplitMix64 follows.
+        let hash = splitmix64_finalizer(fnv1a(key.as_ref()));
+
+        // This scales the upper 32 bits to the range `0..count`.
         Shard((((hash >> 32) * self.count as u64) >> 32) as u32)
     }
 
@@ -224,25 +229,37 @@ impl<T> fmt::Debug for System<T> {
     }
 }
 
+fn fnv1a(bytes: &[u8]) -> u64 {
+    let mut hash: u64 = 0xcbf2_9ce4_8422_2325;
+    for byte in bytes {
+        hash = (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3);
+    }
+    hash
+}
+
+const fn splitmix64_finalizer(mut hash: u64) -> u64 {
+    hash = (hash ^ (hash >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    (hash ^ (hash >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb)
+}
+
 /// Returns the distinct texts of items, if they and the system's name are valid.
 fn item_names<T: Item>(system: &str, items: impl IntoIterator<Item = T>) -> Result<Vec<String>, Error> {
     let mut names: Vec<_> = items.into_iter().take(MAX_ITEMS + 1).map(|item| item.to_string()).collect();
     if names.len() > MAX_ITEMS {
         return Err(Error::invalid(format!("{system} has more than {MAX_ITEMS} items")));
     }
+
     let mut seen = BTreeSet::new();
     names.retain(|name| seen.insert(name.clone()));
+
     if let Some(name) = names.iter().find(|name| name.parse::<T>().is_err()) {
         return Err(Error::invalid(format!(
             "the item {name:?} does not parse; `FromStr` must undo `Display`"
         )));
     }
 
-    let unusual: Vec<_> = names.iter().filter(|name| !is_plain_item_name(name)).collect();
-    let settings = json!({"alive": RUN_HANDLERS.0, "down": RUN_HANDLERS.1, "data": unusual});
-    let text = json!({"servers": {"a": {"ip": "192.0.2.1"}}, "cluster": {"system": {system: settings}}});
-    let overrides = ConfigOverrides { id: Some("a"), ..ConfigOverrides::default() };
-    config::load(&ConfigSource { file: system, text: &text.to_string() }, &overrides)
-        .map_err(Error::of_config)?;
+    // Plain names are always valid, and most declarations have only those.
+    let unusual: Vec<_> = names.iter().map(String::as_str).filter(|name| !is_plain_item_name(name)).collect();
+    check_system_names(system, &unusual).map_err(Error::of_config)?;
     Ok(names)
 }

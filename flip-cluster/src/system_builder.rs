@@ -185,6 +185,7 @@ impl<T: Item> SystemBuilder<T> {
                 return Err(Error::invalid(format!("`{setting}` of {name} is longer than a day")));
             }
         }
+
         System::declare(&agent, &name, kind, items, handler, limits, replaces.as_deref()).await
     }
 }

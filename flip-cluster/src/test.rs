@@ -1,7 +1,7 @@
 //! Test your own handlers without sockets, under tokio's paused clock.
 //!
-//! Members on a [`Network`] run the same code as in production, as tasks of the test's runtime. A minute
-//! of cluster time takes a fraction of a second, and the same seed gives the same run.
+//! Members on a [`Network`] run the same code as in production, as tasks of the test's runtime. A
+//! minute of cluster time takes a fraction of a second, and the same seed gives the same run.
 //!
 //! ```
 //! use std::time::Duration;
@@ -93,20 +93,45 @@ struct NetworkState {
     partitions: BTreeMap<SocketAddr, u64>,
     loss: f64,
     dns: BTreeMap<String, Vec<IpAddr>>,
-    /// Numbers partitions, addresses and generations.
+    /// The source of unique numbers for partitions, addresses and generations.
     counter: u64,
 }
 
 #[derive(Default)]
 struct Port {
-    /// Datagrams and ICMP errors, each with its time of arrival.
-    inbox: VecDeque<(Instant, UdpEvent, Vec<u8>)>,
+    inbox: VecDeque<Packet>,
     arrival: Arc<Notify>,
     listener: Option<mpsc::Sender<StreamEvent>>,
 }
 
+/// A datagram or an ICMP error on its way to a port.
+struct Packet {
+    arrives_at: Instant,
+    event: UdpEvent,
+    data: Vec<u8>,
+}
+
+impl Port {
+    fn push(&mut self, event: UdpEvent, data: Vec<u8>) {
+        self.inbox.push_back(Packet { arrives_at: Instant::now() + TRANSIT_DELAY, event, data });
+        self.arrival.notify_one();
+    }
+
+    fn next_arrival(&self) -> Option<Instant> {
+        self.inbox.front().map(|packet| packet.arrives_at)
+    }
+
+    fn pop_arrived(&mut self) -> Option<Packet> {
+        if self.next_arrival()? > Instant::now() {
+            return None;
+        }
+        self.inbox.pop_front()
+    }
+}
+
 impl Network {
-    /// Creates a network without cuts or loss. `seed` decides all random choices, also those of its members.
+    /// Creates a network without cuts or loss. `seed` decides all random choices, also those of its
+    /// members.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         let random = blake3::Hasher::new().update(&seed.to_le_bytes()).finalize_xof();
@@ -174,6 +199,7 @@ impl Network {
             let unused = Ipv4Addr::from_bits(Ipv4Addr::new(10, 128, 0, 0).to_bits() + state.counter as u32);
             addr = SocketAddr::new(unused.into(), flip_core::config::DEFAULT_PORT);
         }
+
         if state.ports.contains_key(&addr) {
             return Err(Error::new(ErrorKind::Io, format!("cannot listen on {addr}: another member has it")));
         }
@@ -202,11 +228,14 @@ impl NetworkState {
     }
 
     fn loses_datagram(&mut self) -> bool {
-        let mut bytes = [0; 4];
-        self.loss > 0.0 && {
-            self.random.fill(&mut bytes);
-            f64::from(u32::from_le_bytes(bytes)) <= self.loss * f64::from(u32::MAX)
+        // Without loss, no random bytes are drawn.
+        if self.loss == 0.0 {
+            return false;
         }
+
+        let mut bytes = [0; 4];
+        self.random.fill(&mut bytes);
+        f64::from(u32::from_le_bytes(bytes)) <= self.loss * f64::from(u32::MAX)
     }
 }
 
@@ -220,8 +249,13 @@ impl VirtualHost {
     /// Takes as long as a frame does. Across a cut it times out.
     async fn transmit(&self, peer: SocketAddr) -> io::Result<()> {
         let is_cut = lock(&self.network.state).is_cut(self.addr, peer);
-        sleep(if is_cut { EXCHANGE_TIMEOUT } else { TRANSIT_DELAY }).await;
-        if is_cut { Err(io::ErrorKind::TimedOut.into()) } else { Ok(()) }
+        if is_cut {
+            sleep(EXCHANGE_TIMEOUT).await;
+            return Err(io::ErrorKind::TimedOut.into());
+        }
+
+        sleep(TRANSIT_DELAY).await;
+        Ok(())
     }
 }
 
@@ -249,8 +283,10 @@ impl Environment for VirtualHost {
         Box::pin(async move {
             sleep(TRANSIT_DELAY).await;
             let addresses = lock(&self.network.state).dns.get(&name.to_ascii_lowercase()).cloned();
-            let addresses = addresses.filter(|addresses| !addresses.is_empty());
-            addresses.ok_or_else(|| "no such name; see `Network::dns`".to_owned())
+            match addresses {
+                Some(addresses) if !addresses.is_empty() => Ok(addresses),
+                _ => Err("no such name; see `Network::dns`".to_owned()),
+            }
         })
     }
 
@@ -259,13 +295,15 @@ impl Environment for VirtualHost {
         Box::pin(async move {
             host.transmit(to).await?;
             let listener = lock(&host.network.state).ports.get(&to).and_then(|port| port.listener.clone());
-            let (reply, response) = oneshot::channel();
             let listener = listener.ok_or(io::ErrorKind::ConnectionRefused)?;
+
+            let (reply, response) = oneshot::channel();
             listener
                 .send(StreamEvent::Request { data, reply })
                 .await
                 .map_err(|_| io::ErrorKind::ConnectionRefused)?;
             let response = response.await;
+
             host.transmit(to).await?;
             response.map_err(|_| io::ErrorKind::UnexpectedEof.into())
         })
@@ -310,24 +348,22 @@ impl Sockets for VirtualSockets {
     }
 
     fn send_to(&self, data: &[u8], to: SocketAddr) {
-        let (from, mut state) = (self.host.addr, lock(&self.host.network.state));
+        let from = self.host.addr;
+        let mut state = lock(&self.host.network.state);
         if state.is_cut(from, to) || state.loses_datagram() {
             return;
         }
-        let (receiver, event, data) = if state.ports.contains_key(&to) {
-            (to, UdpEvent::Datagram { from, len: data.len() }, data.to_vec())
+
+        if let Some(port) = state.ports.get_mut(&to) {
+            port.push(UdpEvent::Datagram { from, len: data.len() }, data.to_vec());
         } else {
-            (from, UdpEvent::Unreachable { addr: to }, Vec::new())
-        };
-        let port = state.ports.entry(receiver).or_default();
-        port.inbox.push_back((Instant::now() + TRANSIT_DELAY, event, data));
-        port.arrival.notify_one();
+            // A host answers a datagram to a closed port with an ICMP error.
+            state.ports.entry(from).or_default().push(UdpEvent::Unreachable { addr: to }, Vec::new());
+        }
     }
 
     fn try_recv(&mut self, buffer: &mut [u8]) -> Option<UdpEvent> {
-        let (_, event, data) = self.with_port(|port| {
-            if port.inbox.front()?.0 <= Instant::now() { port.inbox.pop_front() } else { None }
-        })?;
+        let Packet { event, data, .. } = self.with_port(Port::pop_arrived)?;
         buffer[..data.len()].copy_from_slice(&data);
         Some(event)
     }
@@ -336,8 +372,8 @@ impl Sockets for VirtualSockets {
         let deadline = deadline.map(|at| self.host.network.epoch + at.since(BOOT_TIME));
         Box::pin(async move {
             loop {
-                let next_arrival = self.with_port(|port| port.inbox.front().map(|(at, ..)| *at));
-                let wake_at = next_arrival.into_iter().chain(deadline).min();
+                let next_arrival = self.with_port(|port| port.next_arrival());
+                let wake_at = [next_arrival, deadline].into_iter().flatten().min();
                 tokio::select! {
                     biased;
                     () = sleep_until(wake_at.unwrap_or_else(Instant::now)), if wake_at.is_some() => return Ok(()),

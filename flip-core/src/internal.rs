@@ -1,6 +1,7 @@
 //! The interface for flip's own crates. **Nothing here is stable:** it may change in any release.
 
 pub use crate::base::{codec, limits};
+pub use crate::config::names::{check_fact_limits, check_fact_name, check_system_names};
 pub use crate::config::nearest::nearest;
 pub use crate::embedded::{
     Declaration, DeclarationConflict, DeclarationKind, EditScope, ItemTurn, MemberSettings, MemberTiming,

@@ -33,11 +33,48 @@ pub(crate) struct AgentHandle {
 #[derive(Default)]
 struct Declarations {
     done: BTreeSet<String>,
-    /// Those that it runs, and does not only observe.
+    /// The systems that it runs, and does not only observe.
     served: BTreeSet<String>,
-    /// Those whose edits may have reached no majority, with the scope that repeats these.
+    /// The systems whose edits may not have reached a majority, each with the scope that repeats
+    /// those edits.
     unconfirmed: BTreeMap<String, EditScope>,
     longest_warm_up: Option<Duration>,
+}
+
+impl Declarations {
+    /// Records that this process runs a system, unless it runs another version of it.
+    fn serve(&mut self, declaration: &Declaration<'_>, config: &Config) -> Result<(), Error> {
+        let name = declaration.name;
+        let versions = declaration.other_versions(config);
+        if let Some(other) = versions.iter().find(|other| self.served.contains(**other)) {
+            return Err(Error::invalid(format!(
+                "this process cannot run both {name} and {other}, because one replaces the other; \
+                 `observe` the old one"
+            )));
+        }
+
+        self.served.insert(name.to_owned());
+        Ok(())
+    }
+}
+
+/// Runs a member on a thread of its own, so that a program that blocks its runtime keeps its
+/// leases.
+fn spawn_thread(
+    run: impl Future<Output = Result<(), Error>> + Send + 'static,
+    exit: watch::Sender<Option<Result<(), Error>>>,
+) -> Result<(), Error> {
+    let thread = std::thread::Builder::new().name("flip".into()).spawn(move || {
+        // The runtime, whose tasks have the ports, is dropped before the exit is reported.
+        let result = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+            Ok(runtime) => runtime.block_on(run),
+            Err(error) => Err(Error::io(error)),
+        };
+        exit.send_replace(Some(result));
+    });
+
+    thread.map_err(Error::io)?;
+    Ok(())
 }
 
 /// The part of a declaration that is written in one step.
@@ -51,7 +88,8 @@ impl AgentHandle {
     /// Starts an agent, and waits until it is a member.
     pub(crate) async fn spawn(settings: Settings) -> Result<Self, Error> {
         let (requests, inbox) = mpsc::unbounded_channel();
-        let (leave, (exit_sender, exit)) = (watch::Sender::new(()), watch::channel(None));
+        let (exit_sender, exit) = watch::channel(None);
+        let leave = watch::Sender::new(());
         let agent = Agent::new(inbox, leave.subscribe(), &settings);
         let handle = Self {
             membership: Arc::clone(&agent.membership),
@@ -61,23 +99,20 @@ impl AgentHandle {
             leave,
             exit,
         };
+
         let network = settings.network.clone();
         let run = lifecycle::run(agent, settings);
         if let Some(network) = network {
             let run = network.wrap_task(Box::pin(run));
             tokio::spawn(async move { exit_sender.send_replace(Some(run.await)) });
         } else {
-            let thread = std::thread::Builder::new().name("flip".into()).spawn(move || {
-                let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-                // The runtime is dropped first, with the tasks that have the ports.
-                let result = runtime.map_err(Error::io).and_then(|runtime| runtime.block_on(run));
-                exit_sender.send_replace(Some(result))
-            });
-            thread.map_err(Error::io)?;
+            spawn_thread(run, exit_sender)?;
         }
+
         // The agent answers once it is a member.
         match handle.config().await {
             Ok(_) => Ok(handle),
+            // The error with which the agent has stopped says more than `stopped`.
             Err(stopped) => Err(handle.leave().await.err().unwrap_or(stopped)),
         }
     }
@@ -92,6 +127,12 @@ impl AgentHandle {
         let (reply, response) = oneshot::channel();
         self.send(Request::Config(reply));
         response.await.map_err(|_| Error::stopped())
+    }
+
+    /// Waits until the snapshots show all that was requested before.
+    pub(crate) async fn wait_for_snapshot(&self) -> Result<(), Error> {
+        self.config().await?;
+        Ok(())
     }
 
     pub(crate) async fn command(&self, command: Command) -> Result<String, CommandError> {
@@ -112,8 +153,8 @@ impl AgentHandle {
         response.await.map_err(|_| Error::stopped())
     }
 
-    /// Makes the edits that `plan` returns for the config, and plans anew while the cluster refuses or
-    /// overwrites them.
+    /// Makes the edits that `plan` returns for the config, and plans anew while the cluster refuses
+    /// or overwrites them.
     pub(crate) async fn edit(&self, plan: impl Fn(&Config) -> Result<Vec<Edit>, Error>) -> Result<(), Error> {
         let deadline = Instant::now() + Declaration::RETRY_TIMEOUT;
         loop {
@@ -132,8 +173,8 @@ impl AgentHandle {
         }
     }
 
-    /// Gives the agent a system, and makes the edits that the cluster lacks for it. Other members may make
-    /// the same ones meanwhile.
+    /// Gives the agent a system, and makes the edits that the cluster lacks for it. Other members
+    /// may make the same ones meanwhile.
     pub(crate) async fn declare(
         &self,
         declaration: &Declaration<'_>,
@@ -151,14 +192,7 @@ impl AgentHandle {
 
         let is_observer = system.handler.is_none();
         if !is_observer {
-            let versions = declaration.other_versions(&config);
-            if let Some(other) = versions.iter().find(|other| declarations.served.contains(**other)) {
-                return Err(Error::invalid(format!(
-                    "this process cannot run both {name} and {other}, because one replaces the other; \
-                     `observe` the old one"
-                )));
-            }
-            declarations.served.insert(name.to_owned());
+            declarations.serve(declaration, &config)?;
         }
         drop(config);
 
@@ -167,11 +201,10 @@ impl AgentHandle {
 
         if is_observer {
             declarations.done.insert(name.to_owned());
-            // The answer comes after the first snapshot of the owners.
-            return self.config().await.map(drop);
+            return self.wait_for_snapshot().await;
         }
 
-        // The voters have to know of it before they give this member items.
+        // The voters have to know of a longer warm-up before they give this member items.
         if warm_up > declarations.longest_warm_up {
             let fact = Command::SetFact { key: MEMBER_FACT.into(), value: Some(format_warm_up(warm_up)) };
             self.command(fact).await.map_err(|error| Error::of_command(error, ErrorKind::InvalidInput))?;
@@ -198,16 +231,18 @@ impl AgentHandle {
         Ok(())
     }
 
-    /// Likewise for its items.
+    /// Waits until the items of the system exist, or it is this member's turn to write them.
     async fn await_items(&self, declaration: &Declaration<'_>) -> Result<(), Error> {
         let start = Instant::now();
-        let is_up = |id: &str| self.membership.load().members.contains_key(id);
-
         let mut turn = ItemTurn::default();
-        while !turn.is_due(declaration, &*self.config().await?, is_up, start.elapsed()) {
+        while !turn.is_due(declaration, &*self.config().await?, |id| self.is_up(id), start.elapsed()) {
             sleep(Declaration::RETRY_DELAY).await;
         }
         Ok(())
+    }
+
+    fn is_up(&self, id: &str) -> bool {
+        self.membership.load().members.contains_key(id)
     }
 
     /// Makes the edits of a declaration, until a majority of the voters has them.
@@ -219,6 +254,7 @@ impl AgentHandle {
     ) -> Result<(), Error> {
         let name = declaration.name;
         let deadline = Instant::now() + Declaration::RETRY_TIMEOUT;
+
         loop {
             let scope = declarations.unconfirmed.get(name).copied().unwrap_or(EditScope::Missing);
             let edits = self.plan(declaration, part, scope).await?;
@@ -226,7 +262,8 @@ impl AgentHandle {
                 break;
             }
 
-            // Behind a cut, the edits could later overwrite a declaration that a majority has acknowledged.
+            // Behind a cut, the edits could later overwrite a declaration that a majority has
+            // acknowledged.
             let result = if self.membership.load().has_quorum {
                 declarations.unconfirmed.insert(name.to_owned(), EditScope::to_repeat(&edits));
                 self.command(Command::from_edits(edits, false)).await
@@ -236,6 +273,7 @@ impl AgentHandle {
                      reachable"
                 )))
             };
+
             match result {
                 Ok(_) => break,
                 Err(error) if Instant::now() >= deadline => {
@@ -274,7 +312,12 @@ impl AgentHandle {
 
     /// Waits until the agent has stopped, and returns why.
     pub(crate) async fn stopped(&self) -> Result<(), Error> {
-        let exit = self.exit.clone().wait_for(Option::is_some).await.ok().and_then(|exit| exit.clone());
-        exit.unwrap_or_else(|| Err(Error::stopped()))
+        let mut exit = self.exit.clone();
+        let result = match exit.wait_for(Option::is_some).await {
+            Ok(result) => result.clone(),
+            // The agent was dropped, or has panicked, without reporting a result.
+            Err(_) => None,
+        };
+        result.unwrap_or_else(|| Err(Error::stopped()))
     }
 }

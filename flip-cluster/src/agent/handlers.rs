@@ -1,4 +1,5 @@
-//! The handlers that run, and the expiry of their leases. At rest, a renewal of all of them is one store.
+//! The handlers that run, and the expiry of their leases. Leases that are settled share one expiry,
+//! so a single atomic store renews all of them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,8 +15,8 @@ use tokio::sync::mpsc;
 use super::task::HandlerTask;
 use crate::lease::{Grant, HandlerReport, SharedLeaseState};
 
-/// Handlers learn of renewals this much later for each lease that has its own expiry, up to a limit. An older
-/// expiry is always safe.
+/// Handlers learn of renewals this much later for each lease that has its own expiry, up to a
+/// limit. An older expiry is always safe.
 const PER_LEASE_RENEWAL_DELAY: Duration = Duration::from_millis(1);
 const MAX_RENEWAL_DELAY: Duration = Duration::from_millis(50);
 
@@ -76,7 +77,7 @@ impl RunningHandlers {
         self.unshared.extend(self.tasks.keys());
     }
 
-    /// Gives the leases the node's deadlines. Returns when to call it again, if it has waited.
+    /// Gives the leases the node's deadlines. If it is too early, returns when to call again.
     pub(super) fn renew(&mut self, node: &Node, now: Time) -> Option<Time> {
         if now < self.next_renewal {
             return Some(self.next_renewal);
@@ -84,6 +85,7 @@ impl RunningHandlers {
 
         let claims: Vec<_> = node.unshared_claims().collect();
         self.unshared.extend(claims.iter().filter(|item| self.tasks.contains_key(item)));
+
         let count = claims.len().max(self.unshared.len());
         self.next_renewal = now + (PER_LEASE_RENEWAL_DELAY * count as u32).min(MAX_RENEWAL_DELAY);
 
@@ -95,7 +97,8 @@ impl RunningHandlers {
             }
         }
 
-        // Only now, when the leases that it does not cover have stopped using it.
+        // This comes last, when the leases that the shared expiry does not cover have stopped
+        // using it.
         self.shared.until.store(node.shared_deadline().as_nanos(), Ordering::Release);
         None
     }
@@ -103,9 +106,9 @@ impl RunningHandlers {
 
 /// Returns when this node's lease on an item ends; a time in the past if it has none.
 fn lease_expiry(node: &Node, item: ItemId) -> Time {
-    match node.lease_status(item) {
+    let until = match node.lease_status(item) {
         LeaseStatus::Coming(lease) | LeaseStatus::Here(lease) | LeaseStatus::Leaving(lease) => lease.until,
         LeaseStatus::Away | LeaseStatus::Unknown => None,
-    }
-    .unwrap_or(Time::ZERO)
+    };
+    until.unwrap_or(Time::ZERO)
 }

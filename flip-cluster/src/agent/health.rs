@@ -10,11 +10,15 @@ use super::Agent;
 use crate::health::Health;
 
 impl Agent {
-    /// No event tells that a member which has just started finds no quorum.
+    /// Records whether this member is isolated. It has to look, because no event reports that a
+    /// member which has just started finds no quorum.
     pub(super) fn note_isolation(&mut self, node: &Node, voters: VoterCount) {
         // A member that was forgotten has a new node, and is as isolated as before.
-        let is_isolated = voters.is_isolated || self.is_isolated && !node.has_quorum();
-        if std::mem::replace(&mut self.is_isolated, is_isolated) != is_isolated {
+        let stays_isolated = self.is_isolated && !node.has_quorum();
+        let is_isolated = voters.is_isolated || stays_isolated;
+
+        if is_isolated != self.is_isolated {
+            self.is_isolated = is_isolated;
             self.snapshot.outdate();
         }
     }
@@ -29,6 +33,7 @@ impl Agent {
             starting: self.warm_ups.len(),
             failing: self.failing.len(),
         };
+
         if **self.health.load() != health {
             self.health.store(Arc::new(health));
         }

@@ -96,7 +96,8 @@ impl Agent {
 
     fn start_handler(&mut self, node: &Node, config: &Config, at: ItemRef) -> Result<(), String> {
         let system = &config.systems[at.system];
-        let (item, name) = (system.items[at.item].id, &system.items[at.item].name);
+        let item = system.items[at.item].id;
+        let name = &system.items[at.item].name;
 
         let declared = self.systems.get(&system.name).ok_or("this process has not declared the system")?;
         let handler = declared.handler.clone().ok_or("this process only observes the system")?;
@@ -119,6 +120,7 @@ impl Agent {
         Ok(())
     }
 
+    /// Revokes the lease of a handler. The `down` hook ends when the handler has.
     fn revoke_handler(
         &mut self,
         config: &Config,
@@ -126,12 +128,12 @@ impl Agent {
         item: ItemId,
     ) -> Option<Result<(), String>> {
         self.warm_ups.finish(item);
-        let may_flush = call.reason != Reason::LeaseLost && !self.is_runtime_blocked();
+        let may_finish = call.reason != Reason::LeaseLost && !self.is_runtime_blocked();
         let Some(task) = self.handlers.get_mut(item) else { return Some(Ok(())) };
 
         let declared = self.systems.get(&config.systems[call.item.system].name);
         let grace = declared.and_then(|declared| declared.limits.grace).unwrap_or(call.timeout);
-        let ended = task.revoke(may_flush.then_some(grace));
+        let ended = task.revoke(may_finish.then_some(grace));
 
         let hook = call.id;
         self.releases.spawn(async move { Release { item, hook, result: ended.await } });
@@ -226,8 +228,8 @@ impl Agent {
 
     /// Keeps track of the items that the node has given up because their handlers failed.
     pub(super) fn note_failing(&mut self, config: &Config, event: &Event) {
-        let Event::Item { item, from, to, reason } = event else { return };
-        let item = item_id(config, *item);
+        let Event::Item { item: at, from, to, reason } = event else { return };
+        let item = item_id(config, *at);
 
         if *from == ItemState::Failing {
             self.failing.remove(&item);

@@ -1,5 +1,5 @@
-//! The id of a member that was given none. It comes from the first address of the member, and stays with
-//! its state dir when that address changes.
+//! The id of a member that was given none. It comes from the first address of the member, and stays
+//! with its state dir when that address changes.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::path::Path;
@@ -11,16 +11,21 @@ use super::Settings;
 
 pub(super) fn default_id(settings: &Settings, addr: SocketAddr) -> String {
     let own = MemberSettings::default_id(addr);
-    let Some(dir) = settings.state_dir.as_ref().filter(|dir| !dir.join(&own).exists()) else { return own };
+    let Some(dir) = &settings.state_dir else { return own };
+    if dir.join(&own).exists() {
+        return own;
+    }
 
+    // If this host still has the address, another member may come back to that folder.
     let mut former = former_ids(dir, addr.port());
-    // Another member on this host may still come back to its folder.
-    former.retain(|(_, ip)| settings.network.is_some() || UdpSocket::bind((*ip, 0)).is_err());
-    let total = former.len();
+    former.retain(|(_, ip)| settings.network.is_some() || !is_local(*ip));
+    let abandoned_count = former.len();
+
+    // The folder of a running member is locked.
     former.retain(|(id, _)| StateDir::open(&dir.join(id)).is_ok());
 
     match &former[..] {
-        [(id, _)] if total == 1 => {
+        [(id, _)] if abandoned_count == 1 => {
             tracing::info!("continuing as {id}, whose state is in {}", dir.display());
             id.clone()
         }
@@ -37,6 +42,10 @@ pub(super) fn default_id(settings: &Settings, addr: SocketAddr) -> String {
     }
 }
 
+fn is_local(ip: IpAddr) -> bool {
+    UdpSocket::bind((ip, 0)).is_ok()
+}
+
 /// Returns the default ids with this port that have a folder, each with its IP address.
 fn former_ids(dir: &Path, port: u16) -> Vec<(String, IpAddr)> {
     let suffix = format!("-{port}");
@@ -44,6 +53,7 @@ fn former_ids(dir: &Path, port: u16) -> Vec<(String, IpAddr)> {
     for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
         let Ok(id) = entry.file_name().into_string() else { continue };
         let Some(host) = id.strip_suffix(&suffix) else { continue };
+        // An id has dots where an IPv6 address has colons.
         if let Ok(ip) = host.parse().or_else(|_| host.replace('.', ":").parse()) {
             ids.push((id, ip));
         }

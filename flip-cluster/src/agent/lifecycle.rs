@@ -14,12 +14,12 @@ use flip_runtime::state::StateDir;
 use serde_json::json;
 use tracing::Instrument as _;
 
-use super::{Agent, Settings};
+use super::{Agent, Settings, ports};
 use crate::error::{Error, ErrorKind};
 
 /// Runs a member until it leaves, is aborted or fails.
 pub(super) async fn run(mut agent: Agent, settings: Settings) -> Result<(), Error> {
-    let mut endpoint = settings.bind().await?;
+    let mut endpoint = ports::bind(&settings).await?;
     let mut file = settings.server_file(endpoint.addr)?;
     let id = file.local.id.clone();
     let mut last_catalog = None;
@@ -34,6 +34,7 @@ pub(super) async fn run(mut agent: Agent, settings: Settings) -> Result<(), Erro
 
         // Beacons that came meanwhile are not for the node.
         while endpoint.sockets.try_recv(&mut [0; RECV_BUFFER_SIZE]).is_some() {}
+
         settings.warn_if_ignored(&setup.config);
         let node = Node::restore(setup, endpoint.env.now());
         let mut driver = Driver::with_store(node, store, Arc::clone(&endpoint.env), endpoint.sockets);
@@ -55,9 +56,7 @@ pub(super) async fn run(mut agent: Agent, settings: Settings) -> Result<(), Erro
             ),
             Exit::Forgotten => {
                 tracing::warn!("the cluster has forgotten this member while it was away; joining again");
-                let served = agent.systems.iter().filter(|(_, declared)| declared.handler.is_some());
-                let systems = json!(Vec::from_iter(served.map(|(name, _)| name)));
-                file.entry.get_or_insert_default().insert("systems".into(), systems);
+                file.entry.get_or_insert_default().insert("systems".into(), json!(served_systems(&agent)));
                 last_catalog = driver.node.catalog().cloned();
                 endpoint.sockets = driver.sockets;
                 continue;
@@ -66,6 +65,11 @@ pub(super) async fn run(mut agent: Agent, settings: Settings) -> Result<(), Erro
         tracing::error!("{error}");
         return Err(error);
     }
+}
+
+/// Returns the names of the systems for which the program has a handler.
+fn served_systems(agent: &Agent) -> Vec<&String> {
+    agent.systems.iter().filter(|(_, declared)| declared.handler.is_some()).map(|(name, _)| name).collect()
 }
 
 /// Opens the state dir, if there is one. `last_catalog` is that of a node that was forgotten.
@@ -91,7 +95,7 @@ fn load(
     Ok(server)
 }
 
-/// Returns what the node starts with, once this member is in the cluster.
+/// Waits until this member is in the cluster, and returns the state with which its node starts.
 async fn enter(mut server: StartingServer, endpoint: &mut Endpoint) -> Result<RestoredNode, Error> {
     let env = Arc::clone(&endpoint.env);
     let mut host = MemberHost(endpoint);

@@ -1,5 +1,5 @@
-//! Logs the node's events in the library's words. The daemon's speak of its config file and its
-//! commands.
+//! Logs the node's events in the library's words. The daemon's texts speak of its config file and
+//! its commands, which a program does not have.
 
 use flip_core::Node;
 use flip_core::config::Config;
@@ -18,11 +18,9 @@ impl Agent {
                 if self.resigned.contains(&item_id(config, *item)) =>
             {
                 let system = &config.systems[item.system];
-                return tracing::info!(
-                    "the handler of {}/{} has resigned",
-                    system.name,
-                    system.items[item.item].name
-                );
+                let name = &system.items[item.item].name;
+                tracing::info!("the handler of {}/{name} has resigned", system.name);
+                return;
             }
             Event::Started { .. } | Event::KeysChanged { .. } if node.has_foreign_key() => tracing::warn!(
                 "this member also accepts a secret from its `state_dir`, or from `flip key`; to get rid of an \
@@ -44,12 +42,16 @@ impl Agent {
         for (position, system) in node.config().systems.iter().enumerate() {
             let Some(declared) = self.systems.get_mut(&system.name) else { continue };
             let is_waiting = declared.handler.is_some() && node.waits_for_other_version(position);
+            if is_waiting == declared.is_waiting {
+                continue;
+            }
+            declared.is_waiting = is_waiting;
 
             let name = &system.name;
-            match (std::mem::replace(&mut declared.is_waiting, is_waiting), is_waiting) {
-                (false, true) => tracing::info!("{name} waits until no member runs another version of it"),
-                (true, false) => tracing::info!("{name} begins: no member runs another version of it"),
-                _ => {}
+            if is_waiting {
+                tracing::info!("{name} waits until no member runs another version of it");
+            } else {
+                tracing::info!("{name} begins: no member runs another version of it");
             }
         }
     }

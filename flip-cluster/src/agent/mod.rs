@@ -1,5 +1,5 @@
-//! The agent: what the event loop serves in a program. It runs a handler for each item that the node
-//! acquires, and publishes snapshots of what the node knows.
+//! The agent is the part of a program that the event loop serves. It runs a handler for each item
+//! that the node acquires, and publishes snapshots of the node's knowledge.
 //!
 //! Its systems are those of `flip run` in the config: items that need a lease, and have no hooks.
 
@@ -12,6 +12,7 @@ mod lifecycle;
 mod log;
 mod metrics;
 mod owners;
+mod ports;
 mod settings;
 mod snapshot;
 mod standalone;
@@ -25,7 +26,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use flip_core::config::Config;
+use flip_core::config::{Config, System};
 use flip_core::event::Event;
 use flip_core::id::{ItemId, ItemRef};
 use flip_core::internal::{Effect, NodeInput, StateWrite};
@@ -157,6 +158,7 @@ impl Agent {
         self.env = Arc::clone(&driver.env);
         self.config = Some(Arc::new(driver.node.config().clone()));
         self.report_missing_handlers(driver);
+
         for (key, value) in self.tags.clone() {
             // The tags were checked before, so nobody waits for the result.
             let (reply, _) = oneshot::channel::<Result<String, CommandError>>();
@@ -167,17 +169,20 @@ impl Agent {
     /// Ends all that belongs to a node that has stopped, but keeps its tags for the next one.
     fn detach(&mut self, node: &Node) {
         self.publish(node);
+
         self.handlers = RunningHandlers::default();
         self.snapshot = SnapshotState::default();
         self.warm_ups = WarmUps::default();
         self.releases = JoinSet::new();
         self.resigned.clear();
         self.failing.clear();
+
         self.health.store(Arc::new(Health::OUTSIDE));
         for system in self.systems.values_mut() {
             system.publish(OwnerSnapshot::default());
             system.has_had_share = false;
         }
+
         if let Some(me) = &self.membership.load().me {
             self.tags.clone_from(&me.0.facts);
         }
@@ -187,53 +192,77 @@ impl Agent {
         self.watchdog.as_ref().is_some_and(Watchdog::is_blocked)
     }
 
-    /// Returns when to call it again.
+    /// Checks whether the program's runtime is blocked. Returns when to call it again.
     fn poll_watchdog(&mut self, now: Time) -> Option<Time> {
         let was_blocked = self.is_runtime_blocked();
         let next = self.watchdog.as_mut()?.poll(&self.runtime, now);
-        self.systems_changed |= was_blocked != self.is_runtime_blocked();
+        if self.is_runtime_blocked() != was_blocked {
+            self.systems_changed = true;
+        }
         Some(next)
     }
 
-    /// Keeps items away whose system this member served in an earlier run and has not declared yet, or has
-    /// declared with another number of shards. While the runtime is blocked, it keeps all away.
+    /// Tells the node which items this process cannot serve, so that it keeps them away.
+    ///
+    /// These are the items of a system that this member served in an earlier run and has not
+    /// declared yet, or has declared with another number of shards. While the runtime is blocked,
+    /// they are all items.
     fn report_missing_handlers(&mut self, driver: &mut Driver) {
         let Some(config) = self.config.clone() else { return };
+
         for &position in &config.my().systems {
             let system = &config.systems[position];
-            let conflict = self.systems.get(&system.name).and_then(|declared| declared.conflict(system));
-            let has_handler =
-                self.systems.get(&system.name).is_some_and(|declared| declared.handler.is_some());
-            let trouble = if !has_handler {
-                Some("this process has no handler for the system".to_owned())
-            } else if self.is_runtime_blocked() {
-                Some("the runtime of this process is blocked".to_owned())
-            } else {
-                conflict.clone()
-            };
+            let trouble = self.why_unserved(system);
 
-            if trouble.is_none() && !self.unserved.remove(&system.name) {
-                continue;
+            if trouble.is_some() {
+                self.note_unserved(system);
+            } else {
+                let was_unserved = self.unserved.remove(&system.name);
+                if !was_unserved {
+                    continue;
+                }
             }
-            let is_new = trouble.is_some() && self.unserved.insert(system.name.clone());
-            if let Some(conflict) = conflict.filter(|_| is_new) {
-                tracing::error!(
-                    "{conflict}, so it serves none of them; use the same count, or a new name with `replaces`"
-                );
-            }
-            for item in 0..system.items.len() {
-                let item = ItemRef { system: position, item };
+
+            for index in 0..system.items.len() {
+                let item = ItemRef { system: position, item: index };
                 driver.deliver(self, NodeInput::Usable { item, trouble: trouble.clone() });
             }
         }
     }
 
-    fn pass_on_broadcast(&mut self, sender: &str, data: &[u8]) {
-        let membership = self.membership.load();
-        let message = membership.members.get(sender).and_then(|sender| Message::decode(sender, data));
-        if let Some(message) = message {
-            self.message_watchers.retain(|to| to.try_send(message.clone()).is_ok() || !to.is_closed());
+    /// Returns why this process cannot serve a system; none if it can.
+    fn why_unserved(&self, system: &System) -> Option<String> {
+        let Some(declared) = self.systems.get(&system.name).filter(|declared| declared.handler.is_some())
+        else {
+            return Some("this process has no handler for the system".to_owned());
+        };
+        if self.is_runtime_blocked() {
+            return Some("the runtime of this process is blocked".to_owned());
         }
+        declared.conflict(system)
+    }
+
+    /// Records that a system is not served. The first time, it logs a conflict with the cluster.
+    fn note_unserved(&mut self, system: &System) {
+        let is_new = self.unserved.insert(system.name.clone());
+        if is_new
+            && let Some(declared) = self.systems.get(&system.name)
+            && let Some(conflict) = declared.conflict(system)
+        {
+            tracing::error!(
+                "{conflict}, so it serves none of them; use the same count, or a new name with `replaces`"
+            );
+        }
+    }
+
+    fn pass_on_broadcast(&mut self, sender_id: &str, data: &[u8]) {
+        let membership = self.membership.load();
+        let Some(sender) = membership.members.get(sender_id) else { return };
+        let Some(message) = Message::decode(sender, data) else { return };
+
+        // A stream that is full misses the message, and one that was dropped is forgotten.
+        self.message_watchers
+            .retain(|watcher| watcher.try_send(message.clone()).is_ok() || !watcher.is_closed());
     }
 }
 
@@ -243,7 +272,10 @@ impl EffectHandler for Agent {
     async fn wait(&mut self) -> Request {
         tokio::select! {
             biased;
-            changed = self.leave.changed() => changed.map_or(Request::Abort, |()| Request::Leave),
+            changed = self.leave.changed() => match changed {
+                Ok(()) => Request::Leave,
+                Err(_) => Request::Abort,
+            },
             Some(Ok(release)) = self.releases.join_next() => Request::Released(release),
             Some(report) = self.handlers.next_report() => Request::Reported(report),
             request = self.requests.recv() => request.unwrap_or(Request::Abort),
@@ -270,6 +302,7 @@ impl EffectHandler for Agent {
             }
             Request::WatchMessages(watcher) => self.message_watchers.push(watcher),
             Request::WatchOwners(system, watcher) => {
+                // The owners may have changed since the reader has looked.
                 let _ = watcher.try_send(());
                 if let Some(declared) = self.systems.get_mut(&*system) {
                     declared.watchers.push(watcher);
@@ -291,9 +324,10 @@ impl EffectHandler for Agent {
 
     fn handle_effect(&mut self, node: &Node, effect: Effect) -> Option<NodeInput<'static>> {
         let config = self.config.clone()?;
+
         match effect {
-            Effect::Config(config) => {
-                self.config = Some(config);
+            Effect::Config(new_config) => {
+                self.config = Some(new_config);
                 self.handlers.unshare_all();
                 self.systems_changed = true;
                 self.snapshot.outdate();
@@ -319,7 +353,12 @@ impl EffectHandler for Agent {
                 }
             }
             // The lease has run out during a warm-up, and the `down` hook follows.
-            Effect::Cancel { hook } => return self.warm_ups.cancel(hook).then(|| hook_done(hook, Ok(()))),
+            Effect::Cancel { hook } => {
+                let was_warming_up = self.warm_ups.cancel(hook);
+                if was_warming_up {
+                    return Some(hook_done(hook, Ok(())));
+                }
+            }
             // These are for the daemon's addresses, health checks, scripts and federation.
             Effect::Check(_)
             | Effect::Monitor { .. }
@@ -344,7 +383,8 @@ impl EffectHandler for Agent {
             self.report_missing_handlers(driver);
         }
 
-        let (node, now) = (&driver.node, self.env.now());
+        let node = &driver.node;
+        let now = self.env.now();
         let next_renewal = self.handlers.renew(node, now);
 
         let voters = node.voter_count(now);
@@ -359,6 +399,7 @@ impl EffectHandler for Agent {
         if let Some(instrumentation) = &self.instrumentation {
             instrumentation.on_turn_end(node);
         }
+
         [next_probe, next_expiry, next_renewal, next_snapshot].into_iter().flatten().min()
     }
 

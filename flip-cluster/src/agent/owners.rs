@@ -1,4 +1,5 @@
-//! The owner of each item, for readers that never wait for the node. An update costs what has changed.
+//! The owner of each item, for readers that never wait for the node. The cost of an update grows
+//! only with the changes.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -17,7 +18,7 @@ pub(super) type MembersByPosition = Arc<[Option<Member>]>;
 #[derive(Default)]
 pub(crate) struct OwnerSnapshot {
     names: Arc<ItemNames>,
-    /// By the position of the item, that of its owner.
+    /// For each item, the position of its owner.
     servers: Vec<Option<u32>>,
     members: MembersByPosition,
 }
@@ -29,7 +30,8 @@ impl OwnerSnapshot {
 
     /// Returns the owner of the item whose name is this number.
     pub(crate) fn of_number(&self, number: u32) -> Option<Member> {
-        self.at((*self.names.by_number.get(number as usize)?)?)
+        let position = (*self.names.by_number.get(number as usize)?)?;
+        self.at(position)
     }
 
     /// Returns the items whose owners are not those of `known`, in the order of the system.
@@ -42,6 +44,7 @@ impl OwnerSnapshot {
             }
         }
 
+        // An item that was removed has lost its owner too.
         if !Arc::ptr_eq(&self.names, &known.names) {
             for (name, position) in &known.names.by_name {
                 if !self.names.by_name.contains_key(name) && known.at(*position).is_some() {
@@ -55,7 +58,8 @@ impl OwnerSnapshot {
     }
 
     fn at(&self, item: u32) -> Option<Member> {
-        self.members[self.servers[item as usize]? as usize].clone()
+        let server = self.servers[item as usize]?;
+        self.members[server as usize].clone()
     }
 }
 
@@ -64,7 +68,7 @@ impl OwnerSnapshot {
 struct ItemNames {
     ids: Vec<ItemId>,
     by_name: HashMap<Box<str>, u32>,
-    /// For names that are a number below the count of items.
+    /// The positions of the items whose name is a number below the count of items, as for shards.
     by_number: Vec<Option<u32>>,
 }
 
@@ -75,8 +79,8 @@ impl ItemNames {
             names.ids.push(item.id);
             names.by_name.insert(item.name.as_str().into(), position);
 
-            if let Some(slot) =
-                item.name.parse().ok().and_then(|number: usize| names.by_number.get_mut(number))
+            if let Ok(number) = item.name.parse::<usize>()
+                && let Some(slot) = names.by_number.get_mut(number)
             {
                 *slot = Some(position);
             }
@@ -84,7 +88,7 @@ impl ItemNames {
         names
     }
 
-    fn fit(&self, system: &System) -> bool {
+    fn matches(&self, system: &System) -> bool {
         self.ids.iter().eq(system.items.iter().map(|item| &item.id))
     }
 }
@@ -103,6 +107,12 @@ pub(super) struct OwnerTable {
 struct SystemOwners {
     names: Arc<ItemNames>,
     servers: Vec<Option<u32>>,
+}
+
+impl SystemOwners {
+    fn new(system: &System) -> Self {
+        Self { names: Arc::new(ItemNames::new(system)), servers: Vec::new() }
+    }
 }
 
 /// The items that a server has reported as active.
@@ -129,7 +139,9 @@ impl OwnerTable {
         }
 
         // The quorum decides whether the reports of others count.
-        if std::mem::replace(&mut self.has_quorum, node.has_quorum()) != self.has_quorum {
+        let has_quorum = node.has_quorum();
+        if has_quorum != self.has_quorum {
+            self.has_quorum = has_quorum;
             self.forget_owners();
         }
         self.reports.resize_with(config.servers.len(), ServerReport::default);
@@ -143,6 +155,8 @@ impl OwnerTable {
 
             let items = if version.is_some() { node.active_item_ids(server).collect() } else { Vec::new() };
             let previous = std::mem::replace(report, ServerReport { version, items });
+
+            // Only an item that has entered or left this report can have another owner.
             for item in previous.difference(report).chain(report.difference(&previous)) {
                 let Some(at) = node.item_ref(item) else { continue };
                 let owner = item_owner(node, item, is_member);
@@ -159,16 +173,13 @@ impl OwnerTable {
     /// Forgets all owners, unless the new config only appends servers.
     fn follow_config(&mut self, config: &Arc<Config>) {
         let has_same_items = self.systems.len() == config.systems.len()
-            && self.systems.iter().zip(&config.systems).all(|(known, system)| known.names.fit(system));
-        let previous = self.config.replace(Arc::clone(config));
-        let keeps_servers = previous.is_some_and(|previous| {
-            let servers = config.servers.iter().take(previous.servers.len());
-            servers.map(|server| &server.id).eq(previous.servers.iter().map(|server| &server.id))
-        });
+            && self.systems.iter().zip(&config.systems).all(|(known, system)| known.names.matches(system));
+        let keeps_servers =
+            self.config.as_ref().is_some_and(|previous| keeps_server_positions(previous, config));
+        self.config = Some(Arc::clone(config));
 
         if !has_same_items {
-            let new = |system| SystemOwners { names: Arc::new(ItemNames::new(system)), servers: Vec::new() };
-            self.systems = config.systems.iter().map(new).collect();
+            self.systems = config.systems.iter().map(SystemOwners::new).collect();
         }
         if !has_same_items || !keeps_servers {
             self.forget_owners();
@@ -181,4 +192,11 @@ impl OwnerTable {
             system.servers = vec![None; system.names.ids.len()];
         }
     }
+}
+
+/// Returns whether each server of `previous` has the same position in `config`.
+fn keeps_server_positions(previous: &Config, config: &Config) -> bool {
+    let previous_ids = previous.servers.iter().map(|server| &server.id);
+    let ids = config.servers.iter().map(|server| &server.id);
+    ids.take(previous.servers.len()).eq(previous_ids)
 }

@@ -1,29 +1,19 @@
-//! Turns the settings of a builder into ports and a config.
+//! Checks the settings of a builder, and turns them into a config.
 
 use std::collections::BTreeMap;
-use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
+use flip_core::catalog;
 use flip_core::config::{self, ClusterKey, Config, ConfigOverrides, ConfigSource, JoinConfig, SeedAddress};
-use flip_core::internal::{MemberSettings, MemberTiming, NodeInput, NodeOutput, ServerFile};
+use flip_core::internal::{MemberSettings, MemberTiming, ServerFile, check_fact_limits, check_fact_name};
 use flip_core::wire::ring::key_id;
-use flip_core::{Command, Node, Time, catalog};
-use flip_runtime::environment::{Endpoint, Host, HostSockets};
-use flip_runtime::net::udp::UdpPort;
-use tokio::net::TcpListener;
 
-use super::{identity, standalone};
-use crate::error::{Error, ErrorKind};
+use super::identity;
+use crate::error::Error;
 use crate::test::Network;
-
-/// A port in use is tried again: its previous user may just be stopping, and a TCP port that the kernel
-/// chose may be taken for UDP.
-const BIND_ATTEMPTS: u32 = 20;
-const BIND_RETRY_DELAY: Duration = Duration::from_millis(10);
 
 const WATCHDOG_LIMITS: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(3600);
 
@@ -48,39 +38,11 @@ pub(crate) struct Settings {
 }
 
 impl Settings {
-    fn parse_seeds(&self) -> Result<Vec<SeedAddress>, Error> {
-        let parse =
-            |seed: &String| seed.parse().map_err(|why| Error::invalid(format!("seed {seed:?}: {why}")));
-        self.seeds.iter().map(parse).collect()
-    }
-
-    pub(super) async fn bind(&self) -> Result<Endpoint, Error> {
-        if self.is_standalone {
-            return Ok(standalone::endpoint());
-        }
-
-        let bind = parse_address("bind", &self.bind, config::DEFAULT_PORT)?;
-        if let Some(network) = &self.network {
-            return network.bind(bind);
-        }
-        let (port, listener) = bind_ports(bind).await.map_err(|error| {
-            Error::new(
-                ErrorKind::Io,
-                format!("cannot listen on {bind}: {error}; give `bind` another address"),
-            )
-        })?;
-        let bound = port.local_addr().map_err(Error::io)?;
-        let env = Arc::new(Host { source: Some(bind.ip()) });
-        let addr = match &self.advertise {
-            Some(text) => parse_address("advertise", text, bound.port())?,
-            None if bind.ip().is_unspecified() => {
-                let seeds =
-                    flip_runtime::join::resolve(&*env, &self.parse_seeds()?).await.unwrap_or_default();
-                SocketAddr::new(source_address(bind.ip(), seeds)?, bound.port())
-            }
-            None => bound,
-        };
-        Ok(Endpoint { env, sockets: Box::new(HostSockets::new(port, listener).map_err(Error::io)?), addr })
+    pub(super) fn parse_seeds(&self) -> Result<Vec<SeedAddress>, Error> {
+        self.seeds
+            .iter()
+            .map(|seed| seed.parse().map_err(|why| Error::invalid(format!("seed {seed:?}: {why}"))))
+            .collect()
     }
 
     /// Returns the config with which a member at this address joins, or founds the cluster.
@@ -88,36 +50,48 @@ impl Settings {
         if self.secret.trim_ascii().is_empty() {
             return Err(Error::invalid("the secret is empty; make one with `openssl rand -hex 32`"));
         }
+
+        // A member that is given no seeds is its own seed.
         let seeds = if self.seeds.is_empty() { vec![addr.to_string()] } else { self.seeds.clone() };
         let has_names = self.parse_seeds()?.iter().any(|seed| seed.host.parse::<IpAddr>().is_err());
-        if !has_names && self.expect > Some(seeds.len()) {
-            return Err(Error::invalid(format!("expect: only {} seeds are listed", seeds.len())));
+        if !has_names {
+            self.check_fixed_seeds(seeds.len())?;
         }
-
-        if !has_names && self.recover_after.is_some() {
-            return Err(Error::invalid(
-                "recover_after needs a DNS name among the seeds; add one, or use `force_quorum` instead",
-            ));
-        }
-
         if self.watchdog.is_some_and(|limit| !WATCHDOG_LIMITS.contains(&limit)) {
             return Err(Error::invalid("watchdog: expected a time from 100 ms to an hour"));
         }
 
-        let most = MemberSettings::DEFAULT_EXPECT;
-        let expect = self.expect.unwrap_or(if has_names { most } else { seeds.len().min(most) });
+        let expect = match self.expect {
+            Some(expect) => expect,
+            // A name may resolve to any number of seeds.
+            None if has_names => MemberSettings::DEFAULT_EXPECT,
+            None => seeds.len().min(MemberSettings::DEFAULT_EXPECT),
+        };
         let id = self.id.clone().unwrap_or_else(|| identity::default_id(self, addr));
         let settings =
             MemberSettings { id: &id, cluster: &self.name, addr, seeds: &seeds, expect, timing: self.timing };
 
-        if self.is_standalone {
-            return self.standalone_file(&settings);
-        }
+        if self.is_standalone { self.standalone_file(&settings) } else { self.join_file(&settings) }
+    }
 
+    /// Checks the settings against a list of seeds that are all IP addresses.
+    fn check_fixed_seeds(&self, seed_count: usize) -> Result<(), Error> {
+        if self.expect.is_some_and(|expect| expect > seed_count) {
+            return Err(Error::invalid(format!("expect: only {seed_count} seeds are listed")));
+        }
+        if self.recover_after.is_some() {
+            return Err(Error::invalid(
+                "recover_after needs a DNS name among the seeds; add one, or use `force_quorum` instead",
+            ));
+        }
+        Ok(())
+    }
+
+    fn join_file(&self, settings: &MemberSettings<'_>) -> Result<ServerFile, Error> {
         let source = ConfigSource { file: &self.name, text: &settings.config_text() };
         let mut file = self.load_with_secret(&source, "secret", &self.secret)?;
         file.config.accepted_key = self.accepted_key(&source, &file.config.key)?;
-        self.check_tags(&file.config)?;
+        self.check_tags()?;
 
         let (layer, mut local) = catalog::open(source.text, &file.config, &[]);
         MemberSettings::mark_as_library(&mut local, self.recover_after);
@@ -162,7 +136,8 @@ impl Settings {
         let key = self.load_with_secret(source, "also_accept", &self.accepted_secret)?.config.key;
         if key == *own {
             return Ok(None);
-        } else if key_id(&key) == key_id(own) {
+        }
+        if key_id(&key) == key_id(own) {
             return Err(Error::invalid(
                 "also_accept: the two secrets have the same key id, as one pair in 256 does; make another new secret",
             ));
@@ -182,8 +157,8 @@ impl Settings {
                  {lease:?}; {REMEDY}"
             );
         }
-        if let Some(theirs) =
-            config.forget_after.filter(|theirs| theirs.as_millis() != forget_after.as_millis())
+        if let Some(theirs) = config.forget_after
+            && theirs.as_millis() != forget_after.as_millis()
         {
             tracing::warn!(
                 "`forget_after` is ignored: the cluster was founded with {theirs:?}, not {forget_after:?}; \
@@ -192,55 +167,16 @@ impl Settings {
         }
     }
 
-    /// Tries the tags on a node that is not connected, so that the member fails before it joins.
-    fn check_tags(&self, config: &Config) -> Result<(), Error> {
-        let mut node = Node::detached(Arc::new(config.clone()), Time::ZERO);
+    /// Checks the tags as the node will, so that the member fails before it joins. An error names
+    /// the first tag that is not valid or does not fit.
+    fn check_tags(&self) -> Result<(), Error> {
+        let mut checked = BTreeMap::new();
         for (key, value) in &self.tags {
-            let command = Command::SetFact { key: key.clone(), value: Some(value.clone()) };
-            node.handle_input(NodeInput::Command { request: 0, command }, Time::ZERO);
-            while let Some(output) = node.next_output() {
-                if let NodeOutput::Response { result: Err(why), .. } = output {
-                    return Err(Error::invalid(format!("tag {key:?}: {why}")));
-                }
-            }
+            checked.insert(key.clone(), value.clone());
+            check_fact_name(key)
+                .and_then(|()| check_fact_limits(&checked))
+                .map_err(|why| Error::invalid(format!("tag {key:?}: {why}")))?;
         }
         Ok(())
     }
-}
-
-fn parse_address(setting: &str, text: &str, default_port: u16) -> Result<SocketAddr, Error> {
-    let parsed = text.parse().or_else(|_| text.parse().map(|ip| SocketAddr::new(ip, default_port)));
-    parsed.map_err(|_| {
-        Error::invalid(format!("{setting}: {text:?} is not an IP address such as 10.0.0.4:2200"))
-    })
-}
-
-async fn bind_ports(addr: SocketAddr) -> io::Result<(UdpPort, TcpListener)> {
-    let mut attempts = 1;
-    loop {
-        let bound = TcpListener::bind(addr).await.and_then(|listener| {
-            Ok((UdpPort::bind(listener.local_addr()?).map_err(|error| error.source)?, listener))
-        });
-        match bound {
-            Err(error) if error.kind() == io::ErrorKind::AddrInUse && attempts < BIND_ATTEMPTS => {
-                attempts += 1
-            }
-            bound => return bound,
-        }
-        tokio::time::sleep(BIND_RETRY_DELAY).await;
-    }
-}
-
-/// Returns the source address of the route to a seed, or else of the default route. It sends nothing.
-fn source_address(unspecified: IpAddr, seeds: Vec<SocketAddr>) -> Result<IpAddr, Error> {
-    // Documentation addresses (RFC 5737, RFC 3849) have no route of their own.
-    let far: [IpAddr; 2] =
-        [Ipv4Addr::new(192, 0, 2, 1).into(), Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1).into()];
-    let found = seeds.into_iter().chain(far.map(|ip| SocketAddr::new(ip, 9))).find_map(|to| {
-        let socket =
-            UdpSocket::bind((unspecified, 0)).ok().filter(|_| to.is_ipv4() == unspecified.is_ipv4())?;
-        socket.connect(to).and_then(|()| socket.local_addr()).ok()
-    });
-    let why = "cannot find this host's address, because it has no route to a seed; set `advertise` or `bind`";
-    found.map(|addr| addr.ip()).ok_or_else(|| Error::invalid(why))
 }

@@ -20,7 +20,8 @@ const PER_MEMBER_SNAPSHOT_DELAY: Duration = Duration::from_micros(100);
 pub(super) struct SnapshotState {
     /// The node's revision of all facts; none if the owners are outdated for another reason.
     owners_revision: Option<u64>,
-    /// The digest of its view, and its revision of script facts; likewise for the members.
+    /// The digest of the node's view and its revision of script facts; none if the members are
+    /// outdated for another reason.
     members_revision: Option<(u64, u64)>,
     members: MembersByPosition,
     owners: OwnerTable,
@@ -35,12 +36,12 @@ impl SnapshotState {
 }
 
 impl Agent {
-    /// Takes a snapshot if something has changed. Returns when to call it again, if that has to wait.
+    /// Takes a snapshot if something has changed. If it is too early, returns when to call again.
     pub(super) fn publish_changes(&mut self, node: &Node, now: Time) -> Option<Time> {
         if self.snapshot.owners_revision == Some(node.facts_revision()) {
             return None;
         }
-        // A caller that waits for the config relies on the snapshots then.
+        // A caller that waits for the config expects current snapshots, so it ends the delay.
         if now < self.snapshot.next && self.config_readers.is_empty() {
             return Some(self.snapshot.next);
         }
@@ -52,6 +53,7 @@ impl Agent {
 
     pub(super) fn publish(&mut self, node: &Node) {
         let Some(config) = self.config.clone() else { return };
+
         let members_revision = Some((node.view().digest(), node.script_facts_revision()));
         if self.snapshot.members_revision != members_revision {
             self.snapshot.members_revision = members_revision;
@@ -70,21 +72,20 @@ impl Agent {
             };
             declared.publish(snapshot);
         }
+
         self.note_shares(node);
         self.log_waiting_versions(node);
     }
 
     fn publish_members(&mut self, node: &Node) {
-        let (config, known) = (node.config(), self.membership.load_full());
+        let config = node.config();
+        let known = self.membership.load_full();
         let by_position: MembersByPosition =
-            (0..config.servers.len()).map(|at| member_at(node, at, &known)).collect();
+            (0..config.servers.len()).map(|position| member_at(node, position, &known)).collect();
+        let by_id = by_position.iter().flatten().map(|member| (member.0.id.clone(), member.clone()));
 
         self.set_membership(Membership {
-            members: by_position
-                .iter()
-                .flatten()
-                .map(|member| (member.0.id.clone(), member.clone()))
-                .collect(),
+            members: by_id.collect(),
             me: by_position[config.me].clone().or_else(|| known.me.clone()),
             has_quorum: node.has_quorum(),
             is_isolated: self.is_isolated,
@@ -98,25 +99,40 @@ impl Agent {
     }
 }
 
-/// Returns the server at this position if it is a member that is up, and notes the death of its known
-/// generation.
+/// Returns the server at this position if it is a member that is up. If the generation in `known`
+/// has died, it is marked so.
 fn member_at(node: &Node, position: usize, known: &Membership) -> Option<Member> {
-    let (server, record) = (&node.config().servers[position], node.view().get(position));
-    let known = known.members.get(&*server.id);
-    let is_restarted = |known: &Member| known.0.generation != record.generation;
-    if let Some(known) = known.filter(|known| record.life == Liveness::Down || is_restarted(known)) {
-        known.0.has_died.store(true, Ordering::Relaxed);
+    let server = &node.config().servers[position];
+    let record = node.view().get(position);
+
+    let mut same_generation = None;
+    if let Some(member) = known.members.get(&*server.id) {
+        let has_restarted = member.0.generation != record.generation;
+        if has_restarted || record.life == Liveness::Down {
+            member.0.has_died.store(true, Ordering::Relaxed);
+        }
+        if !has_restarted {
+            same_generation = Some(member);
+        }
     }
-    let facts = node.script_facts(position).filter(|facts| facts.contains_key(MEMBER_FACT))?;
-    match known.filter(|known| !is_restarted(known)) {
-        _ if record.life != Liveness::Up => None,
-        Some(known) if known.0.facts == *facts && known.addr() == server.addr => Some(known.clone()),
-        known => Some(Member(Arc::new(MemberState {
-            id: server.id.as_str().into(),
-            addr: server.addr,
-            generation: record.generation,
-            facts: facts.clone(),
-            has_died: known.map(|known| Arc::clone(&known.0.has_died)).unwrap_or_default(),
-        }))),
+
+    // A daemon that has joined the cluster lacks this fact, and is no member for the program.
+    let facts = node.script_facts(position)?;
+    if !facts.contains_key(MEMBER_FACT) || record.life != Liveness::Up {
+        return None;
     }
+
+    if let Some(member) = same_generation
+        && member.0.facts == *facts
+        && member.addr() == server.addr
+    {
+        return Some(member.clone());
+    }
+    Some(Member(Arc::new(MemberState {
+        id: server.id.as_str().into(),
+        addr: server.addr,
+        generation: record.generation,
+        facts: facts.clone(),
+        has_died: same_generation.map(|member| Arc::clone(&member.0.has_died)).unwrap_or_default(),
+    })))
 }

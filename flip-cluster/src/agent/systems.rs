@@ -91,10 +91,13 @@ impl DeclaredSystem {
     }
 
     /// Returns why this process serves no item of the cluster's system; none if it does. With
-    /// another number of shards, it would give keys to other shards than the rest of the cluster.
+    /// another number of shards, it would map keys to other shards than the rest of the cluster.
     pub(super) fn conflict(&self, system: &System) -> Option<String> {
-        let (own, theirs) = (self.shard_count?, shard_count(system));
-        let name = &system.name;
-        (own != theirs).then(|| format!("the cluster has {theirs} shards of {name}, and this process {own}"))
+        let own = self.shard_count?;
+        let theirs = shard_count(system);
+        if own == theirs {
+            return None;
+        }
+        Some(format!("the cluster has {theirs} shards of {}, and this process {own}", system.name))
     }
 }

@@ -80,6 +80,7 @@ impl HandlerTask {
         async move {
             let Some(mut task) = task else { return Ok(()) };
             if let Ok(ended) = timeout(grace.unwrap_or_default(), &mut task).await {
+                // A task is aborted when its lease runs out.
                 return ended.unwrap_or(Err(HandlerError::LeaseExpired));
             }
 
@@ -100,7 +101,7 @@ impl Drop for HandlerTask {
 }
 
 /// Runs a handler, again and again, until its lease is revoked. Returns the result of the run that
-/// this has ended.
+/// was under way at that moment.
 async fn supervise(handler: Handler, item: String, grant: Arc<Grant>) -> Result<(), HandlerError> {
     while !grant.is_revoked() {
         let result = run_once(&handler, &item, &grant).await;
@@ -116,7 +117,8 @@ async fn supervise(handler: Handler, item: String, grant: Arc<Grant>) -> Result<
             Err(error) => grant.report(HandlerEvent::Failed(error)),
         }
 
-        if timeout(RESTART_DELAY, grant.revoked()).await.is_err() && has_returned {
+        let is_revoked = timeout(RESTART_DELAY, grant.revoked()).await.is_ok();
+        if has_returned && !is_revoked {
             tracing::warn!(item, "the handler has returned; starting it again");
         }
     }
@@ -135,14 +137,21 @@ async fn run_once(handler: &Handler, item: &str, grant: &Arc<Grant>) -> Result<(
         if !grant.is_held() {
             return Poll::Ready(Err(HandlerError::LeaseExpired));
         }
-        let polled = catch_unwind(AssertUnwindSafe(|| run.as_mut().poll(cx)));
-        polled.unwrap_or_else(|payload| Poll::Ready(Err(HandlerError::Panicked(panic_message(&*payload)))))
+
+        match catch_unwind(AssertUnwindSafe(|| run.as_mut().poll(cx))) {
+            Ok(polled) => polled,
+            Err(payload) => Poll::Ready(Err(HandlerError::Panicked(panic_message(&*payload)))),
+        }
     })
     .await
 }
 
 fn panic_message(payload: &(dyn Any + Send)) -> String {
-    let text = payload.downcast_ref::<&str>().copied();
-    let text = text.or_else(|| payload.downcast_ref::<String>().map(String::as_str));
-    text.unwrap_or("no message").to_owned()
+    if let Some(text) = payload.downcast_ref::<&str>() {
+        (*text).to_owned()
+    } else if let Some(text) = payload.downcast_ref::<String>() {
+        text.clone()
+    } else {
+        "no message".to_owned()
+    }
 }

@@ -24,7 +24,7 @@ impl WarmUp {
 #[derive(Default)]
 pub(super) struct WarmUps {
     by_item: BTreeMap<ItemId, WarmUp>,
-    /// Those that have not expired.
+    /// The deadlines of the warm-ups that have not expired.
     deadlines: BTreeSet<(Time, ItemId)>,
     by_hook: BTreeMap<u64, ItemId>,
 }
@@ -49,9 +49,11 @@ impl WarmUps {
         let Some(warm_up) = self.by_item.get_mut(&item) else { return Some(Ok(())) };
 
         // The limit covers all attempts under one lease.
-        if !self.deadlines.contains(&(warm_up.deadline, item)) {
+        let has_expired = !self.deadlines.contains(&(warm_up.deadline, item));
+        if has_expired {
             return Some(Err(format!("the handler {}", HandlerError::WarmUpExceeded(warm_up.limit))));
         }
+
         warm_up.hook = Some(hook);
         self.by_hook.insert(hook, item);
         None
@@ -74,8 +76,8 @@ impl WarmUps {
 
     /// Ends the warm-up for which this hook waits. Returns false if there is none.
     pub(super) fn cancel(&mut self, hook: u64) -> bool {
-        let item = self.by_hook.get(&hook).copied();
-        item.and_then(|item| self.finish(item)).is_some()
+        let Some(&item) = self.by_hook.get(&hook) else { return false };
+        self.finish(item).is_some()
     }
 
     /// Returns the items whose time has run out since the last call, each with its limit.

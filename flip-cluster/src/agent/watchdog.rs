@@ -43,9 +43,10 @@ impl Watchdog {
     }
 
     fn set_blocked(&mut self, is_blocked: bool) {
-        if std::mem::replace(&mut self.is_blocked, is_blocked) == is_blocked {
+        if is_blocked == self.is_blocked {
             return;
         }
+        self.is_blocked = is_blocked;
 
         if is_blocked {
             let limit = self.limit;

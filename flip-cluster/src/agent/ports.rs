@@ -1,0 +1,100 @@
+//! Binds the ports of a member, and finds the address at which the others reach it.
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use flip_core::config::DEFAULT_PORT;
+use flip_runtime::environment::{Endpoint, Host, HostSockets};
+use flip_runtime::internal::source_address;
+use flip_runtime::join::resolve;
+use flip_runtime::net::udp::UdpPort;
+use tokio::net::TcpListener;
+
+use super::{Settings, standalone};
+use crate::error::{Error, ErrorKind};
+
+/// A port in use is tried again: its previous user may just be stopping, and a TCP port that the
+/// kernel chose may be taken for UDP.
+const BIND_ATTEMPTS: u32 = 20;
+const BIND_RETRY_DELAY: Duration = Duration::from_millis(10);
+
+/// Documentation addresses (RFC 5737, RFC 3849) have no route of their own, so a lookup of one
+/// finds the default route.
+const DEFAULT_ROUTE_TARGETS: [SocketAddr; 2] = [
+    SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), 9),
+    SocketAddr::new(IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)), 9),
+];
+
+/// Returns the ports that the settings ask for: none, virtual ones, or those of this host.
+pub(super) async fn bind(settings: &Settings) -> Result<Endpoint, Error> {
+    if settings.is_standalone {
+        return Ok(standalone::endpoint());
+    }
+
+    let bind = parse_address("bind", &settings.bind, DEFAULT_PORT)?;
+    if let Some(network) = &settings.network {
+        return network.bind(bind);
+    }
+
+    let (port, listener) = bind_with_retries(bind).await.map_err(|error| {
+        Error::new(ErrorKind::Io, format!("cannot listen on {bind}: {error}; give `bind` another address"))
+    })?;
+    let bound = port.local_addr().map_err(Error::io)?;
+    let env = Arc::new(Host { source: Some(bind.ip()) });
+
+    let addr = match &settings.advertise {
+        Some(text) => parse_address("advertise", text, bound.port())?,
+        None if bind.ip().is_unspecified() => {
+            let seeds = resolve(&*env, &settings.parse_seeds()?).await.unwrap_or_default();
+            SocketAddr::new(own_address(bind.ip(), seeds)?, bound.port())
+        }
+        None => bound,
+    };
+
+    let sockets = HostSockets::new(port, listener).map_err(Error::io)?;
+    Ok(Endpoint { env, sockets: Box::new(sockets), addr })
+}
+
+/// Parses an IP address with or without a port. `setting` names it in the error.
+fn parse_address(setting: &str, text: &str, default_port: u16) -> Result<SocketAddr, Error> {
+    if let Ok(addr) = text.parse() {
+        return Ok(addr);
+    }
+    if let Ok(ip) = text.parse() {
+        return Ok(SocketAddr::new(ip, default_port));
+    }
+    Err(Error::invalid(format!("{setting}: {text:?} is not an IP address such as 10.0.0.4:2200")))
+}
+
+async fn bind_with_retries(addr: SocketAddr) -> io::Result<(UdpPort, TcpListener)> {
+    for _ in 1..BIND_ATTEMPTS {
+        match bind_tcp_and_udp(addr).await {
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse => {}
+            result => return result,
+        }
+        tokio::time::sleep(BIND_RETRY_DELAY).await;
+    }
+    bind_tcp_and_udp(addr).await
+}
+
+/// Binds the same port for both protocols, also if the kernel chooses it.
+async fn bind_tcp_and_udp(addr: SocketAddr) -> io::Result<(UdpPort, TcpListener)> {
+    let listener = TcpListener::bind(addr).await?;
+    let port = UdpPort::bind(listener.local_addr()?).map_err(|error| error.source)?;
+    Ok((port, listener))
+}
+
+/// Returns the source address of the route to a seed, or else of the default route, in the address
+/// family of `bind`.
+fn own_address(bind: IpAddr, seeds: Vec<SocketAddr>) -> Result<IpAddr, Error> {
+    let targets = seeds.into_iter().chain(DEFAULT_ROUTE_TARGETS);
+    let found = targets.filter(|target| target.is_ipv4() == bind.is_ipv4()).find_map(source_address);
+
+    found.ok_or_else(|| {
+        Error::invalid(
+            "cannot find this host's address, because it has no route to a seed; set `advertise` or `bind`",
+        )
+    })
+}

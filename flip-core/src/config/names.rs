@@ -1,0 +1,109 @@
+//! Checks the names and tags that a program gives to the library, which has no config file.
+
+use std::collections::BTreeMap;
+
+use jsonc_parser::ast::{StringLit, Value};
+use jsonc_parser::common::Range;
+
+use super::problem::{ConfigProblem, Problems};
+use super::raw::{JsonNode, abbreviate};
+use super::source::{ConfigSource, LocatedValue, SourceLocation};
+use super::{parsed, policy};
+use crate::base::limits;
+
+/// Checks the name of a system and the names of its items, by the rules for those in a config.
+///
+/// # Errors
+/// The problems, with the key paths and messages that they would have in a config.
+pub fn check_system_names(system: &str, items: &[&str]) -> Result<(), Vec<ConfigProblem>> {
+    let mut problems = Problems::new(&ConfigSource { file: system, text: "" });
+    let system_path = format!("cluster.system.{}", abbreviate(system));
+
+    let name = LocatedValue { value: system.to_owned(), at: location(system_path.clone()) };
+    parsed::check_name(&name, "the name of a system", &mut problems);
+
+    for (index, &item) in items.iter().enumerate() {
+        let value = Value::StringLit(StringLit { range: Range { start: 0, end: 0 }, value: item.into() });
+        let node = JsonNode { value: &value, at: location(format!("{system_path}.data[{index}]")) };
+        policy::check_item_name(&node, item, &mut problems);
+    }
+
+    let (found, has_errors) = problems.finish();
+    if has_errors { Err(found) } else { Ok(()) }
+}
+
+/// Returns a location that has a key path, but no place in a text.
+fn location(path: String) -> SourceLocation {
+    SourceLocation { path, ..SourceLocation::default() }
+}
+
+/// Checks the name of a script fact. A tag of the library is such a fact.
+///
+/// # Errors
+/// One line that says which names are valid.
+pub fn check_fact_name(name: &str) -> Result<(), String> {
+    let max = limits::MAX_SCRIPT_FACT_NAME_LEN;
+    let has_valid_characters =
+        name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-/ ".contains(&byte));
+    if (1..=max).contains(&name.len()) && has_valid_characters {
+        return Ok(());
+    }
+
+    let shown: String = name.chars().take(max).collect();
+    Err(format!("{shown:?} is not a valid name; expected 1 to {max} letters, digits, spaces or . _ - /"))
+}
+
+/// Checks that a server can publish all of these script facts.
+///
+/// # Errors
+/// One line that names the limits.
+pub fn check_fact_limits(facts: &BTreeMap<String, String>) -> Result<(), String> {
+    let encoded_size: usize = facts.iter().map(|(key, value)| key.len() + value.len() + 4).sum();
+    if facts.len() <= limits::MAX_SCRIPT_FACTS && encoded_size <= limits::MAX_SCRIPT_FACTS_LEN {
+        return Ok(());
+    }
+
+    Err(format!(
+        "a node may publish at most {} facts and {} reasons, {} bytes in total",
+        limits::MAX_SCRIPT_FACTS,
+        limits::MAX_INACTIVE_REASONS,
+        limits::MAX_SCRIPT_FACTS_LEN
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::config::{ConfigOverrides, RUN_HANDLERS, Severity, load};
+
+    fn first_error(problems: Vec<ConfigProblem>) -> Option<(String, String)> {
+        let error = problems.into_iter().find(|problem| problem.severity == Severity::Error)?;
+        Some((error.path, error.message))
+    }
+
+    #[test]
+    fn names_get_the_same_errors_as_in_a_config() {
+        let long = "x".repeat(256);
+        let table: [(&str, &[&str]); 6] = [
+            ("carts", &["a b", "ü"]),
+            ("a b", &[""]),
+            ("", &[]),
+            (&long, &[]),
+            ("carts", &["a b", &long]),
+            ("carts", &["a\nb"]),
+        ];
+
+        for (system, items) in table {
+            let settings = json!({"alive": RUN_HANDLERS.0, "down": RUN_HANDLERS.1, "data": items});
+            let text =
+                json!({"servers": {"a": {"ip": "192.0.2.1"}}, "cluster": {"system": {system: settings}}});
+            let overrides = ConfigOverrides { id: Some("a"), ..ConfigOverrides::default() };
+            let loaded = load(&ConfigSource { file: system, text: &text.to_string() }, &overrides);
+
+            let expected = loaded.err().and_then(first_error);
+            assert_eq!(check_system_names(system, items).err().and_then(first_error), expected, "{system:?}");
+        }
+    }
+}

@@ -16,22 +16,27 @@ use tokio_postgres::NoTls;
 
 type Error = Box<dyn std::error::Error + Send + Sync>;
 
-/// Raises the fence to the token, and writes only if it was not higher. The lock on its row orders the
-/// writes of two leaders.
+/// Raises the fence to the token, and writes only if the fence was not higher. The lock on its row
+/// orders the writes of two leaders.
 const FENCED_INSERT: &str = "
     WITH fenced AS (UPDATE fence SET token = $1 WHERE token <= $1 RETURNING token)
     INSERT INTO invoices (token) SELECT token FROM fenced";
 
+/// Writes ten invoices a second, for as long as this process leads.
 async fn bill(lease: &Lease<String>) -> Result<(), Error> {
     let (database, connection) = tokio_postgres::connect(&var("DATABASE")?, NoTls).await?;
     tokio::spawn(connection);
+
     let token = i64::try_from(lease.token().get())?;
     while lease.is_held() {
-        // From here on, the process may pause, or the query may be held up in the network.
-        if database.execute(FENCED_INSERT, &[&token]).await? == 0 {
+        // From here on, the process may pause, or the query may be held up in the network. So the
+        // database has to check the token too.
+        let inserted_rows = database.execute(FENCED_INSERT, &[&token]).await?;
+        if inserted_rows == 0 {
             return Err("a later leader has written".into());
         }
         println!("wrote an invoice with token {token}");
+
         tokio::select! {
             () = lease.revoked() => break,
             () = tokio::time::sleep(Duration::from_millis(100)) => {}
@@ -43,11 +48,14 @@ async fn bill(lease: &Lease<String>) -> Result<(), Error> {
 #[tokio::main]
 async fn main() -> Result<(), Error> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
+
     let cluster = Cluster::builder("billing", var("SECRET")?)
         .bind(var("ADDR")?)
         .seeds(var("SEEDS")?.split(','))
         .join()
         .await?;
+
     cluster.system("billing").run(|lease| async move { bill(&lease).await }).await?;
-    Ok(cluster.leave_on_signal().await?)
+    cluster.leave_on_signal().await?;
+    Ok(())
 }

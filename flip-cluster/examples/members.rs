@@ -13,6 +13,7 @@ use tokio::signal::unix::{SignalKind, signal};
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     // The log says why a join has to wait.
     tracing_subscriber::fmt().with_max_level(tracing::Level::WARN).with_writer(std::io::stderr).init();
+
     let cluster = flip::Cluster::builder("chat", var("SECRET")?)
         .bind(var("ADDR")?)
         .seeds(var("SEEDS")?.split(','))
@@ -29,6 +30,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
             _ = tokio::signal::ctrl_c() => break,
         }
     }
+
     cluster.leave().await?;
     Ok(())
 }

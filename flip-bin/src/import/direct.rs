@@ -3,14 +3,13 @@
 //! Neither file says where the other servers are. flip finds those of vippy by their names, and
 //! those of yaim in etcd (`daemon/etcd_discovery.rs`).
 
-use std::net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket};
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::path::Path;
 
 use anyhow::Context;
 use flip_core::config::{self, AUTO, is_routable};
 use flip_core::internal::host::Nic;
 use flip_systems::flip::files::{self, host_name};
-use ipnet::IpNet;
 
 use super::js_literal::{self, JsNode};
 use super::model::{ConfigSetting, ImportedCluster, ImportedKey};
@@ -49,20 +48,26 @@ impl YaimServer {
         let own = yaim::YaimHostSettings::read(&source)?;
         let id = source::sanitize_id(id.or(own.name.as_deref()).unwrap_or(&host_name()));
         let interface = own.interface.unwrap_or_else(|| "auto".to_owned());
+
         let file = source.path.display();
-        let ip = own_address(own.etcd_endpoints, &interface).with_context(|| {
-format!("{file}: cannot determine this server's address: set `interface`, or list a remote etcd member")
-})?;
-        let names_itself = |host: &str| host == id || host.parse() == Ok(ip);
-        if let Some(host) = own.check_host.filter(|host| names_itself(host)) {
+        let Some(ip) = own_address(own.etcd_endpoints, &interface) else {
+            anyhow::bail!(
+                "{file}: cannot determine this server's address: set `interface`, or list a remote etcd member"
+            );
+        };
+        if let Some(host) = own.check_host
+            && (host == id || host.parse() == Ok(ip))
+        {
             anyhow::bail!(
                 "{file}: the check targets this server ({host}); use 127.0.0.1 instead, because all servers \
                  run the same check"
             );
         }
+
         // yaim asked etcd who may hold an address. Without a quorum, flip leaves it where it is.
         let system = cluster.systems.first_mut().context("yaim.yml defines no addresses")?;
         system.settings.push(ConfigSetting::new("isolated", "keep"));
+
         Ok(Self { id, ip, interface, password: own.password, cluster, source })
     }
 
@@ -73,14 +78,19 @@ format!("{file}: cannot determine this server's address: set `interface`, or lis
         cluster.key = ImportedKey::Existing(Some(key));
         cluster.settings.push(ConfigSetting::new("id", self.id.as_str()));
         for server in &mut cluster.servers {
-            (server.id, server.ip) = (self.id.clone(), Some(self.ip));
+            server.id.clone_from(&self.id);
+            server.ip = Some(self.ip);
         }
+
         let settings = cluster.systems.iter_mut().flat_map(|system| &mut system.settings);
         for pool in settings.filter(|setting| setting.key == "pool") {
-            if let (Some(known), Some(file)) = (pool.value.get_mut("password_file"), password_file) {
-                *known = file.display().to_string().into();
+            if let Some(file) = password_file
+                && let Some(setting) = pool.value.get_mut("password_file")
+            {
+                *setting = file.display().to_string().into();
             }
         }
+
         let files = std::slice::from_ref(&self.source);
         write::render_config(cluster, ImportSource::Yaim, files, &mut ImportMessages::default())
     }
@@ -101,6 +111,7 @@ pub fn read_config_text(path: &Path) -> Result<String, String> {
     if own.as_ref().is_ok_and(|text| is_flip_config(text)) {
         return own;
     }
+
     let Ok(source) = SourceFile::read(path) else { return own };
     let text = match source::detect_tool(&source) {
         Some(ImportSource::Vippy) => convert_vippy(&source),
@@ -116,8 +127,10 @@ fn convert_vippy(source: &SourceFile) -> anyhow::Result<String> {
     let files = std::slice::from_ref(source);
     let mut report = ImportMessages::default();
     let mut cluster = vippy::read(files, &mut report)?;
+
     let secret = js_literal::parse(source)?.get("secret").and_then(JsNode::text).map(str::to_owned);
     cluster.key = ImportedKey::Existing(secret.filter(|secret| !secret.is_empty()));
+
     resolve_servers(&mut cluster, source, |name| {
         (name, 0).to_socket_addrs().map(Iterator::collect).unwrap_or_default()
     })?;
@@ -133,13 +146,14 @@ fn resolve_servers(
 ) -> anyhow::Result<()> {
     let mut missing = Vec::new();
     for server in cluster.servers.iter_mut().filter(|server| server.ip.is_none()) {
+        // A loopback address is the last choice, and IPv4 comes before IPv6.
         let found = resolve(&server.id);
-        let found = found.iter().map(SocketAddr::ip);
-        server.ip = found.min_by_key(|ip| (ip.is_loopback(), ip.is_ipv6()));
+        server.ip = found.iter().map(SocketAddr::ip).min_by_key(|ip| (ip.is_loopback(), ip.is_ipv6()));
         if server.ip.is_none() {
             missing.push(server.id.as_str());
         }
     }
+
     if let Some(first) = missing.first() {
         anyhow::bail!(
             "{}: cannot resolve the servers {}: on every server, add each of these names to /etc/hosts, for \
@@ -148,6 +162,7 @@ fn resolve_servers(
             missing.join(", "),
         );
     }
+
     // Many hosts resolve their own name to a loopback address.
     let other = cluster.servers.iter().filter_map(|server| server.ip).find(|ip| !ip.is_loopback());
     if let Some(own) = other.and_then(source_address) {
@@ -160,17 +175,19 @@ fn resolve_servers(
     Ok(())
 }
 
-/// Returns the address at which other servers reach this one: that from which it reaches a member of
-/// etcd on another host, else that of its interface.
+/// Returns the address at which other servers reach this one: that from which it reaches a member
+/// of etcd on another host, else that of its interface.
 fn own_address(etcd: Vec<String>, interface: &str) -> Option<IpAddr> {
-    let members = etcd.iter().filter_map(|url| {
-        let host = yaim::authority(url);
-        let has_port = host.rsplit_once(':').is_some_and(|(name, _)| !name.ends_with(':'));
-        let host = if has_port { host.to_owned() } else { format!("{host}:2379") };
-        host.to_socket_addrs().ok()?.next()
-    });
+    let members = etcd.iter().filter_map(|url| resolve_etcd_member(url));
     let by_route = members.filter_map(|member| source_address(member.ip())).find(|own| !own.is_loopback());
     by_route.or_else(|| sole_local_address(interface))
+}
+
+fn resolve_etcd_member(url: &str) -> Option<SocketAddr> {
+    let authority = yaim::authority(url);
+    let has_port = authority.rsplit_once(':').is_some_and(|(name, _)| !name.ends_with(':'));
+    let with_port = if has_port { authority.to_owned() } else { format!("{authority}:2379") };
+    with_port.to_socket_addrs().ok()?.next()
 }
 
 /// Returns the address of this host on an interface, or on the only one with neighbours if that is
@@ -178,22 +195,26 @@ fn own_address(etcd: Vec<String>, interface: &str) -> Option<IpAddr> {
 pub fn sole_local_address(interface: &str) -> Option<IpAddr> {
     let host = flip_systems::internal::host::read().ok()?;
     let nics = host.nics.iter().filter(|nic| interface == AUTO || host.nic(interface) == Some(nic));
-    // The address of an item may be there too, mostly without a network.
-    let fits = |net: &IpNet| is_routable(&net.addr()) && net.prefix_len() < net.max_prefix_len();
-    let own = |nic: &Nic| {
-        let networks = nic.addresses.iter().map(|address| address.net).filter(fits);
-        networks.map(|net| net.addr()).min_by_key(IpAddr::is_ipv6)
-    };
-    let mut found = nics.filter(|nic| nic.has_neighbours).filter_map(own);
+    let mut addresses = nics.filter(|nic| nic.has_neighbours).filter_map(host_address);
+
     // With several networks, only the operator knows which one the servers use.
-    found.next().filter(|_| found.next().is_none())
+    let first = addresses.next()?;
+    if addresses.next().is_some() { None } else { Some(first) }
+}
+
+/// Returns the address of the host itself on an interface, by preference one of IPv4.
+fn host_address(nic: &Nic) -> Option<IpAddr> {
+    nic.addresses
+        .iter()
+        .map(|address| address.net)
+        // The address of an item may be there too, mostly without a network.
+        .filter(|net| is_routable(&net.addr()) && net.prefix_len() < net.max_prefix_len())
+        .map(|net| net.addr())
+        .min_by_key(IpAddr::is_ipv6)
 }
 
 /// Returns the address from which this host reaches another one.
 pub fn source_address(other: IpAddr) -> Option<IpAddr> {
-    let any: IpAddr = if other.is_ipv4() { [0; 4].into() } else { [0; 16].into() };
-    // This only asks for the route. Nothing is sent.
-    let socket = UdpSocket::bind((any, 0)).ok()?;
-    socket.connect((other, 1)).ok()?;
-    Some(socket.local_addr().ok()?.ip())
+    // Nothing is sent, so any port will do.
+    flip_runtime::internal::source_address(SocketAddr::new(other, 1))
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use flip_core::config::bounds::OBSERVE_INTERVAL;
 use mlua::thread::ThreadStatus;
-use mlua::{Function, IntoLuaMulti, MultiValue, Value};
+use mlua::{Function, IntoLuaMulti, MultiValue, Table, Value};
 
 use super::api::ApiContext;
 use super::engine::{EngineContext, EngineSetup};
@@ -80,7 +80,10 @@ impl DryRun {
 pub(super) fn inspect(script: &Script) -> Option<(Form, ScriptShape)> {
     let run = DryRun::start(script, MAX_STEPS, DRY_RUN_TIMEOUT).ok()?;
     let sandbox = &run.sandbox;
-    let returned = run.call(sandbox.load(script).ok()?, ("", sandbox.lua.create_table().ok()?)).ok()?;
+    let chunk = sandbox.load(script).ok()?;
+    // A body gets an item and settings, as a hook would.
+    let arguments = ("", sandbox.lua.create_table().ok()?);
+    let returned = run.call(chunk, arguments).ok()?;
 
     let table = match returned.front() {
         None | Some(Value::Nil) => return Some((Form::Body, ScriptShape::default())),
@@ -88,23 +91,31 @@ pub(super) fn inspect(script: &Script) -> Option<(Form, ScriptShape)> {
         Some(_) => return None,
     };
     sandbox.meter.finish();
+
+    let names = function_names(table);
+    let shape = ScriptShape {
+        settings: table.raw_get("settings").ok().flatten(),
+        observe_interval: interval(table, "observe_interval"),
+        preflight_interval: interval(table, "preflight_interval"),
+    };
+    Some((Form::Functions(names), shape))
+}
+
+/// Returns the names of the functions among the first 100 entries of a table, in ascending order.
+fn function_names(table: &Table) -> Vec<String> {
     let mut names = Vec::new();
     for pair in table.pairs::<Value, Value>().take(100) {
-        // Entries that are not functions are ignored.
         if let Ok((Value::String(name), Value::Function(_))) = pair {
             names.push(name.to_string_lossy());
         }
     }
-    names.sort();
 
-    let interval = |key| {
-        let ms: u64 = table.raw_get::<Option<u64>>(key).ok().flatten()?;
-        Some(Duration::from_millis(ms.max(*OBSERVE_INTERVAL.start())))
-    };
-    let shape = ScriptShape {
-        settings: table.raw_get("settings").ok().flatten(),
-        observe_interval: interval("observe_interval"),
-        preflight_interval: interval("preflight_interval"),
-    };
-    Some((Form::Functions(names), shape))
+    names.sort();
+    names
+}
+
+/// Reads a number of milliseconds, and raises it to the least that a config may set.
+fn interval(table: &Table, key: &str) -> Option<Duration> {
+    let ms = table.raw_get::<Option<u64>>(key).ok().flatten()?;
+    Some(Duration::from_millis(ms.max(*OBSERVE_INTERVAL.start())))
 }

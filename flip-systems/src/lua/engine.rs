@@ -1,29 +1,24 @@
 //! Runs the hooks of scripts. Each call gets a new Lua state, and runs on the engine's own threads.
 
-use std::path::PathBuf;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
-use std::time::{Duration, Instant};
+mod context;
+
+use std::sync::{Arc, PoisonError, RwLock};
+use std::time::Duration;
 
 use flip_core::config::Config;
 use flip_core::internal::SystemValidator;
-use flip_runtime::os::lock;
-use mlua::StdLib;
 use serde_json::Map;
 use tokio::runtime::{Builder, Runtime};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::api::ApiContext;
-use super::api::cache::Cache;
-use super::api::state::StateStore;
-use super::call::{self, Attempt, EntryPoint};
-use super::host::{Host, Log, NullHost, ScriptLogLevel, ScriptLogLine, TracingLog};
-use super::limits::{self, ScriptLimits};
+pub(super) use self::context::EngineContext;
+use super::call::{Attempt, EntryPoint};
+use super::host::{Host, Log, NullHost, TracingLog};
+use super::limits::ScriptLimits;
 use super::recording::Recording;
-use super::sandbox::{self, Sandbox};
 use super::script::{Script, Scripts};
 use super::validation;
-use crate::ip::ScriptAddresses;
 use crate::system::token::{fencing_token, with_token};
 
 /// The function of a script to call.
@@ -130,37 +125,6 @@ pub struct CallReport {
     pub steps: u64,
 }
 
-/// Everything that calls share.
-pub(super) struct EngineContext {
-    pub(super) host: Arc<dyn Host>,
-    pub(super) log: Arc<dyn Log>,
-    pub(super) limits: ScriptLimits,
-    /// The id of this server.
-    pub(super) node: String,
-    pub(super) measure_cpu: bool,
-    siblings: usize,
-    addresses: OnceLock<Result<ScriptAddresses, String>>,
-    prelude: Vec<u8>,
-    call_permits: Semaphore,
-    /// Separate, so that calls of `observe` that hang hold up no other hook.
-    observe_permits: Semaphore,
-    pub(super) cache: Cache,
-    pub(super) state: StateStore,
-    /// The directory at which relative paths begin.
-    config_dir: Option<PathBuf>,
-    /// The sum of the pauses that were skipped because answers are replayed.
-    skipped_time: Mutex<Duration>,
-    /// The answers that replace the network, or are copied from it.
-    pub(super) recording: OnceLock<Arc<Recording>>,
-}
-
-impl EngineContext {
-    /// Returns the addresses for `flip.ip`, which are opened when a script first uses them.
-    pub(super) fn addresses(&self) -> Result<&ScriptAddresses, String> {
-        self.addresses.get_or_init(|| ScriptAddresses::open(self.siblings)).as_ref().map_err(Clone::clone)
-    }
-}
-
 /// The parts from which an engine is built.
 pub struct EngineSetup {
     /// The id of this server, as `flip.node`.
@@ -201,10 +165,14 @@ impl EngineSetup {
     #[must_use]
     pub fn of(config: &Config, scripts: Scripts) -> Self {
         let mut limits = ScriptLimits { unsafe_lua: config.lua.unsafe_lua, ..ScriptLimits::default() };
-        limits.memory = config.lua.memory_mib.map_or(limits.memory, |mib| (mib as usize) << 20);
-        limits.steps = config.lua.steps.unwrap_or(limits.steps);
-        let siblings = config.siblings();
-        Self { siblings, scripts, limits, ..Self::new(&config.my().id) }
+        if let Some(mib) = config.lua.memory_mib {
+            limits.memory = (mib as usize) << 20;
+        }
+        if let Some(steps) = config.lua.steps {
+            limits.steps = steps;
+        }
+
+        Self { siblings: config.siblings(), scripts, limits, ..Self::new(&config.my().id) }
     }
 }
 
@@ -235,13 +203,16 @@ impl Engine {
     /// When threads cannot be started.
     pub fn new(setup: EngineSetup) -> std::io::Result<Self> {
         let threads = std::thread::available_parallelism().map_or(2, usize::from).clamp(2, 16);
-        let mut builder = Builder::new_multi_thread();
-        let runtime = builder.worker_threads(threads).thread_name("flip-lua").enable_all().build()?;
-        let shared =
-            Arc::new(EngineContext::new(&setup).map_err(|error| std::io::Error::other(error.to_string()))?);
+        let runtime = Builder::new_multi_thread()
+            .worker_threads(threads)
+            .thread_name("flip-lua")
+            .enable_all()
+            .build()?;
+        let context = EngineContext::new(&setup).map_err(|error| std::io::Error::other(error.to_string()))?;
+
         Ok(Self {
             runtime: Some(runtime),
-            shared,
+            shared: Arc::new(context),
             scripts: RwLock::new(setup.scripts),
             reloads: watch::Sender::default(),
         })
@@ -281,14 +252,15 @@ impl Engine {
         self.shared.state.clear_item(system, item);
     }
 
-    /// Passes all HTTP requests and programs of scripts through a recording. Only the first call has an effect.
+    /// Passes all HTTP requests and programs of scripts through a recording. Only the first call
+    /// has an effect.
     #[doc(hidden)]
     pub fn set_recording(&self, recording: Arc<Recording>) {
         self.shared.recording.get_or_init(|| recording);
     }
 
-    /// Runs a call. If the script asks for it (`flip.later`), it is called again until its timeout is
-    /// over. Dropping the future cancels it, and kills all processes that it started.
+    /// Runs a call. If the script asks for it (`flip.later`), it is called again until its timeout
+    /// is over. Dropping the future cancels it, and kills all processes that it started.
     pub fn call(&self, call: ScriptCall) -> impl Future<Output = CallReport> + Send + use<> {
         self.call_at(call, EntryPoint::Hook)
     }
@@ -299,29 +271,7 @@ impl Engine {
         entry: EntryPoint,
     ) -> impl Future<Output = CallReport> + Send + use<> {
         let shared = Arc::clone(&self.shared);
-        let attempt = self.run(async move {
-            let mut spent = Duration::ZERO;
-            let has_diverged = || shared.recording.get().is_some_and(|it| it.has_diverged());
-            loop {
-                let attempt = shared.execute(&call, &entry).await;
-                spent += attempt.report.wall + attempt.retry_after.unwrap_or_default();
-                match (attempt.retry_after, &attempt.report.result) {
-                    (Some(delay), Ok(ScriptOutcome::No(why))) if spent < call.timeout && !has_diverged() => {
-                        let ScriptCall { script, system, item, .. } = &call;
-                        let text = &format!("{why}; calling it again in {} ms", delay.as_millis());
-                        shared.log.line(&ScriptLogLine {
-                            level: ScriptLogLevel::Debug,
-                            script: &script.file,
-                            system,
-                            item,
-                            text,
-                        });
-                        shared.sleep(delay).await;
-                    }
-                    _ => return attempt,
-                }
-            }
-        });
+        let attempt = self.run(async move { shared.execute_with_retries(&call, &entry).await });
         Box::pin(async move { attempt.await.report })
     }
 
@@ -335,6 +285,7 @@ impl Engine {
         self.run(async move { shared.execute(&call, &entry).await })
     }
 
+    /// Starts a call at once, on the engine's threads. Dropping the returned future cancels it.
     fn run<F: Future<Output = Attempt> + Send + 'static>(
         &self,
         work: F,
@@ -344,16 +295,14 @@ impl Engine {
         if let Some(runtime) = &self.runtime {
             task.spawn_on(with_token(fencing_token(), work), runtime.handle());
         }
+
         async move {
             let why = match task.join_next().await {
                 Some(Ok(attempt)) => return attempt,
                 Some(Err(error)) => format!("internal error: {error}"),
                 None => "flip is shutting down".to_owned(),
             };
-            let zero = Duration::ZERO;
-            let report =
-                CallReport { result: Err(why), wall: zero, cpu: zero, overrun: zero, memory: 0, steps: 0 };
-            Attempt { report, retry_after: None, values: serde_json::Value::Null }
+            Attempt::failed(why)
         }
     }
 
@@ -365,69 +314,10 @@ impl Engine {
     }
 }
 
-impl EngineContext {
-    pub(super) fn new(setup: &EngineSetup) -> mlua::Result<Self> {
-        Ok(Self {
-            host: Arc::clone(&setup.host),
-            log: Arc::clone(&setup.log),
-            limits: setup.limits,
-            node: setup.node.clone(),
-            measure_cpu: setup.account,
-            siblings: setup.siblings,
-            addresses: OnceLock::new(),
-            prelude: sandbox::compile_prelude()?,
-            call_permits: Semaphore::new(limits::MAX_CONCURRENT_CALLS),
-            observe_permits: Semaphore::new(limits::MAX_CONCURRENT_OBSERVATIONS),
-            cache: Cache::default(),
-            state: StateStore::default(),
-            config_dir: setup.scripts.config_dir().map(PathBuf::from),
-            skipped_time: Mutex::default(),
-            recording: OnceLock::new(),
-        })
-    }
-
-    async fn execute(self: &Arc<Self>, call: &ScriptCall, entry: &EntryPoint) -> Attempt {
-        let permits =
-            if call.hook == ScriptHook::Observe { &self.observe_permits } else { &self.call_permits };
-        // The semaphores are never closed.
-        let _permit = permits.acquire().await;
-        call::execute(self, call, entry).await
-    }
-
-    /// Waits, unless recorded answers stand in for the network.
-    pub(super) async fn sleep(&self, pause: Duration) {
-        match self.replay() {
-            Some(_) => *lock(&self.skipped_time) += pause,
-            None => tokio::time::sleep(pause).await,
-        }
-    }
-
-    /// Returns the time by which values of the state expire. It includes the pauses that were skipped.
-    pub(super) fn now(&self) -> Instant {
-        Instant::now() + *lock(&self.skipped_time)
-    }
-
-    /// Returns the recorded answers, if they stand in for the network and for programs.
-    pub(super) fn replay(&self) -> Option<&Recording> {
-        self.recording.get().map(Arc::as_ref).filter(|recording| recording.is_replay())
-    }
-
-    /// Lets a relative path begin at the config. If it exists only in the working directory, it stays as
-    /// it is, because earlier releases looked there.
-    pub(super) fn resolve_path(&self, path: PathBuf) -> PathBuf {
-        let Some(dir) = self.config_dir.as_ref().filter(|_| path.is_relative()) else { return path };
-        let beside_config = dir.join(&path);
-        if !beside_config.exists() && path.exists() { path } else { beside_config }
-    }
-
-    /// Creates a new state for one script.
-    pub(super) fn sandbox(&self, libraries: StdLib, context: &Arc<ApiContext>) -> mlua::Result<Sandbox> {
-        Sandbox::new(&self.prelude, &self.limits, libraries, context)
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use std::time::Instant;
+
     use super::*;
 
     /// A waiting state owns the future that it awaits, and this future refers to the state. Both

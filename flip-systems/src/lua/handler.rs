@@ -1,5 +1,5 @@
-//! [`LuaSystem`]: a system whose `alive` and `down` name Lua scripts, or the script under `via` of a
-//! system of addresses. It turns each hook into a [`ScriptCall`] on the engine.
+//! [`LuaSystem`]: a system whose `alive` and `down` name Lua scripts, or the script under `via` of
+//! a system of addresses. It turns each hook into a [`ScriptCall`] on the engine.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -9,6 +9,7 @@ use flip_core::Lifetime;
 use flip_core::config::{Interface, Item, System as SystemSpec};
 use flip_core::event::Reason;
 use flip_core::id::ItemRef;
+use flip_runtime::os::lock;
 use serde_json::{Map, Value};
 use tokio::task::JoinSet;
 
@@ -19,7 +20,6 @@ use crate::system::program_hooks::reason;
 use crate::system::{
     Context, Drift, HookFuture, ObserveFuture, PresenceFuture, System, SystemAssignment, delay,
 };
-use flip_runtime::os::lock;
 
 /// How long a starting node waits for `observe`. Later answers are reported as drift.
 const STARTUP_OBSERVE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -32,9 +32,11 @@ pub struct LuaSystem {
     reporter: Option<Reporter>,
     preflights: Option<Preflights>,
     remove_on_start: bool,
-    /// By item, the addresses of a group for which `alive` has succeeded while others are not done.
-    finished_addresses: Arc<Mutex<BTreeMap<usize, BTreeSet<usize>>>>,
+    finished_addresses: Arc<FinishedAddresses>,
 }
+
+/// By item, the addresses of a group for which `alive` has succeeded while others are not done.
+type FinishedAddresses = Mutex<BTreeMap<usize, BTreeSet<usize>>>;
 
 /// Makes the calls of a system's scripts.
 pub(super) struct ScriptCaller {
@@ -57,7 +59,8 @@ struct CallSettings {
     question: EntryPoint,
 }
 
-/// Returns an item as its script gets it; none if it is only a name. Each address of a group is an entry.
+/// Returns an item as its script gets it; none if it is only a name. Each address of a group is an
+/// entry.
 pub(super) fn entries_of(item: &Item) -> Vec<Option<Map<String, Value>>> {
     let Some(ip) = &item.ip else { return vec![item.own.clone()] };
 
@@ -84,17 +87,32 @@ fn is_eligible(assigned: &SystemAssignment<'_>, item: &Item) -> bool {
 impl ScriptCaller {
     fn calls(&self, hook: ScriptHook, item: usize, reason: &str, timeout: Duration) -> Vec<ScriptCall> {
         let settings = lock(&self.settings);
-        let script = self.engine.script(if hook == ScriptHook::Down { &self.down } else { &self.alive });
-        let Some((spec, script)) = settings.items.get(item).zip(script) else { return Vec::new() };
+        let name = if hook == ScriptHook::Down { &self.down } else { &self.alive };
+        let Some(script) = self.engine.script(name) else { return Vec::new() };
+        let Some(spec) = settings.items.get(item) else { return Vec::new() };
 
-        let call = |own| ScriptCall {
-            own,
-            config: Arc::clone(&settings.config),
-            reason: reason.to_owned(),
-            timeout,
-            ..ScriptCall::new(&script, hook, &self.system, &spec.name)
-        };
-        entries_of(spec).into_iter().map(call).collect()
+        entries_of(spec)
+            .into_iter()
+            .map(|own| ScriptCall {
+                own,
+                config: Arc::clone(&settings.config),
+                reason: reason.to_owned(),
+                timeout,
+                ..ScriptCall::new(&script, hook, &self.system, &spec.name)
+            })
+            .collect()
+    }
+
+    /// Runs calls one after the other, up to the first failure.
+    async fn run_in_order(&self, calls: Vec<ScriptCall>) -> Result<(), String> {
+        for call in calls {
+            hook_result(self.engine.call(call).await)?;
+        }
+        Ok(())
+    }
+
+    fn clear_item_state(&self, item: usize) {
+        self.engine.clear_item_state(&self.system, &self.item_name(item));
     }
 
     pub(super) fn item_count(&self) -> usize {
@@ -117,7 +135,7 @@ impl ScriptCaller {
     /// Calls `preflight` for each address of an item, up to the first failure.
     pub(super) async fn preflight(&self, item: usize) -> Result<(), String> {
         let timeout = lock(&self.settings).timeout;
-        // As `observe`, it must not hold up a hook that moves an item.
+        // It takes a permit of `observe`, so that it holds up no hook that moves an item.
         for call in self.calls(ScriptHook::Observe, item, "preflight", timeout) {
             hook_result(self.engine.call_at(call, EntryPoint::Preflight).await)?;
         }
@@ -132,9 +150,12 @@ impl LuaSystem {
     /// The name for which the engine has no script.
     pub fn new(engine: Arc<Engine>, system: &SystemSpec, timeout: Duration) -> Result<Self, String> {
         let via = system.hooks.via.as_ref();
-        let [alive, down] = [&system.alive, &system.down].map(|name| via.unwrap_or(name).clone());
+        let alive = via.unwrap_or(&system.alive).clone();
+        let down = via.unwrap_or(&system.down).clone();
         for name in [&alive, &down] {
-            engine.script(name).ok_or_else(|| name.clone())?;
+            if engine.script(name).is_none() {
+                return Err(name.clone());
+            }
         }
 
         let settings = CallSettings {
@@ -204,38 +225,33 @@ impl LuaSystem {
 
         let observes = script.has(ScriptHook::Observe);
         let is_skipped = match hook {
-            // An address that was found here may belong elsewhere. `observe` follows if it does not.
+            // An address that was found here may belong elsewhere. `observe` follows if it does
+            // not.
             ScriptHook::Alive => self.is_via && observes && context.reason == Reason::Adopted,
             ScriptHook::Down => self.is_via && !script.has(hook),
             _ => !script.has(hook),
         };
-        calls.retain(|_| !is_skipped);
+        if is_skipped {
+            calls.clear();
+        }
 
         let caller = Arc::clone(&self.caller);
         let finished_addresses = Arc::clone(&self.finished_addresses);
+        let observe_interval = if observes { script.shape.observe_interval } else { None };
         Box::pin(async move {
-            // The node calls `alive` again if it asks for that, unless the item has left by then.
-            if hook == ScriptHook::Alive && delay::request(None) {
-                let mut finished = lock(&finished_addresses).remove(&item).unwrap_or_default();
-                if let Some(attempt) = try_alive(&caller.engine, calls, &mut finished).await {
-                    lock(&finished_addresses).insert(item, finished);
-                    delay::request(attempt.retry_after);
-                    return hook_result(attempt.report);
+            match hook {
+                // The request succeeds only within a node's event loop.
+                ScriptHook::Alive if delay::request(None) => {
+                    alive_in_node(&caller.engine, calls, &finished_addresses, item, observe_interval).await
                 }
-                delay::request(script.shape.observe_interval.filter(|_| observes));
-                return Ok(());
+                ScriptHook::Down => {
+                    lock(&finished_addresses).remove(&item);
+                    caller.run_in_order(calls).await?;
+                    caller.clear_item_state(item);
+                    Ok(())
+                }
+                _ => caller.run_in_order(calls).await,
             }
-
-            if hook == ScriptHook::Down {
-                lock(&finished_addresses).remove(&item);
-            }
-            for call in calls {
-                hook_result(caller.engine.call(call).await)?;
-            }
-            if hook == ScriptHook::Down {
-                caller.engine.clear_item_state(&caller.system, &caller.item_name(item));
-            }
-            Ok(())
         })
     }
 
@@ -252,7 +268,11 @@ impl LuaSystem {
         let engine = Arc::clone(&self.caller.engine);
         Box::pin(async move {
             for call in calls {
-                let item = call.script.has(ScriptHook::Observe).then(|| call.item.clone())?;
+                if !call.script.has(ScriptHook::Observe) {
+                    return None;
+                }
+
+                let item = call.item.clone();
                 let attempt = engine.call_once(call, question.clone()).await;
                 let is_here = match attempt.report.result {
                     Ok(ScriptOutcome::Yes | ScriptOutcome::Absent) => true,
@@ -271,17 +291,40 @@ impl LuaSystem {
     }
 }
 
-/// Calls `alive` once for all addresses that are not `finished`, side by side. Returns the attempt that
-/// decides what comes next: a failure, or else the one that wants to be called again first.
+/// Runs `alive` once. If the script asks for another call, the node makes it, unless the item has
+/// left by then.
+async fn alive_in_node(
+    engine: &Engine,
+    calls: Vec<ScriptCall>,
+    finished_addresses: &FinishedAddresses,
+    item: usize,
+    observe_interval: Option<Duration>,
+) -> Result<(), String> {
+    let mut finished = lock(finished_addresses).remove(&item).unwrap_or_default();
+    let Some(attempt) = try_alive(engine, calls, &mut finished).await else {
+        delay::request(observe_interval);
+        return Ok(());
+    };
+
+    lock(finished_addresses).insert(item, finished);
+    delay::request(attempt.retry_after);
+    hook_result(attempt.report)
+}
+
+/// Calls `alive` once for all addresses that are not `finished`, side by side. Returns the attempt
+/// that decides what comes next: a failure, or else the one that wants to be called again first.
 async fn try_alive(
     engine: &Engine,
     calls: Vec<ScriptCall>,
     finished: &mut BTreeSet<usize>,
 ) -> Option<Attempt> {
-    let open = calls.into_iter().enumerate().filter(|(address, _)| !finished.contains(address));
     // A call begins when it is made, not when it is awaited.
-    let running: Vec<_> =
-        open.map(|(address, call)| (address, engine.call_once(call, EntryPoint::Hook))).collect();
+    let mut running = Vec::new();
+    for (address, call) in calls.into_iter().enumerate() {
+        if !finished.contains(&address) {
+            running.push((address, engine.call_once(call, EntryPoint::Hook)));
+        }
+    }
 
     let mut unfinished = Vec::new();
     for (address, attempt) in running {
@@ -316,29 +359,37 @@ impl System for LuaSystem {
         self.run_hook(ScriptHook::Announce, item, context)
     }
 
-    /// Calls the script's `observe` for all items at once, if it has one. If it fails, the item counts
-    /// as not here, and a warning is logged.
+    /// Calls the script's `observe` for all items at once, if it has one. If it fails, the item
+    /// counts as not here, and a warning is logged.
     fn observe(&self) -> ObserveFuture {
         let count = self.caller.item_count();
         let consequence = "assuming that the item is not on this server";
         let queries: Vec<_> =
             (0..count).map(|item| (item, self.presence(item, Reason::Adopted, consequence))).collect();
-        let (reporter, remove_on_start) = (self.reporter.clone(), self.remove_on_start);
+        let reporter = self.reporter.clone();
+        let remove_on_start = self.remove_on_start;
+
         Box::pin(async move {
-            let queries = queries.into_iter().map(|(item, query)| async move { (item, query.await) });
-            let (mut queries, mut here) = (JoinSet::from_iter(queries), Vec::new());
+            let mut answers = JoinSet::new();
+            for (item, query) in queries {
+                answers.spawn(async move { (item, query.await) });
+            }
+
+            let mut here = Vec::new();
             let collect = async {
-                while let Some(answer) = queries.join_next().await {
-                    here.extend(answer.ok().and_then(|(item, present)| present?.then_some(item)));
+                while let Some(item) = next_present(&mut answers).await {
+                    here.push(item);
                 }
             };
             if let Some(reporter) = reporter {
-                if tokio::time::timeout(STARTUP_OBSERVE_TIMEOUT, collect).await.is_err() && remove_on_start {
-                    tokio::spawn(report_late_answers(queries, reporter));
+                let is_late = tokio::time::timeout(STARTUP_OBSERVE_TIMEOUT, collect).await.is_err();
+                if is_late && remove_on_start {
+                    tokio::spawn(report_late_answers(answers, reporter));
                 }
             } else {
                 collect.await;
             }
+
             here.sort_unstable();
             Ok(here)
         })
@@ -351,7 +402,7 @@ impl System for LuaSystem {
     fn forget(&self, item: usize) {
         lock(&self.caller.settings).ineligible.insert(item);
         lock(&self.finished_addresses).remove(&item);
-        self.caller.engine.clear_item_state(&self.caller.system, &self.caller.item_name(item));
+        self.caller.clear_item_state(item);
         if let Some(preflights) = &self.preflights {
             preflights.restart(item);
         }
@@ -365,9 +416,10 @@ impl System for LuaSystem {
         settings.question = EntryPoint::question_of(assigned.system);
 
         for (at, item) in items.iter().copied() {
-            let has_new_eligibility = match is_eligible(assigned, item) {
-                true => settings.ineligible.remove(&at),
-                false => settings.ineligible.insert(at),
+            let has_new_eligibility = if is_eligible(assigned, item) {
+                settings.ineligible.remove(&at)
+            } else {
+                settings.ineligible.insert(at)
             };
             let has_changed = has_new_settings || has_new_eligibility || settings.items[at].own != item.own;
             settings.items[at].clone_from(item);
@@ -379,10 +431,20 @@ impl System for LuaSystem {
     }
 }
 
-async fn report_late_answers(mut queries: JoinSet<(usize, Option<bool>)>, reporter: Reporter) {
-    while let Some(answer) = queries.join_next().await {
-        if let Ok((item, Some(true))) = answer {
-            reporter.drift.put(ItemRef { system: reporter.system, item }, true);
+/// The running calls of `observe`. Each yields its item, and whether that is here.
+type PresenceAnswers = JoinSet<(usize, Option<bool>)>;
+
+/// Waits for the next item that `observe` finds here; `None` when all have answered.
+async fn next_present(answers: &mut PresenceAnswers) -> Option<usize> {
+    loop {
+        if let Ok((item, Some(true))) = answers.join_next().await? {
+            return Some(item);
         }
+    }
+}
+
+async fn report_late_answers(mut answers: PresenceAnswers, reporter: Reporter) {
+    while let Some(item) = next_present(&mut answers).await {
+        reporter.drift.put(ItemRef { system: reporter.system, item }, true);
     }
 }

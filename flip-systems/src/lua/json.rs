@@ -50,6 +50,7 @@ pub(super) fn array(lua: &Lua) -> mlua::Result<Table> {
     if let Value::Table(table) = lua.named_registry_value::<Value>(ARRAY_METATABLE_KEY)? {
         return Ok(table);
     }
+
     let table = lua.create_table()?;
     table.raw_set("__metatable", "array")?;
     lua.set_named_registry_value(ARRAY_METATABLE_KEY, &table)?;
@@ -82,6 +83,7 @@ impl JsonReader<'_> {
             let max = limits::MAX_JSON_DEPTH;
             return Err(format!("nested deeper than {max} levels, or a table contains itself"));
         }
+
         match value {
             Value::Nil => Ok(Json::Null),
             Value::LightUserData(pointer) if pointer.0.is_null() => Ok(Json::Null),
@@ -109,40 +111,50 @@ impl JsonReader<'_> {
         if self.bytes > limits::MAX_TEXT_BYTES {
             return Err(format!("the text exceeds {} bytes", limits::MAX_TEXT_BYTES));
         }
+
         let text = std::str::from_utf8(&bytes).map_err(|_| "the string is not valid UTF-8".to_owned())?;
         Ok(text.to_owned())
     }
 
     fn table(&mut self, table: &Table, depth: usize) -> Result<Json, String> {
-        let describe = |error: mlua::Error| error.to_string();
         let len = table.raw_len();
         if len > limits::MAX_JSON_VALUES {
             return Err(format!("more than {} values", limits::MAX_JSON_VALUES));
         }
-        if len > 0 || table.metatable().is_some_and(|metatable| metatable == self.array) {
-            let mut values = Vec::with_capacity(len);
-            for at in 1..=len {
-                values.push(self.read(&table.raw_get::<Value>(at).map_err(describe)?, depth + 1)?);
-            }
-            let mut keys = 0;
-            for pair in table.pairs::<Value, Value>() {
-                pair.map_err(describe)?;
-                keys += 1;
-                if keys > len {
-                    return Err("cannot encode a table that mixes list entries and other keys".to_owned());
-                }
-            }
-            return Ok(Json::Array(values));
+
+        let is_array = len > 0 || table.metatable().is_some_and(|metatable| metatable == self.array);
+        if is_array { self.list(table, len, depth) } else { self.object(table, depth) }
+    }
+
+    fn list(&mut self, table: &Table, len: usize, depth: usize) -> Result<Json, String> {
+        let mut values = Vec::with_capacity(len);
+        for at in 1..=len {
+            let value = table.raw_get::<Value>(at).map_err(|error| error.to_string())?;
+            values.push(self.read(&value, depth + 1)?);
         }
+
+        let mut keys = 0;
+        for pair in table.pairs::<Value, Value>() {
+            pair.map_err(|error| error.to_string())?;
+            keys += 1;
+            if keys > len {
+                return Err("cannot encode a table that mixes list entries and other keys".to_owned());
+            }
+        }
+        Ok(Json::Array(values))
+    }
+
+    fn object(&mut self, table: &Table, depth: usize) -> Result<Json, String> {
         let mut map = Map::new();
         for pair in table.pairs::<Value, Value>() {
-            let (key, value) = pair.map_err(describe)?;
+            let (key, value) = pair.map_err(|error| error.to_string())?;
             let key = match &key {
                 Value::String(text) => self.text(text)?,
                 Value::Integer(number) => number.to_string(),
                 Value::Number(number) => number.to_string(),
                 other => return Err(format!("cannot encode a {} as a JSON key", other.type_name())),
             };
+
             let value = self.read(&value, depth + 1)?;
             if map.contains_key(&key) {
                 return Err(format!("duplicate JSON key {key:?} in a table"));

@@ -1,7 +1,7 @@
 //! The scripts and modules that are built into the program, and the modules that a script requires.
 //!
-//! `require` takes a literal name, so all modules are found and compiled together with their script.
-//! A call thus never reads a file, and a running one keeps its versions.
+//! `require` takes a literal name, so all modules are found and compiled together with their
+//! script. A call thus never reads a file, and a running one keeps its versions.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
@@ -40,7 +40,9 @@ pub(super) fn script(name: &str) -> Option<&'static Arc<Script>> {
             Script::compile(name, &format!("{name}.lua"), text.as_bytes()).ok().map(Arc::new)
         })
     });
-    COMPILED[SCRIPTS.iter().position(|(known, _)| *known == name)?].as_ref()
+
+    let position = SCRIPTS.iter().position(|(known, _)| *known == name)?;
+    COMPILED[position].as_ref()
 }
 
 /// Returns the modules that a text requires, directly or through others, by name. A missing one is
@@ -52,16 +54,23 @@ pub(super) fn required_by(text: &str, read: SourceReader<'_>) -> Result<BTreeMap
         if modules.contains_key(&name) {
             continue;
         }
-        let (own, short) = match name.strip_prefix(BUILT_IN_PREFIX) {
-            Some(short) => (None, short),
-            None => (read(&name)?, name.as_str()),
-        };
-        let built_in = MODULES.iter().find(|(known, _)| *known == short);
-        let built_in = built_in
-            .map(|(_, text)| Source { file: format!("{BUILT_IN_PREFIX}{short}"), text: (*text).to_owned() });
-        let Some(source) = own.or(built_in) else { continue };
+        let Some(source) = find_module(&name, read)? else { continue };
+
         wanted.extend(lint::required_names(&source.text));
         modules.insert(name, source);
     }
     Ok(modules)
+}
+
+/// A module in the folder of scripts comes before the built-in one of the same name.
+fn find_module(name: &str, read: SourceReader<'_>) -> Result<Option<Source>, String> {
+    match name.strip_prefix(BUILT_IN_PREFIX) {
+        Some(short) => Ok(built_in_module(short)),
+        None => Ok(read(name)?.or_else(|| built_in_module(name))),
+    }
+}
+
+fn built_in_module(name: &str) -> Option<Source> {
+    let (_, text) = MODULES.iter().find(|(known, _)| *known == name)?;
+    Some(Source { file: format!("{BUILT_IN_PREFIX}{name}"), text: (*text).to_owned() })
 }

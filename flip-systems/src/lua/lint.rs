@@ -19,8 +19,13 @@ const UNAVAILABLE_FUNCTIONS: [(&str, &str); 6] = [
 
 /// Returns the remedy for each line that names a function which scripts do not have.
 pub(super) fn hints_by_line(text: &str) -> BTreeMap<usize, String> {
-    let remedy = |line| unavailable_function(line).or_else(|| misspelt_function(line));
-    code_lines(text).zip(1..).filter_map(|(line, number)| Some((number, remedy(line)?))).collect()
+    let mut hints = BTreeMap::new();
+    for (number, line) in (1..).zip(code_lines(text)) {
+        if let Some(remedy) = unavailable_function(line).or_else(|| misspelt_function(line)) {
+            hints.insert(number, remedy);
+        }
+    }
+    hints
 }
 
 fn unavailable_function(line: &str) -> Option<String> {
@@ -44,30 +49,36 @@ fn misspelt_function(line: &str) -> Option<String> {
 /// nothing, its author has forgotten to return the function.
 pub(super) fn unused_hook(text: &str) -> Option<&'static str> {
     use ScriptHook::{Alive, Announce, Check, Down, Observe, Post};
-    [Alive, Down, Check, Observe, Announce, Post].map(ScriptHook::name).into_iter().find(|name| {
-        let mut is_defined = false;
-        for (before, after) in code_lines(text).flat_map(|line| word_matches(line, name)) {
-            // Of `function M.alive`, only `function` stays.
-            let before =
-                before.trim_end_matches(|c: char| is_identifier_char(c) || ".:".contains(c)).trim_end();
-            let is_value = after.trim_start().strip_prefix('=').is_some_and(|rest| !rest.starts_with('='));
-            if before.ends_with("function") || is_value && after.contains("function") {
-                is_defined = true;
-            } else {
-                return false;
-            }
-        }
-        is_defined
-    })
+    let names = [Alive, Down, Check, Observe, Announce, Post].map(ScriptHook::name);
+    names.into_iter().find(|name| is_only_defined(text, name))
+}
+
+/// Returns whether a name occurs in the code, and each time defines a function.
+fn is_only_defined(text: &str, name: &str) -> bool {
+    let mut occurrences = code_lines(text).flat_map(|line| word_matches(line, name)).peekable();
+    occurrences.peek().is_some() && occurrences.all(|(before, after)| is_definition(before, after))
+}
+
+/// Returns whether the name between these parts of a line is defined there, as in `function NAME`
+/// or `NAME = function`.
+fn is_definition(before: &str, after: &str) -> bool {
+    // Of `function M.alive`, only `function` stays.
+    let keyword = before.trim_end_matches(|c: char| is_identifier_char(c) || ".:".contains(c)).trim_end();
+    let is_assigned = after.trim_start().strip_prefix('=').is_some_and(|rest| !rest.starts_with('='));
+
+    keyword.ends_with("function") || (is_assigned && after.contains("function"))
 }
 
 /// Returns the names in all calls such as `require("name")`.
 pub(super) fn required_names(text: &str) -> Vec<String> {
     let calls = code_lines(text).flat_map(|line| word_matches(line, "require"));
-    let names = calls.filter_map(|(_, after)| {
-        after.trim_start_matches([' ', '(']).strip_prefix(['"', '\''])?.split(['"', '\'']).next()
-    });
-    names.map(str::to_owned).collect()
+    calls.filter_map(|(_, after)| string_argument(after)).map(str::to_owned).collect()
+}
+
+/// Returns the string at the start of the arguments of a call, with or without parentheses.
+fn string_argument(arguments: &str) -> Option<&str> {
+    let after_quote = arguments.trim_start_matches([' ', '(']).strip_prefix(['"', '\''])?;
+    after_quote.split(['"', '\'']).next()
 }
 
 /// Returns the lines without their comments.

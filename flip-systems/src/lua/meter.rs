@@ -10,11 +10,11 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
+use flip_runtime::os::lock;
 use mlua::{Lua, VmState};
 use rustix::time::{ClockId, clock_gettime};
 
 use super::limits;
-use flip_runtime::os::lock;
 
 const RUNNING: u8 = 0;
 const OUT_OF_TIME: u8 = 1;
@@ -84,6 +84,7 @@ impl Meter {
         self.deadline.store(now.saturating_add(nanos(timeout)), Relaxed);
         self.timeout.store(nanos(timeout), Relaxed);
         self.slice_start.store(now, Relaxed);
+
         self.main_coroutine.store(0, Relaxed);
         self.yield_requested.store(false, Relaxed);
         for counter in [&self.steps, &self.cpu, &self.overrun] {
@@ -153,25 +154,34 @@ impl Meter {
             FINISHED => return Ok(VmState::Continue),
             _ => return self.abort_script(lua),
         }
+
         let steps = self.steps.load(Relaxed) + 1;
         self.steps.store(steps, Relaxed);
         let now = self.now();
-        let stop = if now >= self.deadline.load(Relaxed) {
-            OUT_OF_TIME
-        } else if steps > self.max_steps {
-            OUT_OF_STEPS
-        } else if now - self.slice_start.load(Relaxed) >= limits::YIELD_INTERVAL.as_nanos() as u64 {
+        if now >= self.deadline.load(Relaxed) {
+            return self.stop_script(lua, OUT_OF_TIME);
+        }
+        if steps > self.max_steps {
+            return self.stop_script(lua, OUT_OF_STEPS);
+        }
+
+        let is_slice_over = now - self.slice_start.load(Relaxed) >= limits::YIELD_INTERVAL.as_nanos() as u64;
+        if is_slice_over {
             self.slice_start.store(now, Relaxed);
             let may_yield = self.in_main_coroutine(lua) && !between_poll_and_yield(lua);
             return Ok(if may_yield { VmState::Yield } else { VmState::Continue });
-        } else {
-            // The first step records which coroutine is the call's own.
-            if self.main_coroutine.load(Relaxed) == 0 {
-                self.in_main_coroutine(lua);
-            }
-            return Ok(VmState::Continue);
-        };
-        self.stop.store(stop, Relaxed);
+        }
+
+        // The first step records which coroutine is the call's own.
+        if self.main_coroutine.load(Relaxed) == 0 {
+            self.in_main_coroutine(lua);
+        }
+        Ok(VmState::Continue)
+    }
+
+    /// Records why and where a script is stopped, and stops it.
+    fn stop_script(&self, lua: &Lua, reason: u8) -> mlua::Result<VmState> {
+        self.stop.store(reason, Relaxed);
         *lock(&self.stop_location) = script_location(lua);
         self.abort_script(lua)
     }
@@ -180,6 +190,7 @@ impl Meter {
     /// catch, at no cost however deep the script is. During pattern matching and in the script's
     /// own coroutines it cannot yield; there an error unwinds it towards a place where it can.
     fn abort_script(&self, lua: &Lua) -> mlua::Result<VmState> {
+        // The calls alternate: if a request to yield had no effect, the next one is an error.
         let was_requested = self.yield_requested.fetch_xor(true, Relaxed);
         if !was_requested && self.in_main_coroutine(lua) {
             Ok(VmState::Yield)
@@ -212,24 +223,26 @@ fn nanos(duration: Duration) -> u64 {
 /// wake-up: when the coroutine continues, it would yield as pending without having polled the
 /// future again.
 fn between_poll_and_yield(lua: &Lua) -> bool {
-    let is_mlua_frame = |debug: &mlua::debug::Debug<'_>| {
+    let is_mlua_frame = lua.inspect_stack(0, |debug| {
         debug.source().short_src.is_some_and(|source| source.starts_with("__mlua"))
-    };
-    lua.inspect_stack(0, is_mlua_frame).unwrap_or_default()
+    });
+    is_mlua_frame.unwrap_or_default()
 }
 
 /// Returns the innermost line of the script itself.
 fn script_location(lua: &Lua) -> Option<String> {
-    (0..20).find_map(|level| {
-        lua.inspect_stack(level, |debug| {
-            let source = debug.source();
-            let file = source.short_src?;
-            let line = debug.current_line()?;
-            let is_lua = source.what == "Lua" || source.what == "main";
-            let is_internal = file == super::sandbox::PRELUDE_NAME || file.starts_with("__mlua");
-            (is_lua && !is_internal).then(|| format!("{file}:{line}"))
-        })?
-    })
+    (0..20).find_map(|level| lua.inspect_stack(level, frame_location)?)
+}
+
+/// Returns the file and line of a stack frame, unless it belongs to flip or to mlua.
+fn frame_location(debug: &mlua::debug::Debug<'_>) -> Option<String> {
+    let source = debug.source();
+    let file = source.short_src?;
+    let line = debug.current_line()?;
+
+    let is_lua = source.what == "Lua" || source.what == "main";
+    let is_internal = file == super::sandbox::PRELUDE_NAME || file.starts_with("__mlua");
+    (is_lua && !is_internal).then(|| format!("{file}:{line}"))
 }
 
 /// A running call whose processor time is measured.
@@ -253,16 +266,20 @@ impl<T, F: Future<Output = mlua::Result<T>> + Unpin> Future for MeteredCall<F> {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<mlua::Result<T>> {
         let measure_cpu = self.meter.measure_cpu;
-        let cpu = if measure_cpu { thread_cpu() } else { 0 };
+        let cpu_before = if measure_cpu { thread_cpu() } else { 0 };
         let start = self.meter.now();
         self.meter.slice_start.store(start, Relaxed);
+
         let result = Pin::new(&mut self.call).poll(cx);
-        let used = if measure_cpu { thread_cpu().saturating_sub(cpu) } else { 0 };
+
+        let used = if measure_cpu { thread_cpu().saturating_sub(cpu_before) } else { 0 };
         let meter = &self.meter;
         meter.cpu.fetch_add(used, Relaxed);
         // Processor time beyond what was left until the deadline counts as overrun.
         let remaining = meter.deadline.load(Relaxed).saturating_sub(start);
         meter.overrun.fetch_add(used.saturating_sub(remaining), Relaxed);
+
+        // A script that was stopped has yielded, and is never resumed.
         if result.is_pending() && meter.stop_reason().is_some() {
             return Poll::Ready(Err(mlua::Error::runtime("stopped")));
         }
@@ -270,8 +287,10 @@ impl<T, F: Future<Output = mlua::Result<T>> + Unpin> Future for MeteredCall<F> {
     }
 }
 
+/// Returns the processor time of this thread, in nanoseconds.
 fn thread_cpu() -> u64 {
     let time = clock_gettime(ClockId::ThreadCPUTime);
-    let part = |value: i64| u64::try_from(value).unwrap_or(0);
-    part(time.tv_sec) * 1_000_000_000 + part(time.tv_nsec)
+    let seconds = u64::try_from(time.tv_sec).unwrap_or(0);
+    let nanos = u64::try_from(time.tv_nsec).unwrap_or(0);
+    seconds * 1_000_000_000 + nanos
 }

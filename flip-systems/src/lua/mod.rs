@@ -24,6 +24,7 @@ mod api;
 mod call;
 mod dry_run;
 mod engine;
+mod errors;
 mod handler;
 pub mod host;
 mod json;

@@ -4,23 +4,20 @@
 //! deadline of its own. If one takes too long or fails, the error is logged, and the plugin
 //! continues.
 
+mod callbacks;
+mod instance;
+
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use mlua::{Function, Lua, Value};
-use tokio::sync::{mpsc, oneshot};
-use tokio::time::Instant;
-
-use super::api::{ApiContext, NativeLookup, cluster, millis, text, to_lua_result};
-use super::call::{describe_error, stop_message};
-use super::engine::{Engine, EngineContext};
-use super::host::{ScriptLogLevel, ScriptLogLine};
-use super::limits;
-use super::meter::{Meter, MeteredCall};
-use super::sandbox::Sandbox;
-use super::script::{Script, Scripts};
 use flip_runtime::os::lock;
+use tokio::sync::{mpsc, oneshot};
 
+pub(super) use self::callbacks::{PluginRegistry, create_function};
+use self::instance::Plugin;
+use super::engine::{Engine, EngineContext};
+use super::limits;
+use super::script::{Script, Scripts};
 pub use crate::aliases::lua_plugin::*;
 
 /// Whether a hook is about to run, or has ended.
@@ -64,75 +61,6 @@ impl PluginEvent {
     }
 }
 
-/// The events for which a plugin may register.
-const EVENT_NAMES: [&str; 4] = ["up", "down", "view", "stop"];
-
-/// The functions that a plugin has registered.
-#[derive(Default)]
-pub(in crate::lua) struct PluginRegistry {
-    callbacks: Mutex<PluginCallbacks>,
-}
-
-#[derive(Default)]
-struct PluginCallbacks {
-    handlers: Vec<(&'static str, Function)>,
-    timers: Vec<PluginTimer>,
-}
-
-struct PluginTimer {
-    interval: Duration,
-    due: Instant,
-    function: Function,
-}
-
-/// Creates `flip.every` and `flip.on`, which only plugins have.
-pub(super) fn create_function(lua: &Lua, name: &str, context: &Arc<ApiContext>) -> NativeLookup {
-    let Some(registry) = context.plugin.clone() else { return Ok(None) };
-    let f = match name {
-        "every" => lua.create_function(move |lua, (ms, function): (Value, Value)| {
-            to_lua_result(lua, register_timer(&registry, &ms, function))
-        })?,
-        "on" => lua.create_function(move |lua, (event, function): (Value, Value)| {
-            to_lua_result(lua, register_handler(&registry, &event, function))
-        })?,
-        _ => return Ok(None),
-    };
-    Ok(Some((Value::Function(f), false)))
-}
-
-fn register_timer(registry: &PluginRegistry, ms: &Value, function: Value) -> Result<(), String> {
-    let interval = millis("every", ms)?;
-    if interval < limits::MIN_TIMER_INTERVAL {
-        let min = limits::MIN_TIMER_INTERVAL;
-        return Err(format!("every: expected an interval of at least {min:?}, found {interval:?}"));
-    }
-    let Value::Function(function) = function else {
-        return Err(format!("every: expected a function, found {}", function.type_name()));
-    };
-    let mut registered = lock(&registry.callbacks);
-    if registered.timers.len() >= limits::MAX_PLUGIN_HANDLERS {
-        return Err(format!("every: too many timers (maximum {})", limits::MAX_PLUGIN_HANDLERS));
-    }
-    registered.timers.push(PluginTimer { interval, due: Instant::now() + interval, function });
-    Ok(())
-}
-
-fn register_handler(registry: &PluginRegistry, event: &Value, function: Value) -> Result<(), String> {
-    let event = text("on", event)?;
-    let Some(event) = EVENT_NAMES.iter().find(|known| **known == event) else {
-        return Err(format!("on: unknown event {event:?}; available: {}", EVENT_NAMES.join(", ")));
-    };
-    let Value::Function(function) = function else {
-        return Err(format!("on: expected a function, found {}", function.type_name()));
-    };
-    let mut registered = lock(&registry.callbacks);
-    if registered.handlers.len() >= limits::MAX_PLUGIN_HANDLERS {
-        return Err(format!("on: too many handlers (maximum {})", limits::MAX_PLUGIN_HANDLERS));
-    }
-    registered.handlers.push((event, function));
-    Ok(())
-}
-
 /// The running plugins of a node. Dropping it stops them.
 pub struct Plugins {
     running: Vec<RunningPlugin>,
@@ -156,23 +84,42 @@ struct PluginInbox {
     stop_request: oneshot::Receiver<oneshot::Sender<()>>,
 }
 
-/// The result of loading a plugin. On failure: the reason, and the channels for another version of
-/// it.
-type PluginLoadResult = Result<(), (String, PluginInbox)>;
+/// A plugin could not be loaded.
+struct LoadFailure {
+    why: String,
+    /// Its channels, for another version of it.
+    inbox: PluginInbox,
+}
+
+/// A plugin that is being replaced by another version.
+struct Replacement {
+    /// Completes when the previous version has stopped; none if it was not running.
+    stopped: Option<oneshot::Receiver<()>>,
+    previous: Arc<Script>,
+    /// The channels of the new version.
+    inbox: PluginInbox,
+    timeout: Duration,
+}
 
 impl RunningPlugin {
     fn new(script: &Arc<Script>) -> (Self, PluginInbox) {
-        let (events, inbox) = mpsc::channel(limits::PLUGIN_QUEUE_CAPACITY);
-        let (stop, stopped) = oneshot::channel();
-        let running =
-            Self { script: Arc::clone(script), events, stop: Some(stop), is_dropping_events: false };
-        (running, PluginInbox { events: inbox, stop_request: stopped })
+        let (event_sender, events) = mpsc::channel(limits::PLUGIN_QUEUE_CAPACITY);
+        let (stop, stop_request) = oneshot::channel();
+
+        let running = Self {
+            script: Arc::clone(script),
+            events: event_sender,
+            stop: Some(stop),
+            is_dropping_events: false,
+        };
+        (running, PluginInbox { events, stop_request })
     }
 
     /// Asks the plugin to stop; returns `None` if it is not running.
     fn request_stop(&mut self) -> Option<oneshot::Receiver<()>> {
         let (done, stopped) = oneshot::channel();
-        self.stop.take()?.send(done).is_ok().then_some(stopped)
+        self.stop.take()?.send(done).ok()?;
+        Some(stopped)
     }
 }
 
@@ -211,7 +158,13 @@ impl Plugins {
 
     /// Runs the `stop` handlers and waits for them. Each may take as long as any other call.
     pub fn stop(&mut self) -> impl Future<Output = ()> + Send + use<> {
-        let stops: Vec<_> = self.running.iter_mut().filter_map(RunningPlugin::request_stop).collect();
+        let mut stops = Vec::new();
+        for plugin in &mut self.running {
+            if let Some(stopped) = plugin.request_stop() {
+                stops.push(stopped);
+            }
+        }
+
         async move {
             for stopped in stops {
                 // This wait is bounded, because every call has a time limit.
@@ -232,30 +185,43 @@ impl Plugins {
         engine: &Engine,
         scripts: &Scripts,
     ) -> Result<Vec<String>, String> {
-        let changed: Vec<_> = {
-            let running = lock(plugins);
-            let newer = running.running.iter().map(|running| {
-                scripts.get(&running.script.name).filter(|script| !script.is_same(&running.script)).cloned()
-            });
-            newer.enumerate().filter_map(|(at, script)| Some((at, script?))).collect()
-        };
-        let mut before: Vec<(usize, Arc<Script>)> = Vec::new();
+        let changed = lock(plugins).changed_in(scripts);
+
+        let mut replaced: Vec<(usize, Arc<Script>)> = Vec::new();
         let mut names = Vec::new();
         for (at, script) in changed {
             match Self::replace_plugin(plugins, engine, at, &script).await {
-                Ok(old) => before.push((at, old)),
+                Ok(previous) => replaced.push((at, previous)),
                 Err(why) => {
-                    for (at, old) in before {
-                        if let Err(error) = Self::replace_plugin(plugins, engine, at, &old).await {
-                            tracing::error!(plugin = old.name, error, "cannot start the plugin");
-                        }
-                    }
+                    Self::roll_back(plugins, engine, replaced).await;
                     return Err(why);
                 }
             }
             names.push(script.name.clone());
         }
         Ok(names)
+    }
+
+    /// Returns the position and the new script of each plugin that differs in `scripts`.
+    fn changed_in(&self, scripts: &Scripts) -> Vec<(usize, Arc<Script>)> {
+        let mut changed = Vec::new();
+        for (at, plugin) in self.running.iter().enumerate() {
+            if let Some(script) = scripts.get(&plugin.script.name)
+                && !script.is_same(&plugin.script)
+            {
+                changed.push((at, Arc::clone(script)));
+            }
+        }
+        changed
+    }
+
+    /// Starts the previous versions of the plugins at these positions again.
+    async fn roll_back(plugins: &Mutex<Self>, engine: &Engine, replaced: Vec<(usize, Arc<Script>)>) {
+        for (at, previous) in replaced {
+            if let Err(error) = Self::replace_plugin(plugins, engine, at, &previous).await {
+                tracing::error!(plugin = previous.name, error, "cannot start the plugin");
+            }
+        }
     }
 
     /// Stops the plugin at this position, and starts another version of it. Returns the previous
@@ -266,185 +232,63 @@ impl Plugins {
         at: usize,
         script: &Arc<Script>,
     ) -> Result<Arc<Script>, String> {
-        let (stopped, inbox, old, timeout) = {
-            let mut plugins = lock(plugins);
-            let timeout = plugins.timeout;
-            // The stop is requested before its event channel closes, so that its `stop` handlers
-            // run.
-            let stopped = plugins.running[at].request_stop();
-            let (running, inbox) = RunningPlugin::new(script);
-            let old = std::mem::replace(&mut plugins.running[at], running);
-            (stopped, inbox, old.script, timeout)
-        };
+        let Replacement { stopped, previous, inbox, timeout } = lock(plugins).begin_replacement(at, script);
         if let Some(stopped) = stopped {
             let _ = stopped.await;
         }
+
         let (loaded, load_result) = oneshot::channel();
-        let shared = || Arc::clone(&engine.shared);
-        engine.spawn(run_plugin(shared(), Arc::clone(script), timeout, inbox, Some(loaded)));
-        let (why, inbox) = match load_result.await {
-            Ok(Ok(())) => return Ok(old),
+        engine.spawn(run_plugin(
+            Arc::clone(&engine.shared),
+            Arc::clone(script),
+            timeout,
+            inbox,
+            Some(loaded),
+        ));
+        let failure = match load_result.await {
+            Ok(Ok(())) => return Ok(previous),
             Ok(Err(failure)) => failure,
             Err(_) => return Err("the script engine is shutting down".to_owned()),
         };
-        lock(plugins).running[at].script = Arc::clone(&old);
-        engine.spawn(run_plugin(shared(), old, timeout, inbox, None));
-        Err(why)
+
+        lock(plugins).running[at].script = Arc::clone(&previous);
+        engine.spawn(run_plugin(Arc::clone(&engine.shared), previous, timeout, failure.inbox, None));
+        Err(failure.why)
+    }
+
+    /// Asks the plugin at this position to stop. From now on, its events wait for `script`.
+    fn begin_replacement(&mut self, at: usize, script: &Arc<Script>) -> Replacement {
+        // The stop is requested before its event channel closes, so that its `stop` handlers run.
+        let stopped = self.running[at].request_stop();
+
+        let (running, inbox) = RunningPlugin::new(script);
+        let previous = std::mem::replace(&mut self.running[at], running).script;
+        Replacement { stopped, previous, inbox, timeout: self.timeout }
     }
 }
 
+/// Loads a plugin and runs it until it is stopped. The result of loading goes to `loaded`; without
+/// that, a failure goes to the log.
 async fn run_plugin(
     shared: Arc<EngineContext>,
     script: Arc<Script>,
     timeout: Duration,
     inbox: PluginInbox,
-    loaded: Option<oneshot::Sender<PluginLoadResult>>,
+    loaded: Option<oneshot::Sender<Result<(), LoadFailure>>>,
 ) {
-    let plugin = match (Plugin::load(shared, &script, timeout).await, loaded) {
-        (Ok(plugin), None) => plugin,
-        (Ok(plugin), Some(loaded)) => {
-            // The caller may be gone; the plugin runs anyway.
-            let _ = loaded.send(Ok(()));
-            plugin
-        }
-        (Err(error), Some(loaded)) => return drop(loaded.send(Err((error, inbox)))),
-        (Err(error), None) => return tracing::error!(plugin = script.name, error, "cannot start the plugin"),
-    };
-    let PluginInbox { mut events, mut stop_request } = inbox;
-    loop {
-        let due = lock(&plugin.registry.callbacks).timers.iter().map(|timer| timer.due).min();
-        let timer = async {
-            match due {
-                Some(due) => tokio::time::sleep_until(due).await,
-                None => std::future::pending().await,
+    match Plugin::load(shared, &script, timeout).await {
+        Ok(plugin) => {
+            if let Some(loaded) = loaded {
+                // The caller may be gone; the plugin runs anyway.
+                let _ = loaded.send(Ok(()));
             }
-        };
-        tokio::select! {
-            biased;
-            reply = &mut stop_request => {
-                // Queued events are handled before the plugin stops.
-                while let Ok(event) = events.try_recv() {
-                    plugin.handle_event(&event).await;
-                }
-                plugin.call_handlers("stop", |_| Ok(Value::Nil)).await;
-                if let Ok(reply) = reply {
-                    // The daemon may no longer wait.
-                    let _ = reply.send(());
-                }
-                return;
-            }
-            event = events.recv() => match event {
-                Some(event) => plugin.handle_event(&event).await,
-                None => return,
-            },
-            () = timer => plugin.run_due_timers().await,
+            plugin.run(inbox).await;
         }
-    }
-}
-
-struct Plugin {
-    sandbox: Sandbox,
-    registry: Arc<PluginRegistry>,
-    context: Arc<ApiContext>,
-    timeout: Duration,
-}
-
-impl Plugin {
-    async fn load(shared: Arc<EngineContext>, script: &Script, timeout: Duration) -> Result<Self, String> {
-        let registry = Arc::new(PluginRegistry::default());
-        let meter = Arc::new(Meter::new(shared.limits.steps, false));
-        let plugin = Some(Arc::clone(&registry));
-        let context = Arc::new(ApiContext { plugin, ..ApiContext::new(&shared, meter, script) });
-        let describe = |error: mlua::Error| describe_error(&error, &context);
-        let sandbox = shared.sandbox(script.libraries, &context).map_err(describe)?;
-        let chunk = sandbox.load(script).map_err(describe)?;
-        let globals = sandbox.lua.create_table().map_err(describe)?;
-        globals.raw_set("node", shared.node.as_str()).map_err(describe)?;
-        let plugin = Self { sandbox, registry, context: Arc::clone(&context), timeout };
-        plugin.sandbox.set_globals.call::<()>(globals).map_err(describe)?;
-        plugin.call(&chunk, Value::Nil).await?;
-        Ok(plugin)
-    }
-
-    /// Calls one function, and stops it at its deadline.
-    async fn call(&self, function: &Function, argument: Value) -> Result<(), String> {
-        let ApiContext { shared, meter, file, .. } = &*self.context;
-        self.sandbox.lua.set_memory_limit(shared.limits.memory).map_err(|e| e.to_string())?;
-        meter.start(self.timeout);
-        self.context.logged_lines.store(0, std::sync::atomic::Ordering::Relaxed);
-        let call = self.sandbox.enter.call_async::<Value>((function, argument));
-        let call = MeteredCall { call, meter: Arc::clone(meter), lua: self.sandbox.lua.clone() };
-        let result = match tokio::time::timeout_at(meter.deadline().into(), call).await {
-            Ok(Ok(_)) => stop_message(&self.context).map_or(Ok(()), Err),
-            Ok(Err(error)) => Err(describe_error(&error, &self.context)),
-            Err(_) => Err(format!("{file}: took longer than {:?} and was stopped", self.timeout)),
-        };
-        meter.finish();
-        result
-    }
-
-    async fn handle_event(&self, event: &PluginEvent) {
-        match event {
-            PluginEvent::Item { phase, system, item, reason, error, .. } => {
-                let make_argument = |lua: &Lua| {
-                    let table = lua.create_table()?;
-                    table.raw_set("phase", if *phase == HookPhase::Will { "will" } else { "did" })?;
-                    table.raw_set("system", system.as_str())?;
-                    table.raw_set("item", item.as_str())?;
-                    table.raw_set("reason", reason.as_str())?;
-                    table.raw_set("error", error.as_deref())?;
-                    Ok(Value::Table(table))
-                };
-                self.call_handlers(event.name(), make_argument).await;
+        Err(error) => match loaded {
+            Some(loaded) => {
+                let _ = loaded.send(Err(LoadFailure { why: error, inbox }));
             }
-            PluginEvent::View => {
-                if !lock(&self.registry.callbacks).handlers.iter().any(|(name, _)| *name == "view") {
-                    return;
-                }
-                let status = match self.context.shared.host.status().await {
-                    Ok(status) => status,
-                    Err(error) => return self.log_error(&error),
-                };
-                self.call_handlers("view", |lua| cluster::members(lua, &status).map(Value::Table)).await;
-            }
-        }
-    }
-
-    /// Calls all handlers of an event, in the order of their registration.
-    async fn call_handlers(&self, name: &str, make_argument: impl Fn(&Lua) -> mlua::Result<Value>) {
-        let handlers: Vec<Function> = {
-            let registered = lock(&self.registry.callbacks);
-            registered.handlers.iter().filter(|(on, _)| *on == name).map(|(_, f)| f.clone()).collect()
-        };
-        for handler in handlers {
-            let result = match make_argument(&self.sandbox.lua) {
-                Ok(argument) => self.call(&handler, argument).await,
-                Err(error) => Err(error.to_string()),
-            };
-            if let Err(error) = result {
-                self.log_error(&error);
-            }
-        }
-    }
-
-    async fn run_due_timers(&self) {
-        let now = Instant::now();
-        let mut due = Vec::new();
-        for timer in lock(&self.registry.callbacks).timers.iter_mut().filter(|timer| timer.due <= now) {
-            // Missed intervals are skipped.
-            timer.due = now + timer.interval;
-            due.push(timer.function.clone());
-        }
-        for function in due {
-            if let Err(error) = self.call(&function, Value::Nil).await {
-                self.log_error(&error);
-            }
-        }
-    }
-
-    fn log_error(&self, error: &str) {
-        let ApiContext { shared, file, .. } = &*self.context;
-        let level = ScriptLogLevel::Error;
-        shared.log.line(&ScriptLogLine { level, script: file, system: "", item: "", text: error });
+            None => tracing::error!(plugin = script.name, error, "cannot start the plugin"),
+        },
     }
 }

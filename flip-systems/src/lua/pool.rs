@@ -31,15 +31,21 @@ pub struct PoolError {
     pub retry_after: Option<Duration>,
 }
 
+impl PoolError {
+    const fn without_retry(message: String) -> Self {
+        Self { message, retry_after: None }
+    }
+}
+
 /// Returns the list of a system's pool. `version` is from the last result.
 ///
 /// # Errors
 /// When the script is missing or fails, or returns something else.
 pub async fn list(engine: &Engine, system: &System, version: Option<String>) -> Result<PoolList, PoolError> {
-    let failed = |message| PoolError { message, retry_after: None };
-    let script = system.hooks.pool.as_ref().and_then(|name| engine.script(name));
-    let script =
-        script.ok_or_else(|| failed(format!("system {} has no script under `pool`", system.name)))?;
+    let Some(script) = system.hooks.pool.as_ref().and_then(|name| engine.script(name)) else {
+        return Err(PoolError::without_retry(format!("system {} has no script under `pool`", system.name)));
+    };
+
     let call = ScriptCall {
         config: Arc::new(system.config.clone()),
         reason: "pool".to_owned(),
@@ -48,22 +54,27 @@ pub async fn list(engine: &Engine, system: &System, version: Option<String>) -> 
     };
     let attempt = engine.call_once(call, EntryPoint::Items(version.clone())).await;
     hook_result(attempt.report).map_err(|message| PoolError { message, retry_after: attempt.retry_after })?;
+
     let next_version = attempt.values["version"].as_str().map(str::to_owned);
     let items = match &attempt.values["items"] {
         Value::Null if version.is_some() && next_version.is_some() => None,
         // An empty table is an object.
         Value::Object(empty) if empty.is_empty() => Some(Vec::new()),
         list => {
-            let items = list.as_array().and_then(|items| items.iter().map(named_entry).collect());
-            let expected = "`items` must return a list of addresses, or of tables with the key `ip`";
-            Some(items.ok_or_else(|| failed(format!("{}: {expected}", script.file)))?)
+            let Some(entries) = named_entries(list) else {
+                return Err(PoolError::without_retry(format!(
+                    "{}: `items` must return a list of addresses, or of tables with the key `ip`",
+                    script.file
+                )));
+            };
+            Some(entries)
         }
     };
     Ok(PoolList { items, version: next_version })
 }
 
-/// Asks a pool's script whether this server could take over the calls of `items`. Returns the time until it
-/// wants to be asked again, and its answer; none if it has no function `preflight`.
+/// Asks a pool's script whether this server could take over the calls of `items`. Returns the time
+/// until it wants to be asked again, and its answer; none if it has no function `preflight`.
 pub async fn preflight(engine: &Engine, system: &System) -> Option<(Duration, Result<(), String>)> {
     let script = engine.script(system.hooks.pool.as_ref()?)?;
     // A script that is under `via` too is asked for each item.
@@ -80,11 +91,22 @@ pub async fn preflight(engine: &Engine, system: &System) -> Option<(Duration, Re
     Some((script.shape.preflight_interval.unwrap_or(super::preflight::DEFAULT_INTERVAL), result))
 }
 
+fn named_entries(list: &Value) -> Option<Vec<Map<String, Value>>> {
+    list.as_array()?.iter().map(named_entry).collect()
+}
+
+/// Turns an address or a table into an entry of `data`. One without a `name` is named after its
+/// first address, without the prefix length and the interface.
 fn named_entry(item: &Value) -> Option<Map<String, Value>> {
-    let mut entry =
-        item.as_object().cloned().unwrap_or_else(|| Map::from_iter([("ip".to_owned(), item.clone())]));
+    let mut entry = match item {
+        Value::Object(fields) => fields.clone(),
+        address => Map::from_iter([("ip".to_owned(), address.clone())]),
+    };
+
     let addresses = entry.get("ip")?;
     let first = addresses.get(0).unwrap_or(addresses).as_str()?;
-    let name = Value::from(first.split(['/', '@']).next());
-    entry.entry("name").or_insert(name).is_string().then_some(entry)
+    let default_name = Value::from(first.split(['/', '@']).next());
+
+    let name = entry.entry("name").or_insert(default_name);
+    if name.is_string() { Some(entry) } else { None }
 }

@@ -37,21 +37,26 @@ impl Post for LuaPost {
         let Some(script) = self.engine.script(&self.name) else {
             return Box::pin(std::future::ready(Err(format!("script {} does not exist", self.name))));
         };
-        let change = |change: &flip_core::Change| {
-            let item = &system.items[change.item];
-            json!({ "item": item.name, "here": change.here, "reason": reason(change.reason) })
-        };
-        let changes: Vec<Value> = call.changes.iter().map(change).collect();
+
+        let changes: Vec<Value> = call
+            .changes
+            .iter()
+            .map(|change| {
+                let item = &system.items[change.item];
+                json!({ "item": item.name, "here": change.here, "reason": reason(change.reason) })
+            })
+            .collect();
         let argument = [("system".into(), json!(system.name)), ("changes".into(), json!(changes))];
-        let call = ScriptCall {
+        let script_call = ScriptCall {
             own: Some(Map::from_iter(argument)),
             config: Arc::new(system.config.clone()),
             reason: "post".to_owned(),
             timeout: call.timeout,
             ..ScriptCall::new(&script, ScriptHook::Post, &system.name, &system.name)
         };
+
         let engine = Arc::clone(&self.engine);
-        Box::pin(async move { hook_result(engine.call(call).await) })
+        Box::pin(async move { hook_result(engine.call(script_call).await) })
     }
 }
 
@@ -82,6 +87,7 @@ impl Scripts for LuaChecks {
         let Some(compiled) = self.engine.script(script) else {
             return Box::pin(std::future::ready(Err(format!("script {script} does not exist"))));
         };
+
         let name = item.map_or(&system.name, |item| &item.name);
         let call = ScriptCall {
             own: item.and_then(|item| item.own.clone()),
@@ -90,6 +96,7 @@ impl Scripts for LuaChecks {
             timeout,
             ..ScriptCall::new(&compiled, ScriptHook::Check, &system.name, name)
         };
+
         let engine = Arc::clone(&self.engine);
         let question = EntryPoint::question_of(system);
         Box::pin(async move { hook_result(engine.call_at(call, question).await) })

@@ -1,5 +1,6 @@
-//! Calls a script's `preflight` for each item that this server may hold: at the start, after a change of
-//! its settings, after a reload, and then at long intervals. The node decides what follows from a failure.
+//! Calls a script's `preflight` for each item that this server may hold: at the start, after a
+//! change of its settings, after a reload, and then at long intervals. The node decides what
+//! follows from a failure.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,7 +24,7 @@ pub(super) struct Preflights {
     _supervisor: JoinSet<()>,
 }
 
-/// Where the results go.
+/// The destination of the results.
 #[derive(Clone)]
 pub(super) struct Reporter {
     pub(super) drift: Arc<Drift>,
@@ -34,7 +35,7 @@ pub(super) struct Reporter {
 impl Preflights {
     /// Must be called within a tokio runtime.
     pub(super) fn start(caller: Arc<ScriptCaller>, reporter: Reporter) -> Self {
-        // An item is in it at most once for each change of the config.
+        // The channel needs no limit: an item is sent at most once for each change of the config.
         let (changed_items, changes) = mpsc::unbounded_channel();
         let mut supervisor = JoinSet::new();
         supervisor.spawn(supervise(caller, reporter, changes));
@@ -66,6 +67,7 @@ async fn supervise(
 
     loop {
         for item in due {
+            // Each task has a set of its own, because dropping that aborts it.
             let was_running = tasks.remove(&item).is_some();
             if caller.needs_preflight(item) {
                 tasks.entry(item).or_default().spawn(repeat(Arc::clone(&caller), reporter.clone(), item));
@@ -82,6 +84,7 @@ async fn supervise(
     }
 }
 
+/// Runs the preflight of an item again and again, and reports each result.
 async fn repeat(caller: Arc<ScriptCaller>, reporter: Reporter, item: usize) {
     let interval = caller.preflight_interval().unwrap_or(DEFAULT_INTERVAL);
     let mut retry_delay = FIRST_RETRY_DELAY;

@@ -1,4 +1,5 @@
-//! Recorded answers of web services and programs, with which `flip hook run` tests a script without its provider.
+//! Recorded answers of web services and programs, with which `flip hook run` tests a script without
+//! its provider.
 //!
 //! A recording is a JSON array of exchanges. When one is written, secrets become `REDACTED`; when
 //! one is played, that word in a URL matches any text.
@@ -7,13 +8,13 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use flip_runtime::os::lock;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use super::api::exec::{self, ExecOutput, ExecRequest};
 use super::limits::MAX_RECORDING_BYTES;
 use crate::net::http::{self, HttpError, HttpErrorKind, HttpRequest, HttpResponse};
-use flip_runtime::os::lock;
 
 const REDACTED: &str = "REDACTED";
 /// Parts of the names of settings, header fields, parameters and JSON fields that hold secrets.
@@ -62,6 +63,42 @@ struct Exchange {
 }
 
 impl Exchange {
+    /// Returns the exchange of an HTTP request that was really sent.
+    fn of_http(request: String, response: &Result<HttpResponse, HttpError>) -> Self {
+        match response {
+            Ok(HttpResponse { status, headers, body }) => Self {
+                request,
+                status: Some(*status),
+                headers: headers.iter().map(header_as_text).collect(),
+                body: match serde_json::from_slice(body) {
+                    Ok(json @ (Value::Object(_) | Value::Array(_))) => json,
+                    _ => String::from_utf8_lossy(body).into(),
+                },
+                ..Self::default()
+            },
+            Err(error) => Self {
+                request,
+                error: Some(error.message.clone()),
+                kind: Some(error.kind),
+                ..Self::default()
+            },
+        }
+    }
+
+    /// Returns the exchange of a program that was really run.
+    fn of_program(request: String, output: &Result<ExecOutput, String>) -> Self {
+        match output {
+            Ok(ExecOutput { code, stdout, stderr }) => Self {
+                request,
+                status: u16::try_from(*code).ok(),
+                body: String::from_utf8_lossy(stdout).into(),
+                stderr: String::from_utf8_lossy(stderr).into_owned(),
+                ..Self::default()
+            },
+            Err(error) => Self { request, error: Some(error.clone()), ..Self::default() },
+        }
+    }
+
     fn body_bytes(&self) -> Vec<u8> {
         match &self.body {
             Value::Null => Vec::new(),
@@ -114,9 +151,12 @@ impl Recording {
     pub fn to_text(&self, settings: Map<String, Value>) -> String {
         self.add_secrets_in("", &Value::Object(settings));
         let mut text = serde_json::to_string_pretty(&*lock(&self.exchanges)).unwrap_or_default();
+
+        // The longest come first, because a secret may contain another one.
         let mut secrets = Vec::from_iter(lock(&self.secrets).clone());
         secrets.sort_by_key(|secret| std::cmp::Reverse(secret.len()));
         for secret in secrets {
+            // The text is JSON, so it has the secret with its escapes.
             let quoted = Value::from(secret).to_string();
             text = text.replace(&quoted[1..quoted.len() - 1], REDACTED);
         }
@@ -124,16 +164,29 @@ impl Recording {
     }
 
     pub(super) fn add_secret(&self, text: &str) {
-        lock(&self.secrets).extend(Some(text.trim().to_owned()).filter(|text| text.len() >= MIN_SECRET_LEN));
+        let secret = text.trim();
+        if secret.len() >= MIN_SECRET_LEN {
+            lock(&self.secrets).insert(secret.to_owned());
+        }
     }
 
+    /// Adds each string in `value` whose name suggests a secret. `name` is that of `value` itself.
     fn add_secrets_in(&self, name: &str, value: &Value) {
-        let is_secret = || SECRET_NAMES.iter().any(|part| name.to_lowercase().contains(part));
         match value {
             // The last word is the token of `Bearer TOKEN`.
-            Value::String(text) if is_secret() => self.add_secret(text.rsplit(' ').next().unwrap_or(text)),
-            Value::Object(fields) => fields.iter().for_each(|(name, value)| self.add_secrets_in(name, value)),
-            Value::Array(values) => values.iter().for_each(|value| self.add_secrets_in(name, value)),
+            Value::String(text) if is_secret_name(name) => {
+                self.add_secret(text.rsplit(' ').next().unwrap_or(text))
+            }
+            Value::Object(fields) => {
+                for (field_name, field) in fields {
+                    self.add_secrets_in(field_name, field);
+                }
+            }
+            Value::Array(elements) => {
+                for element in elements {
+                    self.add_secrets_in(name, element);
+                }
+            }
             _ => {}
         }
     }
@@ -146,29 +199,21 @@ impl Recording {
     pub(super) async fn exec(&self, request: ExecRequest) -> Result<ExecOutput, String> {
         let line = format!("exec {}", request.command_line());
         if self.is_replay {
-            let exchange = self.take_answer(&line, &request.stdin)?;
-            let code = exchange.status.unwrap_or_default().into();
-            let output =
-                ExecOutput { code, stdout: exchange.body_bytes(), stderr: exchange.stderr.into_bytes() };
-            return exchange.error.map_or(Ok(output), Err);
+            return self.replay_program(&line, &request.stdin);
         }
 
         let output = exec::run(request).await;
-        let mut exchange =
-            Exchange { request: line, error: output.as_ref().err().cloned(), ..Exchange::default() };
-        if let Ok(ExecOutput { code, stdout, stderr }) = &output {
-            exchange.status = u16::try_from(*code).ok();
-            exchange.body = String::from_utf8_lossy(stdout).into();
-            exchange.stderr = String::from_utf8_lossy(stderr).into_owned();
+        if let Ok(ExecOutput { stdout, .. }) = &output {
             self.add_secrets_in("", &serde_json::from_slice(stdout).unwrap_or_default());
         }
-        self.record(exchange)?;
+        self.record(Exchange::of_program(line, &output))?;
         output
     }
 
     fn record(&self, exchange: Exchange) -> Result<(), String> {
         let bytes = serde_json::to_string(&exchange).map_or(0, |text| text.len());
-        if self.recorded_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes > MAX_RECORDING_BYTES {
+        let recorded_before = self.recorded_bytes.fetch_add(bytes, Ordering::Relaxed);
+        if recorded_before + bytes > MAX_RECORDING_BYTES {
             return Err(format!("the recording would exceed {} MiB", MAX_RECORDING_BYTES >> 20));
         }
 
@@ -179,30 +224,21 @@ impl Recording {
     pub(super) async fn send(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let line = request_line(&request);
         if self.is_replay {
-            return self.replay(&line, &request.body);
+            return self.replay_http(&line, &request.body);
         }
 
-        let as_text =
-            |(name, value): &(String, Vec<u8>)| (name.clone(), String::from_utf8_lossy(value).into_owned());
-        let login = request.url.split('/').nth(2).and_then(|authority| authority.rsplit_once('@'));
-        self.add_secret(login.unwrap_or_default().0);
-        let parameters = request.url.split(['?', '&']).filter_map(|parameter| parameter.split_once('='));
-        let mut fields: Vec<_> =
-            parameters.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
-        fields.extend(request.headers.iter().map(as_text));
-        let response = http::send(request).await;
-        let (error, kind) = response.as_ref().err().map(|error| (error.message.clone(), error.kind)).unzip();
-        let mut exchange = Exchange { request: line, error, kind, ..Exchange::default() };
-        if let Ok(HttpResponse { status, headers, body }) = &response {
-            let json =
-                serde_json::from_slice(body).ok().filter(|json: &Value| json.is_object() || json.is_array());
-            exchange.body = json.unwrap_or_else(|| String::from_utf8_lossy(body).into());
-            (exchange.status, exchange.headers) = (Some(*status), headers.iter().map(as_text).collect());
-            self.add_secrets_in("", &exchange.body);
+        if let Some(login) = login_of(&request.url) {
+            self.add_secret(login);
         }
-        for (name, value) in fields.into_iter().chain(exchange.headers.clone()) {
+        let request_fields = named_fields(&request);
+
+        let response = http::send(request).await;
+        let exchange = Exchange::of_http(line, &response);
+        self.add_secrets_in("", &exchange.body);
+        for (name, value) in request_fields.into_iter().chain(exchange.headers.clone()) {
             self.add_secrets_in(&name, &value.into());
         }
+
         self.record(exchange).map_err(|why| HttpErrorKind::Local.with(why))?;
         response
     }
@@ -210,19 +246,33 @@ impl Recording {
     /// Returns the next answer, if it is for this request.
     fn take_answer(&self, line: &str, body: &[u8]) -> Result<Exchange, String> {
         let body = String::from_utf8_lossy(body);
-        let exchange = match lock(&self.exchanges).pop_front() {
+        let next = lock(&self.exchanges).pop_front();
+        let why = match next {
             Some(next) if !matches(&next.request, line) => {
-                Err(format!("expected {}, but the script sent {line}", next.request))
+                format!("expected {}, but the script sent {line}", next.request)
             }
             Some(next) if !body.contains(&next.contains) => {
-                Err(format!("the body of {line} lacks {}", next.contains))
+                format!("the body of {line} lacks {}", next.contains)
             }
-            next => next.ok_or_else(|| format!("no answer is left for {line}")),
+            Some(next) => return Ok(next),
+            None => format!("no answer is left for {line}"),
         };
-        exchange.map_err(|why| lock(&self.mismatch).get_or_insert(why).clone())
+
+        // Later mismatches are reported as the first one.
+        Err(lock(&self.mismatch).get_or_insert(why).clone())
     }
 
-    fn replay(&self, line: &str, body: &[u8]) -> Result<HttpResponse, HttpError> {
+    fn replay_program(&self, line: &str, stdin: &[u8]) -> Result<ExecOutput, String> {
+        let exchange = self.take_answer(line, stdin)?;
+        if let Some(error) = exchange.error {
+            return Err(error);
+        }
+
+        let code = exchange.status.unwrap_or_default().into();
+        Ok(ExecOutput { code, stdout: exchange.body_bytes(), stderr: exchange.stderr.into_bytes() })
+    }
+
+    fn replay_http(&self, line: &str, body: &[u8]) -> Result<HttpResponse, HttpError> {
         let exchange = self.take_answer(line, body).map_err(|why| HttpErrorKind::Local.with(why))?;
         if let Some(message) = exchange.error {
             return Err(exchange.kind.unwrap_or(HttpErrorKind::Connection).with(message));
@@ -235,6 +285,29 @@ impl Recording {
     }
 }
 
+fn is_secret_name(name: &str) -> bool {
+    let name = name.to_lowercase();
+    SECRET_NAMES.iter().any(|part| name.contains(part))
+}
+
+/// Returns the user and the password of a URL such as `https://user:password@host/`.
+fn login_of(url: &str) -> Option<&str> {
+    let authority = url.split('/').nth(2)?;
+    let (login, _host) = authority.rsplit_once('@')?;
+    Some(login)
+}
+
+/// Returns the parameters in the URL of a request, and its header fields.
+fn named_fields(request: &HttpRequest) -> Vec<(String, String)> {
+    let parameters = request.url.split(['?', '&']).filter_map(|parameter| parameter.split_once('='));
+    let parameters = parameters.map(|(name, value)| (name.to_owned(), value.to_owned()));
+    parameters.chain(request.headers.iter().map(header_as_text)).collect()
+}
+
+fn header_as_text((name, value): &(String, Vec<u8>)) -> (String, String) {
+    (name.clone(), String::from_utf8_lossy(value).into_owned())
+}
+
 fn request_line(request: &HttpRequest) -> String {
     format!("{} {}", request.method, request.url)
 }
@@ -242,6 +315,8 @@ fn request_line(request: &HttpRequest) -> String {
 /// Returns whether a text equals a pattern, in which `REDACTED` stands for any text.
 fn matches(pattern: &str, text: &str) -> bool {
     let Some((start, rest)) = pattern.split_once(REDACTED) else { return pattern == text };
-    let Some(text) = text.strip_prefix(start) else { return false };
-    (0..=text.len()).any(|at| text.get(at..).is_some_and(|text| matches(rest, text)))
+    let Some(after_start) = text.strip_prefix(start) else { return false };
+
+    // The secret may end anywhere.
+    (0..=after_start.len()).any(|at| after_start.get(at..).is_some_and(|tail| matches(rest, tail)))
 }

@@ -45,11 +45,16 @@ pub(super) fn required_libraries(text: &str) -> StdLib {
         ("buffer", StdLib::BUFFER),
         ("os", StdLib::OS),
     ];
-    let all = text.contains("_G");
-    let named = optional.into_iter().filter(|(name, _)| all || text.contains(name));
-    // The last one is for the prelude, which then removes it. In Luau it can only read.
-    let always = StdLib::TABLE | StdLib::STRING | StdLib::COROUTINE | StdLib::DEBUG;
-    named.fold(always, |libraries, (_, library)| libraries | library)
+    let may_reach_all = text.contains("_G");
+
+    // `debug` is for the prelude, which then removes it. In Luau it can only read.
+    let mut libraries = StdLib::TABLE | StdLib::STRING | StdLib::COROUTINE | StdLib::DEBUG;
+    for (name, library) in optional {
+        if may_reach_all || text.contains(name) {
+            libraries |= library;
+        }
+    }
+    libraries
 }
 
 /// Compiles the prelude.
@@ -68,15 +73,18 @@ impl Sandbox {
         let libraries = if limits.unsafe_lua { StdLib::ALL } else { libraries };
         let lua = Lua::new_with(libraries, LuaOptions::new())?;
         let meter = Arc::clone(&context.meter);
+
         let native = api::create_native_loader(&lua, Arc::clone(context))?;
         let chunk = lua.load(prelude).set_name(format!("={PRELUDE_NAME}")).set_mode(ChunkMode::Binary);
         let (run, wait_location, set_globals, enter) = chunk.call((native, limits.unsafe_lua))?;
+
         if !limits.unsafe_lua {
             lua.sandbox(true)?;
         }
         lua.set_memory_limit(limits.memory)?;
         let interrupt_meter = Arc::clone(&meter);
         lua.set_interrupt(move |lua| interrupt_meter.interrupt(lua));
+
         Ok(Self { lua, meter, run, wait_location, set_globals, enter })
     }
 

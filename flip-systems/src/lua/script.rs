@@ -4,25 +4,23 @@
 //! the body of a hook. The API does nothing in that run, so `observe` and `announce` never run a
 //! body.
 
+mod directory;
+
 use std::collections::BTreeMap;
-use std::fs::File;
-use std::io::{self, Read};
-use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use mlua::StdLib;
 use mlua::chunk::Compiler;
-use rustix::fs::{CWD, Mode, OFlags, ResolveFlags};
-use rustix::io::Errno;
 
+use self::directory::dir_or_cwd;
+pub use self::directory::{find, is_valid_name, list};
 use super::dry_run::ScriptShape;
 use super::engine::ScriptHook;
 use super::library::{self, Source, SourceReader};
-use super::limits::{self, MAX_SCRIPT_BYTES};
+use super::limits::MAX_SCRIPT_BYTES;
 use super::{dry_run, lint, sandbox};
 pub use crate::aliases::lua_script::*;
-use crate::process::trust;
 
 /// The form of a script, which its chunk reveals when it is read.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -53,8 +51,15 @@ pub struct Script {
     hints: BTreeMap<usize, String>,
 }
 
-/// The file and the bytecode of each module that a script requires, by name.
-pub(super) type Modules = BTreeMap<String, (String, Vec<u8>)>;
+/// The modules that a script requires, by name.
+pub(super) type Modules = BTreeMap<String, CompiledModule>;
+
+#[derive(PartialEq, Eq)]
+pub(super) struct CompiledModule {
+    /// The path as messages show it.
+    pub(super) file: String,
+    pub(super) bytecode: Vec<u8>,
+}
 
 impl std::fmt::Debug for Script {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -74,19 +79,33 @@ impl Script {
     fn compile_with(name: &str, source: Source, read: SourceReader<'_>) -> Result<Self, String> {
         let bytecode = compile_source(&source)?;
         let Source { file, text } = source;
+
         let mut libraries = sandbox::required_libraries(&text);
         let mut modules = Modules::new();
-        for (name, module) in library::required_by(&text, read)? {
+        for (module_name, module) in library::required_by(&text, read)? {
             libraries |= sandbox::required_libraries(&module.text);
-            modules.insert(name, (module.file.clone(), compile_source(&module)?));
+            let compiled = CompiledModule { bytecode: compile_source(&module)?, file: module.file };
+            modules.insert(module_name, compiled);
         }
-        let (name, hints) = (name.to_owned(), lint::hints_by_line(&text));
-        let (form, shape, modules) = (Form::Body, ScriptShape::default(), Arc::new(modules));
-        let mut script =
-            Self { name, file, bytecode, form, shape, libraries, modules, unreturned_hook: None, hints };
+
+        // It counts as a body, unless its dry run returns a table.
+        let mut script = Self {
+            name: name.to_owned(),
+            file,
+            bytecode,
+            form: Form::Body,
+            shape: ScriptShape::default(),
+            libraries,
+            modules: Arc::new(modules),
+            unreturned_hook: None,
+            hints: lint::hints_by_line(&text),
+        };
         match dry_run::inspect(&script) {
             Some((Form::Body, _)) => script.unreturned_hook = lint::unused_hook(&text),
-            Some((form, shape)) => (script.form, script.shape) = (form, shape),
+            Some((form, shape)) => {
+                script.form = form;
+                script.shape = shape;
+            }
             None => {}
         }
         Ok(script)
@@ -95,23 +114,27 @@ impl Script {
     /// Returns why none of its functions can ever run; none if they can.
     #[must_use]
     pub fn problem(&self) -> Option<String> {
-        let (file, name) = (&self.file, self.unreturned_hook?);
+        let name = self.unreturned_hook?;
+        let file = &self.file;
         Some(format!(
-            "{file}: the function `{name}` is never called because the script does not return \
-             it; end the script with `return {{ \
-             {name} = {name} }}`, or with `return M` if the function belongs to a table M"
+            "{file}: the function `{name}` is never called because the script does not return it; end the \
+             script with `return {{ {name} = {name} }}`, or with `return M` if the function belongs to a table M"
         ))
     }
 
     /// Adds the remedy to an error that begins with file and line, if the line uses a function that
     /// scripts do not have. Luau reports the line number only as part of the message.
     pub(super) fn with_hint(&self, error: String) -> String {
-        let line = error.strip_prefix(&self.file).and_then(|rest| rest.strip_prefix(':'));
-        let line = line.and_then(|rest| rest.split(':').next()?.parse::<usize>().ok());
-        match line.and_then(|line| self.hints.get(&line)) {
+        match self.line_of(&error).and_then(|line| self.hints.get(&line)) {
             Some(remedy) => format!("{error}; {remedy}"),
             None => error,
         }
+    }
+
+    /// Returns the line of an error that begins with `FILE:LINE:` of this script.
+    fn line_of(&self, error: &str) -> Option<usize> {
+        let after_file = error.strip_prefix(&self.file)?.strip_prefix(':')?;
+        after_file.split(':').next()?.parse().ok()
     }
 
     /// Returns whether it does the same as another one. Differences in comments and blanks do not
@@ -134,8 +157,8 @@ impl Script {
         matches!(&self.form, Form::Functions(names) if names.iter().any(|known| known == name))
     }
 
-    /// Returns whether the key of `config` that has its name holds settings for it alone. A script that
-    /// does not list its `settings` may use that key for something else.
+    /// Returns whether the key of `config` that has its name holds settings for it alone. A script
+    /// that does not list its `settings` may use that key for something else.
     pub(super) fn has_own_settings(&self) -> bool {
         self.shape.settings.as_ref().is_some_and(|settings| !settings.contains(&self.name))
     }
@@ -158,10 +181,12 @@ fn decode(file: String, text: &[u8]) -> Result<Source, String> {
         let size = text.len();
         return Err(format!("{file}: the script is too large ({size} bytes, maximum {MAX_SCRIPT_BYTES})"));
     }
+
     let text = std::str::from_utf8(text).map_err(|error| {
         let line = text[..error.valid_up_to()].iter().filter(|byte| **byte == b'\n').count() + 1;
         format!("{file}:{line}: not UTF-8; expected Lua source code, not bytecode")
     })?;
+
     // Some editors begin a file with a byte order mark.
     Ok(Source { text: text.trim_start_matches('\u{feff}').to_owned(), file })
 }
@@ -187,7 +212,8 @@ pub struct Scripts {
 }
 
 impl Scripts {
-    /// Returns an empty set for a config in this directory, at which the scripts' relative paths begin.
+    /// Returns an empty set for a config in this directory, at which the scripts' relative paths
+    /// begin.
     pub(crate) fn for_config_in(dir: &Path) -> Self {
         Self { by_name: BTreeMap::new(), config_dir: std::path::absolute(dir_or_cwd(dir)).ok() }
     }
@@ -219,8 +245,10 @@ impl Scripts {
     /// Returns the names of scripts that differ in `other`, or are missing there.
     #[must_use]
     pub fn changed_in(&self, other: &Self) -> Vec<String> {
-        let same = |script: &Script| other.get(&script.name).is_some_and(|other| other.is_same(script));
-        self.each().filter(|script| !same(script)).map(|script| script.name.clone()).collect()
+        self.each()
+            .filter(|script| other.get(&script.name).is_none_or(|newer| !newer.is_same(script)))
+            .map(|script| script.name.clone())
+            .collect()
     }
 
     /// Adds a script. It replaces one with the same name.
@@ -241,154 +269,14 @@ impl Scripts {
     }
 }
 
-/// Returns whether a name is allowed for scripts: letters, digits, `.`, `_` and `-`, not hidden.
-#[must_use]
-pub fn is_valid_name(name: &str) -> bool {
-    (1..=64).contains(&name.len())
-        && !name.starts_with('.')
-        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
-}
-
-/// Returns the names of all scripts in `dir`, ascending. If there are more than
-/// [`limits::MAX_SCRIPTS`], the first ones are returned.
-#[must_use]
-pub fn list(dir: &Path) -> Vec<String> {
-    let Ok(entries) = std::fs::read_dir(dir_or_cwd(dir)) else { return Vec::new() };
-    let name = |entry: std::fs::DirEntry| {
-        let name = entry.file_name().into_string().ok()?;
-        name.strip_suffix(".lua").filter(|name| is_valid_name(name)).map(str::to_owned)
-    };
-    let mut names: Vec<_> = entries.filter_map(|entry| name(entry.ok()?)).collect();
-    names.sort_unstable();
-    names.truncate(limits::MAX_SCRIPTS);
-    names
-}
-
 /// Returns the names of the scripts that are built into the program.
 pub(crate) fn built_in_names() -> impl Iterator<Item = String> {
     library::SCRIPTS.iter().map(|(name, _)| (*name).to_owned())
 }
 
-/// Finds `<dir>/<name>.lua` and compiles it. Returns `None` if there is no such file.
-///
-/// # Errors
-/// One line for the operator if the file exists and cannot be used.
-pub fn find(dir: &Path, name: &str) -> Result<Option<Script>, String> {
-    if !is_valid_name(name) {
-        return Err(format!(
-            "\"{}\" is not a valid script name; expected letters, digits, `.`, `_` and `-`: scripts are \
-             loaded only from {}",
-            name.escape_default(),
-            dir.display()
-        ));
-    }
-    let read_module = |name: &str| if is_valid_name(name) { read_source(dir, name) } else { Ok(None) };
-    read_source(dir, name)?.map(|source| Script::compile_with(name, source, &read_module)).transpose()
-}
-
-fn read_source(dir: &Path, name: &str) -> Result<Option<Source>, String> {
-    let path = dir.join(format!("{name}.lua"));
-    let file = path.display().to_string();
-    let text = match read_beneath(dir, name) {
-        Ok(text) => text,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(error) if error.raw_os_error() == Some(Errno::XDEV.raw_os_error()) => {
-            let dir = dir.display();
-            return Err(format!(
-                "{file} is a symlink that points outside {dir}; replace it with the script itself"
-            ));
-        }
-        Err(error) => return Err(format!("cannot read {file}: {error}")),
-    };
-    if let Some(why) = trust::refusal(&path) {
-        return Err(why);
-    }
-    decode(file, &text).map(Some)
-}
-
-/// Reads a file that really is in `dir`: the kernel itself refuses links that point out of it.
-fn read_beneath(dir: &Path, name: &str) -> io::Result<Vec<u8>> {
-    let flags = OFlags::RDONLY | OFlags::CLOEXEC;
-    let dir = rustix::fs::openat(CWD, dir_or_cwd(dir), flags | OFlags::DIRECTORY, Mode::empty())?;
-    // Opened without blocking, so that a FIFO of this name cannot hold up the caller.
-    let (flags, name) = (flags | OFlags::NONBLOCK, format!("{name}.lua"));
-    let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS;
-    let file = match rustix::fs::openat2(&dir, &name, flags, Mode::empty(), resolve) {
-        // systemd denies this call to services with RestrictSUIDSGID=yes. Sandboxes and old kernels
-        // lack it too.
-        Err(Errno::NOSYS | Errno::PERM) => open_beneath(&dir, &name, flags)?,
-        opened => opened?,
-    };
-    let file = File::from(file);
-    if !file.metadata()?.is_file() {
-        return Err(io::Error::new(io::ErrorKind::InvalidInput, "not a regular file"));
-    }
-    let mut text = Vec::new();
-    file.take(MAX_SCRIPT_BYTES as u64 + 1).read_to_end(&mut text)?;
-    Ok(text)
-}
-
-/// Opens a file of a directory without openat2. A link is accepted if its target is beneath the
-/// directory.
-fn open_beneath(dir: &OwnedFd, name: &str, flags: OFlags) -> rustix::io::Result<OwnedFd> {
-    let path_of = |file: &OwnedFd| std::fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()));
-    let file = rustix::fs::openat(dir, name, flags, Mode::empty())?;
-    match (path_of(&file), path_of(dir)) {
-        (Ok(file), Ok(dir)) if !file.starts_with(&dir) => Err(Errno::XDEV),
-        (Ok(_), Ok(_)) => Ok(file),
-        (Err(_), _) | (_, Err(_)) => Err(Errno::NOSYS),
-    }
-}
-
-fn dir_or_cwd(dir: &Path) -> PathBuf {
-    if dir.as_os_str().is_empty() { PathBuf::from(".") } else { dir.to_owned() }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn plain_names() {
-        for name in ["a", "web_up", "web-2.old", "A9"] {
-            assert!(is_valid_name(name), "{name}");
-        }
-        for name in ["", ".", "..", ".hidden", "a/b", "../a", "/etc/x", "a b", "ä", "a\0"] {
-            assert!(!is_valid_name(name), "{name}");
-        }
-    }
-
-    #[test]
-    fn scripts_are_read_beneath_their_directory_only() {
-        let dir = tempfile::tempdir().unwrap();
-        let scripts = dir.path().join("scripts");
-        std::fs::create_dir(&scripts).unwrap();
-        std::fs::write(scripts.join("good.lua"), "return true").unwrap();
-        std::fs::write(dir.path().join("outside.lua"), "return true").unwrap();
-        std::os::unix::fs::symlink("good.lua", scripts.join("inside.lua")).unwrap();
-        std::os::unix::fs::symlink("../outside.lua", scripts.join("leaves.lua")).unwrap();
-        std::os::unix::fs::symlink("/etc/passwd", scripts.join("absolute.lua")).unwrap();
-        std::fs::create_dir(scripts.join("folder.lua")).unwrap();
-        rustix::fs::mkfifoat(CWD, scripts.join("fifo.lua"), Mode::RUSR).unwrap();
-        assert!(find(&scripts, "good").unwrap().is_some());
-        assert!(find(&scripts, "inside").unwrap().is_some(), "a link within the directory");
-        assert!(find(&scripts, "none").unwrap().is_none());
-        let dir = rustix::fs::open(&scripts, OFlags::RDONLY | OFlags::DIRECTORY, Mode::empty()).unwrap();
-        let plain = |name: &str| open_beneath(&dir, name, OFlags::RDONLY | OFlags::NONBLOCK).map(drop);
-        assert_eq!(plain("inside.lua"), Ok(()), "where the kernel refuses openat2");
-        assert_eq!((plain("leaves.lua"), plain("absolute.lua")), (Err(Errno::XDEV), Err(Errno::XDEV)));
-        assert_eq!(plain("none.lua"), Err(Errno::NOENT));
-        for name in ["leaves", "absolute"] {
-            let error = find(&scripts, name).unwrap_err();
-            assert!(error.contains("is a symlink that points outside"), "{error}");
-        }
-        for name in ["folder", "fifo"] {
-            let error = find(&scripts, name).unwrap_err();
-            assert!(error.contains("not a regular file"), "{error}");
-        }
-        let error = find(&scripts, "../outside").unwrap_err();
-        assert!(error.contains("is not a valid script name"), "{error}");
-    }
 
     #[test]
     fn the_form_is_known_before_anything_runs() {

@@ -4,14 +4,15 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use flip_core::config::{self, Config, ConfigProblem, ConfigSource, Severity, System, reference};
+use flip_core::config::{self, Config, ConfigProblem, ConfigSource, Severity, reference};
 use flip_core::internal::nearest;
 use serde_json::Value;
 
 use super::script::{Form, Script};
 use super::{Scripts, validation};
 
-/// Each problem is located by a pass through the file.
+/// The most unknown keys that are reported for a system. Locating each takes a pass through the
+/// file.
 const MAX_UNKNOWN_KEYS: usize = 20;
 
 /// The functions that a script may lack, so that a typo in their names is no error.
@@ -30,14 +31,14 @@ pub(crate) fn warnings(source: &ConfigSource<'_>, config: &Config, scripts: &Scr
     let mut warnings = Vec::new();
     let mut root = None;
     for system in &config.systems {
-        let scripts = validation::scripts_of(system, |name| scripts.get(name).cloned());
-        if scripts.is_empty() {
+        let used = validation::scripts_of(system, |name| scripts.get(name).cloned());
+        if used.is_empty() {
             continue;
         }
 
         let root = root.get_or_insert_with(|| config::to_json(source.text).unwrap_or_default());
-        let mut findings = unknown_keys(&root["cluster"]["system"][&system.name], &scripts);
-        findings.extend(scripts.iter().flat_map(|script| misspelt_hooks(script)));
+        let mut findings = unknown_keys(&root["cluster"]["system"][&system.name], &used);
+        findings.extend(used.iter().flat_map(|script| misspelt_hooks(script)));
 
         for Finding { path, message, help } in findings {
             let mut full_path = vec!["cluster", "system", &system.name];
@@ -50,18 +51,24 @@ pub(crate) fn warnings(source: &ConfigSource<'_>, config: &Config, scripts: &Scr
 
 /// Returns an error for each system that one of its scripts refuses.
 pub(crate) fn refusals(source: &ConfigSource<'_>, config: &Config, scripts: &Scripts) -> Vec<ConfigProblem> {
-    let refusal = |system: &System| {
-        let why = validation::validate(system, |name| scripts.get(name).cloned()).err()?;
-        Some(ConfigProblem::at(source, Severity::Error, &["cluster", "system", &system.name], &why, None))
-    };
-    config.systems.iter().filter_map(refusal).collect()
+    let mut errors = Vec::new();
+    for system in &config.systems {
+        if let Err(why) = validation::validate(system, |name| scripts.get(name).cloned()) {
+            let path = ["cluster", "system", &system.name];
+            errors.push(ConfigProblem::at(source, Severity::Error, &path, &why, None));
+        }
+    }
+    errors
 }
 
 /// Returns one warning for each unknown key, at its first place.
 fn unknown_keys(system: &Value, scripts: &[Arc<Script>]) -> Vec<Finding> {
-    // A script without a list may read any key.
-    let lists: Option<Vec<_>> = scripts.iter().map(|script| script.shape.settings.clone()).collect();
-    let Some(mut settings) = lists.map(|lists| lists.concat()) else { return Vec::new() };
+    let mut settings = Vec::new();
+    for script in scripts {
+        // A script without a list may read any key.
+        let Some(listed) = &script.shape.settings else { return Vec::new() };
+        settings.extend_from_slice(listed);
+    }
     settings.sort();
     settings.dedup();
 
@@ -81,42 +88,56 @@ fn unknown_keys(system: &Value, scripts: &[Arc<Script>]) -> Vec<Finding> {
     }
     unknown.visit(&system["config"], &["config"], &of_config);
 
-    let finding = |(key, (path, count)): (String, (Vec<String>, usize))| {
+    let mut findings = Vec::new();
+    for (key, UnknownKey { first_path, count }) in unknown.0.into_iter().take(MAX_UNKNOWN_KEYS) {
         let places = if count > 1 { format!(" in {count} places") } else { String::new() };
-        Finding {
-            path,
+        findings.push(Finding {
+            path: first_path,
             message: format!("unknown key `{key}`{places}: neither flip nor the system's script reads it"),
             help: format!("the script's settings are: {}", settings.join(", ")),
-        }
-    };
-    unknown.0.into_iter().take(MAX_UNKNOWN_KEYS).map(finding).collect()
+        });
+    }
+    findings
 }
 
-/// By key, its first path and how often it occurs.
 #[derive(Default)]
-struct UnknownKeys(BTreeMap<String, (Vec<String>, usize)>);
+struct UnknownKeys(BTreeMap<String, UnknownKey>);
+
+struct UnknownKey {
+    first_path: Vec<String>,
+    count: usize,
+}
 
 impl UnknownKeys {
-    fn visit(&mut self, object: &Value, path: &[&str], known: &[&str]) {
-        let keys = object.as_object().into_iter().flat_map(|object| object.keys());
-        for key in keys.filter(|key| !known.contains(&key.as_str())) {
-            let first = || (path.iter().map(ToString::to_string).chain([key.clone()]).collect(), 0);
-            self.0.entry(key.clone()).or_insert_with(first).1 += 1;
+    /// Counts the keys of the object at `path` that are not `known`.
+    fn visit(&mut self, value: &Value, path: &[&str], known: &[&str]) {
+        let Some(object) = value.as_object() else { return };
+
+        for key in object.keys().filter(|key| !known.contains(&key.as_str())) {
+            let unknown = self.0.entry(key.clone()).or_insert_with(|| UnknownKey {
+                first_path: path.iter().map(ToString::to_string).chain([key.clone()]).collect(),
+                count: 0,
+            });
+            unknown.count += 1;
         }
     }
 }
 
+/// Returns a warning for each function whose name is near that of an optional hook which the script
+/// lacks.
 fn misspelt_hooks(script: &Script) -> Vec<Finding> {
     let Form::Functions(functions) = &script.form else { return Vec::new() };
     let absent = OPTIONAL_HOOKS.into_iter().filter(|hook| !script.has_function(hook));
 
-    let finding = |function: &String| {
-        let hook = nearest(function, absent.clone())?;
-        Some(Finding {
-            path: Vec::new(),
-            message: format!("{} returns the function `{function}`, which flip never calls", script.file),
-            help: format!("did you mean `{hook}`?"),
-        })
-    };
-    functions.iter().filter_map(finding).collect()
+    let mut findings = Vec::new();
+    for function in functions {
+        if let Some(hook) = nearest(function, absent.clone()) {
+            findings.push(Finding {
+                path: Vec::new(),
+                message: format!("{} returns the function `{function}`, which flip never calls", script.file),
+                help: format!("did you mean `{hook}`?"),
+            });
+        }
+    }
+    findings
 }

@@ -1,7 +1,7 @@
 //! Asks the scripts of a system whether they accept its config (`validate_config`).
 //!
-//! The function runs on the caller's thread, which is the node's loop for an edit. So it can neither wait
-//! nor act, and has far less time than a hook.
+//! The function runs on the caller's thread, which is the node's loop for an edit. So it can
+//! neither wait nor act, and has far less time than a hook.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,8 +10,9 @@ use flip_core::config::System;
 use mlua::{FromLuaMulti as _, LuaString};
 use serde_json::{Map, Value};
 
-use super::call::{describe_error, settings_of_script};
+use super::call::settings_of_script;
 use super::dry_run::DryRun;
+use super::errors::describe_error;
 use super::handler::entries_of;
 use super::json;
 use super::meter::StopReason;
@@ -35,8 +36,12 @@ pub(super) fn scripts_of(system: &System, find: impl Fn(&str) -> Option<Arc<Scri
 
 /// Returns the first objection of a system's scripts.
 pub(super) fn validate(system: &System, find: impl Fn(&str) -> Option<Arc<Script>>) -> Result<(), String> {
-    let scripts = scripts_of(system, find);
-    scripts.iter().filter(|script| script.has_function(FUNCTION)).try_for_each(|script| ask(script, system))
+    for script in scripts_of(system, find) {
+        if script.has_function(FUNCTION) {
+            ask(&script, system)?;
+        }
+    }
+    Ok(())
 }
 
 fn ask(script: &Script, system: &System) -> Result<(), String> {
@@ -44,27 +49,36 @@ fn ask(script: &Script, system: &System) -> Result<(), String> {
         DryRun::start(script, MAX_STEPS, TIMEOUT).map_err(|error| format!("{}: {error}", script.file))?;
     let answer = call_function(&run, script, system);
 
-    // That depends on the load of this host, and is no reason to refuse anything.
+    // A timeout depends on the load of this host, and is no reason to refuse anything.
     let meter = &run.sandbox.meter;
-    if answer.is_err() && meter.expired() && meter.stop_reason() != Some(StopReason::Steps) {
-        tracing::warn!(script = script.file, "`{FUNCTION}` took longer than {TIMEOUT:?}, and was skipped");
+    let has_timed_out = meter.expired() && meter.stop_reason() != Some(StopReason::Steps);
+    if answer.is_err() && has_timed_out {
+        tracing::warn!(
+            script = script.file,
+            "`{FUNCTION}` took longer than {TIMEOUT:?}, and was skipped; make it faster, or move its slow \
+             checks to `preflight`"
+        );
         return Ok(());
     }
+
     match answer {
         Ok((Some(true), _)) => Ok(()),
         Ok((_, why)) => {
-            Err(format!("{}: {}", script.file, why.map(|why| why.to_string_lossy()).unwrap_or_default()))
+            let why = why.map(|why| why.to_string_lossy()).unwrap_or_default();
+            Err(format!("{}: {why}", script.file))
         }
         Err(error) => Err(describe_error(&error, &run.context)),
     }
 }
 
+/// Returns whether the script accepts the system, and its reason if it does not.
 fn call_function(
     run: &DryRun,
     script: &Script,
     system: &System,
 ) -> mlua::Result<(Option<bool>, Option<LuaString>)> {
-    let (lua, meter) = (&run.sandbox.lua, &run.sandbox.meter);
+    let lua = &run.sandbox.lua;
+    let meter = &run.sandbox.meter;
 
     let items = lua.create_table()?;
     for item in system.items.iter().filter(|item| !item.retired) {
@@ -79,7 +93,8 @@ fn call_function(
     let globals = Map::from_iter([("system".to_owned(), Value::from(system.name.clone()))]);
     let globals = json::object(lua, &globals, meter)?;
 
-    let arguments = (run.sandbox.load(script)?, FUNCTION, true, items, config, globals);
+    let is_optional = true;
+    let arguments = (run.sandbox.load(script)?, FUNCTION, is_optional, items, config, globals);
     let results = run.call(run.sandbox.run.clone(), arguments)?;
     <_>::from_lua_multi(results, lua)
 }

@@ -105,7 +105,10 @@ fn the_cache_drops_old_values_and_the_state_refuses_new_ones() {
         format!("for n = 1, 100 do flip.state.set(`{{n}}`, string.rep('x', 500000), {seconds}) end")
     };
     let error = run(&state(600)).unwrap_err();
-    assert_eq!(error, "main.lua:1: state.set: the state of all scripts would exceed 32 MiB");
+    assert_eq!(
+        error,
+        "main.lua:1: state.set: the state of all scripts would exceed 32 MiB; store less, set unused values to nil, or give them a lifetime"
+    );
     assert_eq!(run(&state(0)), Ok(()), "expired values make room");
 }
 

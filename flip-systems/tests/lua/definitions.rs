@@ -233,6 +233,7 @@ fn the_list_has_what_scripts_have() {
         include_str!("../../src/lua/api/mod.rs"),
         include_str!("../../src/lua/api/cluster.rs"),
         include_str!("../../src/lua/api/address.rs"),
+        include_str!("../../src/lua/api/encoding.rs"),
     ];
     let arms = sources.iter().flat_map(|source| source.lines());
     let names: Vec<_> =

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use ipnet::IpNet;
 use mlua::{Lua, Value};
 
-use super::{ApiContext, ApiResult, NativeLookup, text, to_lua_result};
+use super::arguments::text;
+use super::{ApiContext, ApiResult, NativeLookup, synchronous, to_lua_result};
 use crate::ip::ScriptAddresses;
 
 type AddressOperation = fn(&ScriptAddresses, IpNet, &str) -> Result<(), String>;
@@ -17,19 +18,27 @@ pub(super) fn create_function(lua: &Lua, name: &str, context: &Arc<ApiContext>) 
         "ip.announce" => ("ip.announce", ScriptAddresses::announce),
         _ => return Ok(None),
     };
+
     let context = Arc::clone(context);
     // This takes some tens of microseconds in the kernel, so it may block.
-    let f = lua.create_function(move |lua, (address, interface): (Value, Value)| {
-        let done = || -> ApiResult<()> {
-            let address = text(function, &address)?;
-            let net = flip_core::config::parse_vip(&address).map_err(|_| {
-                format!("{function}: {address:?} is not a valid interface address, with or without a prefix length")
-            })?;
-            let interface = text(&format!("{function}: interface"), &interface)?;
-            let addresses = context.shared.addresses().map_err(|error| format!("{function}: {error}"))?;
-            operation(addresses, net, &interface).map_err(|error| format!("{function}: {error}"))
-        };
-        to_lua_result(lua, done())
+    synchronous(lua.create_function(move |lua, (address, interface): (Value, Value)| {
+        to_lua_result(lua, apply(&context, function, operation, &address, &interface))
+    })?)
+}
+
+fn apply(
+    context: &ApiContext,
+    function: &str,
+    operation: AddressOperation,
+    address: &Value,
+    interface: &Value,
+) -> ApiResult<()> {
+    let address = text(function, address)?;
+    let net = flip_core::config::parse_vip(&address).map_err(|_| {
+        format!("{function}: {address:?} is not a valid interface address, with or without a prefix length")
     })?;
-    Ok(Some((Value::Function(f), false)))
+    let interface = text(&format!("{function}: interface"), interface)?;
+
+    let addresses = context.shared.addresses().map_err(|error| format!("{function}: {error}"))?;
+    operation(addresses, net, &interface).map_err(|error| format!("{function}: {error}"))
 }

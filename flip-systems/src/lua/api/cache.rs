@@ -1,21 +1,27 @@
-//! The two halves of `flip.cached`, which keeps values in the daemon's memory. The first half returns
-//! a value, or locks its name. The prelude then runs the script's function, and the second half stores
-//! the result and unlocks the name. Other calls wait meanwhile, so the function runs once for all.
+//! The two halves of `flip.cached`, which keeps values in the daemon's memory. The first half
+//! returns a value, or locks its name. The prelude then runs the script's function, and the second
+//! half stores the result and unlocks the name. Other calls wait meanwhile, so the function runs
+//! once for all.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
-use mlua::{Lua, Value};
+use flip_runtime::os::lock;
+use mlua::{Lua, MultiValue, Value};
 use tokio::sync::OwnedMutexGuard;
 
+use super::arguments::text;
 use super::state::size_in_memory;
-use super::{ApiContext, NativeLookup, text, to_lua_result};
+use super::{ApiContext, ApiResult, NativeLookup, asynchronous, synchronous, to_lua_result};
 use crate::lua::{json, limits};
-use flip_runtime::os::lock;
 
-/// A value, and when it was made.
-type CacheEntry = Option<(Instant, serde_json::Value)>;
+struct CachedValue {
+    value: serde_json::Value,
+    made_at: Instant,
+}
+
+type CacheEntry = Option<CachedValue>;
 type SharedEntry = Arc<tokio::sync::Mutex<CacheEntry>>;
 
 /// The entries of all scripts by name.
@@ -79,44 +85,59 @@ impl Slots {
         while self.by_name.len() > limits::MAX_CACHE_ENTRIES || self.bytes > limits::MAX_CACHE_BYTES {
             let oldest = self.by_name.iter().min_by_key(|(_, slot)| slot.used_at);
             let Some(name) = oldest.map(|(name, _)| name.clone()) else { return };
-            self.bytes -= self.by_name.remove(&name).map_or(0, |slot| slot.bytes);
+            if let Some(slot) = self.by_name.remove(&name) {
+                self.bytes -= slot.bytes;
+            }
         }
     }
 }
 
 pub(super) fn create_lookup(lua: &Lua, context: Arc<ApiContext>) -> NativeLookup {
-    let lookup = lua.create_async_function(move |lua, (name, seconds): (Value, Value)| {
-        let context = Arc::clone(&context);
-        async move {
-            let (Ok(name), Ok(seconds)) = (text("cached", &name), lua.unpack::<f64>(seconds)) else {
-                return to_lua_result::<()>(
-                    &lua,
-                    Err("cached: expected a name, seconds and a function".to_owned()),
-                );
-            };
-            lock(&context.cache_locks.0).remove(&name);
-            let entry = context.shared.cache.entry(&name).lock_owned().await;
-            if let Some((_, value)) =
-                entry.as_ref().filter(|(made, _)| made.elapsed().as_secs_f64() < seconds)
-            {
-                return to_lua_result(&lua, Ok(json::to_lua(&lua, value, &context.meter)?));
-            }
-            lock(&context.cache_locks.0).insert(name, entry);
-            to_lua_result(&lua, Ok(Value::Nil))
-        }
-    })?;
-    Ok(Some((Value::Function(lookup), true)))
+    asynchronous(lua.create_async_function(move |lua, (name, seconds): (Value, Value)| {
+        lookup(lua, Arc::clone(&context), name, seconds)
+    })?)
 }
 
 pub(super) fn create_store(lua: &Lua, context: Arc<ApiContext>) -> NativeLookup {
-    let store = lua.create_function(move |lua, (name, value): (String, Value)| {
-        let entry = lock(&context.cache_locks.0).remove(&name);
-        let json = (!value.is_nil()).then(|| json::from_lua(lua, &value, &context.meter)).transpose();
-        if let (Some(mut entry), Ok(json)) = (entry, &json) {
-            context.shared.cache.resize(&name, json.as_ref());
-            *entry = json.clone().map(|json| (Instant::now(), json));
+    synchronous(lua.create_function(move |lua, (name, value): (String, Value)| {
+        to_lua_result(lua, store(lua, &context, &name, &value))
+    })?)
+}
+
+/// Returns the value of a name if it is younger than `seconds`. Otherwise it returns nil, and this
+/// call keeps the name locked.
+async fn lookup(lua: Lua, context: Arc<ApiContext>, name: Value, seconds: Value) -> mlua::Result<MultiValue> {
+    let (Ok(name), Ok(seconds)) = (text("cached", &name), lua.unpack::<f64>(seconds)) else {
+        return to_lua_result::<()>(&lua, Err("cached: expected a name, seconds and a function".to_owned()));
+    };
+
+    // A call that has locked this name before would otherwise wait for itself.
+    lock(&context.cache_locks.0).remove(&name);
+    let entry = context.shared.cache.entry(&name).lock_owned().await;
+    if let Some(cached) = &*entry
+        && cached.made_at.elapsed().as_secs_f64() < seconds
+    {
+        return to_lua_result(&lua, Ok(json::to_lua(&lua, &cached.value, &context.meter)?));
+    }
+
+    lock(&context.cache_locks.0).insert(name, entry);
+    to_lua_result(&lua, Ok(Value::Nil))
+}
+
+/// Stores a value under a name that this call has locked, or clears it for nil. The name is
+/// unlocked in any case.
+fn store(lua: &Lua, context: &ApiContext, name: &str, value: &Value) -> ApiResult<()> {
+    let locked_entry = lock(&context.cache_locks.0).remove(name);
+    let json = match value {
+        Value::Nil => None,
+        value => {
+            Some(json::from_lua(lua, value, &context.meter).map_err(|error| format!("cached: {error}"))?)
         }
-        to_lua_result(lua, json.map(drop).map_err(|error| format!("cached: {error}")))
-    })?;
-    Ok(Some((Value::Function(store), false)))
+    };
+
+    if let Some(mut entry) = locked_entry {
+        context.shared.cache.resize(name, json.as_ref());
+        *entry = json.map(|value| CachedValue { value, made_at: Instant::now() });
+    }
+    Ok(())
 }

@@ -6,80 +6,110 @@ use std::sync::Arc;
 use flip_core::status::Status;
 use mlua::{Lua, MultiValue, Table, Value};
 
-use super::{ApiContext, ApiResult, NativeLookup, text, to_lua_result};
+use super::arguments::text;
+use super::{ApiContext, ApiResult, NativeLookup, asynchronous, to_lua_result};
 use crate::lua::host::HostFuture;
 use crate::lua::json;
 use crate::lua::meter::Meter;
 
+type StatusRequest = HostFuture<Arc<Status>>;
+
 pub(super) fn create_function(lua: &Lua, name: &str, context: &Arc<ApiContext>) -> NativeLookup {
     let host = Arc::clone(&context.shared.host);
     let context = Arc::clone(context);
-    let f = match name {
-        "members" => lua.create_async_function(move |lua, ()| {
-            let status = host.status();
-            async move {
-                match status.await {
-                    Ok(status) => to_lua_result(&lua, Ok(members(&lua, &status)?)),
-                    Err(error) => to_lua_result::<()>(&lua, Err(format!("members: {error}"))),
-                }
-            }
-        })?,
+
+    let function = match name {
+        "members" => lua.create_async_function(move |lua, ()| await_members(lua, host.status()))?,
         "items" => lua.create_async_function(move |lua, system: Value| {
-            let status = host.status();
             let system = if system.is_nil() { Ok(context.system.clone()) } else { text("items", &system) };
-            async move {
-                let found = match (system, status.await) {
-                    (Ok(system), Ok(status)) => items(&lua, &system, &status)?,
-                    (Err(error), _) => Err(error),
-                    (_, Err(error)) => Err(format!("items: {error}")),
-                };
-                to_lua_result(&lua, found)
-            }
+            await_items(lua, host.status(), system)
         })?,
         "get_facts" => lua.create_async_function(move |lua, server: Value| {
-            let status = host.status();
-            let meter = Arc::clone(&context.meter);
             let server = if server.is_nil() { Ok(None) } else { text("get_facts", &server).map(Some) };
-            async move {
-                let found = match (server, status.await) {
-                    (Ok(server), Ok(status)) => facts(&lua, server.as_deref(), &status, &meter)?,
-                    (Err(error), _) => Err(error),
-                    (_, Err(error)) => Err(format!("get_facts: {error}")),
-                };
-                to_lua_result(&lua, found)
-            }
+            await_facts(lua, host.status(), server, Arc::clone(&context.meter))
         })?,
         "set_fact" => lua.create_async_function(move |lua, (key, value): (Value, Value)| {
-            let request = text("set_fact", &key).and_then(|key| {
-                let json = (!value.is_nil()).then(|| json::from_lua(&lua, &value, &context.meter));
-                let json = json.transpose().map_err(|error| format!("set_fact: {error}"))?;
-                Ok(host.set_fact(key, json.map(|json| json.to_string())))
-            });
+            let request = request_set_fact(&lua, &context, &key, &value);
             await_request(lua, "set_fact", request)
         })?,
         "active" => lua.create_async_function(move |lua, (active, reason): (Value, Value)| {
-            let request = match active {
-                Value::Boolean(active) => {
-                    text("active: reason", &reason).map(|why| host.set_active(active, why))
-                }
-                other => Err(format!("active: expected true or false, found {}", other.type_name())),
-            };
-            await_request(lua, "active", request)
+            await_request(lua, "active", request_set_active(&context, &active, &reason))
         })?,
         _ => return Ok(None),
     };
-    Ok(Some((Value::Function(f), true)))
+    asynchronous(function)
+}
+
+async fn await_members(lua: Lua, status: StatusRequest) -> mlua::Result<MultiValue> {
+    let found = match status.await {
+        Ok(status) => Ok(members(&lua, &status)?),
+        Err(error) => Err(format!("members: {error}")),
+    };
+    to_lua_result(&lua, found)
+}
+
+async fn await_items(lua: Lua, status: StatusRequest, system: ApiResult<String>) -> mlua::Result<MultiValue> {
+    let found = match (system, status.await) {
+        (Ok(system), Ok(status)) => items(&lua, &system, &status)?,
+        (Err(error), _) => Err(error),
+        (_, Err(error)) => Err(format!("items: {error}")),
+    };
+    to_lua_result(&lua, found)
+}
+
+async fn await_facts(
+    lua: Lua,
+    status: StatusRequest,
+    server: ApiResult<Option<String>>,
+    meter: Arc<Meter>,
+) -> mlua::Result<MultiValue> {
+    let found = match (server, status.await) {
+        (Ok(server), Ok(status)) => facts(&lua, server.as_deref(), &status, &meter)?,
+        (Err(error), _) => Err(error),
+        (_, Err(error)) => Err(format!("get_facts: {error}")),
+    };
+    to_lua_result(&lua, found)
+}
+
+/// A value of nil withdraws the fact.
+fn request_set_fact(
+    lua: &Lua,
+    context: &ApiContext,
+    key: &Value,
+    value: &Value,
+) -> ApiResult<HostFuture<()>> {
+    let key = text("set_fact", key)?;
+    if value.is_nil() {
+        return Ok(context.shared.host.set_fact(key, None));
+    }
+
+    let json = json::from_lua(lua, value, &context.meter).map_err(|error| format!("set_fact: {error}"))?;
+    Ok(context.shared.host.set_fact(key, Some(json.to_string())))
+}
+
+fn request_set_active(context: &ApiContext, active: &Value, reason: &Value) -> ApiResult<HostFuture<()>> {
+    let Value::Boolean(active) = active else {
+        return Err(format!("active: expected true or false, found {}", active.type_name()));
+    };
+    let reason = text("active: reason", reason)?;
+    Ok(context.shared.host.set_active(*active, reason))
 }
 
 /// Waits for the host to carry out a request, if its arguments were valid.
 async fn await_request(lua: Lua, name: &str, request: ApiResult<HostFuture<()>>) -> mlua::Result<MultiValue> {
-    let result = async { request?.await.map_err(|error| format!("{name}: {error}")) }.await;
+    let result = match request {
+        Ok(request) => request.await.map_err(|error| format!("{name}: {error}")),
+        Err(error) => Err(error),
+    };
     to_lua_result(&lua, result)
 }
 
 /// Returns the name of a state, as in `flip status --json`.
 fn state_name(state: impl serde::Serialize) -> String {
-    serde_json::to_value(state).ok().and_then(|name| Some(name.as_str()?.to_owned())).unwrap_or_default()
+    match serde_json::to_value(state) {
+        Ok(serde_json::Value::String(name)) => name,
+        _ => String::new(),
+    }
 }
 
 /// Returns the list of servers.
@@ -100,6 +130,7 @@ pub(in crate::lua) fn members(lua: &Lua, status: &Status) -> mlua::Result<Table>
     Ok(list)
 }
 
+/// Returns the list of a system's items.
 fn items(lua: &Lua, system: &str, status: &Status) -> mlua::Result<ApiResult<Table>> {
     let list = lua.create_table()?;
     for item in status.items.iter().filter(|item| item.system == system) {
@@ -108,6 +139,7 @@ fn items(lua: &Lua, system: &str, status: &Status) -> mlua::Result<ApiResult<Tab
         let addresses = item.addresses.iter().filter_map(|address| address.split('/').next());
         entry.raw_set("addresses", lua.create_sequence_from(addresses)?)?;
         entry.raw_set("wanted", lua.create_sequence_from(item.wanted.iter().map(String::as_str))?)?;
+
         let holders = lua.create_table()?;
         for holder in &item.holders {
             holders.raw_set(holder.server.as_str(), state_name(holder.state))?;
@@ -115,6 +147,7 @@ fn items(lua: &Lua, system: &str, status: &Status) -> mlua::Result<ApiResult<Tab
         entry.raw_set("holders", holders)?;
         list.raw_push(entry)?;
     }
+
     if list.raw_len() == 0 {
         let known: BTreeSet<_> = status.items.iter().map(|item| item.system.as_str()).collect();
         let known = Vec::from_iter(known).join(", ");
@@ -135,11 +168,15 @@ fn facts(lua: &Lua, server: Option<&str>, status: &Status, meter: &Meter) -> mlu
             let Ok(value) = serde_json::from_str::<serde_json::Value>(value) else { continue };
             facts.raw_set(key.as_str(), json::to_lua(lua, &value, meter)?)?;
         }
+
         if server == Some(member.id.as_str()) {
             return Ok(Ok(facts));
         }
         all.raw_set(member.id.as_str(), facts)?;
     }
-    let Some(server) = server else { return Ok(Ok(all)) };
-    Ok(Err(format!("get_facts: no server named {server:?}")))
+
+    match server {
+        Some(server) => Ok(Err(format!("get_facts: no server named {server:?}"))),
+        None => Ok(Ok(all)),
+    }
 }

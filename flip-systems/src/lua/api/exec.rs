@@ -1,16 +1,24 @@
 //! `flip.exec`: runs a program for a script, without a shell, with limits on its time and output.
 
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStringExt as _;
 use std::os::unix::process::ExitStatusExt as _;
+use std::path::PathBuf;
 use std::process::Stdio;
+use std::sync::Arc;
 use std::time::Duration;
 
+use mlua::{BString, Value};
 use tokio::process::Command;
 
+use super::arguments::{bytes, field, optional_field, reject_unknown_keys, string_pairs, timeout};
+use super::{ApiContext, ApiResult};
 use crate::lua::limits::MAX_TEXT_BYTES;
 use crate::process::runner::{self, RunError, RunOptions};
 
 /// See [`RunOptions::drain_timeout`].
 const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_millis(200);
+const MAX_ARGUMENTS: usize = 1000;
 
 pub(in crate::lua) struct ExecRequest {
     pub(in crate::lua) command: Command,
@@ -34,21 +42,93 @@ impl ExecRequest {
     }
 }
 
+/// The function for scripts. Returns the exit code, the standard output and the standard error.
+pub(super) async fn exec(
+    context: Arc<ApiContext>,
+    (program, args, options): (Value, Value, Value),
+) -> ApiResult<(i32, BString, BString)> {
+    let request = parse_request(&context, &program, &args, &options)?;
+    let output = match context.shared.recording.get() {
+        Some(recording) => recording.exec(request).await?,
+        None => run(request).await?,
+    };
+    Ok((output.code, BString::from(output.stdout), BString::from(output.stderr)))
+}
+
+fn parse_request(
+    context: &ApiContext,
+    program: &Value,
+    args: &Value,
+    options: &Value,
+) -> ApiResult<ExecRequest> {
+    let mut command = Command::new(parse_program(context, program)?);
+    command.args(parse_arguments(args)?);
+
+    let options = match options {
+        Value::Nil => None,
+        Value::Table(table) => Some(table),
+        other => return Err(format!("exec: expected a table of options, found {}", other.type_name())),
+    };
+    let mut stdin = Vec::new();
+    if let Some(options) = options {
+        reject_unknown_keys("exec", options, &["timeout", "stdin", "env"])?;
+        for (name, value) in string_pairs("exec: env", &field(options, "env")?)? {
+            command.env(name, OsString::from_vec(value));
+        }
+        stdin = optional_field("exec", options, "stdin", bytes)?.unwrap_or_default();
+    }
+
+    Ok(ExecRequest { command, stdin, timeout: timeout("exec", options)? })
+}
+
+/// A name without a slash is left to the search in `PATH`.
+fn parse_program(context: &ApiContext, value: &Value) -> ApiResult<PathBuf> {
+    let name = bytes("exec", value)?;
+    let is_path = name.contains(&b'/');
+
+    let program = PathBuf::from(OsString::from_vec(name));
+    Ok(if is_path { context.shared.resolve_path(program) } else { program })
+}
+
+fn parse_arguments(args: &Value) -> ApiResult<Vec<OsString>> {
+    let list = match args {
+        Value::Nil => return Ok(Vec::new()),
+        Value::Table(list) => list,
+        other => return Err(format!("exec: expected a list of arguments, found {}", other.type_name())),
+    };
+    if list.raw_len() > MAX_ARGUMENTS {
+        return Err(format!("exec: too many arguments (maximum {MAX_ARGUMENTS})"));
+    }
+
+    let mut arguments = Vec::new();
+    for at in 1..=list.raw_len() {
+        let value = list.raw_get::<Value>(at).map_err(|error| error.to_string())?;
+        arguments.push(OsString::from_vec(bytes(&format!("exec: argument {at}"), &value)?));
+    }
+    Ok(arguments)
+}
+
 /// Runs a process until it exits. Dropping the future kills its process group.
 pub(in crate::lua) async fn run(request: ExecRequest) -> Result<ExecOutput, String> {
     let ExecRequest { mut command, stdin, timeout } = request;
     let name = command.as_std().get_program().to_string_lossy().into_owned();
     let options = RunOptions { input: &stdin, drain_timeout: OUTPUT_DRAIN_TIMEOUT, run_key: None };
-    let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
-    let on_stdout = |chunk: &[u8]| append_output(&mut stdout, chunk);
-    let on_stderr = |chunk: &[u8]| append_output(&mut stderr, chunk);
-    let run = runner::run(command.stdout(Stdio::piped()), options, on_stdout, on_stderr);
+
+    let mut stdout = Vec::new();
+    let mut stderr = Vec::new();
+    let run = runner::run(
+        command.stdout(Stdio::piped()),
+        options,
+        |chunk: &[u8]| append_output(&mut stdout, chunk),
+        |chunk: &[u8]| append_output(&mut stderr, chunk),
+    );
     let status = match tokio::time::timeout(timeout, run).await {
         Ok(Ok(status)) => status,
         Ok(Err(RunError::NotStarted(why))) => return Err(format!("exec: {why}")),
         Ok(Err(RunError::Aborted(why))) => return Err(format!("exec: {name}: {why}")),
         Err(_) => return Err(format!("exec: {name} timed out after {timeout:?}")),
     };
+
     let code = status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or_default());
     Ok(ExecOutput { code, stdout, stderr })
 }

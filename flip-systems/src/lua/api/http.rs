@@ -3,12 +3,11 @@
 use std::num::NonZeroUsize;
 use std::sync::Arc;
 
-use mlua::{BString, IntoLua, IntoLuaMulti, Lua, MultiValue, Value};
+use mlua::{BString, IntoLua, IntoLuaMulti, Lua, MultiValue, Table, Value};
 use tokio::task::JoinSet;
 
-use super::{
-    ApiContext, ApiResult, bytes, field, optional_field, reject_unknown_keys, string_pairs, text, timeout,
-};
+use super::arguments::{bytes, field, optional_field, reject_unknown_keys, string_pairs, text, timeout};
+use super::{ApiContext, ApiResult};
 use crate::lua::limits::{MAX_CONCURRENT_REQUESTS, MAX_TEXT_BYTES};
 use crate::net::http::{self, HttpError, HttpRequest, HttpResponse};
 
@@ -29,12 +28,13 @@ pub(super) async fn try_send(context: Arc<ApiContext>, options: Value) -> ApiRes
     Ok(HttpOutcome(send_or_replay(context, request).await))
 }
 
-/// Sends several requests at once. Returns the position and the outcome of the first one to end, and cancels
-/// the others.
+/// Sends several requests at once. Returns the position and the outcome of the first one to end,
+/// and cancels the others.
 pub(super) async fn send_any(context: Arc<ApiContext>, list: Value) -> ApiResult<(usize, HttpOutcome)> {
-    let list = list.as_table().filter(|list| (1..=MAX_CONCURRENT_REQUESTS).contains(&list.raw_len()));
-    let list =
-        list.ok_or_else(|| format!("http_any: expected a list of 1 to {MAX_CONCURRENT_REQUESTS} requests"))?;
+    let list = match list.as_table() {
+        Some(list) if (1..=MAX_CONCURRENT_REQUESTS).contains(&list.raw_len()) => list,
+        _ => return Err(format!("http_any: expected a list of 1 to {MAX_CONCURRENT_REQUESTS} requests")),
+    };
 
     let mut requests = Vec::new();
     for (position, options) in (1..).zip(list.sequence_values::<Value>()) {
@@ -70,19 +70,19 @@ fn parse_request(context: &ApiContext, options: &Value) -> ApiResult<HttpRequest
     };
     reject_unknown_keys("http", options, &OPTIONS)?;
 
-    let file = |key| {
-        let path = optional_field("http", options, key, text)?;
-        ApiResult::Ok(path.map(|path| context.shared.resolve_path(path.into()).display().to_string()))
-    };
-    let identity = match (file("cert_file")?, file("key_file")?) {
-        (Some(certificate), Some(key)) => Some([certificate, key]),
-        (None, None) => None,
-        _ => return Err("http: `cert_file` and `key_file` must be set together".to_owned()),
-    };
+    let identity =
+        match (file_option(context, options, "cert_file")?, file_option(context, options, "key_file")?) {
+            (Some(certificate), Some(key)) => Some([certificate, key]),
+            (None, None) => None,
+            _ => return Err("http: `cert_file` and `key_file` must be set together".to_owned()),
+        };
 
-    let lines = optional_field("http", options, "lines", text)?;
-    let lines = lines.map(|lines| lines.parse::<NonZeroUsize>()).transpose();
-    let lines = lines.map_err(|_| "http: lines: expected a whole number, at least 1")?;
+    let lines = match optional_field("http", options, "lines", text)? {
+        Some(digits) => Some(
+            digits.parse::<NonZeroUsize>().map_err(|_| "http: lines: expected a whole number, at least 1")?,
+        ),
+        None => None,
+    };
 
     Ok(HttpRequest {
         method: optional_field("http", options, "method", text)?.unwrap_or_else(|| "GET".to_owned()),
@@ -90,12 +90,18 @@ fn parse_request(context: &ApiContext, options: &Value) -> ApiResult<HttpRequest
         headers: string_pairs("http: headers", &field(options, "headers")?)?,
         body: optional_field("http", options, "body", bytes)?.unwrap_or_default(),
         timeout: timeout("http", Some(options))?,
-        ca_file: file("ca_file")?,
+        ca_file: file_option(context, options, "ca_file")?,
         identity,
         lines: lines.map(NonZeroUsize::get),
         proxy: optional_field("http", options, "proxy", text)?,
         max_response_len: MAX_TEXT_BYTES,
     })
+}
+
+/// Returns the path of the file that an option names, unless it is nil.
+fn file_option(context: &ApiContext, options: &Table, key: &str) -> ApiResult<Option<String>> {
+    let Some(path) = optional_field("http", options, key, text)? else { return Ok(None) };
+    Ok(Some(context.shared.resolve_path(path.into()).display().to_string()))
 }
 
 impl IntoLua for HttpResponse {

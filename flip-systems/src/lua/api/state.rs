@@ -1,7 +1,9 @@
-//! `flip.state` and `flip.item_state`: named values that last from call to call, in the daemon's memory.
+//! `flip.state` and `flip.item_state`: named values that last from call to call, in the daemon's
+//! memory.
 //!
-//! The operations are those of memcached. `add` and `incr` are atomic, so they serve as a lock and as a
-//! counter. Unlike the cache, this store never drops a value early: a write fails if it is full.
+//! The operations are those of memcached. `add` and `incr` are atomic, so they serve as a lock and
+//! as a counter. Unlike the cache, this store never drops a value early: a write fails if it is
+//! full.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -10,7 +12,8 @@ use std::time::{Duration, Instant};
 use flip_runtime::os::lock;
 use mlua::{Lua, Value};
 
-use super::{ApiContext, ApiResult, NativeLookup, text, to_lua_result};
+use super::arguments::text;
+use super::{ApiContext, ApiResult, NativeLookup, synchronous, to_lua_result};
 use crate::lua::json;
 use crate::lua::limits::MAX_STATE_BYTES;
 
@@ -34,12 +37,13 @@ struct Entry {
 
 /// Returns about how many bytes of memory a value takes.
 pub(super) fn size_in_memory(json: &Json) -> usize {
-    let of_field = |(key, value): (&String, &Json)| size_of::<String>() + key.len() + size_in_memory(value);
     let on_heap = match json {
         Json::Null | Json::Bool(_) | Json::Number(_) => 0,
         Json::String(text) => text.len(),
         Json::Array(values) => values.iter().map(size_in_memory).sum(),
-        Json::Object(fields) => fields.iter().map(of_field).sum(),
+        Json::Object(fields) => {
+            fields.iter().map(|(key, value)| size_of::<String>() + key.len() + size_in_memory(value)).sum()
+        }
     };
     size_of::<Json>() + on_heap
 }
@@ -74,11 +78,15 @@ impl Entries {
     }
 
     fn remove(&mut self, key: &str) {
-        self.bytes -= self.by_key.remove(key).map_or(0, |entry| entry.bytes);
+        if let Some(entry) = self.by_key.remove(key) {
+            self.bytes -= entry.bytes;
+        }
     }
 
     fn insert(&mut self, key: String, value: Json, expires: Option<Instant>, now: Instant) -> ApiResult<()> {
         let bytes = key.len() + size_of::<Entry>() + size_in_memory(&value);
+
+        // Expired values are removed only when their room is needed.
         if self.bytes + bytes > MAX_STATE_BYTES {
             self.by_key.retain(|_, entry| entry.is_live(now));
             self.bytes = self.by_key.values().map(|entry| entry.bytes).sum();
@@ -86,7 +94,11 @@ impl Entries {
 
         let replaced = self.by_key.get(&key).map_or(0, |entry| entry.bytes);
         if self.bytes - replaced + bytes > MAX_STATE_BYTES {
-            return Err(format!("the state of all scripts would exceed {} MiB", MAX_STATE_BYTES >> 20));
+            return Err(format!(
+                "the state of all scripts would exceed {} MiB; store less, set unused values to nil, or give \
+                 them a lifetime",
+                MAX_STATE_BYTES >> 20
+            ));
         }
 
         self.bytes = self.bytes - replaced + bytes;
@@ -122,15 +134,17 @@ pub(super) fn create_function(lua: &Lua, name: &str, context: Arc<ApiContext>) -
     let function = lua.create_function(move |lua, (key, value, seconds): (Value, Value, Value)| {
         let result = text("name", &key).and_then(|key| {
             let value = json::from_lua(lua, &value, &context.meter)?;
-            apply(&context, operation, format!("{prefix}{key}"), value, parse_lifetime(lua, seconds)?)
+            let lifetime = parse_lifetime(lua, seconds)?;
+            apply(&context, operation, format!("{prefix}{key}"), value, lifetime)
         });
+
         match result {
             Ok(Some(value)) => to_lua_result(lua, Ok(json::to_lua(lua, &value, &context.meter)?)),
             Ok(None) => to_lua_result(lua, Ok(Value::Nil)),
             Err(error) => to_lua_result::<()>(lua, Err(format!("{name}: {error}"))),
         }
     })?;
-    Ok(Some((Value::Function(function), false)))
+    synchronous(function)
 }
 
 /// Returns none for a value that is to stay.
@@ -160,9 +174,15 @@ fn apply(
             entries.remove(&key);
             Ok(None)
         }
-        Operation::Set => entries.insert(key, value, expires, now).map(|()| None),
+        Operation::Set => {
+            entries.insert(key, value, expires, now)?;
+            Ok(None)
+        }
         Operation::Add if present.is_some() => Ok(Some(false.into())),
-        Operation::Add => entries.insert(key, value, expires, now).map(|()| Some(true.into())),
+        Operation::Add => {
+            entries.insert(key, value, expires, now)?;
+            Ok(Some(true.into()))
+        }
         Operation::Incr => {
             // A counter keeps the lifetime that it got first, so that it counts within a window.
             let expires = present.map_or(expires, |entry| entry.expires);
@@ -172,7 +192,8 @@ fn apply(
             };
 
             let sum = Json::from(count + step);
-            entries.insert(key, sum.clone(), expires, now).map(|()| Some(sum))
+            entries.insert(key, sum.clone(), expires, now)?;
+            Ok(Some(sum))
         }
     }
 }

@@ -1,8 +1,6 @@
 //! Searches for plain text in linear time. Lua's own functions take time proportional to the
 //! product of both lengths, and cannot be stopped meanwhile.
 
-use std::fmt::Write;
-
 use mlua::{Lua, LuaString, Table, Value};
 
 use crate::lua::meter::Meter;
@@ -16,7 +14,10 @@ pub(super) fn find(
     (text, needle, init): (LuaString, LuaString, Option<f64>),
     meter: &Meter,
 ) -> mlua::Result<(Option<usize>, Option<usize>)> {
-    let (text, needle) = (text.as_bytes(), needle.as_bytes());
+    let text = text.as_bytes();
+    let needle = needle.as_bytes();
+
+    // Positions in Lua begin at 1, and negative ones count from the end.
     #[expect(clippy::cast_possible_truncation, reason = "strings are shorter than 2^53")]
     let start = match init.unwrap_or(1.0) {
         init if init >= 1.0 => init as usize - 1,
@@ -24,8 +25,11 @@ pub(super) fn find(
         _ => 0,
     };
     let Some(rest) = text.get(start..) else { return Ok((None, None)) };
-    let found = KmpSearch::new(&needle, meter).find(rest);
-    Ok(found.map_or((None, None), |at| (Some(start + at + 1), Some(start + at + needle.len()))))
+
+    match KmpSearch::new(&needle, meter).find(rest) {
+        Some(at) => Ok((Some(start + at + 1), Some(start + at + needle.len()))),
+        None => Ok((None, None)),
+    }
 }
 
 /// `string.split(s, separator)`.
@@ -34,9 +38,11 @@ pub(super) fn split(
     (text, separator): (LuaString, LuaString),
     meter: &Meter,
 ) -> mlua::Result<Table> {
-    let (text, separator) = (text.as_bytes(), separator.as_bytes());
+    let text = text.as_bytes();
+    let separator = separator.as_bytes();
     let table = lua.create_table()?;
     let mut search = KmpSearch::new(&separator, meter);
+
     let mut rest: &[u8] = &text;
     while let Some(at) = search.find(rest) {
         table.raw_push(Value::String(lua.create_string(&rest[..at])?))?;
@@ -64,10 +70,13 @@ impl<'w> KmpSearch<'w> {
             if at % BYTES_PER_DEADLINE_CHECK == 0 && meter.expired() {
                 break;
             }
+
             while border > 0 && needle[at] != needle[border] {
                 border = borders[border - 1] as usize;
             }
-            border += usize::from(needle[at] == needle[border]);
+            if needle[at] == needle[border] {
+                border += 1;
+            }
             // Strings of scripts are always shorter than 4 GiB.
             borders[at] = u32::try_from(border).unwrap_or(u32::MAX);
         }
@@ -78,29 +87,25 @@ impl<'w> KmpSearch<'w> {
         if self.needle.is_empty() {
             return Some(0);
         }
+
         let mut matched = 0;
         for (at, byte) in text.iter().enumerate() {
             if at % BYTES_PER_DEADLINE_CHECK == BYTES_PER_DEADLINE_CHECK - 1 && self.meter.expired() {
                 return None;
             }
+
             while matched > 0 && *byte != self.needle[matched] {
                 matched = self.borders[matched - 1] as usize;
             }
-            matched += usize::from(*byte == self.needle[matched]);
+            if *byte == self.needle[matched] {
+                matched += 1;
+            }
             if matched == self.needle.len() {
                 return Some(at + 1 - matched);
             }
         }
         None
     }
-}
-
-/// Returns bytes as hexadecimal digits.
-pub(super) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::new(), |mut digits, byte| {
-        let _infallible = write!(digits, "{byte:02x}");
-        digits
-    })
 }
 
 #[cfg(test)]

@@ -1,0 +1,98 @@
+//! Parses the arguments of the functions of `flip`. `function` names the place in messages.
+
+use std::time::Duration;
+
+use mlua::{Table, Value};
+
+use super::ApiResult;
+use crate::lua::limits;
+
+const MAX_STRING_PAIRS: usize = 256;
+
+/// Returns the bytes of a string or a number.
+pub(super) fn bytes(function: &str, value: &Value) -> ApiResult<Vec<u8>> {
+    match value {
+        Value::String(text) => Ok(text.as_bytes().to_vec()),
+        Value::Integer(number) => Ok(number.to_string().into_bytes()),
+        Value::Number(number) => Ok(number.to_string().into_bytes()),
+        other => Err(format!("{function}: expected a string, found {}", other.type_name())),
+    }
+}
+
+pub(in crate::lua) fn text(function: &str, value: &Value) -> ApiResult<String> {
+    String::from_utf8(bytes(function, value)?)
+        .map_err(|_| format!("{function}: the string is not valid UTF-8"))
+}
+
+/// Parses a number of milliseconds.
+pub(in crate::lua) fn millis(function: &str, value: &Value) -> ApiResult<Duration> {
+    const MAX_MILLIS: f64 = 365.0 * 24.0 * 3600.0 * 1000.0;
+    let number = match value {
+        #[expect(clippy::cast_precision_loss, reason = "a year of milliseconds is exact")]
+        Value::Integer(number) => *number as f64,
+        Value::Number(number) => *number,
+        other => return Err(format!("{function}: expected milliseconds, found {}", other.type_name())),
+    };
+
+    if (0.0..=MAX_MILLIS).contains(&number) {
+        Ok(Duration::from_secs_f64(number / 1000.0))
+    } else {
+        Err(format!("{function}: expected a duration in milliseconds (at most one year), found {number}"))
+    }
+}
+
+/// Returns a field of a table of options.
+pub(super) fn field(options: &Table, key: &str) -> ApiResult<Value> {
+    options.get::<Value>(key).map_err(|error| error.to_string())
+}
+
+/// Returns the option `timeout`, or its default.
+pub(super) fn timeout(function: &str, options: Option<&Table>) -> ApiResult<Duration> {
+    let Some(options) = options else { return Ok(limits::DEFAULT_IO_TIMEOUT) };
+    Ok(optional_field(function, options, "timeout", millis)?.unwrap_or(limits::DEFAULT_IO_TIMEOUT))
+}
+
+/// Parses the option `key` of `function`, unless it is nil.
+pub(super) fn optional_field<T>(
+    function: &str,
+    options: &Table,
+    key: &str,
+    parse: fn(&str, &Value) -> ApiResult<T>,
+) -> ApiResult<Option<T>> {
+    match field(options, key)? {
+        Value::Nil => Ok(None),
+        value => parse(&format!("{function}: {key}"), &value).map(Some),
+    }
+}
+
+/// Returns the pairs of a table of strings, in ascending order.
+pub(super) fn string_pairs(function: &str, value: &Value) -> ApiResult<Vec<(String, Vec<u8>)>> {
+    let table = match value {
+        Value::Nil => return Ok(Vec::new()),
+        Value::Table(table) => table,
+        other => return Err(format!("{function}: expected a table, found {}", other.type_name())),
+    };
+
+    let mut pairs = Vec::new();
+    for pair in table.pairs::<Value, Value>() {
+        let (key, value) = pair.map_err(|error| error.to_string())?;
+        pairs.push((text(function, &key)?, bytes(function, &value)?));
+        if pairs.len() > MAX_STRING_PAIRS {
+            return Err(format!("{function}: more than {MAX_STRING_PAIRS} entries"));
+        }
+    }
+
+    pairs.sort();
+    Ok(pairs)
+}
+
+pub(super) fn reject_unknown_keys(function: &str, options: &Table, known: &[&str]) -> ApiResult<()> {
+    for pair in options.pairs::<Value, Value>() {
+        let (key, _) = pair.map_err(|error| error.to_string())?;
+        let key = text(function, &key)?;
+        if !known.contains(&key.as_str()) {
+            return Err(format!("{function}: unknown option {key:?}; available: {}", known.join(", ")));
+        }
+    }
+    Ok(())
+}

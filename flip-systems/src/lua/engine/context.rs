@@ -1,0 +1,152 @@
+//! The state that all calls of an engine share, and the limits on how many run at a time.
+
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::{Duration, Instant};
+
+use flip_runtime::os::lock;
+use mlua::StdLib;
+use tokio::sync::Semaphore;
+
+use super::{EngineSetup, ScriptCall, ScriptHook, ScriptOutcome};
+use crate::ip::ScriptAddresses;
+use crate::lua::api::ApiContext;
+use crate::lua::api::cache::Cache;
+use crate::lua::api::state::StateStore;
+use crate::lua::call::{self, Attempt, EntryPoint};
+use crate::lua::host::{Host, Log, ScriptLogLevel, ScriptLogLine};
+use crate::lua::limits::{self, ScriptLimits};
+use crate::lua::recording::Recording;
+use crate::lua::sandbox::{self, Sandbox};
+
+/// Everything that calls share.
+pub(in crate::lua) struct EngineContext {
+    pub(in crate::lua) host: Arc<dyn Host>,
+    pub(in crate::lua) log: Arc<dyn Log>,
+    pub(in crate::lua) limits: ScriptLimits,
+    /// The id of this server.
+    pub(in crate::lua) node: String,
+    pub(in crate::lua) measure_cpu: bool,
+    siblings: usize,
+    addresses: OnceLock<Result<ScriptAddresses, String>>,
+    prelude: Vec<u8>,
+    call_permits: Semaphore,
+    /// Separate, so that calls of `observe` that hang hold up no other hook.
+    observe_permits: Semaphore,
+    pub(in crate::lua) cache: Cache,
+    pub(in crate::lua) state: StateStore,
+    /// The directory at which relative paths begin.
+    config_dir: Option<PathBuf>,
+    /// The sum of the pauses that were skipped because answers are replayed.
+    skipped_time: Mutex<Duration>,
+    /// The answers that replace the network, or are copied from it.
+    pub(in crate::lua) recording: OnceLock<Arc<Recording>>,
+}
+
+impl EngineContext {
+    pub(in crate::lua) fn new(setup: &EngineSetup) -> mlua::Result<Self> {
+        Ok(Self {
+            host: Arc::clone(&setup.host),
+            log: Arc::clone(&setup.log),
+            limits: setup.limits,
+            node: setup.node.clone(),
+            measure_cpu: setup.account,
+            siblings: setup.siblings,
+            addresses: OnceLock::new(),
+            prelude: sandbox::compile_prelude()?,
+            call_permits: Semaphore::new(limits::MAX_CONCURRENT_CALLS),
+            observe_permits: Semaphore::new(limits::MAX_CONCURRENT_OBSERVATIONS),
+            cache: Cache::default(),
+            state: StateStore::default(),
+            config_dir: setup.scripts.config_dir().map(PathBuf::from),
+            skipped_time: Mutex::default(),
+            recording: OnceLock::new(),
+        })
+    }
+
+    /// Returns the addresses for `flip.ip`, which are opened when a script first uses them.
+    pub(in crate::lua) fn addresses(&self) -> Result<&ScriptAddresses, String> {
+        self.addresses.get_or_init(|| ScriptAddresses::open(self.siblings)).as_ref().map_err(Clone::clone)
+    }
+
+    /// Runs a call once, as soon as it gets a permit.
+    pub(super) async fn execute(self: &Arc<Self>, call: &ScriptCall, entry: &EntryPoint) -> Attempt {
+        let permits =
+            if call.hook == ScriptHook::Observe { &self.observe_permits } else { &self.call_permits };
+        // The semaphores are never closed.
+        let _permit = permits.acquire().await;
+        call::execute(self, call, entry).await
+    }
+
+    /// Runs a call again and again while the script asks for that, within the call's timeout.
+    pub(super) async fn execute_with_retries(
+        self: &Arc<Self>,
+        call: &ScriptCall,
+        entry: &EntryPoint,
+    ) -> Attempt {
+        let mut spent = Duration::ZERO;
+        loop {
+            let attempt = self.execute(call, entry).await;
+            let Some(delay) = attempt.retry_after else { return attempt };
+            let Ok(ScriptOutcome::No(why)) = &attempt.report.result else { return attempt };
+
+            spent += attempt.report.wall + delay;
+            if spent >= call.timeout || self.has_diverged_from_recording() {
+                return attempt;
+            }
+
+            self.log.line(&ScriptLogLine {
+                level: ScriptLogLevel::Debug,
+                script: &call.script.file,
+                system: &call.system,
+                item: &call.item,
+                text: &format!("{why}; calling it again in {} ms", delay.as_millis()),
+            });
+            self.sleep(delay).await;
+        }
+    }
+
+    fn has_diverged_from_recording(&self) -> bool {
+        self.recording.get().is_some_and(|recording| recording.has_diverged())
+    }
+
+    /// Waits, unless recorded answers stand in for the network.
+    pub(in crate::lua) async fn sleep(&self, pause: Duration) {
+        match self.replay() {
+            Some(_) => *lock(&self.skipped_time) += pause,
+            None => tokio::time::sleep(pause).await,
+        }
+    }
+
+    /// Returns the time by which values of the state expire. It includes the pauses that were
+    /// skipped.
+    pub(in crate::lua) fn now(&self) -> Instant {
+        Instant::now() + *lock(&self.skipped_time)
+    }
+
+    /// Returns the recorded answers, if they stand in for the network and for programs.
+    pub(in crate::lua) fn replay(&self) -> Option<&Recording> {
+        self.recording.get().map(Arc::as_ref).filter(|recording| recording.is_replay())
+    }
+
+    /// Lets a relative path begin at the config. If it exists only in the working directory, it
+    /// stays as it is, because earlier releases looked there.
+    pub(in crate::lua) fn resolve_path(&self, path: PathBuf) -> PathBuf {
+        let Some(dir) = &self.config_dir else { return path };
+        if path.is_absolute() {
+            return path;
+        }
+
+        let beside_config = dir.join(&path);
+        if !beside_config.exists() && path.exists() { path } else { beside_config }
+    }
+
+    /// Creates a new state for one script.
+    pub(in crate::lua) fn sandbox(
+        &self,
+        libraries: StdLib,
+        context: &Arc<ApiContext>,
+    ) -> mlua::Result<Sandbox> {
+        Sandbox::new(&self.prelude, &self.limits, libraries, context)
+    }
+}

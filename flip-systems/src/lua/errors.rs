@@ -1,0 +1,99 @@
+//! Turns the errors of scripts into one line each, which begins with the script's file and line.
+
+use super::api::ApiContext;
+use super::library::BUILT_IN_PREFIX;
+use super::limits::MAX_ERROR_BYTES;
+use super::meter::StopReason;
+
+/// Returns why the meter stopped the script, and where; `None` if it did not.
+pub(super) fn stop_message(context: &ApiContext) -> Option<String> {
+    let ApiContext { shared, meter, file, .. } = context;
+    let why = match meter.stop_reason()? {
+        StopReason::Time => format!("took longer than {:?}", meter.timeout()),
+        StopReason::Steps => format!("exceeded the limit of {} steps (`lua_steps`)", shared.limits.steps),
+    };
+    Some(format!("{}: {why} and was stopped", meter.stop_location().as_ref().unwrap_or(file)))
+}
+
+/// Describes an error in one line for the operator, with the script's file and line if they are
+/// known. The kind of error comes from its type. Luau reports the location only as text, at the
+/// start of the message or in the traceback, so that part has to be parsed.
+pub(super) fn describe_error(error: &mlua::Error, context: &ApiContext) -> String {
+    if let Some(message) = stop_message(context) {
+        return message;
+    }
+
+    let file = context.file.as_str();
+    match error {
+        mlua::Error::MemoryError(_) => {
+            let mib = context.shared.limits.memory >> 20;
+            format!("{file}: exceeded the memory limit of {mib} MiB (`lua_memory`)")
+        }
+        mlua::Error::RuntimeError(text) => match line_of_library_call(text, file) {
+            Some(line) => {
+                prefix_with_file(&format!("{file}:{line}: {}", without_library_location(text)), file)
+            }
+            None => prefix_with_file(text, file),
+        },
+        mlua::Error::CallbackError { traceback, cause } => {
+            locate_by_traceback(describe_error(cause, context), traceback, file)
+        }
+        other => prefix_with_file(&other.to_string(), file),
+    }
+}
+
+/// Gives a message the place of the script's innermost frame, unless it begins with its file.
+fn locate_by_traceback(message: String, traceback: &str, file: &str) -> String {
+    let has_location = message.strip_prefix(file).is_some_and(|rest| rest.starts_with(':'));
+    if has_location {
+        return message;
+    }
+    let Some(frame) = traceback.lines().find(|line| line.starts_with(file)) else { return message };
+
+    // A frame begins with `FILE:LINE`, which ends at a colon or at a space.
+    let file_and_line = frame.split(':').take(2).collect::<Vec<_>>().join(":");
+    let location = file_and_line.split_whitespace().next().unwrap_or(file);
+    format!("{location}: {message}")
+}
+
+/// Returns the script's line from which it has called a built-in module that failed.
+fn line_of_library_call(error: &str, file: &str) -> Option<u32> {
+    let (message, stack) = error.split_once("\nstack traceback:")?;
+    let frames: Vec<_> = stack.lines().map(str::trim_start).collect();
+    let own = frames.iter().position(|frame| frame.starts_with(file))?;
+
+    let is_from_library = frames[..own].iter().any(|frame| frame.starts_with(BUILT_IN_PREFIX));
+    if !is_from_library || message.starts_with(file) {
+        return None;
+    }
+
+    // The file is followed by a colon and the number of the line.
+    let after_file = frames[own].strip_prefix(file)?;
+    after_file.split(|c: char| !c.is_ascii_digit()).nth(1)?.parse().ok()
+}
+
+/// Removes a place such as `@flip/api:43: `, which is of no use to the author of a script.
+fn without_library_location(error: &str) -> &str {
+    let located = error.strip_prefix(BUILT_IN_PREFIX).and_then(|rest| rest.split_once(": "));
+    located.map_or(error, |(_, message)| message)
+}
+
+/// Returns the message without its stack, beginning with the file.
+pub(super) fn prefix_with_file(text: &str, file: &str) -> String {
+    let message = text.split("\nstack traceback:").next().unwrap_or(text).trim_end();
+    let message: String = message.chars().map(|c| if c.is_control() { ' ' } else { c }).collect();
+    truncate_message(if message.starts_with(file) { message } else { format!("{file}: {message}") })
+}
+
+pub(super) fn truncate_message(mut text: String) -> String {
+    if text.len() > MAX_ERROR_BYTES {
+        text.truncate(floor_char_boundary(&text, MAX_ERROR_BYTES));
+        text.push('…');
+    }
+    text
+}
+
+/// Returns the last position up to `limit` at which a text can be cut.
+pub(super) fn floor_char_boundary(text: &str, limit: usize) -> usize {
+    (0..=limit).rev().find(|at| text.is_char_boundary(*at)).unwrap_or_default()
+}

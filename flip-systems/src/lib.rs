@@ -2,8 +2,8 @@
 //!
 //! # flip in your own program
 //!
-//! **For members, a leader or shards, use the crate `flip-cluster`.** This crate is for programs that
-//! also want the daemon's config file, addresses, scripts or checks.
+//! **For members, a leader or shards, use the crate `flip-cluster`.** This crate is for programs
+//! that also want the daemon's config file, addresses, scripts or checks.
 //!
 //! You have something whose pieces should each be on one server at a time: shards, jobs, a leader's
 //! duties. Implement how a piece is started and stopped ([`System`]), give it a name that the
@@ -81,7 +81,7 @@
 //!     if event.to == Some(ItemState::Active) && event.item.as_deref() == Some("west") { break }
 //! }
 //!
-//! // Hands over, lets go, says goodbye.
+//! // The node hands over its items, releases them, and tells the others that it has left.
 //! node.leave();
 //! run.await??;
 //! assert!(here.lock().unwrap().is_empty());
@@ -119,7 +119,7 @@
 #![deny(unsafe_code)]
 #![cfg_attr(
     not(all(feature = "lua", feature = "checks")),
-    allow(dead_code, unused_imports, reason = "what only those use that are left out")
+    allow(dead_code, unused_imports, reason = "some code is used only by the features that are left out")
 )]
 #![warn(missing_docs)]
 

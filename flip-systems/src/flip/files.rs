@@ -4,12 +4,13 @@
 //! [`ConfigBundle`] with everything that a node needs to start. Its [`ConfigFiles`] remembers the
 //! paths, so that `flip reload` can read them again ([`ConfigFiles::again`]).
 
+mod scripts;
+mod secrets;
+
 use std::collections::BTreeSet;
 use std::fmt;
-use std::fs::Metadata;
-use std::io::{ErrorKind, Read as _};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, ToSocketAddrs as _, UdpSocket};
-use std::os::unix::fs::PermissionsExt as _;
+use std::io::Read as _;
+use std::net::{IpAddr, ToSocketAddrs as _};
 use std::path::{Path, PathBuf};
 
 use flip_core::catalog::{self, Catalog, FileLayer, LocalSettings, ResolvedScript};
@@ -17,21 +18,20 @@ use flip_core::config::{
     self, ClusterKey, Config, ConfigOverrides, ConfigProblem, ConfigSource, NamedScript, ScriptFileStatus,
     ScriptNames, SeedAddress, Severity,
 };
-use flip_core::hint::shell_path;
 use flip_core::wire::ring::key_id;
+use flip_runtime::internal::source_address;
 use serde_json::{Map, Value};
 
+use self::scripts::{ScriptLookup, load_script, misnamed_script};
+use self::secrets::{KeyFile, exposed_secret_warning};
 pub use crate::aliases::flip_files::*;
 use crate::flip::registry::Registry;
-use crate::lua::Scripts;
-use crate::lua::script::{self, Form};
+use crate::lua::{Scripts, script};
 use crate::net::udp::is_local_address;
 use crate::process::trust;
 
 /// The directory of scripts, unless `scripts_dir` names another one.
 const DEFAULT_SCRIPTS_DIR: &str = "scripts";
-/// How many bytes of a key file are read. Validation rejects a file that is longer than a key.
-const MAX_KEY_FILE_BYTES: u64 = 64 * 1024;
 /// A stand-in for the key when only the scripts matter.
 const PLACEHOLDER_KEY: &[u8] = b"0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
 
@@ -63,8 +63,8 @@ pub struct ConfigBundle {
 }
 
 impl ConfigBundle {
-    /// Returns the errors that do not stop a daemon, because earlier releases started with them: a system
-    /// that its script refuses, and a script with a wrong suffix.
+    /// Returns the errors that do not stop a daemon, because earlier releases started with them: a
+    /// system that its script refuses, and a script with a wrong suffix.
     #[doc(hidden)]
     #[must_use]
     pub fn script_errors(&self) -> Vec<ConfigProblem> {
@@ -74,11 +74,13 @@ impl ConfigBundle {
         let mut errors = Vec::new();
         for (position, system) in self.config.systems.iter().enumerate() {
             let Some(name) = self.config.missing_script(position) else { continue };
-            let Some(help) = self.files.misnamed_script(name) else { continue };
-            let (path, message) =
-                (["cluster", "system", &system.name], format!("there is no script \"{name}\""));
+            let Some(help) = misnamed_script(&self.files.scripts_dir(), name) else { continue };
+
+            let path = ["cluster", "system", &system.name];
+            let message = format!("there is no script \"{name}\"");
             errors.push(ConfigProblem::at(&source, Severity::Error, &path, &message, Some(&help)));
         }
+
         #[cfg(feature = "lua")]
         errors.extend(crate::lua::settings::refusals(&source, &self.config, &self.scripts));
         errors
@@ -199,93 +201,61 @@ fn read_config(
 ) -> Result<ConfigBundle, ReadError> {
     let text = reader(path).map_err(ReadError::File)?;
     trust::trust_owner_of(path);
-    let native_handlers: Vec<_> = registry.known().map(str::to_owned).collect();
+
     let source = ConfigSource { file: "", text: &text };
     let host_name = host_name();
-    let id =
+    let own_id =
         id.map(str::to_owned).or_else(|| config::find_local_server(&source, &host_name, is_local_address));
     let fallback_id =
-        if anywhere && id.is_none() { config::fallback_server_id(&source, &host_name) } else { None };
+        if anywhere && own_id.is_none() { config::fallback_server_id(&source, &host_name) } else { None };
     let elsewhere = fallback_id.is_some();
-    let id = id.or(fallback_id);
+    let server_id = own_id.or(fallback_id);
+
     // A pipe can be read only once.
     let translated = path.is_file() && self::read_text(path).is_ok_and(|own| own != text);
 
-    let text = text_for_server(text, id.as_deref(), &host_name).map_err(ReadError::File)?;
-    let script_names = script_names(&ConfigSource { file: "", text: &text }, &native_handlers);
+    let text = text_for_server(text, server_id.as_deref(), &host_name).map_err(ReadError::File)?;
+    let native_handlers: Vec<_> = registry.known().map(str::to_owned).collect();
     let files = ConfigFiles {
         path: path.to_owned(),
         dir: install_path.parent().unwrap_or(Path::new("")).to_owned(),
         reader,
         translated,
-        id,
+        id: server_id,
         host_name,
-        script_names,
+        script_names: script_names(&text, &native_handlers),
         native_handlers,
         text,
         key: None,
     };
-    let file = files.file();
-    let source = files.source(&file);
-    let key_file = config::key_file_path(&source).map(|path| read_key(&files.resolve_path(&path)));
-    let key_file = key_file.transpose().map_err(ReadError::File)?;
-    let key = key_file.as_ref().map(|(content, _)| content.as_slice());
-    let mut bundle = ConfigBundle { elsewhere, ..files.load(key).map_err(ReadError::Config)? };
-    bundle.files.key = Some(bundle.config.key.clone());
-    if let Some((_, Some(message))) = &key_file {
-        let help = "anyone who can read the key can forge cluster messages: run chmod 600 on the file, \
-            unless you trust all members of the file's group";
-        let warning = ConfigProblem::at(&source, Severity::Warning, &["key_file"], message, Some(help));
-        bundle.warnings.push(warning);
-    }
-    bundle.warnings.extend(exposed_secret_warning(&files));
-    #[cfg(feature = "lua")]
-    bundle.warnings.extend(crate::lua::settings::warnings(&source, &bundle.config, &bundle.scripts));
-    Ok(bundle)
+
+    Ok(ConfigBundle { elsewhere, ..files.load_with_key_file()? })
 }
 
-/// Returns a config as a server reads it. For one that it does not list, `join_systems` makes it a file
-/// for joining.
+/// Returns a config as a server reads it. For a server that it does not list, `join_systems` makes
+/// it a file for joining.
 fn text_for_server(text: String, id: Option<&str>, host_name: &str) -> Result<String, String> {
     let source = ConfigSource { file: "", text: &text };
-    let by_host_name = || config::fallback_server_id(&source, host_name).and(host_name.split('.').next());
-    let Some(id) = id.or_else(by_host_name) else { return Ok(text) };
+    let id = match id {
+        Some(id) => id,
+        // The config does not list this host, which then goes by its name without the domain.
+        None if config::fallback_server_id(&source, host_name).is_some() => {
+            host_name.split_once('.').map_or(host_name, |(name, _)| name)
+        }
+        None => return Ok(text),
+    };
 
     Ok(config::join_config_of_unlisted(&text, id, address_towards)?.unwrap_or(text))
 }
 
-/// Returns the address from which this host would send to a member. Nothing is sent.
+/// Returns the address from which this host would send to a member.
 fn address_towards(member: &SeedAddress) -> Option<IpAddr> {
-    (member.host.as_str(), member.port).to_socket_addrs().ok()?.find_map(|to| {
-        let any: IpAddr =
-            if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-        let socket = UdpSocket::bind((any, 0)).ok()?;
-        socket.connect(to).ok()?;
-        Some(socket.local_addr().ok()?.ip())
-    })
-}
-
-/// Warns about a secret in a config that every user of this host can read. It is not an error,
-/// because earlier releases accepted such a config.
-fn exposed_secret_warning(files: &ConfigFiles) -> Option<ConfigProblem> {
-    let metadata = std::fs::metadata(&files.path).ok().filter(Metadata::is_file)?;
-    let mode = Some(metadata.permissions().mode() & 0o777).filter(|mode| mode & 0o004 != 0)?;
-    let file = files.file();
-    let source = files.source(&file);
-    let secrets = config::secret_paths(&source);
-    let path: Vec<_> = secrets.first()?.iter().map(String::as_str).collect();
-    let (secret, alternative) = match path[..] {
-        ["key"] => ("the cluster key, which can be used to forge cluster messages", ", or use `key_file`"),
-        _ => ("a password or token", ""),
-    };
-    let message = format!("the config is world-readable (mode {mode:03o}) and contains {secret}");
-    let help = format!("chmod o-r {}{alternative}", shell_path(&files.path));
-    Some(ConfigProblem::at(&source, Severity::Warning, &path, &message, Some(&help)))
+    (member.host.as_str(), member.port).to_socket_addrs().ok()?.find_map(source_address)
 }
 
 /// Returns the scripts that a config names, without the native handlers.
-fn script_names(source: &ConfigSource<'_>, native: &[String]) -> ScriptNames {
-    let mut names = config::script_names(source);
+fn script_names(text: &str, native: &[String]) -> ScriptNames {
+    let mut names = config::script_names(&ConfigSource { file: "", text });
     names.names.retain(|name| !native.contains(name));
     names
 }
@@ -313,35 +283,47 @@ impl ConfigFiles {
     pub fn again(&self) -> Result<ConfigReload, Vec<String>> {
         let text = (self.reader)(&self.path).map_err(|why| vec![why])?;
         let text = text_for_server(text, self.id.as_deref(), &self.host_name).map_err(|why| vec![why])?;
-        let mut key = PLACEHOLDER_KEY.to_vec();
-        let mut is_key_known = true;
-        if let Some(path) = config::key_file_path(&ConfigSource { file: "", text: &text }) {
-            let path = self.resolve_path(&path);
-            is_key_known = false;
-            // A daemon that has dropped root may not be able to see or read the file. It still has
-            // its key.
-            if let Ok(metadata) = std::fs::metadata(&path) {
-                check_mode(&path, &metadata).map_err(|why| vec![why])?;
-                // Reading a pipe could block forever.
-                if metadata.is_file()
-                    && let Ok((content, _)) = read_key(&path)
-                {
-                    (key, is_key_known) = (content, true);
-                }
-            }
-        }
-        let mut names = script_names(&ConfigSource { file: "", text: &text }, &self.native_handlers);
+        let key = self.read_key_again(&text).map_err(|why| vec![why])?;
+
+        let mut names = script_names(&text, &self.native_handlers);
         if config::is_join_config(&text) {
             // The systems come from the cluster's catalog, so the scripts known before are kept.
-            let others = self.script_names.names.iter().filter(|name| !names.names.contains(name)).cloned();
-            names.names.extend(others.collect::<Vec<_>>());
+            let known_before: Vec<_> =
+                self.script_names.names.iter().filter(|name| !names.names.contains(name)).cloned().collect();
+            names.names.extend(known_before);
         }
+
         let files = Self { text, script_names: names, ..self.clone() };
+        let key_file = match &key {
+            ReloadedKey::InFile(content) => content.as_slice(),
+            ReloadedKey::InConfig | ReloadedKey::Unreadable => PLACEHOLDER_KEY,
+        };
         let ConfigBundle { config, scripts, known, file, .. } =
-            files.load(Some(&key)).map_err(error_lines)?;
+            files.load(Some(key_file)).map_err(error_lines)?;
+
+        let is_key_known = !matches!(key, ReloadedKey::Unreadable);
         let other_key = is_key_known && self.key.as_ref() != Some(&config.key);
         let key_id = is_key_known.then(|| key_id(&config.key));
         Ok(ConfigReload { text: files.text, file, scripts, known, other_key, key_id })
+    }
+
+    /// Reads the key file that `text` names. It fails only if the file is world-readable.
+    fn read_key_again(&self, text: &str) -> Result<ReloadedKey, String> {
+        let Some(named) = config::key_file_path(&ConfigSource { file: "", text }) else {
+            return Ok(ReloadedKey::InConfig);
+        };
+        let path = self.resolve_path(&named);
+
+        let Ok(metadata) = std::fs::metadata(&path) else { return Ok(ReloadedKey::Unreadable) };
+        secrets::check_mode(&path, &metadata)?;
+
+        // Reading a pipe could block forever.
+        if metadata.is_file()
+            && let Ok(key_file) = KeyFile::read(&path)
+        {
+            return Ok(ReloadedKey::InFile(key_file.content));
+        }
+        Ok(ReloadedKey::Unreadable)
     }
 
     /// Reads the scripts that the cluster's catalog names, for a server that joined. The result is
@@ -356,6 +338,7 @@ impl ConfigFiles {
     ) -> Result<Scripts, Vec<String>> {
         self.script_names = catalog::script_names(catalog, local);
         self.script_names.names.retain(|name| !self.native_handlers.contains(name));
+
         let ConfigBundle { scripts, known, .. } = self.load(Some(PLACEHOLDER_KEY)).map_err(error_lines)?;
         *local = local.clone().with_scripts(known);
         Ok(scripts)
@@ -381,65 +364,107 @@ impl ConfigFiles {
         self.resolve_path(self.script_names.dir.as_deref().unwrap_or(DEFAULT_SCRIPTS_DIR))
     }
 
-    /// Returns the remedy if a script is missing only because of the suffix of its name or of its file.
-    fn misnamed_script(&self, name: &str) -> Option<String> {
-        let dir = self.scripts_dir();
-        if let Some(stem) = name.strip_suffix(".lua").filter(|_| dir.join(name).exists()) {
-            return Some(format!("a script is named without its suffix: write \"{stem}\""));
-        }
+    /// Loads the config for the first time, with the key file that it names.
+    fn load_with_key_file(&self) -> Result<ConfigBundle, ReadError> {
+        let file = self.file();
+        let source = self.source(&file);
+        let key_file = match config::key_file_path(&source) {
+            Some(path) => Some(KeyFile::read(&self.resolve_path(&path)).map_err(ReadError::File)?),
+            None => None,
+        };
 
-        let stem = name.strip_suffix(".luau").unwrap_or(name);
-        let file = Some(dir.join(format!("{stem}.luau"))).filter(|file| file.exists())?;
-        Some(format!("flip does not read {}: rename it to {stem}.lua, and write \"{stem}\"", file.display()))
+        let key = key_file.as_ref().map(|key_file| key_file.content.as_slice());
+        let mut bundle = self.load(key).map_err(ReadError::Config)?;
+        bundle.files.key = Some(bundle.config.key.clone());
+
+        if let Some(warning) = key_file.and_then(|key_file| key_file.warning(&source)) {
+            bundle.warnings.push(warning);
+        }
+        if let Some(warning) = exposed_secret_warning(&self.path, &source) {
+            bundle.warnings.push(warning);
+        }
+        #[cfg(feature = "lua")]
+        bundle.warnings.extend(crate::lua::settings::warnings(&source, &bundle.config, &bundle.scripts));
+        Ok(bundle)
     }
 
-    fn load(&self, key_file: Option<&[u8]>) -> Result<ConfigBundle, Vec<ConfigProblem>> {
-        let file = self.file();
+    /// Compiles scripts into `scripts`. Returns each name with the result of looking for it.
+    fn load_scripts(&self, scripts: &mut Scripts) -> Vec<(String, ScriptLookup)> {
         let dir = self.scripts_dir();
-        let mut scripts = Scripts::for_config_in(&self.dir);
+
         // Edits of the catalog, earlier or later ones, may name scripts that the file does not. So
         // all scripts of the directory are loaded.
         let mut others = BTreeSet::from_iter(script::list(&dir));
         others.extend(script::built_in_names());
         others.retain(|name| !self.script_names.names.contains(name) && !self.native_handlers.contains(name));
-        let names: Vec<_> = self.script_names.names.iter().cloned().chain(others).collect();
+
         let mut lookups = Vec::new();
-        for name in &names {
-            lookups.push(match load_script(&dir, name, &mut scripts) {
-                // Without the feature, the name can only be meant as a handler of this program.
-                ScriptLookup::Invalid(why) if !cfg!(feature = "lua") => ScriptLookup::Invalid(format!(
-                    "{why}; available handlers: {}",
-                    self.native_handlers.join(", ")
-                )),
-                lookup => lookup,
-            });
+        for name in self.script_names.names.iter().cloned().chain(others) {
+            let mut lookup = load_script(&dir, &name, scripts);
+            // Without the feature, the name can only be meant as a handler of this program.
+            if !cfg!(feature = "lua")
+                && let ScriptLookup::Invalid(why) = &mut lookup
+            {
+                *why = format!("{why}; available handlers: {}", self.native_handlers.join(", "));
+            }
+            lookups.push((name, lookup));
         }
+        lookups
+    }
+
+    fn load(&self, key_file: Option<&[u8]>) -> Result<ConfigBundle, Vec<ConfigProblem>> {
+        let mut scripts = Scripts::for_config_in(&self.dir);
+        let lookups = self.load_scripts(&mut scripts);
         let native =
             self.native_handlers.iter().map(|name| NamedScript { name, found: ScriptFileStatus::Body });
-        let named_scripts =
-            names.iter().zip(&lookups).map(|(name, lookup)| NamedScript { name, found: lookup.status() });
-        let named_scripts: Vec<_> = native.chain(named_scripts).collect();
-        let source = self.source(&file);
+        let found = lookups.iter().map(|(name, lookup)| NamedScript { name, found: lookup.status() });
+        let named_scripts: Vec<_> = native.chain(found).collect();
+
+        let file_name = self.file();
+        let source = self.source(&file_name);
+        // A key file that the config does not name would be refused.
+        let names_key_file = config::key_file_path(&source).is_some();
         let overrides = ConfigOverrides {
             id: self.id.as_deref(),
             host_name: Some(&self.host_name),
-            // A key file that the config does not name would be refused.
-            key_file: config::key_file_path(&source).and(key_file),
+            key_file: if names_key_file { key_file } else { None },
             scripts: &named_scripts,
         };
-        let (config, warnings, joining, members) = if config::is_join_config(source.text) {
+
+        let mut joining = None;
+        let config::LoadedConfig { config, warnings, members } = if config::is_join_config(source.text) {
             let config::JoinConfig { config, entry, members, warnings } =
                 config::load_join_config(&source, &overrides)?;
-            (config, warnings, Some(entry), members)
+            joining = Some(entry);
+            config::LoadedConfig { config, warnings, members }
         } else {
-            let config::LoadedConfig { config, warnings, members } = config::load(&source, &overrides)?;
-            (config, warnings, None, members)
+            config::load(&source, &overrides)?
         };
+
         let (file, local) = catalog::open(source.text, &config, &named_scripts);
-        let known = named_scripts.iter().map(ResolvedScript::of).collect();
-        let (files, elsewhere) = (self.clone(), false);
-        Ok(ConfigBundle { config, warnings, scripts, known, file, local, files, joining, members, elsewhere })
+        Ok(ConfigBundle {
+            config,
+            warnings,
+            scripts,
+            known: named_scripts.iter().map(ResolvedScript::of).collect(),
+            file,
+            local,
+            files: self.clone(),
+            joining,
+            members,
+            elsewhere: false,
+        })
     }
+}
+
+/// The cluster's key, as a reload finds it.
+enum ReloadedKey {
+    /// The config names no key file.
+    InConfig,
+    InFile(Vec<u8>),
+    /// A daemon that has dropped root may not be able to see or read the file. It still has its
+    /// key.
+    Unreadable,
 }
 
 /// The content of the files when they are read again.
@@ -468,6 +493,7 @@ fn error_lines(problems: Vec<ConfigProblem>) -> Vec<String> {
         if messages.contains(&problem.message) {
             continue;
         }
+
         let ConfigProblem { file, line, column, message, help, .. } = problem;
         let help = help.map(|help| format!(" ({help})")).unwrap_or_default();
         lines.push(format!("{file}:{line}:{column}: {message}{help}"));
@@ -476,93 +502,28 @@ fn error_lines(problems: Vec<ConfigProblem>) -> Vec<String> {
     lines
 }
 
-/// The result of looking for a script by name.
-enum ScriptLookup {
-    Body,
-    Functions(Vec<String>),
-    Missing(String),
-    Invalid(String),
-}
-
-impl ScriptLookup {
-    fn status(&self) -> ScriptFileStatus<'_> {
-        match self {
-            Self::Body => ScriptFileStatus::Body,
-            Self::Functions(names) => ScriptFileStatus::Functions(names),
-            Self::Missing(path) => ScriptFileStatus::Missing(path),
-            Self::Invalid(why) => ScriptFileStatus::Wrong(why),
-        }
-    }
-}
-
-fn load_script(dir: &Path, name: &str, scripts: &mut Scripts) -> ScriptLookup {
-    match script::find(dir, name) {
-        Ok(Some(script)) => scripts.add(script),
-        Ok(None) => {}
-        Err(why) => return ScriptLookup::Invalid(why),
-    }
-    match scripts.get(name).map(|script| &script.form) {
-        None => ScriptLookup::Missing(dir.join(format!("{name}.lua")).display().to_string()),
-        Some(Form::Body) => ScriptLookup::Body,
-        Some(Form::Functions(names)) => ScriptLookup::Functions(names.clone()),
-    }
-}
-
 /// Returns the text of a config file.
 ///
 /// # Errors
 /// When it cannot be read, is too large or is not UTF-8: one line for the operator.
 pub fn read_text(path: &Path) -> Result<String, String> {
     let file = path.display();
-    let (mut bytes, limit) = (Vec::new(), config::bounds::FILE_BYTES);
-    let read = std::fs::File::open(path).and_then(|open| open.take(limit as u64 + 1).read_to_end(&mut bytes));
-    if read.map_err(|error| format!("cannot read the config {file}: {error}"))? > limit {
+    let limit = config::bounds::FILE_BYTES;
+
+    // One byte beyond the limit is enough to notice a file that is too large.
+    let mut bytes = Vec::new();
+    std::fs::File::open(path)
+        .and_then(|open| open.take(limit as u64 + 1).read_to_end(&mut bytes))
+        .map_err(|error| format!("cannot read the config {file}: {error}"))?;
+    if bytes.len() > limit {
         return Err(format!("the config {file} is too large: expected at most {limit} bytes"));
     }
+
     String::from_utf8(bytes).map_err(|error| {
         let at = error.utf8_error().valid_up_to();
         let line = error.as_bytes()[..at].iter().filter(|byte| **byte == b'\n').count() + 1;
         format!("{file}:{line}: invalid UTF-8 at byte {at}; save the file as UTF-8")
     })
-}
-
-/// Returns the content of the key file, and a warning if its permissions are too open.
-fn read_key(path: &Path) -> Result<(Vec<u8>, Option<String>), String> {
-    let unreadable = |error: std::io::Error| {
-        let (path, quoted) = (path.display(), shell_path(path));
-        let help = match error.kind() {
-            ErrorKind::NotFound => format!(
-                "\n  help: copy it from another server of the cluster; on the first server, create it with \
-                 `flip keygen --out {quoted}`"
-            ),
-            ErrorKind::PermissionDenied => "\n  help: run this as root, or as the daemon's user".to_owned(),
-            _ => String::new(),
-        };
-        format!("cannot read the key file {path}: {error}{help}")
-    };
-    let file = std::fs::File::open(path).map_err(unreadable)?;
-    let metadata = file.metadata().map_err(unreadable)?;
-    if metadata.is_dir() {
-        return Err(format!("`key_file` must be a file, but {} is a directory", path.display()));
-    }
-    let warning = check_mode(path, &metadata)?;
-    let mut content = Vec::new();
-    file.take(MAX_KEY_FILE_BYTES).read_to_end(&mut content).map_err(unreadable)?;
-    Ok((content, warning))
-}
-
-/// Refuses a key that every user of this host can read. A group may be allowed to read it on
-/// purpose (root:flip 0640), so this only returns a warning for that.
-fn check_mode(path: &Path, metadata: &Metadata) -> Result<Option<String>, String> {
-    let mode = metadata.permissions().mode() & 0o777;
-    let (path, quoted) = (path.display(), shell_path(path));
-    if mode & 0o004 != 0 {
-        return Err(format!(
-            "the key file {path} is world-readable (mode {mode:03o}), so any local user can forge cluster \
-             messages; run: chmod 600 {quoted}"
-        ));
-    }
-    Ok((mode & 0o040 != 0).then(|| format!("the key file {path} is group-readable (mode {mode:03o})")))
 }
 
 #[cfg(test)]

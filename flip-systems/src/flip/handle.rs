@@ -28,7 +28,7 @@ const REQUEST_QUEUE_CAPACITY: usize = 256;
 /// How many events are kept for a slow receiver, which then misses the oldest.
 pub const EVENT_QUEUE_CAPACITY: usize = 1024;
 
-/// Who sent a request. Scripts may get a cached status, and their commands are logged at debug
+/// The sender of a request. Scripts may get a cached status, and their commands are logged at debug
 /// level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RequestOrigin {
@@ -81,6 +81,7 @@ impl NodeEvent {
 
 impl std::ops::Deref for NodeEvent {
     type Target = Event;
+
     fn deref(&self) -> &Event {
         &self.event
     }
@@ -106,6 +107,7 @@ pub(super) fn channel(config: Arc<Config>) -> (Handle, LoopInbox) {
     let (request_sender, requests) = mpsc::channel(REQUEST_QUEUE_CAPACITY);
     let (lifecycle_sender, lifecycle) = watch::channel(LifecycleRequest::Run);
     let (history, reader) = history::channel();
+
     let inbox = LoopInbox {
         requests,
         events: broadcast::Sender::new(EVENT_QUEUE_CAPACITY),
@@ -115,6 +117,7 @@ pub(super) fn channel(config: Arc<Config>) -> (Handle, LoopInbox) {
         was_forgotten: Arc::default(),
         config: Arc::new(RwLock::new(config)),
     };
+
     let handle = Handle {
         config: Arc::clone(&inbox.config),
         requests: request_sender,
@@ -298,7 +301,14 @@ impl Handle {
     /// the end of the node there are no more (`RecvError::Closed`).
     #[must_use]
     pub fn events(&self) -> broadcast::Receiver<NodeEvent> {
-        self.events.upgrade().map_or_else(|| broadcast::channel(1).1, |events| events.subscribe())
+        match self.events.upgrade() {
+            Some(events) => events.subscribe(),
+            None => {
+                // The node has ended, so the caller gets a channel that is closed.
+                let (_, closed) = broadcast::channel(1);
+                closed
+            }
+        }
     }
 
     /// Explains why an item is where it is. `item` is its name, one of its addresses, or
@@ -346,8 +356,13 @@ impl Handle {
     /// When the node has none, or has ended.
     pub async fn catalog(&self) -> Result<Catalog, CommandError> {
         let response = self.request(|_, driver| driver.node.catalog().cloned()).await;
-        let why = "this server has no replicated catalog; it uses only its config file";
-        response.ok_or(CommandError::Ended)?.ok_or_else(|| CommandError::Refused(why.to_owned()))
+        let catalog = response.ok_or(CommandError::Ended)?;
+
+        catalog.ok_or_else(|| {
+            CommandError::Refused(
+                "this server has no replicated catalog; it uses only its config file".to_owned(),
+            )
+        })
     }
 
     /// Returns events as records, from sequence number `from` on as far as they are kept, followed
@@ -383,8 +398,8 @@ impl Handle {
         self.request_lifecycle(LifecycleRequest::Leave);
     }
 
-    /// Removes this server from the cluster. It then hands over its items and its vote, and stops as
-    /// after [`Handle::leave`].
+    /// Removes this server from the cluster. It then hands over its items and its vote, and stops
+    /// as after [`Handle::leave`].
     ///
     /// # Errors
     /// As [`Handle::command`]; for instance without a quorum.
@@ -393,8 +408,8 @@ impl Handle {
         self.command(Command::from_edits(vec![edit], false)).await
     }
 
-    /// Returns whether the node has left because `forget_after` removed it just as it returned. Then
-    /// it should join again.
+    /// Returns whether the node has left because `forget_after` removed it just as it returned.
+    /// Then it should join again.
     #[must_use]
     pub fn was_forgotten(&self) -> bool {
         self.was_forgotten.load(Ordering::Acquire)
@@ -412,10 +427,13 @@ impl Handle {
         self.requests.closed().await;
     }
 
+    /// A request never takes back a stronger one: a node that was aborted does not leave in order.
     fn request_lifecycle(&self, request: LifecycleRequest) {
         self.lifecycle.send_if_modified(|current| {
             let is_stronger = request > *current;
-            *current = request.max(*current);
+            if is_stronger {
+                *current = request;
+            }
             is_stronger
         });
     }
@@ -431,8 +449,12 @@ impl Handle {
         query: impl FnOnce(&mut EventLoop, &mut Driver) -> T + Send + Sync + 'static,
     ) -> Option<T> {
         let (reply, response) = oneshot::channel();
-        // The caller may be gone.
-        self.send(move |event_loop, driver| drop(reply.send(query(event_loop, driver)))).await;
+        self.send(move |event_loop, driver| {
+            let result = query(event_loop, driver);
+            // The caller may be gone.
+            let _ = reply.send(result);
+        })
+        .await;
         response.await.ok()
     }
 }

@@ -42,13 +42,16 @@ impl HistoryRing {
         self.bytes += record.bytes();
         self.newest = record.seq;
         self.records.push_back(record);
+
         // The newest record is always kept, whatever its size.
-        while self.records.len() > MAX_HISTORY_RECORDS
-            || self.bytes > MAX_HISTORY_BYTES && self.records.len() > 1
-        {
+        while self.records.len() > 1 && self.is_over_limit() {
             let Some(oldest) = self.records.pop_front() else { break };
             self.bytes -= oldest.bytes();
         }
+    }
+
+    fn is_over_limit(&self) -> bool {
+        self.records.len() > MAX_HISTORY_RECORDS || self.bytes > MAX_HISTORY_BYTES
     }
 
     /// Returns the number of the oldest record that is kept, or of the next one if there is none.
@@ -108,10 +111,14 @@ impl HistoryReader {
     /// Returns the next entry that is already there, without waiting; `None` if everything was
     /// read.
     pub fn ready(&mut self) -> Option<HistoryEntry> {
-        // Marked as seen under the lock, so that only a later record wakes the reader, and each one does.
+        // The ring is marked as seen under its lock, so that exactly the later records wake the
+        // reader.
         let ring = self.ring.borrow_and_update();
         let oldest = ring.oldest();
-        if std::mem::take(&mut self.is_first_read) && self.next_seq > ring.newest + 1 {
+
+        let is_first_read = std::mem::take(&mut self.is_first_read);
+        let is_from_before_restart = self.next_seq > ring.newest + 1;
+        if is_first_read && is_from_before_restart {
             self.next_seq = oldest;
             return Some(HistoryEntry::Lost { records: None });
         }
@@ -120,6 +127,7 @@ impl HistoryReader {
             self.next_seq = oldest;
             return Some(HistoryEntry::Lost { records });
         }
+
         let record = Arc::clone(ring.get(self.next_seq)?);
         self.next_seq += 1;
         Some(HistoryEntry::Record(record))

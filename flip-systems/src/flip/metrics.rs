@@ -15,9 +15,11 @@ use std::time::Duration;
 use flip_core::config::Config;
 use flip_core::event::{AbstainReason, CaseCause, Event, ItemState, Reason, Refusal};
 use flip_core::internal::counters::{RTT_BUCKETS_US, RttHistogram};
+use flip_core::node::Gauges;
 use flip_core::record::{EventLevel, Record};
 use flip_core::status::{ExposureCause, MemberState};
 use flip_core::{HookAction, Node, Time};
+use flip_runtime::os::lock;
 use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet, text};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::Counter;
@@ -26,9 +28,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::{Metric, Registry, Unit};
 
-use failover::FailoverMetrics;
-
-use flip_runtime::os::lock;
+use self::failover::{CaseOutcome, FailoverMetrics};
 
 /// The content type of the text, for the header of a reply.
 pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -43,10 +43,19 @@ type HistogramFamily = Family<Labels, Histogram, fn() -> Histogram>;
 const DURATION_BUCKETS: [f64; 14] =
     [0.001, 0.002, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0];
 
+const MEMBER_STATES: [(MemberState, &str); 5] = [
+    (MemberState::Unknown, "unknown"),
+    (MemberState::Up, "up"),
+    (MemberState::Suspect, "suspect"),
+    (MemberState::Down, "down"),
+    (MemberState::Left, "left"),
+];
+
 const ITEM_STATES: [ItemState; 5] =
     [ItemState::Acquiring, ItemState::Active, ItemState::Releasing, ItemState::Failing, ItemState::Unclean];
 
-/// Declares [`Series`] with one row for each metric: its field and type, its name, and its help text.
+/// Declares [`Series`] with one row for each metric: its field and type, its name, and its help
+/// text.
 macro_rules! series {
     ($($field:ident: $type:ty = $name:literal, $help:literal;)+) => {
         /// The counters and gauges that have no unit.
@@ -148,32 +157,58 @@ pub(super) struct Metrics {
     hook_duration: HistogramFamily,
     failover: FailoverMetrics,
     loop_lag: Histogram,
-    /// The running hooks: system, action and start.
-    running_hooks: BTreeMap<u64, (String, &'static str, Time)>,
+    running_hooks: BTreeMap<u64, RunningHook>,
     round_trips: RoundTripHistogram,
     view_divergence: SecondsGauge,
     uptime: SecondsGauge,
     started: Time,
 }
 
+struct RunningHook {
+    system: String,
+    action: &'static str,
+    started: Time,
+}
+
 impl Metrics {
     pub(super) fn new(config: &Config, now: Time) -> Self {
         let mut registry = Registry::with_prefix("flip");
-        let r = &mut registry;
-        let help = "Delay between a timer becoming due and the event loop handling it";
-        let loop_lag = register_seconds(r, "loop_late", help, duration_histogram());
-        let hook_duration = HistogramFamily::new_with_constructor(duration_histogram);
-        let help =
-            "Duration of hooks, by system, action (alive, down, announce, post) and result (ok, error)";
-        let hook_duration = register_seconds(r, "hook_duration", help, hook_duration);
-        let help = "Round-trip time of this node's answered probes";
-        let round_trips = register_seconds(r, "probe_round_trip", help, RoundTripHistogram::default());
-        let help = "How long this node's membership view has differed from that of any live member";
-        let view_divergence = register_seconds(r, "view_divergence", help, SecondsGauge::default());
-        let uptime = register_seconds(r, "uptime", "Time since this node started", SecondsGauge::default());
-        let failover = FailoverMetrics::new(r);
+
+        let loop_lag = register_seconds(
+            &mut registry,
+            "loop_late",
+            "Delay between a timer becoming due and the event loop handling it",
+            duration_histogram(),
+        );
+        let hook_duration = register_seconds(
+            &mut registry,
+            "hook_duration",
+            "Duration of hooks, by system, action (alive, down, announce, post) and result (ok, error)",
+            HistogramFamily::new_with_constructor(duration_histogram),
+        );
+        let round_trips = register_seconds(
+            &mut registry,
+            "probe_round_trip",
+            "Round-trip time of this node's answered probes",
+            RoundTripHistogram::default(),
+        );
+        let view_divergence = register_seconds(
+            &mut registry,
+            "view_divergence",
+            "How long this node's membership view has differed from that of any live member",
+            SecondsGauge::default(),
+        );
+        let uptime = register_seconds(
+            &mut registry,
+            "uptime",
+            "Time since this node started",
+            SecondsGauge::default(),
+        );
+        let failover = FailoverMetrics::new(&mut registry);
+        let series = Series::register(&mut registry);
+
         let metrics = Self {
-            series: Series::register(r),
+            series,
             registry,
             hook_duration,
             failover,
@@ -190,31 +225,31 @@ impl Metrics {
 
     /// Creates the counters at zero, so that rates have a starting point.
     fn init_series(&self, config: &Config) {
-        let zero =
-            |family: &CounterFamily, by: &[(&'static str, &str)]| drop(family.get_or_create(&labels(by)));
         for server in config.servers.iter() {
-            zero(&self.series.verdicts, &[("server", &server.id)]);
-            zero(&self.series.ballots, &[("server", &server.id)]);
+            create_counter(&self.series.verdicts, &[("server", &server.id)]);
+            create_counter(&self.series.ballots, &[("server", &server.id)]);
         }
         for reason in AbstainReason::ALL {
-            zero(&self.series.abstained, &[("reason", reason.name())]);
+            create_counter(&self.series.abstained, &[("reason", reason.name())]);
         }
         for cause in CaseCause::ALL {
-            zero(&self.series.cases_opened, &[("cause", cause.name())]);
+            create_counter(&self.series.cases_opened, &[("cause", cause.name())]);
         }
-        for outcome in failover::CASE_OUTCOMES {
-            zero(&self.series.cases_closed, &[("outcome", outcome)]);
+        for outcome in CaseOutcome::ALL {
+            create_counter(&self.series.cases_closed, &[("outcome", outcome.name())]);
         }
+
         for cause in Reason::ALL {
             for direction in ["in", "out"] {
-                zero(&self.series.moves, &[("direction", direction), ("cause", cause.name())]);
+                create_counter(&self.series.moves, &[("direction", direction), ("cause", cause.name())]);
             }
         }
+
         for system in &config.systems {
             for action in ["alive", "down", "announce", "post"] {
-                zero(&self.series.hook_failures, &[("system", &system.name), ("action", action)]);
+                create_counter(&self.series.hook_failures, &[("system", &system.name), ("action", action)]);
             }
-            zero(&self.series.check_failures, &[("system", &system.name)]);
+            create_counter(&self.series.check_failures, &[("system", &system.name)]);
             for action in ["alive", "down"] {
                 let by = [("system", system.name.as_str()), ("action", action), ("result", "ok")];
                 drop(self.hook_duration.get_or_create(&labels(&by)));
@@ -230,6 +265,19 @@ impl Metrics {
         node: &Node,
         now: Time,
     ) -> Option<Duration> {
+        self.count_event(event, record);
+
+        if let Some(case) = self.failover.record_server_event(event, record, node, now) {
+            increment(&self.series.cases_closed, &[("outcome", case.outcome.name())]);
+            if case.outcome == CaseOutcome::Refuted && case.ballot_at.is_some() {
+                self.series.false_suspicions.inc();
+            }
+        }
+
+        self.failover.record_item_event(event, record, node, now)
+    }
+
+    fn count_event(&self, event: &Event, record: &Record) {
         let level = match record.level {
             EventLevel::Debug => "debug",
             EventLevel::Info => "info",
@@ -237,15 +285,14 @@ impl Metrics {
             EventLevel::Error => "error",
         };
         increment(&self.series.events, &[("kind", &record.kind), ("level", level)]);
+
         let server = record.server.as_deref().unwrap_or_default();
         let reason = record.reason.as_deref().unwrap_or_default();
         let system = record.system.as_deref().unwrap_or_default();
-        let count_move =
-            |direction| increment(&self.series.moves, &[("direction", direction), ("cause", reason)]);
-        let count_hook_failure =
-            |action| increment(&self.series.hook_failures, &[("system", system), ("action", action)]);
         match event {
-            Event::MemberUp { .. } | Event::MemberLeft { .. } => drop(self.series.view_changes.inc()),
+            Event::MemberUp { .. } | Event::MemberLeft { .. } => {
+                self.series.view_changes.inc();
+            }
             Event::MemberDown { .. } => {
                 self.series.view_changes.inc();
                 increment(&self.series.verdicts, &[("server", server)]);
@@ -253,35 +300,44 @@ impl Metrics {
             Event::CaseOpened { .. } => increment(&self.series.cases_opened, &[("cause", reason)]),
             Event::BallotCast { .. } => increment(&self.series.ballots, &[("server", server)]),
             Event::Abstained { .. } => increment(&self.series.abstained, &[("reason", reason)]),
-            Event::Item { to: ItemState::Acquiring, .. } => count_move("in"),
-            Event::Item { to: ItemState::Releasing, .. } => count_move("out"),
-            Event::HookFailed { action, .. } => count_hook_failure(action.name()),
-            Event::PostFailed { .. } => count_hook_failure("post"),
+            Event::Item { to: ItemState::Acquiring, .. } => self.count_move("in", reason),
+            Event::Item { to: ItemState::Releasing, .. } => self.count_move("out", reason),
+            Event::HookFailed { action, .. } => self.count_hook_failure(system, action.name()),
+            Event::PostFailed { .. } => self.count_hook_failure(system, "post"),
             Event::CheckFailed { .. } => increment(&self.series.check_failures, &[("system", system)]),
-            Event::Stalled { .. } | Event::Suspended { .. } => drop(self.series.stalls.inc()),
-            Event::Drift { .. } => drop(self.series.drifts.inc()),
-            Event::Conflict { .. } => drop(self.series.conflicts.inc()),
+            Event::Stalled { .. } | Event::Suspended { .. } => {
+                self.series.stalls.inc();
+            }
+            Event::Drift { .. } => {
+                self.series.drifts.inc();
+            }
+            Event::Conflict { .. } => {
+                self.series.conflicts.inc();
+            }
             _ => {}
         }
-        if let Some((outcome, had_voted)) = self.failover.record_event(event, record, node, now) {
-            increment(&self.series.cases_closed, &[("outcome", outcome)]);
-            if had_voted && outcome == "refuted" {
-                self.series.false_suspicions.inc();
-            }
-        }
-        self.failover.take_outage()
     }
 
+    fn count_move(&self, direction: &str, cause: &str) {
+        increment(&self.series.moves, &[("direction", direction), ("cause", cause)]);
+    }
+
+    fn count_hook_failure(&self, system: &str, action: &str) {
+        increment(&self.series.hook_failures, &[("system", system), ("action", action)]);
+    }
+
+    /// Notes the start of a hook. One without an `action` is a `post` hook.
     pub(super) fn hook_started(&mut self, hook: u64, system: &str, action: Option<HookAction>, now: Time) {
         let action = action.map_or("post", HookAction::name);
-        self.running_hooks.insert(hook, (system.to_owned(), action, now));
+        self.running_hooks.insert(hook, RunningHook { system: system.to_owned(), action, started: now });
     }
 
     pub(super) fn hook_ended(&mut self, hook: u64, ok: bool, now: Time) {
-        let Some((system, action, since)) = self.running_hooks.remove(&hook) else { return };
+        let Some(RunningHook { system, action, started }) = self.running_hooks.remove(&hook) else { return };
+
         let result = if ok { "ok" } else { "error" };
-        let labels = labels(&[("system", &system), ("action", action), ("result", result)]);
-        self.hook_duration.get_or_create(&labels).observe(now.since(since).as_secs_f64());
+        let by = labels(&[("system", &system), ("action", action), ("result", result)]);
+        self.hook_duration.get_or_create(&by).observe(now.since(started).as_secs_f64());
     }
 
     /// Records how late a timer was handled.
@@ -289,11 +345,12 @@ impl Metrics {
         self.loop_lag.observe(lag.as_secs_f64());
     }
 
-    /// Returns the text of all metrics at this moment. `requests` from handles and `completions` of hooks
-    /// and checks are the lengths of the queues outside of the node.
+    /// Returns the text of all metrics at this moment. `requests` from handles and `completions` of
+    /// hooks and checks are the lengths of the queues outside of the node.
     pub(super) fn encode(&self, node: &Node, requests: usize, completions: usize, now: Time) -> String {
         self.collect_counters(node);
         self.collect_gauges(node, now);
+
         let depths = node.depths();
         let queues = [
             ("hooks", depths.hooks),
@@ -305,7 +362,9 @@ impl Metrics {
         for (queue, depth) in queues {
             set_labeled_gauge(&self.series.queue_depth, &[("queue", queue)], depth);
         }
+
         self.uptime.set(now.since(self.started).as_secs_f64());
+
         let mut text = String::new();
         // Writing to a string does not fail.
         let _ = text::encode(&mut text, &self.registry);
@@ -321,72 +380,93 @@ impl Metrics {
                 set_counter(&self.series.message_bytes, &by, traffic.bytes);
             }
         }
+
         let (sent, bytes) = node.sent();
         set_counter(&self.series.datagrams, &[("direction", "sent")], sent);
         set_counter(&self.series.datagram_bytes, &[("direction", "sent")], bytes);
         set_counter(&self.series.datagrams, &[("direction", "received")], counters.datagrams.count);
         set_counter(&self.series.datagram_bytes, &[("direction", "received")], counters.datagrams.bytes);
+
         for (why, refused) in Refusal::ALL.iter().zip(node.refused_by_reason()) {
             set_counter(&self.series.datagrams_refused, &[("reason", why.name())], refused);
         }
         for (side, what, count) in counters.leases.by_side_and_result() {
             set_counter(&self.series.leases, &[("side", side), ("result", what)], count);
         }
+
         self.round_trips.set(&counters.round_trips);
     }
 
     fn collect_gauges(&self, node: &Node, now: Time) {
         let gauges = node.gauges(now);
+        self.collect_members(node, &gauges, now);
+        self.collect_items(node.config(), &gauges);
+        self.collect_health(node, now);
+        self.collect_config(node);
+    }
+
+    fn collect_members(&self, node: &Node, gauges: &Gauges, now: Time) {
         let config = node.config();
-        // The config may have changed, so series of removed servers and items must go.
-        for family in [&self.series.member_up, &self.series.items, &self.series.config_info] {
-            family.clear();
-        }
-        for (state, name) in [
-            (MemberState::Unknown, "unknown"),
-            (MemberState::Up, "up"),
-            (MemberState::Suspect, "suspect"),
-            (MemberState::Down, "down"),
-            (MemberState::Left, "left"),
-        ] {
+        for (state, name) in MEMBER_STATES {
             let count = gauges.members.iter().filter(|member| **member == state).count();
             set_labeled_gauge(&self.series.members, &[("state", name)], count);
         }
+
+        // The config may have changed, so the series of removed servers must go.
+        self.series.member_up.clear();
         for (server, state) in gauges.members.iter().enumerate() {
-            let up = state.is_up();
             let id = config.servers[server].id.as_str();
-            set_labeled_gauge(&self.series.member_up, &[("server", id)], usize::from(up));
-            for state in ITEM_STATES {
-                let count = gauges.items[server].get(&state).copied().unwrap_or_default();
-                set_labeled_gauge(&self.series.items, &[("state", state.name()), ("server", id)], count);
-            }
+            set_labeled_gauge(&self.series.member_up, &[("server", id)], usize::from(state.is_up()));
         }
-        let wrong =
-            [("unheld", gauges.unheld), ("held_twice", gauges.held_twice), ("unclean", gauges.unclean)];
-        for (what, count) in wrong {
-            set_labeled_gauge(&self.series.items_wrong, &[("what", what)], count);
-        }
-        for by in ExposureCause::ALL {
-            let count = gauges.exposed.get(&by).copied().unwrap_or_default();
-            set_labeled_gauge(&self.series.items_exposed, &[("by", by.name())], count);
-        }
-        let status = node.status(now);
-        self.series.health_level.set(status.level().code().into());
-        self.series.pool_failing.clear();
-        for system in config.systems.iter().filter(|system| system.hooks.pool.is_some()) {
-            let is_failing = status.failing_pools().any(|(name, _)| name == system.name);
-            set_labeled_gauge(&self.series.pool_failing, &[("system", &system.name)], is_failing.into());
-        }
+
         set_gauge(&self.series.quorum, usize::from(node.has_quorum()));
         set_gauge(&self.series.voters_needed, config.quorum);
         set_gauge(&self.series.cases_open, gauges.cases);
         set_gauge(&self.series.ballots_standing, gauges.ballots);
         set_gauge(&self.series.drained, gauges.drained);
         set_gauge(&self.series.config_differs, gauges.config_differs);
+        self.view_divergence.set(node.diverged_for(now).as_secs_f64());
+    }
+
+    fn collect_items(&self, config: &Config, gauges: &Gauges) {
+        // The config may have changed, so the series of removed servers must go.
+        self.series.items.clear();
+        for server in 0..gauges.members.len() {
+            let id = config.servers[server].id.as_str();
+            for state in ITEM_STATES {
+                let count = gauges.items[server].get(&state).copied().unwrap_or_default();
+                set_labeled_gauge(&self.series.items, &[("state", state.name()), ("server", id)], count);
+            }
+        }
+
+        set_labeled_gauge(&self.series.items_wrong, &[("what", "unheld")], gauges.unheld);
+        set_labeled_gauge(&self.series.items_wrong, &[("what", "held_twice")], gauges.held_twice);
+        set_labeled_gauge(&self.series.items_wrong, &[("what", "unclean")], gauges.unclean);
+        for cause in ExposureCause::ALL {
+            let count = gauges.exposed.get(&cause).copied().unwrap_or_default();
+            set_labeled_gauge(&self.series.items_exposed, &[("by", cause.name())], count);
+        }
+
         set_gauge(&self.series.held_leases, gauges.leases);
         set_gauge(&self.series.draining_connections, gauges.older_connections as usize);
-        self.view_divergence.set(node.diverged_for(now).as_secs_f64());
-        set_labeled_gauge(&self.series.config_info, &[("hash", &format!("{:016x}", node.content_hash()))], 1);
+    }
+
+    fn collect_health(&self, node: &Node, now: Time) {
+        let status = node.status(now);
+        self.series.health_level.set(status.level().code().into());
+
+        self.series.pool_failing.clear();
+        for system in node.config().systems.iter().filter(|system| system.hooks.pool.is_some()) {
+            let is_failing = status.failing_pools().any(|(name, _)| name == system.name);
+            set_labeled_gauge(&self.series.pool_failing, &[("system", &system.name)], is_failing.into());
+        }
+    }
+
+    fn collect_config(&self, node: &Node) {
+        let hash = format!("{:016x}", node.content_hash());
+        self.series.config_info.clear();
+        set_labeled_gauge(&self.series.config_info, &[("hash", &hash)], 1);
+
         let catalog = node.catalog_status().unwrap_or_default();
         self.series.catalog_version.set(i64::try_from(catalog.version).unwrap_or(i64::MAX));
         self.series.catalog_invalid.set(catalog.invalid.is_some().into());
@@ -408,6 +488,11 @@ fn duration_histogram() -> Histogram {
 
 fn labels(labels: &[(&'static str, &str)]) -> Labels {
     labels.iter().map(|(name, value)| (*name, (*value).to_owned())).collect()
+}
+
+/// Makes a counter appear with the value zero.
+fn create_counter(family: &CounterFamily, by: &[(&'static str, &str)]) {
+    drop(family.get_or_create(&labels(by)));
 }
 
 fn increment(family: &CounterFamily, by: &[(&'static str, &str)]) {
@@ -441,10 +526,12 @@ impl RoundTripHistogram {
 impl EncodeMetric for RoundTripHistogram {
     fn encode(&self, mut encoder: MetricEncoder) -> fmt::Result {
         let round_trips = lock(&self.0).clone();
+
         let bounds = RTT_BUCKETS_US.iter().map(|micros| Duration::from_micros(*micros).as_secs_f64());
         let longer = round_trips.count - round_trips.buckets.iter().sum::<u64>();
         let mut buckets: Vec<_> = bounds.zip(round_trips.buckets).collect();
         buckets.push((f64::INFINITY, longer));
+
         encoder.encode_histogram::<NoLabelSet>(round_trips.sum, round_trips.count, &buckets, None)
     }
 

@@ -34,8 +34,8 @@ const MAX_CONCURRENT_PROGRAMS: usize = 64;
 pub(crate) struct Notifier {
     items: BTreeMap<ItemId, watch::Sender<Option<ItemNotification>>>,
     programs: JoinSet<()>,
-    /// Reports that an item's program has started (true) or finished preparing this server.
-    preparing: (mpsc::UnboundedSender<PreparationUpdate>, mpsc::UnboundedReceiver<PreparationUpdate>),
+    update_sender: mpsc::UnboundedSender<PreparationUpdate>,
+    updates: mpsc::UnboundedReceiver<PreparationUpdate>,
     /// Limits how many programs run at once.
     permits: Arc<Semaphore>,
     /// True if there may be programs that have not received their initial state yet.
@@ -44,17 +44,23 @@ pub(crate) struct Notifier {
 
 impl Default for Notifier {
     fn default() -> Self {
+        let (update_sender, updates) = mpsc::unbounded_channel();
         Self {
             items: BTreeMap::new(),
             programs: JoinSet::new(),
-            preparing: mpsc::unbounded_channel(),
+            update_sender,
+            updates,
             permits: Arc::new(Semaphore::new(MAX_CONCURRENT_PROGRAMS)),
             catch_up_pending: true,
         }
     }
 }
 
-type PreparationUpdate = (ItemId, bool);
+/// Reports that the program of an item has started or finished preparing this server.
+pub(crate) struct PreparationUpdate {
+    pub(crate) item: ItemId,
+    pub(crate) is_preparing: bool,
+}
 
 /// A change of an item, with everything that its program gets.
 #[derive(Clone)]
@@ -89,8 +95,8 @@ impl Notifier {
     ) {
         match event {
             Event::Item { item, to, reason, .. } => {
-                if let Some(event) = event_name(*to) {
-                    self.notify(*item, event, cause.unwrap_or(*reason), outage, config);
+                if let Some(name) = event_name(*to) {
+                    self.notify(*item, name, cause.unwrap_or(*reason), outage, config);
                 }
             }
             // Two servers held the item and this one keeps it. The other server's program may have
@@ -114,28 +120,32 @@ impl Notifier {
     /// acquired or released, the notification follows when that completes.
     pub(crate) fn catch_up(&mut self, config: &Config, state: impl Fn(ItemRef) -> ItemState) {
         self.catch_up_pending = false;
+
+        // Entries that are not put back are dropped, which ends their tasks.
         let mut previous = std::mem::take(&mut self.items);
         for system in config.my().systems.iter().copied() {
             for (item, spec) in config.systems[system].items.iter().enumerate() {
                 let Some(program) = &spec.notify else { continue };
+
+                let mut is_notified = false;
                 if let Some(sender) = previous.remove(&spec.id) {
-                    let is_notified = sender.borrow().as_ref().is_some_and(|last| last.program == *program);
+                    is_notified = sender.borrow().as_ref().is_some_and(|last| last.program == *program);
                     self.items.insert(spec.id, sender);
-                    if is_notified {
-                        continue;
-                    }
                 }
-                let at = ItemRef { system, item };
-                match state(at) {
-                    _ if spec.retired => {}
-                    ItemState::Standby => self.notify(at, "standby", Reason::Home, None, config),
-                    state => {
-                        if let Some(event) = event_name(state) {
-                            self.notify(at, event, Reason::Adopted, None, config);
-                        }
-                    }
+
+                if !is_notified && !spec.retired {
+                    let at = ItemRef { system, item };
+                    self.notify_initial_state(at, state(at), config);
                 }
             }
+        }
+    }
+
+    fn notify_initial_state(&mut self, at: ItemRef, state: ItemState, config: &Config) {
+        if state == ItemState::Standby {
+            self.notify(at, "standby", Reason::Home, None, config);
+        } else if let Some(event) = event_name(state) {
+            self.notify(at, event, Reason::Adopted, None, config);
         }
     }
 
@@ -153,24 +163,33 @@ impl Notifier {
         if system.trial {
             return;
         }
+
         let mut environment = item_environment(&config.my().id, &system.name, &item.name);
         environment.extend([("FLIP_EVENT", event.to_owned()), ("FLIP_REASON", reason(cause).to_owned())]);
-        environment.extend(outage.map(|outage| ("FLIP_AFTER_MS", outage.as_millis().to_string())));
-        let timeout = system.hooks.timeout.unwrap_or(config.timing.hook_timeout);
-        let program = Arc::clone(program);
-        let notification = ItemNotification { program, event, item: item.name.clone(), environment, timeout };
+        if let Some(outage) = outage {
+            environment.push(("FLIP_AFTER_MS", outage.as_millis().to_string()));
+        }
+        let notification = ItemNotification {
+            program: Arc::clone(program),
+            event,
+            item: item.name.clone(),
+            environment,
+            timeout: system.hooks.timeout.unwrap_or(config.timing.hook_timeout),
+        };
+
+        // The first notification of an item starts the task that runs its program.
         let sender = self.items.entry(item.id).or_insert_with(|| {
             let (sender, changes) = watch::channel(None);
             let permits = Arc::clone(&self.permits);
-            self.programs.spawn(run_notifications(changes, permits, item.id, self.preparing.0.clone()));
+            self.programs.spawn(run_notifications(changes, permits, item.id, self.update_sender.clone()));
             sender
         });
         sender.send_replace(Some(notification));
     }
 
-    /// Waits until an item's program starts (true) or finishes preparing this server.
+    /// Waits until an item's program starts or finishes preparing this server.
     pub(crate) async fn next_preparation(&mut self) -> Option<PreparationUpdate> {
-        self.preparing.1.recv().await
+        self.updates.recv().await
     }
 
     /// Waits until every program has run for the last change of its item.
@@ -185,13 +204,15 @@ impl ItemNotification {
         let Self { program, event, item, environment, timeout } = self;
         let args = [&program.args[..], &[event.to_owned(), item.clone()]].concat();
         let run = external::run(&program.path, &args, &environment, "");
+
         let timeout_message = format!("{} timed out after {timeout:?}", program.path);
         let error = match external::with_timeout(timeout, &timeout_message, run).await {
             Ok(Ok(None)) => return,
             Ok(Ok(Some(said))) => {
                 // A shell script that continues after a failed command still exits with 0, so this
                 // may be the only trace.
-                return tracing::info!(item, event, said, "the `notify` program wrote to stderr");
+                tracing::info!(item, event, said, "the `notify` program wrote to stderr");
+                return;
             }
             Ok(Err(fault)) => fault.text(),
             Err(why) => why,
@@ -205,21 +226,23 @@ async fn run_notifications(
     mut changes: watch::Receiver<Option<ItemNotification>>,
     permits: Arc<Semaphore>,
     item: ItemId,
-    preparing: mpsc::UnboundedSender<PreparationUpdate>,
+    updates: mpsc::UnboundedSender<PreparationUpdate>,
 ) {
     while changes.changed().await.is_ok() {
         // The semaphore is never closed.
         let _permit = permits.acquire().await;
-        let notification = changes.borrow_and_update().clone();
-        if let Some(notification) = notification {
-            // A send fails only if the loop has stopped.
-            if matches!(notification.event, "standby" | "released") {
-                let _ = preparing.send((item, true));
-            }
-            notification.run().await;
-            if !changes.has_changed().unwrap_or(false) {
-                let _ = preparing.send((item, false));
-            }
+        let newest = changes.borrow_and_update().clone();
+        let Some(notification) = newest else { continue };
+
+        // A send fails only if the loop has stopped.
+        if matches!(notification.event, "standby" | "released") {
+            let _ = updates.send(PreparationUpdate { item, is_preparing: true });
+        }
+        notification.run().await;
+
+        let has_next_run = changes.has_changed().unwrap_or(false);
+        if !has_next_run {
+            let _ = updates.send(PreparationUpdate { item, is_preparing: false });
         }
     }
 }

@@ -11,7 +11,7 @@ use flip_core::internal::{HostSetup, NodeSetup, Protocol};
 use super::Error;
 use crate::linux::clock;
 
-/// What the setters of the [`Builder`](super::Builder) have collected.
+/// The values that the setters of the [`Builder`](super::Builder) have collected.
 #[derive(Default)]
 pub(super) struct ProgramState {
     pub(super) generation: Option<u64>,
@@ -35,7 +35,10 @@ impl ProgramState {
 
         // A program that stores the rest of its state expects to be the same voter after a restart.
         let is_diskless = self.generation.is_none() && !is_federation;
-        let voter_state = self.voter_state.or(is_diskless.then_some(StoredVoterState::Empty));
+        let voter_state = match self.voter_state {
+            None if is_diskless => Some(StoredVoterState::Empty),
+            given => given,
+        };
         let protocol = match (self.catalog, voter_state) {
             (Some((catalog, local)), Some(voter_state)) => {
                 Protocol::Agreement { catalog, local, voter_state }

@@ -3,7 +3,6 @@
 //! in, registered by the embedding program, or a Lua script.
 
 use std::collections::BTreeMap;
-
 use std::sync::Arc;
 
 use flip_core::config::{HANDLERS, RUN_HANDLERS, System as Spec};
@@ -44,7 +43,7 @@ impl Default for Registry {
 impl Registry {
     /// Adds a handler. It replaces one with the same name under `alive`.
     pub fn register(&mut self, handler: impl Handler + 'static) {
-        self.handlers.retain(|h| h.alive() != handler.alive());
+        self.handlers.retain(|known| known.alive() != handler.alive());
         self.handlers.push(Box::new(handler));
     }
 
@@ -57,8 +56,11 @@ impl Registry {
         down: &str,
         make: impl Fn(&SystemAssignment<'_>) -> S + Send + Sync + 'static,
     ) {
-        let factory = move |assigned: &SystemAssignment<'_>, _: &Arc<Drift>| make(assigned);
-        self.register(FnHandler { alive: alive.to_owned(), down: down.to_owned(), factory });
+        self.register(FnHandler {
+            alive: alive.to_owned(),
+            down: down.to_owned(),
+            factory: move |assigned: &SystemAssignment<'_>, _: &Arc<Drift>| make(assigned),
+        });
     }
 
     /// Adds a system whose items are tasks: each is a future that runs on the server where its item
@@ -84,8 +86,12 @@ impl Registry {
 
     /// Returns the implementation of a name under `post`.
     fn find_post(&self, name: &str) -> Option<Arc<dyn Post>> {
-        let script = || Some(Arc::new(LuaPost::new(self.lua.as_ref()?, name)?) as Arc<dyn Post>);
-        self.posts.get(name).cloned().or_else(script)
+        if let Some(registered) = self.posts.get(name) {
+            return Some(Arc::clone(registered));
+        }
+
+        let script = LuaPost::new(self.lua.as_ref()?, name)?;
+        Some(Arc::new(script))
     }
 
     /// Returns the scripts of a system, or an error for the one under `key` if it is missing.
@@ -97,8 +103,12 @@ impl Registry {
     ) -> Result<Arc<dyn System>, OpenError> {
         let SystemAssignment { system, config, .. } = *assigned;
         let timeout = system.hooks.timeout.unwrap_or(config.timing.hook_timeout);
-        let engine = self.lua.clone().ok_or_else(|| system.hooks.via.clone().unwrap_or_default());
-        let opened = engine.and_then(|engine| LuaSystem::new(engine, system, timeout));
+        let opened = match &self.lua {
+            Some(engine) => LuaSystem::new(Arc::clone(engine), system, timeout),
+            // Without an engine, only a system with `via` gets here.
+            None => Err(system.hooks.via.clone().unwrap_or_default()),
+        };
+
         let opened = opened.map_err(|name| OpenError::UnknownHandler {
             system: system.name.clone(),
             key,
@@ -116,21 +126,26 @@ impl Registry {
     ) -> Option<Result<Arc<dyn System>, OpenError>> {
         let system = assigned.system;
         if let Some(programs) = &system.hooks.programs {
-            return Some(Ok(Arc::new(ProgramSystem::new(
-                programs.clone(),
-                &assigned.config.my().id,
-                system,
-            ))));
+            let opened = ProgramSystem::new(programs.clone(), &assigned.config.my().id, system);
+            return Some(Ok(Arc::new(opened)));
         }
-        self.lua.as_ref()?.script(&system.alive)?;
-        // A script may be named `run_up` too. The native handler applies only to systems of `flip
-        // run`.
+
+        let has_script = self.lua.as_ref().is_some_and(|engine| engine.script(&system.alive).is_some());
+        if !has_script {
+            return None;
+        }
+
+        // A script may be named `run_up` too. The native handler applies only to systems of
+        // `flip run`.
         let shadows_run_handler = system.alive == RUN_HANDLERS.0 && !system.is_run();
-        let is_native = !shadows_run_handler && self.handlers.iter().any(|h| h.alive() == system.alive);
-        (!is_native).then(|| self.lua_system(assigned, drift, "down"))
+        let has_handler = self.handlers.iter().any(|handler| handler.alive() == system.alive);
+        if has_handler && !shadows_run_handler {
+            return None;
+        }
+        Some(self.lua_system(assigned, drift, "down"))
     }
 
-    /// Adds what the config puts around a system: the script under `via`, and a trial.
+    /// Wraps a system as its config asks: in the script under `via`, and in a trial.
     pub(super) fn wrap(
         &self,
         mut opened: Arc<dyn System>,
@@ -143,7 +158,11 @@ impl Registry {
             let drift = removes_leftovers.then(|| (Arc::clone(drift), assigned.position));
             opened = Arc::new(ViaSystem { addresses: opened, script, drift });
         }
-        Ok(if assigned.system.trial { Arc::new(TrialSystem(opened)) } else { opened })
+
+        if assigned.system.trial {
+            opened = Arc::new(TrialSystem(opened));
+        }
+        Ok(opened)
     }
 
     /// Returns the `post` hook of a system, if it has one.
@@ -152,6 +171,7 @@ impl Registry {
         if system.trial {
             return Ok(None);
         }
+
         let post = self.find_post(name).ok_or_else(|| OpenError::UnknownHandler {
             system: system.name.clone(),
             key: "post",
@@ -168,7 +188,7 @@ impl Registry {
 
     /// Returns the names that may stand under `alive` and `down`, in pairs.
     pub fn names(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.handlers.iter().map(|h| (h.alive(), h.down()))
+        self.handlers.iter().map(|handler| (handler.alive(), handler.down()))
     }
 
     /// Returns all names that a config may use because this program registered them. It excludes
@@ -180,22 +200,25 @@ impl Registry {
 
     /// Returns the position of a system's handler.
     pub(super) fn handler_index(&self, system: &Spec) -> Result<usize, OpenError> {
-        let unknown = |key, name: &str| {
-            let known = self.names().map(|(a, d)| if key == "alive" { a } else { d });
-            OpenError::UnknownHandler {
+        let Some(position) = self.handlers.iter().position(|handler| handler.alive() == system.alive) else {
+            return Err(OpenError::UnknownHandler {
                 system: system.name.clone(),
-                key,
-                name: name.to_owned(),
-                known: known.map(str::to_owned).collect(),
-            }
+                key: "alive",
+                name: system.alive.clone(),
+                known: self.names().map(|(alive, _)| alive.to_owned()).collect(),
+            });
         };
-        let position = self.handlers.iter().position(|h| h.alive() == system.alive);
-        let position = position.ok_or_else(|| unknown("alive", &system.alive))?;
         if self.handlers[position].down() == system.down {
             return Ok(position);
         }
-        if self.handlers.iter().all(|h| h.down() != system.down) {
-            return Err(unknown("down", &system.down));
+
+        if self.handlers.iter().all(|handler| handler.down() != system.down) {
+            return Err(OpenError::UnknownHandler {
+                system: system.name.clone(),
+                key: "down",
+                name: system.down.clone(),
+                known: self.names().map(|(_, down)| down.to_owned()).collect(),
+            });
         }
         Err(OpenError::Mismatch {
             system: system.name.clone(),
@@ -230,7 +253,10 @@ impl<S: System + 'static, F: Fn(&SystemAssignment<'_>, &Arc<Drift>) -> S + Send 
         drift: &Arc<Drift>,
         _: &Arc<Bus>,
     ) -> Result<OpenedSystems, OpenError> {
-        let open = |assigned| Arc::new((self.factory)(assigned, drift)) as Arc<dyn System>;
-        Ok(OpenedSystems { systems: systems.iter().map(open).collect(), leftovers: Vec::new() })
+        let mut opened: Vec<Arc<dyn System>> = Vec::new();
+        for assigned in systems {
+            opened.push(Arc::new((self.factory)(assigned, drift)));
+        }
+        Ok(OpenedSystems { systems: opened, leftovers: Vec::new() })
     }
 }

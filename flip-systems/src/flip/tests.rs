@@ -1,15 +1,18 @@
 //! Nodes in this process, on loopback: the guarantees for a program that embeds one.
 
+use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use flip_core::config::{ConfigOverrides, ConfigSource};
+use flip_core::config::{Config, ConfigOverrides, ConfigSource};
 use flip_core::event::Event;
 use flip_core::internal::stored::StoredKeys;
+use flip_core::{Node, Time};
 use flip_lab::local::free_port;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::timeout;
 
+use super::registry::Registry;
 use super::*;
 use crate::system::memory::Memory;
 

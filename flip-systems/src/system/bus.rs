@@ -17,11 +17,10 @@ use std::sync::{Arc, Mutex, Weak};
 use flip_core::AddressResponder;
 use flip_core::id::ItemRef;
 use flip_core::internal::limits;
+use flip_runtime::os::lock;
 use tokio::sync::Notify;
 
 pub use crate::aliases::system_bus::*;
-
-use flip_runtime::os::lock;
 
 /// How many messages may wait for the loop. It takes them as fast as it can, so this only has to
 /// hold a burst.
@@ -116,12 +115,14 @@ impl Bus {
         if data.len() > limits::MAX_USER_MESSAGE_LEN {
             return false;
         }
+
         let mut waiting = lock(&self.messages);
         if waiting.len() >= BUS_QUEUE_CAPACITY {
             return false;
         }
         waiting.push_back(BusMessage { to, topic, data });
         drop(waiting);
+
         self.message_ready.notify_one();
         true
     }
@@ -152,6 +153,7 @@ impl Bus {
         }
         all.push_back(confirmed);
         drop(all);
+
         self.confirmation_ready.notify_one();
     }
 

@@ -13,5 +13,9 @@ pub(crate) fn request(delay: Option<Duration>) -> bool {
 
 /// Runs a hook. Returns its result, and the delay that it has requested.
 pub(crate) async fn collect<F: Future>(hook: F) -> (F::Output, Option<Duration>) {
-    DELAY.scope(Cell::default(), async { (hook.await, DELAY.with(Cell::get)) }).await
+    let with_delay = async {
+        let result = hook.await;
+        (result, DELAY.with(Cell::get))
+    };
+    DELAY.scope(Cell::default(), with_delay).await
 }

@@ -8,13 +8,13 @@ use std::sync::{Arc, Mutex};
 
 use flip_core::HookAction;
 use flip_core::id::ItemRef;
+use flip_runtime::os::lock;
 
 pub use crate::aliases::system_memory::*;
 use crate::system::{
     Bus, Context, Drift, Handler, HookFuture, ObserveFuture, OpenError, OpenedSystems, System,
     SystemAssignment,
 };
-use flip_runtime::os::lock;
 
 /// How many calls are remembered; older ones are forgotten.
 pub const MAX_RECORDED_CALLS: usize = 4096;
@@ -60,9 +60,11 @@ impl Handler for Memory {
         _: &Arc<Drift>,
         _: &Arc<Bus>,
     ) -> Result<OpenedSystems, OpenError> {
-        let open = |system| Arc::new(MemorySystem { memory: self.clone(), system }) as Arc<dyn System>;
-        let systems = systems.iter().map(|assigned| open(assigned.position)).collect();
-        Ok(OpenedSystems { systems, leftovers: Vec::new() })
+        let mut opened: Vec<Arc<dyn System>> = Vec::new();
+        for assigned in systems {
+            opened.push(Arc::new(MemorySystem { memory: self.clone(), system: assigned.position }));
+        }
+        Ok(OpenedSystems { systems: opened, leftovers: Vec::new() })
     }
 }
 
@@ -78,10 +80,15 @@ impl MemorySystem {
         Box::pin(async move {
             let mut state = lock(&memory.state);
             match action {
-                HookAction::Alive => drop(state.up.insert(item)),
-                HookAction::Down => drop(state.up.remove(&item)),
+                HookAction::Alive => {
+                    state.up.insert(item);
+                }
+                HookAction::Down => {
+                    state.up.remove(&item);
+                }
                 HookAction::Announce => {}
             }
+
             if state.calls.len() == MAX_RECORDED_CALLS {
                 state.calls.pop_front();
             }
@@ -105,7 +112,7 @@ impl System for MemorySystem {
     }
 
     fn observe(&self) -> ObserveFuture {
-        let up = self.memory.up().into_iter().filter(|i| i.system == self.system).map(|i| i.item).collect();
-        Box::pin(ready(Ok(up)))
+        let own = self.memory.up().into_iter().filter(|at| at.system == self.system);
+        Box::pin(ready(Ok(own.map(|at| at.item).collect())))
     }
 }

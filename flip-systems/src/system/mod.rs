@@ -6,6 +6,8 @@
 
 pub mod bus;
 pub(crate) mod delay;
+mod drift;
+mod error;
 pub mod memory;
 pub mod post;
 pub(crate) mod program_hooks;
@@ -14,24 +16,20 @@ pub(crate) mod token;
 pub(crate) mod trial;
 pub(crate) mod via;
 
-use std::collections::BTreeMap;
-use std::fmt;
-
-use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use flip_core::Lifetime;
 use flip_core::config::Config;
 use flip_core::event::Reason;
-use flip_core::id::ItemRef;
 use tokio::sync::Notify;
 
 pub use self::bus::{Bus, BusMessage, TakeoverCheckResult};
+pub use self::drift::{Drift, RespondingHost, SystemReport};
+pub use self::error::OpenError;
+pub(crate) use self::error::capability_missing;
 pub use self::token::fencing_token;
 pub use crate::aliases::system::*;
-
-use flip_runtime::os::lock;
 
 /// A running hook. It does nothing before it is polled; `Err` carries one line for the operator.
 pub type HookFuture = Pin<Box<dyn Future<Output = Result<(), String>> + Send>>;
@@ -186,120 +184,6 @@ pub struct Leftover {
     pub adopted: bool,
 }
 
-/// An unsolicited report of a system about an item.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum SystemReport {
-    /// Whether the links and other resources that the item needs here are available. If not, one
-    /// line for the operator gives the reason.
-    Usable(Option<String>),
-    /// The interface of the item, if no neighbour receives announcements there.
-    Quiet(Option<String>),
-    /// Another host that has the MAC address of the item, in one line for the operator; `None` if
-    /// it does not answer any more.
-    SameMac(Option<String>),
-    /// Set if the item is configured on this host outside of flip, with one line for the operator
-    /// that describes it.
-    HostHas(Option<String>),
-    /// A host outside the cluster uses the item, which is here.
-    Conflict {
-        /// Its MAC address.
-        with: String,
-        /// True if the item must leave this server.
-        give_up: bool,
-    },
-    /// The result of [`System::look`]: the holder of the item; `None` if nobody answered.
-    Looked(Option<RespondingHost>),
-}
-
-/// A member that answers for an item on the network.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RespondingHost {
-    /// Its number ([`Bus::number`]); `None` for an unknown host, which may be a member that has not
-    /// sent its MAC addresses yet.
-    pub server: Option<usize>,
-    /// Its MAC address.
-    pub mac: [u8; 6],
-}
-
-/// The unsolicited reports of systems: changes that no hook made, and [`SystemReport`]s. Only the
-/// last of each kind is kept for each item.
-#[derive(Debug, Default)]
-pub struct Drift {
-    // There is at most one entry of a kind for each item, so no map needs a limit.
-    changes: Mutex<BTreeMap<ItemRef, bool>>,
-    change_ready: Notify,
-    reports: Mutex<BTreeMap<(ItemRef, SystemReportKind), SystemReport>>,
-    report_ready: Notify,
-    preflights: Mutex<BTreeMap<ItemRef, Result<(), String>>>,
-    preflight_ready: Notify,
-}
-
-/// The kind of a report. A later one replaces an earlier one of the same kind that was not taken
-/// yet.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum SystemReportKind {
-    Usable,
-    Quiet,
-    SameMac,
-    HostHas,
-    Conflict,
-    ProbeResult,
-}
-
-impl Drift {
-    /// Reports whether `item` is here. This replaces an earlier report about the same item that was
-    /// not taken yet.
-    pub fn put(&self, item: ItemRef, present: bool) {
-        lock(&self.changes).insert(item, present);
-        self.change_ready.notify_one();
-    }
-
-    /// Discards a pending report about `item`, which is out of date because its system has changed
-    /// the item.
-    pub fn forget(&self, item: ItemRef) {
-        lock(&self.changes).remove(&item);
-    }
-
-    /// Queues a report about an item. This replaces an earlier one of the same kind that was not
-    /// taken yet.
-    pub fn report(&self, item: ItemRef, report: SystemReport) {
-        let kind = match report {
-            SystemReport::Usable(_) => SystemReportKind::Usable,
-            SystemReport::Quiet(_) => SystemReportKind::Quiet,
-            SystemReport::SameMac(_) => SystemReportKind::SameMac,
-            SystemReport::HostHas(_) => SystemReportKind::HostHas,
-            SystemReport::Conflict { .. } => SystemReportKind::Conflict,
-            SystemReport::Looked(_) => SystemReportKind::ProbeResult,
-        };
-        lock(&self.reports).insert((item, kind), report);
-        self.report_ready.notify_one();
-    }
-
-    pub(crate) fn take_report(&self) -> Option<(ItemRef, SystemReport)> {
-        let first = lock(&self.reports).pop_first();
-        first.map(|((item, _), report)| (item, report))
-    }
-
-    pub(crate) async fn next_report(&self) -> (ItemRef, SystemReport) {
-        wait_for(&self.report_ready, || self.take_report()).await
-    }
-
-    /// Queues the result of a script's `preflight`.
-    #[cfg(feature = "lua")]
-    pub(crate) fn report_preflight(&self, item: ItemRef, result: Result<(), String>) {
-        lock(&self.preflights).insert(item, result);
-        self.preflight_ready.notify_one();
-    }
-
-    pub(crate) async fn next_preflight(&self) -> (ItemRef, Result<(), String>) {
-        wait_for(&self.preflight_ready, || lock(&self.preflights).pop_first()).await
-    }
-
-    pub(crate) async fn next_change(&self) -> (ItemRef, bool) {
-        wait_for(&self.change_ready, || lock(&self.changes).pop_first()).await
-    }
-}
-
 /// Waits until `take` returns an entry of a queue whose writers notify `ready`. Cancel safe.
 async fn wait_for<T>(ready: &Notify, take: impl Fn() -> Option<T>) -> T {
     loop {
@@ -308,95 +192,4 @@ async fn wait_for<T>(ready: &Notify, take: impl Fn() -> Option<T>) -> T {
         }
         ready.notified().await;
     }
-}
-
-/// The reason why the systems could not be opened.
-#[derive(Debug)]
-pub enum OpenError {
-    /// The config names a handler that does not exist. Nothing was changed.
-    UnknownHandler {
-        /// Name of the system.
-        system: String,
-        /// `alive`, `down` or `post`.
-        key: &'static str,
-        /// The handler.
-        name: String,
-        /// The existing handlers.
-        known: Vec<String>,
-    },
-    /// `alive` and `down` of a system do not match. Nothing was changed.
-    Mismatch {
-        /// Name of the system.
-        system: String,
-        /// The name under `alive`.
-        alive: String,
-        /// The name under `down`.
-        down: String,
-        /// The name that `down` should have.
-        expected: String,
-    },
-    /// The system cannot handle an item. Nothing was changed.
-    Item {
-        /// Name of the system.
-        system: String,
-        /// The item.
-        item: String,
-        /// The expected kind of item.
-        what: &'static str,
-    },
-    /// A setting of a system is wrong. Nothing was changed.
-    Setting {
-        /// Name of the system.
-        system: String,
-        /// The key within its `config`.
-        key: &'static str,
-        /// The expected and the actual value.
-        what: String,
-    },
-    /// This process lacks a capability that the system needs. Nothing was changed.
-    Capability {
-        /// The missing capability.
-        missing: &'static str,
-    },
-    /// The kernel refused something else.
-    Kernel {
-        /// The attempted action, to be read after "cannot".
-        doing: &'static str,
-        /// The kernel's error.
-        source: io::Error,
-    },
-}
-
-impl fmt::Display for OpenError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::UnknownHandler { system, key, name, known } => {
-                let known = known.join(", ");
-                write!(f, "system {system}: unknown handler {name:?} under {key:?}; available: {known}")
-            }
-            Self::Mismatch { system, alive, down, expected } => write!(
-                f,
-                "system {system}: the \"down\" handler {down:?} does not match the \"alive\" handler \
-                 {alive:?}; expected {expected:?}"
-            ),
-            Self::Item { system, item, what } => write!(f, "system {system}: item {item:?}: expected {what}"),
-            Self::Setting { system, key, what } => write!(f, "system {system}: config.{key}: {what}"),
-            Self::Capability { missing } => write!(f, "{}", capability_missing(missing)),
-            Self::Kernel { doing, source: _ } => write!(f, "cannot {doing}"),
-        }
-    }
-}
-
-impl std::error::Error for OpenError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        if let Self::Kernel { source, .. } = self { Some(source) } else { None }
-    }
-}
-
-/// Returns the message for a missing capability, with the remedy.
-pub(crate) fn capability_missing(missing: &str) -> String {
-    format!(
-        "{missing} is missing: restart flip as root, or grant it the required capabilities (systemd: \
-         AmbientCapabilities=CAP_NET_ADMIN CAP_NET_RAW; otherwise: setcap cap_net_admin,cap_net_raw+ep)"
-    )
 }

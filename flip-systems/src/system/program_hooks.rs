@@ -31,24 +31,30 @@ impl ProgramSystem {
             return Box::pin(ready(Err(format!("no item {item}"))));
         };
         let reason = reason(context.reason);
-        let config = merged_settings(&self.system.config, item);
+        let settings = merged_settings(&self.system.config, item);
+
         let input = json!({
-            "action": action, "item": item.name, "config": config,
+            "action": action, "item": item.name, "config": settings,
             "system": self.system.name, "node": self.node, "reason": reason,
-        });
-        let config = Value::Object(config).to_string();
+        })
+        .to_string();
+
+        let settings_json = Value::Object(settings).to_string();
         let mut environment = item_environment(&self.node, &self.system.name, &item.name);
         environment.extend([
             ("FLIP_ACTION", action.to_owned()),
-            ("FLIP_CONFIG", config.clone()),
+            ("FLIP_CONFIG", settings_json.clone()),
             ("FLIP_REASON", reason.to_owned()),
             ("FLIP_TIMEOUT", context.timeout.as_millis().to_string()),
         ]);
-        environment.extend(fencing_token().map(|token| (external::TOKEN_VARIABLE, token.to_string())));
+        if let Some(token) = fencing_token() {
+            environment.push((external::TOKEN_VARIABLE, token.to_string()));
+        }
+
         let mut args = program.args.clone();
-        args.extend([item.name.clone(), config]);
+        args.extend([item.name.clone(), settings_json]);
+
         let path = program.path.clone();
-        let input = input.to_string();
         Box::pin(async move {
             let last_line =
                 external::run(&path, &args, &environment, &input).await.map_err(CheckFault::text)?;
@@ -79,9 +85,12 @@ pub(crate) fn item_environment(node: &str, system: &str, item: &str) -> Vec<(&'s
 
 /// Returns the settings of a system, overridden by those of an item.
 fn merged_settings(config: &Map<String, Value>, item: &Item) -> Map<String, Value> {
-    let own = item.own.iter().flatten().filter(|(key, _)| *key != "name" && *key != "isolated");
     let mut settings = config.clone();
-    settings.extend(own.map(|(key, value)| (key.clone(), value.clone())));
+    for (key, value) in item.own.iter().flatten() {
+        if key != "name" && key != "isolated" {
+            settings.insert(key.clone(), value.clone());
+        }
+    }
     settings
 }
 

@@ -16,13 +16,13 @@ use std::task::Poll;
 use std::time::Duration;
 
 use flip_core::id::ItemRef;
+use flip_runtime::os::lock;
 use serde_json::{Map, Value};
 use tokio::task::{AbortHandle, JoinHandle};
 
 pub use crate::aliases::system_tasks::*;
 use crate::system::token::{fencing_token, with_token};
 use crate::system::{Context, Drift, HookFuture, ObserveFuture, System, SystemAssignment};
-use flip_runtime::os::lock;
 
 /// The pause before a task that ended by itself is started again.
 pub const RESTART_DELAY: Duration = Duration::from_secs(1);
@@ -88,6 +88,27 @@ struct RunningTask {
     join_handle: Arc<tokio::sync::Mutex<Option<JoinHandle<()>>>>,
 }
 
+impl RunningTasks {
+    /// Aborts the task of an item, and waits until its future is dropped.
+    async fn stop(&self, item: usize) {
+        let join_handle = {
+            let mut tasks = lock(&self.0);
+            let Some(task) = tasks.get_mut(&item) else { return };
+            task.is_stopping = true;
+            task.abort.abort();
+            Arc::clone(&task.join_handle)
+        };
+
+        let mut join_handle = join_handle.lock().await;
+        if let Some(handle) = join_handle.as_mut() {
+            // The task was aborted, or finished by itself just before.
+            let _ = handle.await;
+            *join_handle = None;
+        }
+        lock(&self.0).remove(&item);
+    }
+}
+
 impl Drop for RunningTasks {
     fn drop(&mut self) {
         for task in lock(&self.0).values() {
@@ -101,25 +122,32 @@ impl System for TaskSystem {
         let Some(task) = self.tasks.get(item).cloned() else {
             return Box::pin(ready(Err(format!("no item {item}"))));
         };
+
         let factory = Arc::clone(&self.factory);
         let running = Arc::clone(&self.running);
         let drift = Arc::clone(&self.drift);
         let at = ItemRef { system: self.position, item };
+
         Box::pin(async move {
             let all_tasks = Arc::downgrade(&running);
-            let mut running = lock(&running.0);
-            match running.get(&item).filter(|task| !task.abort.is_finished()) {
-                Some(task) if task.is_stopping => {
+            let mut tasks = lock(&running.0);
+            if let Some(previous) = tasks.get(&item)
+                && !previous.abort.is_finished()
+            {
+                if previous.is_stopping {
                     return Err("the previous task is still stopping".to_owned());
                 }
-                Some(_) => return Ok(()),
-                None => drift.forget(at),
+                return Ok(());
             }
+
+            // A report that an earlier task has ended is out of date now.
+            drift.forget(at);
+
             let supervised = supervise_task(factory, task, drift, at, all_tasks);
             let handle = tokio::spawn(with_token(fencing_token(), supervised));
             let abort = handle.abort_handle();
             let join_handle = Arc::new(tokio::sync::Mutex::new(Some(handle)));
-            running.insert(item, RunningTask { abort, is_stopping: false, join_handle });
+            tasks.insert(item, RunningTask { abort, is_stopping: false, join_handle });
             Ok(())
         })
     }
@@ -127,21 +155,7 @@ impl System for TaskSystem {
     fn down(&self, item: usize, _: &Context) -> HookFuture {
         let running = Arc::clone(&self.running);
         Box::pin(async move {
-            let join_handle = match lock(&running.0).get_mut(&item) {
-                Some(task) => {
-                    task.is_stopping = true;
-                    task.abort.abort();
-                    Arc::clone(&task.join_handle)
-                }
-                None => return Ok(()),
-            };
-            let mut join_handle = join_handle.lock().await;
-            if let Some(handle) = join_handle.as_mut() {
-                // The task was aborted, or finished by itself just before.
-                let _ = handle.await;
-                *join_handle = None;
-            }
-            lock(&running.0).remove(&item);
+            running.stop(item).await;
             Ok(())
         })
     }
@@ -162,31 +176,40 @@ async fn supervise_task(
     at: ItemRef,
     all_tasks: Weak<RunningTasks>,
 ) {
-    let name = task.item.clone();
-    let mut work: Option<TaskFuture> = None;
-    let has_returned = std::future::poll_fn(|cx| {
-        let polled = catch_unwind(AssertUnwindSafe(|| {
-            work.get_or_insert_with(|| factory(task.clone())).as_mut().poll(cx)
-        }));
-        match polled {
-            Ok(poll) => poll.map(|()| true),
-            // The panic message was already printed.
-            Err(_) => Poll::Ready(false),
-        }
-    })
-    .await;
-    // The task's resources are released before its end is reported.
-    drop(work);
-    if has_returned {
-        tracing::warn!(item = name, "the task exited: restarting it");
-    } else {
-        tracing::error!(item = name, "the task panicked: restarting it");
+    match run_task(&*factory, &task).await {
+        TaskEnd::Returned => tracing::warn!(item = task.item, "the task exited: restarting it"),
+        TaskEnd::Panicked => tracing::error!(item = task.item, "the task panicked: restarting it"),
     }
     tokio::time::sleep(RESTART_DELAY).await;
-    // Removed before the report, so that a call that brings the item up again does not find this
-    // task.
+
+    // The task is removed before the report, so that a call that brings the item up again does not
+    // find it.
     if let Some(running) = all_tasks.upgrade() {
         lock(&running.0).remove(&at.item);
     }
     drift.put(at, false);
+}
+
+enum TaskEnd {
+    Returned,
+    Panicked,
+}
+
+/// Runs a task once. Its future is dropped, with all its resources, before this returns.
+async fn run_task(factory: &TaskFactory, task: &Task) -> TaskEnd {
+    let mut work: Option<TaskFuture> = None;
+    std::future::poll_fn(|cx| {
+        // The future is created in here, because the factory may panic too.
+        let polled = catch_unwind(AssertUnwindSafe(|| {
+            work.get_or_insert_with(|| factory(task.clone())).as_mut().poll(cx)
+        }));
+
+        match polled {
+            Ok(Poll::Pending) => Poll::Pending,
+            Ok(Poll::Ready(())) => Poll::Ready(TaskEnd::Returned),
+            // The panic message was already printed.
+            Err(_) => Poll::Ready(TaskEnd::Panicked),
+        }
+    })
+    .await
 }

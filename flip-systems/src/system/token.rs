@@ -3,8 +3,8 @@
 tokio::task_local!(static TOKEN: Option<u64>);
 
 /// Returns the fencing token of the lease under which the calling hook or task was started. It is
-/// below 2^63, and exceeds the tokens of all earlier holders of the item. Send it with each write, and
-/// let the receiver refuse a lower one than it has seen.
+/// below 2^63, and exceeds the tokens of all earlier holders of the item. Send it with each write,
+/// and let the receiver refuse a lower one than it has seen.
 ///
 /// Returns `None` unless the item is `"isolated": "drop"` and all members agree on their voters
 /// (`Builder::voter_state`). Call it in a [`System`](super::System)'s hook, its future, or a task's

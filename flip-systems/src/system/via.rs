@@ -12,8 +12,8 @@ use super::{Context, Drift, HookFuture, ObserveFuture, PresenceFuture, System, S
 pub(crate) struct ViaSystem {
     pub(crate) addresses: Arc<dyn System>,
     pub(crate) script: Arc<dyn System>,
-    /// Receives what the script finds at the start, with the number of this system. None if
-    /// leftovers are to stay.
+    /// Receives the items that the script finds at the start, with the number of this system. None
+    /// if leftovers are to stay.
     pub(crate) drift: Option<(Arc<Drift>, usize)>,
 }
 
@@ -51,12 +51,13 @@ impl System for ViaSystem {
         self.addresses.look(item);
     }
 
-    /// Returns the items whose address is here. What only the script finds is reported as drift:
-    /// adopting it would add an address that another server may hold.
+    /// Returns the items whose address is here. An item that only the script finds is reported as
+    /// drift: adopting it would add an address that another server may hold.
     fn observe(&self) -> ObserveFuture {
         let addresses = self.addresses.observe();
         let Some((drift, system)) = self.drift.clone() else { return addresses };
         let script = self.script.observe();
+
         Box::pin(async move {
             let here = addresses.await?;
             let adopted = BTreeSet::from_iter(here.clone());
@@ -72,7 +73,8 @@ impl System for ViaSystem {
             if here.is_empty() {
                 report.await;
             } else {
-                // A holder that restarts must be back before the others miss it.
+                // A holder that restarts must be back before the others miss it, so it does not
+                // wait for the script.
                 tokio::spawn(report);
             }
             Ok(here)

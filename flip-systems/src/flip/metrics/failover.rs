@@ -5,9 +5,9 @@
 //!       └─────────────────────────────total─────────────────────────────▶│
 //! ```
 //!
-//! A *ballot* is this node's vote that a server is down, and the *verdict* is the quorum's decision.
-//! A node that learned the verdict from others and cast no ballot reports neither of the first two
-//! phases.
+//! A *ballot* is this node's vote that a server is down, and the *verdict* is the quorum's
+//! decision. A node that learned the verdict from others and cast no ballot reports neither of the
+//! first two phases.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,11 +23,46 @@ use super::{HistogramFamily, duration_histogram, labels};
 /// Takeovers later than this after a verdict have other reasons for their delay.
 const FAILOVER_WINDOW: Duration = Duration::from_secs(60);
 
+/// The names of an item's system and of the item.
 type SystemAndItem = (String, String);
 
-/// The possible outcomes of a case, which is the suspicion that a server has failed.
-pub(super) const CASE_OUTCOMES: [&str; 4] = ["refuted", "verdict", "left", "replaced"];
 const PHASES: [&str; 5] = ["detection", "agreement", "hook", "announce", "total"];
+
+/// How a case has ended. A case is the suspicion that a server has failed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum CaseOutcome {
+    Refuted,
+    Verdict,
+    Left,
+    /// The server came back with a newer generation.
+    Replaced,
+}
+
+impl CaseOutcome {
+    pub(super) const ALL: [Self; 4] = [Self::Refuted, Self::Verdict, Self::Left, Self::Replaced];
+
+    pub(super) const fn name(self) -> &'static str {
+        match self {
+            Self::Refuted => "refuted",
+            Self::Verdict => "verdict",
+            Self::Left => "left",
+            Self::Replaced => "replaced",
+        }
+    }
+}
+
+pub(super) struct ClosedCase {
+    pub(super) outcome: CaseOutcome,
+    /// When this node cast its ballot, if it did.
+    pub(super) ballot_at: Option<Time>,
+}
+
+#[derive(Clone, Copy)]
+struct Death {
+    /// The time of the server's last message.
+    last_seen: Time,
+    verdict_at: Time,
+}
 
 pub(super) struct FailoverMetrics {
     phases: HistogramFamily,
@@ -38,10 +73,8 @@ pub(super) struct FailoverMetrics {
     /// The items that were taken over and not confirmed yet, each with the time at which it became
     /// active.
     unconfirmed: BTreeMap<SystemAndItem, Time>,
-    /// For each failed server: the time of its last message, and the time of the verdict.
-    deaths: BTreeMap<String, (Time, Time)>,
-    /// The length of the outage that the last event ended, if any.
-    outage: Option<Duration>,
+    /// By the id of the server.
+    deaths: BTreeMap<String, Death>,
 }
 
 impl FailoverMetrics {
@@ -52,94 +85,141 @@ impl FailoverMetrics {
             hook, announce: until another server confirms the item, total: from the last message until the \
             item is active)";
         registry.register_with_unit("failover", help, Unit::Seconds, phases.clone());
+
+        // Each series exists from the start, so that rates have a starting point.
         for phase in PHASES {
             drop(phases.get_or_create(&labels(&[("part", phase)])));
         }
-        let (cases, deaths, acquiring, unconfirmed) = Default::default();
-        Self { phases, cases, deaths, acquiring, unconfirmed, outage: None }
+
+        Self {
+            phases,
+            cases: BTreeMap::new(),
+            acquiring: BTreeMap::new(),
+            unconfirmed: BTreeMap::new(),
+            deaths: BTreeMap::new(),
+        }
     }
 
     fn observe(&self, phase: &str, took: Duration) {
         self.phases.get_or_create(&labels(&[("part", phase)])).observe(took.as_secs_f64());
     }
 
-    /// Handles an event. If it ends a case, returns the outcome and whether this node had cast a
-    /// ballot in it.
-    pub(super) fn record_event(
+    /// Follows the events about servers. Returns the case that this one closes, if any.
+    pub(super) fn record_server_event(
         &mut self,
         event: &Event,
         record: &Record,
         node: &Node,
         now: Time,
-    ) -> Option<(&'static str, bool)> {
-        let server_id = record.server.clone().unwrap_or_default();
+    ) -> Option<ClosedCase> {
+        let server_id = record.server.as_deref().unwrap_or_default();
         match event {
             Event::CaseOpened { .. } => {
-                self.cases.insert(server_id, None);
+                self.cases.insert(server_id.to_owned(), None);
                 None
             }
             Event::BallotCast { server, .. } => {
-                let ballot = self.cases.entry(server_id).or_default();
-                let is_first_ballot = ballot.is_none();
-                ballot.get_or_insert(now);
-                if is_first_ballot && let Some(last_seen) = node.last_heard(*server) {
-                    self.observe("detection", now.since(last_seen));
-                }
+                self.record_ballot(server_id, node.last_heard(*server), now);
                 None
             }
-            Event::MemberDown { server, .. } => {
-                if let Some(last_seen) = node.last_heard(*server) {
-                    self.deaths.insert(server_id.clone(), (last_seen, now));
-                }
-                let case = self.cases.remove(&server_id)?;
-                if let Some(ballot) = case {
-                    self.observe("agreement", now.since(ballot));
-                }
-                Some(("verdict", case.is_some()))
-            }
-            Event::CaseClosed { .. } => Some(("refuted", self.cases.remove(&server_id)?.is_some())),
-            Event::MemberLeft { .. } => Some(("left", self.cases.remove(&server_id)?.is_some())),
-            // The server came back with a newer generation.
-            Event::MemberUp { .. } => Some(("replaced", self.cases.remove(&server_id)?.is_some())),
-            Event::Item { item, from, to, reason } => {
-                let name = (record.system.clone()?, record.item.clone()?);
-                self.unconfirmed.remove(&name);
-                match (from, to) {
-                    (ItemState::Standby, ItemState::Acquiring) if *reason == Reason::Failover => {
-                        self.acquiring.insert(name, now);
-                    }
-                    (ItemState::Acquiring, ItemState::Active) => self.record_takeover(name, *item, node, now),
-                    _ => drop(self.acquiring.remove(&name)),
-                }
-                None
-            }
-            Event::Confirmed { .. } => {
-                let name = (record.system.clone()?, record.item.clone()?);
-                if let Some(since) = self.unconfirmed.remove(&name) {
-                    self.observe("announce", now.since(since));
-                }
-                None
-            }
+            Event::MemberDown { server, .. } => self.record_verdict(server_id, node.last_heard(*server), now),
+            Event::CaseClosed { .. } => self.close_case(server_id, CaseOutcome::Refuted),
+            Event::MemberLeft { .. } => self.close_case(server_id, CaseOutcome::Left),
+            Event::MemberUp { .. } => self.close_case(server_id, CaseOutcome::Replaced),
             _ => None,
         }
     }
 
-    /// Takes the length of the outage that the last event ended, if any.
-    pub(super) fn take_outage(&mut self) -> Option<Duration> {
-        self.outage.take()
+    /// Only the first ballot of a case ends the phase of detection.
+    fn record_ballot(&mut self, server_id: &str, last_seen: Option<Time>, now: Time) {
+        let ballot_at = self.cases.entry(server_id.to_owned()).or_default();
+        if ballot_at.is_some() {
+            return;
+        }
+        *ballot_at = Some(now);
+
+        if let Some(last_seen) = last_seen {
+            self.observe("detection", now.since(last_seen));
+        }
     }
 
-    /// Records that an item has become active here, if that completes a failover.
-    fn record_takeover(&mut self, name: SystemAndItem, item: ItemRef, node: &Node, now: Time) {
-        let Some(since) = self.acquiring.remove(&name) else { return };
-        self.observe("hook", now.since(since));
-        if let Some(server) = node.died_with(item)
-            && let Some(&(last_seen, verdict)) = self.deaths.get(&node.config().servers[server].id)
-            && since.since(verdict) < FAILOVER_WINDOW
-        {
-            self.observe("total", now.since(last_seen));
-            self.outage = Some(now.since(last_seen));
+    fn record_verdict(&mut self, server_id: &str, last_seen: Option<Time>, now: Time) -> Option<ClosedCase> {
+        if let Some(last_seen) = last_seen {
+            self.deaths.insert(server_id.to_owned(), Death { last_seen, verdict_at: now });
         }
-        self.unconfirmed.insert(name, now);
+
+        let case = self.close_case(server_id, CaseOutcome::Verdict)?;
+        if let Some(ballot_at) = case.ballot_at {
+            self.observe("agreement", now.since(ballot_at));
+        }
+        Some(case)
     }
+
+    fn close_case(&mut self, server_id: &str, outcome: CaseOutcome) -> Option<ClosedCase> {
+        let ballot_at = self.cases.remove(server_id)?;
+        Some(ClosedCase { outcome, ballot_at })
+    }
+
+    /// Follows the events about items. Returns the length of the outage that this one ends, if any.
+    pub(super) fn record_item_event(
+        &mut self,
+        event: &Event,
+        record: &Record,
+        node: &Node,
+        now: Time,
+    ) -> Option<Duration> {
+        match event {
+            Event::Item { item, from, to, reason } => {
+                let name = item_name(record)?;
+                self.unconfirmed.remove(&name);
+
+                match (from, to) {
+                    (ItemState::Standby, ItemState::Acquiring) if *reason == Reason::Failover => {
+                        self.acquiring.insert(name, now);
+                    }
+                    (ItemState::Acquiring, ItemState::Active) => {
+                        return self.record_takeover(name, *item, node, now);
+                    }
+                    _ => {
+                        self.acquiring.remove(&name);
+                    }
+                }
+            }
+            Event::Confirmed { .. } => {
+                if let Some(active_since) = self.unconfirmed.remove(&item_name(record)?) {
+                    self.observe("announce", now.since(active_since));
+                }
+            }
+            _ => {}
+        }
+        None
+    }
+
+    /// Records that an item has become active here, if that completes a failover. Returns the
+    /// length of the outage, if this node knows when it began.
+    fn record_takeover(
+        &mut self,
+        name: SystemAndItem,
+        item: ItemRef,
+        node: &Node,
+        now: Time,
+    ) -> Option<Duration> {
+        let acquiring_since = self.acquiring.remove(&name)?;
+        self.observe("hook", now.since(acquiring_since));
+        self.unconfirmed.insert(name, now);
+
+        let former_holder = node.died_with(item)?;
+        let death = *self.deaths.get(&node.config().servers[former_holder].id)?;
+        if acquiring_since.since(death.verdict_at) >= FAILOVER_WINDOW {
+            return None;
+        }
+
+        let outage = now.since(death.last_seen);
+        self.observe("total", outage);
+        Some(outage)
+    }
+}
+
+fn item_name(record: &Record) -> Option<SystemAndItem> {
+    Some((record.system.clone()?, record.item.clone()?))
 }

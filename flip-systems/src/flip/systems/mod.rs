@@ -1,28 +1,26 @@
-//! [`Systems`]: all systems of this server behind one interface. The event loop names an item by its
-//! position in the config; this module finds the [`System`](crate::system::System) that serves it,
-//! runs hooks with their timeouts, and maps the systems' reports back to config positions.
+//! [`Systems`]: all systems of this server behind one interface. The event loop names an item by
+//! its position in the config; this module finds the [`System`](crate::system::System) that serves
+//! it, runs hooks with their timeouts, and maps the systems' reports back to config positions.
 
+mod open;
 mod table;
 #[cfg(test)]
 mod tests;
 
 use std::collections::BTreeMap;
-
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use flip_core::config::Config;
 use flip_core::id::ItemRef;
 use flip_core::{DrainingConnections, HookAction, HookCall, Lifetime, PostCall, RefreshCall};
 
-use self::table::{InstanceSpec, SystemTable};
-use super::registry::Registry;
+use self::table::SystemTable;
 #[cfg(feature = "ip")]
 use crate::ip::IpManager;
 use crate::process::external;
 use crate::system::bus::{Bus, BusMessage, TakeoverCheckResult};
 use crate::system::post::SystemPostHook;
-use crate::system::{Context, Drift, Leftover, OpenError, SystemReport};
+use crate::system::{Context, Drift, Leftover, SystemReport};
 
 /// All systems in which this server takes part.
 ///
@@ -55,12 +53,20 @@ impl Systems {
         #[cfg(feature = "ip")]
         if self.bus.draining_changed.swap(false, Ordering::Relaxed) {
             let manager = IpManager::on_bus(&self.bus)?;
-            let all = manager.draining_connections().into_iter();
-            let located = all.filter_map(|(item, server, connections, until)| {
-                let server = server.map_or(Some(self.me), |number| self.position_of(number))?;
-                Some(DrainingConnections { item: self.locate(item)?, server, connections, until })
-            });
-            return Some(located.collect());
+            let mut located = Vec::new();
+            for (item, number, connections, until) in manager.draining_connections() {
+                let server = match number {
+                    Some(number) => self.position_of(number),
+                    None => Some(self.me),
+                };
+                // The config may have lost the server or the item meanwhile.
+                if let Some(server) = server
+                    && let Some(item) = self.locate(item)
+                {
+                    located.push(DrainingConnections { item, server, connections, until });
+                }
+            }
+            return Some(located);
         }
         None
     }
@@ -91,49 +97,6 @@ impl Systems {
         self.bus.fenced.load(Ordering::Relaxed)
     }
 
-    /// Creates the systems that `config` assigns to this server, and looks for items left by an
-    /// earlier run: it keeps those that are still configured and removes the others. Must be called
-    /// within a tokio runtime with its clock and its reactor enabled.
-    ///
-    /// A missing interface is not an error here, because it may appear later. The hook reports it.
-    ///
-    /// # Errors
-    /// When a handler is unknown, an item or a setting is invalid, or a capability is missing. In
-    /// this case nothing was changed, except that leftovers may have been removed.
-    pub fn open(config: &Config) -> Result<Self, OpenError> {
-        Self::open_with(&Registry::default(), config)
-    }
-
-    /// Like [`Systems::open`], with other handlers.
-    ///
-    /// # Errors
-    /// As [`Systems::open`].
-    pub fn open_with(registry: &Registry, config: &Config) -> Result<Self, OpenError> {
-        let mut systems = Self {
-            table: SystemTable::new(config),
-            posts: BTreeMap::new(),
-            drift: Arc::default(),
-            bus: Arc::default(),
-            leftovers: Vec::new(),
-            siblings: config.siblings(),
-            me: config.me,
-        };
-        let mut specs = Vec::new();
-        for &position in &config.my().systems {
-            let system = &config.systems[position];
-            // Its items do not come here before `flip reload` has read the script.
-            if config.missing_script(position).is_some() {
-                continue;
-            }
-            if let Some(post) = registry.post_hook_for(system)? {
-                systems.posts.insert(position, post);
-            }
-            specs.push(InstanceSpec { position, number: position, system: system.clone() });
-        }
-        systems.leftovers = systems.open_all(registry, config, &specs)?;
-        Ok(systems)
-    }
-
     /// Returns everything that an earlier run of the daemon had left when this was opened.
     #[must_use]
     pub fn leftovers(&self) -> &[Leftover] {
@@ -160,18 +123,21 @@ impl Systems {
     where
         F: Future<Output = Result<Lifetime, String>> + Send,
     {
-        let ItemRef { system, item } = call.item;
-        let instance = self.table.find(call.item);
+        let served = self.table.find(call.item);
         async move {
-            let context = Context { reason: call.reason, timeout: call.timeout, lifetime: first.await? };
-            let Some((instance, item)) = instance else {
+            let lifetime = first.await?;
+            let Some((instance, position)) = served else {
+                let ItemRef { system, item } = call.item;
                 return Err(format!("item {item} of system {system} does not exist on this server"));
             };
+
+            let context = Context { reason: call.reason, timeout: call.timeout, lifetime };
             let (name, hook) = match call.action {
-                HookAction::Alive => ("alive", instance.alive(item, &context)),
-                HookAction::Down => ("down", instance.down(item, &context)),
-                HookAction::Announce => ("announce", instance.announce(item, &context)),
+                HookAction::Alive => ("alive", instance.alive(position, &context)),
+                HookAction::Down => ("down", instance.down(position, &context)),
+                HookAction::Announce => ("announce", instance.announce(position, &context)),
             };
+
             let timeout_message = format!("{name} timed out after {:?}", call.timeout);
             external::with_timeout(call.timeout, &timeout_message, hook).await?
         }
@@ -194,8 +160,11 @@ impl Systems {
             let Some(hook) = hook else {
                 return Err(format!("system {} has no `post` hook on this server", call.system));
             };
-            let result = tokio::time::timeout(call.timeout, hook).await;
-            result.map_err(|_| format!("the `post` hook timed out after {:?}", call.timeout))?
+
+            match tokio::time::timeout(call.timeout, hook).await {
+                Ok(result) => result,
+                Err(_) => Err(format!("the `post` hook timed out after {:?}", call.timeout)),
+            }
         }
     }
 

@@ -3,13 +3,14 @@
 use std::future::pending;
 use std::time::Duration;
 
-use flip_core::config::{self, Item, Server};
+use flip_core::config::{self, Config, Item, Server};
 use flip_core::event::Reason;
 use flip_core::id::ShortId;
 
 use super::*;
+use crate::flip::registry::Registry;
 use crate::system::memory::Memory;
-use crate::system::{Handler, HookFuture, ObserveFuture, OpenedSystems, System, SystemAssignment};
+use crate::system::{Handler, HookFuture, ObserveFuture, OpenError, OpenedSystems, System, SystemAssignment};
 
 fn config(handlers: &[(&str, &str)]) -> Config {
     let system = |(position, (alive, down)): (usize, &(&str, &str))| {

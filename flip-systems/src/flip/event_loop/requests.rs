@@ -1,0 +1,110 @@
+//! Carries out the requests of handles, between two inputs of the node.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use flip_core::hint::shell_quote;
+use flip_core::internal::CommandFailure;
+use flip_core::record::Record;
+use flip_core::status::Status;
+use flip_core::{Command, Node};
+use flip_runtime::driver::{CommandError, Driver};
+use tokio::sync::oneshot;
+
+use super::EventLoop;
+use crate::flip::handle::RequestOrigin;
+use crate::linux::clock;
+use crate::run::{CommandHandle, CommandRegistration};
+
+/// How old a status for a script may be. Many hooks may ask at once, and each new status costs the
+/// loop time.
+const STATUS_CACHE_TTL: Duration = Duration::from_millis(50);
+
+impl EventLoop {
+    pub(in crate::flip) fn command<E: From<CommandFailure> + Send + 'static>(
+        &mut self,
+        driver: &mut Driver,
+        origin: RequestOrigin,
+        command: Command,
+        reply: oneshot::Sender<Result<String, E>>,
+    ) {
+        match origin {
+            RequestOrigin::Operator => tracing::info!("asked to {command}"),
+            RequestOrigin::Script => tracing::debug!("a script asks to {command}"),
+        }
+
+        // The command changes the status, and the next caller must see that.
+        self.cached_status = None;
+        driver.submit(self, command, reply);
+    }
+
+    pub(in crate::flip) fn replace_config(
+        &mut self,
+        driver: &mut Driver,
+        command: Command,
+        reply: oneshot::Sender<Result<String, CommandError>>,
+    ) {
+        tracing::info!("asked to make the running config equal to the config file");
+        self.cached_status = None;
+        driver.replace_config(self, command, reply);
+    }
+
+    pub(in crate::flip) fn report(&mut self, mut record: Record) {
+        record.seq = self.inbox.history.next_seq();
+        record.wall_ms = clock::wall_millis();
+        self.program.told(&record, clock::now());
+        self.inbox.history.push(record);
+    }
+
+    pub(in crate::flip) fn register_command(
+        &mut self,
+        node: &Node,
+        item: &str,
+        registration: CommandRegistration,
+    ) -> Result<CommandHandle, String> {
+        // systemd passes the instance of `flip-run@shop-db` as `shop/db`.
+        let id = node.find(item).or_else(|why| node.find(&item.replace('/', "-")).map_err(|_| why))?;
+
+        if registration.first.is_some() {
+            let quoted = shell_quote(item);
+            if !self.commands.has_first(id) {
+                return Err(format!(
+                    "`first` is not set for {item}: specify a command, as in `flip run {quoted} -- COMMAND`"
+                ));
+            }
+            if !registration.runs && self.commands.has_first_runner(id) {
+                return Err(format!("`flip run {quoted}` is already running on this server"));
+            }
+        }
+        Ok(self.commands.register(id, registration))
+    }
+
+    pub(in crate::flip) fn reset_draining(&self, server: &str) {
+        if let Some(server) = self.config.servers.iter().position(|known| known.id == server) {
+            self.systems.reset_draining(server);
+        }
+    }
+
+    pub(in crate::flip) fn encode_metrics(&self, node: &Node) -> String {
+        let completions = self.hook_results.len() + self.check_results.len();
+        self.metrics.encode(node, self.inbox.requests.len(), completions, clock::now())
+    }
+
+    pub(in crate::flip) fn status(&mut self, node: &Node, origin: RequestOrigin) -> Arc<Status> {
+        let now = clock::now();
+        if origin == RequestOrigin::Script
+            && let Some((made_at, cached)) = &self.cached_status
+            && now.since(*made_at) < STATUS_CACHE_TTL
+        {
+            return Arc::clone(cached);
+        }
+
+        let mut status = node.status(now);
+        status.fence = self.systems.fence();
+        self.program.picture(&mut status);
+
+        let status = Arc::new(status);
+        self.cached_status = Some((now, Arc::clone(&status)));
+        status
+    }
+}

@@ -1,0 +1,58 @@
+//! Looks for the scripts that a config names.
+
+use std::path::Path;
+
+use flip_core::config::ScriptFileStatus;
+
+use crate::lua::Scripts;
+use crate::lua::script::{self, Form};
+
+/// The result of looking for a script by name.
+pub(super) enum ScriptLookup {
+    Body,
+    Functions(Vec<String>),
+    Missing(String),
+    Invalid(String),
+}
+
+impl ScriptLookup {
+    pub(super) fn status(&self) -> ScriptFileStatus<'_> {
+        match self {
+            Self::Body => ScriptFileStatus::Body,
+            Self::Functions(names) => ScriptFileStatus::Functions(names),
+            Self::Missing(path) => ScriptFileStatus::Missing(path),
+            Self::Invalid(why) => ScriptFileStatus::Wrong(why),
+        }
+    }
+}
+
+/// Compiles the script of this name into `scripts`, if there is one.
+pub(super) fn load_script(dir: &Path, name: &str, scripts: &mut Scripts) -> ScriptLookup {
+    match script::find(dir, name) {
+        Ok(Some(script)) => scripts.add(script),
+        Ok(None) => {}
+        Err(why) => return ScriptLookup::Invalid(why),
+    }
+
+    match scripts.get(name).map(|script| &script.form) {
+        None => ScriptLookup::Missing(dir.join(format!("{name}.lua")).display().to_string()),
+        Some(Form::Body) => ScriptLookup::Body,
+        Some(Form::Functions(names)) => ScriptLookup::Functions(names.clone()),
+    }
+}
+
+/// Returns the remedy if a script is missing only because of the suffix of its name or of its file.
+pub(super) fn misnamed_script(dir: &Path, name: &str) -> Option<String> {
+    if let Some(stem) = name.strip_suffix(".lua")
+        && dir.join(name).exists()
+    {
+        return Some(format!("a script is named without its suffix: write \"{stem}\""));
+    }
+
+    let stem = name.strip_suffix(".luau").unwrap_or(name);
+    let file = dir.join(format!("{stem}.luau"));
+    if !file.exists() {
+        return None;
+    }
+    Some(format!("flip does not read {}: rename it to {stem}.lua, and write \"{stem}\"", file.display()))
+}

@@ -12,8 +12,8 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use crate::catalog::Edit;
-use crate::config::Config;
 use crate::config::index_map::IndexMap;
+use crate::config::{Config, Server};
 use crate::io::Command;
 use crate::node::channel::ctx::Ctx;
 use crate::report::hint::{HintStep, OperatorHint, StepPrecondition};
@@ -53,17 +53,24 @@ impl PeerAddresses {
         is_heard: impl Fn(usize) -> bool,
     ) {
         let previous = std::mem::take(&mut self.observed);
-        for server in (0..old.servers.len()).filter(|server| *server != old.me && is_heard(*server)) {
-            let Some(index) = to.server(server) else { continue };
-            let addr = previous.get(&server).map_or(old.servers[server].addr, |observed| observed.addr);
-            let configured = new.servers[index].addr;
-            if addr != configured && !addr.ip().is_unspecified() {
-                let observed = match previous.get(&server) {
-                    Some(observed) if old.servers[server].addr == configured => *observed,
-                    _ => ObservedAddress { addr, moved: false, reported: false, predates_config: true },
-                };
-                self.observed.insert(index, observed);
+        for server in 0..old.servers.len() {
+            if server == old.me || !is_heard(server) {
+                continue;
             }
+            let Some(new_index) = to.server(server) else { continue };
+
+            let old_configured = old.servers[server].addr;
+            let new_configured = new.servers[new_index].addr;
+            let addr = previous.get(&server).map_or(old_configured, |observed| observed.addr);
+            if addr == new_configured || addr.ip().is_unspecified() {
+                continue;
+            }
+
+            let observed = match previous.get(&server) {
+                Some(observed) if old_configured == new_configured => *observed,
+                _ => ObservedAddress { addr, moved: false, reported: false, predates_config: true },
+            };
+            self.observed.insert(new_index, observed);
         }
     }
 }
@@ -90,10 +97,13 @@ impl Ctx {
 
     /// Returns the other server at an address.
     pub(crate) fn server_at(&self, addr: SocketAddr) -> Option<usize> {
-        let mut found = self.channel.addresses.observed.iter();
-        let found = found.find(|(_, observed)| observed.addr == addr).map(|(server, _)| *server);
-        let named = || self.config.servers.with_addr(addr).filter(|server| self.addr_of(*server) == addr);
-        found.or_else(named).filter(|server| *server != self.config.me)
+        let found = self.channel.addresses.observed.iter().find(|(_, observed)| observed.addr == addr);
+        let server = match found {
+            Some((server, _)) => *server,
+            // A server that was found elsewhere is no longer at its configured address.
+            None => self.config.servers.with_addr(addr).filter(|server| self.addr_of(*server) == addr)?,
+        };
+        (server != self.config.me).then_some(server)
     }
 
     /// Returns whether a server is known to have this address, or a member may have it.
@@ -112,15 +122,16 @@ impl Ctx {
     }
 
     /// Switches to the address at which the live session of a server was found. Any earlier, the
-    /// previous session could stay live: it would be heard, and answered at an address that is not its own.
+    /// previous session could stay live: it would be heard, and answered at an address that is not
+    /// its own.
     pub(super) fn follow_live_session(&mut self, server: usize) {
         if let Some(relocation) = self.channel.sessions.finish_relocation(server) {
             self.record_address(server, relocation.addr, relocation.was_live);
         }
     }
 
-    /// Records that a server was found at an address. `was_live` is true if it had a live session at its
-    /// previous one.
+    /// Records that a server was found at an address. `was_live` is true if it had a live session
+    /// at its previous one.
     pub(super) fn record_address(&mut self, server: usize, at: SocketAddr, was_live: bool) {
         self.channel.refused.seen_at_other_address.remove(&server);
         if at == self.config.servers[server].addr {
@@ -136,19 +147,26 @@ impl Ctx {
 
     /// Returns the new address of a server that has moved, once.
     pub(crate) fn take_address_change(&mut self, server: usize) -> Option<SocketAddr> {
-        let observed = self.channel.addresses.observed.get_mut(&server).filter(|observed| observed.moved)?;
-        (!std::mem::replace(&mut observed.reported, true)).then_some(observed.addr)
+        let observed = self.channel.addresses.observed.get_mut(&server)?;
+        if !observed.moved || observed.reported {
+            return None;
+        }
+
+        observed.reported = true;
+        Some(observed.addr)
     }
 
     /// Sends a hello to the other addresses at which the `missing` servers may be.
     pub(crate) fn greet_other_addresses(&mut self, missing: &[usize]) {
-        let moved = missing.iter().filter(|server| self.channel.addresses.observed.contains_key(*server));
-        let mut all: Vec<_> = moved.map(|server| self.config.servers[*server].addr).collect();
-        all.extend(missing.iter().flat_map(|server| self.config.servers[*server].other_addresses()));
-        let PeerAddresses { seed_addresses, current_seeds, .. } = &self.channel.addresses;
-        all.extend(seed_addresses);
-        all.extend(current_seeds.iter().filter(|addr| !seed_addresses.contains(addr)));
-        for to in all {
+        let PeerAddresses { observed, seed_addresses, current_seeds } = &self.channel.addresses;
+        let found_elsewhere = missing.iter().filter(|server| observed.contains_key(*server));
+        let mut candidates: Vec<_> =
+            found_elsewhere.map(|server| self.config.servers[*server].addr).collect();
+        candidates.extend(missing.iter().flat_map(|server| self.config.servers[*server].other_addresses()));
+        candidates.extend(seed_addresses);
+        candidates.extend(current_seeds.iter().filter(|addr| !seed_addresses.contains(addr)));
+
+        for to in candidates {
             if to != self.local_addr() && self.server_at(to).is_none() {
                 let hello = Hello { challenge: [0; 8], proof: [0; 8], wire: self.channel.seals.newest() };
                 self.send_now(to, &Message::Hello(hello), WIRE_VERSION, self.channel.seals.ring().active());
@@ -158,26 +176,33 @@ impl Ctx {
 
     /// Returns a hint for each server, this one too, that is not at its configured address.
     pub(crate) fn address_hints(&self) -> Vec<OperatorHint> {
-        let hint = |server: usize, at: SocketAddr| {
-            let (id, addr) = (&self.config.servers[server].id, self.config.servers[server].addr);
-            let has_moved = at.ip() != addr.ip();
-            let edit = Edit::set_server_address(id, at);
-            let hint = OperatorHint::new(format!("server {id} listens on {at}, but is configured as {addr}"));
-            let correct = Command::from_edits(vec![edit], false);
-            if has_moved {
-                hint.run(StepPrecondition::Moved(id.clone(), at), correct).act(format!(
-                    "if {addr} is correct, assign that address to the host and restart the daemon"
-                ))
-            } else {
-                hint.step(HintStep::Restart(id.clone()))
-                    .run(StepPrecondition::Wish(format!("if {at} is correct")), correct)
+        let mut hints = Vec::new();
+        if self.local_addr() != self.config.my().addr && self.config.my().host.is_none() {
+            hints.push(self.address_hint(self.config.me, self.local_addr()));
+        }
+
+        for (&server, observed) in &self.channel.addresses.observed {
+            let has_literal_address = self.config.servers[server].host.is_none();
+            if !observed.moved && has_literal_address {
+                hints.push(self.address_hint(server, observed.addr));
             }
-        };
-        let has_literal_address = |server: usize| self.config.servers[server].host.is_none();
-        let own = (self.local_addr() != self.config.my().addr && has_literal_address(self.config.me))
-            .then(|| hint(self.config.me, self.local_addr()));
-        let others = self.channel.addresses.observed.iter();
-        let others = others.filter(|(server, observed)| !observed.moved && has_literal_address(**server));
-        own.into_iter().chain(others.map(|(server, observed)| hint(*server, observed.addr))).collect()
+        }
+        hints
+    }
+
+    /// Returns the hint for a server that listens on `at` instead of its configured address.
+    fn address_hint(&self, server: usize, at: SocketAddr) -> OperatorHint {
+        let Server { id, addr, .. } = &self.config.servers[server];
+        let hint = OperatorHint::new(format!("server {id} listens on {at}, but is configured as {addr}"));
+        let correction = Command::from_edits(vec![Edit::set_server_address(id, at)], false);
+
+        let has_moved = at.ip() != addr.ip();
+        if has_moved {
+            hint.run(StepPrecondition::Moved(id.clone(), at), correction)
+                .act(format!("if {addr} is correct, assign that address to the host and restart the daemon"))
+        } else {
+            hint.step(HintStep::Restart(id.clone()))
+                .run(StepPrecondition::Wish(format!("if {at} is correct")), correction)
+        }
     }
 }

@@ -1,7 +1,9 @@
-//! The context of a node, [`Ctx`]: the time, the config, timers, outputs and the channel to the other
-//! servers. Every part of the node gets it as `cx`. A server is named by its position in `config.servers`.
+//! The context of a node, [`Ctx`]: the time, the config, timers, outputs and the channel to the
+//! other servers. Every part of the node gets it as `cx`. A server is named by its position in
+//! `config.servers`.
 //!
-//! Parts ask to be woken with a [`NodeTimer`], and notify the item layer through [`PendingChanges`].
+//! Parts ask to be woken with a [`NodeTimer`], and notify the item layer through
+//! [`PendingChanges`].
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -9,11 +11,13 @@ use std::time::Duration;
 
 use rand::rngs::StdRng;
 
+pub(crate) use crate::node::channel::changes::PendingChanges;
+pub(crate) use crate::node::channel::timer::NodeTimer;
+
 use crate::base::event::Event;
 use crate::base::id::{ItemId, ItemRef, ServerHash, ShortId};
 use crate::base::limits;
 use crate::base::time::Time;
-use crate::config::index_map::IndexMap;
 use crate::config::{Config, IsolationPolicy, ReleaseMechanism};
 use crate::interface::{CommandFailure, Effect, NodeOutput};
 use crate::node::channel::Channel;
@@ -21,7 +25,6 @@ use crate::node::channel::history::OperatorHistory;
 use crate::node::channel::paths::PATH_REPORT_INTERVAL;
 use crate::node::channel::voting::ActiveVoters;
 use crate::report::counters::Counters;
-use crate::rules::facts::ItemStateChanges;
 use crate::rules::lease::ItemIndex;
 use crate::rules::timer::Timers;
 use crate::wire::message::MemberId;
@@ -30,6 +33,51 @@ use crate::wire::seal::PacketSealer;
 /// Returns the digest of a config from its `voters_hash` and its `content_hash`.
 pub(crate) const fn fold_config_digest(voters_hash: u32, content_hash: u64) -> u32 {
     voters_hash ^ (content_hash >> 32) as u32 ^ content_hash as u32
+}
+
+/// The context of a node: the time, the config, random numbers, timers, outputs, and the channel to
+/// the other servers.
+pub(crate) struct Ctx {
+    /// The time of the input that is being handled.
+    pub(crate) now: Time,
+    /// When this node started.
+    pub(crate) started: Time,
+    /// The current config, with leftovers of earlier ones that are still needed.
+    pub(crate) config: Arc<Config>,
+    /// All items of the config with consecutive indexes, so that tables about them are vectors.
+    pub(crate) item_index: ItemIndex,
+    /// True if any item has a health check.
+    pub(crate) has_health_checks: bool,
+    /// True if the servers are the sites of a federation.
+    pub(crate) is_federation: bool,
+    /// True if no other server can exist, so that there is nobody to wait for after the start.
+    pub(crate) is_standalone: bool,
+    /// The generation of this node.
+    pub(crate) generation: u64,
+    /// The config's `voters_hash`.
+    pub(crate) voters_hash: u32,
+    /// Servers that get a vote as soon as they have stored the catalog, ascending. They grant
+    /// leases before that, so that no holder loses one when they begin to count.
+    pub(crate) pending_voters: Vec<usize>,
+    /// The voter set, if the servers agree on one. The config then has its voters.
+    pub(crate) voting: ActiveVoters,
+    /// The config's `content_hash`, which covers everything that must be equal on all servers.
+    pub(crate) content_hash: u64,
+    /// The same as release a7e94e9 computes it.
+    pub(crate) content_hash_of_a7e94e9: u64,
+    /// When this node began to work with its config.
+    pub(crate) config_changed_at: Time,
+    pub(crate) rng: StdRng,
+    pub(crate) timers: Timers<NodeTimer>,
+    pub(crate) outputs: VecDeque<NodeOutput>,
+    pub(crate) channel: Channel,
+    pub(crate) changes: PendingChanges,
+    /// Sequence number of the newest facts that this node published.
+    pub(crate) facts_seq: u32,
+    /// Recorded for the operator. No rule reads it.
+    pub(crate) history: OperatorHistory,
+    /// Counted for the operator. No rule reads it.
+    pub(crate) counters: Counters,
 }
 
 impl Ctx {
@@ -234,229 +282,4 @@ impl Ctx {
     pub(crate) fn server_name(&self, server: usize) -> String {
         self.config.servers[server].id.clone()
     }
-}
-
-/// The context of a node: the time, the config, random numbers, timers, outputs, and the channel to
-/// the other servers.
-pub(crate) struct Ctx {
-    /// The time of the input that is being handled.
-    pub(crate) now: Time,
-    /// When this node started.
-    pub(crate) started: Time,
-    /// The current config, with leftovers of earlier ones that are still needed.
-    pub(crate) config: Arc<Config>,
-    /// All items of the config with consecutive indexes, so that tables about them are vectors.
-    pub(crate) item_index: ItemIndex,
-    /// True if any item has a health check.
-    pub(crate) has_health_checks: bool,
-    /// True if the servers are the sites of a federation.
-    pub(crate) is_federation: bool,
-    /// True if no other server can exist, so that there is nobody to wait for after the start.
-    pub(crate) is_standalone: bool,
-    /// The generation of this node.
-    pub(crate) generation: u64,
-    /// The config's `voters_hash`.
-    pub(crate) voters_hash: u32,
-    /// Servers that get a vote as soon as they have stored the catalog, ascending. They grant
-    /// leases before that, so that no holder loses one when they begin to count.
-    pub(crate) pending_voters: Vec<usize>,
-    /// The voter set, if the servers agree on one. The config then has its voters.
-    pub(crate) voting: ActiveVoters,
-    /// The config's `content_hash`, which covers everything that must be equal on all servers.
-    pub(crate) content_hash: u64,
-    /// The same as release a7e94e9 computes it.
-    pub(crate) content_hash_of_a7e94e9: u64,
-    /// When this node began to work with its config.
-    pub(crate) config_changed_at: Time,
-    pub(crate) rng: StdRng,
-    pub(crate) timers: Timers<NodeTimer>,
-    pub(crate) outputs: VecDeque<NodeOutput>,
-    pub(crate) channel: Channel,
-    pub(crate) changes: PendingChanges,
-    /// Sequence number of the newest facts that this node published.
-    pub(crate) facts_seq: u32,
-    /// Recorded for the operator. No rule reads it.
-    pub(crate) history: OperatorHistory,
-    /// Counted for the operator. No rule reads it.
-    pub(crate) counters: Counters,
-}
-
-/// The timers of a node. Each comment describes what is due.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum NodeTimer {
-    /// The next step of the case (the suspicion) about this server: a ping, a ballot or the end of
-    /// a window.
-    Case(usize),
-    /// Check whether this server answered the ping of a turn.
-    ProbeTimeout(usize),
-    /// Ping the witness again, while no other voter is in contact.
-    Witness,
-    /// Ping this server, unless it pings first.
-    ProbeTurn(usize),
-    /// Greet the servers that are not up.
-    Greet,
-    /// Resolve the seeds again, and send beacons to those that are not up.
-    Seeds,
-    /// Greet strangers, and take the next step towards another cluster or a new quorum.
-    Discovery,
-    /// Ask the voters after a stall whether they are alive.
-    StallProbe,
-    /// Open cases about servers that were never seen.
-    NeverSeen,
-    /// Compute the placement, which has waited long enough for other cases.
-    DeferredPlacement,
-    /// Repeat the verdict on this server to the voters that have not acknowledged it.
-    Verdict(usize),
-    /// Repeat this node's facts.
-    Facts,
-    /// Publish a long list of facts that changed shortly after it was last published.
-    PublishFacts,
-    /// Ask again for the facts of other servers that are missing.
-    MissingFacts,
-    /// Compare digests with a random member.
-    Digest,
-    /// Repeat or give up long messages.
-    Fragments,
-    /// Try again the paths to other servers that do not work.
-    TransportProbe,
-    /// Send path reports to servers with several paths.
-    PathReport,
-    /// Retransmit the leave message.
-    Leave,
-    /// Release the items of this node, which is leaving: other servers had long enough to take
-    /// them.
-    Handover,
-    /// Claim, renew and release leases, and refresh the lifetimes of addresses.
-    Lease,
-    /// Repeat flags.
-    Flags,
-    /// Repeat the facts of this node's scripts.
-    ScriptFacts,
-    /// Compute the placement, because a server has been up for long enough to get items.
-    HoldDownEnd,
-    /// Repeat a change of the keys.
-    Keys,
-    /// Drop the removed keys, which then open no more messages.
-    RetireKeys,
-    /// The next step of this item, such as another try of a hook or the end of `Failing`.
-    Item(ItemRef),
-    /// Continue with the items that are still due after the last input.
-    ContinueSteps,
-    /// End the startup of this node, during which other servers wait for its first health checks.
-    WarmUpEnd,
-    /// Run this health check, or give up a run that takes too long.
-    Check(usize),
-    /// The link of an item has been up for long enough to be usable again.
-    LinkRecovery,
-    /// This node's own address has been gone for long enough to give up items.
-    OwnAddress,
-    /// Take a step of every item, because a wait that many of them share is over.
-    StepAll,
-    /// Check whether leftovers of an earlier config are still needed.
-    DropLeftovers,
-    /// Repeat entries of the catalog, and answer commands whose entries were not confirmed in time.
-    Catalog,
-    /// Write to the catalog which items stay on this node (`failback`).
-    Stay,
-    /// Look for holders that have stopped renewing their leases.
-    OverdueRenewals,
-    /// Even out the homes of programs' items.
-    Balance,
-    /// Look whether a system still has to wait for another version.
-    Versions,
-    /// The next step of the agreement on the voters.
-    Voters,
-}
-
-impl NodeTimer {
-    /// Returns this timer under another config; none if its server, item or check is gone. `checks`
-    /// has the new position of each health check.
-    pub(crate) fn reindex(self, to: &IndexMap, checks: &[Option<usize>]) -> Option<Self> {
-        Some(match self {
-            Self::Case(server) => Self::Case(to.server(server)?),
-            Self::ProbeTurn(server) => Self::ProbeTurn(to.server(server)?),
-            Self::ProbeTimeout(server) => Self::ProbeTimeout(to.server(server)?),
-            Self::Verdict(server) => Self::Verdict(to.server(server)?),
-            Self::Item(item) => Self::Item(to.item(item)?),
-            Self::Check(check) => Self::Check(checks.get(check).copied().flatten()?),
-            Self::Witness
-            | Self::Greet
-            | Self::Seeds
-            | Self::Discovery
-            | Self::StallProbe
-            | Self::NeverSeen
-            | Self::DeferredPlacement
-            | Self::Facts
-            | Self::PublishFacts
-            | Self::MissingFacts
-            | Self::Digest
-            | Self::Fragments
-            | Self::TransportProbe
-            | Self::PathReport
-            | Self::Leave
-            | Self::Handover
-            | Self::Lease
-            | Self::Flags
-            | Self::ScriptFacts
-            | Self::HoldDownEnd
-            | Self::Keys
-            | Self::RetireKeys
-            | Self::ContinueSteps
-            | Self::WarmUpEnd
-            | Self::LinkRecovery
-            | Self::OwnAddress
-            | Self::StepAll
-            | Self::DropLeftovers
-            | Self::Catalog
-            | Self::Stay
-            | Self::OverdueRenewals
-            | Self::Balance
-            | Self::Versions
-            | Self::Voters => self,
-        })
-    }
-}
-
-/// Changes that concern the items. They are processed before any item takes a step.
-#[derive(Debug, Default)]
-pub(crate) struct PendingChanges {
-    /// True if a server came into reach or went out of it.
-    pub(crate) reachability_changed: bool,
-    /// True if a server works with another config than before.
-    pub(crate) peer_config_changed: bool,
-    /// True if every item needs a step.
-    pub(crate) step_all_items: bool,
-    /// Single items that need a step.
-    pub(crate) step_items: Vec<ItemId>,
-    /// Servers whose items need a step: those that they have, and those that are assigned to them.
-    pub(crate) step_servers: Vec<usize>,
-    /// True if a server is up, which may be a neighbour of items and a place for them.
-    pub(crate) server_came_up: bool,
-    /// True if all items that are here must be announced to their neighbours again.
-    pub(crate) reannounce_all: bool,
-    /// True if the placement must be computed.
-    pub(crate) needs_placement: bool,
-    /// True if another server is fit for other items than before.
-    pub(crate) fitness_changed: bool,
-    /// The latest time to compute the placement, which waits for other cases that may become
-    /// verdicts.
-    pub(crate) placement_deadline: Option<Time>,
-    /// Changes in the facts of other servers, by server.
-    pub(crate) fact_changes: Vec<(usize, ItemStateChanges)>,
-    /// Servers whose facts were replaced as a whole.
-    pub(crate) replaced_facts: Vec<usize>,
-    /// Items that must be announced to their neighbours again.
-    pub(crate) reannounce: Vec<ItemId>,
-    /// Items that another server released.
-    pub(crate) released: Vec<ItemId>,
-    /// Items that an operator confirmed as released here.
-    pub(crate) confirmed: Vec<ItemRef>,
-    /// True if no case is near a verdict, so that the placement need not wait for one.
-    pub(crate) cases_settled: bool,
-    /// True if this node sees a quorum, for the first time or again.
-    pub(crate) quorum_gained: bool,
-    /// Servers that were declared down.
-    pub(crate) servers_down: Vec<usize>,
-    /// The generation of this node that a quorum declared down.
-    pub(crate) declared_down: Option<u64>,
 }

@@ -58,6 +58,16 @@ pub(crate) struct LongRequest {
     pub(crate) transport: LongTransport,
 }
 
+impl LongRequest {
+    /// Returns when the request falls back to fragments, or is given up.
+    fn deadline(&self) -> Time {
+        match self.transport {
+            LongTransport::Stream(_) => self.sent_at + self.fallback_delay.unwrap_or(LONG_REQUEST_TIMEOUT),
+            LongTransport::Fragments(_) => self.sent_at + LONG_REQUEST_TIMEOUT,
+        }
+    }
+}
+
 /// The transport by which a request is sent.
 #[derive(Debug)]
 pub(crate) enum LongTransport {
@@ -104,12 +114,18 @@ impl ReassemblyBuffer {
     /// Adds a fragment. Returns true if it contained something new.
     pub(crate) fn insert(&mut self, at: usize, data: Vec<u8>) -> bool {
         if at > self.data.len() {
-            let room = self.out_of_order.len()
-                < limits::FRAGMENTS_PER_BURST * limits::MAX_FRAGMENT_LEN / limits::SMALL_FRAGMENT_LEN;
-            return room && self.out_of_order.insert(at, data).is_none();
+            let capacity =
+                limits::FRAGMENTS_PER_BURST * limits::MAX_FRAGMENT_LEN / limits::SMALL_FRAGMENT_LEN;
+            if self.out_of_order.len() >= capacity {
+                return false;
+            }
+            return self.out_of_order.insert(at, data).is_none();
         }
+
         let Some(new) = data.get(self.data.len() - at..).filter(|new| !new.is_empty()) else { return false };
         self.data.extend_from_slice(new);
+
+        // The fragment may have closed the gap before those that arrived early.
         while let Some(next) = self.out_of_order.first_entry().filter(|next| *next.key() <= self.data.len()) {
             let (at, data) = next.remove_entry();
             if let Some(new) = data.get(self.data.len() - at..) {
@@ -132,14 +148,35 @@ impl LongMessages {
 
     /// Returns when the next step of a long message is due.
     fn next_deadline(&self) -> Option<Time> {
-        let requests = self.requests.values().map(|request| match request.transport {
-            LongTransport::Stream(_) => {
-                request.sent_at + request.fallback_delay.unwrap_or(LONG_REQUEST_TIMEOUT)
-            }
-            LongTransport::Fragments(_) => request.sent_at + LONG_REQUEST_TIMEOUT,
-        });
+        let requests = self.requests.values().map(LongRequest::deadline);
         let outgoing = self.outgoing.iter().map(|transfer| transfer.due);
-        requests.chain(outgoing).chain(self.incoming.iter().map(|transfer| transfer.due)).min()
+        let incoming = self.incoming.iter().map(|transfer| transfer.due);
+        requests.chain(outgoing).chain(incoming).min()
+    }
+
+    /// Takes out the message to which a fragment belongs, or starts a new one. If there are too
+    /// many from one server, the oldest one is dropped.
+    fn take_incoming(&mut self, from: usize, fragment: &Fragment, now: Time) -> ReassemblyBuffer {
+        let known = self.incoming.iter().position(|buffer| buffer.from == from && buffer.id == fragment.id);
+        if let Some(at) = known {
+            return self.incoming.swap_remove(at);
+        }
+
+        let from_sender = self.incoming.iter().filter(|buffer| buffer.from == from).count();
+        if from_sender >= limits::MAX_REASSEMBLIES_PER_PEER
+            && let Some(oldest) = self.incoming.iter().position(|buffer| buffer.from == from)
+        {
+            self.incoming.remove(oldest);
+        }
+
+        ReassemblyBuffer {
+            from,
+            id: fragment.id,
+            in_reply_to: fragment.answers,
+            len: fragment.len as usize,
+            due: now,
+            ..ReassemblyBuffer::default()
+        }
     }
 }
 
@@ -149,16 +186,19 @@ impl Ctx {
     pub(crate) fn send_long_request(&mut self, server: usize, message: &Message, answered: bool) {
         let body = encode(message);
         self.counters.sent.add(message.kind(), body.len());
+
         let by_stream = self.admit_stream(server);
         if by_stream {
             let data = self.seal(server, &body);
             self.open_stream(server, data);
         }
+
         let items = u32::try_from(self.config.item_count()).unwrap_or(u32::MAX);
         let delay = limits::STREAM_FALLBACK_DELAY + limits::PER_ITEM_STREAM_FALLBACK_DELAY * items;
         let fallback_delay = if by_stream { answered.then_some(delay) } else { Some(Duration::ZERO) };
         let request =
             LongRequest { sent_at: self.now, fallback_delay, transport: LongTransport::Stream(body) };
+
         self.channel.long_messages.end_request(server, message.kind());
         self.channel.long_messages.requests.insert((server, message.kind()), request);
         self.run_fragment_timer();
@@ -205,6 +245,7 @@ impl Ctx {
             acknowledged: false,
             due,
         };
+
         self.send_fragments(&outgoing, 0, 1);
         self.channel.long_messages.outgoing.push(outgoing);
         self.timers.set_earlier(NodeTimer::Fragments, due);
@@ -227,15 +268,23 @@ impl Ctx {
 
     /// Sends the fragments that the receiver asks for. If it has everything, the message is done.
     pub(crate) fn on_fragment_request(&mut self, server: usize, wanted: FragmentRequest) {
-        let is = |outgoing: &OutgoingFragments| (outgoing.to, outgoing.id) == (server, wanted.id);
-        let Some(at) = self.channel.long_messages.outgoing.iter().position(is) else { return };
-        let mut outgoing = self.channel.long_messages.outgoing.swap_remove(at);
-        let (from, to) = (wanted.from as usize, wanted.to as usize);
-        if from < outgoing.body.len() {
-            self.send_fragments(&outgoing, from, to);
-            (outgoing.acknowledged, outgoing.due) = (true, self.now + LONG_REQUEST_TIMEOUT / 2);
-            self.channel.long_messages.outgoing.push(outgoing);
+        let transfers = &mut self.channel.long_messages.outgoing;
+        let Some(at) =
+            transfers.iter().position(|transfer| transfer.to == server && transfer.id == wanted.id)
+        else {
+            return;
+        };
+        let mut outgoing = transfers.swap_remove(at);
+
+        let has_everything = wanted.from as usize >= outgoing.body.len();
+        if has_everything {
+            return;
         }
+
+        self.send_fragments(&outgoing, wanted.from as usize, wanted.to as usize);
+        outgoing.acknowledged = true;
+        outgoing.due = self.now + LONG_REQUEST_TIMEOUT / 2;
+        self.channel.long_messages.outgoing.push(outgoing);
     }
 
     /// Asks the sender for the next part of a message.
@@ -244,19 +293,35 @@ impl Ctx {
         // Only the gap is requested. The fragments after it have arrived.
         let gap = buffer.out_of_order.keys().next().copied().unwrap_or(buffer.len);
         let to = gap.min(from + limits::FRAGMENTS_PER_BURST * limits::MAX_FRAGMENT_LEN);
+
         buffer.requested_up_to = buffer.requested_up_to.max(to);
         buffer.requested_at = self.now;
         buffer.tries += 1;
-        buffer.due = self.now + limits::INITIAL_FRAGMENT_TIMEOUT * (1 << buffer.tries.min(5) >> 1);
-        let number = |at: usize| u32::try_from(at).unwrap_or(u32::MAX);
-        let wanted = FragmentRequest { id: buffer.id, from: number(from), to: number(to) };
+        // The timeout doubles with each try, up to 16 times the initial one.
+        let backoff = 1 << (buffer.tries.min(5) - 1);
+        buffer.due = self.now + limits::INITIAL_FRAGMENT_TIMEOUT * backoff;
+
+        let wanted = FragmentRequest {
+            id: buffer.id,
+            from: u32::try_from(from).unwrap_or(u32::MAX),
+            to: u32::try_from(to).unwrap_or(u32::MAX),
+        };
         self.send(buffer.from, &Message::MorePieces(wanted));
     }
 
     /// Takes the steps that are due for all long messages, and sets the timer for the next one.
     pub(crate) fn run_fragment_timer(&mut self) {
+        self.advance_long_requests();
+        self.repeat_first_fragments();
+        self.repeat_fragment_requests();
+        self.timers.set_or_cancel(NodeTimer::Fragments, self.channel.long_messages.next_deadline());
+    }
+
+    /// Gives up the requests that have timed out, and sends those in fragments whose stream is
+    /// late.
+    fn advance_long_requests(&mut self) {
         let keys: Vec<_> = self.channel.long_messages.requests.keys().copied().collect();
-        for key in keys {
+        for key @ (server, _) in keys {
             let Some(request) = self.channel.long_messages.requests.get_mut(&key) else { continue };
             if self.now.since(request.sent_at) >= LONG_REQUEST_TIMEOUT {
                 self.channel.long_messages.requests.remove(&key);
@@ -264,19 +329,26 @@ impl Ctx {
                 && request.fallback_delay.is_some_and(|delay| request.sent_at + delay <= self.now)
             {
                 let body = std::mem::take(body);
-                let id = self.send_fragmented(key.0, 0, body);
+                let id = self.send_fragmented(server, 0, body);
                 if let Some(request) = self.channel.long_messages.requests.get_mut(&key) {
                     request.transport = LongTransport::Fragments(id);
                 }
             }
         }
+    }
+
+    /// Repeats the first fragment of each message whose receiver has not answered, and drops the
+    /// messages that have timed out.
+    fn repeat_first_fragments(&mut self) {
         for mut transfer in std::mem::take(&mut self.channel.long_messages.outgoing) {
             if transfer.due <= self.now {
                 if transfer.acknowledged || transfer.tries >= limits::MAX_FRAGMENT_ATTEMPTS {
                     continue;
                 }
+
                 transfer.tries += 1;
                 transfer.due = self.now + limits::INITIAL_FRAGMENT_TIMEOUT * transfer.tries;
+                // The path may drop full-size packets.
                 if transfer.tries > limits::MAX_FRAGMENT_ATTEMPTS / 2 {
                     transfer.fragment_len = limits::SMALL_FRAGMENT_LEN;
                 }
@@ -284,6 +356,10 @@ impl Ctx {
             }
             self.channel.long_messages.outgoing.push(transfer);
         }
+    }
+
+    /// Asks again for the fragments that are late, and drops the messages that have timed out.
+    fn repeat_fragment_requests(&mut self) {
         for mut transfer in std::mem::take(&mut self.channel.long_messages.incoming) {
             if transfer.due <= self.now {
                 if transfer.tries >= limits::MAX_FRAGMENT_ATTEMPTS {
@@ -293,7 +369,6 @@ impl Ctx {
             }
             self.channel.long_messages.incoming.push(transfer);
         }
-        self.timers.set_or_cancel(NodeTimer::Fragments, self.channel.long_messages.next_deadline());
     }
 }
 
@@ -308,26 +383,33 @@ pub(crate) enum ReassembledMessage {
 impl Ctx {
     /// Handles a fragment of a long message. Returns the message if it is complete.
     pub(crate) fn on_fragment(&mut self, server: usize, fragment: Fragment) -> Option<ReassembledMessage> {
-        let (len, at) = (fragment.len as usize, fragment.at as usize);
+        let len = fragment.len as usize;
+        let at = fragment.at as usize;
         if len > limits::MAX_FRAME_LEN || fragment.data.is_empty() || at + fragment.data.len() > len {
             return None;
         }
+
         if self.channel.long_messages.completed.contains(&(server, fragment.id)) {
+            // The sender may have missed the acknowledgement.
             let wanted = FragmentRequest { id: fragment.id, from: fragment.len, to: fragment.len };
             self.send(server, &Message::MorePieces(wanted));
             return None;
         }
+
         let mut buffer = self.channel.long_messages.take_incoming(server, &fragment, self.now);
         if buffer.len != len {
             return None;
         }
         if buffer.insert(at, fragment.data) {
-            (buffer.tries, buffer.due) = (0, self.now + limits::INITIAL_FRAGMENT_TIMEOUT);
+            buffer.tries = 0;
+            buffer.due = self.now + limits::INITIAL_FRAGMENT_TIMEOUT;
         }
         debug_assert!(buffer.data.len() <= len, "a reassembled message must not exceed its length");
         if buffer.data.len() >= len {
             return self.finish_reassembly(buffer);
         }
+
+        // Once all requested fragments have arrived, the next burst is requested.
         if buffer.data.len() >= buffer.requested_up_to {
             buffer.due = buffer.requested_at + limits::MIN_FRAGMENT_REQUEST_INTERVAL;
             if buffer.due <= self.now {
@@ -348,13 +430,17 @@ impl Ctx {
         if long.completed.len() > MAX_COMPLETED_IDS {
             long.completed.pop_front();
         }
+
+        // An empty range acknowledges the whole message.
         let len = u32::try_from(len).unwrap_or(u32::MAX);
         self.send(from, &Message::MorePieces(FragmentRequest { id, from: len, to: len }));
+
         let message = decode_all(&data).ok().and_then(|mut all| all.pop())?;
         reached!("fragmentation: a message was reassembled");
         if in_reply_to == 0 {
             return Some(ReassembledMessage::Request(FRAGMENTED_CONN_BASE + u64::from(id), message));
         }
+
         let long = &mut self.channel.long_messages;
         let request = long.requests.get(&(from, message.kind()))?;
         if !matches!(request.transport, LongTransport::Fragments(id) if id == in_reply_to) {
@@ -362,30 +448,5 @@ impl Ctx {
         }
         long.end_request(from, message.kind());
         Some(ReassembledMessage::Response(message))
-    }
-}
-
-impl LongMessages {
-    /// Takes out the message to which a fragment belongs, or starts a new one. If there are too
-    /// many from one server, the oldest one is dropped.
-    fn take_incoming(&mut self, from: usize, fragment: &Fragment, now: Time) -> ReassemblyBuffer {
-        let is = |transfer: &ReassemblyBuffer| (transfer.from, transfer.id) == (from, fragment.id);
-        if let Some(known) = self.incoming.iter().position(is) {
-            return self.incoming.swap_remove(known);
-        }
-        let is_from_sender = |buffer: &ReassemblyBuffer| buffer.from == from;
-        let is_full = self.incoming.iter().filter(|buffer| is_from_sender(buffer)).count()
-            >= limits::MAX_REASSEMBLIES_PER_PEER;
-        if is_full && let Some(oldest) = self.incoming.iter().position(is_from_sender) {
-            self.incoming.remove(oldest);
-        }
-        ReassemblyBuffer {
-            from,
-            id: fragment.id,
-            in_reply_to: fragment.answers,
-            len: fragment.len as usize,
-            due: now,
-            ..ReassemblyBuffer::default()
-        }
     }
 }

@@ -1,5 +1,5 @@
-//! Recent moves of items and recent lease refusals, recorded for `flip why` and the status. No decision
-//! depends on them.
+//! Recent moves of items and recent lease refusals, recorded for `flip why` and the status. No
+//! decision depends on them.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
@@ -76,10 +76,12 @@ impl OperatorHistory {
             self.refused_leases.remove(&(item, voter));
             return;
         };
+
         if self.refused_leases.len() >= limits::LEASE_REFUSAL_HISTORY_LEN && now >= self.next_pruning {
             self.refused_leases.retain(|_, until| *until > now);
             self.next_pruning = now + PRUNING_INTERVAL;
         }
+
         let has_room = self.refused_leases.len() < limits::LEASE_REFUSAL_HISTORY_LEN;
         if has_room || self.refused_leases.contains_key(&(item, voter)) {
             self.refused_leases.insert((item, voter), now + wait);

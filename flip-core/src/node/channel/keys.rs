@@ -69,7 +69,8 @@ impl Ctx {
     /// Seals a body for `to`, with a key and in a wire version that it knows.
     pub(crate) fn seal(&mut self, to: usize, body: &[u8]) -> Vec<u8> {
         let random = self.random_number();
-        let (wire, key) = (self.wire_version_for(to), self.key_for(to, random));
+        let wire = self.wire_version_for(to);
+        let key = self.key_for(to, random);
         self.channel.seals.seal(self.addr_of(to), wire, key, body, random)
     }
 
@@ -81,12 +82,17 @@ impl Ctx {
         if self.channel.keys.peer_keys.get(&to).is_some_and(|keys| keys.ids.contains(&active)) {
             return active;
         }
-        let used = self.channel.sessions.key(to).filter(|id| ring.ids().any(|key| key == *id));
-        used.unwrap_or_else(|| {
-            let turn = usize::try_from(random % 4).unwrap_or_default();
-            // Mostly the active key: a server that was away for a while has it in its config file.
-            ring.ids().filter(|id| *id != active).nth(turn).unwrap_or(active)
-        })
+
+        if let Some(used) = self.channel.sessions.key(to)
+            && ring.ids().any(|id| id == used)
+        {
+            return used;
+        }
+
+        // This is mostly the active key: a server that was away for a while has it in its config
+        // file.
+        let turn = usize::try_from(random % 4).unwrap_or_default();
+        ring.ids().filter(|id| *id != active).nth(turn).unwrap_or(active)
     }
 
     /// Returns the key for a frame to a server that may not know this one.
@@ -145,9 +151,11 @@ impl Ctx {
     /// Returns the keys that go along with a datagram to a member; none if it is known to have the
     /// same ring. A ring that was never changed is not announced.
     pub(crate) fn piggybacked_keys(&self, to: usize) -> Option<Message> {
-        let changed = self.ring_stamp().version > 0;
-        (changed && self.channel.sessions.is_live(to) && !self.has_current_ring(to))
-            .then(|| Message::Keys(self.own_keys(true)))
+        let has_changed = self.ring_stamp().version > 0;
+        if !has_changed || !self.channel.sessions.is_live(to) || self.has_current_ring(to) {
+            return None;
+        }
+        Some(Message::Keys(self.own_keys(true)))
     }
 
     /// Sends the whole ring to a server.
@@ -171,22 +179,23 @@ impl Ctx {
     /// Returns the keys, and which servers are known to have each of them.
     pub(crate) fn key_status(&self) -> Vec<KeyStatus> {
         let ring = self.channel.seals.ring();
-        let has = |server: usize, id: u8| {
-            server == self.config.me
-                || self.channel.keys.peer_keys.get(&server).is_some_and(|keys| keys.ids.contains(&id))
-                || self.channel.sessions.key(server) == Some(id)
-        };
-        let servers = |id| {
-            let with = (0..self.config.servers.len()).filter(|server| has(*server, id));
-            with.map(|server| self.config.servers[server].id.clone()).collect()
-        };
         ring.ids()
             .map(|id| KeyStatus {
                 id: format!("{id:02x}"),
                 in_use: id == ring.active(),
                 in_config: id == key_id(&self.config.key),
-                servers: servers(id),
+                servers: self.servers_with_key(id),
             })
             .collect()
+    }
+
+    /// Returns the names of the servers that are known to have a key.
+    fn servers_with_key(&self, id: u8) -> Vec<String> {
+        let with_key = (0..self.config.servers.len()).filter(|&server| {
+            server == self.config.me
+                || self.channel.keys.peer_keys.get(&server).is_some_and(|keys| keys.ids.contains(&id))
+                || self.channel.sessions.key(server) == Some(id)
+        });
+        with_key.map(|server| self.server_name(server)).collect()
     }
 }

@@ -3,15 +3,20 @@
 
 pub(crate) mod addresses;
 pub(crate) mod admission;
+mod changes;
 pub(crate) mod ctx;
 pub(crate) mod fragmentation;
+mod handshake;
 pub(crate) mod history;
 pub(crate) mod keys;
 pub(crate) mod nat;
 pub(crate) mod outbox;
 pub(crate) mod paths;
+mod rate_limit;
+pub(crate) mod refusals;
 pub(crate) mod relay;
 pub(crate) mod sessions;
+mod timer;
 pub(crate) mod transports;
 pub(crate) mod voting;
 
@@ -21,12 +26,12 @@ use std::sync::Arc;
 use crate::config::Config;
 use crate::config::index_map::IndexMap;
 use crate::node::channel::addresses::PeerAddresses;
-use crate::node::channel::admission::RefusedDatagrams;
 use crate::node::channel::fragmentation::LongMessages;
 use crate::node::channel::keys::KeyDistribution;
 use crate::node::channel::nat::NatDetector;
 use crate::node::channel::outbox::Outbox;
 use crate::node::channel::paths::PathTable;
+use crate::node::channel::refusals::RefusedDatagrams;
 use crate::node::channel::sessions::Sessions;
 use crate::node::channel::transports::TransportState;
 use crate::wire::seal::PacketSealer;
@@ -88,6 +93,7 @@ impl Channel {
             sent: _,
         } = self;
         debug_assert!(outbox.is_empty(), "the outbox must be flushed before positions change");
+
         addresses.reindex(to, old, config, is_heard);
         *paths = PathTable::new(config, std::mem::take(paths));
         seals.reindex(to, Arc::clone(config));

@@ -13,7 +13,7 @@ use crate::report::hint::OperatorHint;
 use crate::wire::ring::key_id;
 use crate::wire::seal::HEADER_LEN;
 
-/// Ports that are tried for one datagram. This takes a tenth of a millisecond.
+/// Number of ports that are tried for one datagram. This takes a tenth of a millisecond.
 const PORTS_PER_DATAGRAM: u16 = 1024;
 
 /// Datagrams that were rewritten on their way, by server.
@@ -34,6 +34,18 @@ struct SealSearch {
     /// The next port to try at this server's own IP address; none if the search is over.
     next_port: Option<u16>,
     mismatch: SealMismatch,
+}
+
+impl SealSearch {
+    const fn new(now: Time) -> Self {
+        Self { started: now, next_port: Some(0), mismatch: SealMismatch::OtherKey }
+    }
+
+    /// Ends the search, because the datagrams are sealed for `addr`.
+    const fn finish(&mut self, addr: SocketAddr) {
+        self.mismatch = SealMismatch::Address(addr);
+        self.next_port = None;
+    }
 }
 
 /// The reasons why datagrams do not open.
@@ -70,8 +82,9 @@ impl Ctx {
 
         let known = self.addr_of(server);
         let is_unresolved = known.ip().is_unspecified();
-        // The config has learned of its move. If instead the config is older, another server may
-        // have that address now, and pass the datagram on.
+        // The server has moved, and the config has its new address. This needs the config to be
+        // newer than the known address: otherwise another server may be at the configured one by
+        // now, and pass the datagram on.
         let has_moved = self.has_kept_address(server) && from == self.config.servers[server].addr;
 
         if is_unresolved || has_moved {
@@ -91,40 +104,49 @@ impl Ctx {
         let Some(head) = data.first_chunk::<HEADER_LEN>() else { return };
         let Some(server) = self.config.servers.speaking_from(from) else { return };
         let filter = self.channel.seals.filter();
-        let fresh = || SealSearch { started: self.now, next_port: Some(0), mismatch: SealMismatch::OtherKey };
-        let search = self.channel.nat.searches.entry(server).or_insert_with(fresh);
+
+        let search = self.channel.nat.searches.entry(server).or_insert_with(|| SealSearch::new(self.now));
         if self.now.since(search.started) > limits::HINT_TTL {
-            *search = fresh();
+            *search = SealSearch::new(self.now);
         }
+
         if !filter.has_key_of(head) {
-            let is_of_file = head[1] == key_id(&self.config.key);
-            search.mismatch = if is_of_file { SealMismatch::FileKey } else { SealMismatch::OtherKey };
+            let is_file_key = head[1] == key_id(&self.config.key);
+            search.mismatch = if is_file_key { SealMismatch::FileKey } else { SealMismatch::OtherKey };
             return;
         }
-        let Some(port) = search.next_port else { return };
+        let Some(first_port) = search.next_port else { return };
+
+        // The first datagram with a known key is checked against the addresses of all servers.
         if matches!(search.mismatch, SealMismatch::OtherKey | SealMismatch::FileKey) {
             search.mismatch = SealMismatch::SameKey;
-            let mut others = self.config.servers.iter().map(|server| server.addr);
-            if let Some(addr) = others.find(|addr| filter.is_sealed_for(head, *addr)) {
-                (search.mismatch, search.next_port) = (SealMismatch::Address(addr), None);
+            let mut configured = self.config.servers.iter().map(|server| server.addr);
+            if let Some(addr) = configured.find(|addr| filter.is_sealed_for(head, *addr)) {
+                search.finish(addr);
                 return;
             }
         }
-        let (here, last) = (filter.local_addr(), port.saturating_add(PORTS_PER_DATAGRAM - 1));
-        let found = (port..=last).find(|port| filter.is_sealed_for(head, SocketAddr::new(here.ip(), *port)));
-        if let Some(port) = found {
-            search.mismatch = SealMismatch::Address(SocketAddr::new(here.ip(), port));
+
+        // Each datagram is checked against the next range of ports at this server's IP address.
+        let own_ip = filter.local_addr().ip();
+        let last_port = first_port.saturating_add(PORTS_PER_DATAGRAM - 1);
+        let mut candidates = (first_port..=last_port).map(|port| SocketAddr::new(own_ip, port));
+        match candidates.find(|addr| filter.is_sealed_for(head, *addr)) {
+            Some(addr) => search.finish(addr),
+            None => search.next_port = last_port.checked_add(1),
         }
-        search.next_port = if found.is_some() { None } else { last.checked_add(1) };
     }
 
     /// Returns why datagrams of a server do not open, as the end of a hint that begins with
     /// "datagrams from … (server …) ".
     pub(crate) fn describe_seal_mismatch(&self, server: usize) -> String {
-        let (here, id) = (self.local_addr(), &self.config.servers[server].id);
+        let here = self.local_addr();
+        let id = &self.config.servers[server].id;
+
         match self.channel.nat.seal_mismatch(server) {
             Some(SealMismatch::Address(addr)) if addr.ip() == here.ip() => {
-                let (sent_to, port) = (addr.port(), here.port());
+                let sent_to = addr.port();
+                let port = here.port();
                 format!(
                     "were sent to port {sent_to} but arrived on port {port}: a NAT rule rewrites the port; \
                      exempt UDP port {port} from NAT on both hosts, or correct the port in the config of {id}"
@@ -156,22 +178,27 @@ impl Ctx {
     pub(crate) fn nat_hints(&self, now: Time) -> Vec<OperatorHint> {
         let sources = self.channel.nat.rewritten_sources.iter();
         let recent = sources.filter(|(_, (_, at))| now.since(*at) <= limits::HINT_TTL);
-        let hint = |(server, (from, _)): (&usize, &(SocketAddr, Time))| {
-            let (id, addr) = (&self.config.servers[*server].id, self.addr_of(*server));
-            let port = addr.port();
-            let (actual, expected) = match from.ip() == addr.ip() {
-                true => (format!("port {}", from.port()), format!("port {port}")),
-                false => (from.to_string(), addr.to_string()),
-            };
-            OperatorHint::new(format!(
-                "messages from server {id} are accepted, but come from {actual} instead of {expected}: a NAT \
-                 rule rewrites the source"
-            ))
-            .act(format!(
-                "to exempt flip from NAT, run on the NAT host: iptables -t nat -I POSTROUTING -p udp --sport \
-                 {port} -j ACCEPT"
-            ))
+        recent.map(|(server, (from, _))| self.nat_hint(*server, *from)).collect()
+    }
+
+    /// Returns the hint for a server whose messages come from the rewritten address `from`.
+    fn nat_hint(&self, server: usize, from: SocketAddr) -> OperatorHint {
+        let id = &self.config.servers[server].id;
+        let addr = self.addr_of(server);
+        let port = addr.port();
+        let (actual, expected) = if from.ip() == addr.ip() {
+            (format!("port {}", from.port()), format!("port {port}"))
+        } else {
+            (from.to_string(), addr.to_string())
         };
-        recent.map(hint).collect()
+
+        OperatorHint::new(format!(
+            "messages from server {id} are accepted, but come from {actual} instead of {expected}: a NAT \
+             rule rewrites the source"
+        ))
+        .act(format!(
+            "to exempt flip from NAT, run on the NAT host: iptables -t nat -I POSTROUTING -p udp --sport \
+             {port} -j ACCEPT"
+        ))
     }
 }

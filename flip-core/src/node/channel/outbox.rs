@@ -46,11 +46,14 @@ impl Outbox {
 
     /// Returns the body for a destination, and starts one if there is none.
     pub(crate) fn body_for(&mut self, to: usize) -> &mut Vec<u8> {
-        let at = self.bodies.binary_search_by_key(&to, |(to, _)| *to).unwrap_or_else(|at| {
-            let body = self.spare.pop().unwrap_or_else(|| Vec::with_capacity(INITIAL_BUFFER_CAPACITY));
-            self.bodies.insert(at, (to, body));
-            at
-        });
+        let at = match self.bodies.binary_search_by_key(&to, |(to, _)| *to) {
+            Ok(at) => at,
+            Err(at) => {
+                let body = self.spare.pop().unwrap_or_else(|| Vec::with_capacity(INITIAL_BUFFER_CAPACITY));
+                self.bodies.insert(at, (to, body));
+                at
+            }
+        };
         &mut self.bodies[at].1
     }
 
@@ -124,10 +127,13 @@ impl Ctx {
             hello.encode(body);
             self.counters.sent.add(hello.kind(), body.len());
         }
+
         let body = self.channel.outbox.body_for(to);
         let before = body.len();
         append(body);
         self.counters.sent.add(kind, body.len() - before);
+
+        // If the message does not fit, the earlier ones leave now, and it begins the next datagram.
         if body.len() + OVERHEAD > limits::MAX_DATAGRAM_LEN && before > 0 {
             let last = body.split_off(before);
             let full = std::mem::replace(body, last);
@@ -173,6 +179,7 @@ impl Ctx {
                 self.channel.sessions.buffer_for_resend(to, content, self.now);
             }
         }
+
         message::pad(&mut body);
         let data = self.seal(to, &body);
         self.channel.outbox.recycle_buffer(body);
@@ -186,6 +193,7 @@ impl Ctx {
         if to.ip().is_unspecified() {
             return;
         }
+
         if self.channel.paths.is_empty() {
             return self.send_on_path(PathTarget::by_udp(to), data);
         }
@@ -198,11 +206,13 @@ impl Ctx {
     fn send_on_path(&mut self, path: PathTarget, data: Vec<u8>) {
         self.channel.sent.0 += 1;
         self.channel.sent.1 += data.len() as u64;
+
         let to = path.address;
-        self.emit(match path.by_stream {
-            true => NodeOutput::Stream { to, data },
-            false => NodeOutput::Datagram { to, data },
-        });
+        if path.by_stream {
+            self.emit(NodeOutput::Stream { to, data });
+        } else {
+            self.emit(NodeOutput::Datagram { to, data });
+        }
     }
 
     /// Sends to a server by TCP too, because UDP is blocked. Returns the index of that path.
@@ -216,6 +226,7 @@ impl Ctx {
         if self.channel.paths.is_empty() {
             return;
         }
+
         self.timers.set(NodeTimer::PathReport, self.now + PATH_REPORT_INTERVAL);
         self.channel.paths.close_streams(self.now);
         for addr in self.channel.paths.servers() {
@@ -227,12 +238,16 @@ impl Ctx {
 
     /// Sends a path report, on all paths, to the server with this primary address.
     pub(crate) fn send_path_report(&mut self, addr: SocketAddr) {
-        let server = self.server_at(addr).filter(|server| self.channel.sessions.is_live(*server));
-        let Some(server) = server else { return };
+        let Some(server) = self.server_at(addr) else { return };
+        if !self.channel.sessions.is_live(server) {
+            return;
+        }
+
         let mask = self.channel.paths.report(addr, self.now);
         let mut body = encode(&Message::Ways(mask));
         message::pad(&mut body);
         let data = self.seal(server, &body);
+
         let paths: Vec<_> = self.channel.paths.targets(addr).collect();
         for path in paths {
             self.send_on_path(path, data.clone());

@@ -93,31 +93,38 @@ pub(crate) struct DeadPath {
 impl PathTable {
     /// Returns the paths to the servers of a config. Unchanged paths keep their state from `known`.
     pub(crate) fn new(config: &Config, mut known: Self) -> Self {
-        let mut all = Self::default();
-        let own = config.my().more.len();
+        let mut table = Self::default();
+        let own_secondaries = config.my().more.len();
         for (at, server) in config.servers.iter().enumerate() {
-            let more = &server.more[..server.more.len().min(own)];
             if at == config.me {
                 continue;
             }
+
+            // A path needs an address at both ends.
+            let secondaries = &server.more[..server.more.len().min(own_secondaries)];
             let before = known.servers.remove(&server.addr);
-            if more.is_empty() {
-                let streams = before.filter(|peer| peer.stream_index().is_some());
-                all.servers.extend(streams.map(|peer| (server.addr, peer)));
+            if secondaries.is_empty() {
+                // A server with one address has an entry only while it is reached by TCP too.
+                if let Some(peer) = before
+                    && peer.stream_index().is_some()
+                {
+                    table.servers.insert(server.addr, peer);
+                }
                 continue;
             }
-            let addresses: Vec<_> = std::iter::once(server.addr).chain(more.iter().copied()).collect();
+
+            let addresses: Vec<_> = std::iter::once(server.addr).chain(secondaries.iter().copied()).collect();
             for (index, address) in addresses.iter().enumerate().skip(1) {
-                all.by_secondary_address.insert(*address, (server.addr, index));
+                table.by_secondary_address.insert(*address, (server.addr, index));
             }
-            let same = |peer: &PeerPaths| {
-                let by_udp = peer.paths.iter().filter(|path| !path.target.by_stream);
-                by_udp.map(|path| path.target.address).eq(addresses.iter().copied())
+
+            let peer = match before {
+                Some(peer) if peer.has_udp_addresses(&addresses) => peer,
+                _ => PeerPaths::new(&addresses),
             };
-            let peer = before.filter(same).unwrap_or_else(|| PeerPaths::new(&addresses));
-            all.servers.insert(server.addr, peer);
+            table.servers.insert(server.addr, peer);
         }
-        all
+        table
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -136,12 +143,14 @@ impl PathTable {
     /// Adds the TCP path to a server from which no datagram comes by UDP. Returns its position.
     pub(crate) fn open_stream(&mut self, server: SocketAddr, now: Time) -> usize {
         let peer = self.servers.entry(server).or_insert_with(|| PeerPaths::new(&[server]));
-        peer.stream_index().unwrap_or_else(|| {
-            peer.suspected_since.get_or_insert(now);
-            peer.reported_at = now;
-            peer.paths.push(NetworkPath::new(PathTarget { address: server, by_stream: true }));
-            peer.paths.len() - 1
-        })
+        if let Some(index) = peer.stream_index() {
+            return index;
+        }
+
+        peer.suspected_since.get_or_insert(now);
+        peer.reported_at = now;
+        peer.paths.push(NetworkPath::new(PathTarget { address: server, by_stream: true }));
+        peer.paths.len() - 1
     }
 
     /// Returns whether a server is reached on a secondary network, because the first one has
@@ -160,31 +169,19 @@ impl PathTable {
     pub(crate) fn blocked(&self, server: SocketAddr, now: Time) -> Option<Transport> {
         let peer = self.servers.get(&server).filter(|peer| peer.stream_index().is_some())?;
         let comes_by_udp = peer.paths.iter().any(|path| !path.target.by_stream && path.is_alive(now));
-        let is_needed = peer.paths[peer.best].target.by_stream || !comes_by_udp;
+        let needs_stream = peer.paths[peer.best].target.by_stream || !comes_by_udp;
+        if !needs_stream {
+            return None;
+        }
+
         let was_heard = peer.paths.iter().any(|path| path.last_heard.is_some());
-        is_needed.then_some(if was_heard { Transport::Udp } else { Transport::UdpOrRefused })
+        Some(if was_heard { Transport::Udp } else { Transport::UdpOrRefused })
     }
 
-    /// Gives up TCP where UDP has worked for a while, or works and has never failed (a server that
-    /// starts or is overloaded is silent too), or where the server does without it.
+    /// Closes the TCP paths that are no longer needed, and forgets the servers with one path left.
     pub(crate) fn close_streams(&mut self, now: Time) {
         for peer in self.servers.values_mut() {
-            // A server reports as long as it needs TCP. Its last report may be wrong by now.
-            let is_unneeded = now.since(peer.reported_at) >= PATH_IDLE_TIMEOUT;
-            if peer.stream_index().is_some() && is_unneeded {
-                peer.reported_mask = None;
-                peer.best = peer.paths.iter().position(|path| path.is_alive(now)).unwrap_or(peer.best);
-            }
-            let best = &peer.paths[peer.best];
-            peer.has_needed_stream |= best.target.by_stream;
-            let is_stable =
-                best.stable_since.is_some_and(|since| now.since(since) >= 4 * PATH_FAILBACK_DELAY);
-            let has_never_failed = !peer.has_needed_stream && peer.reported_mask.is_some();
-            let works = best.is_alive(now) && (is_stable || has_never_failed && peer.reaches_peer(peer.best));
-            if (works || is_unneeded) && !best.target.by_stream && peer.suspected_since.is_none() {
-                peer.paths.retain(|path| !path.target.by_stream);
-                debug_assert!(peer.best < peer.paths.len(), "the TCP path must have been the last one");
-            }
+            peer.close_unneeded_stream(now);
         }
         self.servers.retain(|_, peer| peer.paths.len() > 1);
     }
@@ -196,8 +193,9 @@ impl PathTable {
             peer.suspected_since.is_none() && peer.await_report_until <= now && peer.reaches_peer(peer.best);
         // TCP may have become the best path by arriving first after a stall, while UDP works.
         let is_on_udp = !peer.paths[peer.best].target.by_stream;
-        let by = if is_healthy && is_on_udp { peer.best..peer.best + 1 } else { 0..peer.paths.len() };
-        peer.paths[by].iter().map(|path| path.target).collect()
+        let in_use =
+            if is_healthy && is_on_udp { &peer.paths[peer.best..=peer.best] } else { &peer.paths[..] };
+        in_use.iter().map(|path| path.target).collect()
     }
 
     /// Marks a server as suspected.
@@ -207,9 +205,9 @@ impl PathTable {
         }
     }
 
-    /// Records that a datagram of a server arrived on a path. Returns whether a report is due,
-    /// because the server was suspected and the last reports to it were empty. A duplicate had come
-    /// on another path before.
+    /// Records that a datagram of a server arrived on a path. `is_duplicate` is true if it has come
+    /// on another path before. Returns whether a report is due, because the server was suspected
+    /// and the last reports to it were empty.
     pub(crate) fn on_datagram(
         &mut self,
         server: SocketAddr,
@@ -222,11 +220,13 @@ impl PathTable {
             return false;
         };
         peer.paths[index].record_arrival(now);
+
         let suspected_since = peer.suspected_since.take();
         if let Some(since) = suspected_since {
             peer.last_silence = Some((since, now));
             peer.await_report_until = now + 2 * PATH_REPORT_INTERVAL;
         }
+
         let is_better = index < peer.best && peer.paths[index].is_stable(now) && peer.reaches_peer(index);
         let is_preferred = is_better || suspected_since.is_some();
         if index != peer.best && !is_duplicate && is_preferred {
@@ -247,12 +247,18 @@ impl PathTable {
         let Some(peer) = self.servers.get(&server) else { return 0 };
         let recent_silence = peer.last_silence.filter(|(_, until)| now.since(*until) < PATH_IDLE_TIMEOUT);
         let silent_since = peer.suspected_since.or(recent_silence.map(|(since, _)| since));
-        let is_heard = |path: &NetworkPath| match silent_since {
-            Some(since) => path.last_heard.is_some_and(|heard| heard > since),
-            None => path.is_alive(now),
-        };
-        let heard = peer.paths.iter().enumerate().filter(|(_, path)| is_heard(path));
-        heard.fold(0, |bits, (index, _)| bits | 1 << index)
+
+        let mut mask = 0;
+        for (index, path) in peer.paths.iter().enumerate() {
+            let is_heard = match silent_since {
+                Some(since) => path.last_heard.is_some_and(|heard| heard > since),
+                None => path.is_alive(now),
+            };
+            if is_heard {
+                mask |= 1 << index;
+            }
+        }
+        mask
     }
 
     /// Returns the paths on which a report goes.
@@ -263,8 +269,10 @@ impl PathTable {
     /// Handles a path report from a server.
     pub(crate) fn on_report(&mut self, server: SocketAddr, mask: u8, now: Time) {
         let Some(peer) = self.servers.get_mut(&server) else { return };
-        (peer.reported_mask, peer.await_report_until) = (Some(mask), Time::ZERO);
+        peer.reported_mask = Some(mask);
+        peer.await_report_until = Time::ZERO;
         peer.reported_at = now;
+
         // The server receives from this node only on another path.
         if !peer.reaches_peer(peer.best)
             && let Some(index) = (0..peer.paths.len()).find(|index| peer.reaches_peer(*index))
@@ -294,8 +302,41 @@ impl PathTable {
 
 impl PeerPaths {
     fn new(addresses: &[SocketAddr]) -> Self {
-        let path = |address: &SocketAddr| NetworkPath::new(PathTarget::by_udp(*address));
-        Self { paths: addresses.iter().map(path).collect(), ..Self::default() }
+        let paths = addresses.iter().map(|address| NetworkPath::new(PathTarget::by_udp(*address)));
+        Self { paths: paths.collect(), ..Self::default() }
+    }
+
+    /// Returns whether the UDP paths go to exactly these addresses, in this order.
+    fn has_udp_addresses(&self, addresses: &[SocketAddr]) -> bool {
+        let by_udp = self.paths.iter().filter(|path| !path.target.by_stream);
+        by_udp.map(|path| path.target.address).eq(addresses.iter().copied())
+    }
+
+    /// Gives up TCP if UDP has worked for a while, or if the server does without TCP. If UDP has
+    /// never failed, it is enough that it works now: a server that starts or is overloaded is
+    /// silent too.
+    fn close_unneeded_stream(&mut self, now: Time) {
+        // A server reports as long as it needs TCP. Its last report may be wrong by now.
+        let has_stopped_reporting = now.since(self.reported_at) >= PATH_IDLE_TIMEOUT;
+        if self.stream_index().is_some() && has_stopped_reporting {
+            self.reported_mask = None;
+            self.best = self.paths.iter().position(|path| path.is_alive(now)).unwrap_or(self.best);
+        }
+
+        let best = &self.paths[self.best];
+        if best.target.by_stream {
+            self.has_needed_stream = true;
+            return;
+        }
+
+        let is_stable = best.stable_since.is_some_and(|since| now.since(since) >= 4 * PATH_FAILBACK_DELAY);
+        let has_never_failed = !self.has_needed_stream && self.reported_mask.is_some();
+        let udp_works =
+            best.is_alive(now) && (is_stable || (has_never_failed && self.reaches_peer(self.best)));
+        if (udp_works || has_stopped_reporting) && self.suspected_since.is_none() {
+            self.paths.retain(|path| !path.target.by_stream);
+            debug_assert!(self.best < self.paths.len(), "the TCP path must have been the last one");
+        }
     }
 
     /// Returns the index of the TCP path.
@@ -305,7 +346,7 @@ impl PeerPaths {
 
     /// Returns whether a path reaches the server, according to its last report.
     fn reaches_peer(&self, index: usize) -> bool {
-        self.reported_mask.is_none_or(|bits| bits & 1 << index != 0)
+        self.reported_mask.is_none_or(|mask| mask & (1 << index) != 0)
     }
 }
 

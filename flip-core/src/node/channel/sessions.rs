@@ -21,6 +21,7 @@ use crate::base::event::Refusal;
 use crate::base::limits;
 use crate::base::time::Time;
 use crate::config::index_map::IndexMap;
+use crate::node::channel::rate_limit::{TokenBucket, pass_rate_limit};
 use crate::wire::message::Hello;
 use crate::wire::replay::ReplayWindow;
 use crate::wire::seal::PacketHeader;
@@ -63,9 +64,12 @@ struct PeerSessions {
     duplicate_notified_at: Option<Time>,
     /// The last body that was sent while no session of the server was live.
     resend_buffer: Option<(Vec<u8>, Time)>,
-    /// Budgets for datagrams: from its address in the config in the live session, from there in
-    /// other sessions, and from other addresses.
-    buckets: [TokenBucket; 3],
+    /// Budget for the datagrams of the live session from the known address.
+    live_bucket: TokenBucket,
+    /// Budget for the datagrams of other sessions from the known address.
+    unproven_bucket: TokenBucket,
+    /// Budget for the datagrams from other addresses.
+    other_address_bucket: TokenBucket,
     /// Budget for messages between systems.
     user_message_bucket: TokenBucket,
     /// Id of the key that the live session used last.
@@ -74,7 +78,8 @@ struct PeerSessions {
     wire: Option<u8>,
 }
 
-/// The address at which a session has answered a challenge, while no daemon was up at the known one.
+/// The address at which a session has answered a challenge, while no daemon was up at the known
+/// one.
 #[derive(Debug)]
 pub(super) struct Relocation {
     session: u64,
@@ -91,28 +96,28 @@ impl SessionChallenge {
     /// Returns the challenge. It stays the same until it is answered or too old, so that nobody can
     /// invalidate it by asking for another.
     fn get(&mut self, random: u64, now: Time) -> [u8; 8] {
-        let valid = self.0.filter(|(_, since)| now.since(*since) <= limits::CHALLENGE_TTL / 2);
-        let (challenge, _) = *self.0.insert(valid.unwrap_or((random.max(1), now)));
+        if let Some((challenge, since)) = self.0
+            && now.since(since) <= limits::CHALLENGE_TTL / 2
+        {
+            return challenge.to_be_bytes();
+        }
+
+        // In a hello, zero stands for no challenge.
+        let challenge = random.max(1);
+        self.0 = Some((challenge, now));
         challenge.to_be_bytes()
     }
 
     /// Returns whether a hello answers the challenge in time. A challenge can be answered once.
     fn verify(&mut self, hello: &Hello, now: Time) -> bool {
-        let proof = u64::from_be_bytes(hello.proof);
-        let answers = |(challenge, since): &mut (u64, Time)| {
-            *challenge == proof && now.since(*since) <= limits::CHALLENGE_TTL
-        };
-        self.0.take_if(answers).is_some()
-    }
-}
+        let Some((challenge, since)) = self.0 else { return false };
+        if challenge != u64::from_be_bytes(hello.proof) || now.since(since) > limits::CHALLENGE_TTL {
+            return false;
+        }
 
-/// Returns true if `last` was at least `pause` ago, and then sets it to `now`.
-pub(super) fn pass_rate_limit(last: &mut Option<Time>, pause: Duration, now: Time) -> bool {
-    let passes = last.is_none_or(|last| now.since(last) >= pause);
-    if passes {
-        *last = Some(now);
+        self.0 = None;
+        true
     }
-    passes
 }
 
 /// One process of another server.
@@ -129,31 +134,10 @@ pub(crate) struct ProvenSession {
 }
 
 impl ProvenSession {
-    /// Returns whether the process was still running at that time. A datagram that arrives a moment later
-    /// may have been in flight, unless it is an answer.
+    /// Returns whether the process was still running at that time. A datagram that arrives a moment
+    /// later may have been in flight, unless it is an answer.
     fn was_running_at(&self, time: Time) -> bool {
         self.last_answered >= time || self.last_heard >= time + MAX_DATAGRAM_LIFETIME
-    }
-}
-
-/// A token bucket that limits the work on datagrams.
-#[derive(Debug, Default)]
-struct TokenBucket {
-    /// When it will be full again; in the past if it is full.
-    full_at: Time,
-}
-
-impl TokenBucket {
-    /// Takes a token, if there is one. This is the "virtual scheduling" form of the leaky bucket
-    /// (ITU-T I.371 annex A).
-    pub(crate) fn take(&mut self, rate: u32, burst: u32, now: Time) -> Result<(), Refusal> {
-        let each = Duration::from_secs(1) / rate;
-        let full = self.full_at.max(now);
-        if full.since(now) > each * (burst - 1) {
-            return Err(Refusal::Budget);
-        }
-        self.full_at = full + each;
-        Ok(())
     }
 }
 
@@ -208,13 +192,15 @@ impl Sessions {
     /// that takes a header of the session that was not seen before.
     pub(crate) fn charge(&mut self, header: &PacketHeader, expected: bool, now: Time) -> Result<(), Refusal> {
         let peer = self.peer_mut(header.server);
-        let live = peer.live.as_ref().is_some_and(|live| live.id == header.session);
-        let source = match (expected, live) {
-            (true, true) => 0,
-            (true, false) => 1,
-            (false, _) => 2,
+        let is_live = peer.live.as_ref().is_some_and(|live| live.id == header.session);
+        let bucket = if !expected {
+            &mut peer.other_address_bucket
+        } else if is_live {
+            &mut peer.live_bucket
+        } else {
+            &mut peer.unproven_bucket
         };
-        peer.buckets[source].take(limits::DECRYPT_RATE, limits::DECRYPT_BURST, now)
+        bucket.take(limits::DECRYPT_RATE, limits::DECRYPT_BURST, now)
     }
 
     /// Takes a token for a message from a system of another server.
@@ -245,6 +231,7 @@ impl Sessions {
             peer.key = Some(header.key);
             return SessionStatus::Live;
         }
+
         if let Some(former) = &mut peer.former
             && former.id == header.session
         {
@@ -262,8 +249,8 @@ impl Sessions {
     }
 
     /// Returns whether this session is the second of two that are alive. The first one must have
-    /// been heard recently, and have run when the second one became known. If a server was restarted at
-    /// another address, only one is alive.
+    /// been heard recently, and have run when the second one became known. If a server was
+    /// restarted at another address, only one is alive.
     pub(crate) fn is_duplicate_session(&self, header: &PacketHeader, now: Time) -> bool {
         let Some(PeerSessions { live: Some(live), duplicate: Some((second, since)), .. }) =
             self.get(header.server)
@@ -288,11 +275,14 @@ impl Sessions {
         if !peer.challenge.verify(hello, now) {
             return ProofOutcome::Unchanged;
         }
+
         peer.wire = Some(hello.wire);
         peer.key = Some(header.key);
         if peer.live.as_ref().is_some_and(|live| live.id == header.session) {
             return ProofOutcome::Unchanged;
         }
+
+        // The former session has proven itself again, so its process has not ended.
         if let Some(mut first) = peer.former.take_if(|former| former.id == header.session) {
             first.last_heard = now;
             first.last_answered = now;
@@ -304,6 +294,7 @@ impl Sessions {
                 None => ProofOutcome::NewSession,
             };
         }
+
         let window = ReplayWindow::after(header.counter);
         let session = ProvenSession {
             id: header.session,
@@ -331,8 +322,10 @@ impl Sessions {
     /// one was sent a moment ago.
     pub(crate) fn challenge_address(&mut self, server: usize, random: u64, now: Time) -> Option<[u8; 8]> {
         let peer = self.peer_mut(server);
-        pass_rate_limit(&mut peer.other_address_challenged, limits::MIN_CHALLENGE_INTERVAL, now)
-            .then(|| peer.other_address_challenge.get(random, now))
+        if !pass_rate_limit(&mut peer.other_address_challenged, limits::MIN_CHALLENGE_INTERVAL, now) {
+            return None;
+        }
+        Some(peer.other_address_challenge.get(random, now))
     }
 
     /// Returns whether a hello proves that a daemon with a server's id runs at another address than
@@ -345,18 +338,24 @@ impl Sessions {
         now: Time,
     ) -> bool {
         let peer = self.peer_mut(header.server);
-        let proves = hello.is_some_and(|hello| peer.other_address_challenge.verify(&hello, now));
-        if proves {
-            // If there are several, all count as known since the first one came.
-            let known = peer.duplicate.map(|(_, since)| since);
-            // Not so one that was restarted: the first daemon may have been stopped meanwhile.
-            let is_restart = peer.duplicate_addr.replace(at) == Some(at)
-                && peer.duplicate.is_some_and(|(session, _)| session != header.session);
-            let recent =
-                known.filter(|since| !is_restart && now.since(*since) <= limits::DUPLICATE_ID_WINDOW);
-            peer.duplicate = Some((header.session, recent.unwrap_or(now)));
+        let Some(hello) = hello else { return false };
+        if !peer.other_address_challenge.verify(&hello, now) {
+            return false;
         }
-        proves
+
+        let previous_addr = peer.duplicate_addr.replace(at);
+        let is_restart =
+            previous_addr == Some(at) && peer.duplicate.is_some_and(|(session, _)| session != header.session);
+
+        // Several such daemons all count as known since the first of them came. One that was
+        // restarted counts as new, because the daemon at the config's address may have been stopped
+        // meanwhile.
+        let known_since = match peer.duplicate {
+            Some((_, since)) if !is_restart && now.since(since) <= limits::DUPLICATE_ID_WINDOW => since,
+            _ => now,
+        };
+        peer.duplicate = Some((header.session, known_since));
+        true
     }
 
     /// Remembers the address of a session until it becomes the live one.
@@ -380,9 +379,10 @@ impl Sessions {
     /// Returns true every other time: a sender at another address is then challenged at the address
     /// in the config.
     pub(crate) fn alternate_challenge_target(&mut self, server: usize) -> bool {
-        let turn = &mut self.peer_mut(server).challenge_configured_address;
-        *turn = !*turn;
-        !*turn
+        let peer = self.peer_mut(server);
+        let is_turn = peer.challenge_configured_address;
+        peer.challenge_configured_address = !is_turn;
+        is_turn
     }
 
     /// Applies the rate limit for challenges to unproven sessions. Returns true if one may be sent

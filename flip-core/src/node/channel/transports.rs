@@ -38,8 +38,11 @@ impl TransportState {
     /// Records the result of a stream. `fresh` is false if the stream may have begun while the
     /// network was away: then earlier results do not count together with it.
     pub(crate) fn record_result(&mut self, tcp: StreamOutcome, fresh: bool) {
-        let before = self.tcp.filter(|(before, _)| *before == tcp && fresh);
-        self.tcp = Some((tcp, before.map_or(1, |(_, count)| count.saturating_add(1))));
+        let count = match self.tcp {
+            Some((last, count)) if last == tcp && fresh => count.saturating_add(1),
+            _ => 1,
+        };
+        self.tcp = Some((tcp, count));
     }
 
     /// Records that a stream passed. That counts against UDP only if no datagram arrives meanwhile.
@@ -59,16 +62,22 @@ impl TransportState {
     /// Returns whether it is time for the next try.
     pub(crate) fn is_due(&self, now: Time) -> bool {
         let is_confirmed = self.tcp.is_some_and(|(_, count)| count >= CONFIRMATION_COUNT);
-        let pause = limits::PATH_RETRY_BACKOFF[usize::from(is_confirmed)];
+        let [first_pause, later_pause] = limits::PATH_RETRY_BACKOFF;
+        let pause = if is_confirmed { later_pause } else { first_pause };
         self.last_attempt.is_none_or(|tried| now.since(tried) >= pause)
     }
 
     /// Returns which protocol is blocked. `heard` is true if datagrams of the server arrive.
     pub(crate) fn blocked(&self, heard: bool) -> Option<Transport> {
-        match (self.tcp?, heard) {
-            ((StreamOutcome::Fails, CONFIRMATION_COUNT..), true) => Some(Transport::Tcp),
-            ((StreamOutcome::Stuck, CONFIRMATION_COUNT..), true) => Some(Transport::LongPackets),
-            ((StreamOutcome::Passes, CONFIRMATION_COUNT..), false) => Some(Transport::UdpOrRefused),
+        let (outcome, count) = self.tcp?;
+        if count < CONFIRMATION_COUNT {
+            return None;
+        }
+
+        match outcome {
+            StreamOutcome::Fails if heard => Some(Transport::Tcp),
+            StreamOutcome::Stuck if heard => Some(Transport::LongPackets),
+            StreamOutcome::Passes if !heard => Some(Transport::UdpOrRefused),
             _ => None,
         }
     }
@@ -79,11 +88,12 @@ impl Ctx {
     /// fail, they are retried with a backoff.
     pub(crate) fn admit_stream(&mut self, server: usize) -> bool {
         let Some(state) = self.channel.transports.get_mut(&server) else { return true };
-        let may = !state.is_tcp_failing() || state.is_due(self.now);
-        if may {
-            state.last_attempt = Some(self.now);
+        if state.is_tcp_failing() && !state.is_due(self.now) {
+            return false;
         }
-        may
+
+        state.last_attempt = Some(self.now);
+        true
     }
 }
 

@@ -83,6 +83,7 @@ impl ActiveVoters {
         for voter in set.all_voters() {
             add_retired(config, voter);
         }
+
         // A server that has changed its disk answers only for the new one.
         self.granters.clear();
         for voter in set.all_voters() {
@@ -90,9 +91,10 @@ impl ActiveVoters {
                 self.granters.entry(server).or_insert(disk);
             }
         }
-        // Another server compares the disk that a claim names with its own (V3). This server's claims
-        // to itself name none, so it must not ask itself.
+        // Another server compares the disk that a claim names with its own (V3). This server's
+        // claims to itself name none, so it must not ask itself.
         self.granters.retain(|server, disk| *server != config.me || Some(*disk) == self.disk);
+
         self.current = Seats::new(&set.voters, config, &self.granters);
         self.former = set.former.as_ref().map(|former| Seats::new(former, config, &self.granters));
         if config.voters != self.current.servers {
@@ -104,29 +106,38 @@ impl ActiveVoters {
 
     /// Returns the hash that ballots name: that of the `wanted` config, if it has the same voters.
     pub(crate) fn voters_hash(&self, wanted: &Config) -> u32 {
-        let Some(set) = self.set().filter(|_| wanted.voters != self.current.servers) else {
-            return wanted.voters_hash();
+        let set = match self.set() {
+            Some(set) if wanted.voters != self.current.servers => set,
+            _ => return wanted.voters_hash(),
         };
+
         let hash = blake3::hash(Vec::from_iter(names(&set.voters)).join("\n").as_bytes());
         wanted.voters_hash() ^ u32::from_be_bytes(std::array::from_fn(|at| hash.as_bytes()[at]))
     }
 
-    /// Returns how many more of the former voters must agree, if those do that `agrees` selects.
+    /// Returns how many more of the former voters must agree, besides those that `agrees` selects.
     pub(crate) fn former_missing(&self, agrees: impl Fn(usize) -> bool) -> usize {
+        let Some(former) = &self.former else { return 0 };
         // If only disks have changed, the config's quorum says how many names are enough.
-        let Some(former) = self.former.as_ref().filter(|it| it.servers != self.current.servers) else {
+        if former.servers == self.current.servers {
             return 0;
-        };
-        former.majority.saturating_sub(former.servers.iter().filter(|server| agrees(**server)).count())
+        }
+
+        let agreeing = former.servers.iter().filter(|server| agrees(**server)).count();
+        former.majority.saturating_sub(agreeing)
     }
 }
 
 impl Seats {
     fn new(voters: &[Voter], config: &Config, disks: &BTreeMap<usize, DiskId>) -> Self {
-        let seats =
-            voters.iter().filter_map(|voter| Some((config.servers.with_id(&voter.name)?, voter.disk)));
-        let mut seats: Vec<_> = seats.collect();
+        let mut seats = Vec::new();
+        for voter in voters {
+            if let Some(server) = config.servers.with_id(&voter.name) {
+                seats.push((server, voter.disk));
+            }
+        }
         seats.sort_unstable();
+
         let granters =
             seats.iter().filter(|(server, disk)| disk.is_some() && disks.get(server) == disk.as_ref());
         Self {

@@ -20,8 +20,9 @@ use crate::wire::message::Ping;
 impl ServerRecords {
     /// Returns the servers whose digest differs from that of this node's config.
     pub(super) fn with_other_config(&self, cx: &Ctx) -> BTreeSet<usize> {
-        let is_other = |digest: u32| !cx.is_config_digest(digest);
-        let skewed = self.iter().filter(|(_, record)| record.config.digest.is_some_and(is_other));
+        let skewed = self
+            .iter()
+            .filter(|(_, record)| record.config.digest.is_some_and(|digest| !cx.is_config_digest(digest)));
         skewed.map(|(server, _)| server).collect()
     }
 }
@@ -29,9 +30,11 @@ impl ServerRecords {
 impl Membership {
     /// Records the digest of the config that a server runs.
     pub(crate) fn note_config(&mut self, cx: &mut Ctx, server: usize, digest: u32) {
-        if self.records.get_mut(server).config.digest.replace(digest) == Some(digest) {
+        let previous = self.records.get_mut(server).config.digest.replace(digest);
+        if previous == Some(digest) {
             return;
         }
+
         let changed = if cx.is_config_digest(digest) {
             self.skewed_servers.remove(&server)
         } else {
@@ -81,10 +84,12 @@ impl Membership {
         self.skewed_servers.remove(&server);
     }
 
-    /// Prepares for a change of the config that all servers make. Returns false if all are to be told of it.
+    /// Prepares for a change of the config that all servers make. Returns false if every server has
+    /// to be told about it.
     ///
-    /// In a large cluster, a datagram from every server to every other one would cost too much. So the config
-    /// of a server that ran this node's becomes unknown instead of different, and who depends on it asks.
+    /// In a large cluster, a datagram from every server to every other one would cost too much. So
+    /// the config of a server that ran this node's becomes unknown instead of different, and a node
+    /// that needs to know it asks.
     pub(crate) fn expect_shared_change(&mut self, cx: &Ctx) -> bool {
         if !cx.is_large_cluster() {
             return false;
@@ -98,8 +103,8 @@ impl Membership {
         true
     }
 
-    /// Returns the servers that are told of a shared change once it is made. Among them are those with which
-    /// this node has caught up, because they may wait for that.
+    /// Returns the servers that are told of a shared change once it is made. Among them are those
+    /// with which this node has caught up, because they may wait for that.
     pub(crate) fn finish_shared_change(&mut self, cx: &Ctx) -> Vec<usize> {
         // Their digests are from before the change, and they have probably moved on too.
         for server in self.skewed_servers.clone() {
@@ -114,7 +119,8 @@ impl Membership {
         servers
     }
 
-    /// Voters compare their configs with each other, and older releases expect to hear of each change.
+    /// Returns whether a server is told about every change. Voters compare their configs with each
+    /// other, and older releases expect to hear of each change.
     fn is_always_told(&self, cx: &Ctx, server: usize) -> bool {
         let are_voters = cx.is_voter() && cx.config.voters.contains(&server);
         are_voters || self.answers_below_version(server, ITEM_MESSAGE_VERSION)
@@ -140,22 +146,30 @@ impl Membership {
         content: u64,
         changing: bool,
     ) {
-        let hashes = (voters_hash, content);
         self.note_config(cx, server, fold_config_digest(voters_hash, content));
+
+        let hashes = (voters_hash, content);
         let config = &mut self.records.get_mut(server).config;
         config.hashes = Some(hashes);
         if voters_hash == cx.voters_hash && [cx.content_hash, cx.content_hash_of_a7e94e9].contains(&content) {
-            (config.suspected_skew, config.is_reported) = (None, false);
-        } else if config.suspected_skew.replace(hashes) == Some(hashes) && !changing {
-            // While a config spreads, some servers run it before others. So a difference counts
-            // only if it is advertised twice.
+            config.suspected_skew = None;
+            config.is_reported = false;
+            return;
+        }
+
+        // While a config spreads, some servers run it before others. So a difference counts only if
+        // it is advertised twice.
+        let previous = config.suspected_skew.replace(hashes);
+        if previous == Some(hashes) && !changing {
             self.report_config_skew(cx, server);
         }
     }
 
     /// Reports that a server has another config, unless that was done already.
     pub(crate) fn report_config_skew(&mut self, cx: &mut Ctx, server: usize) {
-        if !std::mem::replace(&mut self.records.get_mut(server).config.is_reported, true) {
+        let config = &mut self.records.get_mut(server).config;
+        if !config.is_reported {
+            config.is_reported = true;
             cx.event(Event::ConfigDiffers { server });
         }
     }

@@ -40,8 +40,12 @@ impl Membership {
 
     /// Returns the recent verdicts on a server: generations, and ages in seconds.
     pub(crate) fn flaps_of(&self, server: usize, now: Time) -> Vec<(u64, u32)> {
-        let age = |at: Time| u32::try_from(now.since(at).as_secs()).unwrap_or(u32::MAX);
-        self.records.get(server).flaps.iter().map(|(generation, at)| (*generation, age(*at))).collect()
+        let mut flaps = Vec::new();
+        for (generation, at) in &self.records.get(server).flaps {
+            let age = u32::try_from(now.since(*at).as_secs()).unwrap_or(u32::MAX);
+            flaps.push((*generation, age));
+        }
+        flaps
     }
 
     /// Merges the verdicts on a server that another server remembers.
@@ -63,7 +67,8 @@ impl Membership {
     pub(crate) fn merge_up_since(&mut self, cx: &mut Ctx, server: usize, generation: u64, since: Time) {
         let has_hold_down =
             self.records.get(server).flap_count(cx.now) > 0 || !cx.config.timing.start_delay.is_zero();
-        if self.view.seen_before(server, generation, since) && has_hold_down {
+        let was_up_earlier = self.view.seen_before(server, generation, since);
+        if was_up_earlier && has_hold_down {
             cx.changes.server_came_up = true;
         }
     }
@@ -82,6 +87,7 @@ impl Membership {
         } else {
             self.view.get(server).since
         };
+
         match self.records.get(server).flap_count(now) {
             0 => since + cx.config.timing.start_delay,
             flaps => {

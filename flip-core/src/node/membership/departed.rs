@@ -26,14 +26,20 @@ const ROUNDS_PER_RARE_GREETING: u32 = 15;
 const CATCH_UP_DELAY: Duration = Duration::from_secs(10);
 
 impl Membership {
-    /// Returns whether a server has been down or stopped for `forget_after`, as far as this node has
-    /// seen since its start. None is while the cluster is frozen.
+    /// Returns whether a server has been down or stopped for `forget_after`, as far as this node
+    /// has seen since its start. No server is overdue while the cluster is frozen.
     pub(crate) fn is_overdue(&self, cx: &Ctx, server: usize) -> bool {
-        let Some(after) = cx.config.forget_after.filter(|_| cx.config.frozen.is_none()) else { return false };
-        let in_touch_since = self.quorum_since.and(self.quorum_since.max(self.last_stall));
-        self.is_gone(server)
-            && cx.now.since(self.view.get(server).since) >= after
-            && in_touch_since.is_some_and(|since| cx.now.since(since) >= after.min(CATCH_UP_DELAY))
+        let Some(forget_after) = cx.config.forget_after else { return false };
+        if cx.config.frozen.is_some() || !self.is_gone(server) {
+            return false;
+        }
+
+        // The server may have returned while this node was stalled or without a quorum.
+        let Some(quorum_since) = self.quorum_since else { return false };
+        let in_touch_since = self.last_stall.map_or(quorum_since, |stall| stall.max(quorum_since));
+        let has_caught_up = cx.now.since(in_touch_since) >= forget_after.min(CATCH_UP_DELAY);
+
+        has_caught_up && cx.now.since(self.view.get(server).since) >= forget_after
     }
 
     pub(crate) fn has_left(&self, server: usize) -> bool {
@@ -44,18 +50,22 @@ impl Membership {
     /// up, because its view may be outdated.
     pub(super) fn draw_servers_to_greet(&self, cx: &mut Ctx) -> Vec<usize> {
         let greets_founders = self.is_greeter(cx);
-        let is_due = |server: &usize| {
-            !self.has_left(*server) || self.removal.is_isolated() || greets_founders && *server < FOUNDERS
-        };
-        let (mut due, rare): (Vec<_>, Vec<_>) =
-            cx.others().filter(|server| !self.view.is_up(*server)).partition(is_due);
-        if !rare.is_empty() && cx.rng.random_ratio(1, ROUNDS_PER_RARE_GREETING) {
-            due.extend(rare.choose(&mut cx.rng));
+        let missing = cx.others().filter(|server| !self.view.is_up(*server));
+        let (mut due, rare): (Vec<_>, Vec<_>) = missing.partition(|&server| {
+            !self.has_left(server) || self.removal.is_isolated() || (greets_founders && server < FOUNDERS)
+        });
+
+        if !rare.is_empty()
+            && cx.rng.random_ratio(1, ROUNDS_PER_RARE_GREETING)
+            && let Some(server) = rare.choose(&mut cx.rng)
+        {
+            due.push(*server);
         }
         due
     }
 
-    /// Returns whether this node is one of the first few members that it hears, which greet for all.
+    /// Returns whether this node is one of the first few members that it hears, which greet for
+    /// all.
     pub(crate) fn is_greeter(&self, cx: &Ctx) -> bool {
         let earlier = (0..cx.config.me).filter(|server| self.is_up_and_responsive(*server));
         earlier.take(GREETERS).count() < GREETERS

@@ -1,14 +1,16 @@
-//! Duplicate ids: shuts this daemon down if it is the newer of two that run with the same server id, as
-//! after a VM was cloned.
+//! Duplicate ids: shuts this daemon down if it is the newer of two that run with the same server
+//! id, as after a VM was cloned.
 //!
-//! The two daemons never talk to each other. A member that hears both sends each a [`DuplicateNotice`]:
+//! The two daemons never talk to each other. A member that hears both sends each a
+//! [`DuplicateNotice`]:
 //!
 //! - The older daemon only warns the operator.
-//! - The newer daemon records a [`DuplicateReport`] from that member, and *yields*: it releases its items
-//!   and stops.
+//! - The newer daemon records a [`DuplicateReport`] from that member, and *yields*: it releases its
+//!   items and stops.
 //!
-//! A report can be wrong: its sender may belong to a copy of the cluster, with the same key and ids. So
-//! this daemon does not yield while some other member still answers its pings and reports no duplicate.
+//! A report can be wrong: its sender may belong to a copy of the cluster, with the same key and
+//! ids. So this daemon does not yield while some other member still answers its pings and reports
+//! no duplicate.
 
 use std::net::SocketAddr;
 use std::time::Duration;

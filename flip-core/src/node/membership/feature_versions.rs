@@ -19,7 +19,8 @@ const FEATURE_VERSION_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl ServerRecord {
     pub(super) const fn forget_feature_version(&mut self) {
-        (self.feature_version, self.version_asked_since) = (None, None);
+        self.feature_version = None;
+        self.version_asked_since = None;
     }
 }
 
@@ -61,14 +62,17 @@ impl Membership {
         }
     }
 
-    /// Returns whether a server answers, and has a feature version below this one. The oldest releases
-    /// state none: they answer a ping, but not the request that travels with it.
+    /// Returns whether a server answers, and has a feature version below this one. The oldest
+    /// releases state none: they answer a ping, but not the request that travels with it.
     pub(crate) fn answers_below_version(&self, server: usize, version: u16) -> bool {
         let record = self.records.get(server);
-        let asked_until = record.version_asked_since.map(|since| since + FEATURE_VERSION_TIMEOUT);
-        let states_none = || asked_until.is_some() && record.last_proven_alive > asked_until;
-        self.is_up_and_responsive(server)
-            && record.feature_version.map_or_else(states_none, |level| level < version)
+        let is_below = match record.feature_version {
+            Some(level) => level < version,
+            None => record.version_asked_since.is_some_and(|asked| {
+                record.last_proven_alive.is_some_and(|answered| answered > asked + FEATURE_VERSION_TIMEOUT)
+            }),
+        };
+        is_below && self.is_up_and_responsive(server)
     }
 
     /// Returns whether a server runs or is starting, and its feature version may still come.

@@ -1,6 +1,6 @@
-//! Liveness checks before a planned move of an item. This node pings the item's holder, or the server that
-//! is to take it over, and waits for the pong: only the answer to a recent ping proves that a server is
-//! alive now.
+//! Liveness checks before a planned move of an item. This node pings the item's holder, or the
+//! server that is to take it over, and waits for the pong: only the answer to a recent ping proves
+//! that a server is alive now.
 
 use crate::base::id::ItemRef;
 use crate::base::time::Time;
@@ -12,8 +12,9 @@ impl Membership {
     /// Pings the holder of an item, unless a recent ping was sent at `since` or later. The next
     /// step of the item follows after a pause.
     pub(crate) fn ping_holder(&mut self, cx: &mut Ctx, at: ItemRef, holder: usize, since: Time) {
-        let (last, pause) = (self.records.get(holder).holder_pinged_at, cx.item_retry_interval());
-        if last.is_none_or(|last| last < since || cx.now.since(last) >= pause) {
+        let pause = cx.item_retry_interval();
+        let pinged_at = self.records.get(holder).holder_pinged_at;
+        if pinged_at.is_none_or(|pinged_at| pinged_at < since || cx.now.since(pinged_at) >= pause) {
             self.records.get_mut(holder).holder_pinged_at = Some(cx.now);
             self.ping(cx, holder, PingPurpose::Probe);
         }

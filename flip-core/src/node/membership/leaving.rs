@@ -1,5 +1,6 @@
-//! Graceful leave. A node that stops first releases its items, then repeats a leave message until every
-//! member that is up has acknowledged it. The others mark it as left at once, without failure detection.
+//! Graceful leave. A node that stops first releases its items, then repeats a leave message until
+//! every member that is up has acknowledged it. The others mark it as left at once, without failure
+//! detection.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -37,9 +38,14 @@ pub(crate) struct LeaveState {
 impl Membership {
     /// Handles the leave message of a server.
     pub(crate) fn accept_leave(&mut self, cx: &mut Ctx, server: usize, generation: u64) {
-        if server == cx.config.me || !self.view.left(server, generation, cx.now) {
+        if server == cx.config.me {
             return;
         }
+        let is_new = self.view.left(server, generation, cx.now);
+        if !is_new {
+            return;
+        }
+
         self.swim.declare_down(Peer { id: cx.config.servers[server].short, generation }, cx.now);
         self.drop_case(cx, server);
         self.pings.gone(server);
@@ -66,7 +72,8 @@ impl Membership {
         let up: BTreeSet<_> = self.up_others(cx).into_iter().collect();
         let Some(leaving) = &mut self.leaving else { return };
         if let Some(other) = leaving.duplicate_at {
-            if !std::mem::replace(&mut leaving.done, true) {
+            if !leaving.done {
+                leaving.done = true;
                 cx.emit(NodeOutput::Stopped(StopReason::Duplicate(other)));
             }
         } else if leaving.unacknowledged.is_none() && !leaving.awaits_edit {
@@ -85,6 +92,7 @@ impl Membership {
         if leaving.done {
             return;
         }
+
         if waiting.is_empty() || leaving.attempts > limits::MAX_RETRANSMITS {
             if !waiting.is_empty() {
                 reached!("leave: timed out waiting for a peer");
@@ -93,15 +101,19 @@ impl Membership {
             cx.emit(NodeOutput::Stopped(StopReason::Left));
             return;
         }
+
         leaving.attempts += 1;
-        let pause = Duration::from_millis(10) * leaving.attempts;
-        let (tries, waiting) = (leaving.attempts, waiting.clone());
+        let attempts = leaving.attempts;
+        let waiting = waiting.clone();
         for server in &waiting {
             cx.send(*server, &Message::Leave(Leave { generation: cx.generation }));
         }
-        if tries % 4 == 3 {
+        // Every fourth attempt also goes by stream.
+        if attempts % 4 == 3 {
             self.report_release(cx, &waiting);
         }
+
+        let pause = Duration::from_millis(10) * attempts;
         cx.timers.set(NodeTimer::Leave, cx.now + pause);
     }
 }

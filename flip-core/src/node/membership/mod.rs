@@ -1,10 +1,11 @@
 //! Cluster membership: which servers are up, and whether this node sees a quorum of them.
 //!
-//! Servers ping each other: in a full mesh if the cluster is small, otherwise by SWIM. A missed pong opens a
-//! *case* about that server, and Down ballots from a quorum of voters are a *verdict* that it is down
-//! ([`cases`]). A *generation* is SWIM's incarnation number: it grows when a server restarts or was
-//! declared down.
+//! Servers ping each other: in a full mesh if the cluster is small, otherwise by SWIM. A missed
+//! pong opens a *case* about that server, and Down ballots from a quorum of voters are a *verdict*
+//! that it is down ([`cases`]). A *generation* is SWIM's incarnation number: it grows when a server
+//! restarts or was declared down.
 
+mod ballots;
 pub(crate) mod cases;
 pub(crate) mod config_skew;
 pub(crate) mod contact;
@@ -12,18 +13,24 @@ pub(crate) mod damping;
 mod departed;
 pub(crate) mod duplicate;
 pub(crate) mod feature_versions;
+mod frames;
+mod generations;
+mod hints;
 pub(crate) mod holders;
 pub(crate) mod leaving;
 pub(crate) mod liveness;
 pub(crate) mod probe_schedule;
 pub(crate) mod probing;
 pub(crate) mod records;
+mod relay;
+mod relocation;
 pub(crate) mod removed;
 pub(crate) mod seeds;
 mod short_ids;
 pub(crate) mod stall;
 #[cfg(any(test, feature = "sim"))]
 mod testing;
+mod transport_hints;
 pub(crate) mod transports;
 pub(crate) mod verdict_quorums;
 pub(crate) mod verdicts;
@@ -45,6 +52,7 @@ use crate::node::membership::cases::Case;
 use crate::node::membership::duplicate::DuplicateReport;
 use crate::node::membership::leaving::LeaveState;
 use crate::node::membership::probe_schedule::ProbeSchedule;
+use crate::node::membership::probing::INITIAL_DISCOVERY_INTERVAL;
 use crate::node::membership::records::ServerRecords;
 use crate::node::membership::removed::RemovalDetector;
 use crate::node::membership::seeds::SeedDiscovery;
@@ -57,6 +65,43 @@ use crate::rules::loss::PingTracker;
 use crate::rules::swim::Swim;
 use crate::rules::view::MembershipView;
 use crate::wire::message::MemberId;
+
+/// A node's view of the other servers, and of its own standing in the cluster.
+pub(crate) struct Membership {
+    pub(crate) swim: Swim,
+    pub(crate) view: MembershipView,
+    ballots: BallotBox,
+    pub(crate) pings: PingTracker,
+    pub(crate) cases: BTreeMap<usize, Case>,
+    ballot_seq: u32,
+    records: ServerRecords,
+    /// The servers that run another config. Cached, because every item step reads it.
+    skewed_servers: BTreeSet<usize>,
+    /// Until when the members are busy with a large change of the catalog.
+    load_expected_until: Time,
+    pub(crate) witness: WitnessPings,
+    probe_schedule: ProbeSchedule,
+    discovery_interval: Duration,
+    earliest_discovery: Time,
+    /// When the last stall of this node was noticed. Pongs from before do not prove contact.
+    last_stall: Option<Time>,
+    /// Since when this node has seen no quorum in its current session.
+    isolated_since: Option<Time>,
+    stall_backoff: StallBackoff,
+    pub(crate) has_quorum: bool,
+    pub(crate) ever_had_quorum: bool,
+    /// When this node first saw a quorum.
+    pub(crate) first_quorum_at: Option<Time>,
+    /// Since when it has seen one without a break.
+    quorum_since: Option<Time>,
+    pub(crate) leaving: Option<LeaveState>,
+    pub(crate) removal: RemovalDetector,
+    pub(crate) seeds: SeedDiscovery,
+    /// By the member that sent the report.
+    duplicate_reports: BTreeMap<usize, DuplicateReport>,
+    pub(crate) former_voter_sets: FormerVoterSets,
+    reassigned: ReassignedShortIds,
+}
 
 impl Membership {
     /// Creates the membership of a node that has seen no other server yet.
@@ -73,7 +118,7 @@ impl Membership {
             load_expected_until: Time::ZERO,
             witness: WitnessPings::default(),
             probe_schedule: ProbeSchedule::default(),
-            discovery_interval: Duration::from_millis(50),
+            discovery_interval: INITIAL_DISCOVERY_INTERVAL,
             earliest_discovery: Time::ZERO,
             last_stall: None,
             isolated_since: None,
@@ -121,6 +166,7 @@ impl Membership {
             former_voter_sets: _,
             reassigned: _,
         } = self;
+
         view.reindex(to, cx.now);
         ballots.reindex(to);
         pings.reindex(to);
@@ -162,34 +208,45 @@ impl Membership {
     /// Starts the discovery of servers that are new in the config. Restarts the SWIM layer if its
     /// members or the timings have changed.
     pub(crate) fn join_new_servers(&mut self, cx: &mut Ctx, old: &Config, to: &IndexMap) {
-        let ids = |config: &Config| -> BTreeSet<ServerHash> {
-            config.servers.hashes()[..config.named_servers()].iter().copied().collect()
-        };
-        let (before, after) = (ids(old), ids(&cx.config));
+        let before = named_hashes(old);
+        let after = named_hashes(&cx.config);
         // A removed voter is in the voter set, but not in the config with which a server starts.
         let has_first_peer = old.servers.len() < 2 && cx.config.servers.len() > 1;
         if before == after && old.timing == cx.config.timing && !has_first_peer && !to.changes_short_ids() {
             return;
         }
-        let named = || cx.others().filter(|server| !cx.config.servers[*server].retired);
-        let peer = |server| self.peer(cx, server);
-        let up: Vec<_> = named().filter(|server| self.view.is_up(*server)).map(peer).collect();
-        let gone: Vec<_> = named().filter(|server| self.is_gone(*server)).map(peer).collect();
-        let gone = gone.into_iter().filter(|peer| peer.generation > 0);
+
         let full_mesh = self.is_full_mesh(cx);
-        let rng = StdRng::from_seed(cx.rng.random());
-        self.swim.restart((&cx.config.timing, full_mesh), up.into_iter(), gone, rng, cx.now);
+        self.restart_swim(cx, full_mesh);
         if !full_mesh || cx.config.servers.len() < 2 {
             self.stop_mesh_probes(cx);
         }
         if cx.config.servers.len() > 1 {
             self.start_timers(cx, full_mesh);
         }
+
         if self.leaving.is_none() && (has_first_peer || !after.is_subset(&before)) {
             reached!("config: a server was added");
             self.wait_for_unseen(cx);
             self.schedule_discovery(cx);
         }
+    }
+
+    /// Restarts the SWIM layer with the members of the current config.
+    fn restart_swim(&mut self, cx: &mut Ctx, full_mesh: bool) {
+        let mut up = Vec::new();
+        let mut gone = Vec::new();
+        for server in cx.others().filter(|server| !cx.config.servers[*server].retired) {
+            let peer = self.peer(cx, server);
+            if self.view.is_up(server) {
+                up.push(peer);
+            } else if self.is_gone(server) && peer.generation > 0 {
+                gone.push(peer);
+            }
+        }
+
+        let rng = StdRng::from_seed(cx.rng.random());
+        self.swim.restart((&cx.config.timing, full_mesh), up.into_iter(), gone.into_iter(), rng, cx.now);
     }
 
     pub(crate) fn member_id(&self, cx: &Ctx, server: usize) -> MemberId {
@@ -205,39 +262,7 @@ impl Membership {
     }
 }
 
-/// A node's view of the other servers, and of its own standing in the cluster.
-pub(crate) struct Membership {
-    pub(crate) swim: Swim,
-    pub(crate) view: MembershipView,
-    ballots: BallotBox,
-    pub(crate) pings: PingTracker,
-    pub(crate) cases: BTreeMap<usize, Case>,
-    ballot_seq: u32,
-    records: ServerRecords,
-    /// The servers that run another config. Cached, because every item step reads it.
-    skewed_servers: BTreeSet<usize>,
-    /// Until when the members are busy with a large change of the catalog.
-    load_expected_until: Time,
-    pub(crate) witness: WitnessPings,
-    probe_schedule: ProbeSchedule,
-    discovery_interval: Duration,
-    earliest_discovery: Time,
-    /// When the last stall of this node was noticed. Pongs from before do not prove contact.
-    last_stall: Option<Time>,
-    /// Since when this node has seen no quorum in its current session.
-    isolated_since: Option<Time>,
-    stall_backoff: StallBackoff,
-    pub(crate) has_quorum: bool,
-    pub(crate) ever_had_quorum: bool,
-    /// When this node first saw a quorum.
-    pub(crate) first_quorum_at: Option<Time>,
-    /// Since when it has seen one without a break.
-    quorum_since: Option<Time>,
-    pub(crate) leaving: Option<LeaveState>,
-    pub(crate) removal: RemovalDetector,
-    pub(crate) seeds: SeedDiscovery,
-    /// By the member that sent the report.
-    duplicate_reports: BTreeMap<usize, DuplicateReport>,
-    pub(crate) former_voter_sets: FormerVoterSets,
-    reassigned: ReassignedShortIds,
+/// Returns the hashes of the servers that a config names, which leaves out the retired ones.
+fn named_hashes(config: &Config) -> BTreeSet<ServerHash> {
+    config.servers.hashes()[..config.named_servers()].iter().copied().collect()
 }

@@ -99,6 +99,7 @@ impl ProbeSchedule {
         let peer = self.record_ping(server, now);
         let previous_ping = peer.last_received.replace(now);
         let proven = proven?;
+
         let awaits_pong = peer.oldest_unchecked.is_some();
         let grace = if goes_first { Duration::ZERO } else { timing.margin() / 2 };
         let due = now + interval + grace - self.stagger_offset(server, interval, now);
@@ -106,6 +107,7 @@ impl ProbeSchedule {
             // If each ping was answered by another ping at once, that would never end.
             return Some(due);
         }
+
         let is_early = previous_ping.is_some_and(|previous| now.since(previous) < interval / 2);
         if is_early && now.since(proven) > interval / 2 {
             return Some(now);
@@ -118,11 +120,17 @@ impl ProbeSchedule {
     /// the probes of all peers over the interval, so that the first ping that a dead peer misses is
     /// sent sooner.
     fn stagger_offset(&self, server: usize, interval: Duration, now: Time) -> Duration {
-        let others = self.peers.iter().filter(|(other, _)| **other != server);
         // The times since the last turns with the other peers, within an interval.
-        let before = others.map(|(_, peer)| now.since(peer.last_ping)).filter(|ago| *ago < interval);
-        let (nearest, farthest) =
-            before.fold((interval, Duration::ZERO), |(near, far), ago| (near.min(ago), far.max(ago)));
+        let mut nearest = interval;
+        let mut farthest = Duration::ZERO;
+        for (other, peer) in &self.peers {
+            let ago = now.since(peer.last_ping);
+            if *other != server && ago < interval {
+                nearest = nearest.min(ago);
+                farthest = farthest.max(ago);
+            }
+        }
+
         // The peer whose turn was longest ago comes next.
         let next = interval - farthest;
         (nearest.saturating_sub(next * 2) / 4).min(interval / 16)
@@ -134,8 +142,15 @@ impl ProbeSchedule {
     }
 
     /// Forgets all outstanding pings after a stall. Returns the peers that had one.
-    pub(crate) fn clear_unchecked(&mut self) -> impl Iterator<Item = usize> + '_ {
-        self.peers.iter_mut().filter_map(|(server, peer)| peer.oldest_unchecked.take().map(|_| *server))
+    pub(crate) fn clear_unchecked(&mut self) -> Vec<usize> {
+        let mut servers = Vec::new();
+        for (server, peer) in &mut self.peers {
+            if peer.oldest_unchecked.is_some() {
+                peer.oldest_unchecked = None;
+                servers.push(*server);
+            }
+        }
+        servers
     }
 
     /// Forgets all turns.

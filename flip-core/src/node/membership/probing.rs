@@ -1,6 +1,6 @@
-//! Sends pings and handles the pongs. Discovery pings go to servers that are not up. Probes go to those
-//! that are, in turns ([`probe_schedule`](super::probe_schedule)); an unanswered probe opens a
-//! [case](super::cases), which decides whether the server is down.
+//! Sends pings and handles the pongs. Discovery pings go to servers that are not up. Probes go to
+//! those that are, in turns ([`probe_schedule`](super::probe_schedule)); an unanswered probe opens
+//! a [case](super::cases), which decides whether the server is down.
 
 use std::time::Duration;
 
@@ -20,10 +20,14 @@ use crate::wire::message::{Message, Ping};
 /// So if a large cluster starts all at once, several small rounds need half as many pings as one
 /// round to everybody.
 const MAX_DISCOVERY_PINGS: usize = 32;
+
+/// The pause after the first round of discovery pings. It doubles with each further round.
+pub(super) const INITIAL_DISCOVERY_INTERVAL: Duration = Duration::from_millis(50);
+/// The shortest pause between two rounds in a large cluster that is established.
 const LARGE_CLUSTER_GREETING_BACKOFF: Duration = Duration::from_millis(500);
 
-/// Returns how much longer so many servers may take to come up if they join at once. They all ask the
-/// same few members, and each has to shake hands with all others.
+/// Returns how much longer so many servers may take to come up if they join at once. They all ask
+/// the same few members, and each has to shake hands with all others.
 pub(super) fn mass_join_delay(servers: usize) -> Duration {
     Duration::from_millis(40) * servers.saturating_sub(limits::MAX_SMALL_CONFIG_SERVERS) as u32
 }
@@ -31,11 +35,13 @@ pub(super) fn mass_join_delay(servers: usize) -> Duration {
 impl Membership {
     /// Sends a ping to a server.
     pub(crate) fn ping(&mut self, cx: &mut Ctx, to: usize, purpose: PingPurpose) {
+        // The subject of a case is tried on all paths.
         if self.cases.contains_key(&to) && !cx.channel.paths.is_empty() {
             let addr = cx.addr_of(to);
             cx.channel.paths.suspect(addr, cx.now);
             cx.send_path_report(addr);
         }
+
         let nonce = cx.rng.random();
         self.pings.sent(nonce, PendingPing { to, sent: cx.now, purpose });
         cx.send(to, &Message::Ping(self.build_ping(cx, to, nonce)));
@@ -77,6 +83,7 @@ impl Membership {
             cx.timers.set(NodeTimer::ProbeTurn(server), cx.now + cx.config.timing.probe_interval);
             return;
         }
+
         let (next, is_first) =
             self.probe_schedule.on_ping_sent(server, self.probe_timing(cx, server), cx.now);
         cx.timers.set(NodeTimer::ProbeTurn(server), next);
@@ -99,7 +106,8 @@ impl Membership {
     /// Records the ping of another server, which proves that it is alive, and schedules the next
     /// turn.
     pub(crate) fn note_ping(&mut self, cx: &mut Ctx, server: usize) {
-        let (timing, proven) = (self.probe_timing(cx, server), self.last_proven_alive(server));
+        let timing = self.probe_timing(cx, server);
+        let proven = self.last_proven_alive(server);
         if cx.timers.has(&NodeTimer::ProbeTurn(server))
             && let Some(due) = self.probe_schedule.on_ping_received(server, timing, proven, cx.now)
         {
@@ -123,39 +131,42 @@ impl Membership {
         if self.leaving.is_some() {
             return;
         }
+
         if self.removal.is_isolated() && cx.now > cx.started && !self.is_only_starved(cx) {
             self.query_removal(cx);
         } else if self.startup_until(cx, cx.now).is_none() && (!self.view.all_up() || self.is_removed()) {
             self.query_silent_voters(cx);
         }
-        let mut missing: Vec<_> = match self.view.all_up() {
-            true => Vec::new(),
-            false => self.draw_servers_to_greet(cx),
-        };
+
+        let mut missing = if self.view.all_up() { Vec::new() } else { self.draw_servers_to_greet(cx) };
+
         // Many missing servers are probably starting, and a flood of pings would slow them down.
         let backoff = mass_join_delay(missing.len()).min(limits::MAX_GREETING_BACKOFF);
         let backoff = backoff.max(self.min_greeting_backoff(cx)) * self.overload_factor(cx);
         self.discovery_interval = self.discovery_interval.max(backoff);
         self.earliest_discovery = cx.now + backoff;
+
         missing.shuffle(&mut cx.rng);
         missing.truncate(MAX_DISCOVERY_PINGS);
         for server in &missing {
             self.greet(cx, *server);
         }
-        // One that only others hear may be back at its configured address.
+
+        // A server that only others hear may be back at its configured address.
         missing.extend(
             self.cases.keys().filter(|server| self.view.is_up(**server) && self.is_unreachable(**server)),
         );
         if !missing.is_empty() {
             cx.greet_other_addresses(&missing);
         }
+
         let jitter = cx.rng.random_range(0.8..1.2);
         cx.timers.set(NodeTimer::Greet, cx.now + self.discovery_interval.mul_f64(jitter));
         self.discovery_interval = (self.discovery_interval * 2).min(limits::MAX_GREETING_BACKOFF);
     }
 
-    /// Returns the shortest pause between two rounds of discovery pings. In a large cluster, a server that
-    /// starts greets all others, so they need not greet it often.
+    /// Returns the shortest pause between two rounds of discovery pings. In a large cluster, a
+    /// server that starts greets all others, so they need not greet it often.
     fn min_greeting_backoff(&self, cx: &Ctx) -> Duration {
         let is_established = cx.is_large_cluster() && self.ever_had_quorum && !self.is_in_startup_grace(cx);
         if is_established && !self.view.all_up() { LARGE_CLUSTER_GREETING_BACKOFF } else { Duration::ZERO }
@@ -164,12 +175,12 @@ impl Membership {
     /// Schedules a round of discovery pings because something has changed: at once, unless many
     /// servers were missing in the last round.
     pub(crate) fn schedule_discovery(&mut self, cx: &mut Ctx) {
-        self.discovery_interval = Duration::from_millis(50);
+        self.discovery_interval = INITIAL_DISCOVERY_INTERVAL;
         cx.timers.set(NodeTimer::Greet, cx.now.max(self.earliest_discovery));
     }
 
-    /// Returns for how long a pong counts. In a large cluster a late one does too, because the cases that
-    /// it leaves open would make all answers later still.
+    /// Returns for how long a pong counts. In a large cluster a late one does too, because the
+    /// cases that it leaves open would make all answers later still.
     pub(crate) fn pong_timeout(&self, cx: &Ctx) -> Duration {
         let timing = &cx.config.timing;
         if cx.is_large_cluster() { timing.window() * self.overload_factor(cx) } else { timing.open_after() }
@@ -180,14 +191,17 @@ impl Membership {
         let Some(ping) = self.pings.answered(pong.nonce, server, cx.now) else { return };
         cx.counters.round_trips.add(cx.now.since(ping.sent));
         cx.channel.sessions.note_answer(server, ping.sent);
+
         if self.probe_schedule.on_pong(server, ping.sent) {
             cx.timers.cancel(NodeTimer::ProbeTimeout(server));
         }
+
         let record = self.records.get_mut(server);
         record.last_proven_alive = record.last_proven_alive.max(Some(ping.sent));
         if record.holder_pinged_at.take().is_some() {
             cx.changes.step_servers.push(server);
         }
+
         // The server may have lost its vote since it got a contact ping.
         if let PingPurpose::Contact(subject) = ping.purpose
             && cx.config.voters.contains(&server)
@@ -195,6 +209,7 @@ impl Membership {
         {
             case.contact_answered(server, ping.sent);
         }
+
         // Only a pong to a nonce of this node proves liveness, and only for the generation that
         // sent it.
         if pong.generation >= self.view.get(server).generation {

@@ -15,8 +15,8 @@
 //! by the catalog edit that removed it, because the voter's own config may be wrong.
 //!
 //! A removed server keeps running: it may have been started before the others have the config that
-//! names it. With `forget_after`, one that has joined asks the server with the proof to let it in again.
-//! So does one whose join the others have lost, which nobody has removed.
+//! names it. With `forget_after`, one that has joined asks the server with the proof to let it in
+//! again. So does one whose join the others have lost, which nobody has removed.
 //!
 //! The others may also know this server but still send to its old address. Then it asks them to
 //! change its address in the config.
@@ -104,6 +104,56 @@ impl RemovalDetector {
     pub(crate) const fn is_isolated(&self) -> bool {
         self.isolated
     }
+
+    /// Returns the next request to `peer`, about which there is the `query`.
+    fn next_request(
+        &self,
+        cx: &Ctx,
+        peer: ServerHash,
+        query: &RemovalQuery,
+        is_leaving: bool,
+    ) -> JoinRequest {
+        let id = cx.config.my().id.clone();
+        if query.release_reported {
+            return JoinRequest::Known { id, let_go: true };
+        }
+
+        if !is_leaving {
+            if self.proven_by == Some(peer)
+                && let Some(entry) = &self.rejoin_entry
+            {
+                return JoinRequest::Enter { id, entry: entry.clone() };
+            }
+            if let Some(entry) = &query.lost_entry {
+                return JoinRequest::Enter { id, entry: entry.clone() };
+            }
+        }
+
+        if query.wants_proof {
+            let bucket = catalog::bucket(CatalogKey::Server(id).hash());
+            JoinRequest::Page(Some((bucket, None)))
+        } else if query.is_known && self.address_changed {
+            JoinRequest::Enter { id, entry: address_change_entry(cx.local_addr()) }
+        } else {
+            JoinRequest::Known { id, let_go: false }
+        }
+    }
+
+    /// Returns when a server was last asked while this node saw a quorum.
+    fn last_sent(&self, peer: ServerHash) -> Option<Time> {
+        self.queries.get(&peer)?.last_sent
+    }
+
+    /// Returns whether a server was never asked while this node saw a quorum, or so long ago that
+    /// its response has expired.
+    fn is_query_due(&self, peer: ServerHash, now: Time) -> bool {
+        !is_recent(self.last_sent(peer), now)
+    }
+}
+
+/// Returns whether `at` is less than [`limits::MEMBERSHIP_RESPONSE_TTL`] ago.
+fn is_recent(at: Option<Time>, now: Time) -> bool {
+    at.is_some_and(|at| now.since(at) < limits::MEMBERSHIP_RESPONSE_TTL)
 }
 
 /// Returns the entry with which a server asks for a new address. The others ignore all other keys
@@ -116,34 +166,36 @@ impl Membership {
     /// Returns true while the cluster continues without this server, which then holds nothing.
     pub(crate) fn is_removed(&self) -> bool {
         self.removal.proven_by.is_some()
-            || self.removal.isolated && self.removal.reported_unknown_at.is_some()
+            || (self.removal.isolated && self.removal.reported_unknown_at.is_some())
     }
 
     /// Returns whether the removal is proven, or a voter still reports it. A voter that has fallen
     /// silent may only have lost this server's join, and this one may be all that is left.
     pub(crate) fn is_removal_confirmed(&self, now: Time) -> bool {
-        let is_recent = |at| now.since(at) < limits::MEMBERSHIP_RESPONSE_TTL;
-        let is_reported = self.removal.isolated && self.removal.reported_unknown_at.is_some_and(is_recent);
+        let is_reported = self.removal.isolated && is_recent(self.removal.reported_unknown_at, now);
         self.removal.proven_by.is_some() || is_reported
     }
 
     /// Asks the silent voters whether they have removed this server, although it sees a quorum.
     /// Those that have left are asked in turns, as often as a single one would be.
     pub(crate) fn query_silent_voters(&mut self, cx: &mut Ctx) {
-        let silent = cx.other_voters().filter(|voter| !self.view.is_up(*voter));
-        let (left, mut silent): (Vec<_>, Vec<_>) = silent.partition(|voter| self.has_left(*voter));
-        let last_sent = |voter: &usize| self.removal.queries.get(&cx.hash_of(*voter))?.last_sent;
-        if left.iter().filter_map(last_sent).all(|at| cx.now.since(at) >= limits::MEMBERSHIP_RESPONSE_TTL) {
-            silent.extend(left.into_iter().min_by_key(last_sent));
+        let not_up = cx.other_voters().filter(|voter| !self.view.is_up(*voter));
+        let (left, mut silent): (Vec<_>, Vec<_>) = not_up.partition(|voter| self.has_left(*voter));
+        if left.iter().all(|voter| self.removal.is_query_due(cx.hash_of(*voter), cx.now))
+            && let Some(next) =
+                left.into_iter().min_by_key(|voter| self.removal.last_sent(cx.hash_of(*voter)))
+        {
+            silent.push(next);
         }
-        let silent: BTreeSet<_> = silent.into_iter().map(|voter| cx.hash_of(voter)).collect();
-        for peer in silent.into_iter().chain(self.removal.proven_by) {
-            let last = self.removal.queries.get(&peer).and_then(|query| query.last_sent);
-            if last.is_none_or(|last| cx.now.since(last) >= limits::MEMBERSHIP_RESPONSE_TTL) {
-                self.send_removal_query(cx, peer);
-                if let Some(query) = self.removal.queries.get_mut(&peer) {
-                    query.last_sent = Some(cx.now);
-                }
+
+        let receivers: BTreeSet<_> = silent.into_iter().map(|voter| cx.hash_of(voter)).collect();
+        for peer in receivers.into_iter().chain(self.removal.proven_by) {
+            if !self.removal.is_query_due(peer, cx.now) {
+                continue;
+            }
+            self.send_removal_query(cx, peer);
+            if let Some(query) = self.removal.queries.get_mut(&peer) {
+                query.last_sent = Some(cx.now);
             }
         }
     }
@@ -164,9 +216,14 @@ impl Membership {
         receivers.extend(&self.removal.release_unreported);
         if cx.config.forget_after.is_some() {
             // All the voters that this node knows may have been replaced.
-            receivers.extend(cx.others().choose(&mut self.removal.rng).map(|server| cx.hash_of(server)));
-            receivers.extend(self.removal.proven_by);
+            if let Some(server) = cx.others().choose(&mut self.removal.rng) {
+                receivers.insert(cx.hash_of(server));
+            }
+            if let Some(prover) = self.removal.proven_by {
+                receivers.insert(prover);
+            }
         }
+
         for peer in receivers {
             self.send_removal_query(cx, peer);
         }
@@ -177,28 +234,24 @@ impl Membership {
         let Some(server) = cx.server_with(peer) else {
             self.removal.release_unreported.remove(&peer);
             // Only a member learns that the other one was removed.
-            cx.changes.reachability_changed |= self.removal.proven_by.take_if(|by| *by == peer).is_some();
+            if self.removal.proven_by == Some(peer) {
+                self.removal.proven_by = None;
+                cx.changes.reachability_changed = true;
+            }
             return;
         };
-        let let_go = self.removal.release_unreported.contains(&peer);
-        let rng = &mut self.removal.rng;
-        let fresh = || RemovalQuery { attempt: rng.random(), ..RemovalQuery::default() };
-        let query = self.removal.queries.entry(peer).or_insert_with(fresh);
-        query.release_reported = let_go;
-        let id = cx.config.my().id.clone();
-        let may_rejoin = self.removal.proven_by == Some(peer) && self.leaving.is_none() && !let_go;
-        let request = if let Some(entry) = self.removal.rejoin_entry.clone().filter(|_| may_rejoin) {
-            JoinRequest::Enter { id, entry }
-        } else if let Some(entry) = query.lost_entry.clone().filter(|_| self.leaving.is_none() && !let_go) {
-            JoinRequest::Enter { id, entry }
-        } else if query.wants_proof && !let_go {
-            JoinRequest::Page(Some((catalog::bucket(CatalogKey::Server(id).hash()), None)))
-        } else if query.is_known && !let_go && self.removal.address_changed {
-            JoinRequest::Enter { id, entry: address_change_entry(cx.local_addr()) }
-        } else {
-            JoinRequest::Known { id, let_go }
-        };
+
+        let removal = &mut self.removal;
+        let query = removal
+            .queries
+            .entry(peer)
+            .or_insert_with(|| RemovalQuery { attempt: removal.rng.random(), ..RemovalQuery::default() });
+        query.release_reported = removal.release_unreported.contains(&peer);
+
+        let query = &removal.queries[&peer];
+        let request = removal.next_request(cx, peer, query, self.leaving.is_some());
         let frame = JoinRequestFrame { attempt: query.attempt, challenge: query.challenge, wish: request };
+
         let random = self.removal.rng.random();
         let key = cx.key_for_stranger(random);
         let data = seal(key, &cx.config.cluster_id, JoinDirection::Question, &frame, random);
@@ -215,66 +268,89 @@ impl Membership {
         let keys = cx.channel.seals.ring().keys();
         let opened = open::<JoinResponseFrame>(keys, &cx.config.cluster_id, JoinDirection::Answer, frame);
         let (_, JoinResponseFrame { attempt, said: response }) = opened?;
-        let mut all = self.removal.queries.iter_mut();
-        let (peer, query) = all.find(|(_, query)| query.attempt == attempt)?;
-        let (peer, release_reported) = (*peer, query.release_reported);
+
+        let (&peer, query) = self.removal.queries.iter_mut().find(|(_, query)| query.attempt == attempt)?;
         if !matches!(response, JoinResponse::Challenge(_) | JoinResponse::Wait) {
             query.lost_entry = None;
         }
+
         match response {
             JoinResponse::Challenge(challenge) => {
-                if std::mem::replace(&mut query.challenge, challenge) != challenge {
+                if query.challenge != challenge {
+                    query.challenge = challenge;
                     self.send_removal_query(cx, peer);
                 }
             }
             JoinResponse::Entered => {
                 if self.removal.address_changed {
                     // The next query is a different request, so it needs a new attempt id.
-                    (query.attempt, query.is_known) = (self.removal.rng.random(), !query.is_known);
+                    query.attempt = self.removal.rng.random();
+                    query.is_known = !query.is_known;
                 }
-                self.removal.release_unreported.remove(&peer);
-                self.removal.reported_known_at = Some(cx.now);
-                let was_removed = self.is_removed();
-                self.removal.reported_unknown_at = None;
-                self.removal.proven_by.take_if(|by| *by == peer);
-                cx.changes.reachability_changed |= was_removed;
+                self.on_reported_known(cx, peer);
             }
             JoinResponse::Unknown { quorum } => {
-                if release_reported {
-                    self.removal.release_unreported.remove(&peer);
-                    if let Some(server) = cx.server_with(peer) {
-                        self.on_leave_ack(cx, server, Leave { generation: cx.generation });
-                    }
+                if query.release_reported {
+                    self.on_release_acknowledged(cx, peer);
                 }
-
-                // The server that was asked to let this one in may be gone.
-                let is_stuck = self.removal.rejoin_entry.is_some() && self.removal.rejoin_until < cx.now;
-                if quorum
-                    && (self.removal.proven_by.is_none() || is_stuck)
-                    && let Some(query) = self.removal.queries.get_mut(&peer)
-                {
-                    query.wants_proof = true;
-                    self.send_removal_query(cx, peer);
-                }
-                // A single voter may have a wrong config, so the recent answer of another one
-                // prevails.
-                let is_recent = |at| cx.now.since(at) < limits::MEMBERSHIP_RESPONSE_TTL;
-                let recently_known = self.removal.reported_known_at.is_some_and(is_recent);
-                if quorum && !recently_known && self.leaving.is_none() {
-                    let was_removed = self.is_removed();
-                    self.removal.reported_unknown_at = Some(cx.now);
-                    self.report_removal(cx, was_removed);
+                if quorum {
+                    self.on_reported_unknown(cx, peer);
                 }
             }
             JoinResponse::Refused { .. } => {
-                (query.attempt, query.is_known) = (self.removal.rng.random(), false)
+                query.attempt = self.removal.rng.random();
+                query.is_known = false;
             }
             JoinResponse::Page(page) => {
-                return std::mem::take(&mut query.wants_proof).then_some((peer, page));
+                if query.wants_proof {
+                    query.wants_proof = false;
+                    return Some((peer, page));
+                }
             }
             JoinResponse::Wait | JoinResponse::Answered(_) => {}
         }
         None
+    }
+
+    /// Handles the answer of a server that it knows this one.
+    fn on_reported_known(&mut self, cx: &mut Ctx, peer: ServerHash) {
+        cx.changes.reachability_changed |= self.is_removed();
+
+        self.removal.release_unreported.remove(&peer);
+        self.removal.reported_known_at = Some(cx.now);
+        self.removal.reported_unknown_at = None;
+        if self.removal.proven_by == Some(peer) {
+            self.removal.proven_by = None;
+        }
+    }
+
+    /// Records that a server which does not know this one has learned that its items were released.
+    /// That also acknowledges a leave message.
+    fn on_release_acknowledged(&mut self, cx: &mut Ctx, peer: ServerHash) {
+        self.removal.release_unreported.remove(&peer);
+        if let Some(server) = cx.server_with(peer) {
+            self.on_leave_ack(cx, server, Leave { generation: cx.generation });
+        }
+    }
+
+    /// Handles the answer of a server with a quorum that it does not know this one.
+    fn on_reported_unknown(&mut self, cx: &mut Ctx, peer: ServerHash) {
+        // The server that was asked to let this one in may be gone.
+        let is_stuck = self.removal.rejoin_entry.is_some() && self.removal.rejoin_until < cx.now;
+        if (self.removal.proven_by.is_none() || is_stuck)
+            && let Some(query) = self.removal.queries.get_mut(&peer)
+        {
+            query.wants_proof = true;
+            self.send_removal_query(cx, peer);
+        }
+
+        // A single voter may have a wrong config, so the recent answer of another one prevails.
+        let recently_known = is_recent(self.removal.reported_known_at, cx.now);
+        if !recently_known && self.leaving.is_none() {
+            let was_removed = self.is_removed();
+            self.removal.reported_unknown_at = Some(cx.now);
+            self.report_removal(cx, was_removed);
+        }
     }
 
     /// Records that a server has shown the edit that removed this one.
@@ -289,13 +365,12 @@ impl Membership {
         self.report_removal(cx, was_removed);
     }
 
-    /// Asks a server that has never had this one's entry to let it in. That proves no removal: the server
-    /// may only be behind.
+    /// Asks a server that has never had this one's entry to let it in. That proves no removal: the
+    /// server may only be behind.
     pub(crate) fn repeat_join(&mut self, cx: &mut Ctx, to: ServerHash, entry: String) {
         let attempt = self.removal.rng.random();
-        self.removal
-            .queries
-            .insert(to, RemovalQuery { attempt, lost_entry: Some(entry), ..RemovalQuery::default() });
+        let query = RemovalQuery { attempt, lost_entry: Some(entry), ..RemovalQuery::default() };
+        self.removal.queries.insert(to, query);
         self.send_removal_query(cx, to);
     }
 
@@ -319,14 +394,18 @@ impl Membership {
 
     /// Records whether this node is cut off: it sees no quorum, or no other server.
     pub(crate) fn note_isolation(&mut self, cx: &mut Ctx, isolated: bool) {
-        if std::mem::replace(&mut self.removal.isolated, isolated) == isolated {
+        if self.removal.isolated == isolated {
             return;
         }
+        self.removal.isolated = isolated;
+
         if !isolated {
-            (self.removal.reported_unknown_at, self.removal.reported_known_at) = (None, None);
+            self.removal.reported_unknown_at = None;
+            self.removal.reported_known_at = None;
             self.removal.release_unreported.clear();
             return;
         }
+
         self.removal.reported_unknown_at.take_if(|at| cx.now.since(*at) > limits::MEMBERSHIP_RESPONSE_TTL);
         self.report_removal(cx, false);
         self.schedule_discovery(cx);

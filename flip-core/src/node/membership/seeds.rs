@@ -1,8 +1,9 @@
 //! Keeps in touch with the seeds for the whole life of a node.
 //!
-//! Their names are resolved again, because members that have all restarted may be at new addresses. And a
-//! seed that is not up gets a beacon, so that it joins when it returns without its state, and does not
-//! bootstrap a second cluster. Only a few members do this, so its cost does not grow with the cluster.
+//! Their names are resolved again, because members that have all restarted may be at new addresses.
+//! And a seed that is not up gets a beacon, so that it joins when it returns without its state, and
+//! does not bootstrap a second cluster. Only a few members do this, so its cost does not grow with
+//! the cluster.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -43,11 +44,14 @@ struct SeedLookup {
 }
 
 impl SeedDiscovery {
-    /// The first lookups begin with the next timeout, which is due at once.
+    /// Creates the state, and schedules the first lookups for the next timeout, which is due at
+    /// once.
     pub(crate) fn start(cx: &mut Ctx, seeds: Vec<SeedAddress>, may_bootstrap: bool) -> Self {
         let names = seeds.iter().map(|seed| &seed.host).filter(|host| host.parse::<IpAddr>().is_err());
-        let first_lookup = || SeedLookup { due: Some(cx.now), ..SeedLookup::default() };
-        let lookups: BTreeMap<_, _> = names.map(|name| (name.clone(), first_lookup())).collect();
+        let mut lookups = BTreeMap::new();
+        for name in names {
+            lookups.insert(name.clone(), SeedLookup { due: Some(cx.now), ..SeedLookup::default() });
+        }
 
         if may_bootstrap || !lookups.is_empty() {
             cx.timers.set(NodeTimer::Seeds, cx.now);
@@ -57,11 +61,11 @@ impl SeedDiscovery {
 
     /// Returns whether the seeds have a DNS name, and the last lookups of all names have succeeded.
     pub(crate) fn is_dns_current(&self) -> bool {
-        let is_current = |lookup: &SeedLookup| !lookup.has_failed && !lookup.addresses.is_empty();
-        !self.lookups.is_empty() && self.lookups.values().all(is_current)
+        !self.lookups.is_empty()
+            && self.lookups.values().all(|lookup| !lookup.has_failed && !lookup.addresses.is_empty())
     }
 
-    /// Returns the addresses of the seeds that this node could be in one cluster with, but for its own.
+    /// Returns the addresses of the seeds in this node's address family, without its own.
     pub(crate) fn other_addresses(&self, cx: &Ctx) -> Vec<SocketAddr> {
         let own = cx.local_addr();
         let mut all = self.addresses();
@@ -72,15 +76,20 @@ impl SeedDiscovery {
     pub(crate) fn addresses(&self) -> Vec<SocketAddr> {
         let mut all = Vec::new();
         for SeedAddress { host, port } in &self.seeds {
-            let resolved = self.lookups.get(host).into_iter().flat_map(|lookup| &lookup.addresses);
-            all.extend(resolved.copied().chain(host.parse().ok()).map(|ip| SocketAddr::new(ip, *port)));
+            if let Some(lookup) = self.lookups.get(host) {
+                all.extend(lookup.addresses.iter().map(|ip| SocketAddr::new(*ip, *port)));
+            }
+            if let Ok(ip) = host.parse() {
+                all.push(SocketAddr::new(ip, *port));
+            }
         }
         all
     }
 
     fn start_due_lookups(&mut self, cx: &mut Ctx) {
         for (name, lookup) in &mut self.lookups {
-            if lookup.due.take_if(|due| *due <= cx.now).is_some() {
+            if lookup.due.is_some_and(|due| due <= cx.now) {
+                lookup.due = None;
                 cx.emit(NodeOutput::Lookup { name: name.clone() });
             }
         }

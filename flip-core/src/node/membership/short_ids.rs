@@ -19,7 +19,7 @@ use crate::node::membership::Membership;
 use crate::rules::swim::Swim;
 use crate::wire::message::{MemberId, Message};
 
-/// By then the servers that are up have the same config.
+/// Time after a change of short ids by which the servers that are up have the same config.
 const AMBIGUITY_TTL: Duration = Duration::from_secs(10);
 
 /// The short ids that stood for other servers in a recent config.
@@ -60,7 +60,7 @@ impl Membership {
         let subject = servers.with_short(ShortId(short)).filter(|subject| *subject != sender);
         let has_collision = subject.is_some_and(|subject| servers.has_collision(subject));
 
-        self.is_ambiguous(cx, sender, short) || has_collision && !self.has_same_config(sender)
+        self.is_ambiguous(cx, sender, short) || (has_collision && !self.has_same_config(sender))
     }
 
     /// Returns whether a sender with another config means this node, by a short id that is not its

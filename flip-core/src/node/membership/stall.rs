@@ -54,14 +54,17 @@ impl Membership {
         if late <= cx.config.timing.window() / 2 {
             return false;
         }
+
         cx.event(Event::Stalled { late });
         self.last_stall = Some(cx.now);
+
         self.pings.forget();
         self.ballots.clear();
         for server in self.probe_schedule.clear_unchecked() {
             cx.timers.cancel(NodeTimer::ProbeTimeout(server));
         }
         self.discard_cases(cx);
+
         cx.timers.set_earlier(NodeTimer::StallProbe, self.stall_backoff.due(cx.now));
         true
     }
@@ -89,7 +92,8 @@ impl Membership {
         if cx.is_large_cluster() && is_overloaded { 8 } else { 1 }
     }
 
-    /// Records that all members are about to load thousands of entries, which may stall some of them.
+    /// Records that all members are about to load thousands of entries, which may stall some of
+    /// them.
     pub(crate) fn expect_load(&mut self, now: Time) {
         self.load_expected_until = now + LOAD_PERIOD;
     }
@@ -98,23 +102,24 @@ impl Membership {
         now < self.load_expected_until
     }
 
-    /// Returns whether overload explains that this node has just lost its quorum. To look for another cause
-    /// would add to the load of the voters.
+    /// Returns whether overload explains that this node has just lost its quorum. To look for
+    /// another cause would add to the load of the voters.
     pub(crate) fn is_only_starved(&self, cx: &Ctx) -> bool {
         self.overload_factor(cx) > 1 && self.has_just_lost_quorum(cx)
     }
 
-    /// Returns the shortest pause between two publications of facts, which cost a datagram for each member.
+    /// Returns the shortest pause between two publications of facts, which cost a datagram for each
+    /// member.
     pub(crate) fn broadcast_interval(&self, cx: &Ctx) -> Duration {
         if !cx.is_large_cluster() {
             return Duration::ZERO;
         }
-        let each = if self.has_recent_stall(cx.now) {
+        let per_server = if self.has_recent_stall(cx.now) {
             limits::PER_SERVER_OVERLOAD_FACTS_INTERVAL
         } else {
             limits::PER_SERVER_FACTS_INTERVAL
         };
-        (each * cx.config.servers.len() as u32).min(limits::MAX_FACTS_INTERVAL)
+        (per_server * cx.config.servers.len() as u32).min(limits::MAX_FACTS_INTERVAL)
     }
 
     /// Returns how much longer a case waits for its subject. The more often this node has just

@@ -16,16 +16,12 @@ use std::net::SocketAddr;
 use crate::base::coverage::reached;
 use crate::base::event::{Event, Transport};
 use crate::base::limits;
-use crate::base::time::Time;
 use crate::io::StreamFault;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::channel::outbox::encode;
-use crate::node::channel::paths::DeadPath;
-use crate::node::channel::transports::{FULL_PACKET_LEN, StreamOutcome, TransportState};
+use crate::node::channel::transports::{FULL_PACKET_LEN, StreamOutcome};
 use crate::node::membership::Membership;
-use crate::report::hint::{OperatorHint, join_names};
 use crate::rules::loss::PingPurpose;
-use crate::rules::view::Liveness;
 use crate::wire::message::{FullState, Message};
 
 impl Membership {
@@ -44,21 +40,24 @@ impl Membership {
     /// messages to this server are sent as UDP fragments instead.
     pub(crate) fn on_stream_failed(&mut self, cx: &mut Ctx, to: SocketAddr, fault: &StreamFault) {
         let Some(server) = cx.server_at(to) else { return };
-        let closed = *fault == StreamFault::Closed;
+
         // The stream may have begun during a network outage, or have failed because of a stall.
         let restored_at = self.records.get(server).contact_restored_at;
         let may_predate_contact = restored_at.is_some_and(|at| cx.now.since(at) < limits::STREAM_TIMEOUT);
         let is_conclusive = !may_predate_contact && !self.has_recent_stall(cx.now);
+
         let is_heard = self.counts_as_heard(cx, server);
         let state = cx.channel.transports.entry(server).or_default();
         state.last_attempt.get_or_insert(cx.now);
         match fault {
+            // A stream without an answer is short, and passes even if full packets do not.
             StreamFault::Closed if state.tcp.is_some_and(|(tcp, _)| tcp == StreamOutcome::Stuck) => {}
             StreamFault::Closed => state.record_success(is_heard),
             StreamFault::Stuck => state.record_result(StreamOutcome::Stuck, is_conclusive),
             StreamFault::Unreachable(_) => state.record_result(StreamOutcome::Fails, is_conclusive),
         }
-        cx.on_stream_unanswered(server, closed);
+
+        cx.on_stream_unanswered(server, *fault == StreamFault::Closed);
         self.report_transports(cx, server);
         cx.timers.set_earlier(NodeTimer::TransportProbe, cx.now + limits::PATH_RETRY_BACKOFF[0]);
     }
@@ -88,6 +87,7 @@ impl Membership {
     /// another try because streams to them failed.
     pub(crate) fn probe_transports(&mut self, cx: &mut Ctx) -> Option<Vec<usize>> {
         cx.timers.set(NodeTimer::TransportProbe, cx.now + limits::PATH_RETRY_BACKOFF[0]);
+
         let all_healthy = self.view.all_up() && self.cases.is_empty() && cx.channel.transports.is_empty();
         // In a large cluster, a server that hears nobody tries TCP itself.
         let is_in_flux = cx.timers.has(&NodeTimer::NeverSeen) || self.has_recent_stall(cx.now);
@@ -95,32 +95,26 @@ impl Membership {
         if all_healthy || may_wait || self.leaving.is_some() || self.is_removed() {
             return None;
         }
-        let unheard = |server: &usize| {
-            !self.counts_as_heard(cx, *server)
-                && self.view.get(*server).life != Liveness::Left
-                && !cx.config.servers[*server].retired
-                && cx.channel.transports.get(server).is_none_or(|state| state.is_due(cx.now))
-        };
-        let mut unheard: Vec<_> = cx.others().filter(unheard).collect();
+
+        let mut unheard: Vec<_> = cx.others().filter(|server| self.needs_tcp_probe(cx, *server)).collect();
         unheard.sort_by_key(|server| cx.channel.transports.get(server).and_then(|state| state.last_attempt));
         unheard.truncate(limits::MAX_PATH_PROBES_PER_TURN);
         for server in unheard {
-            cx.channel.transports.entry(server).or_default().last_attempt = Some(cx.now);
-            let empty_state = FullState {
-                answer: false,
-                generation: cx.generation,
-                members: Vec::new(),
-                facts: Vec::new(),
-                marks: Vec::new(),
-            };
-            let data = cx.seal(server, &encode(&Message::State(empty_state)));
-            cx.open_stream(server, data);
+            send_tcp_probe(cx, server);
         }
-        let fails = |(server, state): (&usize, &TransportState)| {
-            let is_due = state.is_tcp_failing() && state.is_due(cx.now);
-            (is_due && self.is_up_and_responsive(*server)).then_some(*server)
-        };
-        Some(cx.channel.transports.iter().filter_map(fails).collect())
+
+        let failing = cx.channel.transports.iter().filter(|(server, state)| {
+            state.is_tcp_failing() && state.is_due(cx.now) && self.is_up_and_responsive(**server)
+        });
+        Some(failing.map(|(server, _)| *server).collect())
+    }
+
+    /// Returns whether a server should be heard but is not, and is due for another try by TCP.
+    fn needs_tcp_probe(&self, cx: &Ctx, server: usize) -> bool {
+        !self.counts_as_heard(cx, server)
+            && !self.has_left(server)
+            && !cx.config.servers[server].retired
+            && cx.channel.transports.get(&server).is_none_or(|state| state.is_due(cx.now))
     }
 
     /// Reports all paths whose state has changed.
@@ -148,6 +142,7 @@ impl Membership {
         if let Some(blocked) = cx.channel.paths.blocked(cx.addr_of(server), cx.now) {
             return Some(blocked);
         }
+
         let heard = self.counts_as_heard(cx, server);
         // TCP uses the first network, whose failure has a hint of its own.
         if heard && cx.channel.paths.uses_secondary(cx.addr_of(server)) {
@@ -158,72 +153,11 @@ impl Membership {
             return None;
         }
         // Refused datagrams have hints of their own.
-        let refused = !heard
-            && (cx.channel.refused.has_any_from(server) || self.view.get(server).life == Liveness::Left);
-        if refused { None } else { cx.channel.transports.get(&server)?.blocked(heard) }
-    }
+        if !heard && (cx.channel.refused.has_any_from(server) || self.has_left(server)) {
+            return None;
+        }
 
-    /// Describes the blocked protocol in one line for the operator, with its remedy.
-    pub(crate) fn describe_blocked_transport(&self, cx: &Ctx, server: usize) -> Option<String> {
-        Some(self.blocked_transport(cx, server)?.blocked(&cx.config.servers[server].id, cx.addr_of(server)))
-    }
-
-    pub(crate) fn transport_hints(&self, cx: &Ctx) -> impl Iterator<Item = String> {
-        let is_well = cx.channel.transports.is_empty() && cx.channel.paths.is_empty();
-        let suspects = (!is_well).then(|| cx.others());
-        suspects.into_iter().flatten().filter_map(|server| self.describe_blocked_transport(cx, server))
-    }
-
-    /// Returns a hint for each server on whose path many packets get lost.
-    pub(crate) fn loss_hints(&self, cx: &Ctx) -> Vec<OperatorHint> {
-        // The estimate still counts what was lost while the server was away.
-        let is_settled = |server| cx.now.since(self.view.get(server).since) >= limits::STALL_RECOVERY_PERIOD;
-        let is_lossy = |(server, loss): &(usize, f64)| {
-            *loss >= limits::HIGH_LOSS_THRESHOLD && self.is_up_and_responsive(*server) && is_settled(*server)
-        };
-        let hint = |(server, loss): (usize, f64)| {
-            let (me, id) = (&cx.config.my().id, &cx.config.servers[server].id);
-            OperatorHint::new(format!("{:.0} % packet loss between {me} and {id}", loss * 100.0))
-                .act("check the cable, the switch port and the load on the link")
-        };
-        self.pings.losses().filter(is_lossy).map(hint).collect()
-    }
-
-    /// Returns a hint for each server that answers others, but not this one.
-    pub(crate) fn partial_partition_hints(&self, cx: &Ctx, now: Time) -> Vec<OperatorHint> {
-        let me = &cx.config.my().id;
-        let hint = |server: &usize| {
-            let by = self.heard_by(cx, *server, now);
-            // A blocked protocol has a hint of its own.
-            if by.is_empty() || self.blocked_transport(cx, *server).is_some() {
-                return None;
-            }
-            let id = &cx.config.servers[*server].id;
-            let others = join_names(&cx.ids(&by));
-            let problem = format!("{id} does not answer this server, but is reachable from {others}");
-            Some(OperatorHint::new(problem).act(format!("check the network between {me} and {id}")))
-        };
-        self.cases.keys().filter_map(hint).collect()
-    }
-
-    /// Returns a hint for each network that carries nothing between this node and a server.
-    pub(crate) fn dead_path_hints(&self, cx: &Ctx) -> Vec<String> {
-        let hint = |dead: DeadPath| {
-            let server = &cx.config.servers[cx.server_at(dead.server)?].id;
-            let (at, first) = (dead.address.ip(), dead.server.ip());
-            let what = match dead.one_way {
-                true => {
-                    format!("one-way connectivity: packets from this server do not reach {server} at {at}")
-                }
-                false => format!("no packets arrive from {server} at {at}"),
-            };
-            let rest = if at == first { "secondary" } else { "primary" };
-            Some(format!(
-                "{what}; all traffic to that server uses its {rest} address. Repair the network to restore \
-                 redundancy"
-            ))
-        };
-        cx.channel.paths.dead_paths(cx.now).into_iter().filter_map(hint).collect()
+        cx.channel.transports.get(&server)?.blocked(heard)
     }
 
     /// Reports the path to a server if it has become blocked, or passes again.
@@ -241,11 +175,13 @@ impl Membership {
             }
             return;
         }
+
         let Some(state) = cx.channel.transports.get_mut(&server) else { return };
         let reported = std::mem::replace(&mut state.reported, blocked);
         if reported == blocked {
             return;
         }
+
         if let (Some(transport), None) = (reported, blocked) {
             cx.event(Event::Transport { server, transport, blocked: false });
         }
@@ -258,6 +194,21 @@ impl Membership {
             cx.event(Event::Transport { server, transport, blocked: true });
         }
     }
+}
+
+/// Opens a stream to a server, only to see whether TCP passes. It carries an empty state.
+fn send_tcp_probe(cx: &mut Ctx, server: usize) {
+    cx.channel.transports.entry(server).or_default().last_attempt = Some(cx.now);
+
+    let empty_state = FullState {
+        answer: false,
+        generation: cx.generation,
+        members: Vec::new(),
+        facts: Vec::new(),
+        marks: Vec::new(),
+    };
+    let data = cx.seal(server, &encode(&Message::State(empty_state)));
+    cx.open_stream(server, data);
 }
 
 #[cfg(test)]

@@ -34,20 +34,9 @@ impl Membership {
         let is_trusted =
             subject.is_some_and(|server| self.takes_verdict_on_trust(cx, from, server, &verdict));
         if !is_trusted && !self.is_valid_verdict(cx, &verdict) {
-            if subject == Some(cx.config.me) && verdict.ballots.len() + 1 >= cx.config.quorum {
-                // The voters or their short ids have changed since. Accepting the verdict only
-                // costs a new generation; rejecting it would leave this node ignored by those that
-                // have it.
-                self.accept_verdict(cx, cx.config.me, verdict);
-            } else if !self.knows_voter_set(cx, verdict.electorate)
-                && self.has_same_voter_set(cx, from) != Some(true)
-            {
-                // If the sender has the same voters, there is no config skew: this node started
-                // after a change of the voters and does not know the earlier ones.
-                self.report_config_skew(cx, from);
-            }
-            return;
+            return self.on_invalid_verdict(cx, from, verdict);
         }
+
         reached!("verdict: received from another");
         if verdict.ack {
             cx.send(from, &Message::VerdictAck(verdict.about));
@@ -55,9 +44,26 @@ impl Membership {
         self.accept_verdict(cx, subject.unwrap_or(cx.config.me), verdict);
     }
 
-    /// Returns whether this node believes a member's verdict on `server` whose voters it has never known. A
-    /// spare takes a dead voter's seat at once, so most verdicts that a newcomer hears of are of that kind,
-    /// and the present voters do not repeat them.
+    /// Handles a verdict whose ballots are no quorum of any voter set that this node knows.
+    fn on_invalid_verdict(&mut self, cx: &mut Ctx, from: usize, verdict: Verdict) {
+        let is_about_me = cx.server_of(verdict.about) == Some(cx.config.me);
+        if is_about_me && verdict.ballots.len() + 1 >= cx.config.quorum {
+            // The voters or their short ids have changed since the verdict. Accepting the verdict
+            // only costs a new generation; rejecting it would leave this node ignored by those that
+            // have it.
+            return self.accept_verdict(cx, cx.config.me, verdict);
+        }
+
+        // If the sender has the same voters, there is no config skew: this node started after a
+        // change of the voters and does not know the earlier ones.
+        if !self.knows_voter_set(cx, verdict.electorate) && self.has_same_voter_set(cx, from) != Some(true) {
+            self.report_config_skew(cx, from);
+        }
+    }
+
+    /// Returns whether this node believes a member's verdict on `server` whose voters it has never
+    /// known. A spare takes a dead voter's seat at once, so most verdicts that a newcomer hears of
+    /// are of that kind, and the present voters do not repeat them.
     pub(crate) fn takes_verdict_on_trust(
         &self,
         cx: &Ctx,
@@ -75,14 +81,16 @@ impl Membership {
         self.records.get_mut(server).voter_set = set;
     }
 
-    /// Returns whether the last voter set that a member has shown is of another founding than this node's.
+    /// Returns whether the last voter set that a member has shown is of another founding than this
+    /// node's.
     pub(crate) fn has_other_founding(&self, cx: &Ctx, server: usize) -> bool {
         let sets = cx.voting.set().zip(self.records.get(server).voter_set);
         sets.is_some_and(|(own, theirs)| own.founding.id != theirs.founding)
     }
 
-    /// Returns whether a member has this node's voter set. Its ballots count then, although the hash in them
-    /// differs if its config has other servers. A voter with a full disk does not hear of new ones.
+    /// Returns whether a member has this node's voter set. Its ballots count then, although the
+    /// hash in them differs if its config has other servers. A voter with a full disk does not hear
+    /// of new ones.
     pub(super) fn has_agreed_on_same_voters(&self, cx: &Ctx, server: usize) -> bool {
         cx.voting.set().is_some_and(|set| self.records.get(server).voter_set == Some(set.id()))
     }
@@ -101,15 +109,19 @@ impl Membership {
             }
             return;
         }
-        if !self.view.verdict(server, verdict.clone(), cx.now) {
+
+        let is_new = self.view.verdict(server, verdict.clone(), cx.now);
+        if !is_new {
             return;
         }
+
         self.note_flap(server, generation, cx.now);
         self.swim.declare_down(Peer { id: ShortId(verdict.about.id), generation }, cx.now);
         self.drop_case(cx, server);
         self.pings.gone(server);
         // That TCP worked while it was up does not mean that only UDP is blocked now.
         self.reset_transports(cx, server);
+
         let voters = verdict.ballots.iter().filter_map(|ballot| cx.server_of(*ballot)).collect();
         cx.changes.servers_down.push(server);
         cx.event(Event::MemberDown { server, generation, voters });
@@ -132,11 +144,13 @@ impl Membership {
     pub(crate) fn broadcast_verdict(&mut self, cx: &mut Ctx, server: usize) {
         let (voters, mut rest): (Vec<_>, Vec<_>) =
             self.up_others(cx).into_iter().partition(|other| cx.config.voters.binary_search(other).is_ok());
+
         rest.shuffle(&mut cx.rng);
         rest.truncate(limits::RUMOUR_FANOUT);
         for other in rest {
             self.send_verdict(cx, other, server);
         }
+
         if cx.is_voter() && !voters.is_empty() {
             self.records.get_mut(server).verdict_broadcast =
                 Some(VerdictBroadcast { unacknowledged: voters.into_iter().collect(), attempts: 0 });
@@ -156,6 +170,7 @@ impl Membership {
         if broadcast.unacknowledged.is_empty() || broadcast.attempts > limits::MAX_RETRANSMITS {
             return;
         }
+
         let pause = (cx.config.timing.window() / 2).min(Duration::from_millis(100)) * broadcast.attempts;
         for voter in &broadcast.unacknowledged {
             cx.send(*voter, &Message::Verdict(Verdict { ack: true, ..(*verdict).clone() }));

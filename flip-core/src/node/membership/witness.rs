@@ -39,6 +39,7 @@ impl Membership {
         if cx.config.witness.is_none() {
             return;
         }
+
         self.witness.last_nonce = self.witness.last_nonce.wrapping_add(1);
         let nonce = self.witness.last_nonce;
         self.witness.in_flight.push_back((nonce, cx.now));
@@ -59,12 +60,14 @@ impl Membership {
     /// other voter.
     pub(crate) fn check_connectivity(&mut self, cx: &mut Ctx, contacts: usize) -> bool {
         if contacts > 0 {
-            (self.witness.last_voter_contact, self.witness.polling) = (Some(cx.now), false);
+            self.witness.last_voter_contact = Some(cx.now);
+            self.witness.polling = false;
             return true;
         }
         if !self.needs_witness(cx) {
             return true;
         }
+
         if !self.witness.polling {
             self.witness.polling = true;
             self.poll_witness(cx);
@@ -90,17 +93,18 @@ impl Membership {
     /// Returns whether this node has seen a quorum since its start, or had enough time to find the
     /// others. It finds nobody whose address it does not know.
     pub(crate) fn is_discovery_done(&self, cx: &Ctx, now: Time) -> bool {
-        self.ever_had_quorum || now.since(cx.started) >= cx.startup_grace() && cx.knows_all_addresses()
+        self.ever_had_quorum || (now.since(cx.started) >= cx.startup_grace() && cx.knows_all_addresses())
     }
 
     /// Returns for each server whether it may hold items: by the verdicts of a quorum or, without
     /// one, if it answers this node.
     pub(crate) fn usable_servers(&self, cx: &Ctx, by_quorum: bool) -> Vec<bool> {
-        let is_usable = |server: usize| match by_quorum {
-            true => self.view.is_live(server),
-            false => server == cx.config.me || !self.is_unreachable(server),
-        };
-        (0..cx.config.servers.len()).map(is_usable).collect()
+        let servers = 0..cx.config.servers.len();
+        if by_quorum {
+            servers.map(|server| self.view.is_live(server)).collect()
+        } else {
+            servers.map(|server| server == cx.config.me || !self.is_unreachable(server)).collect()
+        }
     }
 
     /// Returns whether a server is gone, or did not answer for a whole window of a case.

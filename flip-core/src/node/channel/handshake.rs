@@ -1,0 +1,199 @@
+//! The handshake by which a session proves itself, and which tells a server that has moved from a
+//! second daemon with its id.
+//!
+//! Until its session has proven itself, a datagram gets no answer but a challenge, which is not
+//! longer than the datagram. It goes to the known address of the sender or to the datagram's source
+//! address, and opens only there. So an attacker who copies a server's datagrams cannot make it
+//! look like two daemons, or like one that has moved.
+
+use std::net::SocketAddr;
+
+use rand::RngExt;
+
+use crate::base::coverage::reached;
+use crate::base::limits;
+use crate::node::channel::admission::OpenedPacket;
+use crate::node::channel::ctx::Ctx;
+use crate::node::channel::outbox::encode;
+use crate::node::channel::sessions::SessionStatus;
+use crate::wire::message::{self, DuplicateNotice, Hello, Message};
+use crate::wire::seal::{OVERHEAD, PacketHeader};
+
+impl Ctx {
+    /// Answers the challenge of a live session, and sends again what the server has ignored until
+    /// now. Returns true if there was nothing to send again.
+    pub(crate) fn answer_challenge(&mut self, server: usize, challenge: [u8; 8]) -> bool {
+        let hello = Message::Hello(self.hello(server, challenge));
+        self.send(server, &hello);
+
+        let Some(content) = self.channel.sessions.take_resend_buffer(server, self.now) else { return true };
+        let body = self.channel.outbox.body_for(server);
+        if body.len() + content.len() + OVERHEAD <= limits::MAX_DATAGRAM_LEN {
+            body.extend_from_slice(&content);
+        } else {
+            let full = std::mem::replace(body, content);
+            self.seal_and_send(server, full);
+        }
+        false
+    }
+
+    /// Challenges the sender of a stream frame whose session is not live. A frame has neither a
+    /// source address nor a hello, so it proves nothing.
+    pub(crate) fn challenge_frame_sender(&mut self, frame: &OpenedPacket) {
+        let OpenedPacket { header, status, .. } = frame;
+        let known_addr = self.addr_of(header.server);
+        if *status == SessionStatus::Duplicate {
+            self.challenge_other_address(known_addr, header, [0; 8]);
+        } else {
+            self.challenge_at(known_addr, header, None);
+        }
+    }
+
+    /// Answers a datagram of an unproven session with a challenge only, because it may be a replay
+    /// of any age. `vacant` is true if no daemon with the sender's id is up at the known address.
+    /// Returns true if the server has to be pinged, to see whether two daemons have its id.
+    pub(crate) fn challenge_sender(
+        &mut self,
+        from: Option<SocketAddr>,
+        header: &PacketHeader,
+        status: SessionStatus,
+        hello: Option<Hello>,
+        vacant: bool,
+    ) -> bool {
+        let server = header.server;
+        let known_addr = self.addr_of(server);
+        let from = from.unwrap_or(known_addr);
+
+        // A NAT rule may have rewritten the source address. In that case the daemon at the known
+        // address answers. Only one of the two addresses gets a challenge at a time, so that nobody
+        // receives more than they sent.
+        let challenges_source = if from == known_addr {
+            false
+        } else if hello.is_some_and(|hello| hello.proof != [0; 8]) || self.may_be_at(server, from) {
+            true
+        } else {
+            !self.channel.sessions.alternate_challenge_target(server)
+        };
+        if status == SessionStatus::Duplicate || challenges_source {
+            return self.verify_other_address(from, header, hello, vacant);
+        }
+
+        self.challenge_at(known_addr, header, hello);
+        false
+    }
+
+    /// Asks the daemon at the known address of a server to prove its session, and proves this one.
+    fn challenge_at(&mut self, addr: SocketAddr, header: &PacketHeader, hello: Option<Hello>) {
+        let server = header.server;
+        if !self.channel.sessions.admit_challenge(server, self.now) {
+            return;
+        }
+
+        let proof = hello.map_or([0; 8], |hello| hello.challenge);
+        // An earlier session of the sender may have proven itself, but not this one.
+        let random = self.rng.random();
+        let challenge = self.channel.sessions.challenge(server, random, self.now);
+        let hello = Hello { challenge, proof, wire: self.channel.seals.newest() };
+        self.reply_now(addr, &Message::Hello(hello), header);
+    }
+
+    /// Sends a challenge that is bound to the address `at`, unless one was sent a moment ago.
+    fn challenge_other_address(&mut self, at: SocketAddr, header: &PacketHeader, proof: [u8; 8]) {
+        let random = self.rng.random();
+        let Some(challenge) = self.channel.sessions.challenge_address(header.server, random, self.now) else {
+            return;
+        };
+
+        let hello =
+            Hello { challenge: bind_to_address(challenge, at), proof, wire: self.channel.seals.newest() };
+        self.reply_now(at, &Message::Hello(hello), header);
+    }
+
+    /// Examines a daemon that uses the id of a server beside the known one, or at another address.
+    /// Only a daemon with this id at that address can open the challenge, and the answer must come
+    /// from there. If the known address is `vacant`, the server has moved. Otherwise, the challenge
+    /// contains no proof, so that the daemon does not count this node as a contact. Returns true if
+    /// the server has to be pinged.
+    fn verify_other_address(
+        &mut self,
+        at: SocketAddr,
+        header: &PacketHeader,
+        hello: Option<Hello>,
+        vacant: bool,
+    ) -> bool {
+        let server = header.server;
+        let answer = hello.map(|hello| Hello { proof: bind_to_address(hello.proof, at), ..hello });
+        if !self.channel.sessions.verify_other_address(header, at, answer, self.now) {
+            let proof = match hello {
+                Some(hello) if vacant => hello.challenge,
+                _ => [0; 8],
+            };
+            self.challenge_other_address(at, header, proof);
+            return false;
+        }
+
+        let is_duplicate = self.channel.sessions.is_duplicate_session(header, self.now);
+        if vacant && !is_duplicate && at != self.addr_of(server) {
+            reached!("address: a server changed its address");
+            self.channel.sessions.begin_relocation(header, at);
+            self.challenge_at(at, header, hello);
+            return false;
+        }
+
+        if at != self.addr_of(server) {
+            self.channel.refused.seen_at_other_address.insert(server, (at, self.now, is_duplicate));
+        }
+        if is_duplicate {
+            self.report_duplicate(server, at);
+            self.report_second_daemon(header.session, at, header);
+            return false;
+        }
+
+        // The answer of the first daemon shows whether this one is the second.
+        self.channel.sessions.is_live(server)
+    }
+
+    /// Informs two daemons with the same id about each other. The second one, at `at`, has just
+    /// proven that it is alive.
+    pub(crate) fn report_second_daemon(&mut self, session: u64, at: SocketAddr, header: &PacketHeader) {
+        let server = header.server;
+        // The first one may have become live with this very datagram.
+        self.follow_live_session(server);
+
+        let second = PacketHeader { session, ..*header };
+        let Some((first, known_for)) = self.channel.sessions.other_live_session(&second, self.now) else {
+            return;
+        };
+        if !self.channel.sessions.admit_duplicate_notice(server, self.now) {
+            return;
+        }
+
+        // Zero tells a daemon that it is the first one, so the second one never gets that.
+        let known_ms = u32::try_from(known_for.as_millis()).unwrap_or(u32::MAX).max(1);
+        let to_second = DuplicateNotice { session, known_ms, other: self.addr_of(server) };
+        self.reply_now(at, &Message::Duplicate(to_second), header);
+
+        let to_first = DuplicateNotice { session: first, known_ms: 0, other: at };
+        self.seal_and_send(server, encode(&Message::Duplicate(to_first)));
+    }
+
+    /// Sends a message at once, with the key and wire version of the datagram that it answers.
+    pub(crate) fn reply_now(&mut self, to: SocketAddr, message: &Message, header: &PacketHeader) {
+        self.send_now(to, message, header.wire, header.key);
+    }
+
+    /// Sends a message to an address in a datagram of its own, bypassing the outbox.
+    pub(super) fn send_now(&mut self, to: SocketAddr, message: &Message, wire: u8, key: u8) {
+        let mut body = encode(message);
+        message::pad(&mut body);
+        let random = self.random_number();
+        let data = self.channel.seals.seal(to, wire, key, &body, random);
+        self.send_datagram(to, data);
+    }
+}
+
+/// Binds a challenge to the address that it is sent to. The function is its own inverse.
+fn bind_to_address(number: [u8; 8], at: SocketAddr) -> [u8; 8] {
+    let hash = blake3::hash(at.to_string().as_bytes());
+    std::array::from_fn(|n| number[n] ^ hash.as_bytes()[n])
+}

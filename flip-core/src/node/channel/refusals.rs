@@ -1,0 +1,131 @@
+//! Counts the refused datagrams, reports them at a limited rate, and remembers those of known
+//! servers for hints.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+use crate::base::event::{Event, Refusal};
+use crate::base::limits;
+use crate::base::time::Time;
+use crate::config::Config;
+use crate::config::index_map::IndexMap;
+use crate::node::channel::ctx::Ctx;
+use crate::node::channel::rate_limit::pass_rate_limit;
+
+/// Number of unopened datagrams after which the operator gets a hint.
+pub(crate) const UNDECRYPTABLE_HINT_THRESHOLD: u32 = 3;
+
+/// The refused datagrams: how many, and from which servers.
+#[derive(Debug, Default)]
+pub(crate) struct RefusedDatagrams {
+    /// By position in `Refusal::ALL`: the number of datagrams, and when the last one was reported.
+    counts: [(u64, Option<Time>); Refusal::ALL.len()],
+    /// Datagrams from the address of a server that did not open, by server.
+    pub(crate) undecryptable: BTreeMap<usize, UndecryptableDatagrams>,
+    /// Servers that sent from another address than the known one: the address, when, and whether
+    /// another daemon runs under the same id.
+    pub(crate) seen_at_other_address: BTreeMap<usize, (SocketAddr, Time, bool)>,
+    /// When a second daemon was last reported.
+    duplicate_reported_at: Option<Time>,
+}
+
+/// Datagrams of one server that could not be decrypted.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct UndecryptableDatagrams {
+    pub(crate) reason: Refusal,
+    pub(crate) count: u32,
+    pub(crate) first_at: Time,
+    pub(crate) last_at: Time,
+}
+
+impl RefusedDatagrams {
+    /// Returns the number of refused datagrams, by position in `Refusal::ALL`.
+    pub(crate) fn by_reason(&self) -> [u64; Refusal::ALL.len()] {
+        self.counts.map(|(count, _)| count)
+    }
+
+    pub(crate) fn reindex(&mut self, to: &IndexMap) {
+        let Self { counts: _, undecryptable, seen_at_other_address, duplicate_reported_at: _ } = self;
+        to.by_server(undecryptable);
+        to.by_server(seen_at_other_address);
+    }
+
+    /// Returns whether refused datagrams came from a server or in its name.
+    pub(crate) fn has_any_from(&self, server: usize) -> bool {
+        self.undecryptable.contains_key(&server) || self.seen_at_other_address.contains_key(&server)
+    }
+
+    /// Returns whether such datagrams came recently. They show that the server is running.
+    pub(crate) fn has_recent_from(&self, server: usize, now: Time) -> bool {
+        let undecryptable = self.undecryptable.get(&server).map(|undecryptable| undecryptable.last_at);
+        let elsewhere = self.seen_at_other_address.get(&server).map(|(_, last, _)| *last);
+        [undecryptable, elsewhere].into_iter().flatten().any(|last| now.since(last) <= limits::HINT_TTL)
+    }
+
+    /// Returns the number of refused datagrams for each reason that occurred.
+    pub(crate) fn counts(&self) -> BTreeMap<String, u64> {
+        let occurred = Refusal::ALL.iter().zip(self.by_reason()).filter(|(_, count)| *count > 0);
+        occurred.map(|(why, count)| (format!("{why:?}").to_lowercase(), count)).collect()
+    }
+
+    /// Counts a refused datagram. Returns true if it is to be reported.
+    fn count(&mut self, why: Refusal, now: Time) -> bool {
+        let Some(at) = Refusal::ALL.iter().position(|each| *each == why) else { return false };
+        let (count, reported_at) = &mut self.counts[at];
+        *count += 1;
+        pass_rate_limit(reported_at, limits::MIN_REFUSAL_EVENT_INTERVAL, now)
+    }
+
+    /// Records that a datagram from a server's own address did not open. Allocates memory once per
+    /// server.
+    fn record_undecryptable(&mut self, config: &Config, from: SocketAddr, why: Refusal, now: Time) {
+        let Some(server) = config.servers.speaking_from(from) else { return };
+
+        let fresh = UndecryptableDatagrams { reason: why, count: 0, first_at: now, last_at: now };
+        let entry = self.undecryptable.entry(server).or_insert(fresh);
+        if now.since(entry.last_at) > limits::HINT_TTL || entry.reason != why {
+            *entry = fresh;
+        }
+
+        entry.count = entry.count.saturating_add(1);
+        entry.last_at = now;
+    }
+
+    /// Returns whether so many datagrams from an address did not open that the operator gets a
+    /// hint.
+    pub(crate) fn exceeds_hint_threshold(&self, config: &Config, from: SocketAddr) -> bool {
+        let entry = config.servers.speaking_from(from).and_then(|server| self.undecryptable.get(&server));
+        entry.is_some_and(|entry| entry.count >= UNDECRYPTABLE_HINT_THRESHOLD)
+    }
+}
+
+impl Ctx {
+    /// Counts a refused datagram. Reports it unless another one was reported for the same reason a
+    /// moment ago.
+    pub(crate) fn refuse(&mut self, from: SocketAddr, why: Refusal) {
+        // The config has another server at the address of this one, as when it is renamed. This
+        // node then receives its own datagrams to that server: there is no second daemon.
+        if why == Refusal::OwnId && from == self.local_addr() {
+            return;
+        }
+
+        if matches!(why, Refusal::Version | Refusal::Cluster | Refusal::Seal) {
+            self.channel.refused.record_undecryptable(&self.config, from, why, self.now);
+        }
+        if why == Refusal::OwnId {
+            self.report_duplicate(self.config.me, from);
+        }
+
+        if self.channel.refused.count(why, self.now) {
+            self.event(Event::Refused { from, why });
+        }
+    }
+
+    /// Reports that two daemons use the id of a server, unless that was done recently.
+    pub(crate) fn report_duplicate(&mut self, server: usize, from: SocketAddr) {
+        let reported_at = &mut self.channel.refused.duplicate_reported_at;
+        if pass_rate_limit(reported_at, limits::DUPLICATE_ID_WINDOW, self.now) {
+            self.event(Event::DuplicateId { server, from });
+        }
+    }
+}

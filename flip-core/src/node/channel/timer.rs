@@ -1,0 +1,140 @@
+//! The timers with which the parts of a node ask to be woken.
+
+use crate::base::id::ItemRef;
+use crate::config::index_map::IndexMap;
+
+/// The timers of a node. Each comment describes what is due.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum NodeTimer {
+    /// The next step of the case (the suspicion) about this server: a ping, a ballot or the end of
+    /// a window.
+    Case(usize),
+    /// Check whether this server answered the ping of a turn.
+    ProbeTimeout(usize),
+    /// Ping the witness again, while no other voter is in contact.
+    Witness,
+    /// Ping this server, unless it pings first.
+    ProbeTurn(usize),
+    /// Greet the servers that are not up.
+    Greet,
+    /// Resolve the seeds again, and send beacons to those that are not up.
+    Seeds,
+    /// Greet strangers, and take the next step towards another cluster or a new quorum.
+    Discovery,
+    /// Ask the voters after a stall whether they are alive.
+    StallProbe,
+    /// Open cases about servers that were never seen.
+    NeverSeen,
+    /// Compute the placement, which has waited long enough for other cases.
+    DeferredPlacement,
+    /// Repeat the verdict on this server to the voters that have not acknowledged it.
+    Verdict(usize),
+    /// Repeat this node's facts.
+    Facts,
+    /// Publish a long list of facts that changed shortly after it was last published.
+    PublishFacts,
+    /// Ask again for the facts of other servers that are missing.
+    MissingFacts,
+    /// Compare digests with a random member.
+    Digest,
+    /// Repeat or give up long messages.
+    Fragments,
+    /// Try again the paths to other servers that do not work.
+    TransportProbe,
+    /// Send path reports to servers with several paths.
+    PathReport,
+    /// Retransmit the leave message.
+    Leave,
+    /// Release the items of this node, which is leaving: other servers had long enough to take
+    /// them.
+    Handover,
+    /// Claim, renew and release leases, and refresh the lifetimes of addresses.
+    Lease,
+    /// Repeat flags.
+    Flags,
+    /// Repeat the facts of this node's scripts.
+    ScriptFacts,
+    /// Compute the placement, because a server has been up for long enough to get items.
+    HoldDownEnd,
+    /// Repeat a change of the keys.
+    Keys,
+    /// Drop the removed keys, which then open no more messages.
+    RetireKeys,
+    /// The next step of this item, such as another try of a hook or the end of `Failing`.
+    Item(ItemRef),
+    /// Continue with the items that are still due after the last input.
+    ContinueSteps,
+    /// End the startup of this node, during which other servers wait for its first health checks.
+    WarmUpEnd,
+    /// Run this health check, or give up a run that takes too long.
+    Check(usize),
+    /// The link of an item has been up for long enough to be usable again.
+    LinkRecovery,
+    /// This node's own address has been gone for long enough to give up items.
+    OwnAddress,
+    /// Take a step of every item, because a wait that many of them share is over.
+    StepAll,
+    /// Check whether leftovers of an earlier config are still needed.
+    DropLeftovers,
+    /// Repeat entries of the catalog, and answer commands whose entries were not confirmed in time.
+    Catalog,
+    /// Write to the catalog which items stay on this node (`failback`).
+    Stay,
+    /// Look for holders that have stopped renewing their leases.
+    OverdueRenewals,
+    /// Even out the homes of programs' items.
+    Balance,
+    /// Look whether a system still has to wait for another version.
+    Versions,
+    /// The next step of the agreement on the voters.
+    Voters,
+}
+
+impl NodeTimer {
+    /// Returns this timer under another config; none if its server, item or check is gone. `checks`
+    /// has the new position of each health check.
+    pub(crate) fn reindex(self, to: &IndexMap, checks: &[Option<usize>]) -> Option<Self> {
+        Some(match self {
+            Self::Case(server) => Self::Case(to.server(server)?),
+            Self::ProbeTurn(server) => Self::ProbeTurn(to.server(server)?),
+            Self::ProbeTimeout(server) => Self::ProbeTimeout(to.server(server)?),
+            Self::Verdict(server) => Self::Verdict(to.server(server)?),
+            Self::Item(item) => Self::Item(to.item(item)?),
+            Self::Check(check) => Self::Check(checks.get(check).copied().flatten()?),
+            Self::Witness
+            | Self::Greet
+            | Self::Seeds
+            | Self::Discovery
+            | Self::StallProbe
+            | Self::NeverSeen
+            | Self::DeferredPlacement
+            | Self::Facts
+            | Self::PublishFacts
+            | Self::MissingFacts
+            | Self::Digest
+            | Self::Fragments
+            | Self::TransportProbe
+            | Self::PathReport
+            | Self::Leave
+            | Self::Handover
+            | Self::Lease
+            | Self::Flags
+            | Self::ScriptFacts
+            | Self::HoldDownEnd
+            | Self::Keys
+            | Self::RetireKeys
+            | Self::ContinueSteps
+            | Self::WarmUpEnd
+            | Self::LinkRecovery
+            | Self::OwnAddress
+            | Self::StepAll
+            | Self::DropLeftovers
+            | Self::Catalog
+            | Self::Stay
+            | Self::OverdueRenewals
+            | Self::Balance
+            | Self::Versions
+            | Self::Voters => self,
+        })
+    }
+}

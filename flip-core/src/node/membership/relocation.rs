@@ -1,0 +1,62 @@
+//! Decides whether a daemon that shows up at a new address is a server that has moved. It may also
+//! be a duplicate of one that still runs at the known address.
+
+use std::net::SocketAddr;
+
+use crate::node::channel::ctx::Ctx;
+use crate::node::membership::Membership;
+use crate::rules::view::Liveness;
+
+impl Membership {
+    /// Returns none if no daemon can be up at the known address of a server. Otherwise, returns
+    /// whether that may change soon.
+    pub(crate) fn may_be_up(&self, cx: &Ctx, server: usize) -> Option<bool> {
+        if server == cx.config.me {
+            return Some(false);
+        }
+
+        if self.view.is_up(server) {
+            let Some(heard) = self.last_heard(server) else { return Some(true) };
+            let silence = cx.now.since(heard);
+            // Without a quorum, nobody can declare the server down, and no other member hears it.
+            if !self.has_quorum && silence > cx.startup_grace() {
+                return None;
+            }
+            return Some(silence > cx.config.timing.window());
+        }
+
+        let is_unknown = self.view.get(server).life == Liveness::Unknown;
+        (is_unknown && self.is_in_startup_grace(cx)).then_some(true)
+    }
+
+    /// Returns whether a daemon that has authenticated as `server` from the new address `at` is
+    /// that server after a move, and not a duplicate. That requires that no daemon can be up at the
+    /// old address.
+    ///
+    /// The original may still run on the other side of a partition. So without a quorum, the
+    /// unheard voters must be too few to form one, unless `at` is a known address of the server.
+    pub(crate) fn may_have_moved(&self, cx: &Ctx, server: usize, at: SocketAddr) -> bool {
+        // Without any address for it, there is no other place where it could be.
+        if cx.addr_of(server).ip().is_unspecified() {
+            return true;
+        }
+
+        let is_vacant = self.may_be_up(cx, server).is_none();
+        if cx.may_be_at(server, at) {
+            let only_others_hear_it = self.view.is_up(server) && !self.is_responsive(server);
+            return is_vacant || (only_others_hear_it && !self.is_in_startup_grace(cx));
+        }
+        is_vacant && (self.has_quorum || self.unheard_voters(cx, server) + 1 < cx.config.quorum)
+    }
+
+    /// Returns the number of voters, other than this node and `server`, of which this node hears
+    /// nothing, not even from another address.
+    fn unheard_voters(&self, cx: &Ctx, server: usize) -> usize {
+        let unheard = cx.other_voters().filter(|&voter| {
+            voter != server
+                && !self.is_up_and_responsive(voter)
+                && !cx.channel.refused.has_recent_from(voter, cx.now)
+        });
+        unheard.count()
+    }
+}

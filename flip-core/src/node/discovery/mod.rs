@@ -1,4 +1,5 @@
-//! Finds the cluster again: a member greets the addresses at which it has no peer, and acts on who answers.
+//! Finds the cluster again: a member greets the addresses at which it has no peer, and acts on the
+//! replies.
 //!
 //! ```text
 //!  seeds, silent servers,              ┌─ a later set ─────────► adopt it ─┐
@@ -7,7 +8,8 @@
 //!                                      └─ nobody with a quorum ─► [recovery]
 //! ```
 //!
-//! While the cluster has its quorum, only three members greet, so the cost does not grow with its size.
+//! While the cluster has its quorum, only three members greet, so the cost does not grow with its
+//! size.
 
 mod recovery;
 
@@ -33,16 +35,17 @@ use crate::wire::greeting::{Greeting, GreetingReply, MemberSummary};
 
 /// The shortest time between two rounds of greetings.
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
-/// By the first round, the peers that run have answered.
+/// The time until the first round. By then, the peers that run have answered.
 const FIRST_ROUND_DELAY: Duration = Duration::from_millis(400);
 /// How many addresses of one kind are greeted in a round.
 const MAX_GREETINGS: usize = 16;
 /// For how long an address is greeted at which another cluster may be.
 const STRANGER_TTL: Duration = Duration::from_secs(4);
-/// For how long two clusters must compare alike. Right after a heal, a side may be about to get its quorum.
+/// For how long two clusters must compare alike. Right after a heal, a side may be about to get its
+/// quorum.
 const CONFIRMATION_PERIOD: Duration = Duration::from_millis(900);
-/// How long a member hears no majority before it believes that it was forgotten. One that has just joined
-/// is unknown to some, too.
+/// How long a member hears no majority before it believes that it was forgotten. One that has just
+/// joined is unknown to some, too.
 const REJOIN_DELAY: Duration = Duration::from_secs(2);
 /// An upper bound for the length of a greeting.
 const MAX_GREETING_LEN: usize = 256;
@@ -54,6 +57,7 @@ pub(crate) struct ClusterParts<'a> {
     pub(crate) voters: &'a mut VoterAgreement,
 }
 
+/// The state of the greetings, and of what their replies have shown.
 pub(crate) struct Discovery {
     rng: StdRng,
     next_round: Time,
@@ -79,7 +83,8 @@ struct Period {
 }
 
 impl Discovery {
-    /// Its random numbers are derived from the node's `seed`, and do not advance the node's own generator.
+    /// Creates the state. Its random numbers are derived from the node's `seed`, and do not advance
+    /// the node's own generator.
     pub(crate) fn new(seed: &[u8; 32], now: Time) -> Self {
         Self {
             rng: StdRng::from_seed(blake3::derive_key("flip greetings v1", seed)),
@@ -94,7 +99,8 @@ impl Discovery {
         }
     }
 
-    /// Does what is due. A cluster at rest sets no timer for that, and is served by that of the pings.
+    /// Does what is due. A cluster at rest sets no timer for that, because the timer of the pings
+    /// wakes the node anyway.
     pub(crate) fn advance(&mut self, parts: &mut ClusterParts<'_>) {
         let now = parts.base.cx.now;
         parts.replica.poll_rejoin(&mut parts.base.cx);
@@ -122,6 +128,7 @@ impl Discovery {
         }
     }
 
+    /// Forgets what has expired, and sends one round of greetings.
     fn run_round(&mut self, parts: &mut ClusterParts<'_>) {
         let now = parts.base.cx.now;
         self.pending.retain(|_, (_, sent)| now.since(*sent) <= limits::STREAM_TIMEOUT);
@@ -144,22 +151,26 @@ impl Discovery {
         if members.is_greeter(cx) {
             addresses.extend(members.absent_seeds(cx).into_iter().sample(&mut self.rng, MAX_GREETINGS));
 
-            // Servers that were removed by force may be a quorum among themselves. They must hear of
-            // that before they grant a lease.
+            // Servers that were removed by force may be a quorum among themselves. They must hear
+            // of that before they grant a lease.
             let count = if parts.voters.is_listening(parts.base) { MAX_GREETINGS } else { 1 };
             let silent =
                 cx.others().filter(|server| !members.view.is_up(*server) && !members.has_left(*server));
-            addresses
-                .extend(silent.sample(&mut self.rng, count).into_iter().map(|server| cx.addr_of(server)));
+            for server in silent.sample(&mut self.rng, count) {
+                addresses.push(cx.addr_of(server));
+            }
         }
 
-        if parts.replica.is_replaced() || self.majority_heard_at + REJOIN_DELAY <= cx.now {
-            addresses.extend(cx.other_voters().choose(&mut self.rng).map(|voter| cx.addr_of(voter)));
+        let may_need_rejoin = parts.replica.is_replaced() || self.majority_heard_at + REJOIN_DELAY <= cx.now;
+        if may_need_rejoin && let Some(voter) = cx.other_voters().choose(&mut self.rng) {
+            addresses.push(cx.addr_of(voter));
         }
-        if parts.replica.is_replaced() {
-            // All voters may lack the catalog too.
-            let peer = members.up_others(cx).into_iter().choose(&mut self.rng);
-            addresses.extend(peer.map(|server| cx.addr_of(server)));
+
+        // All voters may lack the catalog too.
+        if parts.replica.is_replaced()
+            && let Some(peer) = members.up_others(cx).into_iter().choose(&mut self.rng)
+        {
+            addresses.push(cx.addr_of(peer));
         }
         addresses
     }
@@ -184,8 +195,9 @@ impl Discovery {
         cx.emit(NodeOutput::Stream { to, data });
     }
 
-    /// Handles a datagram with a valid header MAC whose sender is not in the config. It may be a replay from
-    /// any address, so a greeting is never longer than the datagrams that have caused it (P10).
+    /// Handles a datagram with a valid header MAC whose sender is not in the config. It may be a
+    /// replay from any address, so a greeting is never longer than the datagrams that have caused
+    /// it (P10).
     pub(crate) fn on_unknown_sender(&mut self, parts: &mut ClusterParts<'_>, from: SocketAddr, len: usize) {
         let LowerLayers { cx, members, .. } = &*parts.base;
         self.unknown_sender_credit = (self.unknown_sender_credit + len).min(MAX_GREETING_LEN);
@@ -222,8 +234,11 @@ impl Discovery {
         let data = reply.seal(key, &cx.config.cluster_id, self.rng.random());
         parts.base.cx.emit(NodeOutput::StreamReply { conn, data });
 
-        if may_matter && self.note_stranger(&mut parts.base.cx, greeting.addr) {
-            self.greet(parts, greeting.addr);
+        if may_matter {
+            let is_new = self.note_stranger(&mut parts.base.cx, greeting.addr);
+            if is_new {
+                self.greet(parts, greeting.addr);
+            }
         }
         true
     }
@@ -243,7 +258,8 @@ impl Discovery {
         }
     }
 
-    /// Greets an address for a while. Returns true if that is new.
+    /// Has an address greeted in the next rounds, if there is room for it. Returns true if it is
+    /// new.
     fn note_stranger(&mut self, cx: &mut Ctx, addr: SocketAddr) -> bool {
         if self.strangers.len() >= MAX_GREETINGS && !self.strangers.contains_key(&addr) {
             return false;
@@ -270,6 +286,8 @@ impl Discovery {
         true
     }
 
+    /// Compares this node's cluster with the one at `from`, and prevails or yields once that is
+    /// certain.
     fn compare_clusters(&mut self, parts: &mut ClusterParts<'_>, from: SocketAddr, theirs: Side<'_>) {
         let ClusterParts { base, replica, voters } = parts;
         if voters.set().is_none() && theirs.has_majority {
@@ -278,7 +296,7 @@ impl Discovery {
 
         let encounter = match voters.set() {
             Some(set) => Side { set, has_majority: voters.knows_majority(base) }.meet(theirs),
-            // Its own founders have failed to choose a set.
+            // This node's own founders have failed to choose a set.
             None if theirs.has_majority && !voters.is_listening(base) => Encounter::Yields,
             None => Encounter::Harmless,
         };
@@ -317,6 +335,8 @@ impl Discovery {
         cx.now.since(period.first) >= CONFIRMATION_PERIOD
     }
 
+    /// Asks a member of the same founding to let this server in again, if it needs the catalog or
+    /// was forgotten.
     fn rejoin_if_needed(&self, parts: &mut ClusterParts<'_>, from: SocketAddr, member: &MemberSummary) {
         let ClusterParts { base, replica, voters } = parts;
         let (Some(own), Some(theirs)) = (voters.set(), &member.set) else { return };
@@ -329,19 +349,20 @@ impl Discovery {
             voters.note_reported_majority(base);
         }
 
-        // A member that knows this server may have a majority only once this server has the catalog.
+        // A member that knows this server may have a majority only once this server has the
+        // catalog.
         let needs_catalog = replica.is_replaced() && (member.has_majority || member.knows_sender);
         let is_forgotten = member.has_majority
             && !member.knows_sender
             && self.majority_heard_at + REJOIN_DELAY <= base.cx.now;
-        if needs_catalog || is_forgotten && replica.may_rejoin(&base.cx) {
+        if needs_catalog || (is_forgotten && replica.may_rejoin(&base.cx)) {
             replica.rejoin(&mut base.cx, from);
         }
     }
 }
 
-/// Returns whether this node looks for other clusters: not while it leaves, or has no voter set since its
-/// upgrade (V17).
+/// Returns whether this node looks for other clusters: not while it leaves, or has no voter set
+/// since its upgrade (V17).
 fn may_merge(parts: &ClusterParts<'_>) -> bool {
     parts.base.members.leaving.is_none() && !parts.voters.is_legacy()
 }

@@ -1,5 +1,5 @@
-//! The library's ways out of a lost quorum (rule V19). One member founds the cluster anew, once it has
-//! reason to take the missing voters for gone:
+//! The library's ways out of a lost quorum (rule V19). One member founds the cluster anew, once it
+//! has reason to take the missing voters for gone:
 //!
 //! | cause | evidence | who must agree |
 //! | --- | --- | --- |
@@ -18,11 +18,13 @@ use crate::base::time::Time;
 use crate::base::voter_set::{DiskId, Voter};
 use crate::interface::{Alert, RecoveryCause};
 use crate::node::channel::ctx::{Ctx, NodeTimer};
+use crate::node::items::base::LowerLayers;
 use crate::wire::greeting::MemberSummary;
 
 /// How long the quorum is lost before that is logged.
 const REPORT_DELAY: Duration = Duration::from_secs(5);
-/// How long the port of the only voter must be closed. That is more than a restart of its process takes.
+/// How long the port of the only voter must be closed. That is more than a restart of its process
+/// takes.
 const CLOSED_PORT_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a report of a closed port counts. Missing servers are pinged about every two seconds.
 const CLOSED_PORT_TTL: Duration = Duration::from_secs(6);
@@ -93,7 +95,8 @@ impl QuorumRecovery {
 
     pub(super) fn on_port_closed(&mut self, addr: SocketAddr, now: Time) {
         if let Some(outage) = &mut self.outage {
-            outage.closed_ports.entry(addr).or_insert(Period { first: now, last: now }).last = now;
+            let closed = outage.closed_ports.entry(addr).or_insert(Period { first: now, last: now });
+            closed.last = now;
         }
     }
 
@@ -112,14 +115,14 @@ impl QuorumRecovery {
 
         let now = parts.base.cx.now;
         let is_leaving = parts.base.members.leaving.is_some();
-        let missing = missing_voters(parts).filter(|_| !is_leaving);
+        let missing = if is_leaving { None } else { missing_voters(parts) };
         if let Some(missing) = &missing {
             self.recover(parts, missing, RecoveryCause::Forced);
         }
 
         let cx = &mut parts.base.cx;
-        let is_done = |(_, deadline): &mut (u64, Time)| missing.is_some() || is_leaving || *deadline <= now;
-        for (request, _) in self.forced.extract_if(.., is_done) {
+        let ends_all = missing.is_some() || is_leaving;
+        for (request, _) in self.forced.extract_if(.., |(_, deadline)| ends_all || *deadline <= now) {
             let result =
                 if is_leaving { Err("this member is leaving".to_owned()) } else { Ok(String::new()) };
             cx.complete_command(request, result);
@@ -129,8 +132,9 @@ impl QuorumRecovery {
 
     /// Takes a step in each round of greetings. Returns the addresses whose agreement is missing.
     pub(super) fn advance(&mut self, parts: &mut ClusterParts<'_>) -> Vec<SocketAddr> {
+        // Only members of the library recover.
         let settings = parts.replica.library_settings();
-        let missing = settings.and_then(|_| missing_voters(parts));
+        let missing = if settings.is_some() { missing_voters(parts) } else { None };
         let recover_after = settings.and_then(|settings| settings.recover_after);
         parts.base.members.seeds.is_needed_for_recovery = missing.is_some() && recover_after.is_some();
         let Some(missing) = missing else {
@@ -140,7 +144,9 @@ impl QuorumRecovery {
 
         let now = parts.base.cx.now;
         let founding = parts.voters.set().map(|set| set.founding.id);
-        self.outage.take_if(|outage| outage.founding != founding);
+        if self.outage.as_ref().is_some_and(|outage| outage.founding != founding) {
+            self.outage = None;
+        }
         let outage = self.outage.get_or_insert_with(|| Outage::new(now, founding));
         outage.closed_ports.retain(|_, closed| now.since(closed.last) <= CLOSED_PORT_TTL);
         outage.replies.retain(|_, reply| now.since(reply.at) <= REPLY_TTL);
@@ -149,7 +155,12 @@ impl QuorumRecovery {
         outage.watch_dns(parts);
         outage.cause = outage.find_cause(parts, recover_after);
         let Some(cause) = outage.cause else {
-            return Vec::from_iter(recover_after.and_then(|_| outage.next_witness(parts)));
+            if recover_after.is_some()
+                && let Some(witness) = outage.next_witness(parts)
+            {
+                return vec![witness];
+            }
+            return Vec::new();
         };
 
         match outage.poll(parts, cause) {
@@ -188,6 +199,7 @@ impl Outage {
         }
     }
 
+    /// Reports the missing voters once the outage has lasted a while, and again when they change.
     fn report(&mut self, cx: &mut Ctx, missing: &[Voter]) {
         let missing = names(missing);
         if cx.now.since(self.since) >= REPORT_DELAY && missing != self.reported {
@@ -196,33 +208,46 @@ impl Outage {
         }
     }
 
-    /// Records whether DNS lists too few of the voters. An answer without this member shows nothing.
+    /// Records whether DNS lists too few of the voters. An answer without this member shows
+    /// nothing.
     fn watch_dns(&mut self, parts: &ClusterParts<'_>) {
-        let (cx, seeds) = (&parts.base.cx, &parts.base.members.seeds);
+        let cx = &parts.base.cx;
+        let seeds = &parts.base.members.seeds;
         let listed = seeds.addresses();
-        let may_run = |voter: &Voter| {
-            let addr = address_of(cx, voter);
-            // Another pod may have got its address.
-            let is_other = |reply: &Reply| reply.member.is_none_or(|member| Some(member.disk) != voter.disk);
-            addr != cx.local_addr()
-                && listed.contains(&addr)
-                && !self.replies.get(&addr).is_some_and(is_other)
-        };
 
         let is_usable = seeds.is_dns_current() && listed.contains(&cx.local_addr());
-        if is_usable && !parts.voters.could_agree_with(parts.base, may_run) {
+        if is_usable && !parts.voters.could_agree_with(parts.base, |voter| self.may_run(cx, &listed, voter)) {
             self.unlisted_since.get_or_insert(cx.now);
         } else {
             self.unlisted_since = None;
         }
     }
 
+    /// Returns whether a voter may still run: its address is `listed`, and no other server is known
+    /// to have it.
+    fn may_run(&self, cx: &Ctx, listed: &[SocketAddr], voter: &Voter) -> bool {
+        let addr = address_of(cx, voter);
+        if addr == cx.local_addr() || !listed.contains(&addr) {
+            return false;
+        }
+
+        // Another pod may have got its address.
+        match self.replies.get(&addr) {
+            Some(reply) => reply.member.is_some_and(|member| Some(member.disk) == voter.disk),
+            None => true,
+        }
+    }
+
+    /// Returns the evidence that the missing voters are gone, if there is any.
     fn find_cause(&self, parts: &ClusterParts<'_>, recover_after: Option<Duration>) -> Option<RecoveryCause> {
         let cx = &parts.base.cx;
         if let Some((since, delay)) = self.unlisted_since.zip(recover_after) {
             // A program without a quorum may be restarted before it has waited that long itself.
-            let is_witness = |reply: &Reply| reply.at >= since && reply.member.is_some_and(|it| it.agrees);
-            if cx.now.since(since) >= delay || self.replies.values().any(is_witness) {
+            let has_witness = self
+                .replies
+                .values()
+                .any(|reply| reply.at >= since && reply.member.is_some_and(|member| member.agrees));
+            if cx.now.since(since) >= delay || has_witness {
                 return Some(RecoveryCause::Unlisted);
             }
         }
@@ -236,15 +261,16 @@ impl Outage {
     fn next_witness(&self, parts: &ClusterParts<'_>) -> Option<SocketAddr> {
         let cx = &parts.base.cx;
         let seconds = usize::try_from(cx.now.since(self.unlisted_since?).as_secs()).ok()?;
-        let seeds = Vec::from_iter(parts.base.members.seeds.other_addresses(cx));
+        let seeds = parts.base.members.seeds.other_addresses(cx);
 
         let turn = (cx.config.me + seconds).checked_rem(seeds.len())?;
         Some(seeds[turn])
     }
 
-    /// Counts the agreements. Of all members that agree, the one with the newest catalog goes ahead.
+    /// Counts the agreements. Of all members that agree, the one with the newest catalog goes
+    /// ahead.
     fn poll(&self, parts: &ClusterParts<'_>, cause: RecoveryCause) -> Poll {
-        let (cx, members) = (&parts.base.cx, &parts.base.members);
+        let LowerLayers { cx, members, .. } = &*parts.base;
         let mut asked = members.seeds.other_addresses(cx);
         if cause == RecoveryCause::PortClosed {
             let peers = cx.others().filter(|server| members.is_up_and_responsive(*server));
@@ -256,14 +282,19 @@ impl Outage {
         let mut awaited = Vec::new();
         let mut has_second_member = false;
         for addr in asked {
-            match self.replies.get(&addr).map(|reply| reply.member) {
-                // It waits for any cluster.
-                Some(None) => {}
-                Some(Some(member)) if member.agrees && (member.catalog_count, addr) > own_rank => {
-                    return Poll::Awaits(vec![addr]);
-                }
-                Some(Some(member)) if member.agrees => has_second_member = true,
-                Some(Some(_)) | None => awaited.push(addr),
+            let Some(reply) = self.replies.get(&addr) else {
+                awaited.push(addr);
+                continue;
+            };
+            // A server that is no member waits for any cluster.
+            let Some(member) = reply.member else { continue };
+
+            if !member.agrees {
+                awaited.push(addr);
+            } else if (member.catalog_count, addr) > own_rank {
+                return Poll::Awaits(vec![addr]);
+            } else {
+                has_second_member = true;
             }
         }
 
@@ -276,11 +307,14 @@ impl Outage {
     }
 }
 
-/// Returns the voters without which there is no quorum, once this node has had the time to hear them.
+/// Returns the voters without which there is no quorum, once this node has had the time to hear
+/// them.
 fn missing_voters(parts: &ClusterParts<'_>) -> Option<Vec<Voter>> {
     let cx = &parts.base.cx;
-    let has_looked = cx.now.since(cx.started) >= cx.startup_grace();
-    parts.voters.missing_voters(parts.base).filter(|_| has_looked)
+    if cx.now.since(cx.started) < cx.startup_grace() {
+        return None;
+    }
+    parts.voters.missing_voters(parts.base)
 }
 
 fn address_of(cx: &Ctx, voter: &Voter) -> SocketAddr {

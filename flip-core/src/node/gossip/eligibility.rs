@@ -1,5 +1,6 @@
-//! Decides which servers must release all their items (drained, inactive or leaving ones), and which
-//! holder keeps an item while servers run different configs and so disagree about its placement.
+//! Decides which servers must release all their items (drained, inactive or leaving ones), and
+//! which holder keeps an item while servers run different configs and so disagree about its
+//! placement.
 
 use crate::node::channel::ctx::Ctx;
 use crate::node::gossip::Gossip;
@@ -27,9 +28,10 @@ impl Gossip {
     /// order of short ids. If two configs give an item to different servers, that side may take it
     /// sooner.
     pub(crate) fn wins_config_tiebreak(&self, cx: &Ctx, members: &Membership) -> bool {
-        let able =
-            |server: &usize| members.view.is_live(*server) && !self.must_release_all(cx, members, *server);
-        let first = cx.others().filter(able).min_by_key(|server| cx.config.servers[*server].short);
+        let eligible = cx
+            .others()
+            .filter(|&server| members.view.is_live(server) && !self.must_release_all(cx, members, server));
+        let first = eligible.min_by_key(|server| cx.config.servers[*server].short);
         first.is_none_or(|first| {
             !members.has_other_config(first) || cx.config.my().short < cx.config.servers[first].short
         })

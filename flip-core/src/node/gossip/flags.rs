@@ -19,8 +19,8 @@ use crate::wire::stored::StoredFlags;
 /// All flags.
 #[derive(Debug, Default)]
 pub(crate) struct FlagStore {
-    /// The version and value of each flag, by the server's short id and, for unclean, the item.
-    by_subject: BTreeMap<(u16, Option<u64>), (u32, bool)>,
+    /// The flags by the server's short id and, for unclean, the item.
+    by_subject: BTreeMap<(u16, Option<u64>), FlagValue>,
     /// Items that are unclean on any server, because placement looks up each item.
     unclean: BTreeSet<u64>,
     /// Number of times that the flags are still to be sent again.
@@ -29,32 +29,43 @@ pub(crate) struct FlagStore {
     dirty: bool,
 }
 
+/// The value of a flag. Of two values the higher version wins, and then the one that is set.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct FlagValue {
+    version: u32,
+    set: bool,
+}
+
 impl FlagStore {
     fn is_set(&self, server: u16, item: Option<u64>) -> bool {
-        self.by_subject.get(&(server, item)).is_some_and(|(_, set)| *set)
+        self.by_subject.get(&(server, item)).is_some_and(|value| value.set)
     }
 
     /// Merges a flag, unless a newer version is known. Returns true if this changes its value.
     pub(crate) fn merge(&mut self, flag: &Flag) -> bool {
         let known = self.by_subject.entry((flag.server, flag.item)).or_default();
-        let before = known.1;
-        *known = (*known).max((flag.version, flag.set));
-        let changed = known.1 != before;
-        if changed && let Some(item) = flag.item {
-            let set = self.by_subject.iter().any(|((_, other), (_, set))| *other == Some(item) && *set);
-            if set {
-                self.unclean.insert(item)
-            } else {
-                self.unclean.remove(&item)
-            };
+        let was_set = known.set;
+        *known = (*known).max(FlagValue { version: flag.version, set: flag.set });
+        if known.set == was_set {
+            return false;
         }
-        changed
+
+        if let Some(item) = flag.item {
+            if is_unclean_anywhere(&self.by_subject, item) {
+                self.unclean.insert(item);
+            } else {
+                self.unclean.remove(&item);
+            }
+        }
+        true
     }
 
     /// Returns all flags as they are sent and stored.
     pub(crate) fn all(&self) -> Vec<Flag> {
         let flags = self.by_subject.iter();
-        flags.map(|(&(server, item), &(version, set))| Flag { server, item, version, set }).collect()
+        flags
+            .map(|(&(server, item), &FlagValue { version, set })| Flag { server, item, version, set })
+            .collect()
     }
 
     /// Gives the flags the short ids of another config.
@@ -64,12 +75,12 @@ impl FlagStore {
         }
 
         let mut of_dropped_servers = Vec::new();
-        for ((before, item), (version, set)) in std::mem::take(&mut self.by_subject) {
+        for ((before, item), value) in std::mem::take(&mut self.by_subject) {
             match to.short_id(ShortId(before)) {
                 Some(after) => {
-                    self.by_subject.insert((after.0, item), (version, set));
+                    self.by_subject.insert((after.0, item), value);
                 }
-                None if set => of_dropped_servers.push(((before, item), version)),
+                None if value.set => of_dropped_servers.push(((before, item), value.version)),
                 None => {}
             }
         }
@@ -77,8 +88,8 @@ impl FlagStore {
         // Servers with the previous config still send these. A higher version keeps them off the
         // server that has the short id now.
         for (subject, version) in of_dropped_servers {
-            let (own_version, _) = self.by_subject.entry(subject).or_default();
-            *own_version = version.saturating_add(1).max(*own_version);
+            let own = self.by_subject.entry(subject).or_default();
+            own.version = version.saturating_add(1).max(own.version);
         }
         self.dirty |= !self.by_subject.is_empty();
     }
@@ -86,14 +97,13 @@ impl FlagStore {
     /// Forgets the flags of servers and items that are not `known`.
     pub(crate) fn retain(&mut self, known: impl Fn(ShortId, Option<ItemId>) -> bool) {
         self.by_subject.retain(|(server, item), _| known(ShortId(*server), item.map(ItemId)));
-        let remaining = &self.by_subject;
-        self.unclean.retain(|item| remaining.iter().any(|((_, of), (_, set))| *set && *of == Some(*item)));
+        self.unclean.retain(|item| is_unclean_anywhere(&self.by_subject, *item));
     }
 
     /// Returns a hash of all flags, to compare them with those of other servers.
     pub(crate) fn digest(&self) -> u64 {
         let mut hasher = blake3::Hasher::new_derive_key("flip marks v1");
-        for ((server, item), (version, set)) in &self.by_subject {
+        for ((server, item), FlagValue { version, set }) in &self.by_subject {
             hasher.update(&server.to_be_bytes());
             hasher.update(&item.unwrap_or_default().to_be_bytes());
             hasher.update(&[u8::from(item.is_some()), u8::from(*set)]);
@@ -101,6 +111,11 @@ impl FlagStore {
         }
         finalize_u64(&hasher)
     }
+}
+
+/// Returns whether the unclean flag of an item is set for any server.
+fn is_unclean_anywhere(flags: &BTreeMap<(u16, Option<u64>), FlagValue>, item: u64) -> bool {
+    flags.iter().any(|((_, flagged), value)| *flagged == Some(item) && value.set)
 }
 
 impl Gossip {
@@ -128,8 +143,9 @@ impl Gossip {
     /// flags of servers and items that the config does not name.
     pub(crate) fn load_flags(&mut self, cx: &Ctx, stored: &StoredFlags) {
         for flag in &stored.0 {
-            let known = |item: u64| cx.item_index.find(ItemId(item)).is_some();
-            if cx.config.server_index(ShortId(flag.server)).is_some() && flag.item.is_none_or(known) {
+            let is_known = cx.config.server_index(ShortId(flag.server)).is_some()
+                && flag.item.is_none_or(|item| cx.item_index.find(ItemId(item)).is_some());
+            if is_known {
                 self.flags.merge(flag);
             }
         }
@@ -153,8 +169,9 @@ impl Gossip {
     ) {
         let server = cx.config.servers[server].short.0;
         let item = item.map(|id| id.0);
-        let version = self.flags.by_subject.get(&(server, item)).map_or(0, |(version, _)| *version);
+        let version = self.flags.by_subject.get(&(server, item)).map_or(0, |value| value.version);
         let flag = Flag { server, item, version: version.saturating_add(1), set };
+
         self.flags.retransmits_left = 2;
         self.merge_flags(cx, &[flag]);
         self.send_flags(cx, members);
@@ -168,6 +185,7 @@ impl Gossip {
                 cx.send(to, &Message::Marks(part.to_vec()));
             }
         }
+
         if self.flags.retransmits_left > 0 {
             self.flags.retransmits_left -= 1;
             cx.timers.set(NodeTimer::Flags, cx.now + limits::BROADCAST_RETRANSMIT_INTERVAL);
@@ -186,16 +204,24 @@ impl Gossip {
     fn merge_flags(&mut self, cx: &mut Ctx, flags: &[Flag]) {
         for flag in flags {
             let Some(server) = cx.config.server_index(ShortId(flag.server)) else { continue };
-            let item = flag.item.map(|id| cx.item_index.find(ItemId(id)));
-            if item == Some(None) || !self.flags.merge(flag) {
+            let item = match flag.item {
+                Some(id) => {
+                    let Some(at) = cx.find_item(ItemId(id)) else { continue };
+                    Some(at)
+                }
+                None => None,
+            };
+
+            let has_changed = self.flags.merge(flag);
+            if !has_changed {
                 continue;
             }
             self.flags.dirty = true;
             cx.changes.needs_placement = true;
-            match item.flatten() {
+
+            match item {
                 None => cx.event(Event::Drained { server, drained: flag.set }),
                 Some(at) => {
-                    let at = cx.item_index.item(at);
                     cx.event(Event::Unclean { server, item: at, unclean: flag.set });
                     if server == cx.config.me && !flag.set {
                         cx.changes.confirmed.push(at);
@@ -214,26 +240,33 @@ impl Gossip {
         set: bool,
     ) -> Result<String, String> {
         let server = cx.config.server_called(id)?;
-        let is_unchanged = self.is_drained(cx, server) == set;
-        // A server that is down may have "drained" on its disk, so an undrain always gets a newer
-        // version.
-        if !is_unchanged || !set {
-            self.set_flag(cx, members, server, None, set);
-        }
-        Ok(match (set, is_unchanged) {
-            (true, true) => format!("{id} is already drained"),
-            (false, true) => format!("{id} is not drained"),
-            (true, false) if cx.config.rules.drained_as_last_resort => format!(
-                "{id} is drained: until you run `flip undrain {id}`, it holds only items that no other server can"
-            ),
-            (true, false) => {
-                format!(
-                    "{id} is drained: its items move to other servers, and it receives no items until you \
-                     run `flip undrain {id}`"
-                )
+        let was_drained = self.is_drained(cx, server);
+
+        if !set {
+            // A server that is down may have "drained" on its disk, so an undrain always gets a
+            // newer version.
+            self.set_flag(cx, members, server, None, false);
+            if was_drained {
+                return Ok(format!("{id} is eligible for items again"));
             }
-            (false, false) => format!("{id} is eligible for items again"),
-        })
+            return Ok(format!("{id} is not drained"));
+        }
+        if was_drained {
+            return Ok(format!("{id} is already drained"));
+        }
+
+        self.set_flag(cx, members, server, None, true);
+        if cx.config.rules.drained_as_last_resort {
+            Ok(format!(
+                "{id} is drained: until you run `flip undrain {id}`, it holds only items that no other \
+                 server can"
+            ))
+        } else {
+            Ok(format!(
+                "{id} is drained: its items move to other servers, and it receives no items until you run \
+                 `flip undrain {id}`"
+            ))
+        }
     }
 
     /// Clears all unclean flags of an item, because an operator made sure that it is released.
@@ -248,6 +281,7 @@ impl Gossip {
         if found.iter().all(|id| self.unclean_on(cx, *id).is_none()) {
             return Err(format!("{name} is not marked unclean; nothing to confirm"));
         }
+
         for id in &found {
             while let Some(server) = self.unclean_on(cx, *id) {
                 self.set_flag(cx, members, server, Some(*id), false);

@@ -1,6 +1,6 @@
-//! Key rotation: runs the `flip key` commands and spreads the changed key ring to all servers. The ring is
-//! the set of cluster keys, one of which is active. [`channel::keys`](crate::node::channel::keys) has the
-//! protocol.
+//! Key rotation: runs the `flip key` commands and spreads the changed key ring to all servers. The
+//! ring is the set of cluster keys, one of which is active.
+//! [`channel::keys`](crate::node::channel::keys) has the protocol.
 
 use crate::base::limits;
 use crate::config::ClusterKey;
@@ -19,6 +19,7 @@ impl Gossip {
         if keys.ids.len() > limits::MAX_RING_KEYS {
             return;
         }
+
         let is_older = keys.stamp < cx.ring_stamp();
         let want = keys.want;
         cx.channel.keys.peer_keys.insert(server, keys);
@@ -27,6 +28,7 @@ impl Gossip {
         } else if want {
             cx.send(server, &Message::Keys(cx.own_keys(false)));
         }
+
         self.continue_key_change(cx, members);
     }
 
@@ -35,8 +37,10 @@ impl Gossip {
     pub(crate) fn on_ring(&mut self, cx: &mut Ctx, members: &Membership, server: usize, mut new: NewRing) {
         let keys = std::mem::take(&mut new.keys);
         let Some(ring) = KeyRing::from_parts(new.version, new.active, keys) else { return };
-        let (stamp, active, ids) = (ring.stamp(), ring.active(), ring.ids().collect());
-        cx.channel.keys.peer_keys.insert(server, KeyIds { stamp, ids, active, want: false });
+        let stamp = ring.stamp();
+        let peer_keys = KeyIds { stamp, ids: ring.ids().collect(), active: ring.active(), want: false };
+        cx.channel.keys.peer_keys.insert(server, peer_keys);
+
         if stamp > cx.ring_stamp() {
             cx.adopt_ring(ring);
             if let Some(change) = cx.channel.keys.change.take() {
@@ -44,6 +48,7 @@ impl Gossip {
                 cx.complete_command(change.requester, Err(error.into()));
             }
         }
+
         cx.send(server, &Message::Keys(cx.own_keys(false)));
         self.continue_key_change(cx, members);
     }
@@ -59,12 +64,9 @@ impl Gossip {
         force: bool,
     ) {
         let ring = cx.channel.seals.ring();
-        let add = |key: &ClusterKey| {
-            ring.with(key.clone()).map(|ring| (format!("key {:02x} added", key_id(key)), ring))
-        };
         let plan = match command {
-            Command::KeyAdd { key } => add(key),
-            Command::KeyAddOwn => add(&cx.config.key),
+            Command::KeyAdd { key } => plan_addition(ring, key),
+            Command::KeyAddOwn => plan_addition(ring, &cx.config.key),
             Command::KeyUse { id } if *id == ring.active() => {
                 return cx.complete_command(asker, Ok(format!("key {id:02x} is already in use")));
             }
@@ -77,17 +79,9 @@ impl Gossip {
         };
         let (description, next) = match plan {
             Ok(plan) => plan,
-            Err(error) => {
-                let next = match (command, &error) {
-                    (Command::KeyAddOwn, RingError::Present(_)) => {
-                        "; to add a server that has a different key, copy this server's key file to it and \
-                         restart flip there"
-                    }
-                    _ => "",
-                };
-                return cx.complete_command(asker, Err(format!("{error}{next}")));
-            }
+            Err(error) => return cx.complete_command(asker, Err(describe_refusal(command, &error))),
         };
+
         if cx.channel.keys.change.is_some() {
             let error = "a key change is already in progress on this server; wait for it to finish";
             return cx.complete_command(asker, Err(error.into()));
@@ -97,13 +91,17 @@ impl Gossip {
                          other servers are permanently lost, use --force";
             return cx.complete_command(asker, Err(error.into()));
         }
-        let mut change = RingChange { requester: asker, description, next: Some(next), since: cx.now };
-        if matches!(command, Command::KeyAdd { .. } | Command::KeyAddOwn)
-            && let Some(ring) = change.next.take()
-        {
-            cx.adopt_ring(ring);
-        }
-        cx.channel.keys.change = Some(change);
+
+        // An added key is adopted at once. Other changes wait until all servers have the current
+        // ring.
+        let next = if matches!(command, Command::KeyAdd { .. } | Command::KeyAddOwn) {
+            cx.adopt_ring(next);
+            None
+        } else {
+            Some(next)
+        };
+        cx.channel.keys.change = Some(RingChange { requester: asker, description, next, since: cx.now });
+
         self.send_ring_to_all(cx, members);
         cx.timers.set(NodeTimer::Keys, cx.now + limits::KEY_RETRANSMIT_INTERVAL);
         self.continue_key_change(cx, members);
@@ -127,11 +125,13 @@ impl Gossip {
         if cx.channel.keys.change.is_none() || !self.servers_missing_ring(cx, members).is_empty() {
             return;
         }
+
         if let Some(ring) = cx.channel.keys.change.as_mut().and_then(|change| change.next.take()) {
             cx.adopt_ring(ring);
             self.send_ring_to_all(cx, members);
             return self.continue_key_change(cx, members);
         }
+
         if let Some(change) = cx.channel.keys.change.take() {
             cx.timers.cancel(NodeTimer::Keys);
             let absent: Vec<_> = cx.others().filter(|server| !members.view.is_up(*server)).collect();
@@ -157,6 +157,7 @@ impl Gossip {
             // A server that did not confirm the ring may have been declared down meanwhile.
             return self.continue_key_change(cx, members);
         }
+
         let missing = cx.ids(&self.servers_missing_ring(cx, members)).join(", ");
         if let Some(RingChange { requester, description, next, .. }) = cx.channel.keys.change.take() {
             let error = if next.is_some() {
@@ -169,5 +170,22 @@ impl Gossip {
             };
             cx.complete_command(requester, Err(error));
         }
+    }
+}
+
+/// Returns the description of the change that adds a key, and the ring with that key.
+fn plan_addition(ring: &KeyRing, key: &ClusterKey) -> Result<(String, KeyRing), RingError> {
+    let next = ring.with(key.clone())?;
+    Ok((format!("key {:02x} added", key_id(key)), next))
+}
+
+/// Tells the operator why a key command cannot change the ring.
+fn describe_refusal(command: &Command, error: &RingError) -> String {
+    match (command, error) {
+        (Command::KeyAddOwn, RingError::Present(_)) => format!(
+            "{error}; to add a server that has a different key, copy this server's key file to it and \
+             restart flip there"
+        ),
+        _ => error.to_string(),
     }
 }

@@ -39,9 +39,10 @@ impl MissingFacts {
     fn note_advertised(&mut self, server: usize, generation: u64, seq: u32, now: Time) {
         let missing = self.0.entry(server).or_insert(MissingFactsVersion { generation, seq, since: now });
         if generation > missing.generation {
-            missing.since = now;
+            *missing = MissingFactsVersion { generation, seq, since: now };
+        } else if generation == missing.generation {
+            missing.seq = missing.seq.max(seq);
         }
-        (missing.generation, missing.seq) = (missing.generation, missing.seq).max((generation, seq));
     }
 
     /// Records that facts of a server have arrived. They may be older than the newest ones.

@@ -1,5 +1,6 @@
 //! Knowledge that all servers share: facts about items, flags, script facts and the key ring.
 
+mod anti_entropy;
 pub(crate) mod eligibility;
 pub(crate) mod flags;
 pub(crate) mod item_facts;
@@ -16,8 +17,8 @@ use crate::config::Config;
 use crate::config::index_map::IndexMap;
 use crate::io::DrainingConnections;
 use crate::node::channel::ctx::Ctx;
+use crate::node::gossip::anti_entropy::SyncState;
 use crate::node::gossip::flags::FlagStore;
-use crate::node::gossip::item_facts::SyncState;
 use crate::node::gossip::missing::MissingFacts;
 use crate::node::gossip::script_facts::ScriptFactStore;
 use crate::rules::facts::FactStore;
@@ -66,11 +67,13 @@ impl Gossip {
             script_revision: _,
             draining_connections,
         } = self;
+
         facts.reindex(to);
         flags.renumber(to);
         flags.retain(|server, item| {
             config.server_index(server).is_some() && item.is_none_or(|item| index.find(item).is_some())
         });
+
         scripts.reindex(to);
         for server in to.displaced_servers().filter(|server| *server != config.me) {
             // They may be those of the server that has taken its short id, which others knew
@@ -78,13 +81,12 @@ impl Gossip {
             facts.forget(server);
             scripts.forget(server);
         }
+
         sync.reindex(to);
         missing.reindex(to);
         draining_connections.retain(|item, _| index.find(*item).is_some());
     }
-}
 
-impl Gossip {
     /// Sets which servers are still draining connections of items that have moved, for the status.
     pub(crate) fn set_draining_connections(&mut self, cx: &Ctx, draining: &[DrainingConnections]) {
         self.draining_connections.clear();

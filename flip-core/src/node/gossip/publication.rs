@@ -24,7 +24,8 @@ use crate::wire::message::{FactsMessage, FullState, Message, Ping};
 
 /// The pauses before the repetitions of new facts, the last one first.
 const REPEAT_DELAYS: [Duration; 2] = [Duration::from_millis(120), Duration::from_millis(30)];
-/// The shortest pause between two requests for a server's facts, if a ping shows that they are missing.
+/// The shortest pause between two requests for a server's facts, if a ping shows that they are
+/// missing.
 const MIN_REQUEST_INTERVAL: Duration = Duration::from_millis(20);
 /// The bounds of the backoff for all other requests.
 const MIN_REQUEST_BACKOFF: Duration = Duration::from_millis(100);
@@ -94,7 +95,7 @@ impl Gossip {
         let Some(left) = self.sync.facts_retransmits_left.checked_sub(1) else { return };
         self.sync.facts_retransmits_left = left;
 
-        // It waits for the next publication, which would replace it.
+        // The pause lets the next publication come first, which replaces the repetition.
         let pause = REPEAT_DELAYS[left].max(members.broadcast_interval(cx) * 3 / 2);
         cx.timers.set(NodeTimer::Facts, cx.now + pause);
     }
@@ -141,9 +142,8 @@ impl Gossip {
 
     /// Handles a delta of a server's own facts. After a gap, fetches them whole.
     pub(crate) fn on_delta(&mut self, cx: &mut Ctx, members: &Membership, server: usize, delta: &FactsDelta) {
-        if !self.merge_delta(cx, server, delta)
-            && self.note_facts_version(server, delta.generation, delta.seq, cx.now)
-        {
+        let is_merged = self.merge_delta(cx, server, delta);
+        if !is_merged && self.note_facts_version(server, delta.generation, delta.seq, cx.now) {
             self.fetch_facts(cx, members, server);
         }
     }

@@ -19,6 +19,15 @@ use crate::node::membership::Membership;
 use crate::report::status::PROBLEMS_FACT;
 use crate::wire::message::{MemberId, Message, ScriptFactVersion, ScriptFacts};
 
+/// A script's change to this node's facts.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum ScriptFactUpdate {
+    /// A fact; without a value, the fact is removed.
+    Fact { key: String, value: Option<String> },
+    /// A reason for which this node is inactive, or the end of that reason.
+    Active { active: bool, reason: String },
+}
+
 /// The newest script facts of all servers.
 #[derive(Debug, Default)]
 pub(crate) struct ScriptFactStore {
@@ -49,8 +58,13 @@ impl ScriptFactStore {
 
     /// Returns whether the script facts known of a server are older than this version.
     fn is_older_than(&self, server: usize, generation: u64, seq: u32) -> bool {
+        self.version_of(server) < (generation, seq)
+    }
+
+    /// Returns the generation and the sequence number of a server's script facts; zeros if it has
+    /// none.
+    fn version_of(&self, server: usize) -> (u64, u32) {
         self.servers.get(&server).map_or((0, 0), |published| (published.generation, published.seq))
-            < (generation, seq)
     }
 }
 
@@ -58,6 +72,19 @@ impl ServerScriptFacts {
     /// Returns the fact with this name.
     pub(crate) fn get(&self, key: &str) -> Option<&str> {
         self.facts.get(key).map(String::as_str)
+    }
+
+    /// Applies an update. Returns true if it has changed anything.
+    fn apply(&mut self, update: ScriptFactUpdate) -> bool {
+        match update {
+            ScriptFactUpdate::Fact { key, value: Some(value) } => {
+                let previous = self.facts.insert(key, value.clone());
+                previous != Some(value)
+            }
+            ScriptFactUpdate::Fact { key, value: None } => self.facts.remove(&key).is_some(),
+            ScriptFactUpdate::Active { active: true, reason } => self.inactive.remove(&reason),
+            ScriptFactUpdate::Active { active: false, reason } => self.inactive.insert(reason),
+        }
     }
 
     /// Returns their approximate size in a datagram.
@@ -113,8 +140,6 @@ impl Gossip {
         members: &Membership,
         update: ScriptFactUpdate,
     ) -> Result<String, String> {
-        let me = cx.config.me;
-        let mut published = self.scripts.servers.get(&me).cloned().unwrap_or_default();
         let name = match &update {
             ScriptFactUpdate::Fact { key, .. } => key,
             ScriptFactUpdate::Active { reason, .. } => reason,
@@ -127,17 +152,14 @@ impl Gossip {
             ));
         }
         let is_daemon_fact = name == PROBLEMS_FACT;
-        let changed = match update {
-            ScriptFactUpdate::Fact { key, value: Some(value) } => {
-                published.facts.insert(key, value.clone()) != Some(value)
-            }
-            ScriptFactUpdate::Fact { key, value: None } => published.facts.remove(&key).is_some(),
-            ScriptFactUpdate::Active { active: true, reason } => published.inactive.remove(&reason),
-            ScriptFactUpdate::Active { active: false, reason } => published.inactive.insert(reason),
-        };
+
+        let me = cx.config.me;
+        let mut published = self.scripts.servers.get(&me).cloned().unwrap_or_default();
+        let changed = published.apply(update);
         if !changed {
             return Ok("unchanged".to_owned());
         }
+
         // The facts of the daemon itself are dropped in favour of those of scripts.
         if !published.is_within_limits() && !is_daemon_fact {
             published.facts.remove(PROBLEMS_FACT);
@@ -150,6 +172,7 @@ impl Gossip {
                 limits::MAX_SCRIPT_FACTS_LEN
             ));
         }
+
         published.generation = cx.generation;
         published.seq += 1;
         self.replace_script_facts(cx, members, me, published);
@@ -177,6 +200,7 @@ impl Gossip {
         for to in members.up_others(cx) {
             self.send_script_facts(cx, to, cx.config.me);
         }
+
         if self.scripts.retransmits_left > 0 {
             self.scripts.retransmits_left -= 1;
             cx.timers.set(NodeTimer::ScriptFacts, cx.now + limits::BROADCAST_RETRANSMIT_INTERVAL);
@@ -204,6 +228,7 @@ impl Gossip {
         if message.seq == 0 || !self.scripts.is_older_than(server, message.about.generation, message.seq) {
             return;
         }
+
         let published = ServerScriptFacts {
             generation: message.about.generation,
             seq: message.seq,
@@ -226,9 +251,11 @@ impl Gossip {
     ) {
         let before: BTreeSet<_> = self.inactive_reasons(members, server).into_iter().collect();
         debug_assert!(published.is_within_limits(), "stored script facts must fit into a datagram");
+
         self.scripts.servers.insert(server, published);
         self.revision += 1;
         self.script_revision += 1;
+
         let after: BTreeSet<_> = self.inactive_reasons(members, server).into_iter().collect();
         for reason in before.symmetric_difference(&after) {
             let inactive = after.contains(reason);
@@ -255,6 +282,7 @@ impl Gossip {
                 seq: published.seq,
             })
             .collect();
+
         if versions.len() > limits::MAX_SCRIPT_FACT_VERSIONS {
             versions.shuffle(&mut cx.rng);
             versions.truncate(limits::MAX_SCRIPT_FACT_VERSIONS);
@@ -265,45 +293,48 @@ impl Gossip {
     /// Handles the list of versions that `from` knows. Sends it what it lacks, and asks for what
     /// this node lacks.
     pub(crate) fn on_script_versions(&mut self, cx: &mut Ctx, from: usize, versions: &[ScriptFactVersion]) {
-        let mut known = BTreeMap::new();
-        let mut missed = false;
+        let mut their_versions = BTreeMap::new();
+        let mut lacks_facts = false;
         for entry in versions {
             let Some(server) = cx.server_of(entry.about) else { continue };
-            known.insert(server, (entry.about.generation, entry.seq));
-            missed |= server != cx.config.me
+            their_versions.insert(server, (entry.about.generation, entry.seq));
+            lacks_facts |= server != cx.config.me
                 && self.scripts.is_older_than(server, entry.about.generation, entry.seq);
         }
+
+        // A full list may be a selection, which says nothing about the servers that it leaves out.
         let is_complete = versions.len() < limits::MAX_SCRIPT_FACT_VERSIONS;
-        let behind = |(server, published): (&usize, &ServerScriptFacts)| {
-            let behind =
-                known.get(server).map_or(is_complete, |known| *known < (published.generation, published.seq));
-            (behind && *server != from).then_some(*server)
-        };
-        let behind: Vec<_> = self.scripts.servers.iter().filter_map(behind).collect();
-        for server in behind {
+        let mut newer_here = Vec::new();
+        for (&server, published) in &self.scripts.servers {
+            let is_newer = match their_versions.get(&server) {
+                Some(theirs) => *theirs < (published.generation, published.seq),
+                None => is_complete,
+            };
+            if is_newer && server != from {
+                newer_here.push(server);
+            }
+        }
+        for server in newer_here {
             self.send_script_facts(cx, from, server);
         }
-        if missed {
-            // The answer to a selection is about the same servers. Another random one would rarely name
-            // what is missing, and would be answered in turn.
-            let own = |entry: &ScriptFactVersion| {
-                let Some(server) = cx.server_of(entry.about) else { return *entry };
-                let published = self.scripts.servers.get(&server);
-                let (generation, seq) = published.map_or((0, 0), |it| (it.generation, it.seq));
-                ScriptFactVersion { about: MemberId { generation, ..entry.about }, seq }
+
+        if lacks_facts {
+            // The answer to a selection is about the same servers. Another random one would rarely
+            // name what is missing, and would be answered in turn.
+            let own_versions = if is_complete {
+                self.script_versions(cx)
+            } else {
+                versions.iter().map(|theirs| self.own_script_version(cx, *theirs)).collect()
             };
-            let versions =
-                if is_complete { self.script_versions(cx) } else { versions.iter().map(own).collect() };
-            cx.send(from, &Message::Heard(versions));
+            cx.send(from, &Message::Heard(own_versions));
         }
     }
-}
 
-/// A script's change to this node's facts.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum ScriptFactUpdate {
-    /// A fact; without a value, the fact is removed.
-    Fact { key: String, value: Option<String> },
-    /// A reason for which this node is inactive, or the end of that reason.
-    Active { active: bool, reason: String },
+    /// Returns this node's version for the server that `theirs` is about, or `theirs` if the config
+    /// has no such server.
+    fn own_script_version(&self, cx: &Ctx, theirs: ScriptFactVersion) -> ScriptFactVersion {
+        let Some(server) = cx.server_of(theirs.about) else { return theirs };
+        let (generation, seq) = self.scripts.version_of(server);
+        ScriptFactVersion { about: MemberId { generation, ..theirs.about }, seq }
+    }
 }

@@ -1,0 +1,247 @@
+//! Anti-entropy: servers compare digests of what they know, and exchange their whole state if that
+//! reveals a lost update.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use rand::RngExt;
+use rand::seq::IndexedRandom;
+
+use crate::base::limits;
+use crate::base::time::Time;
+use crate::config::index_map::IndexMap;
+use crate::node::channel::ctx::{Ctx, NodeTimer};
+use crate::node::gossip::Gossip;
+use crate::node::membership::Membership;
+use crate::rules::view::Liveness;
+use crate::wire::message::{FullState, Message, StateDigest};
+
+/// How long a node that has just started waits for a state before it asks again.
+const FIRST_STATE_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// The state of the exchange with the other servers.
+#[derive(Debug, Default, Hash)]
+pub(crate) struct SyncState {
+    /// Number of times that the newest facts are still to be sent again.
+    pub(super) facts_retransmits_left: usize,
+    /// True if another server was up since this generation began.
+    contacted: bool,
+    /// When a full state was last requested.
+    state_requested_at: Option<Time>,
+    /// The server that has not answered that request yet.
+    state_requested_from: Option<usize>,
+    /// True if a request was repeated after [`FIRST_STATE_TIMEOUT`].
+    has_repeated_request: bool,
+    /// True if a digest waits to be piggybacked on a datagram.
+    digest_due: bool,
+    /// When lost facts were last requested, by server.
+    pub(super) facts_requested_at: BTreeMap<usize, Time>,
+    /// Since when all digests of other servers have differed from this node's.
+    differs_since: Option<Time>,
+    /// True once another server has sent all its flags, or a digest that matches this node's.
+    pub(crate) knows_flags: bool,
+}
+
+impl SyncState {
+    /// Records the comparison of a digest. Returns true if all digests have differed for
+    /// `patience`. The period then starts anew.
+    fn has_differed_for(&mut self, differs: bool, patience: Duration, now: Time) -> bool {
+        if !differs {
+            self.differs_since = None;
+            return false;
+        }
+
+        let since = *self.differs_since.get_or_insert(now);
+        if now.since(since) < patience {
+            return false;
+        }
+        self.differs_since = None;
+        true
+    }
+
+    /// Records that a server has sent its state.
+    pub(crate) fn on_state_response(&mut self, server: usize) {
+        if self.state_requested_from == Some(server) {
+            self.state_requested_from = None;
+        }
+    }
+
+    pub(crate) fn reindex(&mut self, to: &IndexMap) {
+        let Self {
+            facts_retransmits_left: _,
+            contacted: _,
+            state_requested_at: _,
+            state_requested_from,
+            has_repeated_request: _,
+            digest_due: _,
+            facts_requested_at,
+            differs_since: _,
+            knows_flags: _,
+        } = self;
+        *state_requested_from = state_requested_from.and_then(|server| to.server(server));
+        to.by_server(facts_requested_at);
+    }
+
+    /// Returns true on the first call in each generation.
+    pub(crate) fn take_first_contact(&mut self) -> bool {
+        !std::mem::replace(&mut self.contacted, true)
+    }
+
+    /// Resets the first contact for a new generation.
+    pub(crate) fn reset_first_contact(&mut self) {
+        self.contacted = false;
+    }
+}
+
+impl Gossip {
+    /// Sends a digest to all servers that are up, so that they learn which config this node runs.
+    pub(crate) fn send_digest_to_all(&mut self, cx: &mut Ctx, members: &Membership) {
+        let servers = members.up_others(cx);
+        self.send_digest_to(cx, members, servers);
+    }
+
+    /// Tells the other servers that this node runs another config. `tells_few` is what
+    /// [`Membership::expect_shared_change`] has returned.
+    pub(crate) fn announce_config(&mut self, cx: &mut Ctx, members: &mut Membership, tells_few: bool) {
+        let servers = if tells_few { members.finish_shared_change(cx) } else { members.up_others(cx) };
+        self.send_digest_to(cx, members, servers);
+    }
+
+    fn send_digest_to(&mut self, cx: &mut Ctx, members: &Membership, servers: Vec<usize>) {
+        let digest = self.digest(cx, members, cx.config.me);
+        for server in servers {
+            let content = members.content_hash_for(cx, server);
+            cx.send(server, &Message::Digest(StateDigest { content, ..digest }));
+        }
+    }
+
+    /// Returns hashes of everything that this node knows, for another server.
+    pub(crate) fn digest(&self, cx: &Ctx, members: &Membership, to: usize) -> StateDigest {
+        StateDigest {
+            members: members.view.digest(),
+            facts: self.facts.digest(),
+            electorate: cx.voters_hash,
+            content: members.content_hash_for(cx, to),
+            marks: self.flags.digest(),
+        }
+    }
+
+    /// Compares a server's digest with this node's. Reports a different config, and requests the
+    /// whole state if anything else differs. `changing` is true while a change of the config is
+    /// still being replicated between the two.
+    pub(crate) fn on_digest(
+        &mut self,
+        cx: &mut Ctx,
+        members: &mut Membership,
+        server: usize,
+        digest: StateDigest,
+        changing: bool,
+    ) {
+        let own = self.digest(cx, members, server);
+        members.on_config_hashes(cx, server, digest.electorate, digest.content, changing);
+
+        let differs = digest.members != own.members || digest.facts != own.facts || digest.marks != own.marks;
+        self.sync.knows_flags |= digest.marks == own.marks;
+        cx.history.record_digest_comparison(cx.hash_of(server), differs, cx.now);
+
+        // In a large cluster some news is nearly always on its way, and the whole state is long.
+        let patience = if cx.is_large_cluster() { limits::STALE_FACTS_TIMEOUT } else { Duration::ZERO };
+        let keeps_differing = self.sync.has_differed_for(differs, patience, cx.now);
+
+        // No digest covers flaps. A server that has missed this node's would leave items to it
+        // during its hold-down.
+        let is_held_down =
+            members.is_full_mesh(cx) && cx.now < members.hold_down_end(cx, cx.config.me, cx.now);
+        if keeps_differing || is_held_down {
+            self.request_state(cx, members, server);
+        }
+    }
+
+    /// Exchanges the whole state with a server. Does nothing if the last exchange with any server
+    /// began less than half a digest interval ago.
+    pub(crate) fn request_state(&mut self, cx: &mut Ctx, members: &Membership, server: usize) {
+        let pause = cx.config.timing.digest_interval / 2 * members.overload_factor(cx);
+        if self.sync.state_requested_at.is_some_and(|last| cx.now.since(last) < pause) {
+            return;
+        }
+
+        self.sync.state_requested_at = Some(cx.now);
+        self.sync.state_requested_from = Some(server);
+        cx.send_long_request(server, &self.full_state(cx, members, true, cx.now), true);
+    }
+
+    /// Repeats a request for the state at once: `server` may have refused the last one because it
+    /// did not know this session.
+    pub(crate) fn retry_state_request(&mut self, cx: &mut Ctx, members: &Membership, server: usize) {
+        if self.sync.state_requested_from == Some(server) {
+            self.sync.state_requested_at = None;
+            self.request_state(cx, members, server);
+        }
+    }
+
+    /// Repeats an unanswered request for the state once after the start. It may have overtaken the
+    /// proof of this session, and only the state says which servers have left before.
+    pub(crate) fn repeat_first_state_request(&mut self, cx: &mut Ctx, members: &Membership) {
+        let Some(server) = self.sync.state_requested_from else { return };
+        let is_overdue =
+            self.sync.state_requested_at.is_some_and(|at| cx.now.since(at) >= FIRST_STATE_TIMEOUT);
+        if !is_overdue || self.sync.has_repeated_request || !members.is_in_startup_grace(cx) {
+            return;
+        }
+
+        if cx.others().any(|other| members.view.get(other).life == Liveness::Unknown) {
+            self.sync.has_repeated_request = true;
+            self.retry_state_request(cx, members, server);
+        }
+    }
+
+    /// Returns everything that this node knows. `answer` asks the receiver for its own state.
+    pub(crate) fn full_state(&self, cx: &Ctx, members: &Membership, answer: bool, now: Time) -> Message {
+        let servers = 0..cx.config.servers.len();
+        Message::State(FullState {
+            answer,
+            generation: cx.generation,
+            members: servers.clone().map(|server| members.member_record(cx, server, now)).collect(),
+            facts: servers
+                .filter(|server| self.facts.of(*server).generation > 0)
+                .map(|server| (cx.config.servers[server].short.0, self.facts.to_wire(server, now, true)))
+                .collect(),
+            marks: self.flags.all(),
+        })
+    }
+
+    /// Returns the server that gets a digest now, and schedules the next one. If SWIM probes the
+    /// servers, the digest is piggybacked on its next datagram instead.
+    pub(crate) fn on_digest_timer(&mut self, cx: &mut Ctx, members: &Membership) -> Option<usize> {
+        let jitter = cx.rng.random_range(0.8..1.2);
+        cx.timers.set(NodeTimer::Digest, cx.now + cx.config.timing.digest_interval.mul_f64(jitter));
+
+        if members.is_full_mesh(cx) {
+            return members.up_others(cx).choose(&mut cx.rng).copied();
+        }
+        // SWIM sends something to a random member several times a second.
+        self.sync.digest_due = true;
+        None
+    }
+
+    /// Returns true if a digest is due and can be piggybacked on a datagram to this member. It then
+    /// counts as sent.
+    pub(crate) fn take_piggyback_digest(&mut self, members: &Membership, to: usize) -> bool {
+        members.view.is_up(to) && std::mem::take(&mut self.sync.digest_due)
+    }
+
+    /// Sends a server the digest of what this node knows, and the versions of the script facts.
+    pub(crate) fn send_digest(&mut self, cx: &mut Ctx, members: &Membership, to: usize) {
+        cx.send(to, &Message::Digest(self.digest(cx, members, to)));
+        self.send_script_versions(cx, to);
+    }
+
+    /// Retries failed or doubtful paths to other servers, and reports changes.
+    pub(crate) fn run_path_timer(&mut self, cx: &mut Ctx, members: &mut Membership) {
+        let Some(doubtful) = members.probe_transports(cx) else { return };
+        for server in doubtful {
+            cx.send_long_request(server, &self.full_state(cx, members, true, cx.now), true);
+        }
+        members.report_all_transports(cx);
+    }
+}

@@ -2,7 +2,7 @@
 //! (V12), or a founding on the operator's word (V10).
 
 use super::VoterAgreement;
-use super::departures::presence;
+use super::departures::{is_staying, presence};
 use crate::base::limits;
 use crate::base::quorum::majority;
 use crate::base::voter_set::{ClusterFounding, Voter, VoterSet};
@@ -30,49 +30,92 @@ impl VoterAgreement {
             VoterSource::Unfounded => return Some(self.first_set(&mut base.cx, None)),
             VoterSource::Legacy { abandoned } => return Some(self.first_set(&mut base.cx, *abandoned)),
         };
-        let ready = |name: &str| self.ready_voter(base, replica, name);
-        let presence = |name: &str| presence(base, name);
-        let eligible =
-            |name: &str| ready(name).filter(|_| set.involves(name) || presence(name) == Presence::Staying);
-        let step = || {
-            let goal = self.goal.as_ref()?;
-            let staying = |name: &str| ready(name).filter(|_| presence(name) == Presence::Staying);
-            if let Some(next) = goal.hand_over(&set.voters, presence, ready) {
-                // A voter that stops undoes nothing, and with a full disk it may never get this goal.
-                let is_leaving = |name: &str| presence(name) == Presence::Leaving;
-                return self.has_support_with(base, replica, is_leaving).then_some(next);
-            }
-            let improve = || goal.improve(&set.voters, &base.cx.config.my().id, staying);
-            let next = goal.step(&set.voters, eligible).or_else(improve);
-            next.filter(|_| self.has_support(base, replica))
-        };
-        // The same voters go on under a higher number if they have no tokens left (V10, V11).
-        let counter = &base.leases.token_counter;
-        let same = || counter.is_full(set.number).then(|| set.voters.clone());
-        // A seat without its disk is of no use, so the new disk need not be able to grant leases
-        // yet.
-        let stored = |name: &str| self.voter_if(base, replica, name, VoterStatus::has_stored_state);
-        let next = set.successor(with_new_disks(&set.voters, stored).or_else(step).or_else(same)?);
+
+        let next = set.successor(self.next_voters(base, replica, set)?);
+
         // A sole voter that stays has nobody to wait for.
         let is_sole_voter = set.voters.len() == 1 && set.voters == next.voters;
         let needs_joint_quorum = !is_sole_voter && !set.is_completed_by(&next.voters);
         let former = if needs_joint_quorum { next.former } else { None };
 
-        let mut number = next.number.max(counter.next_set_number());
+        let mut number = next.number.max(base.leases.token_counter.next_set_number());
         if !self.sees_majority(base) {
-            // Most voters have new disks. On those in between, they may have been a cluster of their own (A7).
+            // Most voters have new disks. On the disks that they had in between, they may have been
+            // a cluster of their own (A7).
             number = number.max(wall_clock_seconds(&base.cx));
         }
         Some(VoterSet { number, former, ..next })
     }
 
-    /// Returns the members that must report that they have no set before this node founds one. All must
-    /// after an upgrade (V17), or if edits may have taken present voters off the config's list (V9).
+    /// Returns the voters of the successor of `set`; none if it needs no successor.
+    fn next_voters(
+        &self,
+        base: &LowerLayers,
+        replica: &ReplicaManager,
+        set: &VoterSet,
+    ) -> Option<Vec<Voter>> {
+        // A seat without its disk is of no use, so the new disk need not be able to grant leases
+        // yet.
+        let with_disks = with_new_disks(&set.voters, |name| {
+            self.voter_if(base, replica, name, VoterStatus::has_stored_state)
+        });
+        if with_disks.is_some() {
+            return with_disks;
+        }
+
+        if let Some(voters) = self.step_towards_goal(base, replica, set) {
+            return Some(voters);
+        }
+
+        // The same voters go on under a higher number if they have no tokens left (V10, V11).
+        base.leases.token_counter.is_full(set.number).then(|| set.voters.clone())
+    }
+
+    /// Returns the voters after a hand-over, or else after the next step towards the goal. Either
+    /// needs the support of a majority.
+    fn step_towards_goal(
+        &self,
+        base: &LowerLayers,
+        replica: &ReplicaManager,
+        set: &VoterSet,
+    ) -> Option<Vec<Voter>> {
+        let goal = self.goal.as_ref()?;
+        let ready = |name: &str| self.ready_voter(base, replica, name);
+        let ready_and_staying = |name: &str| if is_staying(base, name) { ready(name) } else { None };
+
+        if let Some(next) = goal.hand_over(&set.voters, |name| presence(base, name), ready) {
+            // A voter that stops undoes nothing, and with a full disk it may never get this goal.
+            let is_supported =
+                self.has_support_with(base, replica, |name| presence(base, name) == Presence::Leaving);
+            return is_supported.then_some(next);
+        }
+
+        // A server that does not stay may keep its seat, but gets no new one.
+        let step = goal
+            .step(&set.voters, |name| if set.involves(name) { ready(name) } else { ready_and_staying(name) });
+        let next = step.or_else(|| goal.improve(&set.voters, &base.cx.config.my().id, ready_and_staying))?;
+        self.has_support(base, replica).then_some(next)
+    }
+
+    /// Returns the members that must report that they have no set before this node founds one. All
+    /// must after an upgrade (V17), or if edits may have taken present voters off the config's list
+    /// (V9).
     pub(super) fn awaited_members(&self, cx: &Ctx, replica: &ReplicaManager) -> Vec<usize> {
-        let needs_all = self.is_legacy() || self.set().is_none() && replica.has_vote_edits();
-        let status = |at: usize| self.peers.get(&cx.config.servers[at].id)?.status;
-        let members = cx.others().filter(|at| needs_all && !cx.config.servers[*at].retired);
-        members.filter(|at| status(*at).is_none_or(|status| status.source.set().is_some())).collect()
+        let needs_all = self.is_legacy() || (self.set().is_none() && replica.has_vote_edits());
+        if !needs_all {
+            return Vec::new();
+        }
+
+        let mut awaited = Vec::new();
+        for server in cx.others() {
+            let spec = &cx.config.servers[server];
+            let status = self.peers.get(&spec.id).and_then(|peer| peer.status);
+            let has_reported = status.is_some_and(|status| status.source.set().is_none());
+            if !spec.retired && !has_reported {
+                awaited.push(server);
+            }
+        }
+        awaited
     }
 
     /// Returns the first set of a new founding, with the voters of the config.
@@ -80,6 +123,7 @@ impl VoterAgreement {
         self.founding_of(cx, &cx.config.voters.clone(), replaced)
     }
 
+    /// Returns the first set of a new founding, with these servers as its voters.
     pub(super) fn founding_of(
         &self,
         cx: &mut Ctx,
@@ -126,35 +170,44 @@ impl VoterAgreement {
         name: &str,
         test: fn(&VoterStatus) -> bool,
     ) -> Option<Voter> {
-        let (server, status) = (base.cx.config.servers.with_id(name)?, self.status_of(base, replica, name)?);
+        let server = base.cx.config.servers.with_id(name)?;
+        let status = self.status_of(base, replica, name)?;
         let has_founding = status.source.set()?.id.founding == self.set()?.founding.id;
         (test(&status) && has_founding).then(|| self.as_voter(&base.cx, server))
     }
 
-    /// Founds anew with the voters of the config, if the operator has asked for that and the present
-    /// voters cannot agree (V10).
+    /// Founds anew with the voters of the config, if the operator has asked for that and the
+    /// present voters cannot agree (V10).
     pub(super) fn found_by_force(&mut self, base: &mut LowerLayers, replica: &mut ReplicaManager) {
         let now = base.cx.now;
         // Right after its start, this node has not heard the voters that are up.
         if !base.members.is_discovery_done(&base.cx, now) {
             return;
         }
+
         if replica.take_forced_change() {
             // The voters may have fallen silent only a moment ago.
             self.forced_until = now + limits::PROPOSAL_TTL;
         }
-        let is_allowed = std::mem::take(&mut self.has_edited_file) || now < self.forced_until;
-        let Some(set) = self.set().filter(|_| is_allowed) else { return };
+
+        let is_allowed = self.has_edited_file || now < self.forced_until;
+        self.has_edited_file = false;
+        if !is_allowed {
+            return;
+        }
+        let Some(set) = self.set() else { return };
         if self.may_have_joint_quorum(base, set) {
             return;
         }
+
         let Some(goal) = &self.goal else { return };
         let intended = replica.intended_voters(set, goal);
-        let is_other = set.all_voters().any(|voter| !intended.contains(&voter.name))
+        let differs = set.all_voters().any(|voter| !intended.contains(&voter.name))
             || intended.iter().any(|name| !set.involves(name));
         let servers: Vec<_> =
             intended.iter().filter_map(|name| base.cx.config.servers.with_id(name)).collect();
-        if is_other && !servers.is_empty() {
+
+        if differs && !servers.is_empty() {
             let set = self.founding_of(&mut base.cx, &servers, Some(set.founding));
             self.forced_until = now;
             self.change_source(base, VoterSource::Member(set));
@@ -162,22 +215,26 @@ impl VoterAgreement {
         }
     }
 
-    /// Answers the edits that wait for a change of the voters, and copies the voters into the catalog
-    /// for older releases (V17), once the goal is reached as far as servers are up.
+    /// Answers the edits that wait for a change of the voters, and copies the voters into the
+    /// catalog for older releases (V17), once the goal is reached as far as servers are up.
     pub(super) fn finish_edits(&self, base: &mut LowerLayers, replica: &mut ReplicaManager) {
         let (Some(set), Some(goal)) = (self.set(), &self.goal) else {
             return self.answer_edits(base, replica, self.set().is_none());
         };
+
         let config = &base.cx.config;
         let is_up =
             |name: &str| config.servers.with_id(name).is_some_and(|server| base.members.view.is_up(server));
-        let mut unwanted = set.all_voters().filter(|voter| !goal.allows(&voter.name));
-        let is_reached = set.is_settled() && unwanted.clone().next().is_none();
+
+        let is_reached = set.is_settled() && set.all_voters().all(|voter| goal.allows(&voter.name));
         // Nobody has to keep a former voter running that is down already.
-        let is_needed = unwanted.any(|voter| is_up(&voter.name) || set.voters.contains(voter));
-        let is_done = !is_needed && !goal.candidates(&set.voters).any(is_up);
-        let first = set.voters.iter().find(|voter| is_up(&voter.name));
-        let is_first = first.is_some_and(|voter| voter.name == config.my().id);
+        let mut unwanted = set.all_voters().filter(|voter| !goal.allows(&voter.name));
+        let needs_unwanted = unwanted.any(|voter| is_up(&voter.name) || set.voters.contains(voter));
+        let is_done = !needs_unwanted && !goal.candidates(&set.voters).any(is_up);
+
+        let first_up = set.voters.iter().find(|voter| is_up(&voter.name));
+        let is_first = first_up.is_some_and(|voter| voter.name == config.my().id);
+
         if is_reached && is_done && is_first && self.has_support(base, replica) {
             replica.copy_voters(base, replica.intended_voters(set, goal));
         }

@@ -1,5 +1,5 @@
-//! Runs Paxos ([`crate::rules::voters::paxos`]) among the voters, or among the founders: who proposes
-//! when, and who may answer.
+//! Runs Paxos ([`crate::rules::voters::paxos`]) among the voters, or among the founders: who
+//! proposes when, and who may answer.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -81,12 +81,14 @@ impl VoterAgreement {
             }
             return;
         }
+
         if from != base.cx.config.me {
             // Another proposer is at work.
             self.attempt.waiting_since = self.attempt.waiting_since.max(Some(base.cx.now + POLL_INTERVAL));
         }
         self.update(|state| vote(&mut state.acceptor));
         base.cx.voting.is_founding = self.state.acceptor.accepted.is_some();
+
         self.attempt.unanswered.insert(base.cx.config.servers[from].id.clone());
         self.send_votes(base);
     }
@@ -97,8 +99,10 @@ impl VoterAgreement {
         if !self.writer.has_stored(&self.state) {
             return;
         }
+
         for name in std::mem::take(&mut self.attempt.unanswered) {
-            let (disk, vote) = (self.state.disk, self.state.acceptor.clone());
+            let disk = self.state.disk;
+            let vote = self.state.acceptor.clone();
             match base.cx.config.servers.with_id(&name) {
                 Some(server) if server == base.cx.config.me => {
                     self.on_vote(base, server, instance, disk, vote)
@@ -122,58 +126,80 @@ impl VoterAgreement {
         let Some((_, proposer)) = attempt.proposer.as_mut().filter(|(own, _)| *own == instance) else {
             return;
         };
+
         self.is_due = true;
         attempt.highest.round = attempt.highest.round.max(vote.promised.round);
-        if !proposer.on_vote(&base.cx.config.servers[from].id, disk, vote) {
+        let may_continue = proposer.on_vote(&base.cx.config.servers[from].id, disk, vote);
+        if !may_continue {
             attempt.proposer = None;
             attempt.waiting_since = Some(base.cx.now + PROPOSER_DELAY.mul_f64(base.cx.rng.random()));
         }
     }
 
-    /// Starts or continues an attempt to have the next set chosen. Returns false if there is nothing
-    /// to propose, or no quorum to ask.
+    /// Starts or continues an attempt to have the next set chosen. Returns false if there is
+    /// nothing to propose, or no quorum to ask.
     pub(super) fn propose(&mut self, base: &mut LowerLayers, replica: &ReplicaManager) -> bool {
         let instance = self.instance(&base.cx);
+        // The attempt in an instance that is over is given up.
         self.attempt.proposer.take_if(|(own, _)| Some(*own) != instance);
         let Some(instance) = instance else { return false };
+
         let acceptors = self.acceptors(&base.cx);
         let awaited = self.awaited_members(&base.cx, replica);
         let needed = if awaited.is_empty() { &acceptors } else { &awaited };
         let awaits_statuses = self.poll_statuses(base, replica, needed);
-        let own = self.next_set(base, replica);
+
+        let own_set = self.next_set(base, replica);
         // A set that this server has accepted may have been chosen, so it is seen through.
-        let has_work = own.is_some() || self.state.acceptor.accepted.is_some();
+        let has_work = own_set.is_some() || self.state.acceptor.accepted.is_some();
         if !has_work || !self.is_quorum(&base.cx, |name| self.live_disk(base, name)) {
-            (self.attempt.proposer, self.attempt.waiting_since) = (None, None);
+            self.attempt.proposer = None;
+            self.attempt.waiting_since = None;
             return awaits_statuses;
         }
+
         if self.attempt.proposer.is_none() {
-            let is_before =
-                |server: &&usize| **server < base.cx.config.me && base.members.view.is_up(**server);
-            let turn = u32::try_from(acceptors.iter().filter(is_before).count()).unwrap_or(u32::MAX);
-            if base.cx.now < *self.attempt.waiting_since.get_or_insert(base.cx.now) + PROPOSER_DELAY * turn {
-                return true;
-            }
-            self.attempt.highest.round =
-                self.attempt.highest.round.max(self.state.acceptor.promised.round).saturating_add(1);
-            self.attempt.proposer = Some((instance, Proposer::new(self.attempt.highest)));
-            self.attempt.send_at = base.cx.now;
+            self.begin_attempt_if_due(base, instance, &acceptors);
         }
         let Some((_, mut proposer)) = self.attempt.proposer.take() else { return true };
+
+        // A quorum ends the present phase: after the first one a set is proposed, and after the
+        // second one it is chosen.
         if self.is_quorum(&base.cx, |name| proposer.agreement_of(name)) {
             if let Some(chosen) = proposer.proposed {
                 self.change_source(base, VoterSource::Member(chosen));
                 self.broadcast_set(base);
                 return true;
             }
-            if !proposer.propose(own) {
-                // No quorum has accepted this server's set, and its promises keep it from being chosen.
+            if !proposer.propose(own_set) {
+                // No quorum has accepted this server's set, and its promises keep it from being
+                // chosen.
                 proposer.propose(self.state.acceptor.accepted.clone().map(|proposal| proposal.set));
             }
             self.attempt.send_at = base.cx.now;
         }
         self.send_requests(base, replica, instance, proposer);
         true
+    }
+
+    /// Begins an attempt under a new proposal number, once it is this node's turn. The acceptors
+    /// that are up take their turns in the order of the config.
+    fn begin_attempt_if_due(&mut self, base: &LowerLayers, instance: Instance, acceptors: &[usize]) {
+        let LowerLayers { cx, members, .. } = base;
+        let earlier =
+            acceptors.iter().filter(|server| **server < cx.config.me && members.view.is_up(**server));
+        let turn = u32::try_from(earlier.count()).unwrap_or(u32::MAX);
+
+        let attempt = &mut self.attempt;
+        let waiting_since = *attempt.waiting_since.get_or_insert(cx.now);
+        if cx.now < waiting_since + PROPOSER_DELAY * turn {
+            return;
+        }
+
+        attempt.highest.round =
+            attempt.highest.round.max(self.state.acceptor.promised.round).saturating_add(1);
+        attempt.proposer = Some((instance, Proposer::new(attempt.highest)));
+        attempt.send_at = cx.now;
     }
 
     /// Sends the request of the present phase to the acceptors that have not agreed, if it is due.
@@ -184,25 +210,30 @@ impl VoterAgreement {
         instance: Instance,
         proposer: Proposer,
     ) {
-        let (me, number) = (base.cx.config.me, proposer.number);
+        let me = base.cx.config.me;
+        let number = proposer.number;
         let proposal = proposer.proposed.clone().map(|set| Proposal { number, set });
         let mut missing = self.acceptors(&base.cx);
         missing.retain(|server| proposer.agreement_of(&base.cx.config.servers[*server].id).is_none());
         self.attempt.proposer = Some((instance, proposer));
+
         if base.cx.now < self.attempt.send_at {
             return;
         }
         self.attempt.send_at = base.cx.now + POLL_INTERVAL;
+
         for server in missing {
-            match (proposal.clone(), server == me) {
-                (None, true) => self.on_request(base, replica, me, instance, |own| own.on_prepare(number)),
-                (Some(proposal), true) => {
-                    self.on_request(base, replica, me, instance, |own| own.on_accept(proposal))
-                }
-                (None, false) => base.cx.send_to_voter(server, &VoterMessage::Prepare(instance, number)),
-                (Some(proposal), false) => {
-                    base.cx.send_to_voter(server, &VoterMessage::Accept(instance, proposal))
-                }
+            if server == me {
+                self.on_request(base, replica, me, instance, |acceptor| match proposal.clone() {
+                    None => acceptor.on_prepare(number),
+                    Some(proposal) => acceptor.on_accept(proposal),
+                });
+            } else {
+                let request = match proposal.clone() {
+                    None => VoterMessage::Prepare(instance, number),
+                    Some(proposal) => VoterMessage::Accept(instance, proposal),
+                };
+                base.cx.send_to_voter(server, &request);
             }
         }
     }

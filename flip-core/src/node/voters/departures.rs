@@ -1,13 +1,13 @@
-//! Gives a spare the seat of a voter that stops or dies (rule V13), and with `forget_after` removes members
-//! that stay away (V14).
+//! Gives a spare the seat of a voter that stops or dies (rule V13), and with `forget_after` removes
+//! members that stay away (V14).
 //!
 //! ```text
 //!  voter ── stops, or is declared down ──▶ a spare has its seat ── settled ──▶ non-voter
 //!  non-voter ── has left, or is down, for forget_after ──▶ removed ── returns ──▶ joins again
 //! ```
 //!
-//! No message or catalog entry announces a hand-over: each proposer goes by its view, which a restart
-//! clears. So members that all stop at once come back to a set that names only them.
+//! No message or catalog entry announces a hand-over: each proposer goes by its view, which a
+//! restart clears. So members that all stop at once come back to a set that names only them.
 
 use std::time::Duration;
 
@@ -19,6 +19,7 @@ use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::ReplicaManager;
 use crate::rules::lease::quarantine_duration;
+use crate::rules::voters::goal::VoterGoal;
 use crate::rules::voters::handover::Presence;
 use crate::rules::voters::spread::{FailureDomain, ZONE_FACT};
 
@@ -40,67 +41,105 @@ pub(super) fn presence(base: &LowerLayers, name: &str) -> Presence {
         return if members.is_gone(server) { Presence::Down } else { Presence::Staying };
     }
 
-    match (members.has_left(server), members.is_overdue(cx, server)) {
-        (true, true) => Presence::Left,
-        (true, false) => Presence::Leaving,
-        (false, true) => Presence::Dead,
-        (false, false) if members.is_gone(server) => Presence::Down,
-        (false, false) if gossip.is_departing(cx, members, server) => Presence::Leaving,
-        (false, false) => Presence::Staying,
+    let is_overdue = members.is_overdue(cx, server);
+    if members.has_left(server) {
+        if is_overdue { Presence::Left } else { Presence::Leaving }
+    } else if members.is_gone(server) {
+        if is_overdue { Presence::Dead } else { Presence::Down }
+    } else if gossip.is_departing(cx, members, server) {
+        Presence::Leaving
+    } else {
+        Presence::Staying
     }
+}
+
+pub(super) fn is_staying(base: &LowerLayers, name: &str) -> bool {
+    presence(base, name) == Presence::Staying
 }
 
 impl VoterAgreement {
     /// Asks for the statuses that a hand-over needs, and removes members that have stayed away.
     pub(super) fn check_departures(&mut self, base: &mut LowerLayers, replica: &mut ReplicaManager) {
-        let (forget_after, is_leaving) = (base.cx.config.forget_after, base.members.leaving.is_some());
+        let forget_after = base.cx.config.forget_after;
         if forget_after.is_none() && !self.is_handing_over(base) && !self.has_vacant_seat(base) {
             return;
         }
-        let next = base.cx.now + if is_leaving { POLL_INTERVAL } else { CHECK_INTERVAL };
+
+        let interval = if base.members.leaving.is_some() { POLL_INTERVAL } else { CHECK_INTERVAL };
+        let next = base.cx.now + interval;
         let is_due = self.departures_due <= base.cx.now;
         self.departures_due = if is_due { next } else { next.min(self.departures_due) };
         base.cx.timers.set_earlier(NodeTimer::Voters, self.departures_due);
-        if is_due && base.cx.is_voter() {
+        if !is_due {
+            return;
+        }
+
+        if base.cx.is_voter() {
             self.update_zones(base);
         }
-        let (Some(set), Some(goal), true) = (self.set(), &self.goal, is_due) else { return };
-        let (me, stays) = (&base.cx.config.my().id, |name: &&str| presence(base, name) == Presence::Staying);
-        let seated = set.voters.iter().map(|voter| voter.name.as_str());
-        let mut asked: Vec<_> =
-            seated.clone().filter(|_| is_leaving && self.seat_changed_at.is_some()).collect();
-        if set.involves(me) {
-            let spares = match seated.clone().all(|name| stays(&name)) {
-                true => goal.useful_spares(&set.voters),
-                false => goal.unseated(&set.voters).collect(),
-            };
-            let is_unready = |name: &&str| self.ready_voter(base, replica, name).is_none();
-            asked.extend(spares.into_iter().filter(stays).take(MAX_AUTO_VOTERS).filter(is_unready));
+        let (Some(set), Some(goal)) = (self.set(), &self.goal) else { return };
+
+        let asked = self.servers_to_ask(base, replica, set, goal);
+        for server in base.members.up_others(&base.cx) {
+            if asked.contains(&server) {
+                self.send_status(base, replica, server, true);
+            }
         }
-        let is_first = seated.clone().find(stays) == Some(me);
-        let asked: Vec<_> = asked.iter().filter_map(|name| base.cx.config.servers.with_id(name)).collect();
-        for server in base.members.up_others(&base.cx).into_iter().filter(|server| asked.contains(server)) {
-            self.send_status(base, replica, server, true);
-        }
-        if let Some(forget_after) = forget_after.filter(|_| is_first && set.is_settled())
+
+        // Only the first voter that stays removes members (V14).
+        let first_staying = set.voters.iter().find(|voter| is_staying(base, &voter.name));
+        let is_first = first_staying.is_some_and(|voter| voter.name == base.cx.config.my().id);
+        if let Some(forget_after) = forget_after
+            && is_first
+            && set.is_settled()
             && self.has_support(base, replica)
         {
             replica.forget_members(base, set, forget_after);
         }
     }
 
+    /// Returns the servers whose status a hand-over needs: the voters if this server leaves and has
+    /// had a seat, and the spares that are not known to be ready if it has one.
+    fn servers_to_ask(
+        &self,
+        base: &LowerLayers,
+        replica: &ReplicaManager,
+        set: &VoterSet,
+        goal: &VoterGoal,
+    ) -> Vec<usize> {
+        let mut names = Vec::new();
+        if base.members.leaving.is_some() && self.seat_changed_at.is_some() {
+            names.extend(set.voters.iter().map(|voter| voter.name.as_str()));
+        }
+
+        if set.involves(&base.cx.config.my().id) {
+            let spares = if set.voters.iter().all(|voter| is_staying(base, &voter.name)) {
+                goal.useful_spares(&set.voters)
+            } else {
+                goal.unseated(&set.voters).collect()
+            };
+            let staying = spares.into_iter().filter(|name| is_staying(base, name)).take(MAX_AUTO_VOTERS);
+            names.extend(staying.filter(|name| self.ready_voter(base, replica, name).is_none()));
+        }
+
+        names.iter().filter_map(|name| base.cx.config.servers.with_id(name)).collect()
+    }
+
     /// Returns whether a spare that votes is gone, and another one could take its seat.
     fn has_vacant_seat(&self, base: &LowerLayers) -> bool {
         let (Some(set), Some(goal)) = (self.set(), &self.goal) else { return false };
-        let stays = |name: &str| presence(base, name) == Presence::Staying;
-        let is_vacant = |voter: &Voter| goal.spares.contains_key(&voter.name) && !stays(&voter.name);
-        set.voters.iter().any(is_vacant) && goal.unseated(&set.voters).any(stays)
+        let is_vacant = set
+            .voters
+            .iter()
+            .any(|voter| goal.spares.contains_key(&voter.name) && !is_staying(base, &voter.name));
+        is_vacant && goal.unseated(&set.voters).any(|name| is_staying(base, name))
     }
 
     /// Replaces the subnets of the goal by the zones that members name.
     pub(super) fn update_zones(&mut self, base: &LowerLayers) {
         let LowerLayers { cx, members, gossip, .. } = base;
-        for (name, domain) in self.goal.iter_mut().flat_map(|goal| &mut goal.spares) {
+        let Some(goal) = &mut self.goal else { return };
+        for (name, domain) in &mut goal.spares {
             let facts = cx.config.servers.with_id(name).and_then(|at| gossip.script_facts_of(members, at));
             if let Some(zone) = facts.and_then(|published| published.facts.get(ZONE_FACT)) {
                 *domain = FailureDomain::of_zone(zone);
@@ -110,11 +149,13 @@ impl VoterAgreement {
 
     /// Returns whether a server that was told to stop has to stay, because that helps the others.
     pub(crate) fn delays_stop(&self, base: &LowerLayers, replica: &ReplicaManager) -> bool {
-        let (cx, Some(leaving)) = (&base.cx, &base.members.leaving) else { return false };
+        let cx = &base.cx;
+        let Some(leaving) = &base.members.leaving else { return false };
         let waited = cx.now.since(leaving.since);
         if cx.config.forget_after.is_none() || waited >= handover_timeout(&cx.config) {
             return false;
         }
+
         let Some(set) = self.set() else {
             // The others may need it to choose their first set, or be about to get a seat from it.
             let has_peers = !base.members.up_others(cx).is_empty() || base.members.is_in_startup_grace(cx);
@@ -126,36 +167,60 @@ impl VoterAgreement {
         if !can_agree {
             return false;
         }
+
         if set.involves(&cx.config.my().id) {
             // A server that has just been admitted needs as long to come up.
             let may_get_news = cx.now.since(leaving.admitted_at.unwrap_or(leaving.since)) < STOP_DELAY;
             return may_get_news || !set.is_settled() || self.awaits_others(base, replica, set);
         }
+
+        if self.is_handing_over(base) {
+            return true;
+        }
+
         // A voter that stops too may be about to choose this server.
-        let is_stopping = |voter: &usize| {
-            base.members.view.is_up(*voter) && base.gossip.is_departing(cx, &base.members, *voter)
-        };
-        self.is_handing_over(base) || cx.config.voters.iter().any(is_stopping)
+        cx.config.voters.iter().any(|&voter| {
+            base.members.view.is_up(voter) && base.gossip.is_departing(cx, &base.members, voter)
+        })
     }
 
     /// Returns whether a hand-over is possible once all servers that are up can grant leases, or
     /// whether the voters that stay are a majority only then, as in a rolling restart.
     fn awaits_others(&self, base: &LowerLayers, replica: &ReplicaManager, set: &VoterSet) -> bool {
-        let presence = |name: &str| presence(base, name);
-        let soon_ready = |name: &str| {
-            let server = base.cx.config.servers.with_id(name).filter(|at| base.members.view.is_up(*at))?;
-            let voter = self.as_voter(&base.cx, server);
-            let stays = presence(name) == Presence::Staying;
-            stays.then(|| Voter { disk: voter.disk.or(Some(self.state.disk)), ..voter })
-        };
+        let soon_ready = |name: &str| self.prospective_voter(base, name);
+        if let Some(goal) = &self.goal
+            && goal.hand_over(&set.voters, |name| presence(base, name), soon_ready).is_some()
+        {
+            return true;
+        }
+
+        is_majority(&set.voters, |name| soon_ready(name)?.disk)
+            && !is_majority(&set.voters, |name| self.warm_voter(base, replica, name)?.disk)
+    }
+
+    /// Returns a server as a voter, if it is up and stays. It need not be able to grant leases yet.
+    fn prospective_voter(&self, base: &LowerLayers, name: &str) -> Option<Voter> {
+        let server = base.cx.config.servers.with_id(name)?;
+        if !base.members.view.is_up(server) || !is_staying(base, name) {
+            return None;
+        }
+
+        let voter = self.as_voter(&base.cx, server);
+        Some(Voter { disk: voter.disk.or(Some(self.state.disk)), ..voter })
+    }
+
+    /// Returns a server as a voter, if it stays, can grant leases, and has been up for so long that
+    /// the holders have claimed from it.
+    fn warm_voter(&self, base: &LowerLayers, replica: &ReplicaManager, name: &str) -> Option<Voter> {
+        let LowerLayers { cx, members, .. } = base;
+        let server = cx.config.servers.with_id(name)?;
+
         // After a voter's quarantine, holders take a quarter of a lease to claim from it again.
-        let warm_up = quarantine_duration(base.cx.config.lease) + base.cx.config.lease / 2;
-        let ready = |name: &str| {
-            let up_since = base.members.view.get(base.cx.config.servers.with_id(name)?).since;
-            let is_warm = base.cx.now.since(up_since) >= warm_up;
-            soon_ready(name).filter(|_| is_warm).and(self.ready_voter(base, replica, name))?.disk
-        };
-        self.goal.as_ref().is_some_and(|goal| goal.hand_over(&set.voters, presence, soon_ready).is_some())
-            || is_majority(&set.voters, |name| soon_ready(name)?.disk) && !is_majority(&set.voters, ready)
+        let warm_up = quarantine_duration(cx.config.lease) + cx.config.lease / 2;
+        let is_warm = cx.now.since(members.view.get(server).since) >= warm_up;
+        if !is_warm || !members.view.is_up(server) || !is_staying(base, name) {
+            return None;
+        }
+        self.ready_voter(base, replica, name)
     }
 }

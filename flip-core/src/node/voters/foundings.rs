@@ -1,4 +1,5 @@
-//! Changes this node's founding: it yields to another cluster (rule V18), or founds anew alone (V19).
+//! Changes this node's founding: it yields to another cluster (rule V18), or founds anew alone
+//! (V19).
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -27,8 +28,8 @@ impl VoterAgreement {
         base.cx.now < self.listens_until
     }
 
-    /// Returns whether this node's set has a majority, as far as it knows. Members that have just yielded
-    /// hear none of their new voters, and would otherwise win each other back.
+    /// Returns whether this node's set has a majority, as far as it knows. Members that have just
+    /// yielded hear none of their new voters, and would otherwise win each other back.
     pub(crate) fn knows_majority(&self, base: &LowerLayers) -> bool {
         self.sees_majority(base) || base.cx.now < self.majority_reported_until
     }
@@ -63,7 +64,7 @@ impl VoterAgreement {
             // The leases of a set's successor need a majority of that set too (V4).
             let shares_quorum = set.former.as_ref() == Some(&own.voters) || own.is_completed_by(&set.voters);
             let is_successor = is_same_founding && shares_quorum;
-            let is_split_brain = is_unrelated || may_have_holders && !is_successor;
+            let is_split_brain = is_unrelated || (may_have_holders && !is_successor);
 
             if is_split_brain {
                 base.cx.emit(Alert::SplitBrain { other: from, prevails: false });
@@ -77,7 +78,7 @@ impl VoterAgreement {
             replica.note_founding(set.founding.id);
 
             if is_same_founding && self.sees_majority(base) && set.number <= own.number {
-                // It has voted in sets that the others never had.
+                // This server has voted in sets that the others never had.
                 self.replace_disk(base);
             }
         } else {
@@ -90,7 +91,8 @@ impl VoterAgreement {
         }
     }
 
-    /// Starts a rejoin if this node's first set has only strangers. Its catalog is another cluster's then.
+    /// Starts a rejoin if this node's first set has only strangers. Its catalog is another
+    /// cluster's then.
     pub(super) fn check_first_set(base: &LowerLayers, replica: &mut ReplicaManager, set: &VoterSet) {
         if set.all_voters().all(|voter| base.cx.config.servers.with_id(&voter.name).is_none()) {
             replica.note_replaced(None);
@@ -137,7 +139,8 @@ impl VoterAgreement {
         }
     }
 
-    /// Returns the voters that do not answer from their disks, if the others cannot agree without them.
+    /// Returns the voters that do not answer from their disks, if the others cannot agree without
+    /// them.
     pub(crate) fn missing_voters(&self, base: &LowerLayers) -> Option<Vec<Voter>> {
         let Some(set) = self.set() else { return self.missing_founders(base) };
         if self.could_agree_with(base, |_| false) {
@@ -169,30 +172,36 @@ impl VoterAgreement {
         };
 
         std::iter::once(&set.voters).chain(&set.former).all(|voters| {
-            // One whose name answers from another disk is gone, whatever `may_run` says of its address.
-            let is_silent = |voter: &Voter| self.live_disk(base, &voter.name).is_none();
-            let is_there =
-                |voter: &&Voter| self.has_disk_of(base, voter) || is_silent(voter) && may_run(voter);
-            self.may_have_quorum(base, voters)
-                || voters.iter().filter(is_there).count() >= majority(voters.len())
+            if self.may_have_quorum(base, voters) {
+                return true;
+            }
+
+            // A voter whose name answers from another disk is gone, whatever `may_run` says of its
+            // address.
+            let present = voters.iter().filter(|voter| {
+                self.has_disk_of(base, voter)
+                    || (self.live_disk(base, &voter.name).is_none() && may_run(voter))
+            });
+            present.count() >= majority(voters.len())
         })
     }
 
-    /// Returns whether a voter answers from its disk. One whose status is still missing is presumed to.
+    /// Returns whether a voter answers from its disk. One whose status is still missing is presumed
+    /// to.
     fn has_disk_of(&self, base: &LowerLayers, voter: &Voter) -> bool {
-        let is_up = || {
-            base.cx
-                .config
-                .servers
-                .with_id(&voter.name)
-                .is_some_and(|at| base.members.is_up_and_responsive(at))
-        };
-        self.live_disk(base, &voter.name).map_or_else(is_up, |disk| Some(disk) == voter.disk)
+        if let Some(disk) = self.live_disk(base, &voter.name) {
+            return Some(disk) == voter.disk;
+        }
+
+        let server = base.cx.config.servers.with_id(&voter.name);
+        server.is_some_and(|server| base.members.is_up_and_responsive(server))
     }
 
-    /// Founds the cluster anew with this server as its only voter. The other members get seats as spares do.
+    /// Founds the cluster anew with this server as its only voter. The other members get seats as
+    /// spares do.
     pub(crate) fn found_alone(&mut self, base: &mut LowerLayers, replica: &mut ReplicaManager) {
-        let (me, replaced) = (base.cx.config.me, self.set().map(|set| set.founding));
+        let me = base.cx.config.me;
+        let replaced = self.set().map(|set| set.founding);
         let set = self.founding_of(&mut base.cx, &[me], replaced);
 
         base.members.forget_removal(&mut base.cx);
@@ -203,12 +212,14 @@ impl VoterAgreement {
         self.broadcast_set(base);
     }
 
-    /// Makes a sole voter go on under a number from the wall clock, shortly before its first lease. Nobody
-    /// could tell it that its disk is a snapshot, and which tokens it has used since.
+    /// Makes a sole voter go on under a number from the wall clock, shortly before its first lease.
+    /// Nobody could tell it that its disk is a snapshot, and which tokens it has used since.
     pub(super) fn outdo_own_snapshot(&mut self, base: &mut LowerLayers) {
-        if self.renumber_at.take_if(|at| *at <= base.cx.now).is_none() {
+        if self.renumber_at.is_none_or(|at| base.cx.now < at) {
             return;
         }
+        self.renumber_at = None;
+
         if self.set().is_some_and(|set| set.all_voters().all(|voter| voter.disk == Some(self.state.disk))) {
             base.leases.token_counter.enter_set(super::changes::wall_clock_seconds(&base.cx));
         }

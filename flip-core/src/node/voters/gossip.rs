@@ -1,5 +1,5 @@
-//! Spreads the voter set. Servers send each other their status: with each digest, and while a change
-//! is under way. A server that finds another one behind sends it the set.
+//! Spreads the voter set. Servers send each other their status: with each digest, and while a
+//! change is under way. A server that finds another one behind sends it the set.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -15,7 +15,6 @@ use crate::interface::Alert;
 use crate::node::items::base::LowerLayers;
 use crate::node::leases::claims::Succession;
 use crate::node::replica::ReplicaManager;
-use crate::rules::voters::goal::VoterGoal;
 use crate::rules::voters::split_brain::Side;
 use crate::wire::voters::{
     AGREEMENT_VERSION, MESSAGE_KIND, Reassembly, VoterMessage, VoterSource, VoterStatus,
@@ -36,9 +35,35 @@ pub(super) struct PeerRecord {
     pub(super) status: Option<VoterStatus>,
     /// Its last disk, and the highest revision that it has shown of it.
     pub(super) seen: Option<(DiskId, u64)>,
-    /// The disk and the address of its last status, and since when it has had both.
-    host: Option<(DiskId, SocketAddr, Time)>,
+    /// The host from which its last status came.
+    host: Option<PeerHost>,
     reassembly: Reassembly,
+}
+
+/// The disk and the address of a server, and since when it has had both.
+#[derive(Clone, Copy, Debug)]
+struct PeerHost {
+    disk: DiskId,
+    addr: SocketAddr,
+    since: Time,
+}
+
+impl PeerRecord {
+    /// Records a status that came from `addr`. Returns the highest revision that the server had
+    /// shown of this disk before.
+    fn record_status(&mut self, status: VoterStatus, addr: SocketAddr, now: Time) -> u64 {
+        let known_revision = match self.seen {
+            Some((disk, revision)) if disk == status.disk => revision,
+            _ => 0,
+        };
+        self.seen = Some((status.disk, status.revision.max(known_revision)));
+        self.status = Some(status);
+
+        if self.host.is_none_or(|host| host.disk != status.disk || host.addr != addr) {
+            self.host = Some(PeerHost { disk: status.disk, addr, since: now });
+        }
+        known_revision
+    }
 }
 
 impl VoterAgreement {
@@ -57,16 +82,18 @@ impl VoterAgreement {
         }
     }
 
-    /// Returns whether a server has run on one host for as long as any promise to its name can last.
+    /// Returns whether a server has run on one host for as long as any promise to its name can
+    /// last.
     pub(super) fn succession(&self, base: &LowerLayers, server: usize) -> Succession {
-        let peer = self.peers.get(&base.cx.config.servers[server].id).filter(|peer| peer.status.is_some());
-        let is_same = |(_, addr, since): (DiskId, SocketAddr, Time)| {
-            addr == base.cx.addr_of(server)
-                && base.cx.now.since(since) >= base.leases.longest_promise_duration()
-        };
-        match peer.and_then(|peer| peer.host).is_some_and(is_same) {
-            true => Succession::SameHost,
-            false => Succession::OtherHost,
+        if let Some(peer) = self.peers.get(&base.cx.config.servers[server].id)
+            && peer.status.is_some()
+            && let Some(host) = peer.host
+            && host.addr == base.cx.addr_of(server)
+            && base.cx.now.since(host.since) >= base.leases.longest_promise_duration()
+        {
+            Succession::SameHost
+        } else {
+            Succession::OtherHost
         }
     }
 
@@ -85,15 +112,25 @@ impl VoterAgreement {
 
     /// Returns this node's status, without what it has seen of the receiver.
     pub(super) fn status(&self, base: &LowerLayers, replica: &ReplicaManager) -> VoterStatus {
-        let (now, catalog) = (base.cx.now, replica.catalog_digest());
+        let now = base.cx.now;
         let stored = self.writer.stored.as_ref().filter(|stored| stored.disk == self.state.disk);
         let is_stored = stored.is_some_and(|stored| stored.source.summary() == self.state.source.summary());
-        // Without the catalog, it lacks edits that it has acknowledged, and the length of leases.
+        let is_disk_failing = self.writer.is_failing || replica.cannot_keep_up();
+
+        // Without the catalog, this node lacks edits that it has acknowledged, and the length of
+        // leases.
+        let catalog = replica.catalog_digest();
         let has_catalog = catalog.is_some_and(|catalog| catalog.complete) && !replica.is_replaced();
+        let goal = match &self.goal {
+            Some(goal) if has_catalog => goal.hash(),
+            _ => 0,
+        };
+
+        // The remaining time of the promises is rounded up.
         let promises = self.promises_end.max(base.leases.quarantine_end()).since(now);
         let promises_ms =
             u32::try_from(millis(promises) + u64::from(!promises.is_zero())).unwrap_or(u32::MAX);
-        let is_disk_failing = self.writer.is_failing || replica.cannot_keep_up();
+
         VoterStatus {
             disk: self.state.disk,
             revision: stored.map_or(0, |stored| stored.revision),
@@ -104,7 +141,7 @@ impl VoterAgreement {
             can_vote: has_catalog && stored.is_some() && !is_disk_failing && base.leases.can_grant(now),
             highest_token: base.leases.token_counter.highest,
             catalog: catalog.map_or(0, |catalog| catalog.records),
-            goal: self.goal.as_ref().filter(|_| has_catalog).map_or(0, VoterGoal::hash),
+            goal,
         }
     }
 
@@ -128,26 +165,37 @@ impl VoterAgreement {
         let former = base.cx.voting.former.iter().flat_map(|former| &former.servers);
         let mut voters: Vec<usize> = config.voters.iter().chain(former).copied().collect();
         if !voters.contains(&config.me) {
-            // A holder must learn that the set is settled before the former voters leave.
+            // This node has no vote, and tells one random voter only while it holds leases under a
+            // joint quorum: a holder must learn that the set is settled before the former voters
+            // leave.
             let is_joint = base.cx.voting.former.is_some() && base.leases.holder.count() > 0;
             voters.retain(|voter| is_joint && base.members.view.is_up(*voter));
             let Some(voter) = voters.choose(&mut base.cx.rng) else { return };
             voters = vec![*voter];
         }
-        // What changes with each edit, or as time passes, waits for the next repetition.
-        let status = VoterStatus { highest_token: 0, ..self.status(base, replica) };
-        let status =
-            VoterStatus { revision: 0, catalog: 0, promises_ms: status.promises_ms.and(Some(0)), ..status };
+
+        // Fields that change with each edit, or as time passes, wait for the next repetition.
+        let status = self.status(base, replica);
+        let status = VoterStatus {
+            revision: 0,
+            promises_ms: status.promises_ms.and(Some(0)),
+            highest_token: 0,
+            catalog: 0,
+            ..status
+        };
         let repeats = match &self.state.source {
             VoterSource::Unfounded => true,
             VoterSource::Legacy { .. } => false,
             VoterSource::Member(set) => !set.is_settled(),
         };
-        let is_fresh = |at| !repeats || base.cx.now.since(at) < STATUS_INTERVAL;
-        if self.announced.is_some_and(|(last, at)| last == status && is_fresh(at)) {
+        if let Some((announced, at)) = self.announced
+            && announced == status
+            && (!repeats || base.cx.now.since(at) < STATUS_INTERVAL)
+        {
             return;
         }
         self.announced = Some((status, base.cx.now));
+
         voters.sort_unstable();
         voters.dedup();
         voters.retain(|voter| *voter != config.me && base.members.view.is_up(*voter));
@@ -156,42 +204,54 @@ impl VoterAgreement {
         }
     }
 
-    /// Asks servers for their status: those of `needed` that are up and have sent none, and those that
-    /// should get a vote, until they are ready. Returns whether there are any.
+    /// Asks servers for their status: those of `needed` that are up and have sent none, and those
+    /// that should get a vote, until they are ready. Returns whether there are any.
     pub(super) fn poll_statuses(
         &mut self,
         base: &mut LowerLayers,
         replica: &ReplicaManager,
         needed: &[usize],
     ) -> bool {
-        let config = &base.cx.config;
-        let is_up = |server: &usize| *server != config.me && base.members.view.is_up(*server);
-        let is_missing = |server: &usize| {
-            let has_status =
-                self.peers.get(&config.servers[*server].id).is_some_and(|peer| peer.status.is_some());
-            !has_status && !base.members.answers_below_version(*server, AGREEMENT_VERSION)
-        };
-        let candidates = self
-            .set()
-            .zip(self.goal.as_ref())
-            .into_iter()
-            .flat_map(|(set, goal)| goal.candidates(&set.voters));
-        let candidates = candidates.filter_map(|name| config.servers.with_id(name)).filter(is_up);
-        let missing = needed.iter().copied().filter(is_up).filter(is_missing);
-        let servers: Vec<_> =
-            missing.chain(candidates.take(AUTO_VOTER_TARGET)).take(MAX_POLLED_SERVERS).collect();
+        let servers = self.servers_to_poll(base, needed);
         if servers.is_empty() {
             self.poll_delay = POLL_INTERVAL;
-        } else if base.cx.now >= self.poll_at {
+            return false;
+        }
+
+        if base.cx.now >= self.poll_at {
             self.poll_at = base.cx.now + self.poll_delay;
             self.poll_delay = self.poll_delay.mul_f64(1.2).min(MAX_POLL_DELAY);
-            for server in &servers {
-                self.send_status(base, replica, *server, true);
+            for server in servers {
+                self.send_status(base, replica, server, true);
             }
         }
-        !servers.is_empty()
+        true
     }
 
+    /// Returns the servers that [`Self::poll_statuses`] asks.
+    fn servers_to_poll(&self, base: &LowerLayers, needed: &[usize]) -> Vec<usize> {
+        let config = &base.cx.config;
+        let is_up = |server: &usize| *server != config.me && base.members.view.is_up(*server);
+
+        let mut servers = Vec::new();
+        for server in needed.iter().copied().filter(is_up) {
+            let has_status =
+                self.peers.get(&config.servers[server].id).is_some_and(|peer| peer.status.is_some());
+            if !has_status && !base.members.answers_below_version(server, AGREEMENT_VERSION) {
+                servers.push(server);
+            }
+        }
+
+        if let (Some(set), Some(goal)) = (self.set(), &self.goal) {
+            let candidates = goal.candidates(&set.voters).filter_map(|name| config.servers.with_id(name));
+            servers.extend(candidates.filter(is_up).take(AUTO_VOTER_TARGET));
+        }
+
+        servers.truncate(MAX_POLLED_SERVERS);
+        servers
+    }
+
+    /// Handles the status of another server. `want` is true if it asks for this node's.
     pub(super) fn on_status(
         &mut self,
         base: &mut LowerLayers,
@@ -202,25 +262,21 @@ impl VoterAgreement {
     ) {
         self.is_due = true;
         let peer = self.peers.entry(base.cx.config.servers[from].id.clone()).or_default();
-        let known = peer.seen.filter(|(disk, _)| *disk == status.disk).map_or(0, |(_, revision)| revision);
-        peer.seen = Some((status.disk, status.revision.max(known)));
-        peer.status = Some(status);
-        let addr = base.cx.addr_of(from);
-        if peer.host.is_none_or(|(disk, known, _)| (disk, known) != (status.disk, addr)) {
-            peer.host = Some((status.disk, addr, base.cx.now));
-        }
+        let known_revision = peer.record_status(status, base.cx.addr_of(from), base.cx.now);
         base.members.note_voter_set(from, status.source.set().map(|set| set.id));
         base.leases.token_counter.observe(status.highest_token);
-        if status
+
+        // If the other server has seen a later revision of this disk, the disk is a snapshot.
+        let is_snapshot = status
             .seen
-            .is_some_and(|(disk, revision)| disk == self.state.disk && revision > self.state.revision)
-        {
-            // This disk is a snapshot.
+            .is_some_and(|(disk, revision)| disk == self.state.disk && revision > self.state.revision);
+        if is_snapshot {
             self.replace_disk(base);
         }
+
         let is_behind = self.compare_source(base, from, &status);
         self.count_status(base, replica, from, &status);
-        if want || is_behind || status.revision < known {
+        if want || is_behind || status.revision < known_revision {
             // Only a status that is behind calls for another one, so this exchange ends.
             self.send_status(base, replica, from, false);
         }
@@ -244,7 +300,7 @@ impl VoterAgreement {
                 if theirs.id.number > own.number {
                     return true;
                 }
-                if theirs.id.number < own.number || own.is_settled() && !theirs.is_settled {
+                if theirs.id.number < own.number || (own.is_settled() && !theirs.is_settled) {
                     self.send_set(base, from);
                 } else if theirs.is_settled {
                     self.mark_settled();

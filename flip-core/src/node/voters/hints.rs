@@ -14,26 +14,33 @@ use crate::report::hint::{OperatorHint, StepPrecondition, join_names};
 use crate::rules::lease::quarantine_duration;
 
 impl VoterAgreement {
-    /// Returns whether the set is unsettled, lacks the disk of a voter that is up, or differs from the
-    /// `wanted` config's list, which older releases would go by (V17).
+    /// Returns whether the set is unsettled, lacks the disk of a voter that is up, or differs from
+    /// the `wanted` config's list, which older releases would go by (V17).
     pub(crate) fn is_changing(&self, base: &LowerLayers, wanted: &Config) -> bool {
-        let has_new_disk =
-            |voter: &Voter| self.live_disk(base, &voter.name).is_some_and(|disk| Some(disk) != voter.disk);
-        self.set().is_some_and(|set| {
-            !set.is_settled() || set.voters.iter().any(has_new_disk) || base.cx.config.voters != wanted.voters
-        })
+        let Some(set) = self.set() else { return false };
+        !set.is_settled()
+            || set.voters.iter().any(|voter| self.has_new_disk(base, voter))
+            || base.cx.config.voters != wanted.voters
+    }
+
+    /// Returns whether a voter answers from another disk than the one that its set names.
+    fn has_new_disk(&self, base: &LowerLayers, voter: &Voter) -> bool {
+        self.live_disk(base, &voter.name).is_some_and(|disk| Some(disk) != voter.disk)
     }
 
     /// Returns the voters that run and cannot grant a lease now, if the others could not spare one
     /// more.
     pub(crate) fn unready_voters(&self, base: &LowerLayers, replica: &ReplicaManager) -> Vec<&str> {
         let Some(set) = self.set() else { return Vec::new() };
-        let (mut ready, mut unready) = (0, Vec::new());
+
+        let mut ready = 0;
+        let mut unready = Vec::new();
         for voter in &set.voters {
             // Only voters hear each other's status at once.
-            let can_vote = match base.cx.is_voter() {
-                true => self.status_of(base, replica, &voter.name).map(|status| status.can_vote),
-                false => is_past_quarantine(base, &voter.name),
+            let can_vote = if base.cx.is_voter() {
+                self.status_of(base, replica, &voter.name).map(|status| status.can_vote)
+            } else {
+                is_past_quarantine(base, &voter.name)
             };
             match can_vote {
                 Some(true) => ready += 1,
@@ -41,47 +48,82 @@ impl VoterAgreement {
                 None => {}
             }
         }
+
         if ready > majority(set.voters.len()) { Vec::new() } else { unready }
     }
 
-    /// Returns a hint if the voters that answer are no quorum, although their names suggest one: some
-    /// have lost their disks, or a change still needs former voters.
+    /// Returns a hint if the voters that answer are no quorum, although their names suggest one:
+    /// some have lost their disks, or a change still needs former voters.
     pub(crate) fn hint(&self, base: &LowerLayers) -> Option<OperatorHint> {
-        let (cx, set) = (&base.cx, self.set()?);
-        let lacks_quorum = |voters: &&Vec<Voter>| !self.may_have_quorum(base, voters);
-        let voters = std::iter::once(&set.voters).chain(&set.former).find(lacks_quorum)?;
+        let cx = &base.cx;
+        let set = self.set()?;
+        let voters = std::iter::once(&set.voters)
+            .chain(&set.former)
+            .find(|voters| !self.may_have_quorum(base, voters))?;
         if !base.members.is_discovery_done(cx, cx.now) || base.members.is_removal_confirmed(cx.now) {
             return None;
         }
-        let (mut absent, mut removable, mut blank) = (Vec::new(), Vec::new(), Vec::new());
-        for voter in voters {
-            let server = cx.config.servers.with_id(&voter.name)?;
-            if server != cx.config.me && !base.members.is_up_and_responsive(server) {
-                absent.push(voter.name.clone());
-                removable.extend((!cx.config.servers[server].retired).then(|| voter.name.clone()));
-            } else if self.live_disk(base, &voter.name).is_some_and(|disk| Some(disk) != voter.disk) {
-                blank.push(voter.name.as_str());
-            }
-        }
-        // The usual hint about a lost quorum has the right remedy if it can name all that are absent.
-        let is_usual = !base.members.has_quorum && set.is_settled() && removable == absent;
-        if absent.is_empty() || is_usual {
+
+        let unusable = self.unusable_voters(base, voters)?;
+        // The usual hint about a lost quorum has the right remedy if it can name all that are
+        // absent.
+        let is_usual = !base.members.has_quorum && set.is_settled() && unusable.removable == unusable.absent;
+        if unusable.absent.is_empty() || is_usual {
             return None;
         }
+        Some(unusable.into_hint(&cx.config, set.is_settled()))
+    }
+
+    /// Sorts out the `voters` that cannot vote; none if the config lacks one of them.
+    fn unusable_voters<'a>(&self, base: &LowerLayers, voters: &'a [Voter]) -> Option<UnusableVoters<'a>> {
+        let LowerLayers { cx, members, .. } = base;
+        let mut unusable = UnusableVoters::default();
+        for voter in voters {
+            let server = cx.config.servers.with_id(&voter.name)?;
+            if server != cx.config.me && !members.is_up_and_responsive(server) {
+                unusable.absent.push(voter.name.clone());
+                if !cx.config.servers[server].retired {
+                    unusable.removable.push(voter.name.clone());
+                }
+            } else if self.has_new_disk(base, voter) {
+                unusable.blank.push(&voter.name);
+            }
+        }
+        Some(unusable)
+    }
+}
+
+/// The names of the voters that cannot vote, by the reason.
+#[derive(Default)]
+struct UnusableVoters<'a> {
+    /// Those that do not answer.
+    absent: Vec<String>,
+    /// Those of the absent ones that the config still names.
+    removable: Vec<String>,
+    /// Those that answer from a new disk.
+    blank: Vec<&'a str>,
+}
+
+impl UnusableVoters<'_> {
+    /// Describes why the voters cannot agree, and how to go on without the absent ones.
+    fn into_hint(self, config: &Config, is_settled: bool) -> OperatorHint {
+        let Self { absent, removable, blank } = self;
         let cause = match blank[..] {
-            [] if set.is_settled() => "that takes a majority of the voters".to_owned(),
+            [] if is_settled => "that takes a majority of the voters".to_owned(),
             [] => "a voter change has not finished".to_owned(),
             _ => format!("{} started with an empty state dir and cannot vote yet", join_names(&blank)),
         };
         let problem = format!("no leases are granted and the voters cannot change: {cause}; ");
         let hint = OperatorHint::unreachable_servers(&problem, &absent);
+
         if !removable.is_empty() {
-            return Some(hint.with_removal_step(&removable, true));
+            return hint.with_removal_step(&removable, true);
         }
+
         // They were removed already, so any forced change of a vote makes the others go on alone.
         let change = Map::from_iter([(VOTES.to_owned(), true.into())]);
-        let vote = Edit::ChangeServer { id: cx.config.my().id.clone(), change };
-        Some(hint.run(StepPrecondition::Gone(absent), Command::from_edits(vec![vote], true)))
+        let vote = Edit::ChangeServer { id: config.my().id.clone(), change };
+        hint.run(StepPrecondition::Gone(absent), Command::from_edits(vec![vote], true))
     }
 }
 

@@ -10,8 +10,8 @@
 //!                                       all members are upgraded, and found a set
 //! ```
 //!
-//! A node uses a set as soon as it learns of it. It votes in Paxos, and reports a set as stored, only
-//! from what is on its disk.
+//! A node uses a set as soon as it learns of it. It votes in Paxos, and reports a set as stored,
+//! only from what is on its disk.
 
 mod changes;
 mod consensus;
@@ -44,7 +44,8 @@ use crate::wire::voters::{Acceptor, VoterMessage, VoterSource, VoterState, Voter
 
 /// How often the agreement is looked at while something is under way.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a removed voter stays beyond two leases, so that the others can choose a set without it.
+/// How long a removed voter stays beyond two leases, so that the others can choose a set without
+/// it.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long before the end of its quarantine a sole voter chooses its next set.
@@ -86,7 +87,8 @@ pub(crate) struct VoterAgreement {
     poll_delay: Duration,
     /// When this server stops although the others may need its vote, because it was asked to.
     pub(crate) stop_at: Option<Time>,
-    /// The earliest time at which a large cluster is searched for members of an older release again.
+    /// The earliest time at which a large cluster is searched for members of an older release
+    /// again.
     next_release_check: Time,
     /// When [`Self::check_departures`] is due.
     departures_due: Time,
@@ -104,17 +106,21 @@ impl VoterAgreement {
             StoredVoterState::OlderRelease => (None, VoterSource::Legacy { abandoned: None }),
             StoredVoterState::Written(bytes) => (VoterState::decode(bytes), VoterSource::Unfounded),
         };
+
         let disk = DiskId(base.cx.random_number());
         let has_unused_disk = stored.is_none() && source == VoterSource::Unfounded;
         let blank = VoterState { disk, revision: 1, token_ceiling: 0, source, acceptor: Acceptor::default() };
         let state = stored.clone().unwrap_or(blank);
+
         base.leases.token_counter.restore(state.token_ceiling);
         let listens_until = base.leases.quarantine_end();
         let renumber_at = state.source.set().map(|_| listens_until - RENUMBER_LEAD_TIME);
+
         // The first input applies the set. Until then, this node counts no voters.
         base.cx.voting = ActiveVoters::new(Some(state.disk), VoterSource::Unfounded);
         base.cx.pending_voters.clear();
         base.leases.follow_voters(&base.cx);
+
         Self {
             state,
             writer: StateWriter::new(stored),
@@ -229,20 +235,9 @@ impl VoterAgreement {
         self.is_due = false;
         self.follow_older_members(base, &replica.adoption.wanted);
         base.cx.voting.is_founding = self.state.acceptor.accepted.is_some();
-        let inputs = replica.catalog_digest().map(|catalog| (catalog, base.cx.config_digest()));
-        // While many servers join, each of them changes the catalog, and the goal goes through all of them.
-        let awaits_config = base.cx.is_large_cluster() && replica.has_debounced_changes();
-        let lacks_goal = self.goal.is_none() && self.set().is_some();
-        if self.goal_inputs != inputs && !awaits_config || lacks_goal {
-            self.goal_inputs = inputs;
-            let goal = self.set().and_then(|set| replica.voter_goal(set.founding.id));
-            let before = std::mem::replace(&mut self.goal, goal);
-            self.update_zones(base);
-            self.drop_former_peers(&base.cx.config);
-            if before != self.goal {
-                (self.poll_at, self.poll_delay) = (base.cx.now, POLL_INTERVAL);
-            }
-        }
+
+        self.refresh_goal(base, replica);
+
         self.settle(base, replica);
         self.found_by_force(base, replica);
         self.outdo_own_snapshot(base);
@@ -250,27 +245,58 @@ impl VoterAgreement {
         self.finish_edits(base, replica);
         self.check_departures(base, replica);
         self.announce(base, replica);
+
         if let Some(ceiling) = self.due_ceiling(base) {
             self.update(|state| state.token_ceiling = ceiling);
         }
         self.writer.write(&self.state, base.cx.now);
-        let is_busy = is_proposing
-            || self.set().is_some_and(|set| !set.is_settled())
+
+        if is_proposing || self.needs_polling(base, replica) {
+            base.cx.timers.set_earlier(NodeTimer::Voters, base.cx.now + POLL_INTERVAL);
+        }
+
+        // This node's status changes when it may first grant a lease, and a sole voter gets no
+        // message that would make it look.
+        let first_grant_at = base.leases.first_grant_at();
+        if base.cx.now < first_grant_at {
+            base.cx.timers.set_earlier(NodeTimer::Voters, first_grant_at);
+        }
+    }
+
+    /// Computes the goal again if the catalog or the config has changed, or if there is none yet.
+    fn refresh_goal(&mut self, base: &LowerLayers, replica: &ReplicaManager) {
+        let inputs = replica.catalog_digest().map(|catalog| (catalog, base.cx.config_digest()));
+        // While many servers join, each of them changes the catalog, and the goal goes through all
+        // of them.
+        let awaits_config = base.cx.is_large_cluster() && replica.has_debounced_changes();
+        let is_outdated = self.goal_inputs != inputs && !awaits_config;
+        let is_missing = self.goal.is_none() && self.set().is_some();
+        if !is_outdated && !is_missing {
+            return;
+        }
+
+        self.goal_inputs = inputs;
+        let goal = self.set().and_then(|set| replica.voter_goal(set.founding.id));
+        let before = std::mem::replace(&mut self.goal, goal);
+        self.update_zones(base);
+        self.drop_former_peers(&base.cx.config);
+
+        if before != self.goal {
+            self.poll_at = base.cx.now;
+            self.poll_delay = POLL_INTERVAL;
+        }
+    }
+
+    /// Returns whether something other than a proposal is under way, so that the agreement has to
+    /// be looked at again soon.
+    fn needs_polling(&self, base: &LowerLayers, replica: &ReplicaManager) -> bool {
+        self.set().is_some_and(|set| !set.is_settled())
             || self.has_edited_file
             || replica.has_forced_change()
             || base.cx.now < self.earliest_founding().max(self.forced_until)
             || !self.writer.has_stored(&self.state)
             || replica.awaits_voters()
-            || base.cx.config.my().retired;
-        if is_busy {
-            base.cx.timers.set_earlier(NodeTimer::Voters, base.cx.now + POLL_INTERVAL);
-        }
-
-        // Its status changes then, and a sole voter gets no message that would make it look.
-        let first_grant_at = base.leases.first_grant_at();
-        if base.cx.now < first_grant_at {
-            base.cx.timers.set_earlier(NodeTimer::Voters, first_grant_at);
-        }
+            || base.cx.config.my().retired
     }
 
     /// Returns whether this server was removed, but has to stay, because the others may need its
@@ -280,19 +306,25 @@ impl VoterAgreement {
             return false;
         };
         let cx = &base.cx;
-        let has_settled = |name: &str| {
-            let status = self.peers.get(name)?.status?;
-            (status.source == self.state.source.summary() && status.promises_ms.is_some())
-                .then_some(status.disk)
-        };
-        let is_released =
-            set.is_settled() && !set.involves(&cx.config.my().id) && is_majority(&set.voters, has_settled);
-        let was_voter = self.seat_changed_at.is_some() || set.involves(&cx.config.my().id);
+        let is_involved = set.involves(&cx.config.my().id);
+        let was_voter = is_involved || self.seat_changed_at.is_some();
+        let is_released = set.is_settled()
+            && !is_involved
+            && is_majority(&set.voters, |name| self.disk_with_same_set(name));
 
-        // Voters that are removed together lose their seats one by one, and each step takes a lease.
+        // Voters that are removed together lose their seats one by one, and each step takes a
+        // lease.
         let last_progress = self.seat_changed_at.map_or(*since, |at| at.max(*since));
         let deadline = last_progress + 2 * quarantine_duration(cx.config.lease) + HANDOVER_TIMEOUT;
         was_voter && !is_released && cx.now < self.stop_at.unwrap_or(deadline)
+    }
+
+    /// Returns the disk of another server, if its last status shows that it has stored this node's
+    /// set.
+    fn disk_with_same_set(&self, name: &str) -> Option<DiskId> {
+        let status = self.peers.get(name)?.status?;
+        let has_stored = status.source == self.state.source.summary() && status.promises_ms.is_some();
+        has_stored.then_some(status.disk)
     }
 
     /// Changes the stored state.
@@ -312,34 +344,58 @@ impl VoterAgreement {
             self.seat_changed_at = Some(base.cx.now);
         }
 
-        // A set that does not name this disk yet was chosen without it, and outlasts the promises of
-        // the disk that this server had before (V3).
-        let is_unnamed = |set: &VoterSet| set.all_voters().all(|voter| voter.disk != Some(self.state.disk));
-        let is_same_founding = self.set().zip(source.set()).is_some_and(|(a, b)| a.founding == b.founding);
-        // Any token of an abandoned set may be in use, so the next founding must get above it (V10).
-        let above = self.set().filter(|_| !is_same_founding).map_or(0, |set| set.number + 1);
-        base.leases.token_counter.enter_set(above.max(source.set().map_or(0, |set| set.number)));
+        let is_same_founding =
+            self.set().zip(source.set()).is_some_and(|(old, new)| old.founding == new.founding);
+        let mut number = source.set().map_or(0, |new| new.number);
+        if !is_same_founding && let Some(abandoned) = self.set() {
+            // Any token of an abandoned set may be in use, so the next founding must get above it
+            // (V10).
+            number = number.max(abandoned.number + 1);
+        }
+        base.leases.token_counter.enter_set(number);
+
         if !is_same_founding {
-            let is_unused = std::mem::take(&mut self.has_unused_disk);
-            base.leases.skip_quarantine(is_unused && source.set().is_some_and(is_unnamed));
+            self.leave_founding(base, source.set());
         }
-        let is_unrelated = |(own, new): (&VoterSet, &VoterSet)| !new.founding.replaces(&own.founding);
-        if !is_same_founding && self.set().zip(source.set()).is_some_and(is_unrelated) {
-            // It forgets what it has accepted, and may come back to its founding.
-            self.replace_disk(base);
-        }
+
         self.promises_end = base.leases.promises_end();
         self.settlement = Settlement::default();
         self.attempt.reset();
         self.majority_reported_until = Time::ZERO;
-        (self.goal, self.goal_inputs, self.poll_delay) = (None, None, POLL_INTERVAL);
-        self.update(|state| (state.source, state.acceptor) = (source, Acceptor::default()));
+        self.goal = None;
+        self.goal_inputs = None;
+        self.poll_delay = POLL_INTERVAL;
+
+        self.update(|state| {
+            state.source = source;
+            state.acceptor = Acceptor::default();
+        });
+    }
+
+    /// Prepares the quarantine and the disk for the set `next` of another founding, or for no set.
+    fn leave_founding(&mut self, base: &mut LowerLayers, next: Option<&VoterSet>) {
+        // A set that does not name this disk yet was chosen without it, and outlasts the promises
+        // of the disk that this server had before (V3).
+        let is_unnamed =
+            next.is_some_and(|set| set.all_voters().all(|voter| voter.disk != Some(self.state.disk)));
+        base.leases.skip_quarantine(self.has_unused_disk && is_unnamed);
+        self.has_unused_disk = false;
+
+        let is_unrelated =
+            self.set().zip(next).is_some_and(|(own, next)| !next.founding.replaces(&own.founding));
+        if is_unrelated {
+            // This server forgets what it has accepted, and may come back to its founding.
+            self.replace_disk(base);
+        }
     }
 
     /// Goes on like a server that has lost its disk.
     fn replace_disk(&mut self, base: &mut LowerLayers) {
         let disk = DiskId(base.cx.random_number());
-        self.update(|state| (state.disk, state.acceptor) = (disk, Acceptor::default()));
+        self.update(|state| {
+            state.disk = disk;
+            state.acceptor = Acceptor::default();
+        });
     }
 
     /// Records that the present set is settled.
@@ -356,9 +412,12 @@ impl VoterAgreement {
         if self.set().is_none_or(|set| set.is_settled() || !set.involves(&base.cx.config.my().id)) {
             return;
         }
+
         self.count_status(base, replica, base.cx.config.me, &self.status(base, replica));
         self.settlement.mark_fetched(|name, since| replica.fetch_catalog(base, name, since));
+        // This node's own status says whether it has caught up, which may have changed just now.
         self.count_status(base, replica, base.cx.config.me, &self.status(base, replica));
+
         if self.set().is_some_and(|set| self.settlement.is_settled(set, base.cx.now)) {
             self.mark_settled();
             self.broadcast_set(base);
@@ -376,13 +435,18 @@ impl VoterAgreement {
         if status.source.set().map(|set| set.id) != self.set().map(VoterSet::id) {
             return;
         }
+
         let Some(promises_ms) = status.promises_ms else { return };
-        let (name, now) = (&base.cx.config.servers[server].id, base.cx.now);
+
+        let name = &base.cx.config.servers[server].id;
+        let now = base.cx.now;
         let promises_end = now + promise_duration(Duration::from_millis(promises_ms.into()));
         self.settlement.on_stored(name, status.disk, promises_end, now);
+
         if replica.catalog_digest().is_some_and(|own| own.records == status.catalog) {
             self.settlement.mark_fetched(|reporter, _| reporter == name);
         }
+
         if status.is_caught_up {
             self.settlement.on_caught_up(name, status.disk);
         }
@@ -420,15 +484,23 @@ impl VoterAgreement {
         Some(self.live_status(base, name)?.disk)
     }
 
-    /// Returns whether these voters may be able to agree. One that answers, and whose status is still
-    /// missing, is presumed to have its disk.
+    /// Returns whether these voters may be able to agree. One that answers, and whose status is
+    /// still missing, is presumed to have its disk.
     fn may_have_quorum(&self, base: &LowerLayers, voters: &[Voter]) -> bool {
-        let presumed = |name: &str| {
-            let is_up = base.members.is_up_and_responsive(base.cx.config.servers.with_id(name)?);
-            let seat = voters.iter().find(|voter| is_up && voter.name == name)?;
-            Some(seat.disk.unwrap_or(self.state.disk))
-        };
-        is_quorum(voters, |name| self.live_disk(base, name).or_else(|| presumed(name)))
+        is_quorum(voters, |name| {
+            self.live_disk(base, name).or_else(|| self.presumed_disk(base, voters, name))
+        })
+    }
+
+    /// Returns the disk that one of the `voters` is presumed to have, if it is up and answers.
+    fn presumed_disk(&self, base: &LowerLayers, voters: &[Voter], name: &str) -> Option<DiskId> {
+        let server = base.cx.config.servers.with_id(name)?;
+        if !base.members.is_up_and_responsive(server) {
+            return None;
+        }
+
+        let seat = voters.iter().find(|voter| voter.name == name)?;
+        Some(seat.disk.unwrap_or(self.state.disk))
     }
 
     /// Returns whether the voters of a set may be able to agree, and so may its former voters.
@@ -439,15 +511,25 @@ impl VoterAgreement {
     /// Returns the last status of another server that is up and answers.
     fn live_status(&self, base: &LowerLayers, name: &str) -> Option<VoterStatus> {
         let server = base.cx.config.servers.with_id(name)?;
-        self.peers.get(name)?.status.filter(|_| base.members.is_up_and_responsive(server))
+        if !base.members.is_up_and_responsive(server) {
+            return None;
+        }
+        self.peers.get(name)?.status
     }
 
     /// Returns a server of the config as a voter, with the disk that it has shown last.
     fn as_voter(&self, cx: &Ctx, server: usize) -> Voter {
         let name = cx.config.servers[server].id.clone();
-        let seen = self.peers.get(&name).and_then(|peer| peer.seen).map(|(disk, _)| disk);
-        let seated = || self.set()?.all_voters().find(|voter| voter.name == name)?.disk;
-        let disk = if server == cx.config.me { Some(self.state.disk) } else { seen.or_else(seated) };
+        let disk = if server == cx.config.me { Some(self.state.disk) } else { self.last_known_disk(&name) };
         Voter { name, addr: cx.config.servers[server].addr, disk }
+    }
+
+    /// Returns the disk that another server has shown last, or else the one that the set names for
+    /// it.
+    fn last_known_disk(&self, name: &str) -> Option<DiskId> {
+        if let Some((disk, _)) = self.peers.get(name).and_then(|peer| peer.seen) {
+            return Some(disk);
+        }
+        self.set()?.all_voters().find(|voter| voter.name == name)?.disk
     }
 }

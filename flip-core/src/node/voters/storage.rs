@@ -48,8 +48,10 @@ impl VoterAgreement {
     /// Returns the ceiling of tokens that this voter should store now (V11). After a start it waits
     /// until it is needed, because an early write could hide that this disk is a snapshot.
     pub(crate) fn due_ceiling(&self, base: &LowerLayers) -> Option<u64> {
-        let (counter, ceiling) = (&base.leases.token_counter, self.state.token_ceiling);
+        let counter = &base.leases.token_counter;
+        let ceiling = self.state.token_ceiling;
         let raised = counter.raised_ceiling(ceiling)?;
+
         let is_due = counter.highest > ceiling || base.cx.now >= self.listens_until;
         (is_due && self.set()?.involves(&base.cx.config.my().id)).then_some(raised)
     }
@@ -59,7 +61,8 @@ impl VoterAgreement {
         let written = self.writer.writing.take();
         self.writer.is_failing = !succeeded;
         self.is_due = true;
-        if let Some(written) = written.filter(|_| succeeded) {
+
+        if succeeded && let Some(written) = written {
             base.leases.set_stored_ceiling(&mut base.cx, written.token_ceiling);
             self.writer.stored = Some(written);
             self.send_votes(base);

@@ -93,12 +93,14 @@ impl VerdictGate {
         if member.state == WIRE_ALIVE {
             return Member::new(peer, member.incarnation, State::Alive);
         }
+
         let mut gate = self.lock();
         let agreed =
             gate.down_generations.get(&peer.id).is_some_and(|newest_down| peer.generation <= *newest_down);
         if member.state >= WIRE_DOWN && agreed {
             return Member::new(peer, member.incarnation, State::Down);
         }
+
         // One accuser is not enough: a Down without a quorum counts as a suspicion.
         if gate.suspicions.len() < limits::MAX_ALL_VOTING_SERVERS {
             gate.suspicions.push(peer);
@@ -189,7 +191,9 @@ impl foca::Codec<Peer> for SwimCodec {
             // dead.
             Swim::TurnUndead => return Err(DecodeError),
         };
-        let (src, dst) = (peer_to_wire(&header.src), peer_to_wire(&header.dst));
+
+        let src = peer_to_wire(&header.src);
+        let dst = peer_to_wire(&header.dst);
         Self::write(&WireHeader { src, incarnation: header.src_incarnation, dst, kind, number, other }, buf)
     }
 
@@ -209,7 +213,9 @@ impl foca::Codec<Peer> for SwimCodec {
             (9, None) => Swim::Broadcast,
             _ => return Err(DecodeError),
         };
-        let (src, dst) = (peer_from_wire(wire.src), peer_from_wire(wire.dst));
+
+        let src = peer_from_wire(wire.src);
+        let dst = peer_from_wire(wire.dst);
         Ok(Header { src, src_incarnation: wire.incarnation, dst, message })
     }
 

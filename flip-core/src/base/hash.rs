@@ -4,8 +4,8 @@ use std::sync::OnceLock;
 
 use blake3::hazmat::{ContextKey, HasherExt as _, hash_derive_key_context};
 
-/// A context string of BLAKE3's key derivation, for hashes that are taken of every item. To hash the string
-/// each time would double their cost.
+/// A context string of BLAKE3's key derivation, for hashes that are taken of every item. To hash
+/// the string each time would double their cost.
 pub(crate) struct HashContext {
     name: &'static str,
     key: OnceLock<ContextKey>,
@@ -28,8 +28,8 @@ pub(crate) fn finalize_u64(hasher: &blake3::Hasher) -> u64 {
     u64::from_be_bytes(std::array::from_fn(|at| hash.as_bytes()[at]))
 }
 
-/// Returns a key by which all servers sort names alike, but not alphabetically. Neighbouring names and
-/// addresses often share a machine.
+/// Returns a key by which all servers sort names alike, but not alphabetically. Neighbouring names
+/// and addresses often share a machine.
 pub(crate) fn shuffle_key(name: &str) -> u64 {
     finalize_u64(blake3::Hasher::new().update(name.as_bytes()))
 }

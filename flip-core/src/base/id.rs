@@ -24,13 +24,16 @@ impl ShortId {
     pub(crate) fn candidates(id: &str) -> impl Iterator<Item = Self> {
         static CONTEXT: HashContext = HashContext::new("flip server id v1, where the first is taken");
 
+        // Each further candidate hashes the id once more. Most servers need none, so the hasher is
+        // created lazily.
         let mut hasher = None;
-        let next = move || {
+        let further = std::iter::repeat_with(move || {
             let hasher = hasher.get_or_insert_with(|| CONTEXT.hasher());
-            let hash = hasher.update(id.as_bytes()).finalize();
+            hasher.update(id.as_bytes());
+            let hash = hasher.finalize();
             Self(u16::from_be_bytes([hash.as_bytes()[0], hash.as_bytes()[1]]))
-        };
-        std::iter::once(Self::of(id)).chain(std::iter::repeat_with(next))
+        });
+        std::iter::once(Self::of(id)).chain(further)
     }
 
     /// Returns the first candidate of a server that no other one has taken.

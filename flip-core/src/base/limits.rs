@@ -158,11 +158,13 @@ pub const MIN_LONG_FACTS_INTERVAL: Duration = Duration::from_millis(50);
 pub const PER_ITEM_FACTS_INTERVAL: Duration = Duration::from_micros(5);
 /// That interval per server of a large cluster, if the total for all servers is longer.
 pub(crate) const PER_SERVER_FACTS_INTERVAL: Duration = Duration::from_micros(250);
-/// The same after a stall, and the limit of the total.
+/// That interval per server after a stall.
 pub(crate) const PER_SERVER_OVERLOAD_FACTS_INTERVAL: Duration = Duration::from_millis(20);
+/// Upper bound for the total of these intervals per server.
 pub(crate) const MAX_FACTS_INTERVAL: Duration = Duration::from_secs(3);
 /// The pause per item between two passes over all of them, if there are more than
-/// [`MAX_SMALL_CONFIG_ITEMS`]. It is many times what a pass takes, so that passes cannot saturate a node.
+/// [`MAX_SMALL_CONFIG_ITEMS`]. It is many times what a pass takes, so that passes cannot saturate a
+/// node.
 pub(crate) const PER_ITEM_SWEEP_INTERVAL: Duration = Duration::from_micros(5);
 /// Initial backoff before a failed hook is retried. It doubles up to [`MAX_HOOK_BACKOFF`].
 pub const INITIAL_HOOK_BACKOFF: Duration = Duration::from_millis(250);
@@ -208,8 +210,8 @@ pub const PER_ITEM_CLEANUP_DELAY: Duration = Duration::from_micros(20);
 pub const PER_ITEM_ADOPTION_DELAY: Duration = Duration::from_micros(20);
 /// Number of servers up to which each one that joins takes effect at once.
 pub(crate) const MAX_SMALL_CONFIG_SERVERS: usize = 16;
-/// Delay per server between two config changes if there are more. Without it, the work for servers that
-/// join at once grows with the cube of their number.
+/// Delay per server between two config changes if there are more. Without it, the work for servers
+/// that join at once grows with the cube of their number.
 pub(crate) const PER_SERVER_ADOPTION_DELAY: Duration = Duration::from_millis(2);
 /// Length of one entry of the catalog, in bytes.
 pub const MAX_CATALOG_ENTRY_LEN: usize = 64 << 10;
@@ -232,7 +234,8 @@ pub const HIGH_LOSS_THRESHOLD: f64 = 0.1;
 pub const PLANNED_STOP_PERIOD: Duration = Duration::from_secs(15 * 60);
 /// Servers that join are promoted to voters until there are this many: three tolerate one failure.
 pub const AUTO_VOTER_TARGET: usize = 3;
-/// A cluster of the library has this many voters if it has enough members: five tolerate two failures.
+/// A cluster of the library has this many voters if it has enough members: five tolerate two
+/// failures.
 pub(crate) const MAX_AUTO_VOTERS: usize = 5;
 /// Time for which a voter that accepted a voter set change accepts no other one.
 pub const PROPOSAL_TTL: Duration = Duration::from_secs(10);
@@ -251,5 +254,5 @@ pub const MAX_JOIN_REQUEST_LEN: usize = 2 * MAX_CATALOG_ENTRY_LEN;
 pub const MAX_CONCURRENT_JOINS: usize = 64;
 /// Λ: the maximum delay with which the kernel removes an expired address (assumption A2, measured).
 pub const MAX_KERNEL_EXPIRY_DELAY: Duration = Duration::from_millis(1250);
-/// How often a voter tells a sole seed that is not up where the cluster is.
+/// Interval between two beacons of a member to a seed that is not up.
 pub(crate) const SEED_BEACON_INTERVAL: Duration = Duration::from_millis(250);

@@ -3,8 +3,8 @@
 use crate::base::id::ShortId;
 use crate::base::limits;
 
-/// Suffix of a refusal that is temporary, because the voters were not ready for a voter set change. It is
-/// for the operator; code looks at the kind of the failure.
+/// Suffix of a refusal that is temporary, because the voters were not ready for a voter set change.
+/// It is for the operator; code looks at the kind of the failure.
 pub const RETRY_LATER_SUFFIX: &str = "try again in 10 s";
 
 /// Returns the default quorum: a majority of the configured voters. Voters that are down still
@@ -34,6 +34,7 @@ pub fn voters(servers: &[ShortId]) -> Vec<usize> {
     if servers.len() <= limits::MAX_ALL_VOTING_SERVERS {
         return (0..servers.len()).collect();
     }
+
     let mut chosen: Vec<_> = (0..servers.len()).collect();
     chosen.sort_by_cached_key(|at| blake3::derive_key("flip voter v1", &servers[*at].0.to_be_bytes()));
     chosen.truncate(limits::LARGE_CLUSTER_VOTERS);

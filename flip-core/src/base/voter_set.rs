@@ -58,8 +58,10 @@ pub(crate) struct VoterSet {
 impl ClusterFounding {
     /// Returns a founding that replaces `replaced`, if there is one.
     pub(crate) fn new(id: u64, at: u64, replaced: Option<Self>) -> Self {
-        let (root, epoch) = replaced.map_or((id, 0), |old| (old.root, old.epoch.saturating_add(1)));
-        Self { id, root, epoch, at }
+        match replaced {
+            Some(old) => Self { id, root: old.root, epoch: old.epoch.saturating_add(1), at },
+            None => Self { id, root: id, epoch: 0, at },
+        }
     }
 
     /// Returns whether this founding was made to replace the other one.
@@ -73,7 +75,11 @@ impl ClusterFounding {
         if self.replaces(other) || other.replaces(self) {
             return self.replaces(other);
         }
-        (!has_quorum, self.at, self.id) < (!other_has_quorum, other.at, other.id)
+
+        if has_quorum != other_has_quorum {
+            return has_quorum;
+        }
+        (self.at, self.id) < (other.at, other.id)
     }
 }
 
@@ -95,14 +101,17 @@ impl VoterSet {
     /// Returns whether `next` only adds the disks of founders that were absent, to a set that has a
     /// majority without them. Each majority of this set then meets each one of `next` (V4).
     pub(crate) fn is_completed_by(&self, next: &[Voter]) -> bool {
-        let keeps_seat =
-            |(old, new): (&Voter, &Voter)| old == new || old.name == new.name && old.disk.is_none();
-        let seated = self.voters.iter().filter(|voter| voter.disk.is_some()).count();
+        if next == self.voters || next.len() != self.voters.len() {
+            return false;
+        }
 
-        next != self.voters
-            && next.len() == self.voters.len()
-            && self.voters.iter().zip(next).all(keeps_seat)
-            && seated >= majority(next.len())
+        let keeps_all_seats = self
+            .voters
+            .iter()
+            .zip(next)
+            .all(|(old, new)| old == new || (old.name == new.name && old.disk.is_none()));
+        let seated = self.voters.iter().filter(|voter| voter.disk.is_some()).count();
+        keeps_all_seats && seated >= majority(next.len())
     }
 
     /// Returns the voters, then the former ones. A name may occur twice.

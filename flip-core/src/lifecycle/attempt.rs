@@ -29,8 +29,11 @@ pub(super) struct Attempt {
     step: Step,
 }
 
+/// What the attempt waits for.
 enum Step {
+    /// The response to the exchange with this id.
     Asking(u64),
+    /// The time at which the member is asked again.
     Pausing(Time),
 }
 

@@ -1,5 +1,6 @@
-//! A server that was removed, or whose host lacks its address, waits for an operator. It fetches the
-//! catalog from one member after the other, because the operator may add it again or correct its address.
+//! A server that was removed, or whose host lacks its address, waits for an operator. It fetches
+//! the catalog from one member after the other, because the operator may add it again or correct
+//! its address.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -17,12 +18,15 @@ const FETCH_INTERVAL: Duration = Duration::from_secs(1);
 const FETCH_TIMEOUT: Duration = Duration::from_secs(3);
 const ADDRESS_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
+/// The state of a server that waits for an operator.
 pub(super) struct Blocked {
     /// The addresses of which one would unblock the server.
     addresses: Vec<SocketAddr>,
     next_address_poll: Time,
     fetch: Fetch,
+    /// Number of fetches so far, which selects the next member.
     fetch_count: usize,
+    /// True once a fetch has succeeded, so that the catalog has to be stored before the start.
     has_fetched: bool,
 }
 
@@ -49,7 +53,7 @@ impl Blocked {
             Fetch::Asking(attempt) => attempt.timeout(),
         };
         let poll = (!self.addresses.is_empty()).then_some(self.next_address_poll);
-        fetch.into_iter().chain(poll).min()
+        [fetch, poll].into_iter().flatten().min()
     }
 
     /// Returns whether the server can start now.
@@ -79,8 +83,11 @@ impl Blocked {
             self.addresses = blocker.addresses;
             return false;
         }
-        if let Some(catalog) = server.stored.catalog.clone().filter(|_| self.has_fetched) {
-            cx.emit(LifecycleOutput::StoreCatalog(Box::new(catalog)));
+
+        if self.has_fetched
+            && let Some(catalog) = &server.stored.catalog
+        {
+            cx.emit(LifecycleOutput::StoreCatalog(Box::new(catalog.clone())));
         }
         true
     }

@@ -1,5 +1,5 @@
-//! Runs the rounds of a [`Bootstrap`]: looks up the seeds, asks them, and answers them, until this server
-//! has joined a cluster or is one of its founders.
+//! Runs the rounds of a [`Bootstrap`]: looks up the seeds, asks them, and answers them, until this
+//! server has joined a cluster or is one of its founders.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -20,8 +20,8 @@ use crate::catalog::BootstrapSettings;
 use crate::config::JoinConfig;
 use crate::rules::join::{Bootstrap, BootstrapStep, Joiner};
 
-/// How long the others wait for an address that DNS lists, and at which nobody answers. They wait as long for
-/// founders that it no longer lists.
+/// How long the others wait for an address that DNS lists, and at which nobody answers. They wait
+/// as long for founders that it no longer lists.
 const DEAD_SEED_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(super) struct BootstrapRounds {
@@ -37,6 +37,7 @@ pub(super) struct BootstrapRounds {
 }
 
 enum Step {
+    /// The seeds are being looked up, under this id.
     Resolving(u64),
     /// The seeds that have not answered, by the id of the exchange, and the frames of the others.
     Querying {
@@ -85,7 +86,7 @@ impl BootstrapRounds {
             Step::Joining(attempt) => attempt.timeout(),
             Step::Pausing(until) => Some(*until),
         };
-        step.into_iter().chain(self.deadline).min()
+        [step, self.deadline].into_iter().flatten().min()
     }
 
     pub(super) fn handle(&mut self, cx: &mut Context, input: LifecycleInput) -> Option<JoinResult> {
@@ -108,19 +109,18 @@ impl BootstrapRounds {
                 let sender = self.listener.as_mut()?.take_due_sender(cx.now)?;
                 self.take_step(cx, BootstrapStep::Join(sender))
             }
-            (Step::Resolving(asked), LifecycleInput::Resolved { id, result }) if id == *asked => match result
-            {
-                Ok(seeds) => self.query(cx, &seeds),
-                Err(why) => self.take_step(cx, BootstrapStep::Wait(why)),
-            },
+            (Step::Resolving(asked), LifecycleInput::Resolved { id, result }) if id == *asked => {
+                self.on_resolved(cx, result)
+            }
             (Step::Querying { pending, frames }, LifecycleInput::Response { id, result }) => {
                 let seed = pending.remove(&id)?;
                 match result {
                     Ok(frame) => frames.push((seed, frame)),
-                    // Whatever accepts a connection may be a member.
+                    // Anything that accepts a connection may be a member.
                     Err(ExchangeError::Closed | ExchangeError::Stuck(_)) => frames.push((seed, Vec::new())),
                     Err(ExchangeError::ConnectionRefused(_) | ExchangeError::Unreachable(_)) => {}
                 }
+
                 if !pending.is_empty() {
                     return None;
                 }
@@ -133,6 +133,17 @@ impl BootstrapRounds {
                 self.on_attempt_end(cx, peer, end)
             }
             _ => None,
+        }
+    }
+
+    fn on_resolved(
+        &mut self,
+        cx: &mut Context,
+        result: Result<Vec<SocketAddr>, String>,
+    ) -> Option<JoinResult> {
+        match result {
+            Ok(seeds) => self.query(cx, &seeds),
+            Err(why) => self.take_step(cx, BootstrapStep::Wait(why)),
         }
     }
 
@@ -152,6 +163,7 @@ impl BootstrapRounds {
         self.take_step(cx, BootstrapStep::Wait(why))
     }
 
+    /// Answers the request of another seed. A changed vote is stored before the answer leaves.
     fn serve(&mut self, cx: &mut Context, request: &[u8]) {
         let Some((response, vote)) = self.bootstrap.serve(request) else { return };
         if !vote.is_empty() {
@@ -190,20 +202,27 @@ impl BootstrapRounds {
         let next = self.bootstrap.on_responses(frames);
         self.watch_founders(cx.now);
 
-        let (BootstrapStep::Wait(_), Some(end)) = (&next, self.listening_end(cx.now)) else {
-            return self.take_step(cx, next);
-        };
-
-        // Listening is part of each start, so it is not reported. Seeds that have started together must
-        // not propose at the same time.
-        self.step = Step::Pausing(end + cx.rng.random_range(Duration::ZERO..RETRY_DELAY / 4));
-        None
+        if matches!(next, BootstrapStep::Wait(_))
+            && let Some(end) = self.listening_end(cx.now)
+        {
+            // Listening is part of each start, so it is not reported. Seeds that have started
+            // together must not propose at the same time.
+            self.step = Step::Pausing(end + cx.rng.random_range(Duration::ZERO..RETRY_DELAY / 4));
+            return None;
+        }
+        self.take_step(cx, next)
     }
 
+    /// Forgets the founders for which this server has voted, if the seeds have long lacked most of
+    /// them.
     fn watch_founders(&mut self, now: Time) {
         if !self.bootstrap.lacks_founders() {
             self.lacks_founders_since = None;
-        } else if now.since(*self.lacks_founders_since.get_or_insert(now)) >= DEAD_SEED_TIMEOUT {
+            return;
+        }
+
+        let since = *self.lacks_founders_since.get_or_insert(now);
+        if now.since(since) >= DEAD_SEED_TIMEOUT {
             self.bootstrap.forget_founders();
             self.lacks_founders_since = None;
         }
@@ -216,7 +235,8 @@ impl BootstrapRounds {
             BootstrapStep::Ask(requests) => {
                 let mut pending = BTreeMap::new();
                 for (seed, frame) in requests {
-                    pending.insert(cx.exchange(seed, frame), seed);
+                    let id = cx.exchange(seed, frame);
+                    pending.insert(id, seed);
                 }
                 Step::Querying { pending, frames: Vec::new() }
             }

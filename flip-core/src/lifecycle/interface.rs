@@ -109,7 +109,7 @@ impl fmt::Display for JoinError {
 
 impl std::error::Error for JoinError {}
 
-/// What the phases share: the time, random numbers and the outputs.
+/// The state that all phases share: the time, random numbers and the outputs.
 pub(super) struct Context {
     pub(super) now: Time,
     pub(super) rng: StdRng,
@@ -151,8 +151,8 @@ impl Context {
 
     /// Looks the seeds up, unless all of them are IP addresses.
     pub(super) fn resolve(&mut self, seeds: &[SeedAddress]) -> SeedLookup {
-        let literal = |seed: &SeedAddress| Some(SocketAddr::new(seed.host.parse().ok()?, seed.port));
-        if let Some(addresses) = seeds.iter().map(literal).collect() {
+        let literals = seeds.iter().map(|seed| Some(SocketAddr::new(seed.host.parse().ok()?, seed.port)));
+        if let Some(addresses) = literals.collect() {
             return SeedLookup::Done(addresses);
         }
 

@@ -1,5 +1,5 @@
-//! Asks one member after the other for the catalog. The seeds are resolved again for each round, because
-//! their addresses may have changed.
+//! Asks one member after the other for the catalog. The seeds are resolved again for each round,
+//! because their addresses may have changed.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -25,11 +25,12 @@ const REFUSED_HINT: &str = ". A member listens only on its own address, not on a
 /// The end of a phase that gets a catalog.
 pub(super) type JoinResult = Result<Box<Catalog>, JoinError>;
 
-/// What a server asks, and whom.
+/// The request of a server that joins, and the members that it asks.
 pub struct JoinTarget {
     /// The config of the server's own file.
     pub config: Config,
-    /// Its entry for the cluster's `servers`; none if it is listed already, and only needs the catalog.
+    /// Its entry for the cluster's `servers`; none if it is listed already, and only needs the
+    /// catalog.
     pub entry: Option<Map<String, Value>>,
     /// The members that are asked first in each round.
     pub seeds: Vec<SeedAddress>,
@@ -58,10 +59,10 @@ enum Step {
 impl JoinRounds {
     /// The first round begins with the next timeout, which is due at once.
     pub(super) const fn new(target: JoinTarget, now: Time) -> Self {
-        // The first round does not follow a silent one.
         Self {
             target,
             remaining: VecDeque::new(),
+            // The first round does not follow a silent one.
             has_answer: true,
             last_round_was_silent: false,
             step: Step::Pausing(now),
@@ -163,6 +164,7 @@ impl JoinRounds {
         }
     }
 
+    /// Pauses after a failure, or gives up if the deadline would pass meanwhile.
     fn retry(&mut self, cx: &mut Context, why: String) -> Option<JoinResult> {
         let retry_at = cx.now + RETRY_DELAY;
         if self.target.deadline.is_some_and(|deadline| deadline <= retry_at) {

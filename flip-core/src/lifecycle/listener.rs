@@ -1,5 +1,5 @@
-//! Listens for an existing cluster before a seed bootstraps one. All seeds may have lost their state while
-//! the other members go on, and these send a beacon to each seed that is not up.
+//! Listens for an existing cluster before a seed bootstraps one. All seeds may have lost their
+//! state while the other members go on, and these send a beacon to each seed that is not up.
 //!
 //! ```text
 //!  any datagram ─► ask its sender to admit this server ─┬─► admitted: no bootstrap
@@ -37,6 +37,18 @@ struct Sender {
     is_stranger: bool,
 }
 
+impl Sender {
+    /// Returns when the sender is forgotten.
+    fn expires_at(&self) -> Time {
+        if self.is_stranger { self.ask_at } else { self.heard_at + SILENCE_PERIOD }
+    }
+
+    /// Returns whether the sender may be a member, and may be asked now.
+    fn is_due(&self, now: Time) -> bool {
+        !self.is_stranger && self.ask_at <= now && now < self.expires_at()
+    }
+}
+
 impl BeaconListener {
     pub(super) fn start(cx: &mut Context) -> Self {
         cx.emit(LifecycleOutput::ReceiveDatagram);
@@ -47,10 +59,7 @@ impl BeaconListener {
         cx.emit(LifecycleOutput::ReceiveDatagram);
 
         let now = cx.now;
-        self.senders.retain(|_, sender| match sender.is_stranger {
-            true => now < sender.ask_at,
-            false => now < sender.heard_at + SILENCE_PERIOD,
-        });
+        self.senders.retain(|_, sender| now < sender.expires_at());
         if let Some(sender) = self.senders.get_mut(&from) {
             sender.heard_at = now;
         } else if self.senders.len() < MAX_SENDERS {
@@ -66,10 +75,7 @@ impl BeaconListener {
 
     /// Returns the sender to ask now, if there is one.
     pub(super) fn take_due_sender(&mut self, now: Time) -> Option<SocketAddr> {
-        let is_due = |sender: &Sender| {
-            !sender.is_stranger && sender.ask_at <= now && now < sender.heard_at + SILENCE_PERIOD
-        };
-        let due = self.senders.iter_mut().filter(|(_, sender)| is_due(sender));
+        let due = self.senders.iter_mut().filter(|(_, sender)| sender.is_due(now));
         let (addr, sender) = due.min_by_key(|(_, sender)| sender.ask_at)?;
 
         sender.ask_at = now + RETRY_DELAY;

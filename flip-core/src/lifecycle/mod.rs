@@ -1,5 +1,5 @@
-//! Takes a server from its file and its disk to the start of its node, as a state machine without I/O. The
-//! daemon, the library and the simulator all start their nodes this way.
+//! Takes a server from its file and its disk to the start of its node, as a state machine without
+//! I/O. The daemon, the library and the simulator all start their nodes this way.
 //!
 //! ```text
 //!  a file for joining, and no catalog that names it ─┬─► listen, and bootstrap ────────────┐
@@ -11,8 +11,8 @@
 //! ```
 //!
 //! The node then runs until it reports a [`StopReason`](crate::interface::StopReason). One that was
-//! forgotten begins here again, with the catalog that has removed it. Such a server knows of a cluster, so
-//! it joins and never bootstraps.
+//! forgotten begins here again, with the catalog that has removed it. Such a server knows of a
+//! cluster, so it joins and never bootstraps.
 
 mod attempt;
 mod blocked;
@@ -113,6 +113,7 @@ impl Lifecycle {
         self.server
     }
 
+    /// Starts the node if it needs no catalog, and otherwise begins to get one.
     fn decide(&mut self, is_local: IsLocal<'_>) {
         if !self.server.needs_catalog() {
             self.start_unless_blocked(is_local);
@@ -148,6 +149,7 @@ impl Lifecycle {
         self.phase = Phase::Joining(rounds);
     }
 
+    /// Stores the catalog that the joining has brought, and decides how to go on.
     fn on_join_end(&mut self, result: JoinResult, is_local: IsLocal<'_>) {
         let catalog = match result {
             Ok(catalog) => catalog,
@@ -157,7 +159,8 @@ impl Lifecycle {
         self.cx.emit(LifecycleOutput::StoreCatalog(catalog));
 
         if self.server.needs_catalog() {
-            // It was removed while it fetched the catalog, and does what its next start would do.
+            // This server was removed while it fetched the catalog, and does what its next start
+            // would do.
             self.phase = Phase::Deciding(self.cx.now + RETRY_DELAY);
         } else {
             self.start_unless_blocked(is_local);

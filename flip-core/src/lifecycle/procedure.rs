@@ -7,6 +7,7 @@ use crate::base::time::Time;
 use crate::catalog::BootstrapSettings;
 use crate::config::JoinConfig;
 
+/// The two ways to get a catalog.
 pub(super) enum Rounds {
     Join(Box<JoinRounds>),
     Bootstrap(Box<BootstrapRounds>),
@@ -28,8 +29,9 @@ impl Rounds {
     }
 }
 
-/// The joining of a [`Lifecycle`](super::Lifecycle) alone, for a caller that wants a catalog and starts no
-/// node. It is driven in the same way, and its result is the last [`LifecycleOutput::StoreCatalog`].
+/// The joining of a [`Lifecycle`](super::Lifecycle) alone, for a caller that wants a catalog and
+/// starts no node. It is driven in the same way, and its result is the last
+/// [`LifecycleOutput::StoreCatalog`].
 pub struct JoinProcedure {
     cx: Context,
     rounds: Option<Rounds>,
@@ -43,7 +45,8 @@ impl JoinProcedure {
         Self { cx: Context::new(seed, now), rounds: Some(rounds) }
     }
 
-    /// Joins, or founds a cluster if no seed is in one. `vote` is the last [`LifecycleOutput::StoreVote`].
+    /// Joins, or founds a cluster if no seed is in one. `vote` is the last
+    /// [`LifecycleOutput::StoreVote`].
     #[must_use]
     pub fn bootstrap(
         file: JoinConfig,

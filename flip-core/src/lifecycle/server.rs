@@ -1,4 +1,5 @@
-//! What a server knows before its node runs, and the decisions that follow from that alone.
+//! A server before its node runs: its file, its disk, and the decisions that follow from these
+//! alone.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -18,7 +19,8 @@ use crate::wire::stored::{StoredFlags, StoredKeys, StoredVoterState};
 /// Tells whether a server can listen at an address.
 pub type IsLocal<'a> = &'a dyn Fn(SocketAddr) -> bool;
 
-/// A server's own config: the daemon's file and command line, or the settings of the library's builder.
+/// A server's own config: the daemon's file and command line, or the settings of the library's
+/// builder.
 #[derive(Clone)]
 pub struct ServerFile {
     /// The config of the file alone.
@@ -33,7 +35,7 @@ pub struct ServerFile {
     pub seeds: Vec<SeedAddress>,
 }
 
-/// What an earlier run has stored about its cluster. It decides how a server gets in.
+/// The state that an earlier run has stored about its cluster. It decides how a server gets in.
 #[derive(Clone, Debug, Default)]
 pub struct StoredMembership {
     /// The catalog, even if it no longer names this server.
@@ -50,7 +52,7 @@ pub struct StoredMembership {
     pub hosts: ResolvedHosts,
 }
 
-/// What an earlier run has stored for its node, as in [`NodeSetup`].
+/// The state that an earlier run has stored for its node, as in [`NodeSetup`].
 #[derive(Clone, Debug)]
 pub struct StoredNodeState {
     pub keys: Option<StoredKeys>,
@@ -61,7 +63,8 @@ pub struct StoredNodeState {
 }
 
 impl StoredNodeState {
-    /// The state of a first start, and of each start without a disk: a new voter, whatever its name.
+    /// The state of a first start, and of each start without a disk: a new voter, whatever its
+    /// name.
     pub const EMPTY: Self = Self {
         keys: None,
         flags: None,
@@ -71,7 +74,7 @@ impl StoredNodeState {
     };
 }
 
-/// What the driver has prepared for one run of the node.
+/// The inputs that the driver has prepared for one run of the node.
 pub struct NodeRun {
     /// The result of [`Server::startup`].
     pub startup: StartupState,
@@ -130,11 +133,8 @@ impl Server {
     /// Returns whether neither the file nor the stored catalog names this server any more.
     #[must_use]
     pub fn is_removed(&self) -> bool {
-        let ServerFile { layer, local, .. } = &self.file;
-        self.stored
-            .catalog
-            .as_ref()
-            .is_some_and(|stored| catalog::is_removed_from_cluster(layer, local, stored))
+        let Some(stored) = &self.stored.catalog else { return false };
+        catalog::is_removed_from_cluster(&self.file.layer, &self.file.local, stored)
     }
 
     /// Returns the entry with which a server that its file lists joins again, if `forget_after` has
@@ -142,10 +142,14 @@ impl Server {
     pub(super) fn forgotten_entry(&self) -> Option<Map<String, Value>> {
         let ServerFile { config, layer, local, .. } = &self.file;
         let key = CatalogKey::Server(local.id.clone());
-        let is_forgotten = self.stored.catalog.as_ref()?.get(&key)?.is_forgotten() && self.is_removed();
-        catalog::joining_entry(&layer.value(&key).filter(|_| is_forgotten)?, config.my().addr)
+        let record = self.stored.catalog.as_ref()?.get(&key)?;
+        if !record.is_forgotten() || !self.is_removed() {
+            return None;
+        }
+        catalog::joining_entry(&layer.value(&key)?, config.my().addr)
     }
 
+    /// Returns why this server cannot start: it was removed, or its host has none of its addresses.
     pub(super) fn blocker(&self, is_local: IsLocal<'_>) -> Option<StartBlocker> {
         let ServerFile { config, layer, local, .. } = &self.file;
         let own = config.my();
@@ -163,7 +167,9 @@ impl Server {
         let startup = catalog::load_at_start(layer, local, self.stored.catalog.clone()).ok()?;
         let listed = startup.config.my();
         let mut addresses = vec![listed.addr, own.addr];
-        addresses.extend(self.stored.address);
+        if let Some(last) = self.stored.address {
+            addresses.push(last);
+        }
         addresses.extend(&listed.more);
         if addresses.iter().copied().any(is_local) {
             return None;
@@ -192,8 +198,9 @@ impl Server {
         others.filter(|server| server.is_resolved()).map(|server| server.addr).collect()
     }
 
-    /// Merges the file with the stored catalog, and chooses the address to listen at. `local` is that of the
-    /// file, with the scripts that the catalog needs; it learns whether the server has moved.
+    /// Merges the file with the stored catalog, and chooses the address to listen at. `local` is
+    /// that of the file, with the scripts that the catalog needs; it learns whether the server has
+    /// moved.
     ///
     /// # Errors
     /// If the two make no valid config for this server.
@@ -208,7 +215,8 @@ impl Server {
         }
         let mut startup = catalog::load_at_start(&self.file.layer, local, stored)?;
 
-        let (known, own) = (startup.config.my().addr, self.file.config.my().addr);
+        let known = startup.config.my().addr;
+        let own = self.file.config.my().addr;
         if known != own && is_local(own) && moves_to(own, &startup.catalog, local) {
             // A daemon cannot change its address later, when the file is merged.
             let note_count = startup.notes.len();

@@ -1,6 +1,6 @@
-//! The messages by which seeds choose the founders of a cluster (`rules::join::bootstrap`). They travel
-//! in the frames of [`super::join`], behind a prefix that is no join request and no response. So a running
-//! node closes the connection, whatever its release.
+//! The messages by which seeds choose the founders of a cluster (`rules::join::bootstrap`). They
+//! travel in the frames of [`super::join`], behind a prefix that is no join request and no
+//! response. So a running node closes the connection, whatever its release.
 
 use bincode::{Decode, Encode};
 
@@ -8,7 +8,7 @@ use super::join::{self, JoinDirection};
 use super::voters::ProposalNumber;
 use crate::config::Config;
 
-/// It ends where a join request has its kind.
+/// Marks a frame as a [`SeedMessage`]. Its last byte is where a join request has its kind.
 const PREFIX: [u8; 33] = [0xB1; 33];
 
 /// A seed, as it goes into the first catalog.
@@ -36,8 +36,8 @@ pub(crate) struct SeedMessage {
     /// A hash of what must be equal in the configs of all seeds.
     pub(crate) digest: [u8; 32],
     pub(crate) sender: Founder,
-    /// The acceptor's vote. A request has the one that it asks for: none in a query, a promise in phase 1
-    /// of Paxos, and both parts in phase 2.
+    /// The acceptor's vote. A request has the one that it asks for: none in a query, a promise in
+    /// phase 1 of Paxos, and both parts in phase 2.
     pub(crate) vote: SeedVote,
 }
 
@@ -49,6 +49,7 @@ impl SeedMessage {
     pub(crate) fn open(config: &Config, direction: JoinDirection, frame: &[u8]) -> Option<Self> {
         let keys = std::iter::once(&config.key).chain(&config.accepted_key);
         let (_, content) = join::open(keys, &config.cluster_id, direction, frame)?;
-        if let (PREFIX, message) = content { Some(message) } else { None }
+        let (PREFIX, message) = content else { return None };
+        Some(message)
     }
 }

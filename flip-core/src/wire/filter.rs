@@ -29,7 +29,7 @@ pub struct HeaderFilter {
     newest_version: u8,
 }
 
-/// What is needed to check the headers for one key in one wire version.
+/// The secrets that check the headers for one key in one wire version.
 pub(super) struct HeaderKey {
     pub(super) wire: u8,
     /// Id of the key.
@@ -42,6 +42,11 @@ pub(super) struct HeaderKey {
 /// Returns the sender that the header of a packet names.
 pub(crate) const fn sender_of(head: &[u8; HEADER_LEN]) -> ShortId {
     ShortId(u16::from_be_bytes([head[2], head[3]]))
+}
+
+/// Returns the big-endian number at this offset of a header.
+fn u64_at(head: &[u8; HEADER_LEN], offset: usize) -> u64 {
+    u64::from_be_bytes(std::array::from_fn(|at| head[offset + at]))
 }
 
 impl HeaderFilter {
@@ -66,16 +71,18 @@ impl HeaderFilter {
         if !self.is_sealed_for(head, self.local_addr) {
             return Err(Refusal::Cluster);
         }
+
         let server = self.possible_senders(head).next().ok_or(Refusal::Sender)?;
-        let u64_at = |start: usize| u64::from_be_bytes(std::array::from_fn(|at| head[start + at]));
-        Ok(PacketHeader { wire, key: head[1], server, session: u64_at(8), counter: u64_at(16) })
+        Ok(PacketHeader { wire, key: head[1], server, session: u64_at(head, 8), counter: u64_at(head, 16) })
     }
 
     /// Returns the servers that may have sent a packet, the most likely one first. A sender whose
     /// config has other servers may have another short id there. The seal shows which one it is.
     pub(crate) fn possible_senders(&self, head: &[u8; HEADER_LEN]) -> impl Iterator<Item = usize> + use<'_> {
-        let (servers, short) = (&self.config.servers, sender_of(head));
-        // That takes an index, which most configs never need.
+        let servers = &self.config.servers;
+        let short = sender_of(head);
+        // The other servers are looked up lazily. That takes an index, which most configs never
+        // need.
         let others = std::iter::once_with(move || servers.with_other_short(short)).flatten();
         servers.with_short(short).into_iter().chain(others)
     }
@@ -86,23 +93,28 @@ impl HeaderFilter {
     /// # Errors
     /// The reason for the refusal.
     pub fn frame(&self, head: &[u8; HEADER_LEN], len: usize) -> Result<(), Refusal> {
-        let is_join = head[0] == JOIN_MAGIC;
-        let lengths = if is_join {
-            OVERHEAD..=limits::MAX_JOIN_REQUEST_LEN
-        } else {
-            limits::MIN_DATAGRAM_LEN..=limits::MAX_FRAME_LEN
-        };
-        if !lengths.contains(&len) {
+        if head[0] == JOIN_MAGIC {
+            return self.join_frame(head, len);
+        }
+
+        if !(limits::MIN_DATAGRAM_LEN..=limits::MAX_FRAME_LEN).contains(&len) {
             return Err(Refusal::Length);
         }
-        if !is_join {
-            return self.packet(head).map(drop);
+        self.packet(head)?;
+        Ok(())
+    }
+
+    /// Checks the length and the header of a request in the format of [`join`].
+    fn join_frame(&self, head: &[u8; HEADER_LEN], len: usize) -> Result<(), Refusal> {
+        if !(OVERHEAD..=limits::MAX_JOIN_REQUEST_LEN).contains(&len) {
+            return Err(Refusal::Length);
         }
-        let known = |known: &HeaderKey| {
+
+        let has_known_key = self.keys.iter().any(|known| {
             known.wire == WIRE_VERSION
                 && join::header_matches(head, JoinDirection::Question, known.key, known.join_tag)
-        };
-        if self.keys.iter().any(known) { Ok(()) } else { Err(Refusal::Cluster) }
+        });
+        if has_known_key { Ok(()) } else { Err(Refusal::Cluster) }
     }
 
     /// Returns the address at which this node listens.

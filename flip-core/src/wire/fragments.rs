@@ -1,5 +1,5 @@
-//! Fragments of messages that are too long for one datagram. The sender sends the first [`Fragment`],
-//! and the receiver asks for the rest with [`FragmentRequest`]s.
+//! Fragments of messages that are too long for one datagram. The sender sends the first
+//! [`Fragment`], and the receiver asks for the rest with [`FragmentRequest`]s.
 
 use bincode::{Decode, Encode};
 

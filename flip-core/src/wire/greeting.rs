@@ -1,8 +1,8 @@
 //! The greeting by which a member learns who runs at an address that is not one of its peers.
 //!
-//! It travels in the frames of [`super::join`], behind a prefix that is no join request and no response. So
-//! an older release closes the connection. A request may be a replay, and at most causes a greeting in
-//! return. Only a reply that repeats the nonce is acted on.
+//! It travels in the frames of [`super::join`], behind a prefix that is no join request and no
+//! response. So an older release closes the connection. A request may be a replay, and at most
+//! causes a greeting in return. Only a reply that repeats the nonce is acted on.
 
 use std::net::SocketAddr;
 
@@ -12,7 +12,7 @@ use super::join::{self, JoinDirection};
 use crate::base::voter_set::{DiskId, SetId, VoterSet};
 use crate::config::ClusterKey;
 
-/// It ends where a join request has its kind.
+/// Marks a frame as a greeting or its reply. Its last byte is where a join request has its kind.
 const PREFIX: [u8; 33] = [0xB2; 33];
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]

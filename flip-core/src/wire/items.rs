@@ -13,7 +13,8 @@ pub(crate) const ITEM_MESSAGE_KIND: u8 = 40;
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub(crate) enum ItemMessage {
     Delta(FactsDelta),
-    /// The sender claims these items, which are assigned to it, and asks their holder to release them.
+    /// The sender claims these items, which are assigned to it, and asks their holder to release
+    /// them.
     HandoverRequest(Vec<u64>),
 }
 

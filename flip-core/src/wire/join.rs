@@ -123,6 +123,7 @@ pub fn seal(
     frame.extend_from_slice(&cluster_tag(key, cluster_id));
     frame.extend_from_slice(&random);
     codec::encode(content, &mut frame);
+
     let (header, text) = frame.split_at_mut(HEADER_LEN);
     let tag = cipher(key, cluster_id, direction).seal(header, &random, text);
     frame.extend_from_slice(&tag);
@@ -140,11 +141,13 @@ pub fn open<'k, T: Decode<()>>(
     if frame.len() > limits::MAX_FRAME_LEN {
         return None;
     }
+
     let (header, rest) = frame.split_at_checked(HEADER_LEN)?;
     let (text, tag) = rest.split_at_checked(rest.len().checked_sub(TAG_LEN)?)?;
     let key = keys
         .into_iter()
         .find(|key| header_matches(header, direction, key_id(key), cluster_tag(key, cluster_id)))?;
+
     let mut body = text.to_vec();
     let random = std::array::from_fn(|at| header[8 + at]);
     let tag = std::array::from_fn(|at| tag[at]);

@@ -485,16 +485,21 @@ impl CatalogExchange {
     }
 }
 
+/// Length of the kind and the length field before the content of each message, in bytes.
+const MESSAGE_HEADER_LEN: usize = 3;
+
 impl Message {
     /// Appends this message to a body.
     pub fn encode(&self, body: &mut Vec<u8>) {
         let start = body.len();
         body.extend_from_slice(&[self.kind(), 0, 0]);
         self.encode_content(body);
+
         // A state or an exchange is alone in its frame, which has its own length. If the length
         // field is too small for it, the field stays zero.
-        let len = u16::try_from(body.len() - start - 3).unwrap_or(0);
-        body[start + 1..start + 3].copy_from_slice(&len.to_be_bytes());
+        let content_start = start + MESSAGE_HEADER_LEN;
+        let len = u16::try_from(body.len() - content_start).unwrap_or(0);
+        body[start + 1..content_start].copy_from_slice(&len.to_be_bytes());
     }
 }
 
@@ -592,7 +597,7 @@ pub const KINDS: usize = 38;
 pub(crate) fn contents(mut body: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
     let all = std::iter::from_fn(move || {
         let (kind, content) = first_message(body)?;
-        body = body.get(3 + content.len()..)?;
+        body = body.get(MESSAGE_HEADER_LEN + content.len()..)?;
         Some((kind, content))
     });
     all.filter(|(kind, _)| *kind != PADDING)
@@ -600,17 +605,17 @@ pub(crate) fn contents(mut body: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
 
 /// Returns kinds and lengths of the messages in a valid body, without padding.
 pub fn parts(body: &[u8]) -> impl Iterator<Item = (u8, usize)> {
-    contents(body).map(|(kind, content)| (kind, 3 + content.len()))
+    contents(body).map(|(kind, content)| (kind, MESSAGE_HEADER_LEN + content.len()))
 }
 
 /// Length of a body that has only a [`Hello`], in bytes.
-pub const HELLO_LEN: usize = 3 + 8 + 8 + 1;
+pub const HELLO_LEN: usize = MESSAGE_HEADER_LEN + 8 + 8 + 1;
 
 /// Pads a body to the shortest length that is accepted. So a sender always sends at least as many
 /// bytes as the challenge that it gets in return.
 pub fn pad(body: &mut Vec<u8>) {
     if body.len() < HELLO_LEN {
-        let len = HELLO_LEN.saturating_sub(body.len() + 3);
+        let len = HELLO_LEN.saturating_sub(body.len() + MESSAGE_HEADER_LEN);
         body.extend_from_slice(&[PADDING, 0, u8::try_from(len).unwrap_or(0)]);
         body.resize(body.len() + len, 0);
     }
@@ -649,7 +654,9 @@ fn decode_first<T: Decode<()>>(body: &[u8], kind: u8) -> Option<T> {
 /// Returns kind and content of the first message in a body.
 fn first_message(body: &[u8]) -> Option<(u8, &[u8])> {
     let [kind, high, low, rest @ ..] = body else { return None };
-    rest.get(..usize::from(u16::from_be_bytes([*high, *low]))).map(|content| (*kind, content))
+    let len = u16::from_be_bytes([*high, *low]);
+    let content = rest.get(..usize::from(len))?;
+    Some((*kind, content))
 }
 
 /// Returns the rest of a body after the [`Hello`] at its start.
@@ -683,7 +690,10 @@ pub fn decode_all(mut body: &[u8]) -> Result<Vec<Message>, DecodeError> {
         let len = if is_long { rest.len() } else { usize::from(u16::from_be_bytes([*high, *low])) };
         let (content, after) = rest.split_at_checked(len).ok_or(DecodeError)?;
         body = after;
-        messages.extend(Message::decode_content(*kind, content)?);
+
+        if let Some(message) = Message::decode_content(*kind, content)? {
+            messages.push(message);
+        }
     }
     if body.is_empty() { Ok(messages) } else { Err(DecodeError) }
 }

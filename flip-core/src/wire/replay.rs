@@ -34,7 +34,9 @@ impl ReplayWindow {
     /// Remembers `counter`, which must be new.
     pub fn mark(&mut self, counter: u64) {
         debug_assert!(self.is_new(counter), "counter {counter} must pass the replay check first");
+
         if counter > self.newest {
+            // The bits of the counters that enter the window still belong to those that leave it.
             let steps = (counter - self.newest).min(WINDOW_BITS);
             for step in 1..=steps {
                 let passed = counter - steps + step;

@@ -88,6 +88,7 @@ impl KeyRing {
         for key in &keys {
             hasher.update(&key.0);
         }
+
         let stamp = RingStamp { version, hash: (finalize_u64(&hasher) >> 32) as u32 };
         let ids: Vec<_> = keys.iter().map(key_id).collect();
         debug_assert!(ids.contains(&active), "a ring must contain its active key");
@@ -101,10 +102,14 @@ impl KeyRing {
     pub fn from_parts(version: u32, active: u8, keys: Vec<[u8; 32]>) -> Option<Self> {
         let keys: Vec<_> = keys.into_iter().map(ClusterKey).collect();
         let mut ids: Vec<_> = keys.iter().map(key_id).collect();
-        let fits = (1..=MAX_RING_KEYS).contains(&keys.len()) && ids.contains(&active);
+        if !(1..=MAX_RING_KEYS).contains(&keys.len()) || !ids.contains(&active) {
+            return None;
+        }
+
         ids.sort_unstable();
         ids.dedup();
-        (fits && ids.len() == keys.len()).then(|| Self::build(version, keys, active))
+        let has_unique_ids = ids.len() == keys.len();
+        has_unique_ids.then(|| Self::build(version, keys, active))
     }
 
     /// Returns the keys.
@@ -152,6 +157,7 @@ impl KeyRing {
         if self.keys.len() >= MAX_RING_KEYS {
             return Err(RingError::Full);
         }
+
         let mut keys = self.keys.clone();
         keys.push(key);
         Ok(self.next(keys, self.active))
@@ -162,7 +168,9 @@ impl KeyRing {
     /// # Errors
     /// If the ring has no such key.
     pub fn using(&self, id: u8) -> Result<Self, RingError> {
-        self.position(id).ok_or(RingError::Unknown(id))?;
+        if self.position(id).is_none() {
+            return Err(RingError::Unknown(id));
+        }
         Ok(self.next(self.keys.clone(), id))
     }
 
@@ -175,6 +183,7 @@ impl KeyRing {
         if id == self.active {
             return Err(RingError::InUse(id));
         }
+
         let mut keys = self.keys.clone();
         keys.remove(at);
         Ok(self.next(keys, self.active))

@@ -136,6 +136,7 @@ impl PacketSealer {
                 self.keys.push(KeyMaterial { wire, id: key_id(&key), mac, key, ciphers: BTreeMap::new() });
             }
         }
+
         let ids: Vec<_> = self.opening_keys().map(key_id).collect();
         self.keys.extend(old.into_iter().filter(|material| !ids.contains(&material.id)));
         self.rebuild_filter();
@@ -213,7 +214,8 @@ impl PacketSealer {
 
     /// Starts a new session. Its number must be random and never used before.
     pub fn begin(&mut self, session: u64) {
-        (self.session, self.counter) = (session, 0);
+        self.session = session;
+        self.counter = 0;
     }
 
     /// Resets the counter, as on a machine that continues from an old snapshot.
@@ -230,6 +232,7 @@ impl PacketSealer {
         let me = self.config.my().short;
         let position = self.key_index(wire, key);
         let material = &self.keys[position];
+
         let mut out = Vec::with_capacity(body.len() + OVERHEAD);
         out.extend_from_slice(&[VERSION_BASE + material.wire, material.id]);
         out.extend_from_slice(&me.0.to_be_bytes());
@@ -237,9 +240,12 @@ impl PacketSealer {
         out.extend_from_slice(&self.session.to_be_bytes());
         out.extend_from_slice(&self.counter.to_be_bytes());
         out.extend_from_slice(&random.to_be_bytes());
+
         let mac = material.mac.compute(&associated_data(&out, to));
         out[HEADER_MAC_RANGE].copy_from_slice(&mac);
+
         out.extend_from_slice(body);
+
         let cipher = self.cipher(position, self.config.me);
         let (header, text) = out.split_at_mut(HEADER_LEN);
         let tag = cipher.seal(&associated_data(header, to), &nonce(header), text);
@@ -269,6 +275,7 @@ impl PacketSealer {
         let (head, rest) = data.split_at_checked(HEADER_LEN).ok_or(Refusal::Length)?;
         let (text, tag) = rest.split_at_checked(rest.len().wrapping_sub(TAG_LEN)).ok_or(Refusal::Length)?;
         let tag = tag.try_into().map_err(|_| Refusal::Length)?;
+
         body.extend_from_slice(text);
         let aad = associated_data(head, self.local_addr);
         let cipher = self.cipher(self.key_index(header.wire, header.key), header.server);
@@ -285,11 +292,14 @@ impl PacketSealer {
         find(wire, key).or_else(|| find(wire, active)).or_else(|| find(WIRE_VERSION, active)).unwrap_or(0)
     }
 
+    /// Returns the cipher for the packets that a server seals with a key, and derives it on first
+    /// use.
     fn cipher(&mut self, key_index: usize, server: usize) -> &Cipher {
         let config = &self.config;
         let KeyMaterial { wire, key, ciphers, .. } = &mut self.keys[key_index];
-        let derive = || cipher(*wire, key, &config.cluster_id, &config.servers[server].id);
-        ciphers.entry(server).or_insert_with(derive)
+        ciphers
+            .entry(server)
+            .or_insert_with(|| cipher(*wire, key, &config.cluster_id, &config.servers[server].id))
     }
 }
 
@@ -326,7 +336,8 @@ impl Cipher {
         text: &mut [u8],
         tag: [u8; TAG_LEN],
     ) -> Result<(), DecryptError> {
-        let (nonce, tag) = (XNonce::from(*nonce), Tag::from(tag));
+        let nonce = XNonce::from(*nonce);
+        let tag = Tag::from(tag);
         self.0.decrypt_inout_detached(&nonce, header, text.into(), &tag).map_err(|_| DecryptError)
     }
 }

@@ -13,13 +13,13 @@ pub const MAX_FILE_LEN: usize = 1024;
 /// Largest size of the flags file, in bytes. There may be a flag for each item.
 pub const MAX_FLAGS_FILE_LEN: usize = 64 << 20;
 
-/// What a server finds on its disk of its state as a voter.
+/// The state as a voter that a server finds on its disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum StoredVoterState {
     /// Nothing: it is new, has lost its disk, or has none.
     Empty,
-    /// It ran a release before that changes its voters without such a state.
+    /// It last ran an older release, which changes its voters without such a state.
     OlderRelease,
     /// The bytes that were written last.
     Written(Vec<u8>),
@@ -79,7 +79,8 @@ impl StoredKeys {
     pub(crate) fn for_library(self, config: &Config) -> Option<Self> {
         if self.ring.stamp().version > 0 {
             return Some(self);
-        } else if config.accepted_key.is_some() {
+        }
+        if config.accepted_key.is_some() {
             return None;
         }
 
@@ -98,7 +99,9 @@ impl StoredKeys {
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
         let config = hex(&self.config_key_fingerprint);
-        let (version, active) = (self.ring.stamp().version, self.ring.active());
+        let version = self.ring.stamp().version;
+        let active = self.ring.active();
+
         let mut text = format!("{KEYS_HEADER}\nconfig {config}\nversion {version}\nuse {active:02x}\n");
         for key in self.ring.keys() {
             text.push_str(&format!("key {}\n", hex(&key.0)));
@@ -114,17 +117,27 @@ impl StoredKeys {
         if bytes.len() > MAX_FILE_LEN {
             return Err(CorruptFile);
         }
+
         let mut lines = strip_checksum(bytes)?.lines();
-        let mut word = |name: &str| -> Option<&str> { lines.next()?.strip_prefix(name)?.strip_prefix(' ') };
-        if word("flip") != KEYS_HEADER.strip_prefix("flip ") {
+        if lines.next() != Some(KEYS_HEADER) {
             return Err(CorruptFile);
         }
-        let config = word("config").and_then(unhex).ok_or(CorruptFile)?;
-        let version = word("version").and_then(|number| number.parse().ok()).ok_or(CorruptFile)?;
-        let active = word("use").and_then(|id| u8::from_str_radix(id, 16).ok()).ok_or(CorruptFile)?;
-        let keys = lines.map(|line| unhex(line.strip_prefix("key ")?)).collect::<Option<Vec<_>>>();
-        let ring = KeyRing::from_parts(version, active, keys.ok_or(CorruptFile)?).ok_or(CorruptFile)?;
-        Ok(Self { config_key_fingerprint: config, ring })
+        Self::parse(lines).ok_or(CorruptFile)
+    }
+
+    /// Parses the lines between the header and the checksum.
+    fn parse(mut lines: std::str::Lines<'_>) -> Option<Self> {
+        let config_key_fingerprint = unhex(lines.next()?.strip_prefix("config ")?)?;
+        let version = lines.next()?.strip_prefix("version ")?.parse().ok()?;
+        let active = u8::from_str_radix(lines.next()?.strip_prefix("use ")?, 16).ok()?;
+
+        let mut keys = Vec::new();
+        for line in lines {
+            keys.push(unhex(line.strip_prefix("key ")?)?);
+        }
+
+        let ring = KeyRing::from_parts(version, active, keys)?;
+        Some(Self { config_key_fingerprint, ring })
     }
 }
 
@@ -156,18 +169,23 @@ impl StoredFlags {
         if lines.next() != Some(FLAGS_HEADER) {
             return Err(CorruptFile);
         }
-        let parse_flag = |line: &str| -> Option<Flag> {
-            let mut words = line.split(' ');
-            let server = u16::from_str_radix(words.next()?, 16).ok()?;
-            let item = match words.next()? {
-                "-" => None,
-                item => Some(u64::from_str_radix(item, 16).ok()?),
-            };
-            let version = words.next()?.parse().ok()?;
-            Some(Flag { server, item, version, set: words.next()?.parse().ok()? })
-        };
-        lines.map(parse_flag).collect::<Option<_>>().map(Self).ok_or(CorruptFile)
+
+        let flags: Option<Vec<Flag>> = lines.map(parse_flag).collect();
+        flags.map(Self).ok_or(CorruptFile)
     }
+}
+
+/// Parses one line of the flags file.
+fn parse_flag(line: &str) -> Option<Flag> {
+    let mut words = line.split(' ');
+    let server = u16::from_str_radix(words.next()?, 16).ok()?;
+    let item = match words.next()? {
+        "-" => None,
+        item => Some(u64::from_str_radix(item, 16).ok()?),
+    };
+    let version = words.next()?.parse().ok()?;
+    let set = words.next()?.parse().ok()?;
+    Some(Flag { server, item, version, set })
 }
 
 fn fingerprint(key: &ClusterKey) -> [u8; 32] {

@@ -185,11 +185,15 @@ impl VoterMessage {
         if whole.len() <= MAX_PART_LEN {
             return vec![(MESSAGE_KIND, whole)];
         }
+
         let hash = checksum(&whole);
         let count = u8::try_from(whole.len().div_ceil(MAX_PART_LEN)).unwrap_or(u8::MAX);
-        let parts = (0..count).zip(whole.chunks(MAX_PART_LEN));
-        let parts = parts.map(|(index, bytes)| MessagePart { hash, index, count, bytes: bytes.to_vec() });
-        parts.map(|part| (PART_KIND, to_bytes(&part))).collect()
+        let mut parts = Vec::new();
+        for (index, bytes) in (0..count).zip(whole.chunks(MAX_PART_LEN)) {
+            let part = MessagePart { hash, index, count, bytes: bytes.to_vec() };
+            parts.push((PART_KIND, to_bytes(&part)));
+        }
+        parts
     }
 
     /// Returns none for anything that is malformed, or that a later release has added.
@@ -216,12 +220,15 @@ impl Reassembly {
     pub(crate) fn add(&mut self, content: &[u8]) -> Option<VoterMessage> {
         let part: MessagePart = codec::decode(content).ok()?;
         if self.hash != part.hash || self.parts.len() != usize::from(part.count) {
+            // The part begins another message, which replaces the incomplete one.
             *self = Self { hash: part.hash, parts: vec![None; part.count.into()] };
         }
+
         *self.parts.get_mut(usize::from(part.index))? = Some(part.bytes);
         if self.parts.contains(&None) {
             return None;
         }
+
         let whole: Vec<u8> = std::mem::take(&mut self.parts).into_iter().flatten().flatten().collect();
         VoterMessage::decode(&whole)
     }
@@ -237,8 +244,12 @@ impl VoterState {
     /// Returns none if the file is damaged.
     pub(crate) fn decode(file: &[u8]) -> Option<Self> {
         let (sum, content) = file.strip_prefix(STATE_MAGIC)?.split_first_chunk()?;
+        if checksum(content) != *sum {
+            return None;
+        }
+
         let state: Self = codec::decode(content).ok()?;
-        (checksum(content) == *sum && state.source.set().is_none_or(VoterSet::is_valid)).then_some(state)
+        state.source.set().is_none_or(VoterSet::is_valid).then_some(state)
     }
 }
 

@@ -56,9 +56,12 @@ impl<'a, L: EligibilitySource> SystemRules<'a, L> {
     pub(crate) fn new(config: &'a Config, system: usize, cluster: L) -> Self {
         let spec = &config.systems[system];
         let hold_down_ends: Vec<_> = (0..config.servers.len())
-            .map(|server| config.takes_part(server, system).then(|| cluster.hold_down_end(server))?)
+            .map(
+                |server| if config.takes_part(server, system) { cluster.hold_down_end(server) } else { None },
+            )
             .collect();
         let ready: Vec<_> = hold_down_ends.iter().map(Option::is_some).collect();
+
         // The hold-down avoids moves. A replicated item does not move: it would only be missing for
         // a while.
         let (past_hold_down, next_hold_down_end) = match spec.kind {
@@ -68,16 +71,21 @@ impl<'a, L: EligibilitySource> SystemRules<'a, L> {
             }
             SystemKind::Replicate => (ready.clone(), None),
         };
+
         let mut last_resort = Vec::new();
         if config.rules.drained_as_last_resort && spec.kind == SystemKind::Shard {
-            let is_drained = |server| config.takes_part(server, system) && cluster.is_only_drained(server);
-            last_resort = (0..config.servers.len()).map(is_drained).collect();
+            last_resort = (0..config.servers.len())
+                .map(|server| config.takes_part(server, system) && cluster.is_only_drained(server))
+                .collect();
         }
-        let differ = cluster.is_any_unfit()
+
+        let may_differ_by_item = cluster.is_any_unfit()
             || last_resort.contains(&true)
             || !spec.checks.is_empty()
             || spec.items.iter().any(|item| !item.checks.is_empty());
-        let candidates = vec![OnceCell::new(); if differ { spec.items.len() } else { 0 }];
+        let candidates =
+            if may_differ_by_item { vec![OnceCell::new(); spec.items.len()] } else { Vec::new() };
+
         Self { config, system, cluster, ready, past_hold_down, last_resort, next_hold_down_end, candidates }
     }
 
@@ -87,35 +95,37 @@ impl<'a, L: EligibilitySource> SystemRules<'a, L> {
         if self.cluster.is_barred(server, at) {
             return false;
         }
-        let fit =
-            self.candidates.get(item).and_then(|fit| fit.get_or_init(|| self.candidates_for(at)).as_ref());
-        match fit {
-            Some(fit) => fit[server],
-            None => {
-                let is_ready = self.is_past_hold_down(server, at) || self.is_hold_down_waived(server, at);
-                is_ready && !self.cluster.is_failing(server, at)
-            }
+
+        if let Some(cell) = self.candidates.get(item)
+            && let Some(candidates) = cell.get_or_init(|| self.candidates_for(at))
+        {
+            return candidates[server];
         }
+
+        let is_ready = self.is_past_hold_down(server, at) || self.is_hold_down_waived(server, at);
+        is_ready && !self.cluster.is_failing(server, at)
     }
 
-    /// Returns whether a server may get an item during its hold-down, because the config keeps the item
-    /// off all servers that are past theirs.
+    /// Returns whether a server may get an item during its hold-down, because the config keeps the
+    /// item off all servers that are past theirs.
     fn is_hold_down_waived(&self, server: usize, at: ItemRef) -> bool {
         let item = self.config.item_at(at);
-        let is_better = |other: usize| item.may_be_on(other) && self.is_past_hold_down(other, at);
-
-        self.ready[server] && !(0..self.ready.len()).any(is_better)
+        self.ready[server]
+            && !(0..self.ready.len()).any(|other| item.may_be_on(other) && self.is_past_hold_down(other, at))
     }
 
-    /// A hold-down keeps items from coming to a server. It evicts none that is to stay there (`failback`).
+    /// Returns whether a server's hold-down is no obstacle for an item. A hold-down keeps items
+    /// from coming to a server, but evicts none that is to stay there (`failback`).
     fn is_past_hold_down(&self, server: usize, at: ItemRef) -> bool {
-        let stays = || self.config.item_at(at).stay == Some(server);
-        self.past_hold_down[server] || self.ready[server] && stays() && self.cluster.holds(server, at)
+        if self.past_hold_down[server] {
+            return true;
+        }
+        self.ready[server] && self.config.item_at(at).stay == Some(server) && self.cluster.holds(server, at)
     }
 
-    /// Returns the holders of an item with `"when_all_fail": "keep"` if it has to wait there: its checks
-    /// fail on a holder and pass nowhere, and some server has no result yet. That server may be no
-    /// better, and would not take the item before it knows.
+    /// Returns the holders of an item with `"when_all_fail": "keep"` if it has to wait there: its
+    /// checks fail on a holder and pass nowhere, and some server has no result yet. That server may
+    /// be no better, and would not take the item before it knows.
     fn holders_awaiting_checks(&self, at: ItemRef) -> Option<Vec<bool>> {
         let item = self.config.item_at(at);
         let has_checks = !self.config.systems[at.system].checks.is_empty() || !item.checks.is_empty();
@@ -161,6 +171,7 @@ impl<'a, L: EligibilitySource> SystemRules<'a, L> {
         }
     }
 
+    /// Returns which servers may hold an item; none if its fitness is the same on all of them.
     fn candidates_for(&self, at: ItemRef) -> Option<Vec<bool>> {
         if let Some(holders) = self.holders_awaiting_checks(at) {
             return Some(holders);
@@ -180,22 +191,28 @@ impl<'a, L: EligibilitySource> SystemRules<'a, L> {
                         || self.cluster.fitness(server, at) != Fitness::Unhealthy)
             },
         };
-        let servers = || 0..self.ready.len();
-        let past_hold_down: Vec<_> = servers().map(|server| self.is_past_hold_down(server, at)).collect();
+
+        let servers = 0..self.ready.len();
+        let past_hold_down: Vec<_> =
+            servers.clone().map(|server| self.is_past_hold_down(server, at)).collect();
         let ready = self.ready_for(at);
-        let fit = eligibility.fit(&ready, &item.filter_allowed(&past_hold_down));
-        let is_sick =
-            |server| (eligibility.fitness)(server) == Fitness::Unhealthy || (eligibility.failing)(server);
-        if !self.last_resort.contains(&true) || servers().any(|server| ready[server] && !is_sick(server)) {
-            return fit;
+        let regular = eligibility.fit(&ready, &item.filter_allowed(&past_hold_down));
+        if !self.last_resort.contains(&true) || eligibility.has_healthy(&ready) {
+            return regular;
         }
-        // A drained server comes before the sick ones only if it is healthy itself.
+
         let drained = item.filter_allowed(&self.last_resort);
-        let spare = eligibility.fit(&drained, &drained);
-        let spare =
-            spare.unwrap_or_else(|| servers().map(|server| drained[server] && !is_sick(server)).collect());
-        let is_better = servers().any(|server| spare[server] && !is_sick(server));
-        fit.filter(|fit| !is_better && fit.contains(&true)).or(Some(spare))
+        let last_resort = eligibility.fit(&drained, &drained).unwrap_or_else(|| {
+            servers.map(|server| drained[server] && !eligibility.is_sick(server)).collect()
+        });
+
+        // A drained server comes before the sick ones only if it is healthy itself.
+        match regular {
+            Some(regular) if regular.contains(&true) && !eligibility.has_healthy(&last_resort) => {
+                Some(regular)
+            }
+            _ => Some(last_resort),
+        }
     }
 
     /// Returns for each server whether it may hold an item.
@@ -217,20 +234,22 @@ impl<'a, L: EligibilitySource> SystemRules<'a, L> {
 
         let may_hold = |server: usize, item: usize| self.may_hold(server, item);
         if !steady {
-            return placement::assign_items(config, system, &members, may_hold).0;
+            return placement::assign_items(config, system, &members, may_hold).placed;
         }
-        let holders = |item| self.cluster.holders(ItemRef { system, item });
-        sticky::assign_sticky(config, system, &members, may_hold, holders)
+        sticky::assign_sticky(config, system, &members, may_hold, |item| {
+            self.cluster.holders(ItemRef { system, item })
+        })
     }
 }
 
-/// Returns which servers are past their hold-down. `hold_down_ends` has the end of the hold-down for each
-/// server that may hold items at all. If none is past it, it is waived for all.
+/// Returns which servers are past their hold-down. `hold_down_ends` has the end of the hold-down
+/// for each server that may hold items at all. If none is past it, it is waived for all.
 fn servers_past_hold_down(hold_down_ends: &[Option<Time>], now: Time, hold_down: Duration) -> Vec<bool> {
     // If two servers declared each other down and met again, neither may take items from the other
     // because it has been up a moment longer.
     let first = hold_down_ends.iter().flatten().min().copied().unwrap_or(now);
     let until = if first <= now { now.max(first + hold_down / 4) } else { now };
+
     let mut past_hold_down: Vec<_> =
         hold_down_ends.iter().map(|at| at.is_some_and(|at| at <= until)).collect();
     let ready: Vec<_> = hold_down_ends.iter().map(Option::is_some).collect();
@@ -255,46 +274,72 @@ pub struct ItemEligibility<'a> {
 
 impl ItemEligibility<'_> {
     /// Returns which servers may hold the item. `ready` has the servers that may hold items at all,
-    /// and `past_hold_down` those of them that are past their hold-down. None if the servers do not differ,
-    /// so that only the item's hooks count.
+    /// and `past_hold_down` those of them that are past their hold-down. None if the servers do not
+    /// differ, so that only the item's hooks count.
     ///
     /// A server in hold-down is better than an unhealthy one. If no server passes,
-    /// `"when_all_fail": "keep"` leaves the item to its holder. Without one it allows all servers whose
-    /// checks fail, unless another may pass soon.
+    /// `"when_all_fail": "keep"` leaves the item to its holder. Without one it allows all servers
+    /// whose checks fail, unless another may pass soon.
     #[must_use]
     pub fn fit(&self, ready: &[bool], past_hold_down: &[bool]) -> Option<Vec<bool>> {
-        let is_fit = |server: usize| !ready[server] || (self.fitness)(server) == Fitness::Fit;
-        if !self.checked && (0..ready.len()).all(is_fit) {
+        let is_fit_everywhere = !self.checked
+            && (0..ready.len()).all(|server| !ready[server] || (self.fitness)(server) == Fitness::Fit);
+        if is_fit_everywhere {
             return None;
         }
-        let choose = |from: &[bool], may: &dyn Fn(usize) -> bool| {
-            let chosen: Vec<_> = (0..from.len()).map(|server| from[server] && may(server)).collect();
-            chosen.contains(&true).then_some(chosen)
-        };
-        let fit = |server| match (self.fitness)(server) {
+
+        let chosen = select(past_hold_down, |server| self.passes(server))
+            .or_else(|| select(ready, |server| self.passes(server)))
+            .or_else(|| self.fallback(ready));
+        Some(chosen.unwrap_or_else(|| vec![false; ready.len()]))
+    }
+
+    /// Returns whether the item's checks, its link and its hooks allow it on a server.
+    fn passes(&self, server: usize) -> bool {
+        match (self.fitness)(server) {
             Fitness::Fit | Fitness::Young => !(self.failing)(server),
             // The server held the item before it was restarted, and keeps it until its checks have
             // a result.
             Fitness::Unproven => (self.holds)(server),
             Fitness::Unhealthy => false,
-        };
-        if let Some(fit) = choose(past_hold_down, &fit).or_else(|| choose(ready, &fit)) {
-            return Some(fit);
         }
-        let nobody = Some(vec![false; ready.len()]);
+    }
+
+    /// Returns the servers that may hold the item although none passes; none if it stays unheld.
+    fn fallback(&self, ready: &[bool]) -> Option<Vec<bool>> {
         let is_unproven = |server| (self.fitness)(server) == Fitness::Unproven;
+        let is_unhealthy = |server| (self.fitness)(server) == Fitness::Unhealthy;
+
         if !self.checked {
             // A link that is back, but not for long, is better than none.
-            return choose(ready, &is_unproven).or(nobody);
+            return select(ready, is_unproven);
         }
         if !self.keep {
-            return nobody;
+            return None;
         }
-        let unhealthy = |server| (self.fitness)(server) == Fitness::Unhealthy;
-        let holder = |server| unhealthy(server) && (self.holds)(server);
-        let may_pass_soon = choose(ready, &is_unproven).is_some();
-        choose(ready, &holder).or_else(|| choose(ready, &unhealthy).filter(|_| !may_pass_soon)).or(nobody)
+
+        let may_pass_soon = select(ready, is_unproven).is_some();
+        if let Some(holders) = select(ready, |server| is_unhealthy(server) && (self.holds)(server)) {
+            return Some(holders);
+        }
+        if may_pass_soon { None } else { select(ready, is_unhealthy) }
     }
+
+    /// Returns whether the item's checks, its link or its hooks fail on a server.
+    fn is_sick(&self, server: usize) -> bool {
+        (self.fitness)(server) == Fitness::Unhealthy || (self.failing)(server)
+    }
+
+    /// Returns whether one of these servers is not sick.
+    fn has_healthy(&self, servers: &[bool]) -> bool {
+        (0..servers.len()).any(|server| servers[server] && !self.is_sick(server))
+    }
+}
+
+/// Returns those of the servers that meet a condition; none if there is no such server.
+fn select(servers: &[bool], condition: impl Fn(usize) -> bool) -> Option<Vec<bool>> {
+    let selected: Vec<_> = (0..servers.len()).map(|server| servers[server] && condition(server)).collect();
+    selected.contains(&true).then_some(selected)
 }
 
 /// Waives the hold-down of all ready servers if none of them is past it, because it must not leave

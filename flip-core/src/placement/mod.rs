@@ -46,6 +46,13 @@ impl Config {
         self.systems[at.system].checks.iter().chain(&self.item_at(at).checks)
     }
 
+    /// Returns the servers on which the config allows an item, in listed order.
+    pub(crate) fn allowed_servers(&self, at: ItemRef) -> impl Iterator<Item = usize> {
+        let item = self.item_at(at);
+        (0..self.servers.len())
+            .filter(move |server| self.takes_part(*server, at.system) && item.may_be_on(*server))
+    }
+
     /// Returns the position of a server, or an error for the operator.
     pub(crate) fn server_called(&self, id: &str) -> Result<usize, String> {
         self.servers.iter().position(|server| server.id == id).ok_or_else(|| {
@@ -68,12 +75,13 @@ pub fn homes(config: &Config, system: usize) -> Vec<usize> {
     if !config.rules.spread_systems {
         return assign_homes(config, system, members(config, system));
     }
+
     let mut loads = vec![0usize; config.servers.len()];
     let mut homes = Vec::new();
-    for system in 0..=system {
-        let mut members = members(config, system);
+    for current in 0..=system {
+        let mut members = members(config, current);
         members.sort_by_key(|member| loads[*member]);
-        homes = assign_homes(config, system, members);
+        homes = assign_homes(config, current, members);
         for home in &homes {
             loads[*home] += 1;
         }
@@ -87,69 +95,91 @@ fn assign_homes(config: &Config, system: usize, members: Vec<usize>) -> Vec<usiz
     if members.is_empty() || spec.kind == SystemKind::Replicate {
         return Vec::new();
     }
+
     // Retired items come last.
     let items = &spec.items[..spec.items.iter().take_while(|item| !item.retired).count()];
     // This is called often, and without preferences it is simple.
     if items.iter().all(is_unconstrained) {
         return (0..items.len()).map(|item| members[item % members.len()]).collect();
     }
-    let mut position = vec![None; config.servers.len()];
-    for (at, member) in members.iter().enumerate() {
-        position[*member] = Some(at);
+
+    // From here on, a server is known by its rank: its position in `members`.
+    let mut ranks = vec![None; config.servers.len()];
+    for (rank, member) in members.iter().enumerate() {
+        ranks[*member] = Some(rank);
     }
-    let preferred = |item: &Item| {
-        let at = |home: Option<usize>| *position.get(home?)?;
-        at(item.prefer).or_else(|| at(item.home.filter(|home| item.may_be_on(*home))))
-    };
-    let mut homes: Vec<_> = items.iter().map(preferred).collect();
+
+    let mut homes: Vec<_> = items.iter().map(|item| stated_home(item, &ranks)).collect();
     let mut load = vec![0usize; members.len()];
-    for member in homes.iter().flatten() {
-        load[*member] += 1;
+    for rank in homes.iter().flatten() {
+        load[*rank] += 1;
     }
+
+    assign_constrained_homes(items, &members, &mut homes, &mut load);
+    assign_remaining_homes(&mut homes, load);
+    homes.into_iter().flatten().map(|rank| members[rank]).collect()
+}
+
+/// Returns the rank of the server that an item prefers, or else of its home in the catalog.
+fn stated_home(item: &Item, ranks: &[Option<usize>]) -> Option<usize> {
+    let rank_of = |server: usize| ranks.get(server).copied().flatten();
+    item.prefer.and_then(rank_of).or_else(|| item.home.filter(|home| item.may_be_on(*home)).and_then(rank_of))
+}
+
+/// Gives each item with constraints the least loaded home that it may have, if possible apart from
+/// the items that it conflicts with. `homes` and `load` are in ranks.
+fn assign_constrained_homes(
+    items: &[Item],
+    members: &[usize],
+    homes: &mut [Option<usize>],
+    load: &mut [usize],
+) {
     let apart = AntiAffinity::new(items);
-    for (at, item) in items.iter().enumerate().filter(|(_, item)| item.placing.is_some()) {
-        if homes[at].is_some() {
+    for (at, item) in items.iter().enumerate() {
+        if item.placing.is_none() || homes[at].is_some() {
             continue;
         }
-        let may = |member: &usize| item.may_be_on(members[*member]);
-        let alone =
-            |member: &usize| apart.conflicts_of(at).iter().all(|other| homes[*other] != Some(*member));
-        let fewest = |member: &usize| (load[*member], *member);
-        let allowed = || (0..members.len()).filter(may);
-        let home = allowed().filter(alone).min_by_key(fewest).or_else(|| allowed().min_by_key(fewest));
-        homes[at] = home;
-        if let Some(member) = home {
-            load[member] += 1;
+
+        homes[at] = (0..members.len()).filter(|rank| item.may_be_on(members[*rank])).min_by_key(|rank| {
+            let has_conflict = apart.conflicts_of(at).iter().any(|other| homes[*other] == Some(*rank));
+            (has_conflict, load[*rank], *rank)
+        });
+        if let Some(rank) = homes[at] {
+            load[rank] += 1;
         }
     }
-    let mut fewest: BinaryHeap<_> =
-        load.into_iter().enumerate().map(|(member, load)| Reverse((load, member))).collect();
+}
+
+/// Gives each item that still has no home the least loaded one.
+fn assign_remaining_homes(homes: &mut [Option<usize>], load: Vec<usize>) {
+    let mut by_load: BinaryHeap<_> =
+        load.into_iter().enumerate().map(|(rank, count)| Reverse((count, rank))).collect();
     for home in homes.iter_mut().filter(|home| home.is_none()) {
-        let Some(mut least_loaded) = fewest.peek_mut() else { break };
-        let Reverse((load, member)) = &mut *least_loaded;
-        *load += 1;
-        *home = Some(*member);
+        let Some(mut least_loaded) = by_load.peek_mut() else { break };
+        let Reverse((count, rank)) = &mut *least_loaded;
+        *count += 1;
+        *home = Some(*rank);
     }
-    homes.into_iter().flatten().map(|at| members[at]).collect()
 }
 
 /// Returns the server with the most items, if `spread_systems` would give it fewer.
 #[must_use]
 pub fn overloaded_server(config: &Config) -> Option<usize> {
-    let most = |config: &Config| {
-        let mut loads = vec![0usize; config.servers.len()];
-        for home in (0..config.systems.len()).flat_map(|system| homes(config, system)) {
-            loads[home] += 1;
-        }
-        let (load, Reverse(server)) =
-            loads.into_iter().enumerate().map(|(server, load)| (load, Reverse(server))).max()?;
-        Some((load, server))
-    };
-    let (now, server) = most(config)?;
+    let (server, load) = busiest_home(config)?;
+
     let mut spread = config.clone();
     spread.rules.spread_systems = true;
-    let (spread, _) = most(&spread)?;
-    (spread < now).then_some(server)
+    let (_, spread_load) = busiest_home(&spread)?;
+    (spread_load < load).then_some(server)
+}
+
+/// Returns the first server that is home to the most items, and their number.
+fn busiest_home(config: &Config) -> Option<(usize, usize)> {
+    let mut loads = vec![0usize; config.servers.len()];
+    for home in (0..config.systems.len()).flat_map(|system| homes(config, system)) {
+        loads[home] += 1;
+    }
+    loads.into_iter().enumerate().max_by_key(|(server, load)| (*load, Reverse(*server)))
 }
 
 /// Returns whether an item may be at home on any server of its system.
@@ -161,8 +191,8 @@ pub(crate) const fn is_unconstrained(item: &Item) -> bool {
 /// order.
 #[must_use]
 pub fn members(config: &Config, system: usize) -> Vec<usize> {
-    let takes_part = |index: &usize| config.takes_part(*index, system);
-    let mut members: Vec<_> = (0..config.servers.len()).filter(takes_part).collect();
+    let mut members: Vec<_> =
+        (0..config.servers.len()).filter(|server| config.takes_part(*server, system)).collect();
     members.sort_by_key(|index| (config.servers[*index].priority, *index));
     members
 }
@@ -179,40 +209,47 @@ pub fn members(config: &Config, system: usize) -> Vec<usize> {
 /// everywhere.
 #[must_use]
 pub fn place(config: &Config, system: usize, eligible: impl Fn(usize, usize) -> bool) -> Vec<Holders> {
-    into_holders(assign_items(config, system, &members(config, system), eligible).0)
+    into_holders(assign_items(config, system, &members(config, system), eligible).placed)
 }
 
-/// Places all items of a system. Also returns the orphans in listed order: the items that none of
-/// their preferred servers may hold, and that go to the least loaded one. `members` may
-/// lack servers that are eligible for nothing.
+/// The placement of one system.
+struct Assignment {
+    placed: Vec<HolderList>,
+    /// The items that none of their preferred servers may hold, in listed order. They go to the
+    /// least loaded server.
+    orphans: Vec<usize>,
+}
+
+/// Places all items of a system. `members` may lack servers that are eligible for nothing.
 fn assign_items(
     config: &Config,
     system: usize,
     members: &[usize],
     eligible: impl Fn(usize, usize) -> bool,
-) -> (Vec<HolderList>, Vec<usize>) {
+) -> Assignment {
     let spec = &config.systems[system];
     let eligible = |server: usize, item: usize| !spec.items[item].retired && eligible(server, item);
-    let may = |server: usize, item: usize| spec.items[item].may_be_on(server) && eligible(server, item);
+    let may_hold = |server: usize, item: usize| spec.items[item].may_be_on(server) && eligible(server, item);
+
     if spec.kind == SystemKind::Replicate {
-        let able = |item| members.iter().copied().filter(|server| may(*server, item)).collect();
-        return ((0..spec.items.len()).map(able).collect(), Vec::new());
+        let placed = (0..spec.items.len())
+            .map(|item| members.iter().copied().filter(|server| may_hold(*server, item)).collect())
+            .collect();
+        return Assignment { placed, orphans: Vec::new() };
     }
-    let homes = homes(config, system);
+
     let mut load = vec![0usize; config.servers.len()];
     let mut placed = vec![HolderList::new(); spec.items.len()];
     let apart = AntiAffinity::new(&spec.items);
-    for (item, home) in homes.iter().enumerate() {
-        let next = spec.items[item].placing.iter().flat_map(|placing| &placing.next);
-        let stay = spec.items[item].stay.iter();
-        let member = |server: &&usize| config.takes_part(**server, system);
-        let mut choices = stay.filter(member).chain([home]).chain(next.filter(member)).copied();
-        let fits = |server: &usize| may(*server, item) && apart.allows(&placed, item, *server);
-        if let Some(server) = choices.find(fits) {
+    for (item, home) in homes(config, system).into_iter().enumerate() {
+        let found = preferred_servers(config, ItemRef { system, item }, home)
+            .find(|server| may_hold(*server, item) && apart.allows(&placed, item, *server));
+        if let Some(server) = found {
             load[server] += 1;
             placed[item] = smallvec![server];
         }
     }
+
     let mut fewest = ServersByLoad::new(config, members, &load);
     let orphans: Vec<_> = (0..placed.len()).filter(|item| placed[*item].is_empty()).collect();
     for &item in &orphans {
@@ -221,11 +258,24 @@ fn assign_items(
         let found = if spec.items[item].placing.is_none() && apart.conflicts_of(item).is_empty() {
             fewest.assign_least_loaded(id, |server| eligible(server, item))
         } else {
-            fewest.assign_least_loaded(id, |server| may(server, item) && apart.allows(&placed, item, server))
+            fewest.assign_least_loaded(id, |server| {
+                may_hold(server, item) && apart.allows(&placed, item, server)
+            })
         };
-        placed[item].extend(found);
+        if let Some(server) = found {
+            placed[item].push(server);
+        }
     }
-    (placed, orphans)
+    Assignment { placed, orphans }
+}
+
+/// Returns the servers that an item tries in this order: the one where it stays, its home, and
+/// those that it names after its home.
+fn preferred_servers(config: &Config, at: ItemRef, home: usize) -> impl Iterator<Item = usize> {
+    let item = config.item_at(at);
+    let is_member = move |server: &usize| config.takes_part(*server, at.system);
+    let next = item.placing.iter().flat_map(|placing| &placing.next).copied();
+    item.stay.into_iter().filter(is_member).chain([home]).chain(next.filter(is_member))
 }
 
 /// Returns the positions of the items that are never on one server with this one.
@@ -239,17 +289,18 @@ struct AntiAffinity(BTreeMap<usize, Vec<usize>>);
 
 impl AntiAffinity {
     fn new(items: &[Item]) -> Self {
-        let names = |item: &Item| item.placing.as_ref().is_some_and(|placing| !placing.apart.is_empty());
         let mut pairs: BTreeMap<usize, Vec<usize>> = BTreeMap::new();
-        if items.iter().any(names) {
-            let by_id: BTreeMap<ItemId, usize> =
-                items.iter().enumerate().map(|(at, item)| (item.id, at)).collect();
-            for (at, item) in items.iter().enumerate() {
-                let apart = item.placing.iter().flat_map(|placing| &placing.apart);
-                for other in apart.filter_map(|id| by_id.get(id)).filter(|other| **other != at) {
-                    pairs.entry(at).or_default().push(*other);
-                    pairs.entry(*other).or_default().push(at);
-                }
+        if items.iter().flat_map(|item| &item.placing).all(|placing| placing.apart.is_empty()) {
+            return Self(pairs);
+        }
+
+        let by_id: BTreeMap<ItemId, usize> =
+            items.iter().enumerate().map(|(at, item)| (item.id, at)).collect();
+        for (at, item) in items.iter().enumerate() {
+            let apart = item.placing.iter().flat_map(|placing| &placing.apart);
+            for other in apart.filter_map(|id| by_id.get(id)).filter(|other| **other != at) {
+                pairs.entry(at).or_default().push(*other);
+                pairs.entry(*other).or_default().push(at);
             }
         }
         Self(pairs)

@@ -6,6 +6,7 @@
 //! enough.
 
 pub(crate) mod stop;
+mod takeover;
 #[cfg(test)]
 mod tests;
 
@@ -18,8 +19,9 @@ pub use crate::aliases::placement_plan::*;
 use crate::base::fitness::Fitness;
 use crate::base::id::{ItemId, ItemRef};
 use crate::base::time::Time;
-use crate::config::{Check, Config, IsolationPolicy, Item, SystemKind};
+use crate::config::{Config, IsolationPolicy, Item};
 use crate::placement::eligible::{EligibilitySource, SystemRules};
+pub(crate) use crate::placement::plan::takeover::unprotected_items_given_problems;
 use crate::placement::{HolderList, Holders, into_holders};
 
 /// A hypothetical event.
@@ -54,6 +56,23 @@ pub struct ClusterSnapshot {
     pub servers: Vec<ServerCondition>,
     /// Items that some server holds, or that are not equally fit on all servers.
     pub items: BTreeMap<ItemId, ItemCondition>,
+}
+
+impl ClusterSnapshot {
+    /// Returns whether a server is live. One that the snapshot lacks counts as live.
+    fn is_live(&self, server: usize) -> bool {
+        self.servers.get(server).is_none_or(|condition| condition.live)
+    }
+
+    /// Returns the live servers that hold an item, or are about to.
+    fn live_holders(&self, item: &Item) -> impl Iterator<Item = usize> {
+        let holders = self.items.get(&item.id).into_iter().flat_map(|known| &known.holds);
+        holders.copied().filter(|holder| self.is_live(*holder))
+    }
+
+    fn fitness(&self, server: usize, item: &Item) -> Fitness {
+        self.items.get(&item.id).and_then(|known| known.unfit.get(&server)).copied().unwrap_or_default()
+    }
 }
 
 /// The condition of a server.
@@ -110,8 +129,8 @@ pub struct ClusterState {
 impl From<&ClusterSnapshot> for ClusterState {
     fn from(present: &ClusterSnapshot) -> Self {
         let now = Time::ZERO;
-        let at = |server: &ServerCondition| if server.mature { now } else { now + Duration::MAX / 2 };
-        let mature = present.servers.iter().map(at).collect();
+        let never = now + Duration::MAX / 2;
+        let mature = present.servers.iter().map(|server| if server.mature { now } else { never }).collect();
         Self { now, mature, steady: true, present: present.clone() }
     }
 }
@@ -141,10 +160,9 @@ impl EligibilitySource for HypotheticalCluster<'_> {
     }
 
     fn is_only_drained(&self, server: usize) -> bool {
-        let is_only_drained =
-            |it: &ServerCondition| it.drained && ServerCondition { drained: false, ..*it }.is_ready();
-        self.failed_server != Some(server)
-            && self.state.present.servers.get(server).is_some_and(is_only_drained)
+        let Some(&condition) = self.state.present.servers.get(server) else { return false };
+        let undrained = ServerCondition { drained: false, ..condition };
+        condition.drained && undrained.is_ready() && self.failed_server != Some(server)
     }
 
     fn is_any_unfit(&self) -> bool {
@@ -152,7 +170,7 @@ impl EligibilitySource for HypotheticalCluster<'_> {
     }
 
     fn fitness(&self, server: usize, at: ItemRef) -> Fitness {
-        self.item_condition(at).and_then(|known| known.unfit.get(&server)).copied().unwrap_or_default()
+        self.state.present.fitness(server, self.config.item_at(at))
     }
 
     fn check_results(&self, server: usize, _: ItemRef, ids: &[ItemId]) -> Vec<bool> {
@@ -260,40 +278,43 @@ pub fn plan(config: &Config, cluster: impl Into<ClusterState>, what_if: Vec<What
     for event in &what_if {
         apply_what_if(event, &mut grown, &mut after, &mut notes)?;
     }
+
     let before = place_all(config, &cluster);
     let quorum = quorum_after(config, &after.present);
     let placed = place_all(&grown, &after);
-    let name = |server: &usize| config.servers[*server].id.clone();
-    let no_load = |server| ServerLoad { server: name(&server), before: 0, after: 0 };
-    let mut loads: Vec<_> = (0..config.servers.len()).map(no_load).collect();
+
+    let mut loads: Vec<_> = config
+        .servers
+        .iter()
+        .map(|server| ServerLoad { server: server.id.clone(), before: 0, after: 0 })
+        .collect();
     let mut moves = Vec::new();
     let mut unheld = Vec::new();
-    for (system, spec) in grown.systems.iter().enumerate() {
-        for (item, item_spec) in spec.items.iter().enumerate() {
-            let none = Holders::new();
-            let was = before[system].get(item).unwrap_or(&none);
-            let is = match quorum.seen {
-                true => placed[system][item].clone(),
-                false => holders_without_quorum(item_spec, was, &placed[system][item], &after.present),
-            };
-            let named = || ItemName { system: spec.name.clone(), item: item_spec.name.clone() };
-            for server in was {
-                loads[*server].before += 1;
-            }
-            for server in &is {
-                loads[*server].after += 1;
-            }
-            if is.is_empty() {
-                unheld.push(named());
-            }
-            let set = |holders: &Holders| holders.iter().copied().collect::<BTreeSet<_>>();
-            if set(was) != set(&is) {
-                let from = was.iter().map(name).collect();
-                let to = is.iter().map(name).collect();
-                moves.push(PlannedMove { item: named(), from, to });
-            }
+    for at in grown.item_refs() {
+        // An item that an event has added has no place before.
+        let from = before[at.system].get(at.item).map_or(&[][..], Vec::as_slice);
+        let to = if quorum.seen {
+            placed[at.system][at.item].clone()
+        } else {
+            holders_without_quorum(grown.item_at(at), from, &placed[at.system][at.item], &after.present)
+        };
+
+        for server in from {
+            loads[*server].before += 1;
+        }
+        for server in &to {
+            loads[*server].after += 1;
+        }
+
+        if to.is_empty() {
+            unheld.push(item_name(&grown, at));
+        }
+        if BTreeSet::from_iter(from) != BTreeSet::from_iter(&to) {
+            let item = item_name(&grown, at);
+            moves.push(PlannedMove { item, from: server_ids(config, from), to: server_ids(config, &to) });
         }
     }
+
     if !quorum.seen {
         let QuorumAfter { live_voters, needed, .. } = quorum;
         notes.push(format!(
@@ -305,6 +326,14 @@ pub fn plan(config: &Config, cluster: impl Into<ClusterState>, what_if: Vec<What
     Ok(Plan { what_if, quorum, moves, unheld, loads, notes, against: Vec::new() })
 }
 
+fn item_name(config: &Config, at: ItemRef) -> ItemName {
+    ItemName { system: config.systems[at.system].name.clone(), item: config.item_at(at).name.clone() }
+}
+
+fn server_ids(config: &Config, servers: &[usize]) -> Vec<String> {
+    servers.iter().map(|server| config.servers[*server].id.clone()).collect()
+}
+
 /// Returns the servers of every item, by system, then item.
 #[must_use]
 pub fn place(config: &Config, cluster: impl Into<ClusterState>) -> Vec<Vec<Holders>> {
@@ -312,9 +341,12 @@ pub fn place(config: &Config, cluster: impl Into<ClusterState>) -> Vec<Vec<Holde
 }
 
 fn place_all(config: &Config, state: &ClusterState) -> Vec<Vec<Holders>> {
-    let rules =
-        |system| SystemRules::new(config, system, HypotheticalCluster { config, state, failed_server: None });
-    (0..config.systems.len()).map(|system| into_holders(rules(system).place(state.steady))).collect()
+    (0..config.systems.len())
+        .map(|system| {
+            let cluster = HypotheticalCluster { config, state, failed_server: None };
+            into_holders(SystemRules::new(config, system, cluster).place(state.steady))
+        })
+        .collect()
 }
 
 /// Returns for each server whether it may have an item.
@@ -357,90 +389,7 @@ pub fn unprotected_items(config: &Config, cluster: impl Into<ClusterState>) -> V
     unprotected_items_given_problems(config, &cluster.into(), &|_, _| false)
 }
 
-/// Like [`unprotected_items`], but a server that `has_problem` with an item would not get it with
-/// the role either.
-pub(crate) fn unprotected_items_given_problems(
-    config: &Config,
-    state: &ClusterState,
-    has_problem: &dyn Fn(ItemRef, usize) -> bool,
-) -> Vec<UnprotectedItem> {
-    let mut unprotected = Vec::new();
-    let systems = config.systems.iter().enumerate();
-    for (system, spec) in systems.filter(|(_, spec)| !spec.trial) {
-        // The rules without a server, by the server that dies.
-        let mut without = BTreeMap::new();
-        for (item, item_spec) in spec.items.iter().enumerate() {
-            let live = |server: &&usize| state.present.servers.get(**server).is_none_or(|server| server.live);
-            let mut holders =
-                state.present.items.get(&item_spec.id).into_iter().flat_map(|known| &known.holds);
-            let Some(holder) = holders.find(live).copied() else { continue };
-            // Only a replica with a lease needs a quorum to stay.
-            let has_other_replica = spec.kind == SystemKind::Replicate
-                && item_spec.policy.isolated != IsolationPolicy::Drop
-                && holders.any(|other| live(&other) && is_fit(&state.present, item_spec, *other));
-            if item_spec.retired || has_other_replica {
-                continue;
-            }
-            let item = ItemRef { system, item };
-            let left = HypotheticalCluster { config, state, failed_server: Some(holder) };
-            let rules = without.entry(holder).or_insert_with(|| SystemRules::new(config, system, left));
-            let because = takeover_blocker(config, &state.present, item, holder, rules, has_problem);
-            unprotected.extend(because.map(|because| UnprotectedItem { item, holder, because }));
-        }
-    }
-    unprotected
-}
-
-/// Returns what would keep all others from taking an item if its holder died; none if one could.
-/// `rules` are those without the holder.
-fn takeover_blocker(
-    config: &Config,
-    present: &ClusterSnapshot,
-    at: ItemRef,
-    holder: usize,
-    rules: &SystemRules<HypotheticalCluster>,
-    has_problem: &dyn Fn(ItemRef, usize) -> bool,
-) -> Option<TakeoverBlocker> {
-    let item = config.item_at(at);
-    let voters = || config.voters.iter().filter(|voter| **voter != holder);
-    let live = |voter: &&usize| present.servers.get(**voter).is_none_or(|server| server.live);
-    let other = |server: &usize| {
-        *server != holder && config.takes_part(*server, at.system) && item.may_be_on(*server)
-    };
-    let needed = if item.policy.isolated == IsolationPolicy::Take { 0 } else { config.quorum };
-    let mut others = (0..config.servers.len()).filter(other).peekable();
-    if voters().count() < needed || others.peek().is_none() {
-        return Some(TakeoverBlocker::Config);
-    }
-    if voters().filter(live).count() < needed {
-        return Some(TakeoverBlocker::Quorum);
-    }
-
-    // A lease also ends if its holder lives, and a voter dies that the quorum needs.
-    if item.policy.isolated == IsolationPolicy::Drop {
-        if config.voters.len() <= needed {
-            return Some(TakeoverBlocker::Config);
-        }
-        if config.voters.iter().filter(live).count() <= needed {
-            return Some(TakeoverBlocker::Quorum);
-        }
-    }
-
-    let follows_role = config.item_checks(at).any(Check::looks_for_role);
-    let fitness = |server| present.items.get(&item.id).and_then(|known| known.unfit.get(&server).copied());
-    let has_result = |server| !matches!(fitness(server), Some(Fitness::Young | Fitness::Unproven));
-    let can_take = |server: usize| match follows_role {
-        true => live(&&server) && has_result(server) && !has_problem(at, server),
-        false => rules.may_hold(server, at.item) && is_fit(present, item, server),
-    };
-    (!others.any(can_take)).then_some(TakeoverBlocker::Servers)
-}
-
-fn is_fit(present: &ClusterSnapshot, item: &Item, server: usize) -> bool {
-    let fitness = present.items.get(&item.id).and_then(|known| known.unfit.get(&server));
-    fitness.is_none_or(|fitness| *fitness == Fitness::Fit)
-}
-
+/// Changes the config and the state as an event would, and adds notes for the operator.
 fn apply_what_if(
     event: &WhatIf,
     config: &mut Config,
@@ -481,20 +430,24 @@ fn apply_what_if(
         }
         WhatIf::Drain(id) => present.servers[config.server_called(id)?].drained = true,
         WhatIf::Undrain(id) => present.servers[config.server_called(id)?].drained = false,
-        WhatIf::AddItem { system, name } => {
-            let Some(spec) = config.systems.iter_mut().find(|spec| spec.name == *system) else {
-                let known: Vec<_> = config.systems.iter().map(|spec| spec.name.as_str()).collect();
-                return Err(format!("there is no system {system}; known systems: {}", known.join(", ")));
-            };
-            if spec.items.iter().any(|item| item.is_called(name)) {
-                return Err(format!("item {name} already exists in system {system}"));
-            }
-            let like = spec.items.last().map_or(IsolationPolicy::default(), |item| item.policy.isolated);
-            let mut item = Item::plain(system, name);
-            item.policy.isolated = like;
-            spec.items.push(item);
-        }
+        WhatIf::AddItem { system, name } => add_item(config, system, name)?,
     }
+    Ok(())
+}
+
+/// Adds an item to the end of a system, with the isolation policy of the item before it.
+fn add_item(config: &mut Config, system: &str, name: &str) -> Result<(), String> {
+    let Some(spec) = config.systems.iter_mut().find(|spec| spec.name == system) else {
+        let known: Vec<_> = config.systems.iter().map(|spec| spec.name.as_str()).collect();
+        return Err(format!("there is no system {system}; known systems: {}", known.join(", ")));
+    };
+    if spec.items.iter().any(|item| item.is_called(name)) {
+        return Err(format!("item {name} already exists in system {system}"));
+    }
+
+    let mut item = Item::plain(system, name);
+    item.policy.isolated = spec.items.last().map_or(IsolationPolicy::default(), |last| last.policy.isolated);
+    spec.items.push(item);
     Ok(())
 }
 
@@ -509,16 +462,15 @@ fn clear_server_facts(present: &mut ClusterSnapshot, server: usize) {
 }
 
 fn quorum_after(config: &Config, present: &ClusterSnapshot) -> QuorumAfter {
-    let live = |voter: &&usize| present.servers.get(**voter).is_none_or(|server| server.live);
-    let live_voters = config.voters.iter().filter(live).count();
+    let live_voters = config.voters.iter().filter(|voter| present.is_live(**voter)).count();
     QuorumAfter { live_voters, needed: config.quorum, seen: live_voters >= config.quorum }
 }
 
 /// Returns the servers of an item after the events if there is no quorum.
-fn holders_without_quorum(item: &Item, was: &Holders, placed: &Holders, after: &ClusterSnapshot) -> Holders {
+fn holders_without_quorum(item: &Item, was: &[usize], placed: &[usize], after: &ClusterSnapshot) -> Holders {
     match item.policy.isolated {
         IsolationPolicy::Keep => was.iter().copied().filter(|server| after.servers[*server].live).collect(),
-        IsolationPolicy::Take => placed.clone(),
+        IsolationPolicy::Take => placed.to_vec(),
         IsolationPolicy::Drop => Holders::new(),
     }
 }

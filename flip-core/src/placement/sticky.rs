@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use smallvec::smallvec;
 
 use crate::config::Config;
-use crate::placement::{AntiAffinity, HolderList, Holders, assign_items, into_holders, members};
+use crate::placement::{AntiAffinity, Assignment, HolderList, Holders, assign_items, into_holders, members};
 
 /// An item that stays with its holder, although plain placement assigns it to `target`.
 #[derive(Clone, Copy)]
@@ -33,12 +33,14 @@ pub fn place_sticky(
     holds: impl Fn(usize, usize) -> bool,
 ) -> Vec<Holders> {
     let members = members(config, system);
-    let holders = |item| members.iter().copied().filter(|server| holds(*server, item)).collect();
-    into_holders(assign_sticky(config, system, &members, eligible, holders))
+    let placed = assign_sticky(config, system, &members, eligible, |item| {
+        members.iter().copied().filter(|server| holds(*server, item)).collect()
+    });
+    into_holders(placed)
 }
 
-/// Like [`place_sticky`], with the `members` of [`assign_items`]. `holders` returns the servers that have an
-/// item or are about to.
+/// Like [`place_sticky`], with the `members` of [`assign_items`]. `holders` returns the servers
+/// that have an item or are about to.
 pub(super) fn assign_sticky(
     config: &Config,
     system: usize,
@@ -46,14 +48,16 @@ pub(super) fn assign_sticky(
     eligible: impl Fn(usize, usize) -> bool,
     holders: impl Fn(usize) -> HolderList,
 ) -> Vec<HolderList> {
-    let (mut placed, orphans) = assign_items(config, system, members, &eligible);
+    let Assignment { mut placed, orphans } = assign_items(config, system, members, &eligible);
     if orphans.is_empty() {
         return placed;
     }
+
     let items = &config.systems[system].items;
     let apart = AntiAffinity::new(items);
-    let able = |server: &usize| (0..items.len()).any(|item| !items[item].retired && eligible(*server, item));
-    let members: Vec<_> = members.iter().copied().filter(able).collect();
+    let mut members = members.to_vec();
+    members.retain(|server| (0..items.len()).any(|item| !items[item].retired && eligible(*server, item)));
+
     let mut load = vec![0usize; config.servers.len()];
     for server in placed.iter().flatten() {
         load[*server] += 1;
@@ -71,8 +75,9 @@ pub(super) fn assign_sticky(
             continue;
         }
 
-        let may_keep = |server: &usize| config.takes_part(*server, system) && eligible(*server, item);
-        let keepers = holders.into_iter().filter(may_keep);
+        let keepers = holders
+            .into_iter()
+            .filter(|server| config.takes_part(*server, system) && eligible(*server, item));
         if let Some(holder) = keepers.min_by_key(|server| (config.servers[*server].priority, *server)) {
             load[target] -= 1;
             load[holder] += 1;
@@ -82,15 +87,7 @@ pub(super) fn assign_sticky(
     }
 
     while is_uneven(&members, &load) && load_spread(&members, &load) > plain_spread {
-        let most = members.iter().map(|server| load[*server]).max();
-        let full = kept.iter().filter(|(server, _)| Some(load[**server]) == most);
-        let next = full.flat_map(|(server, kept)| (0..kept.len()).map(|at| (*server, at)));
-        let emptiest = |(server, at): &(usize, usize)| {
-            let StickyItem { item, target } = kept[server][*at];
-            (load[target], item)
-        };
-        let Some((holder, at)) = next.min_by_key(emptiest) else { break };
-        let Some(StickyItem { item, target }) = kept.get_mut(&holder).map(|kept| kept.swap_remove(at)) else {
+        let Some((holder, StickyItem { item, target })) = take_next_move(&mut kept, &members, &load) else {
             break;
         };
         load[holder] -= 1;
@@ -98,6 +95,22 @@ pub(super) fn assign_sticky(
         placed[item] = smallvec![target];
     }
     placed
+}
+
+/// Removes the kept item whose move evens the loads most, and returns it with its holder: it is on
+/// one of the fullest servers, and has the emptiest target.
+fn take_next_move(
+    kept: &mut BTreeMap<usize, Vec<StickyItem>>,
+    members: &[usize],
+    load: &[usize],
+) -> Option<(usize, StickyItem)> {
+    let most = members.iter().map(|server| load[*server]).max()?;
+    let fullest = kept.iter().filter(|(holder, _)| load[**holder] == most);
+    let movable = fullest
+        .flat_map(|(holder, items)| items.iter().enumerate().map(|(at, sticky)| (*holder, at, sticky)));
+    let (holder, at, _) = movable.min_by_key(|(.., sticky)| (load[sticky.target], sticky.item))?;
+
+    Some((holder, kept.get_mut(&holder)?.swap_remove(at)))
 }
 
 /// Returns whether the load of one of these servers differs from their even share by more than one.
@@ -108,8 +121,8 @@ fn is_uneven(members: &[usize], load: &[usize]) -> bool {
 
 /// Returns by how many items the loads of these servers differ.
 fn load_spread(members: &[usize], load: &[usize]) -> usize {
-    let loads = || members.iter().map(|server| load[*server]);
-    loads().max().unwrap_or(0) - loads().min().unwrap_or(0)
+    let loads = members.iter().map(|server| load[*server]);
+    loads.clone().max().unwrap_or(0) - loads.min().unwrap_or(0)
 }
 
 #[cfg(test)]

@@ -1,6 +1,8 @@
 //! Whether a server may stop: finds the items that would be left without a holder.
 
-use super::{ClusterState, clear_server_facts, holders_without_quorum, place_all, quorum_after};
+use super::{
+    ClusterSnapshot, ClusterState, clear_server_facts, holders_without_quorum, place_all, quorum_after,
+};
 use crate::base::id::ItemRef;
 use crate::config::Config;
 use crate::placement::Holders;
@@ -23,40 +25,57 @@ pub(crate) struct StopImpact {
 /// servers could ask at the same time, and all of them would stop.
 pub(crate) fn impact_of_stop(config: &Config, cluster: &ClusterState, server: usize) -> StopImpact {
     let present = &cluster.present;
-    let has_items = |server: usize| present.items.values().any(|known| known.holds.contains(&server));
-    let is_gone = |other: usize| {
-        let condition = present.servers[other];
-        other == server || !condition.live || condition.drained && !has_items(other)
-    };
-    let gone: Vec<_> = (0..config.servers.len()).filter(|other| is_gone(*other)).collect();
+    let gone: Vec<_> =
+        (0..config.servers.len()).filter(|other| *other == server || may_be_gone(present, *other)).collect();
     let had_quorum = quorum_after(config, present).seen;
     if !present.servers[server].live {
         return StopImpact { lost_items: Vec::new(), stopped_servers: gone, has_quorum: had_quorum };
     }
+
     // First the server is drained and hands its items over. Then it stops.
     let mut after = cluster.clone();
     after.present.servers[server].drained = true;
     let handed_over = had_quorum.then(|| place_all(config, &after));
+
     for server in &gone {
         after.present.servers[*server].live = false;
         clear_server_facts(&mut after.present, *server);
     }
-    let quorum = quorum_after(config, &after.present).seen;
+    let has_quorum = quorum_after(config, &after.present).seen;
     let placed = place_all(config, &after);
-    let is_lost = |at: &ItemRef| {
-        let item = config.item_at(*at);
-        let holders = present.items.get(&item.id).into_iter().flat_map(|known| &known.holds);
-        let holders: Holders = holders.copied().filter(|holder| present.servers[*holder].live).collect();
+
+    let mut lost_items = Vec::new();
+    for at in config.item_refs() {
+        let item = config.item_at(at);
+        if config.systems[at.system].trial || item.retired {
+            continue;
+        }
+
         // An item that no other server may have stays, also on a drained server.
-        let next = handed_over.as_ref().map(|placed| &placed[at.system][at.item]);
-        let was = next.filter(|next| !next.is_empty()).unwrap_or(&holders);
-        let placed = &placed[at.system][at.item];
-        let is_nowhere = match quorum {
-            true => placed.is_empty() && was.iter().all(|holder| gone.contains(holder)),
-            false => holders_without_quorum(item, was, placed, &after.present).is_empty(),
+        let holders: Holders = present.live_holders(item).collect();
+        let successors = handed_over.as_ref().map(|placed| &placed[at.system][at.item]);
+        let before_stop = successors.filter(|successors| !successors.is_empty()).unwrap_or(&holders);
+        let after_stop = &placed[at.system][at.item];
+
+        let is_lost = if has_quorum {
+            !holders.is_empty()
+                && after_stop.is_empty()
+                && before_stop.iter().all(|holder| gone.contains(holder))
+        } else {
+            holders_without_quorum(item, before_stop, after_stop, &after.present).is_empty()
         };
-        is_nowhere && !item.retired && (!holders.is_empty() || !quorum)
-    };
-    let items = config.item_refs().filter(|at| !config.systems[at.system].trial);
-    StopImpact { lost_items: items.filter(is_lost).collect(), stopped_servers: gone, has_quorum: quorum }
+        if is_lost {
+            lost_items.push(at);
+        }
+    }
+    StopImpact { lost_items, stopped_servers: gone, has_quorum }
+}
+
+/// Returns whether a server is down, or is drained and has no items.
+fn may_be_gone(present: &ClusterSnapshot, server: usize) -> bool {
+    let condition = present.servers[server];
+    if !condition.live {
+        return true;
+    }
+    condition.drained && !present.items.values().any(|known| known.holds.contains(&server))
 }

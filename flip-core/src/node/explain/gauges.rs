@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::base::event::ItemState;
-use crate::base::id::{ItemId, ServerHash};
+use crate::base::id::ItemId;
 use crate::base::time::Time;
 use crate::config::SystemKind;
 use crate::node::explain::Observer;
@@ -50,12 +50,14 @@ impl Observer<'_> {
     /// Returns for how long the digest of some member that is up has differed from this node's;
     /// zero if all agree.
     pub(crate) fn diverged_for(&self, now: Time) -> Duration {
-        let up = |server: &ServerHash| {
-            self.base.cx.server_with(*server).is_some_and(|at| self.base.members.view.is_up(at))
-        };
-        let since =
-            self.base.cx.history.diverged.iter().filter(|(server, _)| up(server)).map(|(_, since)| *since);
-        since.min().map_or(Duration::ZERO, |since| now.since(since))
+        let LowerLayers { cx, members, .. } = self.base;
+        let mut longest = Duration::ZERO;
+        for (server, since) in &cx.history.diverged {
+            if cx.server_with(*server).is_some_and(|server| members.view.is_up(server)) {
+                longest = longest.max(now.since(*since));
+            }
+        }
+        longest
     }
 
     /// Returns the state of a server in the view of this node.
@@ -75,39 +77,13 @@ impl Observer<'_> {
     pub(crate) fn gauges(&self, now: Time) -> Gauges {
         let LowerLayers { cx, members, gossip, .. } = self.base;
         let servers = 0..cx.config.servers.len();
-        // The items of each server are in order, so it is fast to sort them all.
-        let mut active = Vec::new();
-        let mut items = Vec::new();
-        for server in servers.clone() {
-            let mut states = BTreeMap::<_, usize>::new();
-            let mut add = |item, state| {
-                *states.entry(state).or_default() += 1;
-                if state == ItemState::Active {
-                    active.push(item);
-                }
-            };
-            if server == cx.config.me {
-                for (item, (state, _)) in self.items.table.held(&cx.config) {
-                    add(item, state);
-                }
-            } else if members.view.is_up(server)
-                && let Some(facts) = gossip.current_facts(members, server)
-            {
-                for (item, (state, _)) in &facts.held {
-                    add(*item, *state);
-                }
-            }
-            items.push(states);
-        }
-        active.sort();
-        let twice: Vec<ItemId> =
-            active.windows(2).filter(|pair| pair[0] == pair[1]).map(|pair| pair[0]).collect();
-        let is_in = |item: ItemId, list: &[ItemId]| list.binary_search(&item).is_ok();
+        let ItemCensus { states, active } = self.item_census();
         let draining = gossip.draining_connections.values().flatten();
         let draining_here = draining.filter(|(server, ..)| *server == cx.own_hash());
+
         let mut gauges = Gauges {
             members: servers.clone().map(|server| self.member_state(server)).collect(),
-            items,
+            items: states,
             cases: members.cases.len(),
             ballots: members.cases.keys().map(|server| members.down_ballots(cx, *server, now).len()).sum(),
             drained: servers.filter(|server| gossip.is_drained(cx, *server)).count(),
@@ -116,22 +92,73 @@ impl Observer<'_> {
             older_connections: draining_here.map(|(_, connections, _)| connections).sum(),
             ..Gauges::default()
         };
+
         for exposed in self.exposed_items(now).into_iter().flatten() {
             *gauges.exposed.entry(exposed.by).or_default() += exposed.items.len();
         }
+
         for at in cx.item_refs() {
-            let item = cx.item_id(at);
-            let system = &cx.config.systems[at.system];
-            let replicated = system.kind == SystemKind::Replicate;
             gauges.all_items += 1;
+            let system = &cx.config.systems[at.system];
             if system.trial {
                 continue;
             }
-            gauges.unheld +=
-                usize::from(!is_in(item, &active) && self.items.external_owner(self.base, at).is_none());
-            gauges.held_twice += usize::from(!replicated && is_in(item, &twice));
-            gauges.unclean += usize::from(gossip.unclean_on(cx, item).is_some());
+
+            let item = cx.item_id(at);
+            let first = active.partition_point(|other| *other < item);
+            let holders = active[first..].iter().take_while(|other| **other == item).count();
+            if holders == 0 && self.items.external_owner(self.base, at).is_none() {
+                gauges.unheld += 1;
+            }
+            if holders > 1 && system.kind != SystemKind::Replicate {
+                gauges.held_twice += 1;
+            }
+            if gossip.unclean_on(cx, item).is_some() {
+                gauges.unclean += 1;
+            }
         }
         gauges
+    }
+
+    fn item_census(&self) -> ItemCensus {
+        let LowerLayers { cx, members, gossip, .. } = self.base;
+        let mut census = ItemCensus::default();
+        for server in 0..cx.config.servers.len() {
+            if server == cx.config.me {
+                census.add_server(&self.items.table.held(&cx.config));
+            } else if members.view.is_up(server)
+                && let Some(facts) = gossip.current_facts(members, server)
+            {
+                census.add_server(&facts.held);
+            } else {
+                census.add_server(&BTreeMap::new());
+            }
+        }
+
+        // The items of each server are in order, so it is fast to sort them all.
+        census.active.sort();
+        census
+    }
+}
+
+/// The items on this server and on those that are up.
+#[derive(Default)]
+struct ItemCensus {
+    /// For each server, the number of items in each state.
+    states: Vec<BTreeMap<ItemState, usize>>,
+    /// The active items, sorted, once for each holder.
+    active: Vec<ItemId>,
+}
+
+impl ItemCensus {
+    fn add_server(&mut self, held: &BTreeMap<ItemId, (ItemState, Time)>) {
+        let mut counts = BTreeMap::new();
+        for (item, (state, _)) in held {
+            *counts.entry(*state).or_default() += 1;
+            if *state == ItemState::Active {
+                self.active.push(*item);
+            }
+        }
+        self.states.push(counts);
     }
 }

@@ -1,10 +1,15 @@
 //! Builds the status, hints, explanations and metrics from a node's state.
 
+mod exposure;
 pub(crate) mod gauges;
 pub(crate) mod hints;
+mod moves;
+mod obstacles;
+mod plan;
 pub(crate) mod ready;
 pub(crate) mod standby;
 pub(crate) mod status;
+mod waits;
 pub(crate) mod why;
 
 use crate::node::items::Items;

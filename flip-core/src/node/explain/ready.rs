@@ -26,6 +26,7 @@ impl Observer<'_> {
             held: 0,
             failing: 0,
         };
+
         for item in self.items.table.states() {
             match item {
                 ItemState::Active => summary.held += 1,
@@ -36,24 +37,26 @@ impl Observer<'_> {
         summary
     }
 
-    /// Returns whether the node has finished starting: it knows the state of every server, has merged
-    /// its config file, and has acquired or tried the addresses that are initially assigned to it. It
-    /// does not wait for items that scripts, programs or `first` bring up, because those may be services that wait
-    /// for this start.
+    /// Returns whether the node has finished starting: it knows the state of every server, has
+    /// merged its config file, and has acquired or tried the addresses that are initially assigned
+    /// to it. It does not wait for items that scripts, programs or `first` bring up, because those
+    /// may be services that wait for this start.
     ///
     /// Both conditions have a time limit: a cluster in which no other server runs must not keep a
     /// machine from booting.
     pub(crate) fn is_ready(&self, now: Time) -> bool {
         let LowerLayers { cx, members, .. } = self.base;
         let timing = &cx.config.timing;
+
         // A server that never appears gets the grace period, then a case of about one window, and
         // then its verdict spreads.
         let discovery_deadline = cx.started + cx.startup_grace() + timing.ping_timeout * 2 + timing.settle;
-        let known = cx.others().all(|server| members.view.get(server).life != Liveness::Unknown);
         if !members.has_quorum {
             return now >= discovery_deadline;
         }
-        let discovered = known || now >= discovery_deadline;
+
+        let knows_all = cx.others().all(|server| members.view.get(server).life != Liveness::Unknown);
+        let discovered = knows_all || now >= discovery_deadline;
         let is_settled = self.addresses_settled() && !self.cluster.has_pending_file();
         discovered && (is_settled || now >= discovery_deadline + STARTUP_HOOKS_TIMEOUT)
     }

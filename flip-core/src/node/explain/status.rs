@@ -17,23 +17,25 @@ impl Observer<'_> {
     pub(crate) fn catalog_status(&self) -> Option<CatalogStatus> {
         let replica = self.cluster.replica.as_ref()?;
         let file = replica.catalog.file();
-        let id = |peer: &ServerHash| {
-            let at = self.base.cx.server_with(*peer);
-            at.map_or_else(
-                || format!("{:?}", peer.first_short_id()),
-                |at| self.base.cx.config.servers[at].id.clone(),
-            )
-        };
+
         Some(CatalogStatus {
             version: file.version,
             hash: (!file.is_empty()).then(|| format!("{:016x}", file.hash)),
             edits: replica.catalog.len(),
             pushes: replica.pushes.len(),
             complete: replica.catalog.is_complete() || self.cluster.adoption.wanted.servers.len() == 1,
-            conflicts: replica.catalog.file_conflicts().keys().map(id).collect(),
+            conflicts: replica.catalog.file_conflicts().keys().map(|peer| self.peer_name(*peer)).collect(),
             refuses: replica.write_error.clone(),
             invalid: replica.config_error.clone().or_else(|| replica.catalog.file_rejection.clone()),
         })
+    }
+
+    /// Returns the id of a server, or its short id if the config does not have it.
+    fn peer_name(&self, peer: ServerHash) -> String {
+        match self.base.cx.server_with(peer) {
+            Some(server) => self.base.cx.config.servers[server].id.clone(),
+            None => format!("{:?}", peer.first_short_id()),
+        }
     }
 
     pub(crate) fn status(&self, now: Time) -> Status {
@@ -41,6 +43,7 @@ impl Observer<'_> {
         let named = &cx.config.servers[..cx.config.named_servers()];
         let ids: Vec<ShortId> = named.iter().map(|server| server.short).collect();
         let servers = 0..cx.config.servers.len();
+
         let mut status = Status {
             summary: String::new(),
             node: cx.config.my().id.clone(),
@@ -65,6 +68,7 @@ impl Observer<'_> {
             sent_datagrams: cx.channel.sent.0,
             sent_bytes: cx.channel.sent.1,
         };
+
         status.summary = status.in_one_line();
         for hint in self.hints(now) {
             status.add_hint(&hint);
@@ -78,7 +82,8 @@ impl Observer<'_> {
         let LowerLayers { cx, leases, .. } = self.base;
         let has_claimants = cx.is_voter() && cx.config.voters.len() > 1;
         let needed = has_claimants && cx.config.systems.iter().any(System::has_leases);
-        Some(millis(leases.quarantine_remaining(now))).filter(|left| needed && *left > 0)
+        let left = millis(leases.quarantine_remaining(now));
+        (needed && left > 0).then_some(left)
     }
 
     /// Returns the ids of the voters whose ballots to declare a server down count now.
@@ -91,6 +96,7 @@ impl Observer<'_> {
         let LowerLayers { cx, members, gossip, .. } = self.base;
         let spec = &cx.config.servers[server];
         let record = members.view.get(server);
+
         let case = members.cases.get(&server).map(|case| CaseStatus {
             cause: format!("{:?}", case.cause),
             since_ms: millis(now.since(case.opened)),
@@ -101,12 +107,16 @@ impl Observer<'_> {
         let round_trip = members.pings.round_trip(server);
         let mut facts = gossip.script_facts(members, server);
         facts.remove(PROBLEMS_FACT);
+        let addr = cx.addr_of(server);
+        let address = if addr.ip().is_unspecified() {
+            format!("{}:{}", spec.written(), addr.port())
+        } else {
+            addr.to_string()
+        };
+
         MemberStatus {
             id: spec.id.clone(),
-            address: match cx.addr_of(server) {
-                addr if addr.ip().is_unspecified() => format!("{}:{}", spec.written(), addr.port()),
-                addr => addr.to_string(),
-            },
+            address,
             state,
             is_self: server == cx.config.me,
             arbiter: spec.systems.is_empty(),
@@ -131,38 +141,26 @@ impl Observer<'_> {
     }
 
     pub(crate) fn item_status(&self, at: ItemRef, now: Time) -> ItemStatus {
-        let LowerLayers { cx, members, gossip, .. } = self.base;
+        let LowerLayers { cx, gossip, .. } = self.base;
         let system = &cx.config.systems[at.system];
-        let id = system.items[at.item].id;
+        let item = &system.items[at.item];
+        let id = item.id;
         let name = |server: usize| cx.config.servers[server].id.clone();
+
         let silent = self.silent_holders(at);
-        let mut holders = Vec::new();
-        for server in 0..cx.config.servers.len() {
-            let published = if server == cx.config.me {
-                Some(self.items.item_state(at))
-            } else if members.view.is_up(server) && !silent.contains(&server) {
-                gossip.published_state(members, server, id)
-            } else {
-                None
-            };
-            if let Some((state, since)) = published
-                && state != ItemState::Standby
-            {
-                let since_ms = millis(now.since(since));
-                holders.push(HolderStatus { server: name(server), state, since_ms });
-            }
-        }
+        let holders = self.holder_status(at, &silent, now);
         let policy = cx.isolation_policy(at);
         let keyword = IsolationPolicy::NAMES.iter().find(|(_, known)| *known == policy);
+
         ItemStatus {
             system: system.name.clone(),
-            item: system.items[at.item].name.clone(),
-            addresses: system.items[at.item].addresses(),
-            prefer: system.items[at.item].prefer.map(name),
+            item: item.name.clone(),
+            addresses: item.addresses(),
+            prefer: item.prefer.map(name),
             isolated: keyword.map_or("", |(keyword, _)| keyword).to_owned(),
             lease_ms: self.base.leases.lease_deadline(cx, at).map(|deadline| millis(deadline.since(now))),
             unclean_on: gossip.unclean_on(cx, id).map(name),
-            retired: system.items[at.item].retired,
+            retired: item.retired,
             link: cx.config.my().systems.contains(&at.system).then(|| self.items.link_state(at)),
             checks: self.items.check_status(at, now),
             unhealthy_on: self.unhealthy_on(at).map(name).collect(),
@@ -182,15 +180,39 @@ impl Observer<'_> {
         }
     }
 
+    /// Returns the servers on which an item is not in standby, except for the `silent` ones.
+    fn holder_status(&self, at: ItemRef, silent: &[usize], now: Time) -> Vec<HolderStatus> {
+        let LowerLayers { cx, members, gossip, .. } = self.base;
+        let mut holders = Vec::new();
+        for server in 0..cx.config.servers.len() {
+            let published = if server == cx.config.me {
+                Some(self.items.item_state(at))
+            } else if members.view.is_up(server) && !silent.contains(&server) {
+                gossip.published_state(members, server, cx.item_id(at))
+            } else {
+                None
+            };
+
+            if let Some((state, since)) = published
+                && state != ItemState::Standby
+            {
+                let server = cx.config.servers[server].id.clone();
+                holders.push(HolderStatus { server, state, since_ms: millis(now.since(since)) });
+            }
+        }
+        holders
+    }
+
     /// Returns the draining connections of an item, by server.
     fn draining_status(&self, item: ItemId, now: Time) -> Vec<DrainingStatus> {
-        let all = self.base.gossip.draining_connections.get(&item).into_iter().flatten();
-        let status = |(server, connections, until): &(ServerHash, u32, Time)| {
-            let server = &self.base.cx.config.servers[self.base.cx.server_with(*server)?];
-            let left_ms = millis(until.since(now));
-            Some(DrainingStatus { server: server.id.clone(), connections: *connections, left_ms })
-        };
-        all.filter_map(status).collect()
+        let LowerLayers { cx, gossip, .. } = self.base;
+        let mut draining = Vec::new();
+        for &(peer, connections, until) in gossip.draining_connections.get(&item).into_iter().flatten() {
+            let Some(server) = cx.server_with(peer) else { continue };
+            let server = cx.config.servers[server].id.clone();
+            draining.push(DrainingStatus { server, connections, left_ms: millis(until.since(now)) });
+        }
+        draining
     }
 
     /// Returns the servers on which an item is unhealthy.

@@ -1,0 +1,228 @@
+//! Exposed items: no server could take them if their holder died or stopped. Reporting them with
+//! the reasons lets an operator fix the problem before it causes an outage.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::base::fitness::Fitness;
+use crate::base::id::ItemRef;
+use crate::base::limits::AUTO_VOTER_TARGET;
+use crate::base::time::Time;
+use crate::node::explain::Observer;
+use crate::node::explain::standby::StandbyObstacle;
+use crate::node::items::base::LowerLayers;
+use crate::placement::plan::{self, ClusterState, TakeoverBlocker, UnprotectedItem};
+use crate::report::hint::{join_first_names, pluralize};
+use crate::report::status::{ExposureCause, ExposureStatus};
+
+/// Why an item has no standby. Items with equal reasons are reported together, in this order.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct ExposureReasons {
+    cause: ExposureCause,
+    /// The servers that are in the way, each with its reason. Empty if the cause is the config.
+    by_server: Vec<(usize, String)>,
+}
+
+impl Observer<'_> {
+    /// Returns the items that no server could take if their holder died, grouped by the reasons.
+    /// None without a quorum, because that is the bigger problem, and on a server that is leaving,
+    /// because its view counts on its own vote.
+    pub(crate) fn exposed_items(&self, now: Time) -> Option<Vec<ExposureStatus>> {
+        let members = &self.base.members;
+        if !members.has_quorum || members.is_removed() || members.leaving.is_some() {
+            return None;
+        }
+
+        let state = self.items.cluster_state(self.base, now);
+        let groups = self.group_unprotected_items(&state);
+        let without_standby = groups.iter().map(|(reasons, items)| self.describe_exposure(reasons, items));
+
+        // The other items have a standby, but it is not certain that it could take over.
+        let named: BTreeSet<_> = groups.values().flatten().map(|exposed| exposed.item).collect();
+        let uncertain = [
+            self.voter_exposure(&named),
+            self.unproven_exposure(&state, &named),
+            self.unchecked_exposure(&named),
+        ];
+        Some(without_standby.chain(uncertain.into_iter().flatten()).collect())
+    }
+
+    /// Groups the items without a standby by their reasons, except for those that a host has
+    /// outside of flip.
+    fn group_unprotected_items(
+        &self,
+        state: &ClusterState,
+    ) -> BTreeMap<ExposureReasons, Vec<UnprotectedItem>> {
+        let pending_voters = self.pending_voters();
+        let unprotected =
+            plan::unprotected_items_given_problems(&self.base.cx.config, state, &|at, server| {
+                self.reported_problem(at, server).is_some()
+            });
+
+        let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for exposed in unprotected {
+            if self.items.external_owner(self.base, exposed.item).is_none() {
+                groups.entry(self.exposure_reasons(exposed, &pending_voters)).or_default().push(exposed);
+            }
+        }
+        groups
+    }
+
+    /// Classifies an item without a standby.
+    fn exposure_reasons(
+        &self,
+        exposed: UnprotectedItem,
+        pending_voters: &[(usize, StandbyObstacle)],
+    ) -> ExposureReasons {
+        let at = exposed.item;
+        let mut others = self.base.cx.config.allowed_servers(at).filter(|server| *server != exposed.holder);
+        let obstacles = match exposed.because {
+            // The config has a second server for the item, so only voters are lacking.
+            TakeoverBlocker::Config if !pending_voters.is_empty() && others.next().is_some() => {
+                pending_voters.to_vec()
+            }
+            TakeoverBlocker::Config => {
+                return ExposureReasons { cause: ExposureCause::Config, by_server: Vec::new() };
+            }
+            TakeoverBlocker::Quorum => self.absent_voters(),
+            TakeoverBlocker::Servers => {
+                others.map(|server| (server, self.standby_obstacle(at, server))).collect()
+            }
+        };
+
+        let is_planned = obstacles.iter().all(|(_, obstacle)| obstacle.planned);
+        let cause = if is_planned { ExposureCause::Operator } else { ExposureCause::Trouble };
+
+        let mut by_server: Vec<_> =
+            obstacles.into_iter().map(|(server, obstacle)| (server, obstacle.reason)).collect();
+        let may_be_expected =
+            by_server.iter().any(|(server, _)| self.items.may_be_standby(self.base, *server, at));
+        if may_be_expected && let Some((_, last)) = by_server.last_mut() {
+            last.push_str(r#"; if this is expected on a standby, set "passes_on": "one" in the check"#);
+        }
+        ExposureReasons { cause, by_server }
+    }
+
+    /// Returns the voters that are down or have left.
+    fn absent_voters(&self) -> Vec<(usize, StandbyObstacle)> {
+        let mut absent = Vec::new();
+        for &voter in &self.base.cx.config.voters {
+            if let Some(mut obstacle) = self.absence_reason(voter) {
+                obstacle.reason = format!("a quorum needs its vote; {}", obstacle.reason);
+                absent.push((voter, obstacle));
+            }
+        }
+        absent
+    }
+
+    /// Returns the items beyond those `named` whose checks have no result yet on their holder. It
+    /// may be unfit, and then their standby is needed already.
+    fn unproven_exposure(&self, state: &ClusterState, named: &BTreeSet<ItemRef>) -> Option<ExposureStatus> {
+        let cx = &self.base.cx;
+        let mut names = Vec::new();
+        for at in cx.item_refs().filter(|at| cx.has_health_check(*at) && !named.contains(at)) {
+            let Some(known) = state.present.items.get(&cx.item_id(at)) else { continue };
+            let mut on_holders = known.holds.iter().filter_map(|holder| known.unfit.get(holder));
+            if on_holders.any(|fitness| matches!(fitness, Fitness::Young | Fitness::Unproven)) {
+                names.push(cx.config.item_at(at).name.as_str());
+            }
+        }
+        if names.is_empty() {
+            return None;
+        }
+
+        let text = format!(
+            "the health checks of {} have no result yet on the holder; if that lasts, see `flip why`",
+            join_first_names(&names)
+        );
+        let items = names.into_iter().map(str::to_owned).collect();
+        Some(ExposureStatus { by: ExposureCause::Trouble, text, items })
+    }
+
+    /// Returns the items beyond those `named`, while a freeze pauses the health checks.
+    fn unchecked_exposure(&self, named: &BTreeSet<ItemRef>) -> Option<ExposureStatus> {
+        let config = &self.base.cx.config;
+        if !config.checks_pause {
+            return None;
+        }
+
+        let others = config.item_refs().filter(|at| !named.contains(at));
+        let items: Vec<_> = others.map(|at| config.item_at(at).name.clone()).collect();
+        if items.is_empty() {
+            return None;
+        }
+
+        let text = "health checks are paused until `flip unfreeze`, so an item may go to a server whose service \
+                    is down";
+        Some(ExposureStatus { by: ExposureCause::Operator, text: text.to_owned(), items })
+    }
+
+    /// Returns the leased items beyond those `named`, while the voters change or some cannot grant
+    /// leases. The next step of a rolling update or a downgrade has to wait then.
+    fn voter_exposure(&self, named: &BTreeSet<ItemRef>) -> Option<ExposureStatus> {
+        let config = &self.base.cx.config;
+        let voters = self.voters?;
+        let mut unready = voters.unready_voters(self.base, self.cluster);
+        // The status has a line of its own for this server's quarantine.
+        unready.retain(|name| *name != config.my().id || !voters.is_listening(self.base));
+
+        let problem = if voters.is_changing(self.base, &self.cluster.adoption.wanted) {
+            "the voters are changing: stopping one now".to_owned()
+        } else if !unready.is_empty() {
+            let names = join_first_names(&unready);
+            format!(
+                "{names} cannot grant leases (normal after a start; if it lasts, check the state dir): losing \
+                 another voter"
+            )
+        } else {
+            return None;
+        };
+
+        let leased = config.item_refs().filter(|at| self.base.needs_lease(*at) && !named.contains(at));
+        let names: Vec<_> = leased.map(|at| config.item_at(at).name.as_str()).collect();
+        if names.is_empty() {
+            return None;
+        }
+
+        let text = format!("{problem} may interrupt {}", join_first_names(&names));
+        let items = names.into_iter().map(str::to_owned).collect();
+        Some(ExposureStatus { by: ExposureCause::Trouble, text, items })
+    }
+
+    /// Returns the running servers that await promotion to voter, while the voter set is too small
+    /// to tolerate a failure.
+    fn pending_voters(&self) -> Vec<(usize, StandbyObstacle)> {
+        let LowerLayers { cx, members, .. } = self.base;
+        if cx.config.voters.len() >= AUTO_VOTER_TARGET {
+            return Vec::new();
+        }
+
+        let pending = self.cluster.pending_voters(cx);
+        let up = pending.iter().filter(|server| members.view.is_up(**server));
+        up.map(|server| (*server, StandbyObstacle::fault("becomes a voter in a few seconds"))).collect()
+    }
+
+    /// Phrases the line about items that have no standby for the same reasons.
+    fn describe_exposure(&self, reasons: &ExposureReasons, items: &[UnprotectedItem]) -> ExposureStatus {
+        let config = &self.base.cx.config;
+        let names: Vec<_> = items.iter().map(|exposed| config.item_at(exposed.item).name.as_str()).collect();
+        let holders: BTreeSet<_> = items.iter().map(|exposed| exposed.holder).collect();
+        let holders: Vec<_> = holders.into_iter().map(|holder| config.servers[holder].id.as_str()).collect();
+
+        let why = if reasons.cause == ExposureCause::Config {
+            "the config has no other server for it, or too few voters".to_owned()
+        } else {
+            let lines = reasons
+                .by_server
+                .iter()
+                .map(|(server, reason)| format!("{}: {reason}", config.servers[*server].id));
+            lines.collect::<Vec<_>>().join("; ")
+        };
+
+        let subject = format!("{} {}", join_first_names(&names), pluralize(names.len(), "is", "are"));
+        ExposureStatus {
+            by: reasons.cause,
+            text: format!("{subject} on {}, with no standby ({why})", join_first_names(&holders)),
+            items: names.into_iter().map(str::to_owned).collect(),
+        }
+    }
+}

@@ -1,0 +1,226 @@
+//! Hints about items: without a holder, away from home, or following a database with two primaries.
+
+use std::collections::BTreeMap;
+
+use crate::base::event::ItemState;
+use crate::base::fitness::Fitness;
+use crate::base::id::ItemRef;
+use crate::catalog::{Edit, HOME};
+use crate::config::{Check, Failback};
+use crate::io::Command;
+use crate::node::explain::Observer;
+use crate::node::items::base::LowerLayers;
+use crate::report::hint::{OperatorHint, StepPrecondition, join_first_names, join_names, pluralize};
+
+/// Maximum number of hints about items without a holder. More would hide the others.
+const MAX_UNHELD_HINTS: usize = 3;
+
+impl Observer<'_> {
+    /// Returns hints about items that no server holds, because those that may are down or drained.
+    pub(super) fn unheld_hints(&self) -> Vec<OperatorHint> {
+        let LowerLayers { cx, members, .. } = self.base;
+        if !members.has_quorum || members.is_removed() {
+            return Vec::new();
+        }
+
+        // Items that the same servers may hold have one hint.
+        let mut unheld: BTreeMap<(usize, Vec<usize>), Vec<usize>> = BTreeMap::new();
+        for at in cx.item_refs() {
+            // A holder may keep an item that belongs to a server that is down.
+            let placed = !self.items.assigned_holders(self.base, at).is_empty() || self.is_held(at);
+            if cx.config.item_at(at).retired || placed || self.items.external_owner(self.base, at).is_some() {
+                continue;
+            }
+
+            let candidates =
+                cx.config.allowed_servers(at).filter(|server| !cx.config.servers[*server].retired).collect();
+            unheld.entry((at.system, candidates)).or_default().push(at.item);
+        }
+
+        let hints =
+            unheld.iter().filter_map(|((system, servers), items)| self.unheld_hint(*system, servers, items));
+        hints.take(MAX_UNHELD_HINTS).collect()
+    }
+
+    /// Returns whether a server that answers has an item.
+    fn is_held(&self, at: ItemRef) -> bool {
+        let LowerLayers { cx, members, .. } = self.base;
+        if self.items.item_state(at).0 == ItemState::Active {
+            return true;
+        }
+
+        cx.others().any(|server| {
+            members.view.is_up(server)
+                && !members.is_unreachable(server)
+                && self.base.published_state(server, at) == Some(ItemState::Active)
+        })
+    }
+
+    /// Returns the hint for unheld items that only `candidates` may hold; none if one of them is
+    /// available.
+    fn unheld_hint(&self, system: usize, candidates: &[usize], items: &[usize]) -> Option<OperatorHint> {
+        let LowerLayers { cx, members, gossip, .. } = self.base;
+        if candidates.is_empty() {
+            // The hints of the catalog name items that no server may have.
+            return None;
+        }
+
+        let spec = &cx.config.systems[system];
+        let names: Vec<_> = items.iter().map(|item| spec.items[*item].name.as_str()).collect();
+        let up: Vec<_> = candidates.iter().copied().filter(|server| members.view.is_up(*server)).collect();
+        if up.is_empty() {
+            Some(self.all_down_hint(&names, candidates))
+        } else if up.iter().all(|server| gossip.is_drained(cx, *server)) {
+            Some(self.all_drained_hint(&names, &up))
+        } else {
+            self.when_all_fail_hint(system, &up, items)
+        }
+    }
+
+    /// Returns the hint for items whose only running servers are drained.
+    fn all_drained_hint(&self, items: &[&str], servers: &[usize]) -> OperatorHint {
+        let cx = &self.base.cx;
+        let drained = cx.ids(servers);
+        let mut hint = OperatorHint::new(format!(
+            "{} {} not active on any server: {} {} drained, and no other server may hold {}",
+            join_first_names(items),
+            pluralize(items.len(), "is", "are"),
+            join_names(&drained),
+            pluralize(drained.len(), "is", "are"),
+            pluralize(items.len(), "it", "them"),
+        ));
+
+        for id in drained {
+            let intent = StepPrecondition::Wish("when maintenance is finished".into());
+            hint = hint.run(intent, Command::Undrain { server: id.to_owned() });
+        }
+        if !cx.config.rules.drained_as_last_resort {
+            hint = hint
+                .act(r#"to let drained servers step in, set "edition": 2028 or `drained_as_last_resort`"#);
+        }
+        hint
+    }
+
+    /// Returns the hint for items whose only servers are down.
+    fn all_down_hint(&self, items: &[&str], servers: &[usize]) -> OperatorHint {
+        let down = self.base.cx.ids(servers);
+        let problem = format!(
+            "{} {} not active on any server: the config allows {} only on {}, and {} down",
+            join_first_names(items),
+            pluralize(items.len(), "is", "are"),
+            pluralize(items.len(), "it", "them"),
+            join_names(&down),
+            pluralize(down.len(), "that server is", "those servers are"),
+        );
+        let mut hint =
+            OperatorHint::new(problem).act(pluralize(down.len(), "start it", "start one of these servers"));
+
+        // Voters are removed one at a time. Before the last of these servers goes, the config must
+        // name another one for the items.
+        for id in down {
+            hint = hint.with_removal_step(&[id.to_owned()], false);
+        }
+        hint
+    }
+
+    /// Returns a hint if one of these unheld items is nowhere only because of
+    /// `"when_all_fail": "release"`.
+    fn when_all_fail_hint(&self, system: usize, up: &[usize], items: &[usize]) -> Option<OperatorHint> {
+        let mut unheld = items.iter().map(|item| ItemRef { system, item: *item });
+        let at = unheld.find(|at| self.could_stay_unhealthy(*at, up))?;
+
+        let name = &self.base.cx.config.item_at(at).name;
+        let problem = format!("{name} was released because its checks fail on all servers");
+        let act = r#"if a server should keep it in that case, set "when_all_fail": "keep", the default of "edition": 2028"#;
+        Some(OperatorHint::new(problem).act(act))
+    }
+
+    /// Returns whether an item's checks fail on all these servers, and it is safe to keep it there.
+    fn could_stay_unhealthy(&self, at: ItemRef, servers: &[usize]) -> bool {
+        self.base.cx.has_health_check(at)
+            && servers
+                .iter()
+                .all(|server| self.items.fitness_on(self.base, *server, at) == Fitness::Unhealthy)
+            && !self.base.cx.config.item_checks(at).any(Check::looks_for_role)
+            && !self.base.needs_lease(at)
+    }
+
+    /// Returns hints about items that follow the primary of a database, while several servers claim
+    /// that role.
+    pub(super) fn role_hints(&self) -> Vec<OperatorHint> {
+        let cx = &self.base.cx;
+        cx.item_refs()
+            .filter(|at| cx.config.item_checks(*at).any(Check::asks_for_one))
+            .filter_map(|at| self.role_hint(at))
+            .collect()
+    }
+
+    /// Returns the split-brain hint for one item; none if at most one server is fit for it.
+    fn role_hint(&self, at: ItemRef) -> Option<OperatorHint> {
+        let LowerLayers { cx, members, .. } = self.base;
+        let primaries: Vec<_> = (0..cx.config.servers.len())
+            .filter(|server| {
+                cx.config.takes_part(*server, at.system)
+                    && members.view.is_up(*server)
+                    && self.items.fitness_on(self.base, *server, at) == Fitness::Fit
+            })
+            .collect();
+        if primaries.len() < 2 {
+            return None;
+        }
+
+        let item = cx.config.item_at(at);
+        let holder =
+            primaries.iter().find(|server| self.items.state_on(self.base, **server, at) == ItemState::Active);
+        let stays = match holder.map(|holder| &cx.config.servers[*holder].id) {
+            Some(holder) if item.policy.failback != Failback::Auto => {
+                format!("{} stays on {holder}", item.name)
+            }
+            Some(holder) => format!("{} is on {holder}", item.name),
+            None => format!("no server holds {}", item.name),
+        };
+
+        let names = cx.ids(&primaries);
+        let both = if names.len() == 2 { "both" } else { "all" };
+        let problem =
+            format!("{} {both} claim to be the primary of the database; {stays}", join_names(&names));
+        let act = "find the server with the newest data, then stop the others or demote them to standby";
+        Some(OperatorHint::new(problem).act(act))
+    }
+
+    /// Returns hints about items that stay away from home until an operator moves them back.
+    pub(super) fn manual_failback_hints(&self) -> Vec<OperatorHint> {
+        let mut hints: Vec<_> =
+            self.items.sticky_items(self.base).filter_map(|at| self.manual_failback_hint(at)).collect();
+        if self.cluster.replica.is_none() && self.items.sticky_items(self.base).next().is_some() {
+            hints.push(OperatorHint::new(
+                "`failback` has no effect: this program runs without a catalog, so it cannot record which \
+                 server holds each item",
+            ));
+        }
+        hints
+    }
+
+    fn manual_failback_hint(&self, at: ItemRef) -> Option<OperatorHint> {
+        let config = &self.base.cx.config;
+        let item = config.item_at(at);
+        if item.policy.failback != Failback::Manual {
+            return None;
+        }
+
+        let stay = &config.servers[item.stay?].id;
+        let home = &config.servers[self.items.table.home(at)?].id;
+        if stay == home {
+            return None;
+        }
+
+        let name = &item.name;
+        let problem = format!(
+            "item {name} stays on {stay}, although its preferred server is {home} (\"failback\": \"manual\")"
+        );
+        let system = config.systems[at.system].name.clone();
+        let edit = Edit::MoveItem { system, item: name.clone(), to: HOME.to_owned() };
+        let intent = StepPrecondition::Wish("to move the item back".into());
+        Some(OperatorHint::new(problem).run(intent, Command::from_edits(vec![edit], false)))
+    }
+}

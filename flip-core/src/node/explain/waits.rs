@@ -1,0 +1,196 @@
+//! The reasons why an item is not yet where it belongs, for `flip why`.
+
+use std::collections::BTreeSet;
+
+use crate::base::event::ItemState;
+use crate::base::id::ItemRef;
+use crate::base::time::{Time, millis};
+use crate::config::format_mac;
+use crate::node::explain::Observer;
+use crate::node::items::acquisition::TakeWait;
+use crate::node::items::base::LowerLayers;
+use crate::node::items::handover::ReleaseWait;
+use crate::node::items::next::ItemDemand;
+use crate::node::membership::cases::Case;
+use crate::report::why::WaitReason;
+
+impl Observer<'_> {
+    /// Returns everything that keeps an item from being on the `wanted` servers.
+    pub(crate) fn wait_reasons(&self, at: ItemRef, wanted: &[usize], now: Time) -> Vec<WaitReason> {
+        let LowerLayers { cx, members, .. } = self.base;
+        let missing: Vec<_> =
+            wanted.iter().copied().filter(|server| !self.is_active_on(*server, at)).collect();
+        let extra: Vec<_> = (0..cx.config.servers.len())
+            .filter(|server| self.is_active_on(*server, at) && !wanted.contains(server))
+            .collect();
+
+        let is_misplaced = !missing.is_empty() || !extra.is_empty();
+        let mut waits = self.cluster_wait_reasons(at, wanted, is_misplaced);
+
+        // The present holder may be the server that does not answer.
+        for server in wanted.iter().chain(&extra).copied().collect::<BTreeSet<_>>() {
+            if members.cases.get(&server).is_some_and(Case::is_silent) {
+                waits.push(WaitReason::Case {
+                    server: cx.server_name(server),
+                    ballots: members.down_ballots(cx, server, now).len(),
+                    quorum: cx.config.quorum,
+                    heard_by: self.server_names(members.heard_by(cx, server, now)),
+                });
+            }
+        }
+
+        for server in missing {
+            if server == cx.config.me {
+                self.add_local_wait_reasons(at, now, &mut waits);
+            } else if members.view.is_live(server) {
+                let state = self.items.state_on(self.base, server, at);
+                waits.push(WaitReason::NotYet { server: cx.server_name(server), state });
+            }
+        }
+
+        if !wanted.is_empty() {
+            for holder in extra {
+                waits.push(self.release_wait_reason(at, holder, wanted, now));
+            }
+        }
+
+        if self.items.item_state(at).0 == ItemState::Releasing && self.items.table.running_hook(at).is_some()
+        {
+            self.add_local_wait_reasons(at, now, &mut waits);
+        }
+
+        waits.dedup();
+        waits
+    }
+
+    /// Returns whether an item is active on this server, or on another one that is up.
+    fn is_active_on(&self, server: usize, at: ItemRef) -> bool {
+        let is_up = server == self.base.cx.config.me || self.base.members.view.is_up(server);
+        is_up && self.items.state_on(self.base, server, at) == ItemState::Active
+    }
+
+    /// Returns the reasons that come from the state of the cluster, not from a step of one server.
+    fn cluster_wait_reasons(&self, at: ItemRef, wanted: &[usize], is_misplaced: bool) -> Vec<WaitReason> {
+        let LowerLayers { cx, members, gossip, .. } = self.base;
+        let mut waits = Vec::new();
+        if let Some(on) = gossip.unclean_on(cx, cx.item_id(at)) {
+            waits.push(WaitReason::Unclean { on: cx.server_name(on) });
+        } else if let Some(on) = self.items.host_owner(self.base, at) {
+            waits.push(WaitReason::HostHas { on: cx.server_name(on) });
+        } else if wanted.is_empty() {
+            waits.push(WaitReason::NobodyMay);
+        }
+
+        if self.items.table.stale {
+            waits.push(WaitReason::Settling);
+        }
+        if !members.has_quorum && is_misplaced {
+            let live = (0..cx.config.servers.len()).filter(|server| members.view.is_up(*server)).count();
+            waits.push(WaitReason::NoQuorum { live, quorum: cx.config.quorum });
+        }
+
+        // A blocked path is mentioned only if something is wrong with the item.
+        if !waits.is_empty() || is_misplaced {
+            for server in cx.others() {
+                let matters = !members.has_quorum || cx.config.takes_part(server, at.system);
+                if matters && let Some(what) = members.describe_blocked_transport(cx, server) {
+                    waits.push(WaitReason::PathBlocked { what });
+                }
+            }
+        }
+        waits
+    }
+
+    /// Returns why a holder still has an item that belongs to other servers, its `successors`.
+    fn release_wait_reason(&self, at: ItemRef, holder: usize, successors: &[usize], now: Time) -> WaitReason {
+        let cx = &self.base.cx;
+        let from = cx.server_name(holder);
+        let to = self.server_names(successors.iter().copied());
+        let releases_first = !cx.config.item_at(at).first.is_empty() || self.base.needs_lease(at);
+
+        // Other servers do not report what they wait for.
+        let local_wait =
+            if holder == cx.config.me { self.items.release_wait(self.base, at, now) } else { None };
+        match local_wait {
+            Some(ReleaseWait::SuccessorPong(successor)) => {
+                WaitReason::AsksHolder { holder: cx.server_name(successor) }
+            }
+            Some(ReleaseWait::OtherConfig | ReleaseWait::SuccessorConfigs(_)) => {
+                WaitReason::OtherConfig { holder: from }
+            }
+            Some(ReleaseWait::VoterSetChange { until }) => {
+                WaitReason::VotersChanged { from, in_ms: millis(until.since(now)) }
+            }
+            _ if releases_first => WaitReason::Releasing { from },
+            _ if successors.iter().any(|server| self.is_active_on(*server, at)) => {
+                WaitReason::Lingers { from, to }
+            }
+            Some(_) | None => WaitReason::Handover { from, to },
+        }
+    }
+
+    /// Adds what this node has to wait for before it can take or release an item.
+    pub(crate) fn add_local_wait_reasons(&self, at: ItemRef, now: Time, waits: &mut Vec<WaitReason>) {
+        if let Some((_, action)) = self.items.table.running_hook(at) {
+            let since_ms = millis(now.since(self.items.item_state(at).1));
+            waits.push(WaitReason::HookRuns { action: action.name().to_owned(), since_ms });
+            return;
+        }
+
+        if let Some(failure) = self.items.table.failure(at, now)
+            && let Some(in_ms) = failure.retry_ms
+        {
+            waits.push(WaitReason::Retry { error: failure.error, in_ms });
+        }
+        if let Some(running) = self.items.table.queue.blocking_hooks(at) {
+            let limit = self.base.cx.config.systems[at.system].hooks.parallel;
+            waits.push(WaitReason::Parallel { running, limit });
+        }
+
+        let is_being_taken = self.items.demand(self.base, at) == ItemDemand::Here
+            && matches!(self.items.item_state(at).0, ItemState::Standby | ItemState::Acquiring);
+        if is_being_taken && let Some(wait) = self.take_wait_reason(at, now) {
+            waits.push(wait);
+        }
+    }
+
+    /// Returns the precondition for taking an item that this node waits for.
+    fn take_wait_reason(&self, at: ItemRef, now: Time) -> Option<WaitReason> {
+        let cx = &self.base.cx;
+        let reason = match self.items.take_wait(self.base, at, now)? {
+            TakeWait::MissingFacts(server) => WaitReason::WordMissing { server: cx.server_name(server) },
+            TakeWait::Holder(holder) | TakeWait::OtherConfig(holder) | TakeWait::FormerLease(holder) => {
+                WaitReason::OtherConfig { holder: cx.server_name(holder) }
+            }
+            TakeWait::HolderPong(holder) | TakeWait::Flags(holder) => {
+                WaitReason::AsksHolder { holder: cx.server_name(holder) }
+            }
+            TakeWait::Stop(holder) => WaitReason::Releasing { from: cx.server_name(holder) },
+            TakeWait::Probe(_) => self.arp_witness_wait(at, now)?,
+            TakeWait::Home(_) | TakeWait::OtherVersion => WaitReason::Settling,
+            TakeWait::Lease => {
+                let lease = self.base.leases.explain(cx, at, now);
+                WaitReason::Lease { granted: lease.granted.len(), needed: lease.needed }
+            }
+        };
+        Some(reason)
+    }
+
+    /// Returns the wait for another host that answers ARP or NDP probes for an item; none if nobody
+    /// has answered yet.
+    fn arp_witness_wait(&self, at: ItemRef, now: Time) -> Option<WaitReason> {
+        let responder = self.items.table.responder(at)?;
+        if let Some(on) = self.items.external_owner(self.base, at) {
+            return Some(WaitReason::HostHas { on });
+        }
+
+        let timeout = self.items.takeover_delay_limit(self.base, at)?;
+        let by = responder.server.and_then(|server| self.base.cx.server_with(server));
+        Some(WaitReason::StillAnswered {
+            by: by.map(|by| self.base.cx.server_name(by)),
+            mac: format_mac(responder.mac),
+            since_ms: millis(now.since(responder.since)),
+            taken_in_ms: millis((responder.since + timeout).since(now)),
+        })
+    }
+}

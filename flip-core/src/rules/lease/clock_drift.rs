@@ -56,20 +56,11 @@ impl ClockDriftMonitor {
     pub fn record_sample(&mut self, server: usize, session: u64, sent: u64, now: Time) -> Option<i64> {
         let ahead = i128::from(now.as_nanos()) - i128::from(sent);
         let sample = ClockSample { at: now, ahead };
-        let new = || PeerClock {
-            session,
-            previous: [None; 2],
-            window_start: now,
-            last_sample_at: now,
-            samples: 0,
-            fastest: sample,
-            drifting_windows: 0,
-            ppm: None,
-        };
-        let peer = self.peers.entry(server).or_insert_with(new);
+        let peer = self.peers.entry(server).or_insert_with(|| PeerClock::new(session, sample));
         if peer.session != session {
-            *peer = new();
+            *peer = PeerClock::new(session, sample);
         }
+
         peer.samples += 1;
         peer.last_sample_at = now;
         if ahead < peer.fastest.ahead {
@@ -78,17 +69,20 @@ impl ClockDriftMonitor {
         if peer.samples < MIN_SAMPLES_PER_WINDOW || now.since(peer.window_start) < SAMPLE_WINDOW {
             return None;
         }
+
         let was_reported = peer.ppm.is_some();
         peer.end_window();
-        (peer.samples, peer.window_start, peer.fastest) = (0, now, sample);
+        peer.samples = 0;
+        peer.window_start = now;
+        peer.fastest = sample;
         if was_reported { None } else { peer.ppm }
     }
 
     /// Servers whose clocks differ too much, and how many parts per million they are fast. A server
     /// that was not heard for long is left out: its clock may have been repaired.
     pub fn out(&self, now: Time) -> impl Iterator<Item = (usize, i64)> + '_ {
-        let is_recent = move |peer: &PeerClock| now.since(peer.last_sample_at) < SAMPLE_WINDOW * 6;
-        let recent = self.peers.iter().filter(move |(_, peer)| is_recent(peer));
+        let recent =
+            self.peers.iter().filter(move |(_, peer)| now.since(peer.last_sample_at) < SAMPLE_WINDOW * 6);
         recent.filter_map(|(server, peer)| Some((*server, peer.ppm?)))
     }
 
@@ -100,15 +94,30 @@ impl ClockDriftMonitor {
 }
 
 impl PeerClock {
+    const fn new(session: u64, first: ClockSample) -> Self {
+        Self {
+            session,
+            previous: [None; 2],
+            window_start: first.at,
+            last_sample_at: first.at,
+            samples: 0,
+            fastest: first,
+            drifting_windows: 0,
+            ppm: None,
+        }
+    }
+
     /// Compares a window with the one before the last, so that at least a whole window lies between
     /// the two.
     fn end_window(&mut self) {
         let [old, last] = self.previous;
         self.previous = [last, Some(self.fastest)];
         let Some(old) = old else { return };
+
         let elapsed = i128::from(self.fastest.at.as_nanos()) - i128::from(old.at.as_nanos());
         let ppm = (old.ahead - self.fastest.ahead) * 1_000_000 / elapsed.max(1);
         let ppm = i64::try_from(ppm).unwrap_or(i64::MAX);
+
         // Both clocks may be off by `MAX_CLOCK_DRIFT` in opposite directions, and the slow one
         // measures the fast.
         let limit = (2.0 * MAX_CLOCK_DRIFT / (1.0 - MAX_CLOCK_DRIFT) * 1e6) as i64;

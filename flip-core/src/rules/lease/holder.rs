@@ -1,6 +1,7 @@
 //! The holder's side of leases. A node *claims* an item, and each voter answers with a *grant* or a
-//! refusal. The node may hold the item while a quorum of grants is valid. One renewal extends all grants
-//! of a voter, and identifies them by a digest. R1 to R10 are in `docs/internals/guarantees.md`.
+//! refusal. The node may hold the item while a quorum of grants is valid. One renewal extends all
+//! grants of a voter, and identifies them by a digest. R1 to R10 are in
+//! `docs/internals/guarantees.md`.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -115,11 +116,14 @@ impl LeaseHolder {
             grants,
             count,
         } = self;
+
         *own_quorum = quorum;
         *own_voters = voters.to_vec();
+
         rekey(claims, at);
         rekey(kept_deadlines, at);
         *count = claims.len();
+
         to.by_server(grants);
         grants.retain(|voter, _| granters.contains(voter));
         for VoterGrants { items: held, digest: _, renewed: _ } in grants.values_mut() {
@@ -128,6 +132,7 @@ impl LeaseHolder {
         for voter in granters {
             grants.entry(*voter).or_default();
         }
+
         self.set_lease(lease, now);
     }
 
@@ -135,8 +140,9 @@ impl LeaseHolder {
     /// no more than they were asked for.
     pub fn set_lease(&mut self, lease: Duration, now: Time) {
         if lease > self.lease {
+            self.previous_lease = self.length(now);
             // A message that leaves at this very moment may still carry the old length.
-            (self.lengthened_at, self.previous_lease) = (now + Duration::from_nanos(1), self.length(now));
+            self.lengthened_at = now + Duration::from_nanos(1);
         }
         self.lease = lease;
     }
@@ -212,26 +218,20 @@ impl LeaseHolder {
         if self.claims.get(&at) != Some(&counter) || sent > now || sent < self.lengthened_at {
             return;
         }
+
         let session = self.session;
         let grants = self.grants.entry(voter).or_default();
         match answer {
-            // A refusal may be overtaken by the grant of a later claim.
-            ClaimResponse::Refused if grants.sent(at).is_some_and(|newer| newer > sent) => {}
-            // So may the claim that was refused, by an earlier one that was granted.
-            ClaimResponse::Refused if grants.items.get(&at).is_some_and(|grant| grant.received > sent) => {}
-            ClaimResponse::Refused => grants.drop_item(at, id, session),
+            ClaimResponse::Refused => {
+                if !grants.outdates_refusal(at, sent) {
+                    grants.drop_item(at, id, session);
+                }
+            }
             // A grant that arrives after its end is worthless.
             ClaimResponse::Granted if now.since(sent) >= self.lease => {}
             ClaimResponse::Granted => {
-                let (mut sent, mut received) = (sent, now);
-                if let Some(existing) = grants.items.get(&at).filter(|existing| existing.counter == counter) {
-                    sent = sent.max(existing.sent);
-                    received = existing.received;
-                } else {
-                    grants.drop_item(at, id, session);
-                    grants.digest = grants.digest.wrapping_add(ClaimEpoch { session, counter }.digest(id));
-                }
-                grants.items.insert(at, HeldGrant { counter, sent, received, lease: self.lease });
+                let grant = HeldGrant { counter, sent, received: now, lease: self.lease };
+                grants.add_item(at, id, session, grant);
             }
         }
     }
@@ -280,16 +280,14 @@ impl LeaseHolder {
         self.joint_quorum_until(|granted| granted.until(at)).max(self.kept_deadlines.get(&at).copied())
     }
 
-    /// Returns whether the newest renewal of every voter includes an item, and has the present length. All
-    /// later ones then include it too, and end later.
+    /// Returns whether the newest renewal of every voter includes an item, and has the present
+    /// length. All later ones then include it too, and end later.
     pub(crate) fn is_renewed_by_all(&self, at: usize) -> bool {
         let former = self.former.iter().flat_map(|(voters, _)| voters);
         self.voters.iter().chain(former).all(|voter| {
-            let granted = self.grants.get(voter);
-            granted.is_some_and(|granted| {
-                let renewal = granted.items.get(&at).and_then(|grant| granted.renewal(grant));
-                renewal.is_some_and(|(_, lease)| lease == self.lease)
-            })
+            let Some(granted) = self.grants.get(voter) else { return false };
+            let renewal = granted.items.get(&at).and_then(|grant| granted.renewal(grant));
+            renewal.is_some_and(|(_, lease)| lease == self.lease)
         })
     }
 
@@ -313,7 +311,8 @@ impl LeaseHolder {
     }
 
     pub(crate) fn set_voters(&mut self, voters: &[usize], quorum: usize) {
-        (self.voters, self.quorum) = (voters.to_vec(), quorum);
+        self.voters = voters.to_vec();
+        self.quorum = quorum;
     }
 
     pub(crate) fn set_former_voters(&mut self, former: Option<(&[usize], usize)>) {
@@ -344,7 +343,8 @@ impl LeaseHolder {
         voters: &[usize],
         quorum: usize,
     ) -> Option<Time> {
-        // Runs for every item several times a second, so it allocates only for a long list of `voters`.
+        // This runs for every item several times a second, so it allocates only for a long list of
+        // `voters`.
         let mut times: SmallVec<[Time; 8]> =
             voters.iter().filter_map(|voter| until(self.grants.get(voter)?)).collect();
         let enough = times.len().checked_sub(quorum)?;
@@ -372,6 +372,26 @@ impl VoterGrants {
     /// The newest renewal, if it was sent after the grant had arrived.
     fn renewal(&self, grant: &HeldGrant) -> Option<(Time, Duration)> {
         self.renewed.filter(|(renewed, _)| *renewed >= grant.received)
+    }
+
+    /// Returns whether this voter may have granted an item after it refused the claim that was sent
+    /// at `sent`. Messages may overtake each other: the grant of a later claim the refusal, or the
+    /// refused claim an earlier one that was granted.
+    fn outdates_refusal(&self, at: usize, sent: Time) -> bool {
+        self.sent(at).is_some_and(|newer| newer > sent)
+            || self.items.get(&at).is_some_and(|grant| grant.received > sent)
+    }
+
+    fn add_item(&mut self, at: usize, id: ItemId, session: u64, mut grant: HeldGrant) {
+        if let Some(existing) = self.items.get(&at).filter(|existing| existing.counter == grant.counter) {
+            // The claim was repeated, and renewals have included it since its first grant.
+            grant.sent = grant.sent.max(existing.sent);
+            grant.received = existing.received;
+        } else {
+            self.drop_item(at, id, session);
+            self.digest = self.digest.wrapping_add(ClaimEpoch { session, counter: grant.counter }.digest(id));
+        }
+        self.items.insert(at, grant);
     }
 
     fn drop_item(&mut self, at: usize, id: ItemId, session: u64) {

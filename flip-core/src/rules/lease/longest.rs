@@ -44,18 +44,23 @@ impl LongestPromise {
     pub fn promise(&mut self, lease: Duration, now: Time) -> Option<Duration> {
         let steps = lease.as_millis().div_ceil(ROUNDING_MS);
         let lease = Duration::from_millis(u64::try_from(steps * ROUNDING_MS).unwrap_or(u64::MAX));
+
         while self.lengths.back().is_some_and(|(shorter, _)| *shorter <= lease) {
             self.lengths.pop_back();
         }
         self.lengths.push_back((lease, now));
+
         while let Some(&(length, last)) = self.lengths.front()
             && now.since(last) >= quarantine_duration(length)
         {
             self.lengths.pop_front();
         }
+
         let longest = self.lengths.front().map_or(lease, |(length, _)| *length);
         debug_assert!(longest >= lease, "R4: the stored length must cover every valid promise");
-        (std::mem::replace(&mut self.stored, longest) != longest).then_some(longest)
+        let has_changed = self.stored != longest;
+        self.stored = longest;
+        has_changed.then_some(longest)
     }
 }
 

@@ -66,6 +66,11 @@ pub struct ClaimEpoch {
 }
 
 impl ClaimEpoch {
+    /// Returns whether this is a later claim of the same process.
+    const fn follows(self, other: Self) -> bool {
+        self.session == other.session && self.counter > other.counter
+    }
+
     /// Returns the share of this claim on `item` in the digest of a set of claims.
     fn digest(self, item: ItemId) -> u64 {
         static CONTEXT: HashContext = HashContext::new("flip lease v1");
@@ -83,8 +88,8 @@ pub fn max_requested_lease(config: &Config) -> Duration {
     config.lease.max(UNFENCED_LEASE_TTL)
 }
 
-/// Returns whether a voter has to store the length of its leases before it grants one. Without a `stored`
-/// length, its next run waits for [`UNFENCED_LEASE_TTL`] at least.
+/// Returns whether a voter has to store the length of its leases before it grants one. Without a
+/// `stored` length, its next run waits for [`UNFENCED_LEASE_TTL`] at least.
 #[must_use]
 pub fn must_store_lease(stored: Option<Duration>, config: &Config) -> bool {
     let needs_leases = config.systems.iter().any(System::has_leases);
@@ -114,6 +119,7 @@ pub fn lifetime(deadline: Time, now: Time) -> Option<Lifetime> {
     if seconds == 0 {
         return None;
     }
+
     let latest = deadline - Duration::from_secs(u64::from(seconds)) - MAX_KERNEL_EXPIRY_DELAY;
     debug_assert!(latest >= now + SYSCALL_MARGIN, "R5: there must be time left to set the lifetime");
     Some(Lifetime { seconds, latest: Some(latest) })

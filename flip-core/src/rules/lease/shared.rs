@@ -1,5 +1,5 @@
-//! One deadline for all settled leases of a node, so that a renewal costs the same however many it holds.
-//! It is what a session is in Chubby, ZooKeeper and etcd.
+//! One deadline for all settled leases of a node, so that a renewal costs the same however many it
+//! holds. It is what a session is in Chubby, ZooKeeper and etcd.
 //!
 //! ```text
 //!            every voter has renewed it
@@ -8,8 +8,8 @@
 //!      └────────────────────────────────────┘ for all: another config or voter set, or the deadline is near
 //! ```
 //!
-//! The shared deadline is a lower bound for that of each attached claim, and never goes back. No lease ends
-//! by it: all claims are detached well before, and each then has its own deadline again.
+//! The shared deadline is a lower bound for that of each attached claim, and never goes back. No
+//! lease ends by it: all claims are detached well before, and each then has its own deadline again.
 
 use std::collections::BTreeSet;
 
@@ -74,7 +74,10 @@ impl SharedDeadline {
 
     /// Returns true if the claim was attached.
     pub(crate) fn detach(&mut self, at: usize) -> bool {
-        self.attached.remove(&at) && self.detached.insert(at)
+        if !self.attached.remove(&at) {
+            return false;
+        }
+        self.detached.insert(at)
     }
 
     /// Follows the renewals. Returns when all claims have to be detached; none if none is attached.

@@ -10,8 +10,8 @@
 //! ```
 //!
 //! Two holders that count a common set share a voter, which accepted the earlier one's token first.
-//! Otherwise the later holder has the later set (V5, V6). A restarted voter goes on from its ceiling,
-//! and a lost disk returns only in a later set (V3).
+//! Otherwise the later holder has the later set (V5, V6). A restarted voter goes on from its
+//! ceiling, and a lost disk returns only in a later set (V3).
 
 use std::collections::BTreeMap;
 use std::ops::{Index, IndexMut};
@@ -28,7 +28,8 @@ const COUNTER_RESERVE: u64 = 1 << 24;
 /// The highest number of a first set, whatever the wall clock says. It leaves room for changes.
 pub(crate) const MAX_FOUNDING_NUMBER: u64 = (1 << 33) - (1 << 28);
 
-/// Returns a token below all that are drawn under the set of this number, and above those of earlier sets.
+/// Returns a token below all that are drawn under the set of this number, and above those of
+/// earlier sets.
 pub(crate) const fn first_token_of(number: u64) -> u64 {
     number << COUNTER_BITS
 }
@@ -51,7 +52,9 @@ pub(crate) struct TokenCounter {
 impl TokenCounter {
     /// Goes on from the ceiling of an earlier run, which may have accepted every token up to it.
     pub(crate) const fn restore(&mut self, ceiling: u64) {
-        (self.highest, self.stored_ceiling, self.floor) = (ceiling, ceiling, ceiling);
+        self.highest = ceiling;
+        self.stored_ceiling = ceiling;
+        self.floor = ceiling;
     }
 
     pub(crate) fn observe(&mut self, token: u64) {
@@ -72,16 +75,23 @@ impl TokenCounter {
     /// Returns a new token of this set; none if a token of a higher number is known.
     pub(crate) fn draw(&mut self, number: u64) -> Option<u64> {
         self.enter_set(number);
-        let token = Some(self.highest + 1).filter(|token| token >> COUNTER_BITS == number)?;
+        let token = self.highest + 1;
+        if token >> COUNTER_BITS != number {
+            return None;
+        }
+
         self.highest = token;
         Some(token)
     }
 
-    /// Decides on the token of a claim that was just granted. A repeated claim gets the same answer.
+    /// Decides on the token of a claim that was just granted. A repeated claim gets the same
+    /// answer.
     pub(crate) fn accept(&mut self, item: ItemId, epoch: ClaimEpoch, token: u64) -> bool {
         self.observe(token);
-        let last = self.accepted.get(&item);
-        let is_highest = last.map_or(token > self.floor, |last| token > last.0 || *last == (token, epoch));
+        let is_highest = match self.accepted.get(&item) {
+            Some(&(last, last_epoch)) => token > last || (token == last && epoch == last_epoch),
+            None => token > self.floor,
+        };
         if is_highest {
             self.accepted.insert(item, (token, epoch));
         }
@@ -117,7 +127,8 @@ pub(crate) struct ClaimToken {
     pub(crate) held_until: Option<Time>,
 }
 
-/// The tokens of a node's claims, by the position of the item. An item without a claim has an empty one.
+/// The tokens of a node's claims, by the position of the item. An item without a claim has an empty
+/// one.
 #[derive(Debug, Default)]
 pub(crate) struct ClaimTokens(pub(crate) BTreeMap<usize, ClaimToken>);
 
@@ -154,16 +165,22 @@ impl ClaimToken {
 
     /// Follows the lease of the item at position `at`. Returns true if that confirms the token.
     pub(crate) fn follow(&mut self, holder: &LeaseHolder, at: usize, now: Time) -> bool {
-        if self.has_lapsed(now) || self.held_until.is_none() && self.proposed.is_none() {
+        let is_unused = self.held_until.is_none() && self.proposed.is_none();
+        if is_unused || self.has_lapsed(now) {
             return false;
         }
         let Some(deadline) = holder.deadline(at).filter(|deadline| *deadline > now) else { return false };
+
         let is_accepted = self.proposed.is_some() && holder.is_quorum(|voter| !self.awaits(voter, now));
         if is_accepted {
             self.confirmed = self.proposed;
             self.withdraw();
         }
-        self.held_until = self.held_until.or(is_accepted.then_some(deadline)).map(|end| end.max(deadline));
+
+        // The lease begins with its token, and then grows with the grants.
+        if is_accepted || self.held_until.is_some() {
+            self.held_until = self.held_until.max(Some(deadline));
+        }
         is_accepted
     }
 }

@@ -1,6 +1,6 @@
-//! The voter's side of leases. A voter that grants a claim *promises* the item to that node until the
-//! lease ends, and refuses all other nodes meanwhile. Promises are not stored, so after a restart the voter
-//! grants nothing for the length of a lease (*quarantine*). R1 to R10 are in
+//! The voter's side of leases. A voter that grants a claim *promises* the item to that node until
+//! the lease ends, and refuses all other nodes meanwhile. Promises are not stored, so after a
+//! restart the voter grants nothing for the length of a lease (*quarantine*). R1 to R10 are in
 //! `docs/internals/guarantees.md`.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -47,19 +47,30 @@ struct PromiseSet {
     digest: u64,
     /// The end that renewals gave all of them.
     until: Time,
-    /// The digests of the claims whose grants may be on their way, with their times, the oldest first.
+    /// The digests of the claims whose grants may be on their way, with their times, the oldest
+    /// first.
     recent: VecDeque<(u64, Time)>,
 }
 
 impl PromiseSet {
-    /// Returns whether a digest is that of these claims, or of all but the newest ones: a renewal may have
-    /// crossed their grants. Either way, all that it names is promised.
+    /// Returns whether a digest is that of these claims, or of all but the newest ones: a renewal
+    /// may have crossed their grants. Either way, all that it names is promised.
     fn includes(&self, digest: u64) -> bool {
-        let mut subsets = self.recent.iter().rev().scan(self.digest, |sum, (share, _)| {
-            *sum = sum.wrapping_sub(*share);
-            Some(*sum)
-        });
-        self.digest == digest || subsets.any(|subset| subset == digest)
+        let mut sum = self.digest;
+        for (share, _) in self.recent.iter().rev() {
+            if sum == digest {
+                return true;
+            }
+            sum = sum.wrapping_sub(*share);
+        }
+        sum == digest
+    }
+
+    /// Adds a claim that is granted now, by its share in the digest.
+    fn add(&mut self, share: u64, lease: Duration, now: Time) {
+        self.digest = self.digest.wrapping_add(share);
+        self.prune_recent(lease, now);
+        self.recent.push_back((share, now));
     }
 
     /// Drops the recent claims whose grants are worthless by now.
@@ -117,17 +128,17 @@ impl LeaseVoter {
         id: impl Fn(usize) -> ItemId,
     ) {
         for before in 0..self.promises.len() {
+            let is_item_gone = at(before).is_none();
             let orphan = self.promises[before].filter(|promised| to.server(promised.to).is_none());
-            if let Some(promised) = orphan {
-                self.orphaned.insert(id(before), self.until(&promised));
-            }
-            if at(before).is_none() {
+            if is_item_gone {
                 self.orphaned.remove(&id(before));
-            }
-            if at(before).is_none() || orphan.is_some() {
+                self.forget(before, id(before));
+            } else if let Some(promised) = orphan {
+                self.orphaned.insert(id(before), self.until(&promised));
                 self.forget(before, id(before));
             }
         }
+
         let Self {
             quarantined_until: _,
             skips_quarantine: _,
@@ -138,16 +149,19 @@ impl LeaseVoter {
             sets,
             orphaned: _,
         } = self;
+
         reindex_item_vec(promises, items, at);
         for promised in promises {
             *promised = promised.and_then(|LeasePromise { to: server, epoch, until }| {
                 Some(LeasePromise { to: to.server(server)?, epoch, until })
             });
         }
+
         reindex_item_vec(released, items, at);
         for released in released {
             *released = released.and_then(|(by, epoch)| Some((to.server(by)?, epoch)));
         }
+
         to.by_server(sets);
     }
 
@@ -212,50 +226,53 @@ impl LeaseVoter {
         if let Some(until) = self.orphaned.get(&id).filter(|until| now < **until) {
             return ClaimDecision::Refused(until.since(now));
         }
-        let mut until = now + promise_duration(lease);
-        let older = |known: ClaimEpoch| known.session == epoch.session && known.counter >= epoch.counter;
-        if self.released[at].is_some_and(|(by, released)| by == to && older(released)) {
+        if self.is_stale(at, to, epoch) {
             return ClaimDecision::Stale;
         }
-        if let Some(promised) = self.promises[at] {
-            if promised.to == to && promised.epoch != epoch && older(promised.epoch) {
-                return ClaimDecision::Stale;
-            }
-            let promised_until = self.until(&promised);
-            if promised.to != to && now < promised_until {
-                return ClaimDecision::Refused(promised_until.since(now));
-            }
-            if promised.to == to {
-                // Its kernel may keep the address until the end of an earlier, longer promise.
-                until = until.max(promised_until);
-            }
-            if now < self.no_new_grants_until && !(promised.to == to && now < promised_until) {
-                return ClaimDecision::Refused(self.no_new_grants_until.since(now));
-            }
-            debug_assert!(
-                promised.to == to || now >= promised_until,
-                "R2: an item is promised to one node at a time"
-            );
-            if (promised.to, promised.epoch) == (to, epoch) {
-                self.promises[at] = Some(LeasePromise { until, ..promised });
-                return ClaimDecision::Granted;
-            }
-            self.forget(at, id);
-        } else if now < self.no_new_grants_until {
+
+        let mut until = now + promise_duration(lease);
+        let previous = self.promises[at];
+        let previous_until = previous.map_or(Time::ZERO, |promised| self.until(&promised));
+        let is_same_holder = previous.is_some_and(|promised| promised.to == to);
+        let is_still_promised = now < previous_until;
+
+        if is_still_promised && !is_same_holder {
+            return ClaimDecision::Refused(previous_until.since(now));
+        }
+        // After a change of the voter set, a holder may only keep what it has (R9).
+        if !is_still_promised && now < self.no_new_grants_until {
             return ClaimDecision::Refused(self.no_new_grants_until.since(now));
         }
+        debug_assert!(is_same_holder || !is_still_promised, "R2: an item is promised to one node at a time");
+
+        if is_same_holder {
+            // Its kernel may keep the address until the end of an earlier, longer promise.
+            until = until.max(previous_until);
+        }
+
+        // A repeated claim is in the holder's digest already.
+        let is_repeated = is_same_holder && previous.is_some_and(|promised| promised.epoch == epoch);
+        if !is_repeated {
+            self.forget(at, id);
+            self.sets.entry(to).or_default().add(epoch.digest(id), lease, now);
+        }
         self.promises[at] = Some(LeasePromise { to, epoch, until });
-        let set = self.sets.entry(to).or_default();
-        let share = epoch.digest(id);
-        set.digest = set.digest.wrapping_add(share);
-        set.prune_recent(lease, now);
-        set.recent.push_back((share, now));
         ClaimDecision::Granted
     }
 
+    /// Returns whether a claim arrives late: its process has released it, or has claimed the item
+    /// again since.
+    fn is_stale(&self, at: usize, by: usize, epoch: ClaimEpoch) -> bool {
+        let is_released = self.released[at]
+            .is_some_and(|(node, released)| node == by && (released == epoch || released.follows(epoch)));
+        let is_replaced =
+            self.promises[at].is_some_and(|promised| promised.to == by && promised.epoch.follows(epoch));
+        is_released || is_replaced
+    }
+
     /// Node `to` renews everything that it believes to be promised to it. Returns true if this
-    /// voter has promised all of that. Otherwise nothing is renewed, and expired promises to the node
-    /// are forgotten, so that both agree again after its next claims.
+    /// voter has promised all of that. Otherwise nothing is renewed, and expired promises to the
+    /// node are forgotten, so that both agree again after its next claims.
     pub fn renew(
         &mut self,
         to: usize,
@@ -267,12 +284,14 @@ impl LeaseVoter {
         if !self.silent_for(now).is_zero() {
             return false;
         }
+
         let Some(set) = self.sets.get_mut(&to) else { return digest == 0 };
         set.prune_recent(lease, now);
         if set.includes(digest) {
             set.until = set.until.max(now + promise_duration(lease));
             return true;
         }
+
         for at in 0..self.promises.len() {
             if self.promises[at].is_some_and(|promised| promised.to == to && now >= self.until(&promised)) {
                 self.forget(at, ids(at));
@@ -284,13 +303,15 @@ impl LeaseVoter {
     /// Handles the release of an item by node `by`, which has taken it down (R8). It ends only the
     /// claim that it names, or an older one of the same process.
     pub fn release(&mut self, (at, id): (usize, ItemId), by: usize, epoch: ClaimEpoch) {
-        let newer = |known: ClaimEpoch| known.session == epoch.session && known.counter > epoch.counter;
-        if self.released[at].is_none_or(|(other, known)| other != by || !newer(known)) {
+        let is_late = self.released[at].is_some_and(|(node, known)| node == by && known.follows(epoch));
+        if !is_late {
             self.released[at] = Some((by, epoch));
         }
-        if self.promises[at].is_some_and(|promised| {
-            promised.to == by && promised.epoch.session == epoch.session && !newer(promised.epoch)
-        }) {
+
+        let ends_promise = self.promises[at].is_some_and(|promised| {
+            promised.to == by && (promised.epoch == epoch || epoch.follows(promised.epoch))
+        });
+        if ends_promise {
             self.forget(at, id);
         }
     }
@@ -302,10 +323,11 @@ impl LeaseVoter {
         (now < self.until(promised)).then_some(promised.to)
     }
 
-    /// Returns whether an item is promised now to another process of this node than that of `session`.
+    /// Returns whether an item is promised now to another process of this node than that of
+    /// `session`.
     pub(crate) fn is_promised_to_earlier_run(&self, at: usize, to: usize, session: u64, now: Time) -> bool {
         self.promised_to(at, now) == Some(to)
-            && self.promises[at].is_some_and(|it| it.epoch.session != session)
+            && self.promises[at].is_some_and(|promised| promised.epoch.session != session)
     }
 
     /// For how much longer an item is promised.

@@ -17,7 +17,8 @@ use crate::node::membership::cases::OPPOSING_BALLOT_WINDOWS;
 use crate::wire::items::ITEM_MESSAGE_VERSION;
 use crate::wire::voters::AGREEMENT_VERSION;
 
-/// How long an item waits for its first home. It is longer than the first voters may take to write that.
+/// How long an item waits for its first home. It is longer than the first voters may take to write
+/// that.
 const FIRST_HOME_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Why this node does not yet take an item that is assigned to it.
@@ -62,6 +63,7 @@ impl Items {
         if !retried && self.waiting_versions.contains(&at.system) {
             return Some(TakeWait::OtherVersion);
         }
+
         if !leased && !retried {
             let LowerLayers { cx, members, gossip, leases } = base;
             let is_new = !self.table.slot(at).was_held;
@@ -75,32 +77,33 @@ impl Items {
                 return Some(wait);
             }
         }
+
         if let Some(step) = self.probe_wait(base, at, now) {
             return Some(TakeWait::Probe(step));
         }
         (leased && !base.leases.may_take(&base.cx, &base.members, at, now)).then_some(TakeWait::Lease)
     }
 
-    /// Returns the wait of a new system for its homes. If members took its items before, they would claim
-    /// and release most of them at each join.
+    /// Returns the wait of a new system for its homes. If members took its items before, they would
+    /// claim and release most of them at each join.
     fn home_wait(&self, base: &LowerLayers, at: ItemRef, now: Time) -> Option<TakeWait> {
         let slot = self.table.slot(at);
         let until = slot.known_since + FIRST_HOME_TIMEOUT;
         let is_new = self.table.awaits_homes[at.system] && !slot.was_held && now < until;
 
-        let expects_round = || base.cx.config.frozen.is_none() && base.expects_balancer();
-        (is_new && expects_round()).then_some(TakeWait::Home(until))
+        let expects_round = is_new && base.cx.config.frozen.is_none() && base.expects_balancer();
+        expects_round.then_some(TakeWait::Home(until))
     }
 
     /// Returns what this node waits for before it takes an item from its present holder in a
     /// planned move. A node that was cut off a moment ago still sees a quorum. So the holder first
     /// has to answer a ping that was sent after the move was decided.
     fn holder_wait(&self, base: &LowerLayers, at: ItemRef, now: Time) -> Option<TakeWait> {
-        let keeps = |holder: &usize| base.gossip.may_keep(&base.cx, &base.members, *holder);
+        let keeps = |holder: usize| base.gossip.may_keep(&base.cx, &base.members, holder);
         let holders = base.gossip.other_holders(&base.cx, &base.members, at);
-        let holder = holders.iter().find(|holder| keeps(holder)).or(holders.first()).copied()?;
+        let holder = holders.iter().find(|holder| keeps(**holder)).or(holders.first()).copied()?;
         if !base.members.has_quorum {
-            let is_kept = base.members.is_responsive(holder) && keeps(&holder);
+            let is_kept = base.members.is_responsive(holder) && keeps(holder);
             return is_kept.then_some(TakeWait::Holder(holder));
         }
 
@@ -111,26 +114,27 @@ impl Items {
 
         let since = self.table.at(at).acquisition.wanted_since.unwrap_or(now);
         let proven = base.members.last_proven_alive(holder).filter(|proven| *proven >= since);
-        if proven.is_some() && keeps(&holder) {
+        if proven.is_some() && keeps(holder) {
             return Some(TakeWait::OtherConfig(holder));
         }
+
         // `since` may belong to an earlier move that was put off, so the answer has to be recent
         // too.
         let recent = now - (base.cx.config.timing.window() + limits::BROADCAST_RETRANSMIT_INTERVAL);
         let has_answered = proven.is_some_and(|proven| proven >= recent) && since < now;
-        (!has_answered && !is_drained_behind_others(base, holder, since, now))
-            .then_some(TakeWait::HolderPong(holder))
+        if has_answered || is_drained_behind_others(base, holder, since, now) {
+            return None;
+        }
+        Some(TakeWait::HolderPong(holder))
     }
 
     /// Sends the request that can end the wait, and schedules the next step of the item.
     pub(crate) fn wait_to_take(&mut self, base: &mut LowerLayers, at: ItemRef, wait: TakeWait) {
         match wait {
-            TakeWait::Stop(_) => {
-                base.cx.timers.set_earlier(NodeTimer::Item(at), base.cx.now + base.cx.item_retry_interval());
-            }
+            TakeWait::Stop(_) => base.retry_step_later(at),
             TakeWait::MissingFacts(_) => {
                 reached!("takeover: blocked by a missing item list from a live server");
-                base.cx.timers.set_earlier(NodeTimer::Item(at), base.cx.now + base.cx.item_retry_interval());
+                base.retry_step_later(at);
             }
             TakeWait::Holder(_) => {}
             TakeWait::OtherConfig(holder) => {
@@ -145,13 +149,13 @@ impl Items {
             }
             TakeWait::Flags(holder) => {
                 base.gossip.request_state(&mut base.cx, &base.members, holder);
-                base.cx.timers.set_earlier(NodeTimer::Item(at), base.cx.now + base.cx.item_retry_interval());
+                base.retry_step_later(at);
             }
             TakeWait::FormerLease(server) => {
                 if server != base.cx.config.me && base.members.view.is_up(server) {
                     base.members.probe_config(&mut base.cx, server);
                 }
-                base.cx.timers.set_earlier(NodeTimer::Item(at), base.cx.now + base.cx.item_retry_interval());
+                base.retry_step_later(at);
             }
             TakeWait::Probe(step) => self.run_holder_probe(base, at, step),
             TakeWait::Home(until) => base.cx.timers.set_earlier(NodeTimer::StepAll, until),
@@ -159,10 +163,27 @@ impl Items {
             TakeWait::Lease => base.leases.request_lease(&mut base.cx, at),
         }
     }
+
+    /// Cancels the acquisition of an item: its holder and the network are not probed again, and a
+    /// claim on its lease ends.
+    pub(crate) fn cancel_acquisition(&mut self, base: &mut LowerLayers, at: ItemRef) {
+        debug_assert!(
+            matches!(self.item_state(at).0, ItemState::Standby | ItemState::Failing),
+            "R8: a claim ends only while its item is down"
+        );
+
+        if let Some(item) = self.table.touched_mut(at) {
+            item.acquisition.wanted_since = None;
+            item.acquisition.holder_probe = None;
+        }
+        if base.needs_lease(at) {
+            base.leases.release_lease(&mut base.cx, at);
+        }
+    }
 }
 
-/// Returns whether a drained holder is heard through other voters. Their word stands in for its pong, if it
-/// is newer than the move: it also proves that this node is not cut off.
+/// Returns whether a drained holder is heard through other voters. Their word stands in for its
+/// pong, if it is newer than the move: it also proves that this node is not cut off.
 fn is_drained_behind_others(base: &LowerLayers, holder: usize, since: Time, now: Time) -> bool {
     let LowerLayers { cx, members, gossip, .. } = base;
     // Only a voter hears from the others about this node, and only this release acts on that.
@@ -175,15 +196,19 @@ fn is_drained_behind_others(base: &LowerLayers, holder: usize, since: Time, now:
         && members.is_heard_indirectly(cx, holder, now)
 }
 
-/// Returns the wait for a server that still runs an item's `first`. An older release is not waited for,
-/// because it waits for its successor.
+/// Returns the wait for a server that still runs an item's `first`. An older release is not waited
+/// for, because it waits for its successor.
 fn stop_wait(base: &LowerLayers, at: ItemRef) -> Option<TakeWait> {
     let system = &base.cx.config.systems[at.system];
     let is_exclusive = system.kind == SystemKind::Shard && !system.items[at.item].first.is_empty();
-    let runs_it = |server: &usize| {
+    if !is_exclusive {
+        return None;
+    }
+
+    let running_on = base.other_reporters(at).find(|server| {
         base.members.is_up_and_responsive(*server)
             && !base.members.answers_below_version(*server, AGREEMENT_VERSION)
             && matches!(base.published_state(*server, at), Some(ItemState::Active | ItemState::Releasing))
-    };
-    is_exclusive.then(|| base.other_reporters(at).find(runs_it))?.map(TakeWait::Stop)
+    });
+    running_on.map(TakeWait::Stop)
 }

@@ -44,23 +44,30 @@ impl Items {
         };
         let mut here: Vec<_> =
             found.iter().copied().filter(|at| self.table.at(*at).state == ItemState::Active).collect();
-        let me = base.cx.config.my().id.clone();
         if let Some(name) = name
             && here.is_empty()
         {
             return Err(self.not_held_here_error(base, name, &found));
         }
-        let no_arp_link = here.iter().find_map(|at| self.no_arp_link(base, *at)).map(str::to_owned);
+
+        let no_arp_link = here.iter().find_map(|at| self.no_arp_link(base, *at));
         here.retain(|at| self.no_arp_link(base, *at).is_none());
-        if let (Some(name), Some(link), true) = (name, no_arp_link, here.is_empty()) {
+        if here.is_empty()
+            && let Some(name) = name
+            && let Some(link) = no_arp_link
+        {
             return Ok(format!("{name} was not announced: interface `{link}` does not use ARP or NDP"));
         }
+
         for at in &here {
-            let item = self.table.at_mut(*at);
-            item.announcement.due = true;
-            (item.announcement.failures, item.announcement.not_before) = (0, None);
+            let announcement = &mut self.table.at_mut(*at).announcement;
+            announcement.due = true;
+            announcement.failures = 0;
+            announcement.not_before = None;
             self.table.schedule(*at);
         }
+
+        let me = &base.cx.config.my().id;
         Ok(match name {
             Some(name) => format!("{me} is announcing {name} again"),
             None => format!("{me} is announcing {} items again", here.len()),
@@ -69,12 +76,14 @@ impl Items {
 
     /// Returns the error for an item that is not here, with the servers that hold it.
     pub(crate) fn not_held_here_error(&self, base: &LowerLayers, name: &str, found: &[ItemRef]) -> String {
-        let me = &base.cx.config.my().id;
-        let holds = |server: &usize| {
-            found.iter().any(|at| base.gossip.is_active_on(&base.members, *server, base.cx.item_id(*at)))
-        };
-        let holders: Vec<_> =
-            base.cx.others().filter(holds).map(|server| base.cx.config.servers[server].id.as_str()).collect();
+        let LowerLayers { cx, members, gossip, .. } = base;
+        let me = &cx.config.my().id;
+        let holders: Vec<_> = cx
+            .others()
+            .filter(|server| found.iter().any(|at| gossip.is_active_on(members, *server, cx.item_id(*at))))
+            .map(|server| cx.config.servers[server].id.as_str())
+            .collect();
+
         if holders.is_empty() {
             format!("{name} is not on {me}, and no live server reports holding it")
         } else {
@@ -94,11 +103,12 @@ impl Items {
         if !known || self.table.at(at).state != ItemState::Active {
             return;
         }
+
         let report = AnnouncementReport { by, answered, at: base.cx.now };
         let before = self.table.at_mut(at).announcement.confirmation.replace(report);
-        let same = |before: AnnouncementReport| before.answered == answered && before.by == by;
+        let is_repeated = before.is_some_and(|before| before.answered == answered && before.by == by);
         match answered {
-            AddressResponder::Here if before.is_some_and(same) => {}
+            AddressResponder::Here if is_repeated => {}
             AddressResponder::Here => base.cx.event(Event::Confirmed { item: at, by }),
             // Reported each time, because the driver may announce the item again each time.
             AddressResponder::Other(mac) => base.cx.event(Event::AnsweredByOther { item: at, by, mac }),
@@ -126,23 +136,25 @@ impl Items {
         if item.state != ItemState::Active || !is_announced {
             return None;
         }
-        let by = |report: AnnouncementReport| Some(base.cx.config.servers[report.by].id.clone());
+
         let mut status = AnnouncementStatus::default();
         if let Some(link) = self.no_arp_link(base, at) {
             status.no_arp_on = Some(link.to_owned());
             return Some(status);
         }
-        let report = item.announcement.confirmation;
-        match report.map(|report| (report, report.answered)) {
-            Some((report, AddressResponder::Here)) => status.confirmed_by = by(report),
-            Some((report, AddressResponder::Other(mac))) => {
-                status.other = Some(format_mac(mac));
-                status.seen_by = by(report);
-            }
-            None => {}
-        }
+
         status.same_mac.clone_from(&item.announcement.same_mac);
-        status.since_ms = report.map(|report| millis(now.since(report.at)));
+        if let Some(report) = item.announcement.confirmation {
+            let by = base.cx.server_name(report.by);
+            match report.answered {
+                AddressResponder::Here => status.confirmed_by = Some(by),
+                AddressResponder::Other(mac) => {
+                    status.other = Some(format_mac(mac));
+                    status.seen_by = Some(by);
+                }
+            }
+            status.since_ms = Some(millis(now.since(report.at)));
+        }
         Some(status)
     }
 }

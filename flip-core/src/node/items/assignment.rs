@@ -47,7 +47,8 @@ impl Items {
         self.request_placement(base);
     }
 
-    /// Computes placement now or, if it was a moment ago, once for all reasons that come until then.
+    /// Computes placement now or, if it was a moment ago, once for all reasons that come until
+    /// then.
     pub(crate) fn request_placement(&mut self, base: &mut LowerLayers) {
         if base.cx.now < self.table.next_placement {
             base.cx.timers.set_earlier(NodeTimer::DeferredPlacement, self.table.next_placement);
@@ -69,6 +70,7 @@ impl Items {
             let before = self.table.replace_placement(system, placed);
             self.note_previous_owners(base, system, &before);
         }
+
         self.on_reachability_changed();
         self.schedule_stay_check(base);
         self.note_passes(base);
@@ -96,9 +98,13 @@ impl Items {
             self.reachable.servers.clear();
             return;
         }
+
         let reachable = base.members.usable_servers(&base.cx, false);
-        if reachable == self.reachable.servers && !std::mem::take(&mut self.reachable.stale) {
-            return;
+        if reachable == self.reachable.servers {
+            if !self.reachable.stale {
+                return;
+            }
+            self.reachable.stale = false;
         }
 
         self.reachable.placement.clear();
@@ -134,6 +140,7 @@ impl Items {
         if base.cx.config.systems[system].items.is_empty() {
             return Vec::new();
         }
+
         let rules = self.rules_over(base, system, usable, base.cx.now);
         let placed = rules.place(base.members.uses_steady_placement(&base.cx));
         debug_assert!(
@@ -141,6 +148,7 @@ impl Items {
                 || placed.iter().all(|holders| holders.len() <= 1),
             "a sharded item is assigned to at most one server"
         );
+
         if let Some(end) = rules.next_hold_down_end {
             base.cx.timers.set_earlier(NodeTimer::HoldDownEnd, end);
         }
@@ -165,69 +173,96 @@ impl Items {
         SystemRules::new(&base.cx.config, system, source)
     }
 
-    /// Returns whether an item's new state on a server may change its placement. Away from its home, an
-    /// item stays with a server that has got it, and only for as long as that one has it.
+    /// Returns whether an item's new state on a server may change its placement. Away from its
+    /// home, an item stays with a server that has got it, and only for as long as that one has it.
     pub(crate) fn outdates_placement(&self, server: usize, at: ItemRef, state: Option<ItemState>) -> bool {
-        let holds = matches!(state, Some(ItemState::Active | ItemState::Acquiring));
-        holds != self.table.holders(at).contains(&server) && (holds || self.table.home(at) != Some(server))
+        let is_assigned = self.table.holders(at).contains(&server);
+        if matches!(state, Some(ItemState::Active | ItemState::Acquiring)) {
+            !is_assigned
+        } else {
+            is_assigned && self.table.home(at) != Some(server)
+        }
     }
 
     /// Returns what this node knows of the cluster, as far as placement depends on it.
     pub(crate) fn cluster_state(&self, base: &LowerLayers, now: Time) -> ClusterState {
-        let servers = 0..base.cx.config.servers.len();
-        let condition = |server: usize| ServerCondition {
-            live: base.members.view.is_live(server),
-            drained: base.gossip.is_drained(&base.cx, server),
-            inactive: base.gossip.is_inactive(&base.members, server),
-            leaving: base.gossip.is_departing(&base.cx, &base.members, server),
-            mature: base.members.hold_down_end(&base.cx, server, now) <= now,
-        };
-        let mut items = BTreeMap::<_, ItemCondition>::new();
-        for server in servers.clone() {
-            let Some(published) = base.gossip.current_facts(&base.members, server) else { continue };
-            for (item, (state, _)) in &published.held {
-                let known = items.entry(*item).or_default();
-                match state {
-                    ItemState::Failing => known.failing.insert(server),
-                    ItemState::Active | ItemState::Acquiring if server != base.cx.config.me => {
-                        known.holds.insert(server)
-                    }
-                    _ => continue,
-                };
-            }
-            if server != base.cx.config.me {
-                for (item, fitness) in &published.unfit {
-                    items.entry(*item).or_default().unfit.insert(server, *fitness);
-                }
+        let LowerLayers { cx, members, gossip, .. } = base;
+        let mut servers = Vec::new();
+        let mut hold_down_ends = Vec::new();
+        for server in 0..cx.config.servers.len() {
+            let hold_down_end = members.hold_down_end(cx, server, now);
+            hold_down_ends.push(hold_down_end);
+            servers.push(ServerCondition {
+                live: members.view.is_live(server),
+                drained: gossip.is_drained(cx, server),
+                inactive: gossip.is_inactive(members, server),
+                leaving: gossip.is_departing(cx, members, server),
+                mature: hold_down_end <= now,
+            });
+        }
+
+        ClusterState {
+            now,
+            mature: hold_down_ends,
+            steady: members.uses_steady_placement(cx),
+            present: ClusterSnapshot { servers, items: self.item_conditions(base) },
+        }
+    }
+
+    fn item_conditions(&self, base: &LowerLayers) -> BTreeMap<ItemId, ItemCondition> {
+        let cx = &base.cx;
+        let mut items = published_conditions(base);
+
+        for server in (0..cx.config.servers.len()).filter(|server| awaits_first_facts(base, *server)) {
+            for at in cx.item_refs().filter(|at| cx.has_health_check(*at)) {
+                items.entry(cx.item_id(at)).or_default().unfit.insert(server, Fitness::Young);
             }
         }
-        for server in servers.clone().filter(|server| awaits_first_facts(base, *server)) {
-            for at in base.cx.item_refs().filter(|at| base.cx.has_health_check(*at)) {
-                items.entry(base.cx.item_id(at)).or_default().unfit.insert(server, Fitness::Young);
-            }
-        }
+
         // This node also knows what it has not published yet.
         for (item, fitness) in self.unfit(base) {
-            items.entry(item).or_default().unfit.insert(base.cx.config.me, fitness);
+            items.entry(item).or_default().unfit.insert(cx.config.me, fitness);
         }
-        for (item, (state, _)) in self.table.held(&base.cx.config) {
+        for (item, (state, _)) in self.table.held(&cx.config) {
             if matches!(state, ItemState::Active | ItemState::Acquiring) {
-                items.entry(item).or_default().holds.insert(base.cx.config.me);
+                items.entry(item).or_default().holds.insert(cx.config.me);
             }
         }
-        for at in base.cx.item_refs() {
-            let item = base.cx.item_id(at);
-            if base.gossip.unclean_on(&base.cx, item).is_some() {
+
+        for at in cx.item_refs() {
+            let item = cx.item_id(at);
+            if base.gossip.unclean_on(cx, item).is_some() {
                 items.entry(item).or_default().unclean = true;
             }
         }
-        ClusterState {
-            now,
-            mature: servers.clone().map(|server| base.members.hold_down_end(&base.cx, server, now)).collect(),
-            steady: base.members.uses_steady_placement(&base.cx),
-            present: ClusterSnapshot { servers: servers.map(condition).collect(), items },
+        items
+    }
+}
+
+/// Returns the conditions of items by the published facts. Of this node's own facts, only the
+/// `Failing` items count.
+fn published_conditions(base: &LowerLayers) -> BTreeMap<ItemId, ItemCondition> {
+    let mut items = BTreeMap::<_, ItemCondition>::new();
+    for server in 0..base.cx.config.servers.len() {
+        let Some(published) = base.gossip.current_facts(&base.members, server) else { continue };
+        let is_peer = server != base.cx.config.me;
+
+        for (item, (state, _)) in &published.held {
+            let known = items.entry(*item).or_default();
+            if *state == ItemState::Failing {
+                known.failing.insert(server);
+            } else if is_peer && matches!(state, ItemState::Active | ItemState::Acquiring) {
+                known.holds.insert(server);
+            }
+        }
+
+        if is_peer {
+            for (item, fitness) in &published.unfit {
+                items.entry(*item).or_default().unfit.insert(server, *fitness);
+            }
         }
     }
+    items
 }
 
 /// Returns the shortest pause between two placements that are not urgent.
@@ -305,9 +340,10 @@ impl EligibilitySource for NodeEligibilitySource<'_> {
     }
 
     fn is_barred(&self, server: usize, at: ItemRef) -> bool {
-        let (id, spec) = (self.base.cx.item_id(at), &self.base.cx.config.systems[at.system]);
+        let id = self.base.cx.item_id(at);
+        let spec = &self.base.cx.config.systems[at.system];
         self.base.gossip.unclean_on(&self.base.cx, id).is_some()
-            || !spec.trial && self.host_owners.excludes(spec.kind, server, id)
+            || (!spec.trial && self.host_owners.excludes(spec.kind, server, id))
     }
 }
 

@@ -1,11 +1,11 @@
-//! The layers of a node on which the item state machine builds, bundled so that they can be borrowed
-//! separately from [`Items`](super::Items).
+//! The layers of a node on which the item state machine builds, bundled so that they can be
+//! borrowed separately from [`Items`](super::Items).
 
 use crate::base::event::ItemState;
 use crate::base::id::ItemRef;
 use crate::base::time::Time;
 use crate::config::IsolationPolicy;
-use crate::node::channel::ctx::Ctx;
+use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::gossip::Gossip;
 use crate::node::leases::NodeLeases;
 use crate::node::membership::Membership;
@@ -42,22 +42,29 @@ impl LowerLayers {
         leases.is_leased(cx, at, now) || leases.awaits_first_lease(cx, members, gossip, at, now)
     }
 
+    /// Schedules another step of a waiting item, after the retry interval.
+    pub(crate) fn retry_step_later(&mut self, at: ItemRef) {
+        self.cx.timers.set_earlier(NodeTimer::Item(at), self.cx.now + self.cx.item_retry_interval());
+    }
+
     /// Returns the voters that write the homes of programs' items.
     pub(crate) fn balancers(&self) -> impl Iterator<Item = usize> {
         let Self { cx, members, gossip, .. } = self;
         cx.config.voters.iter().copied().filter(|voter| {
-            let is_able = match *voter == cx.config.me {
-                true => cx.voting.disk.is_some(),
-                false => members.view.is_up(*voter) && members.reads_item_messages(*voter),
+            let is_able = if *voter == cx.config.me {
+                cx.voting.disk.is_some()
+            } else {
+                members.view.is_up(*voter) && members.reads_item_messages(*voter)
             };
             is_able && !gossip.is_departing(cx, members, *voter)
         })
     }
 
-    /// Returns whether some voter is one of [`Self::balancers`], or has just come up and may be one.
+    /// Returns whether some voter is one of [`Self::balancers`], or has just come up and may be
+    /// one.
     pub(crate) fn expects_balancer(&self) -> bool {
-        let is_new = |voter: usize| self.members.awaits_feature_version(voter);
-        self.balancers().next().is_some() || self.cx.other_voters().any(is_new)
+        self.balancers().next().is_some()
+            || self.cx.other_voters().any(|voter| self.members.awaits_feature_version(voter))
     }
 
     /// Sends the messages that this input has caused. A lease renewal that is nearly due is

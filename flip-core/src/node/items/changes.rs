@@ -13,37 +13,46 @@ use crate::rules::view::Liveness;
 impl Items {
     /// Returns why placement puts an item where it is.
     pub(crate) fn placement_reason(&self, base: &LowerLayers, at: ItemRef) -> Reason {
-        let is_address = base.cx.config.item_at(at).ip.is_some();
+        let LowerLayers { cx, members, gossip, .. } = base;
+        if !members.has_quorum {
+            return Reason::Isolated;
+        }
+        let Some(home) = self.table.home(at) else {
+            // A replicated item has no home but this node.
+            return if gossip.is_drained(cx, cx.config.me) { Reason::Drain } else { Reason::Home };
+        };
+        if self.is_at_recorded_stay(base, at) && !self.table.placed {
+            return Reason::Home;
+        }
+
         // Its holder may have died away from its home, so that it now goes home.
-        let item = self.table.at(at);
-        let former = item.previous_owner.and_then(|id| base.cx.server_with(id));
-        let has_lost_holder = self.table.slot(at).was_held
-            && former.is_some_and(|it| base.members.view.get(it).life == Liveness::Down);
-        let leaving = former.unwrap_or(base.cx.config.me);
-        match self.table.home(at) {
-            _ if !base.members.has_quorum => Reason::Isolated,
-            Some(_) if self.is_at_recorded_stay(base, at) && !self.table.placed => Reason::Home,
-            Some(_) if has_lost_holder => Reason::Failover,
-            Some(home) if [home, leaving].iter().any(|it| base.gossip.is_drained(&base.cx, *it)) => {
-                Reason::Drain
-            }
-            Some(home) if base.gossip.is_inactive(&base.members, home) => Reason::Inactive,
-            Some(home) if self.table.holders(at).contains(&home) => {
-                if self.table.placed && !self.table.slot(at).newly_added {
-                    Reason::Failback
-                } else {
-                    Reason::Home
-                }
-            }
-            Some(home) if base.members.view.get(home).life == Liveness::Left => Reason::Leave,
-            Some(home) if self.has_only_hook_failure(base, home, at) => Reason::HookFailed,
+        let slot = self.table.slot(at);
+        let former = self.table.at(at).previous_owner.and_then(|id| cx.server_with(id));
+        if slot.was_held && former.is_some_and(|former| members.view.get(former).life == Liveness::Down) {
+            return Reason::Failover;
+        }
+
+        if gossip.is_drained(cx, home) || gossip.is_drained(cx, former.unwrap_or(cx.config.me)) {
+            return Reason::Drain;
+        }
+        if gossip.is_inactive(members, home) {
+            return Reason::Inactive;
+        }
+        if self.table.holders(at).contains(&home) {
+            let is_returning = self.table.placed && !slot.newly_added;
+            return if is_returning { Reason::Failback } else { Reason::Home };
+        }
+
+        if members.view.get(home).life == Liveness::Left {
+            Reason::Leave
+        } else if self.has_only_hook_failure(base, home, at) {
+            Reason::HookFailed
+        } else if cx.config.item_at(at).ip.is_some() && !slot.was_held {
             // No client waits for an address that no server has had, so there is time to probe for
             // another host that uses it.
-            Some(_) if is_address && !self.table.slot(at).was_held => Reason::Home,
-            Some(_) => Reason::Failover,
-            // A replicated item has no home but this node.
-            None if base.gossip.is_drained(&base.cx, base.cx.config.me) => Reason::Drain,
-            None => Reason::Home,
+            Reason::Home
+        } else {
+            Reason::Failover
         }
     }
 
@@ -65,12 +74,14 @@ impl Items {
             to != ItemState::Active || from == ItemState::Acquiring || reason == Reason::Adopted,
             "an item becomes active only by its `alive` hook or by adoption, not from {from:?}"
         );
+
         item.state = to;
         item.since = base.cx.now;
         item.decided |= reason != Reason::Adopted;
         item.holding.unwanted_since = None;
         if to == ItemState::Standby {
-            (item.holding.duplicate_holder, item.holding.maybe_displaced) = (None, false);
+            item.holding.duplicate_holder = None;
+            item.holding.maybe_displaced = false;
             self.table.not_in_standby.remove(&at);
         } else {
             self.table.not_in_standby.insert(at);
@@ -81,11 +92,12 @@ impl Items {
             slot.was_held = true;
         }
 
-        if (from, to) == (ItemState::Releasing, ItemState::Standby) {
+        if from == ItemState::Releasing && to == ItemState::Standby {
             base.members.note_release(&mut base.cx);
         }
         base.leases.detach(base.cx.item_index.at(at));
         self.note_change_for_post(base, at, from);
+
         self.table.facts_dirty = true;
         self.table.placement_dirty |= from == ItemState::Failing || to == ItemState::Failing;
         self.table.placement_dirty |= self.outdates_placement(base.cx.config.me, at, Some(to));
@@ -95,6 +107,7 @@ impl Items {
             // before it exits. Once the item is being acquired, that wait is over.
             self.on_preparing(base, at, to == ItemState::Standby);
         }
+
         self.record_own_move(base, at, from, reason);
         base.cx.event(Event::Item { item: at, from, to, reason });
         if to == ItemState::Active {

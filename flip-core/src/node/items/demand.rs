@@ -19,6 +19,7 @@ impl Items {
             let on_exit = base.cx.config.systems[at.system].hooks.on_exit;
             return ItemDemand::Shutdown { stays: on_exit == OnExit::Keep || self.outlives_node(base, at) };
         }
+
         let state = self.item_state(at).0;
         // A failed item is neither held nor being acquired, so only its link state, its checks and
         // placement matter.
@@ -32,6 +33,7 @@ impl Items {
                 return ItemDemand::TakenByOthers;
             }
         }
+
         if self.links.is_unusable(at) {
             return ItemDemand::NoLink { stays: self.has_no_better_holder(base, at) };
         }
@@ -46,14 +48,14 @@ impl Items {
     }
 
     fn placement_demand(&self, base: &LowerLayers, at: ItemRef, state: ItemState) -> ItemDemand {
-        let leases = &base.leases;
         let is_here = self.assigned_holders(base, at).contains(&base.cx.config.me);
         let is_stranded = !is_here && self.may_be_taken(base, at) && self.is_stranded_by_skew(base, at);
+
         if base.needs_lease(at) {
             let is_expired = match state {
                 ItemState::Active => !base.may_hold(at, base.cx.now),
                 ItemState::Acquiring if is_here || is_stranded => {
-                    !leases.may_take(&base.cx, &base.members, at, base.cx.now)
+                    !base.leases.may_take(&base.cx, &base.members, at, base.cx.now)
                 }
                 _ => false,
             };
@@ -61,6 +63,7 @@ impl Items {
                 return ItemDemand::LeaseExpired;
             }
         }
+
         match state {
             _ if is_here => ItemDemand::Here,
             ItemState::Acquiring if is_stranded => ItemDemand::Here,
@@ -73,15 +76,15 @@ impl Items {
         }
     }
 
-    /// Returns whether an item is another server's business, so that its step would do nothing. Of many
-    /// items, most are.
+    /// Returns whether an item is another server's business, so that its step would do nothing. Of
+    /// many items, most are.
     pub(crate) fn is_remote(&self, base: &LowerLayers, at: ItemRef) -> bool {
         let is_watched = base.cx.config.systems[at.system].has_script()
             || self.health.has_checks
             || self.host_items.relevant
             || self.links.is_unusable(at);
         let may_come = self.assigned_holders(base, at).contains(&base.cx.config.me)
-            || self.may_inherit(base) && self.is_stranded_by_skew(base, at);
+            || (self.may_inherit(base) && self.is_stranded_by_skew(base, at));
         let is_local =
             !self.table.slot(at).is_untouched() || base.leases.has_claim_to_end(base.cx.item_index.at(at));
 

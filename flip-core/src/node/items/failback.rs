@@ -67,37 +67,43 @@ impl Items {
         if !base.members.has_quorum || base.members.leaving.is_some() || base.members.is_removed() {
             return Vec::new();
         }
+
         let here: Vec<_> = self.sticky_items(base).filter(|at| self.is_settled_here(base, *at)).collect();
-        let since = std::mem::take(&mut self.failback);
+        let home_eligible_since = std::mem::take(&mut self.failback);
         let live = base.members.usable_servers(&base.cx, true);
         let mut updates = Vec::new();
         let mut recheck_times = Vec::new();
+
         for at in here {
             if base.gossip.other_holder(&base.cx, &base.members, at).is_some() {
                 // In a planned move, the former holder releases the item a moment later.
                 recheck_times.push(base.cx.now + limits::BROADCAST_RETRANSMIT_INTERVAL);
                 continue;
             }
-            let (id, me) = (base.cx.item_id(at), base.cx.config.me);
-            let spec = base.cx.config.item_at(at);
-            let (stay, failback) = (spec.stay, spec.policy.failback);
+
             let Some(home) = self.table.home(at) else { continue };
-            let mut wanted = (home != me).then_some(me);
-            if let (Failback::After(time), Some(_)) = (failback, wanted)
+            let spec = base.cx.config.item_at(at);
+            let mut stays_here = home != base.cx.config.me;
+            if stays_here
+                && let Failback::After(delay) = spec.policy.failback
                 && self.rules_over(base, at.system, &live, base.cx.now).eligible(at.item)[home]
             {
-                let since = *since.get(&id).unwrap_or(&base.cx.now);
-                self.failback.insert(id, since);
-                if base.cx.now.since(since) >= time {
-                    wanted = None;
+                // The entry is dropped while the home is not eligible, so the delay begins anew.
+                let since = home_eligible_since.get(&spec.id).copied().unwrap_or(base.cx.now);
+                self.failback.insert(spec.id, since);
+                if base.cx.now.since(since) >= delay {
+                    stays_here = false;
                 } else {
-                    recheck_times.push(since + time);
+                    recheck_times.push(since + delay);
                 }
             }
-            if stay != wanted {
-                updates.push((at, wanted));
+
+            let stay = stays_here.then_some(base.cx.config.me);
+            if stay != spec.stay {
+                updates.push((at, stay));
             }
         }
+
         if !updates.is_empty() {
             recheck_times.push(base.cx.now + STAY_RETRY_INTERVAL);
         }

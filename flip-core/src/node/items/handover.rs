@@ -11,6 +11,7 @@ use crate::interface::Effect;
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
+use crate::node::items::handover_requests::HandoverRequest;
 use crate::placement::{self, HolderList};
 
 impl Items {
@@ -18,7 +19,8 @@ impl Items {
     /// announced it after the new holder, clients would come back to this host.
     pub(crate) fn stop_announcing(&mut self, base: &mut LowerLayers, at: ItemRef) {
         let item = self.table.at_mut(at);
-        if !std::mem::replace(&mut item.announcement.stopped, true) {
+        if !item.announcement.stopped {
+            item.announcement.stopped = true;
             base.cx.emit(Effect::StopAnnouncing { item: at });
         }
     }
@@ -48,22 +50,21 @@ impl Items {
 
     /// Returns whether an item belongs here because the server to which it belonged before is gone.
     pub(crate) fn is_inherited(&self, base: &LowerLayers, at: ItemRef) -> bool {
-        let former = self.table.at(at).previous_owner;
-        former
-            .is_some_and(|id| base.cx.server_with(id).is_none_or(|server| !base.members.view.is_live(server)))
+        let Some(former) = self.table.at(at).previous_owner else { return false };
+        base.cx.server_with(former).is_none_or(|server| !base.members.view.is_live(server))
     }
 
     /// Returns whether another server to which an item belongs is up.
     pub(crate) fn has_successor_up(&self, base: &LowerLayers, at: ItemRef) -> bool {
-        let is_up = |server: &usize| *server != base.cx.config.me && base.members.view.is_up(*server);
-        self.assigned_holders(base, at).iter().any(is_up)
+        let mut assigned = self.assigned_holders(base, at).iter();
+        assigned.any(|server| *server != base.cx.config.me && base.members.view.is_up(*server))
     }
 
     /// Returns whether another server may take an item. The one to which it belongs may be new and
     /// not heard yet: if a quorum declares it down, the item goes to the next one.
     pub(crate) fn may_have_successor(&self, base: &LowerLayers, at: ItemRef) -> bool {
-        let is_live = |server: &usize| *server != base.cx.config.me && base.members.view.is_live(*server);
-        self.assigned_holders(base, at).iter().any(is_live)
+        let mut assigned = self.assigned_holders(base, at).iter();
+        assigned.any(|server| *server != base.cx.config.me && base.members.view.is_live(*server))
     }
 
     /// Returns whether clients should get the item's announcements from another server from now on:
@@ -78,56 +79,74 @@ impl Items {
     }
 
     /// Returns what a holder waits for before it releases an item that belongs elsewhere; none if
-    /// it may release the item now. In a planned move it waits until a successor reports that it
-    /// holds the item (rule K3), and a moment longer, to answer clients that have not heard of the
-    /// successor yet. A replicated item needs no successor. One that needs a lease is released
-    /// first, but only if a successor can take it and get the lease now. So is one with `first`, whose
-    /// service must not run twice.
+    /// it may release the item now. A replicated item needs no successor.
     pub(crate) fn release_wait(&self, base: &LowerLayers, at: ItemRef, now: Time) -> Option<ReleaseWait> {
         let spec = &base.cx.config.systems[at.system];
         if spec.kind == SystemKind::Replicate || self.yields_to_anti_affinity(base, at) {
-            return None;
+            None
+        } else if base.needs_lease(at) {
+            self.leased_release_wait(base, at, now)
+        } else if !spec.items[at.item].first.is_empty() {
+            self.service_release_wait(base, at)
+        } else {
+            self.overlapping_release_wait(base, at, now)
         }
-        if base.needs_lease(at) {
-            let has_successor = base.members.has_quorum
-                && self.has_successor_up(base, at)
-                && self.has_fit_successor(base, at);
-            if !has_successor {
-                return Some(ReleaseWait::Quorum);
-            }
-            let until = base.leases.no_new_grants_until();
-            let voters = (now < until).then_some(ReleaseWait::VoterSetChange { until });
-            let successor = match self.is_handover_requested(base, at, now) {
-                Some(true) => None,
-                Some(false) => self.successor_config_wait(base, at).or(Some(ReleaseWait::Request)),
-                None => self.successor_config_wait(base, at),
-            };
-            return successor.or(voters);
+    }
+
+    /// An item that needs a lease is released first, but only if a successor can take it and get
+    /// the lease now.
+    fn leased_release_wait(&self, base: &LowerLayers, at: ItemRef, now: Time) -> Option<ReleaseWait> {
+        let has_successor =
+            base.members.has_quorum && self.has_successor_up(base, at) && self.has_fit_successor(base, at);
+        if !has_successor {
+            return Some(ReleaseWait::Quorum);
         }
-        if !spec.items[at.item].first.is_empty() {
-            let has_successor = self.may_be_taken(base, at) && self.has_successor_up(base, at);
-            return if has_successor {
-                self.successor_config_wait(base, at)
-            } else {
-                Some(ReleaseWait::Quorum)
-            };
+
+        let successor_wait = match self.handover_request(base, at, now) {
+            HandoverRequest::Received => None,
+            HandoverRequest::Awaited => self.successor_config_wait(base, at).or(Some(ReleaseWait::Request)),
+            HandoverRequest::NotAwaited => self.successor_config_wait(base, at),
+        };
+        if successor_wait.is_some() {
+            return successor_wait;
         }
-        let Some((since, successor)) = self.confirmed_successor(base, at) else {
+
+        let until = base.leases.no_new_grants_until();
+        (now < until).then_some(ReleaseWait::VoterSetChange { until })
+    }
+
+    /// An item with `first` is released first too, because its service must not run twice.
+    fn service_release_wait(&self, base: &LowerLayers, at: ItemRef) -> Option<ReleaseWait> {
+        let has_successor = self.may_be_taken(base, at) && self.has_successor_up(base, at);
+        if !has_successor {
+            return Some(ReleaseWait::Quorum);
+        }
+        self.successor_config_wait(base, at)
+    }
+
+    /// Any other item stays until a successor reports that it holds it (rule K3), and a moment
+    /// longer, to answer clients that have not heard of the successor yet.
+    fn overlapping_release_wait(&self, base: &LowerLayers, at: ItemRef, now: Time) -> Option<ReleaseWait> {
+        let Some((taken_at, successor)) = self.confirmed_successor(base, at) else {
             return Some(ReleaseWait::Successor);
         };
         // The voters' word on a silent successor is newer than any stall, which ends all cases.
         if base.members.is_responsive(successor) && !base.members.answers_since_stall(successor) {
             return Some(ReleaseWait::SuccessorPong(successor));
         }
-        let item = self.table.at(at);
+
         // The successor may be about to release the item for this node, to which it belonged a
         // moment ago.
-        let since = since.max(item.holding.unwanted_since.unwrap_or(now));
+        let item = self.table.at(at);
+        let mut since = taken_at.max(item.holding.unwanted_since.unwrap_or(now));
+
         // Clients may have received an announcement of this node after the successor's first one.
         // The successor sends the second one a moment later.
-        let announced =
-            item.announcement.last_sent.map(|announced| announced + limits::HANDOVER_LINGER_PERIOD / 2);
-        let until = since.max(announced.unwrap_or(since)) + limits::HANDOVER_LINGER_PERIOD;
+        if let Some(announced) = item.announcement.last_sent {
+            since = since.max(announced + limits::HANDOVER_LINGER_PERIOD / 2);
+        }
+
+        let until = since + limits::HANDOVER_LINGER_PERIOD;
         (now < until).then_some(ReleaseWait::Clients { until })
     }
 
@@ -137,6 +156,7 @@ impl Items {
         let me = base.cx.config.me;
         let successors: Vec<_> =
             self.assigned_holders(base, at).iter().copied().filter(|server| *server != me).collect();
+
         let is_known = |server: &usize| base.members.is_config_known(*server);
         if successors.iter().any(|server| is_known(server) && !base.members.has_other_config(*server)) {
             return None;
@@ -153,12 +173,11 @@ impl Items {
         if !base.needs_lease(at) {
             self.table.at_mut(at).holding.unwanted_since.get_or_insert(base.cx.now);
         }
+
         match wait {
             ReleaseWait::Quorum | ReleaseWait::Request => {}
             // A silent successor may answer again in a moment, which causes no step of the item.
-            ReleaseWait::Successor => {
-                base.cx.timers.set_earlier(NodeTimer::Item(at), base.cx.now + base.cx.item_retry_interval());
-            }
+            ReleaseWait::Successor => base.retry_step_later(at),
             ReleaseWait::SuccessorPong(successor) => base.members.ping_successor(&mut base.cx, at, successor),
             ReleaseWait::OtherConfig => self.poll_successor_configs(base, at),
             ReleaseWait::SuccessorConfigs(successors) => {
@@ -176,42 +195,47 @@ impl Items {
     /// anti-affinity with an item that is assigned here.
     pub(crate) fn yields_to_anti_affinity(&self, base: &LowerLayers, at: ItemRef) -> bool {
         let items = &base.cx.config.systems[at.system].items;
-        let is_here = |item| {
-            self.assigned_holders(base, ItemRef { system: at.system, item }).contains(&base.cx.config.me)
-        };
         base.members.has_quorum
             && self.assigned_holders(base, at).is_empty()
-            && placement::apart_from(items, at.item).into_iter().any(is_here)
+            && placement::apart_from(items, at.item)
+                .into_iter()
+                .any(|item| self.assigned_holders(base, ItemRef { item, ..at }).contains(&base.cx.config.me))
     }
 
     /// Returns since when a successor has published that it holds an item, and which one. The
-    /// report of a silent server does not count, because it may be outdated. For a drain it is enough
-    /// that other voters hear that server.
+    /// report of a silent server does not count, because it may be outdated. For a drain it is
+    /// enough that other voters hear that server.
     pub(crate) fn confirmed_successor(&self, base: &LowerLayers, at: ItemRef) -> Option<(Time, usize)> {
-        let id = base.cx.item_id(at);
-        let is_drained = base.gossip.is_drained(&base.cx, base.cx.config.me);
-        let answers = |holder: &usize| {
-            base.members.is_up_and_responsive(*holder)
-                || is_drained && base.members.is_heard_indirectly(&base.cx, *holder, base.cx.now)
-        };
+        let LowerLayers { cx, members, gossip, .. } = base;
+        let is_drained = gossip.is_drained(cx, cx.config.me);
+
+        self.possible_successors(base, at)
+            .into_iter()
+            .filter(|server| {
+                members.is_up_and_responsive(*server)
+                    || (is_drained && members.is_heard_indirectly(cx, *server, cx.now))
+            })
+            .filter_map(|server| {
+                let (state, since) = gossip.published_state(members, server, cx.item_id(at))?;
+                (state == ItemState::Active).then_some((since, server))
+            })
+            .min()
+    }
+
+    /// Returns the servers to which this one may leave an item.
+    fn possible_successors(&self, base: &LowerLayers, at: ItemRef) -> Vec<usize> {
+        if !self.is_stranded_by_skew(base, at) {
+            return self.assigned_holders(base, at).to_vec();
+        }
+
         // If the item belongs only to servers with another config, any holder can be the successor.
         // Two holders must not leave it to each other, so the one with the lower id keeps it.
-        let own = base.cx.config.my().short;
-        let must_release = base.gossip.must_release_all(&base.cx, &base.members, base.cx.config.me);
-        let would_keep = |other: &usize| {
-            let has_lower_id = base.cx.config.servers[*other].short < own;
-            !base.gossip.must_release_all(&base.cx, &base.members, *other) && (must_release || has_lower_id)
-        };
-        let successors: Vec<_> = if self.is_stranded_by_skew(base, at) {
-            base.cx.others().filter(would_keep).collect()
-        } else {
-            self.assigned_holders(base, at).to_vec()
-        };
-        let holders = successors.into_iter().filter(answers);
-        let published = holders
-            .filter_map(|holder| Some((base.gossip.published_state(&base.members, holder, id)?, holder)));
-        let active = published.filter(|((state, _), _)| *state == ItemState::Active);
-        active.map(|((_, since), holder)| (since, holder)).min()
+        let LowerLayers { cx, members, gossip, .. } = base;
+        let must_release = gossip.must_release_all(cx, members, cx.config.me);
+        cx.others()
+            .filter(|other| !gossip.must_release_all(cx, members, *other))
+            .filter(|other| must_release || cx.config.servers[*other].short < cx.config.my().short)
+            .collect()
     }
 
     /// Returns a server that may have an item although no server is known to have it.
@@ -223,11 +247,11 @@ impl Items {
         if self.is_inherited(base, at) || base.gossip.other_holder(&base.cx, &base.members, at).is_some() {
             return None;
         }
-        let incomplete = |server: &usize| {
+
+        base.gossip.missing.0.keys().copied().find(|server| {
             base.cx.config.takes_part(*server, at.system)
                 && base.gossip.has_stale_facts(&base.cx, &base.members, *server, now)
-        };
-        base.gossip.missing.0.keys().copied().find(incomplete)
+        })
     }
 }
 

@@ -1,9 +1,10 @@
-//! A planned move of an item that needs a lease has a gap: the holder releases it before its successor gets
-//! the lease. So the holder waits until the successor asks for the item, and is therefore claiming it. Until
-//! then the two may place it differently, and nobody would take it.
+//! Requests for items that need a lease. Their planned move has a gap: the holder releases the item
+//! before its successor gets the lease. So the holder waits until the successor asks for the item,
+//! and is therefore claiming it. Until then the two may place it differently, and nobody would take
+//! it.
 //!
-//! A holder that must release all its items does not wait, and neither does one whose successor runs an
-//! older release.
+//! A holder that must release all its items does not wait, and neither does one whose successor
+//! runs an older release.
 
 use std::time::Duration;
 
@@ -20,8 +21,18 @@ const REQUEST_INTERVAL: Duration = Duration::from_millis(200);
 /// For how long a request counts. The successor may have ceased to want the item since.
 const REQUEST_TTL: Duration = Duration::from_millis(500);
 
+/// The successor's request for an item, as its holder sees it.
+pub(super) enum HandoverRequest {
+    /// The server to which the item is assigned has just asked for it.
+    Received,
+    /// It has not, and the holder waits for that.
+    Awaited,
+    /// The holder does not wait for a request.
+    NotAwaited,
+}
+
 impl Items {
-    /// Asks the holder of an item that is assigned here to release it, again and again until it does.
+    /// Asks the holder of an item that is assigned here to release it, repeatedly until it does.
     pub(super) fn request_handover(&mut self, base: &mut LowerLayers, at: ItemRef) {
         let holders = base.gossip.other_holders(&base.cx, &base.members, at);
         if holders.is_empty() {
@@ -54,16 +65,20 @@ impl Items {
         }
     }
 
-    /// Returns whether the server to which an item is assigned has just asked for it; none if this node does
-    /// not wait for that.
-    pub(super) fn is_handover_requested(&self, base: &LowerLayers, at: ItemRef, now: Time) -> Option<bool> {
+    pub(super) fn handover_request(&self, base: &LowerLayers, at: ItemRef, now: Time) -> HandoverRequest {
         let LowerLayers { cx, members, gossip, .. } = base;
-        let successor = *self.assigned_holders(base, at).first()?;
+        let Some(&successor) = self.assigned_holders(base, at).first() else {
+            return HandoverRequest::NotAwaited;
+        };
         if !members.reads_item_messages(successor) || gossip.must_release_all(cx, members, cx.config.me) {
-            return None;
+            return HandoverRequest::NotAwaited;
         }
 
-        let request = self.table.at(at).holding.requested_by;
-        Some(request.is_some_and(|(by, at)| by == cx.hash_of(successor) && now.since(at) <= REQUEST_TTL))
+        match self.table.at(at).holding.requested_by {
+            Some((by, asked_at)) if by == cx.hash_of(successor) && now.since(asked_at) <= REQUEST_TTL => {
+                HandoverRequest::Received
+            }
+            _ => HandoverRequest::Awaited,
+        }
     }
 }

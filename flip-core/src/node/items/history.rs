@@ -1,5 +1,5 @@
-//! Records the moves of items, both on this node and as other servers publish them. `flip why` shows
-//! this history; no decision depends on it.
+//! Records the moves of items, both on this node and as other servers publish them. `flip why`
+//! shows this history; no decision depends on it.
 
 use crate::base::event::{ItemState, Reason};
 use crate::base::id::ItemRef;
@@ -15,6 +15,7 @@ impl Items {
         if why == Reason::LeaseLost {
             base.cx.counters.leases.expired += 1;
         }
+
         let kind = match (from, self.item_state(at).0) {
             (_, ItemState::Active) => MoveKind::Came,
             (ItemState::Releasing | ItemState::Unclean, ItemState::Standby) => MoveKind::Went,
@@ -22,13 +23,13 @@ impl Items {
             (_, ItemState::Unclean) => MoveKind::Stuck,
             _ => return,
         };
+
         // The end of a hook does not say why the hook was called.
         let trigger = if why == Reason::HookDone { self.table.at(at).reason } else { why };
-        let (item, server) = (base.cx.item_id(at), base.cx.own_hash());
         let was_drained = base.gossip.is_drained(&base.cx, base.cx.config.me);
         base.cx.history.record_move(PastMove {
-            item,
-            server,
+            item: base.cx.item_id(at),
+            server: base.cx.own_hash(),
             kind,
             trigger: Some(trigger),
             was_drained,
@@ -47,6 +48,7 @@ impl Items {
                 (_, Some(ItemState::Unclean)) => MoveKind::Stuck,
                 _ => continue,
             };
+
             // The reason is that of this node's own placement.
             let at = if kind == MoveKind::Came { base.cx.find_item(*item) } else { None };
             let trigger = at.map(|at| match self.placement_reason(base, at) {
@@ -54,6 +56,7 @@ impl Items {
                 Reason::Failback if !self.was_elsewhere(base, at, server) => Reason::Home,
                 reason => reason,
             });
+
             let was_drained = base.gossip.is_drained(&base.cx, server);
             let moved = PastMove { item: *item, server: peer, kind, trigger, was_drained, at: base.cx.now };
             base.cx.history.record_move(moved);

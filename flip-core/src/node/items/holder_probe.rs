@@ -89,24 +89,42 @@ pub(crate) enum HolderProbeStep {
 impl HolderProbe {
     /// Returns the next step of the takeover. A host that answers can delay it for `max_delay`.
     fn step(&self, max_delay: Duration, now: Time) -> HolderProbeStep {
-        match self.responder {
-            Some(holder) if now.since(holder.since) >= max_delay => HolderProbeStep::TakeAnyway(holder),
-            _ if self.in_flight && now.since(self.at) < PROBE_TIMEOUT => {
-                HolderProbeStep::WaitUntil(self.at + PROBE_TIMEOUT)
-            }
-            Some(holder) if !self.in_flight && !holder.missed => {
-                let next = self.at + next_probe_delay(self.at.since(holder.since), max_delay);
-                if now < next {
-                    HolderProbeStep::WaitUntil(next.min(holder.since + max_delay))
-                } else {
-                    HolderProbeStep::Probe
-                }
-            }
-            Some(_) => HolderProbeStep::Probe,
-            None if self.in_flight && !self.is_retry => HolderProbeStep::Probe,
-            None if self.in_flight || now.since(self.at) < PROBE_INTERVAL => HolderProbeStep::Take,
-            None => HolderProbeStep::Probe,
+        let Some(holder) = self.responder else { return self.step_without_responder(now) };
+        if now.since(holder.since) >= max_delay {
+            return HolderProbeStep::TakeAnyway(holder);
         }
+        if self.is_awaited(now) {
+            return HolderProbeStep::WaitUntil(self.at + PROBE_TIMEOUT);
+        }
+        // The pause only follows an answer.
+        if self.in_flight || holder.missed {
+            return HolderProbeStep::Probe;
+        }
+
+        let next = self.at + next_probe_delay(self.at.since(holder.since), max_delay);
+        if now < next {
+            HolderProbeStep::WaitUntil(next.min(holder.since + max_delay))
+        } else {
+            HolderProbeStep::Probe
+        }
+    }
+
+    fn step_without_responder(&self, now: Time) -> HolderProbeStep {
+        if self.is_awaited(now) {
+            return HolderProbeStep::WaitUntil(self.at + PROBE_TIMEOUT);
+        }
+        if self.in_flight {
+            // The probe has timed out, and gets one more attempt.
+            return if self.is_retry { HolderProbeStep::Take } else { HolderProbeStep::Probe };
+        }
+
+        // No host has answered, but that only counts for a moment.
+        if now.since(self.at) < PROBE_INTERVAL { HolderProbeStep::Take } else { HolderProbeStep::Probe }
+    }
+
+    /// Returns whether the probe runs, and has not timed out.
+    fn is_awaited(&self, now: Time) -> bool {
+        self.in_flight && now.since(self.at) < PROBE_TIMEOUT
     }
 }
 
@@ -117,6 +135,7 @@ impl Items {
         if self.may_be_host_owned(base, at) {
             return Some(INFINITE_TIMEOUT);
         }
+
         let system = &base.cx.config.systems[at.system];
         // A lease already guarantees that nobody else has the item.
         if system.kind != SystemKind::Shard || base.needs_lease(at) || system.trial {
@@ -133,19 +152,10 @@ impl Items {
     /// holding; none if it may take the item as far as the network shows.
     pub(crate) fn probe_wait(&self, base: &LowerLayers, at: ItemRef, now: Time) -> Option<HolderProbeStep> {
         let max_delay = self.takeover_delay_limit(base, at)?;
-        // In a planned move the present holder answers, as it should, even while it releases the
-        // item. But a server also runs a `down` hook to undo an `alive` hook that has failed, while
-        // one that is not seen may have the item. And without a quorum, nobody knows whether the
-        // last holder still has it.
-        let peers_up = || base.cx.others().filter(|other| base.members.view.is_up(*other));
-        let is_published = |state| peers_up().any(|other| base.published_state(other, at) == Some(state));
-        let takes_part = |other: &usize| base.cx.config.servers[*other].systems.contains(&at.system);
-        let all_seen = base.cx.others().filter(takes_part).all(|other| base.members.view.is_up(other));
-        if base.members.has_quorum
-            && (is_published(ItemState::Active) || all_seen && is_published(ItemState::Releasing))
-        {
+        if is_planned_move(base, at) {
             return None;
         }
+
         match self.holder_probe_step(at, max_delay, now) {
             HolderProbeStep::Take | HolderProbeStep::TakeAnyway(_) => None,
             step => Some(step),
@@ -189,6 +199,7 @@ impl Items {
         let step = self.holder_probe_step(at, INFINITE_TIMEOUT, base.cx.now);
         let item = self.table.at_mut(at);
         let answers = item.acquisition.holder_probe.and_then(|probe| probe.responder).is_some();
+
         match step {
             HolderProbeStep::Take | HolderProbeStep::TakeAnyway(_) => {
                 item.acquisition.holder_probe = None;
@@ -208,9 +219,12 @@ impl Items {
         if !base.cx.config.has_item(at) {
             return;
         }
+
         let probe = self.table.at(at).acquisition.holder_probe;
         let Some(mut probe) = probe.filter(|probe| probe.in_flight) else { return };
-        (probe.in_flight, probe.at) = (false, base.cx.now);
+        probe.in_flight = false;
+        probe.at = base.cx.now;
+
         probe.responder = match (answered, probe.responder) {
             (Some(Neighbour { server, mac }), before) => {
                 let server = server.and_then(|server| base.cx.config.servers.hashes().get(server).copied());
@@ -225,9 +239,32 @@ impl Items {
             (None, Some(before)) if !before.missed => Some(ObservedHolder { missed: true, ..before }),
             (None, _) => None,
         };
+
         self.table.at_mut(at).acquisition.holder_probe = Some(probe);
         self.table.schedule(at);
     }
+}
+
+/// Returns whether an item comes from a known holder. That one answers probes, as it should, even
+/// while it releases the item.
+fn is_planned_move(base: &LowerLayers, at: ItemRef) -> bool {
+    let LowerLayers { cx, members, .. } = base;
+    // Without a quorum, nobody knows whether the last holder still has it.
+    if !members.has_quorum {
+        return false;
+    }
+
+    let is_published = |state| {
+        cx.others().any(|other| members.view.is_up(other) && base.published_state(other, at) == Some(state))
+    };
+    // A server also runs a `down` hook to undo an `alive` hook that has failed, while one that is
+    // not seen may have the item.
+    let sees_all = cx
+        .others()
+        .filter(|other| cx.config.servers[*other].systems.contains(&at.system))
+        .all(|other| members.view.is_up(other));
+
+    is_published(ItemState::Active) || (sees_all && is_published(ItemState::Releasing))
 }
 
 /// Reports that a host still answers for an item that is wanted here.

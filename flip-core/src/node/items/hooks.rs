@@ -1,6 +1,7 @@
 //! Starts the hooks of an item and handles their results. A hook is an action that the driver runs:
-//! `alive` brings the item up, `down` releases it, and `announce` repeats its ARP or NDP announcement.
-//! A failed hook is retried with backoff; after `fall` failures of `alive`, the item is given up.
+//! `alive` brings the item up, `down` releases it, and `announce` repeats its ARP or NDP
+//! announcement. A failed hook is retried with backoff; after `fall` failures of `alive`, the item
+//! is given up.
 
 use std::time::Duration;
 
@@ -13,6 +14,49 @@ use crate::io::{HookAction, HookCall, Lifetime};
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
+use crate::node::items::table::LocalItem;
+
+/// A hook that has ended, with the state that applied only to this run.
+#[derive(Clone, Copy)]
+struct FinishedHook {
+    at: ItemRef,
+    action: HookAction,
+    /// The item was to be given up here.
+    exhausted: bool,
+    /// The time after which the script has asked for its next call.
+    requested_delay: Option<Duration>,
+}
+
+impl LocalItem {
+    /// Records that a hook has started, and resets the waits and reports that it makes obsolete.
+    fn begin_hook(&mut self, id: u64, action: HookAction, now: Time) {
+        debug_assert!(self.hooks.running.is_none(), "hooks of one item must not overlap");
+        debug_assert!(
+            match action {
+                HookAction::Alive => matches!(self.state, ItemState::Acquiring | ItemState::Active),
+                HookAction::Down => matches!(self.state, ItemState::Releasing | ItemState::Unclean),
+                HookAction::Announce => self.state == ItemState::Active,
+            },
+            "no {action:?} hook may start in state {:?}",
+            self.state
+        );
+
+        self.hooks.running = Some(id);
+        self.hooks.not_before = None;
+        match action {
+            HookAction::Alive => self.hooks.alive_started_at = Some(now),
+            HookAction::Down => self.acquisition.holder_probe = None,
+            HookAction::Announce => {}
+        }
+        self.acquisition.wanted_since = None;
+        self.drift.stray = false;
+
+        self.announcement.not_before = None;
+        self.announcement.stopped = false;
+        self.announcement.confirmation = None;
+        self.announcement.same_mac = None;
+    }
+}
 
 impl Items {
     /// Starts the `alive` or `down` hook of an item, and changes its state accordingly.
@@ -28,11 +72,13 @@ impl Items {
             HookAction::Down => ItemState::Releasing,
             HookAction::Announce => return,
         };
+
         let item = self.table.at_mut(at);
         // A hook that is tried again keeps its first reason.
         if reason != Reason::HookFailed || item.state != state {
             item.reason = reason;
         }
+
         self.set_state(base, at, state, reason);
         self.call_hook(base, at, action, reason);
     }
@@ -48,34 +94,13 @@ impl Items {
         if action == HookAction::Alive && has_lifetime {
             base.leases.note_lifetime(&mut base.cx, at, lifetime);
         }
+
         let timeout = self.hook_timeout(base, at, action);
         let id = self.table.allocate_hook_id();
         self.table.hooks.insert(id, (at, action));
         self.table.queue.hook_started(at.system, action);
-        let item = self.table.at_mut(at);
-        debug_assert!(item.hooks.running.is_none(), "hooks of one item must not overlap");
-        debug_assert!(
-            match action {
-                HookAction::Alive => matches!(item.state, ItemState::Acquiring | ItemState::Active),
-                HookAction::Down => matches!(item.state, ItemState::Releasing | ItemState::Unclean),
-                HookAction::Announce => item.state == ItemState::Active,
-            },
-            "no {action:?} hook may start in state {:?}",
-            item.state
-        );
-        item.hooks.running = Some(id);
-        item.hooks.not_before = None;
-        if action == HookAction::Alive {
-            item.hooks.alive_started_at = Some(base.cx.now);
-        }
-        item.announcement.not_before = None;
-        item.acquisition.wanted_since = None;
-        if action == HookAction::Down {
-            item.acquisition.holder_probe = None;
-        }
-        item.announcement.stopped = false;
-        (item.announcement.confirmation, item.announcement.same_mac) = (None, None);
-        item.drift.stray = false;
+        self.table.at_mut(at).begin_hook(id, action, base.cx.now);
+
         let call = HookCall { id, item: at, action, reason: why, timeout, lifetime };
         base.cx.emit(Effect::Hook(call));
     }
@@ -87,51 +112,61 @@ impl Items {
         };
         self.table.queue.hook_finished(at.system, action);
         self.table.schedule(at);
-        let item = self.table.at_mut(at);
-        debug_assert_eq!(item.hooks.running, Some(hook), "an item must know its running hook");
-        item.hooks.running = None;
-        let exhausted = std::mem::take(&mut item.hooks.exhausted);
-        let delay = item.hooks.requested_delay.take();
-        let deferred_since = item.hooks.deferred_since.take();
-        let error = match result {
-            Ok(()) => {
-                item.announcement.failures = 0;
-                // The error explains why the item is `Failing`, so it stays until the item is here
-                // again.
-                if !exhausted {
-                    item.hooks.error = None;
-                }
-                if action != HookAction::Announce {
-                    item.hooks.failures = 0;
-                    item.acquisition.holder_probe = None;
-                }
-                match action {
-                    HookAction::Alive => {
-                        if base.cx.config.systems[at.system].is_embedded() {
-                            // A program's handler has only just started, and may have resigned
-                            // already.
-                            item.hooks.exhausted = exhausted;
-                        } else {
-                            item.hooks.give_up_count = 0;
-                        }
-                        item.monitor.script_interval = delay;
-                        self.clear_host_suspicion(base, at);
-                        self.set_state(base, at, ItemState::Active, Reason::HookDone);
-                    }
-                    HookAction::Down => self.on_down_hook_succeeded(base, at, exhausted),
-                    HookAction::Announce => item.announcement.last_sent = Some(base.cx.now),
-                }
-                return;
-            }
-            Err(error) => error,
-        };
-        if let Some(delay) = delay
+
+        let hooks = &mut self.table.at_mut(at).hooks;
+        debug_assert_eq!(hooks.running, Some(hook), "an item must know its running hook");
+        hooks.running = None;
+        let exhausted = std::mem::take(&mut hooks.exhausted);
+        let requested_delay = hooks.requested_delay.take();
+        let deferred_since = hooks.deferred_since.take();
+        let finished = FinishedHook { at, action, exhausted, requested_delay };
+
+        let Err(error) = result else { return self.on_hook_succeeded(base, finished) };
+        if let Some(delay) = requested_delay
             && self.defer_alive(base, at, delay, deferred_since)
         {
             self.table.at_mut(at).hooks.error = Some(error);
-            return;
+        } else {
+            self.on_hook_failed(base, finished, error);
         }
+    }
+
+    fn on_hook_succeeded(&mut self, base: &mut LowerLayers, hook: FinishedHook) {
+        let FinishedHook { at, action, exhausted, requested_delay } = hook;
         let item = self.table.at_mut(at);
+        item.announcement.failures = 0;
+        // The error explains why the item is `Failing`, so it stays until the item is here again.
+        if !exhausted {
+            item.hooks.error = None;
+        }
+        if action != HookAction::Announce {
+            item.hooks.failures = 0;
+            item.acquisition.holder_probe = None;
+        }
+
+        match action {
+            HookAction::Alive => {
+                if base.cx.config.systems[at.system].is_embedded() {
+                    // A program's handler has only just started, and may have resigned already.
+                    item.hooks.exhausted = exhausted;
+                } else {
+                    item.hooks.give_up_count = 0;
+                }
+                item.monitor.script_interval = requested_delay;
+                self.clear_host_suspicion(base, at);
+                self.set_state(base, at, ItemState::Active, Reason::HookDone);
+            }
+            HookAction::Down => self.on_down_hook_succeeded(base, at, exhausted),
+            HookAction::Announce => item.announcement.last_sent = Some(base.cx.now),
+        }
+    }
+
+    /// Counts and reports the failure of a hook. The hook is retried, or its item is given up.
+    fn on_hook_failed(&mut self, base: &mut LowerLayers, hook: FinishedHook, error: String) {
+        let FinishedHook { at, action, exhausted, .. } = hook;
+        let item = self.table.at_mut(at);
+        item.hooks.error = Some(error.clone());
+
         // An item that cannot be announced is still here, so this is no reason to give it up.
         let count = if action == HookAction::Announce {
             &mut item.announcement.failures
@@ -140,11 +175,11 @@ impl Items {
         };
         *count += 1;
         let failures = *count;
+
         let retry_in = self.retry_backoff(base, failures);
-        let fall = base.cx.config.systems[at.system].hooks.fall;
-        let item = self.table.at_mut(at);
-        item.hooks.error = Some(error.clone());
         base.cx.event(Event::HookFailed { item: at, action, error, failures, retry_in });
+
+        let fall = base.cx.config.systems[at.system].hooks.fall;
         match action {
             HookAction::Announce => {
                 let item = self.table.at_mut(at);
@@ -153,12 +188,7 @@ impl Items {
                 base.cx.timers.set_earlier(NodeTimer::Item(at), base.cx.now + retry_in);
             }
             HookAction::Down if self.is_unclean_now(base, at, failures, base.cx.now) => {
-                self.set_state(base, at, ItemState::Unclean, Reason::HookFailed);
-                let (id, me) = (base.cx.item_id(at), base.cx.config.me);
-                if base.gossip.unclean_on(&base.cx, id).is_none() {
-                    base.gossip.set_flag(&mut base.cx, &base.members, me, Some(id), true);
-                    self.apply_pending_changes(base);
-                }
+                self.enter_unclean(base, at);
                 self.table.at_mut(at).hooks.exhausted = exhausted;
                 self.delay_next_hook(base, at, retry_in);
             }
@@ -179,6 +209,18 @@ impl Items {
         }
     }
 
+    /// Makes an item `Unclean`, and sets the flag that keeps the other servers from taking it.
+    fn enter_unclean(&mut self, base: &mut LowerLayers, at: ItemRef) {
+        self.set_state(base, at, ItemState::Unclean, Reason::HookFailed);
+
+        let id = base.cx.item_id(at);
+        let me = base.cx.config.me;
+        if base.gossip.unclean_on(&base.cx, id).is_none() {
+            base.gossip.set_flag(&mut base.cx, &base.members, me, Some(id), true);
+            self.apply_pending_changes(base);
+        }
+    }
+
     /// Completes the release of an item whose `down` hook has succeeded.
     pub(crate) fn on_down_hook_succeeded(&mut self, base: &mut LowerLayers, at: ItemRef, exhausted: bool) {
         if exhausted {
@@ -186,15 +228,21 @@ impl Items {
         } else {
             self.set_state(base, at, ItemState::Standby, Reason::HookDone);
         }
-        let (id, me) = (base.cx.item_id(at), base.cx.config.me);
+
+        let id = base.cx.item_id(at);
+        let me = base.cx.config.me;
         if base.gossip.unclean_on(&base.cx, id) == Some(me) {
             base.gossip.set_flag(&mut base.cx, &base.members, me, Some(id), false);
             self.apply_pending_changes(base);
         }
+
         let holding = &mut self.table.at_mut(at).holding;
-        (holding.missing, holding.had_host_copy) = (false, false);
+        holding.missing = false;
+        holding.had_host_copy = false;
+
         base.leases.release_lease(&mut base.cx, at);
         if !base.needs_lease(at) && base.cx.config.systems[at.system].kind == SystemKind::Shard {
+            // There was no claim, but the next holder has to announce the item again (rule K4).
             base.leases.queue_release(&mut base.cx, id, 0);
         }
     }
@@ -221,12 +269,11 @@ impl Items {
     /// Takes an item down at once, whatever else was planned.
     pub(crate) fn release_now(&mut self, base: &mut LowerLayers, at: ItemRef, reason: Reason) {
         let item = self.table.at(at);
-        match item.hooks.running {
-            None if item.state == ItemState::Active => {
-                self.start_transition(base, at, HookAction::Down, reason)
-            }
+        if item.hooks.running.is_none() && item.state == ItemState::Active {
+            self.start_transition(base, at, HookAction::Down, reason);
+        } else {
             // Its next step takes it down, after the hook that runs.
-            _ => self.table.schedule(at),
+            self.table.schedule(at);
         }
     }
 }

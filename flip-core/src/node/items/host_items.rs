@@ -1,23 +1,23 @@
-//! Addresses that are items of flip's config, but that something else has configured on a host: another
-//! failover tool such as keepalived, the host's network setup, or an operator.
+//! Addresses that are items of flip's config, but that something else has configured on a host:
+//! another failover tool such as keepalived, the host's network setup, or an operator.
 //!
-//! Such an address is an *external copy* of the item (in the code: a "host item"), and that host is its
-//! *owner*. The address that flip itself configures is *flip's copy*. The driver reports the external
-//! copies on this host, and gossip spreads them as the fact `host_has`.
+//! Such an address is an *external copy* of the item (in the code: a "host item"), and that host is
+//! its *owner*. The address that flip itself configures is *flip's copy*. The driver reports the
+//! external copies on this host, and gossip spreads them as the fact `host_has`.
 //!
 //! The rules avoid a duplicate address, and never disturb the other tool:
 //!
 //! 1. flip never removes an external copy. While one exists, no server acquires the item.
-//! 2. If an external copy appears on the server that holds the item, both copies *coexist*. flip stops
-//!    announcing its copy but keeps it, because the other tool could take the removal for a loss of the
-//!    address and give up its own.
-//! 3. When that external copy disappears, the other tool may have moved the address to another host.
-//!    flip sends an ARP or NDP probe, and releases its copy if another host answers.
+//! 2. If an external copy appears on the server that holds the item, both copies *coexist*. flip
+//!    stops announcing its copy but keeps it, because the other tool could take the removal for a
+//!    loss of the address and give up its own.
+//! 3. When that external copy disappears, the other tool may have moved the address to another
+//!    host. flip sends an ARP or NDP probe, and releases its copy if another host answers.
 //! 4. An external copy can outlive the daemon that reported it. If that daemon is gone, flip also
 //!    probes before it acquires the item.
 //!
-//! [`Items::host_demand`] applies rules 1 to 3, and [`Items::may_be_host_owned`] rule 4. A system in
-//! trial mode is exempt: there the other tool is expected to have every address.
+//! [`Items::host_demand`] applies rules 1 to 3, and [`Items::may_be_host_owned`] rule 4. A system
+//! in trial mode is exempt: there the other tool is expected to have every address.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -41,7 +41,8 @@ pub(crate) struct HostItems {
     ever_present: BTreeSet<ItemId>,
     /// Items that may have an unreported external copy on another host. They need a probe first.
     maybe_elsewhere: BTreeSet<ItemId>,
-    /// False if no external copy is known or was ever seen here, so that steps can skip these rules.
+    /// False if no external copy is known or was ever seen here, so that steps can skip these
+    /// rules.
     pub(crate) relevant: bool,
 }
 
@@ -51,17 +52,22 @@ impl HostItems {
         self.present.keys().copied().collect()
     }
 
-    /// After a config change, forgets the items that were removed or whose addresses changed; the driver
-    /// rescans those. Returns whether an external copy on this host was forgotten.
+    /// After a config change, forgets the items that were removed or whose addresses changed; the
+    /// driver rescans those. Returns whether an external copy on this host was forgotten.
     pub(crate) fn reindex(&mut self, to: &IndexMap, old: &Config, new: &Config) -> bool {
-        let is_same = |at: &ItemRef| {
-            to.item(*at).is_some_and(|after| new.item_at(after).addresses() == old.item_at(*at).addresses())
-        };
         let Self { present, ever_present, maybe_elsewhere, relevant: _ } = self;
         if ever_present.is_empty() && maybe_elsewhere.is_empty() {
             return false;
         }
-        let same: BTreeSet<_> = old.item_refs().filter(is_same).map(|at| old.item_at(at).id).collect();
+
+        let mut same = BTreeSet::new();
+        for at in old.item_refs() {
+            let item = old.item_at(at);
+            if to.item(at).is_some_and(|after| new.item_at(after).addresses() == item.addresses()) {
+                same.insert(item.id);
+            }
+        }
+
         let before = present.len();
         present.retain(|id, _| same.contains(id));
         ever_present.retain(|id| same.contains(id));
@@ -92,20 +98,25 @@ impl HostItemOwners {
 impl Items {
     /// Collects the items that hosts have outside of flip.
     pub(crate) fn host_item_owners(&self, base: &LowerLayers) -> HostItemOwners {
-        let servers = base.gossip.facts.with_host_items().filter(|server| *server != base.cx.config.me);
-        let others = servers.flat_map(|server| {
-            let published = base.gossip.facts.of(server).host_has.iter();
-            published.filter(move |id| self.host_has(base, server, **id)).map(move |id| (*id, server))
-        });
-        let own = self.host_items.present.keys().map(|id| (*id, base.cx.config.me));
-        HostItemOwners(others.chain(own).collect())
+        let me = base.cx.config.me;
+        let mut owners: BTreeSet<_> = self.host_items.present.keys().map(|id| (*id, me)).collect();
+        for server in base.gossip.facts.with_host_items().filter(|server| *server != me) {
+            for &id in &base.gossip.facts.of(server).host_has {
+                if self.host_has(base, server, id) {
+                    owners.insert((id, server));
+                }
+            }
+        }
+        HostItemOwners(owners)
     }
 
-    /// Handles the driver's report of an external copy on this host. `found` is none if it was removed.
+    /// Handles the driver's report of an external copy on this host. `found` is none if it was
+    /// removed.
     pub(crate) fn on_host_item(&mut self, base: &mut LowerLayers, at: ItemRef, found: Option<String>) {
         if !base.cx.config.has_item(at) {
             return;
         }
+
         let id = base.cx.item_id(at);
         let before = match found.clone() {
             Some(found) => {
@@ -114,6 +125,7 @@ impl Items {
             }
             None => self.host_items.present.remove(&id),
         };
+
         if before != found {
             // Publish the change, so that no other server acquires the item.
             self.table.fitness_changed();
@@ -143,15 +155,21 @@ impl Items {
 
     /// Returns whether an external copy may exist that no live daemon reports (rule 4).
     pub(crate) fn may_be_host_owned(&self, base: &LowerLayers, at: ItemRef) -> bool {
+        if !is_exclusive(base, at) {
+            return false;
+        }
+
         let id = base.cx.item_id(at);
-        let has_stale_report = |server: usize| {
+        if self.host_items.maybe_elsewhere.contains(&id) {
+            return true;
+        }
+
+        // The copy may outlive the daemon that has reported it.
+        base.gossip.facts.with_host_items().any(|server| {
             server != base.cx.config.me
                 && base.gossip.facts.of(server).host_has.contains(&id)
                 && !self.host_has(base, server, id)
-        };
-        is_exclusive(base, at)
-            && (self.host_items.maybe_elsewhere.contains(&id)
-                || base.gossip.facts.with_host_items().any(has_stale_report))
+        })
     }
 
     /// Returns whether this host has both flip's copy and an external copy of an item (rule 2).
@@ -161,22 +179,23 @@ impl Items {
             && self.has_flip_copy(base, at)
     }
 
-    /// Returns whether flip's copy stays on the host at shutdown (rule 2), until its kernel lifetime
-    /// expires. An item that needs a lease never stays.
+    /// Returns whether flip's copy stays on the host at shutdown (rule 2), until its kernel
+    /// lifetime expires. An item that needs a lease never stays.
     pub(crate) fn outlives_node(&self, base: &LowerLayers, at: ItemRef) -> bool {
         self.coexists_with_host(base, at) && !base.needs_lease(at)
     }
 
-    /// Returns whether flip adds its copy beside an external one (`"trial": "both"`), so that the other
-    /// tool can be stopped without downtime. Not for a leased item, whose expiry could remove the
-    /// external copy too, nor for an item with its own MAC address: clients would see two.
+    /// Returns whether flip adds its copy beside an external one (`"trial": "both"`), so that the
+    /// other tool can be stopped without downtime. Not for a leased item, whose expiry could remove
+    /// the external copy too, nor for an item with its own MAC address: clients would see two.
     fn adds_copy_to_host(&self, base: &LowerLayers, at: ItemRef) -> bool {
         let system = &base.cx.config.systems[at.system];
         let item = &system.items[at.item];
         system.both && !item.retired && !item.has_own_mac() && !base.needs_lease(at)
     }
 
-    /// Returns whether flip's copy of an item is on this host, and has a valid lease if it needs one.
+    /// Returns whether flip's copy of an item is on this host, and has a valid lease if it needs
+    /// one.
     fn has_flip_copy(&self, base: &LowerLayers, at: ItemRef) -> bool {
         let item = self.table.at(at);
         let is_present = item.state == ItemState::Active && !item.holding.missing;
@@ -185,17 +204,21 @@ impl Items {
 
     /// Returns what the copies of an item that hosts have outside of flip demand here.
     pub(crate) fn host_demand(&self, base: &LowerLayers, at: ItemRef) -> Option<ItemDemand> {
-        let here = self.host_has(base, base.cx.config.me, base.cx.item_id(at));
-        let comes = matches!(self.item_state(at).0, ItemState::Standby | ItemState::Acquiring);
-        if here && (self.coexists_with_host(base, at) || comes && self.adds_copy_to_host(base, at)) {
+        let is_on_this_host = self.host_has(base, base.cx.config.me, base.cx.item_id(at));
+        let may_come = matches!(self.item_state(at).0, ItemState::Standby | ItemState::Acquiring);
+        if is_on_this_host
+            && (self.coexists_with_host(base, at) || (may_come && self.adds_copy_to_host(base, at)))
+        {
             return Some(ItemDemand::CoexistsWithHost);
         }
+
         if base.cx.config.systems[at.system].trial {
             return None;
         }
-        if here || self.host_owner(base, at).is_some() {
+        if is_on_this_host || self.host_owner(base, at).is_some() {
             return Some(ItemDemand::HostOwned);
         }
+
         // Rule 3: the external copy on this host has disappeared.
         let may_have_moved = self.table.at(at).holding.had_host_copy && self.has_flip_copy(base, at);
         may_have_moved.then_some(ItemDemand::MaybeHostOwned)
@@ -217,8 +240,9 @@ impl Items {
         self.host_items.maybe_elsewhere.insert(base.cx.item_id(at));
     }
 
-    /// Requires a probe for every item that ever had an external copy here. Called when quorum returns:
-    /// the other tool may have moved the address meanwhile, and its new owner may not have said so yet.
+    /// Requires a probe for every item that ever had an external copy here. Called when quorum
+    /// returns: the other tool may have moved the address meanwhile, and its new owner may not have
+    /// said so yet.
     pub(crate) fn suspect_former_host_items(&mut self) {
         let HostItems { ever_present, maybe_elsewhere, .. } = &mut self.host_items;
         maybe_elsewhere.extend(ever_present.iter());
@@ -235,8 +259,8 @@ impl Items {
         (0..base.cx.config.servers.len()).filter(move |server| self.host_has(base, *server, id))
     }
 
-    /// Returns the owner of an item's external copy, for the status: a server id, or the MAC address of
-    /// an unknown host.
+    /// Returns the owner of an item's external copy, for the status: a server id, or the MAC
+    /// address of an unknown host.
     pub(crate) fn external_owner(&self, base: &LowerLayers, at: ItemRef) -> Option<String> {
         let name = |server: usize| base.cx.config.servers[server].id.clone();
         if base.cx.config.systems[at.system].trial {
@@ -248,27 +272,37 @@ impl Items {
         if !self.may_be_host_owned(base, at) {
             return None;
         }
+
         // No live daemon reports the copy, but a host answers this node's probes.
         if let Some(responder) = self.table.responder(at) {
             let server = responder.server.and_then(|server| base.cx.server_with(server));
             return Some(server.map_or_else(|| format_mac(responder.mac), name));
         }
+
         // Another server does the probing. If nobody has acquired the item, the probes are probably
         // answered by a host whose daemon reported an external copy and then shut down.
+        if self.is_claimed_by_flip(base, at) {
+            return None;
+        }
         let id = base.cx.item_id(at);
-        let has_left = |server: &usize| {
+        let departed = base.cx.others().find(|server| {
             base.members.view.get(*server).life == Liveness::Left
                 && base.gossip.facts.of(*server).host_has.contains(&id)
-        };
-        let peer_has_it =
-            |server| base.members.view.is_up(server) && base.published_state(server, at).is_some();
-        let is_claimed = self.assigned_holders(base, at).contains(&base.cx.config.me)
-            || self.item_state(at).0 != ItemState::Standby
-            || (0..base.cx.config.servers.len()).any(peer_has_it);
-        if is_claimed { None } else { base.cx.others().find(has_left).map(name) }
+        });
+        departed.map(name)
     }
 
-    /// Returns a hint about an unfinished handover from another tool, or else about the external copies.
+    /// Returns whether an item is assigned here, or is not in standby on some server that is up.
+    fn is_claimed_by_flip(&self, base: &LowerLayers, at: ItemRef) -> bool {
+        let mut servers = 0..base.cx.config.servers.len();
+        self.assigned_holders(base, at).contains(&base.cx.config.me)
+            || self.item_state(at).0 != ItemState::Standby
+            || servers
+                .any(|server| base.members.view.is_up(server) && base.published_state(server, at).is_some())
+    }
+
+    /// Returns a hint about an unfinished handover from another tool, or else about the external
+    /// copies.
     pub(crate) fn host_item_hint(&self, base: &LowerLayers) -> Option<OperatorHint> {
         if base.cx.config.systems.iter().any(|system| system.both) {
             let problem = "the handover between flip and another tool is not finished";
@@ -276,21 +310,25 @@ impl Items {
                 return them to the previous failover tool (such as keepalived)";
             return Some(OperatorHint::new(problem).act(act));
         }
-        let describe = |at: ItemRef| {
-            if base.cx.config.systems[at.system].trial {
-                return None;
-            }
-            let host = self.external_owner(base, at)?;
-            let found = self.host_items.present.get(&base.cx.item_id(at));
-            let what = found.map_or_else(String::new, |found| format!(" ({found})"));
-            Some(format!("{} on {host}{what}", base.cx.config.item_at(at).name))
-        };
-        let copies: Vec<_> = base.cx.item_refs().filter_map(describe).collect();
+
+        let mut copies = Vec::new();
+        for at in base.cx.item_refs().filter(|at| !base.cx.config.systems[at.system].trial) {
+            let Some(host) = self.external_owner(base, at) else { continue };
+            let item = base.cx.config.item_at(at);
+            copies.push(match self.host_items.present.get(&item.id) {
+                Some(found) => format!("{} on {host} ({found})", item.name),
+                None => format!("{} on {host}", item.name),
+            });
+        }
+        if copies.is_empty() {
+            return None;
+        }
+
         let list = abbreviated_list(&copies, MAX_LISTED_NAMES);
         let problem = format!("addresses set up outside of flip and left unmanaged: {list}");
         let act = "to let flip manage an address, stop the tool that configured it; if the address was added \
                    manually, remove it with `ip address del` on that host";
-        (!copies.is_empty()).then(|| OperatorHint::new(problem).act(act))
+        Some(OperatorHint::new(problem).act(act))
     }
 }
 

@@ -46,10 +46,24 @@ use crate::report::status::UnusableStatus;
 pub(crate) struct LinkFaults {
     // Each one is an item of the config, so the map needs no limit of its own.
     faults: BTreeMap<ItemRef, ItemLinkFault>,
-    /// The items whose `notify` program is running, with its start time and its deadline.
-    preparing: BTreeMap<ItemRef, (Time, Time)>,
+    /// The items whose `notify` program is running.
+    preparing: BTreeMap<ItemRef, NotifyRun>,
     /// The interfaces without ARP or NDP, on which items are not announced.
     no_arp_links: BTreeMap<ItemRef, String>,
+}
+
+/// A run of an item's `notify` program.
+#[derive(Debug)]
+struct NotifyRun {
+    since: Time,
+    deadline: Time,
+}
+
+/// Returns whether an item is still in the config, and the driver's reports about it still apply.
+pub(super) fn is_same_for_driver(at: ItemRef, to: &IndexMap, old: &Config, new: &Config) -> bool {
+    let Some(after) = to.item(at) else { return false };
+    let system = &new.systems[after.system];
+    old.systems[at.system].looks_like(system) && system.sees_as_one(old.item_at(at), new.item_at(after))
 }
 
 /// The reason why an item may not be here, or not yet.
@@ -80,20 +94,14 @@ impl LinkFaults {
     pub(crate) fn reindex(&mut self, to: &IndexMap, old: &Config, new: &Config) -> bool {
         let Self { faults, preparing, no_arp_links } = self;
         to.by_item(preparing);
-        let is_same = |at: &ItemRef| {
-            let (old_system, before) = (&old.systems[at.system], &old.systems[at.system].items[at.item]);
-            to.item(*at).is_some_and(|at| {
-                let new_system = &new.systems[at.system];
-                old_system.looks_like(new_system)
-                    && new_system.sees_as_one(before, &new_system.items[at.item])
-            })
-        };
+
+        no_arp_links.retain(|at, _| is_same_for_driver(*at, to, old, new));
+        to.by_item(no_arp_links);
+
         let count = faults.len();
-        faults.retain(|at, _| is_same(at));
+        faults.retain(|at, _| is_same_for_driver(*at, to, old, new));
         let forgot = faults.len() < count;
         to.by_item(faults);
-        no_arp_links.retain(|at, _| is_same(at));
-        to.by_item(no_arp_links);
         forgot
     }
 
@@ -109,7 +117,8 @@ impl LinkFaults {
                 LinkTransition::Lost
             }
             (Some(fault), None) if !fault.recovering => {
-                (fault.since, fault.recovering) = (now, true);
+                fault.since = now;
+                fault.recovering = true;
                 LinkTransition::Recovering
             }
             (_, None) => LinkTransition::Unchanged,
@@ -134,7 +143,7 @@ impl LinkFaults {
     /// times out.
     fn next_deadline(&self, mature: Duration) -> Option<Time> {
         let links = self.faults.values().filter(|fault| fault.recovering);
-        let programs = self.preparing.values().map(|(_, end)| *end);
+        let programs = self.preparing.values().map(|run| run.deadline);
         links.map(|fault| fault.since + mature).chain(programs).min()
     }
 
@@ -157,18 +166,21 @@ impl LinkFaults {
 impl Items {
     /// Records whether an item is on an interface without ARP or NDP.
     pub(crate) fn on_no_arp_link(&mut self, base: &LowerLayers, at: ItemRef, on: Option<String>) {
-        match on {
-            Some(interface) if base.cx.config.has_item(at) => self.links.no_arp_links.insert(at, interface),
-            _ => self.links.no_arp_links.remove(&at),
-        };
+        if let Some(interface) = on
+            && base.cx.config.has_item(at)
+        {
+            self.links.no_arp_links.insert(at, interface);
+        } else {
+            self.links.no_arp_links.remove(&at);
+        }
     }
 
     /// Returns the interface of an item, if announcements reach nobody there.
     pub(crate) fn no_arp_link(&self, base: &LowerLayers, at: ItemRef) -> Option<&str> {
-        match base.cx.has_neighbours(at) {
-            true => self.links.no_arp_links.get(&at).map(String::as_str),
-            false => Some("lo"),
+        if !base.cx.has_neighbours(at) {
+            return Some("lo");
         }
+        self.links.no_arp_links.get(&at).map(String::as_str)
     }
 
     /// Handles the kernel's report of a link fault for an item, or of its end.
@@ -176,30 +188,37 @@ impl Items {
         if !base.cx.config.has_item(at) {
             return;
         }
+
         let mature = base.cx.config.timing.mature;
         match self.links.apply_report(at, problem.clone(), base.cx.now) {
             LinkTransition::Unchanged => return,
             LinkTransition::Lost => base.cx.event(Event::Usable { item: at, trouble: problem }),
             LinkTransition::Recovering => base.cx.event(Event::Returning { item: at, after: mature }),
         }
+
         self.table.fitness_changed();
         self.run_link_timer(base);
     }
 
     /// Records that an item's `notify` program has started or exited.
     pub(crate) fn on_preparing(&mut self, base: &mut LowerLayers, at: ItemRef, runs: bool) {
+        if !runs {
+            if self.links.preparing.remove(&at).is_some() {
+                self.table.fitness_changed();
+            }
+            return;
+        }
+
         let system = &base.cx.config.systems[at.system];
         let has_notify = system.items[at.item].notify.is_some() && !system.trial;
-        let changed = if !runs {
-            self.links.preparing.remove(&at).is_some()
-        } else if has_notify && self.item_state(at).0 == ItemState::Standby {
-            let end = base.cx.now + system.hooks.timeout.unwrap_or(base.cx.config.timing.hook_timeout);
-            base.cx.timers.set_earlier(NodeTimer::LinkRecovery, end);
-            self.links.preparing.insert(at, (base.cx.now, end)).is_none()
-        } else {
-            false
-        };
-        if changed {
+        if !has_notify || self.item_state(at).0 != ItemState::Standby {
+            return;
+        }
+
+        let deadline = base.cx.now + system.hooks.timeout.unwrap_or(base.cx.config.timing.hook_timeout);
+        base.cx.timers.set_earlier(NodeTimer::LinkRecovery, deadline);
+        let earlier = self.links.preparing.insert(at, NotifyRun { since: base.cx.now, deadline });
+        if earlier.is_none() {
             self.table.fitness_changed();
         }
     }
@@ -212,12 +231,14 @@ impl Items {
             if spec.release == ReleaseMechanism::Kernel || !config.takes_part(config.me, system) {
                 continue;
             }
+
             let problem = config.missing_script(system).map(|name| {
                 format!("script {name} is missing on this server: install it and run `flip reload`")
             });
             if problem.is_none() && !self.links.faults.keys().any(|at| at.system == system) {
                 continue;
             }
+
             for item in 0..spec.items.len() {
                 self.on_usable(base, ItemRef { system, item }, problem.clone());
             }
@@ -231,15 +252,18 @@ impl Items {
             base.cx.event(Event::Usable { item, trouble: None });
             self.table.fitness_changed();
         }
-        let (now, before) = (base.cx.now, self.links.preparing.len());
-        self.links.preparing.retain(|_, (_, end)| *end > now);
+
+        let before = self.links.preparing.len();
+        self.links.preparing.retain(|_, run| run.deadline > base.cx.now);
         if self.links.preparing.len() < before {
             self.table.fitness_changed();
         }
+
         base.cx.timers.set_or_cancel(NodeTimer::LinkRecovery, self.links.next_deadline(mature));
     }
 
-    /// Returns how fit this node is for an item, by its health checks, its link state and its preflight.
+    /// Returns how fit this node is for an item, by its health checks, its link state and its
+    /// preflight.
     pub(crate) fn own_fitness(&self, at: ItemRef) -> Fitness {
         self.health.fitness(at).max(self.links.fitness(at)).max(self.preflights.fitness(at))
     }
@@ -294,13 +318,14 @@ impl Items {
         now: Time,
     ) -> Option<UnusableStatus> {
         let Some(fault) = self.links.faults.get(&at) else {
-            let (since, end) = self.links.preparing.get(&at)?;
+            let run = self.links.preparing.get(&at)?;
             return Some(UnusableStatus {
                 why: "the `notify` program is still running".to_owned(),
-                since_ms: millis(now.since(*since)),
-                returns_in_ms: Some(millis(end.since(now))),
+                since_ms: millis(now.since(run.since)),
+                returns_in_ms: Some(millis(run.deadline.since(now))),
             });
         };
+
         let until = fault.since + base.cx.config.timing.mature;
         Some(UnusableStatus {
             why: fault.problem.clone(),

@@ -15,12 +15,14 @@
 //! may go down, so that a takeover loses no time.
 
 pub(crate) mod acquisition;
+mod address_refresh;
 pub(crate) mod announce;
 pub(crate) mod assignment;
 pub(crate) mod base;
 pub(crate) mod changes;
 pub(crate) mod config_skew;
 pub(crate) mod demand;
+mod duplicate_holders;
 pub(crate) mod failback;
 pub(crate) mod handover;
 mod handover_requests;
@@ -75,7 +77,8 @@ pub(crate) struct Items {
     pub(crate) reachable: ReachablePlacement,
     /// The systems whose items are not taken, because of another version; see [`versions`].
     pub(crate) waiting_versions: BTreeSet<usize>,
-    /// By system, the placement without the servers that run another config. Computed when needed.
+    /// By system, the placement without the servers that run another config. Computed when
+    /// needed.
     pub(crate) same_config_placement: BTreeMap<usize, Vec<crate::placement::HolderList>>,
     /// For each item that stays here, the time since which its home has been eligible for it.
     failback: BTreeMap<ItemId, Time>,
@@ -111,13 +114,17 @@ impl Items {
             handover_requests: _,
             waiting_versions: _,
         } = self;
+
         table.reindex(to, new, now);
-        let forgot =
-            [links.reindex(to, old, new), preflights.reindex(to, old, new), host_items.reindex(to, old, new)];
-        if forgot.contains(&true) {
+
+        let forgot_fault = links.reindex(to, old, new);
+        let forgot_preflight = preflights.reindex(to, old, new);
+        let forgot_copy = host_items.reindex(to, old, new);
+        if forgot_fault || forgot_preflight || forgot_copy {
             // The other servers still keep these items away from this host, or leave them to it.
             table.fitness_changed();
         }
+
         passes.reindex(to, old, new);
         reachable.invalidate();
         same_config_placement.clear();

@@ -1,9 +1,10 @@
-//! Monitors the items of scripts: their holder calls `observe` at intervals, because no kernel reports
-//! that a service has crashed or that a provider routes an address elsewhere.
+//! Monitors the items of scripts: their holder calls `observe` at intervals, because no kernel
+//! reports that a service has crashed or that a provider routes an address elsewhere.
 //!
-//! Only the sole holder with a quorum calls it, so that two servers do not take an item from each other
-//! in turns. A server that was acquiring the item and has gone may have left a request with the provider.
-//! So the holder then calls it at once, and at doubling intervals for as long as a hook may take.
+//! Only the sole holder with a quorum calls it, so that two servers do not take an item from each
+//! other in turns. A server that was acquiring the item and has gone may have left a request with
+//! the provider. So the holder then calls it at once, and at doubling intervals for as long as a
+//! hook may take.
 
 use std::time::Duration;
 
@@ -35,46 +36,68 @@ pub(crate) struct MonitorState {
     contested_until: Option<Time>,
 }
 
+impl MonitorState {
+    /// Returns when the next call is due, for an item that has been active since `active_since`.
+    /// For `hook_timeout` after a contest, each pause is as long as the time since the contest.
+    fn next_call(&self, active_since: Time, interval: Duration, hook_timeout: Duration) -> Time {
+        let last = self.ended_at.map_or(active_since, |ended| ended.max(active_since));
+        let pause = match self.contested_until.map(|until| last.since(until)) {
+            Some(age) if age < hook_timeout => interval.min(age.max(MIN_RECHECK_INTERVAL)),
+            _ => interval,
+        };
+        last + pause
+    }
+}
+
 impl Items {
     /// Asks the driver to call `observe` if that is due, or sets the timer for it.
     pub(crate) fn monitor(&mut self, base: &mut LowerLayers, at: ItemRef) {
-        let (system, now) = (&base.cx.config.systems[at.system], base.cx.now);
+        let system = &base.cx.config.systems[at.system];
         if !system.has_script() {
             return;
         }
+        self.track_contest(base, at);
+
+        let monitor = &self.table.at(at).monitor;
+        let interval = system.hooks.observe_interval.or(monitor.script_interval);
+        let Some(interval) = interval.or(system.hooks.default_observe_interval) else { return };
+        if monitor.started_at.is_some() || !self.is_sole_holder(base, at) {
+            return;
+        }
+
+        // The id spreads the calls of items that arrived together.
+        let id = base.cx.item_id(at);
+        let interval = interval - interval * u32::from(id.0.to_le_bytes()[0]) / 1024;
+        let timeout = self.hook_timeout(base, at, HookAction::Alive);
+
+        let now = base.cx.now;
+        let item = self.table.at_mut(at);
+        if item.monitor.is_contested {
+            // This server is the sole holder again, so the contest has just ended.
+            item.monitor.is_contested = false;
+            item.monitor.contested_until = Some(now);
+        } else {
+            let due = item.monitor.next_call(item.since, interval, timeout);
+            if due > now {
+                base.cx.timers.set_earlier(NodeTimer::Item(at), due);
+                return;
+            }
+        }
+
+        item.monitor.started_at = Some(now);
+        self.table.due_observations.push_back(id);
+    }
+
+    /// Records whether another server may have asked the provider for an item.
+    fn track_contest(&mut self, base: &LowerLayers, at: ItemRef) {
         let is_active = self.table.at(at).state == ItemState::Active;
         if is_reported_elsewhere(base, at, ItemState::Acquiring)
-            || is_active && !self.is_assigned_here(base, at)
+            || (is_active && !self.is_assigned_here(base, at))
         {
             self.table.at_mut(at).monitor.is_contested = true;
         } else if !is_active && is_reported_elsewhere(base, at, ItemState::Active) {
             self.table.at_mut(at).monitor.is_contested = false;
         }
-        let item = self.table.at(at);
-        let interval = system.hooks.observe_interval.or(item.monitor.script_interval);
-        let Some(interval) = interval.or(system.hooks.default_observe_interval) else { return };
-        if item.monitor.started_at.is_some() || !self.is_sole_holder(base, at) {
-            return;
-        }
-        let timeout = self.hook_timeout(base, at, HookAction::Alive);
-        let id = base.cx.item_id(at);
-        let item = self.table.at_mut(at);
-        // The id spreads the calls of items that arrived together.
-        let interval = interval - interval * u32::from(id.0.to_le_bytes()[0]) / 1024;
-        let last = item.monitor.ended_at.map_or(item.since, |ended| ended.max(item.since));
-        let mut due = last + interval;
-        if std::mem::take(&mut item.monitor.is_contested) {
-            (item.monitor.contested_until, due) = (Some(now), now);
-        } else if let Some(age) = item.monitor.contested_until.map(|until| last.since(until))
-            && age < timeout
-        {
-            due = due.min(last + age.max(MIN_RECHECK_INTERVAL));
-        }
-        if due > now {
-            return base.cx.timers.set_earlier(NodeTimer::Item(at), due);
-        }
-        item.monitor.started_at = Some(now);
-        self.table.due_observations.push_back(id);
     }
 
     /// Handles the result of `observe`; none if it failed. An item that is missing is brought up
@@ -82,20 +105,23 @@ impl Items {
     pub(crate) fn on_monitored(&mut self, base: &LowerLayers, at: ItemRef, present: Option<bool>, now: Time) {
         let is_sole_holder = self.is_sole_holder(base, at);
         self.table.schedule(at);
+
         let item = self.table.at_mut(at);
         let Some(started_at) = item.monitor.started_at.take() else { return };
         item.monitor.ended_at = Some(now);
+
         let is_outdated = item.hooks.alive_started_at.is_some_and(|alive| alive > started_at);
         if present != Some(false) || !is_sole_holder || is_outdated {
             return;
         }
-        let (repairs, last_repair) = item.drift.drifts;
-        if repairs >= base.cx.config.systems[at.system].hooks.fall
-            && now.since(last_repair) < limits::DRIFT_WINDOW
-        {
+
+        let repairs = item.drift.times;
+        let fall = base.cx.config.systems[at.system].hooks.fall;
+        if repairs >= fall && now.since(item.drift.last_at) < limits::DRIFT_WINDOW {
             item.hooks.error =
                 Some(format!("`observe` does not find it, although it was started {repairs} more times"));
-            (item.hooks.exhausted, item.drift.drifts.0) = (true, 0);
+            item.hooks.exhausted = true;
+            item.drift.times = 0;
         } else {
             item.holding.missing = true;
         }
@@ -120,9 +146,10 @@ impl Items {
 
 /// Returns whether another live server reports this state for an item that has one holder.
 fn is_reported_elsewhere(base: &LowerLayers, at: ItemRef, state: ItemState) -> bool {
-    let reports =
-        |server| base.members.view.is_live(server) && base.published_state(server, at) == Some(state);
-    base.cx.config.systems[at.system].kind == SystemKind::Shard && base.other_reporters(at).any(reports)
+    base.cx.config.systems[at.system].kind == SystemKind::Shard
+        && base.other_reporters(at).any(|server| {
+            base.members.view.is_live(server) && base.published_state(server, at) == Some(state)
+        })
 }
 
 #[cfg(test)]

@@ -16,28 +16,13 @@ impl Items {
     /// reports that it holds it, that server took it while this node was away: then it is released
     /// instead, even if that server is about to fall silent.
     pub(crate) fn repair(&mut self, base: &mut LowerLayers, at: ItemRef) {
-        if self.table.at(at).holding.missing
-            && base.needs_lease(at)
-            && !base.leases.may_take(&base.cx, &base.members, at, base.cx.now)
-        {
-            return self.start_transition(base, at, HookAction::Down, Reason::LeaseLost);
-        }
-        if self.table.at(at).holding.missing
-            && let Some(until) = base.members.announcements_suppressed_until(&base.cx, base.cx.now)
-        {
-            // It may have expired while this node was stopped, and be on another server.
-            base.cx.timers.set_earlier(NodeTimer::Item(at), until);
+        if self.table.at(at).holding.missing {
+            self.repair_missing(base, at);
             return;
         }
+
         let item = self.table.at_mut(at);
-        if std::mem::take(&mut item.holding.missing) {
-            item.holding.had_host_copy = false;
-            let times = self.count_drift(at, base.cx.now);
-            base.cx.event(Event::Drift { item: at, present: false, times });
-            let elsewhere = base.gossip.other_holder(&base.cx, &base.members, at).is_some();
-            let action = if elsewhere { HookAction::Down } else { HookAction::Alive };
-            self.start_transition(base, at, action, Reason::Drift);
-        } else if std::mem::take(&mut item.drift.adopted) {
+        if std::mem::take(&mut item.drift.adopted) {
             // Its lifetime and its announcements come from an earlier generation, and its holder is
             // not known yet.
             item.announcement.due = true;
@@ -47,13 +32,36 @@ impl Items {
         }
     }
 
+    fn repair_missing(&mut self, base: &mut LowerLayers, at: ItemRef) {
+        if base.needs_lease(at) && !base.leases.may_take(&base.cx, &base.members, at, base.cx.now) {
+            self.start_transition(base, at, HookAction::Down, Reason::LeaseLost);
+            return;
+        }
+        if let Some(until) = base.members.announcements_suppressed_until(&base.cx, base.cx.now) {
+            // It may have expired while this node was stopped, and be on another server.
+            base.cx.timers.set_earlier(NodeTimer::Item(at), until);
+            return;
+        }
+
+        let holding = &mut self.table.at_mut(at).holding;
+        holding.missing = false;
+        holding.had_host_copy = false;
+        let times = self.count_drift(at, base.cx.now);
+        base.cx.event(Event::Drift { item: at, present: false, times });
+
+        let is_elsewhere = base.gossip.other_holder(&base.cx, &base.members, at).is_some();
+        let action = if is_elsewhere { HookAction::Down } else { HookAction::Alive };
+        self.start_transition(base, at, action, Reason::Drift);
+    }
+
     /// Counts a change of an item by something other than flip. Returns the number of such changes
     /// in a row.
     pub(crate) fn count_drift(&mut self, at: ItemRef, now: Time) -> u32 {
-        let (times, last) = &mut self.table.at_mut(at).drift.drifts;
-        *times = if now.since(*last) < limits::DRIFT_WINDOW { times.saturating_add(1) } else { 1 };
-        *last = now;
-        *times
+        let drift = &mut self.table.at_mut(at).drift;
+        let is_in_a_row = now.since(drift.last_at) < limits::DRIFT_WINDOW;
+        drift.times = if is_in_a_row { drift.times.saturating_add(1) } else { 1 };
+        drift.last_at = now;
+        drift.times
     }
 
     /// Handles a conflict: a host outside of the cluster uses an item that is here. If the config
@@ -64,6 +72,7 @@ impl Items {
             return;
         }
         base.cx.event(Event::Conflict { item: at, with: with.clone(), give_up });
+
         let item = self.table.at_mut(at);
         if !give_up {
             item.announcement.invalidate_confirmation();
@@ -73,6 +82,7 @@ impl Items {
             // It is only being announced, and the driver reports the conflict again.
             return;
         }
+
         item.hooks.error = Some(format!("address is also in use by {with}, which is not in the cluster"));
         item.hooks.exhausted = true;
         self.start_transition(base, at, HookAction::Down, Reason::Conflict);
@@ -81,28 +91,48 @@ impl Items {
     /// Repairs or announces an item that stays here, if necessary.
     pub(crate) fn maintain(&mut self, base: &mut LowerLayers, at: ItemRef) {
         self.repair(base, at);
-        // An earlier generation left it here, and another server may have taken it since.
-        let left_here = !self.table.at(at).decided;
-        let mut silent_until = base.members.announcements_suppressed_until(&base.cx, base.cx.now);
-        if silent_until.is_none() && left_here {
-            silent_until = base.members.startup_until(&base.cx, base.cx.now);
-        }
+        self.announce_if_due(base, at);
+    }
+
+    /// Starts the announcement of an item if one is due and allowed, or schedules it.
+    fn announce_if_due(&mut self, base: &mut LowerLayers, at: ItemRef) {
+        let now = base.cx.now;
+        let silent_until = self.silent_until(base, at);
         let has_neighbours = self.no_arp_link(base, at).is_none();
+
+        // An item that stays here after all is announced again.
         let item = self.table.at_mut(at);
-        let may_announce = silent_until.is_none()
-            && item.hooks.running.is_none()
-            && item.announcement.not_before.is_none_or(|at| at <= base.cx.now);
-        item.announcement.due |= std::mem::take(&mut item.announcement.stopped);
-        item.announcement.due &= has_neighbours;
-        let waits_until = silent_until.max(item.announcement.not_before);
-        if let Some(until) = waits_until.filter(|until| item.announcement.due && *until > base.cx.now) {
+        let was_stopped = std::mem::take(&mut item.announcement.stopped);
+        item.announcement.due = has_neighbours && (item.announcement.due || was_stopped);
+        if !item.announcement.due {
+            return;
+        }
+
+        let not_before = item.announcement.not_before;
+        if let Some(until) = silent_until.max(not_before)
+            && until > now
+        {
             base.cx.timers.set_earlier(NodeTimer::Item(at), until);
         }
-        if may_announce && self.table.at(at).announcement.due && self.table.queue.may_announce(at) {
+
+        let is_allowed =
+            silent_until.is_none() && item.hooks.running.is_none() && not_before.is_none_or(|end| end <= now);
+        if is_allowed && self.table.queue.may_announce(at) {
             self.table.at_mut(at).announcement.due = false;
             base.cx.event(Event::Reannounced { item: at });
             self.call_hook(base, at, HookAction::Announce, Reason::HookDone);
         }
+    }
+
+    /// Returns until when an item is not announced, because it may be on another server too.
+    fn silent_until(&self, base: &LowerLayers, at: ItemRef) -> Option<Time> {
+        let suppressed_until = base.members.announcements_suppressed_until(&base.cx, base.cx.now);
+        if suppressed_until.is_some() || self.table.at(at).decided {
+            return suppressed_until;
+        }
+
+        // An earlier generation left it here, and another server may have taken it since.
+        base.members.startup_until(&base.cx, base.cx.now)
     }
 
     /// Handles the kernel's report of whether an item is on this host.
@@ -117,6 +147,7 @@ impl Items {
             return;
         }
         self.table.schedule(at);
+
         let state = self.table.at(at).state;
         if self.table.at(at).hooks.running.is_some() {
             // An announcement does not change whether the item is here; other hooks do.
@@ -125,13 +156,12 @@ impl Items {
             }
             return;
         }
+
+        let is_starting = !base.members.ever_had_quorum;
         match (state, present) {
             (ItemState::Standby, true)
-                if !base.members.ever_had_quorum
-                    && !base.cx.config.systems[at.system].hooks.remove_on_start => {}
-            (ItemState::Standby, true)
-                if may_adopt && !base.members.ever_had_quorum && !base.needs_lease(at) =>
-            {
+                if is_starting && !base.cx.config.systems[at.system].hooks.remove_on_start => {}
+            (ItemState::Standby, true) if is_starting && may_adopt && !base.needs_lease(at) => {
                 // An earlier generation of this daemon left it. It stays until its holder is known.
                 self.set_state(base, at, ItemState::Active, Reason::Adopted);
                 self.table.at_mut(at).drift.adopted = true;

@@ -1,6 +1,6 @@
 //! Items that must be released because the config changed. A *retired* item was removed from the
-//! config, and stays listed until nothing refers to it. An *outdated* item was redefined, and its old
-//! form must be released first.
+//! config, and stays listed until nothing refers to it. An *outdated* item was redefined, and its
+//! old form must be released first.
 
 use crate::base::event::{ItemState, Reason};
 use crate::base::id::ItemRef;
@@ -27,14 +27,13 @@ impl Items {
     /// Returns whether another server may have an item, this voter is bound to a promise of it, or
     /// a `post` hook still has to report it.
     pub(crate) fn is_still_referenced(&self, base: &LowerLayers, at: ItemRef, now: Time) -> bool {
-        let holds = |server: usize| {
-            let state = base.published_state(server, at);
-            base.members.view.is_up(server)
-                && !matches!(state, None | Some(ItemState::Standby | ItemState::Failing))
-        };
         self.table.post_hooks.has_pending_change(at)
             || base.leases.is_promised(base.cx.item_index.at(at), now)
-            || base.other_reporters(at).any(holds)
+            || base.other_reporters(at).any(|server| {
+                let state = base.published_state(server, at);
+                base.members.view.is_up(server)
+                    && !matches!(state, None | Some(ItemState::Standby | ItemState::Failing))
+            })
     }
 
     /// Returns why an item has to go from here whatever placement says; none if it does not.
@@ -45,6 +44,7 @@ impl Items {
         if !self.table.adopting {
             return None;
         }
+
         let item = base.cx.config.item_at(at);
         if item.retired {
             return Some(Reason::Removed);

@@ -43,11 +43,13 @@ impl Items {
     /// Returns whether other servers take an item when they miss this one. They are assumed to hear
     /// each other.
     pub(crate) fn is_taken_by_others(&self, base: &LowerLayers, at: ItemRef) -> bool {
-        let is_up = |server: &usize| *server != base.cx.config.me && base.members.view.is_up(*server);
-        let voters = base.cx.config.voters.iter().filter(|voter| is_up(voter)).count();
-        let takes = |server: usize| is_up(&server) && base.cx.config.takes_part(server, at.system);
-        (voters >= base.cx.config.quorum || base.cx.isolation_policy(at) == IsolationPolicy::Take)
-            && (0..base.cx.config.servers.len()).any(takes)
+        let LowerLayers { cx, members, .. } = base;
+        let voters_up =
+            cx.config.voters.iter().filter(|voter| **voter != cx.config.me && members.view.is_up(**voter));
+        let may_take =
+            voters_up.count() >= cx.config.quorum || cx.isolation_policy(at) == IsolationPolicy::Take;
+        may_take
+            && cx.others().any(|server| members.view.is_up(server) && cx.config.takes_part(server, at.system))
     }
 
     /// Returns a hint for the operator while the address is gone.
@@ -55,6 +57,7 @@ impl Items {
         self.own_address_lost_at?;
         let addr = base.cx.local_addr().ip();
         let id = &base.cx.config.my().id;
+
         if has_other_network(base) {
             let problem = format!(
                 "this server's own address {addr} is no longer on the host; cluster traffic now uses \
@@ -62,6 +65,7 @@ impl Items {
             );
             return Some(OperatorHint::new(problem).act("restore the address to regain network redundancy"));
         }
+
         let problem = format!(
             "this server's own address {addr} is no longer on the host, so other servers cannot reach it; \
              releasing items as the other servers take them over"
@@ -76,10 +80,10 @@ impl Items {
 /// Returns whether this server still reaches another one by a further address of its own.
 fn has_other_network(base: &LowerLayers) -> bool {
     let config = &base.cx.config;
-    let is_reached = |server: usize| {
-        !config.servers[server].more.is_empty()
-            && base.members.view.is_up(server)
-            && !base.members.is_unreachable(server)
-    };
-    !config.my().more.is_empty() && base.cx.others().any(is_reached)
+    !config.my().more.is_empty()
+        && base.cx.others().any(|server| {
+            !config.servers[server].more.is_empty()
+                && base.members.view.is_up(server)
+                && !base.members.is_unreachable(server)
+        })
 }

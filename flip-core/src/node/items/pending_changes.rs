@@ -1,5 +1,6 @@
-//! Reacts to changes in membership, gossip and leases. Those layers cannot call the items, so they queue
-//! their changes in `Ctx::changes`, and [`Items::apply_pending_changes`] applies them in a fixed order.
+//! Reacts to changes in membership, gossip and leases. Those layers cannot call the items, so they
+//! queue their changes in `Ctx::changes`, and [`Items::apply_pending_changes`] applies them in a
+//! fixed order.
 
 use crate::base::event::{ItemState, Reason};
 use crate::base::id::ItemRef;
@@ -8,7 +9,7 @@ use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
 use crate::node::membership::leaving::LeaveState;
-use crate::rules::facts::MemberFacts;
+use crate::rules::facts::{ItemStateChanges, MemberFacts};
 
 impl Items {
     /// Applies the changes that the parts below the items have reported.
@@ -17,6 +18,7 @@ impl Items {
         for (server, changes) in &pending.fact_changes {
             self.record_moves(base, *server, changes);
         }
+
         for item in pending.reannounce {
             self.reannounce(base, item);
         }
@@ -24,22 +26,15 @@ impl Items {
             self.reannounce(base, item);
             base.leases.expedite_claim(&mut base.cx, item);
         }
+
         let mut misplaced = false;
         for (server, changes) in pending.fact_changes {
-            for (id, _, state) in changes {
-                let Some(at) = base.cx.find_item(id) else { continue };
-                self.table.slot_mut(at).was_held |= state == Some(ItemState::Active);
-                misplaced |= self.outdates_placement(server, at, state);
-                // A successor may have confirmed an item that this node was keeping until then.
-                self.table.schedule(at);
-                if state == Some(ItemState::Active) {
-                    self.note_duplicate_holder(base, id);
-                }
-            }
+            misplaced |= self.apply_fact_changes(base, server, changes);
         }
         for server in pending.replaced_facts {
             self.note_duplicates_on(base, server);
         }
+
         for item in pending.confirmed {
             self.on_release_confirmed(base, item);
         }
@@ -47,6 +42,7 @@ impl Items {
             let heard = base.members.last_heard(server).unwrap_or(base.cx.now);
             base.gossip.record_lost_items(&mut base.cx, server, heard);
         }
+
         if pending.reachability_changed {
             self.on_reachability_changed();
         }
@@ -62,6 +58,7 @@ impl Items {
         if pending.step_all_items {
             self.table.schedule_all();
         }
+
         if pending.server_came_up {
             self.member_joined(base);
         }
@@ -75,7 +72,8 @@ impl Items {
             self.suspect_former_host_items();
             self.schedule_stay_check(base);
         }
-        if pending.needs_placement || misplaced || pending.cases_settled && self.table.stale {
+
+        if pending.needs_placement || misplaced || (pending.cases_settled && self.table.stale) {
             self.request_placement(base);
         }
         if let Some(until) = pending.placement_deadline {
@@ -85,6 +83,23 @@ impl Items {
         if let Some(generation) = pending.declared_down {
             self.start_generation(base, generation);
         }
+    }
+
+    /// Applies the new states that a server has published. Returns whether placement is outdated.
+    fn apply_fact_changes(&mut self, base: &LowerLayers, server: usize, changes: ItemStateChanges) -> bool {
+        let mut misplaced = false;
+        for (id, _, state) in changes {
+            let Some(at) = base.cx.find_item(id) else { continue };
+            misplaced |= self.outdates_placement(server, at, state);
+
+            // A successor may have confirmed an item that this node was keeping until then.
+            self.table.schedule(at);
+            if state == Some(ItemState::Active) {
+                self.table.slot_mut(at).was_held = true;
+                self.note_duplicate_holder(base, id);
+            }
+        }
+        misplaced
     }
 
     /// Schedules a step of the items that a server has, and of those that are assigned to it.
@@ -106,8 +121,10 @@ impl Items {
         if base.members.leaving.is_some() {
             return;
         }
+
         base.members.leaving = Some(LeaveState { since: base.cx.now, ..LeaveState::default() });
         base.cx.timers.set(NodeTimer::Handover, base.cx.now + limits::HANDOVER_TIMEOUT);
+
         self.publish_facts(base);
         self.compute_placement(base);
         for server in base.cx.others() {
@@ -122,6 +139,7 @@ impl Items {
         base.gossip.sync.reset_first_contact();
         self.publish_facts(base);
         base.gossip.republish_script_facts(&mut base.cx, &base.members);
+
         // A server that was declared down is not ready for items, and others have taken its own.
         self.compute_placement(base);
         // They may also have released them again, and neighbours still send there.
@@ -139,9 +157,12 @@ impl Items {
 
     /// Publishes to all servers which items this node has, and for which ones it is unfit.
     pub(crate) fn publish_facts(&mut self, base: &mut LowerLayers) {
-        let held = self.table.held(&base.cx.config);
-        let (unfit, host_has) = (self.unfit(base), self.host_items.ids());
-        let facts = MemberFacts { held, unfit, host_has, ..MemberFacts::default() };
+        let facts = MemberFacts {
+            held: self.table.held(&base.cx.config),
+            unfit: self.unfit(base),
+            host_has: self.host_items.ids(),
+            ..MemberFacts::default()
+        };
         base.gossip.publish_own_facts(&mut base.cx, &base.members, facts);
     }
 }

@@ -70,7 +70,8 @@ const fn is_in_transition(state: ItemState) -> bool {
 }
 
 impl Items {
-    /// Records for the `post` hook that an item has just changed from the state `from` to its current one.
+    /// Records for the `post` hook that an item has just changed from the state `from` to its
+    /// current one.
     pub(crate) fn note_change_for_post(&mut self, base: &LowerLayers, at: ItemRef, from: ItemState) {
         let &LocalItem { state: to, reason, .. } = self.table.at(at);
         let state = &mut self.table.post_hooks.systems[at.system];
@@ -78,13 +79,18 @@ impl Items {
         if base.cx.config.systems[at.system].hooks.post.is_none() {
             return;
         }
+
         let here = to == ItemState::Active;
-        let gone = matches!(to, ItemState::Standby | ItemState::Failing);
-        let is_change = if here { state.here.insert(at.item) } else { gone && state.here.remove(&at.item) };
+        let is_change = match to {
+            ItemState::Active => state.here.insert(at.item),
+            ItemState::Standby | ItemState::Failing => state.here.remove(&at.item),
+            ItemState::Acquiring | ItemState::Releasing | ItemState::Unclean => false,
+        };
         // An item that was found here at the start has not come.
         if !is_change || from == ItemState::Standby {
             return;
         }
+
         // An item that came and went again has not changed.
         if state.changed.get(&at.item).is_some_and(|(before, _)| *before != here) {
             state.changed.remove(&at.item);
@@ -101,11 +107,14 @@ impl Items {
             if state.changed.is_empty() || state.moving > 0 || state.running.is_some() || waits {
                 continue;
             }
+
             let changed = std::mem::take(&mut state.changed);
             let changes =
                 changed.into_iter().map(|(item, (here, reason))| Change { item, here, reason }).collect();
+
             let id = self.table.allocate_hook_id();
             self.table.post_hooks.systems[system].running = Some(id);
+
             let own = base.cx.config.systems[system].hooks.timeout;
             let timeout = own.unwrap_or(base.cx.config.timing.hook_timeout);
             base.cx.emit(Effect::Post(PostCall { id, system, changes, timeout }));

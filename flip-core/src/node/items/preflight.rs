@@ -1,8 +1,9 @@
-//! The results of a script's `preflight` hook, by which a server shows that it could take an item over.
+//! The results of a script's `preflight` hook, by which a server shows that it could take an item
+//! over.
 //!
 //! A failure is no fault of the item: its holder serves it as before. So the server only counts as
-//! `Unproven`. It keeps what it has, is no standby, and takes an item only if no other server may. An API
-//! that is down for all servers thus moves nothing, and does not prevent a failover either.
+//! `Unproven`. It keeps what it has, is no standby, and takes an item only if no other server may.
+//! An API that is down for all servers thus moves nothing, and does not prevent a failover either.
 
 use std::collections::BTreeMap;
 
@@ -14,6 +15,7 @@ use crate::config::Config;
 use crate::config::index_map::IndexMap;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
+use crate::node::items::link_state::is_same_for_driver;
 use crate::report::status::{CheckHealth, CheckStatus, PREFLIGHT_CHECK};
 
 /// The items whose last preflight has failed here.
@@ -34,12 +36,7 @@ impl PreflightFailures {
     /// Remaps positions after a config change. The driver tests a redefined item again.
     pub(crate) fn reindex(&mut self, to: &IndexMap, old: &Config, new: &Config) -> bool {
         let count = self.0.len();
-        self.0.retain(|at, _| {
-            let Some(now) = to.item(*at) else { return false };
-            let system = &new.systems[now.system];
-            old.systems[at.system].looks_like(system)
-                && system.sees_as_one(old.item_at(*at), new.item_at(now))
-        });
+        self.0.retain(|at, _| is_same_for_driver(*at, to, old, new));
 
         to.by_item(&mut self.0);
         self.0.len() < count
@@ -90,7 +87,9 @@ impl Items {
                 failure.count = failure.count.saturating_add(1);
                 return;
             }
-            (Some(_), Ok(())) => drop(self.preflights.0.remove(&at)),
+            (Some(_), Ok(())) => {
+                self.preflights.0.remove(&at);
+            }
             (None, Err(error)) => {
                 let failure = PreflightFailure {
                     error: error.clone(),
@@ -104,22 +103,24 @@ impl Items {
         }
 
         // The error itself is not for readers of the events.
-        let trouble = result.err().map(|_| "the `preflight` hook has failed".to_owned());
+        let trouble = result.is_err().then(|| "the `preflight` hook has failed".to_owned());
         base.cx.event(Event::Usable { item: at, trouble });
         self.table.fitness_changed();
     }
 
-    /// Ignores a failure while the item has no server, until it is active on one. Only an item with health
-    /// checks needs that: placement gives any other to an unproven server by itself.
+    /// Ignores a failure while the item has no server, until it is active on one. Only an item with
+    /// health checks needs that: placement gives any other to an unproven server by itself.
     pub(crate) fn update_preflight_waiver(&mut self, base: &LowerLayers, at: ItemRef) {
         let Some(was_waived) = self.preflights.0.get(&at).map(|failure| failure.is_waived) else { return };
 
         let is_nowhere = self.table.placed && self.assigned_holders(base, at).is_empty();
         let is_served = self.item_state(at).0 == ItemState::Active || self.is_placed_on_fit_peer(base, at);
-        let is_waived = is_nowhere || was_waived && !is_served;
+        let is_waived = is_nowhere || (was_waived && !is_served);
 
-        if is_waived != was_waived {
-            self.preflights.0.entry(at).and_modify(|failure| failure.is_waived = is_waived);
+        if is_waived != was_waived
+            && let Some(failure) = self.preflights.0.get_mut(&at)
+        {
+            failure.is_waived = is_waived;
             self.table.fitness_changed();
         }
     }

@@ -62,12 +62,14 @@ impl StepQueue {
             next_sweep,
             systems: system_queues,
         } = self;
+
         let before = std::mem::replace(system_queues, vec![SystemHookQueue::default(); systems]);
         for (system, queue) in before.into_iter().enumerate() {
             let Some(after) = to.system(system) else { continue };
             let SystemHookQueue { running, waiting: _, announcing, unannounced: _ } = queue;
             system_queues[after] = SystemHookQueue { running, announcing, ..SystemHookQueue::default() };
         }
+
         due.clear();
         sweep_remaining.clear();
         *all_due = true;
@@ -123,6 +125,7 @@ impl StepQueue {
             self.all_due = false;
             self.sweep_remaining = all.collect();
             self.next_sweep = self.now + sweep_interval(self.sweep_remaining.len()) * overload_factor;
+
             // A short round includes the items that are due by themselves. In a long one they come
             // first.
             if self.sweep_remaining.len() <= limits::MAX_ITEMS_PER_TURN {
@@ -132,8 +135,13 @@ impl StepQueue {
                 }
             }
         }
-        let due = std::iter::from_fn(|| self.due.pop_first());
-        let mut next: Vec<_> = due.take(limits::MAX_ITEMS_PER_TURN).collect();
+
+        let mut next = Vec::new();
+        while next.len() < limits::MAX_ITEMS_PER_TURN
+            && let Some(at) = self.due.pop_first()
+        {
+            next.push(at);
+        }
         next.extend(self.sweep_remaining.drain(..self.sweep_remaining.len().min(limits::MAX_ITEMS_PER_TURN)));
         next
     }
@@ -216,13 +224,15 @@ impl Items {
 
     /// Returns whether any item can have a step in this turn.
     pub(crate) fn has_due_items(&self, base: &LowerLayers) -> bool {
-        let step_queue = &self.table.queue;
-        let queues = || step_queue.systems.iter().enumerate();
-        step_queue.is_due(base.cx.config.item_count())
-            || queues().any(|(system, queue)| {
-                !queue.waiting.is_empty() && self.has_slot(base, system)
-                    || !queue.unannounced.is_empty() && queue.may_announce()
-            })
+        if self.table.queue.is_due(base.cx.config.item_count()) {
+            return true;
+        }
+
+        self.table.queue.systems.iter().enumerate().any(|(system, queue)| {
+            let can_start_hook = !queue.waiting.is_empty() && self.has_slot(base, system);
+            let can_announce = !queue.unannounced.is_empty() && queue.may_announce();
+            can_start_hook || can_announce
+        })
     }
 
     /// Leaves the steps that are still needed to a later turn, so that other inputs come first.
@@ -245,6 +255,8 @@ impl Items {
             }
             self.step_each(base, &next);
         }
+
+        // Items that have waited for other hooks get the slots that are free now.
         for system in 0..base.cx.config.systems.len() {
             while self.has_slot(base, system)
                 && let Some((_, at)) = self.table.queue.systems[system].waiting.pop_first()

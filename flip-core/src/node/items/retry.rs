@@ -69,8 +69,8 @@ impl Items {
         self.table.schedule(at);
     }
 
-    /// Schedules the next call of an `alive` hook that has asked for one (`flip.later`). `since` is when
-    /// it first did. Returns false if its `timeout` is over, so that it counts as failed.
+    /// Schedules the next call of an `alive` hook that has asked for one (`flip.later`). `since` is
+    /// when it first did. Returns false if its `timeout` is over, so that it counts as failed.
     pub(crate) fn defer_alive(
         &mut self,
         base: &mut LowerLayers,
@@ -84,6 +84,7 @@ impl Items {
         if base.cx.now.since(since) >= timeout {
             return false;
         }
+
         item.hooks.deferred_since = Some(since);
         item.drift.adopted |= item.state == ItemState::Active;
         let pause = delay.min(timeout).mul_f64(base.cx.rng.random_range(1.0..1.25));
@@ -95,15 +96,18 @@ impl Items {
     pub(crate) fn cancel_deferred_alive(&mut self, base: &LowerLayers, at: ItemRef) {
         if self.table.at(at).hooks.deferred_since.is_some() && self.demand(base, at) != ItemDemand::Here {
             let item = self.table.at_mut(at);
-            (item.hooks.deferred_since, item.hooks.not_before, item.hooks.error) = (None, None, None);
+            item.hooks.deferred_since = None;
+            item.hooks.not_before = None;
+            item.hooks.error = None;
             item.monitor.is_contested |= std::mem::take(&mut item.drift.adopted);
         }
     }
 
-    /// Counts a command that has failed right after its start. After `fall` of them, a job is given up
-    /// like one whose hooks fail. An address stays: the command is not what its clients use.
+    /// Counts a command that has failed right after its start. After `fall` of them, a job is given
+    /// up like one whose hooks fail. An address stays: the command is not what its clients use.
     pub(crate) fn on_command_failed(&mut self, base: &LowerLayers, at: ItemRef, why: String, now: Time) {
-        let (system, item) = (&base.cx.config.systems[at.system], self.table.at_mut(at));
+        let system = &base.cx.config.systems[at.system];
+        let item = self.table.at_mut(at);
         let recent =
             item.hooks.command_failures.take().filter(|(_, last)| now.since(*last) < limits::DRIFT_WINDOW);
         if recent.is_none() && now.since(item.since) >= limits::DRIFT_WINDOW {
@@ -115,7 +119,8 @@ impl Items {
         if failures < system.hooks.fall {
             item.hooks.command_failures = Some((failures, now));
         } else if system.alive == RUN_HANDLERS.0 && item.state == ItemState::Active {
-            (item.hooks.error, item.hooks.exhausted) = (Some(why), true);
+            item.hooks.error = Some(why);
+            item.hooks.exhausted = true;
             self.table.schedule(at);
         }
     }
@@ -129,14 +134,17 @@ impl Items {
         if item.state != ItemState::Failing || item.reason == Reason::Conflict {
             return;
         }
+
         let Some(not_before) = item.hooks.not_before else { return };
         let pause =
             limits::SOLE_CANDIDATE_BACKOFF * 2u32.pow(item.hooks.give_up_count.saturating_sub(1).min(12));
         let until = item.since + pause.min(base.cx.config.systems[at.system].hooks.cool_down);
+
         let may_take = self.may_be_taken(base, at);
         if until >= not_before || !may_take || !self.assigned_holders(base, at).is_empty() {
             return;
         }
+
         self.table.at_mut(at).hooks.not_before = Some(until);
         base.cx.timers.set_earlier(NodeTimer::Item(at), until);
     }
@@ -159,31 +167,38 @@ impl Items {
     /// Runs the failed hooks of an item again at once, because an operator has fixed the cause.
     pub(crate) fn retry(&mut self, base: &mut LowerLayers, name: &str) -> Result<String, String> {
         let found = base.cx.items_called(name)?;
-        let waits = |at: &ItemRef| {
-            let item = self.table.at(*at);
-            item.hooks.running.is_none()
-                && (item.hooks.not_before.is_some() || item.announcement.not_before.is_some())
-        };
-        let waiting: Vec<_> = found.iter().copied().filter(waits).collect();
+        let waiting: Vec<_> = found.iter().copied().filter(|at| self.awaits_retry(*at)).collect();
         if waiting.is_empty() {
             return Err(self.nothing_to_retry_error(base, name, &found));
         }
+
         for at in waiting {
             let item = self.table.at_mut(at);
             item.hooks.failures = 0;
-            (item.hooks.not_before, item.announcement.not_before) = (None, None);
+            item.hooks.not_before = None;
+            item.announcement.not_before = None;
             self.table.schedule(at);
         }
         Ok(format!("retrying {name} on {} now", base.cx.config.my().id))
     }
 
+    fn awaits_retry(&self, at: ItemRef) -> bool {
+        let item = self.table.at(at);
+        item.hooks.running.is_none()
+            && (item.hooks.not_before.is_some() || item.announcement.not_before.is_some())
+    }
+
     /// Returns the error for an item that waits for no retry here, with the servers where it does.
     pub(crate) fn nothing_to_retry_error(&self, base: &LowerLayers, name: &str, found: &[ItemRef]) -> String {
         let me = &base.cx.config.my().id;
-        let is_failing = |server: &usize| {
-            found.iter().any(|at| base.published_state(*server, *at) == Some(ItemState::Failing))
-        };
-        let elsewhere: Vec<_> = base.cx.others().filter(is_failing).collect();
+        let elsewhere: Vec<_> = base
+            .cx
+            .others()
+            .filter(|server| {
+                found.iter().any(|at| base.published_state(*server, *at) == Some(ItemState::Failing))
+            })
+            .collect();
+
         if elsewhere.is_empty() {
             format!("no hook of {name} has failed on {me}, so there is nothing to retry")
         } else {

@@ -7,6 +7,7 @@ use crate::base::coverage::reached;
 use crate::base::event::{ItemState, Reason};
 use crate::base::id::ItemRef;
 use crate::base::limits;
+use crate::base::time::Time;
 use crate::config::{OnExit, SystemKind};
 use crate::io::HookAction;
 use crate::node::channel::ctx::NodeTimer;
@@ -46,6 +47,8 @@ impl Items {
         }
         self.update_host_item_relevance(base);
         self.table.queue.begin_turn(base.cx.now);
+
+        // Steps change facts, and new facts may make more steps due.
         loop {
             if self.has_due_items(base) {
                 self.place_over_reachable(base);
@@ -58,22 +61,30 @@ impl Items {
                 break;
             }
         }
+
         self.send_handover_requests(base);
         self.schedule_next_batch(base);
         self.call_post_hooks(base);
-        if base.members.leaving.is_some() && self.table.hooks.is_empty() && self.table.post_hooks.is_idle() {
-            let released = self.table.not_in_standby.iter().copied().all(|at| {
-                let item = self.table.at(at);
-                let hooks = &base.cx.config.systems[at.system].hooks;
-                item.state == ItemState::Failing
-                    || hooks.on_exit == OnExit::Keep
-                    || self.outlives_node(base, at)
-                    || item.hooks.failures >= hooks.fall
-            });
-            if released {
-                base.members.start_leave(&mut base.cx);
-            }
+
+        if base.members.leaving.is_some() && self.is_ready_to_leave(base) {
+            base.members.start_leave(&mut base.cx);
         }
+    }
+
+    /// Returns whether no hook runs, and each item is released, is to stay, or cannot be released.
+    fn is_ready_to_leave(&self, base: &LowerLayers) -> bool {
+        if !self.table.hooks.is_empty() || !self.table.post_hooks.is_idle() {
+            return false;
+        }
+
+        self.table.not_in_standby.iter().copied().all(|at| {
+            let item = self.table.at(at);
+            let hooks = &base.cx.config.systems[at.system].hooks;
+            item.state == ItemState::Failing
+                || hooks.on_exit == OnExit::Keep
+                || self.outlives_node(base, at)
+                || item.hooks.failures >= hooks.fall
+        })
     }
 
     /// Takes the next step of an item: starts a hook, changes its state, or lets it wait.
@@ -83,33 +94,48 @@ impl Items {
         if self.table.at(at).hooks.running.is_some() {
             return;
         }
+
         self.cancel_deferred_alive(base, at);
-        let item = self.table.at(at);
-        let (state, failures) = (item.state, item.hooks.failures);
-        // When the lease has ended, the pause after a failed `alive` hook is over: what the hook
-        // left half done has to go.
-        let lease_expired = || {
-            matches!(state, ItemState::Active | ItemState::Acquiring) && self.is_urgent(base, at, base.cx.now)
-        };
-        if let Some(end) = item.hooks.not_before.filter(|end| *end > base.cx.now && !lease_expired()) {
-            return base.cx.timers.set_earlier(NodeTimer::Item(at), end);
-        }
-        if !self.has_slot(base, at.system) && !self.is_urgent(base, at, base.cx.now) {
-            self.table.queue.wait_for_slot(at, is_release_likely(state));
+        if let Some(end) = self.pause_end(base, at) {
+            base.cx.timers.set_earlier(NodeTimer::Item(at), end);
             return;
         }
+        if !self.has_slot(base, at.system) && !self.is_urgent(base, at, base.cx.now) {
+            let is_release = is_release_likely(self.table.at(at).state);
+            self.table.queue.wait_for_slot(at, is_release);
+            return;
+        }
+
         if self.health.has_checks {
             self.end_hold_down(base, at);
             self.waive_inconclusive_checks(base, at);
             self.end_waiver(base, at);
             self.update_preflight_waiver(base, at);
         }
+
         let demand = self.demand(base, at);
         if demand != ItemDemand::Unclaimed
             && let Some(item) = self.table.touched_mut(at)
         {
             item.acquisition.stranded_since = None;
         }
+        self.meet_demand(base, at, demand);
+    }
+
+    /// Returns the end of the pause before an item's next hook; none if it need not wait.
+    fn pause_end(&self, base: &LowerLayers, at: ItemRef) -> Option<Time> {
+        let item = self.table.at(at);
+        let end = item.hooks.not_before.filter(|end| *end > base.cx.now)?;
+
+        // When the lease has ended, the pause after a failed `alive` hook is over: what the hook
+        // left half done has to go.
+        let has_lost_lease = matches!(item.state, ItemState::Active | ItemState::Acquiring)
+            && self.is_urgent(base, at, base.cx.now);
+        if has_lost_lease { None } else { Some(end) }
+    }
+
+    /// Carries out the step that [`next`] chooses for an item.
+    fn meet_demand(&mut self, base: &mut LowerLayers, at: ItemRef, demand: ItemDemand) {
         match next(self.situation(base, at), demand) {
             NextStep::Stay => {}
             NextStep::Forget => self.cancel_acquisition(base, at),
@@ -120,7 +146,8 @@ impl Items {
                 self.start_transition(base, at, action, reason);
             }
             NextStep::Place(action) => {
-                let reason = if failures > 0 { Reason::HookFailed } else { self.placement_reason(base, at) };
+                let has_failed = self.table.at(at).hooks.failures > 0;
+                let reason = if has_failed { Reason::HookFailed } else { self.placement_reason(base, at) };
                 self.start_transition(base, at, action, reason);
             }
             NextStep::RunAgain => self.call_hook(base, at, HookAction::Down, Reason::HookFailed),
@@ -131,11 +158,15 @@ impl Items {
                 self.set_state(base, at, to, reason.unwrap_or_else(|| self.recovery_reason(base, at)));
             }
             NextStep::Take => self.take(base, at),
-            NextStep::Inherit if self.try_inherit(base, at) => self.take(base, at),
-            NextStep::Inherit if self.table.at(at).drift.stray => {
-                self.start_transition(base, at, HookAction::Down, Reason::Drift);
+            NextStep::Inherit => {
+                if self.try_inherit(base, at) {
+                    self.take(base, at);
+                } else if self.table.at(at).drift.stray {
+                    self.start_transition(base, at, HookAction::Down, Reason::Drift);
+                } else {
+                    self.cancel_acquisition(base, at);
+                }
             }
-            NextStep::Inherit => self.cancel_acquisition(base, at),
             NextStep::Claim => base.leases.request_lease(&mut base.cx, at),
             NextStep::Keep => {
                 self.table.at_mut(at).holding.unwanted_since = None;
@@ -166,11 +197,13 @@ impl Items {
             }
             return self.wait_to_take(base, at, wait);
         }
+
         debug_assert!(
             base.leases.is_leased(&base.cx, at, base.cx.now),
             "R3: an item that needs a lease is not taken without one"
         );
         self.report_taken_anyway(base, at);
+
         let item = self.table.at(at);
         let reason = match item.state {
             ItemState::Acquiring if item.hooks.deferred_since.is_some() => item.reason,
@@ -182,12 +215,15 @@ impl Items {
 
     /// Keeps an item here, unless another server has it too and this one has to release it.
     fn keep(&mut self, base: &mut LowerLayers, at: ItemRef) {
-        let wanted = self.assigned_holders(base, at).contains(&base.cx.config.me);
         if self.table.at(at).hooks.exhausted {
             return self.start_transition(base, at, HookAction::Down, Reason::HookFailed);
-        } else if base.needs_lease(at) {
+        }
+        // A lease already guarantees that nobody else has the item.
+        if base.needs_lease(at) {
             return self.maintain(base, at);
         }
+
+        let wanted = self.assigned_holders(base, at).contains(&base.cx.config.me);
         if self.resolve_duplicate_holders(base, at) {
             let by_config = wanted || self.is_stranded_by_skew(base, at);
             let reason = if by_config { Reason::OtherConfig } else { self.placement_reason(base, at) };
@@ -216,6 +252,7 @@ impl Items {
                 return self.stop_announcing(base, at);
             }
         }
+
         self.table.at_mut(at).hooks.failures = 0;
         self.start_transition(base, at, HookAction::Down, Reason::Shutdown);
     }

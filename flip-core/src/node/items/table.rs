@@ -1,6 +1,6 @@
-//! The item table: this node's state for each item of the config ([`LocalItem`]), and the placement,
-//! hooks and work queue that all items share ([`ItemTable`]). It only stores state; the sibling modules
-//! make the decisions. "Here" means on this node.
+//! The item table: this node's state for each item of the config ([`LocalItem`]), and the
+//! placement, hooks and work queue that all items share ([`ItemTable`]). It only stores state; the
+//! sibling modules make the decisions. "Here" means on this node.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::OnceLock;
@@ -10,10 +10,11 @@ use crate::base::event::{ItemState, Reason};
 use crate::base::id::{ItemId, ItemRef, ServerHash};
 use crate::base::time::Time;
 use crate::catalog::balance::awaits_first_round;
+use crate::config::Config;
 use crate::config::index_map::IndexMap;
-use crate::config::{Config, System};
 use crate::io::HookAction;
 use crate::node::items::announce::AnnouncementReport;
+use crate::node::items::duplicate_holders::DuplicateHolder;
 use crate::node::items::holder_probe::{HolderProbe, ObservedHolder};
 use crate::node::items::monitor::MonitorState;
 use crate::node::items::post::PendingPostHooks;
@@ -55,7 +56,8 @@ pub(crate) struct ItemTable {
     pub(crate) facts_dirty: bool,
     /// When the facts were last published because of such a change.
     pub(crate) facts_published_at: Option<Time>,
-    /// Since placement was computed, the fitness of this node has changed, or a state that it depends on.
+    /// Since placement was computed, the fitness of this node has changed, or a state that it
+    /// depends on.
     pub(crate) placement_dirty: bool,
     /// With a quorum, placement was computed and every item had a step, at least once.
     pub(crate) placed: bool,
@@ -125,7 +127,8 @@ pub(crate) struct HookRuns {
     pub(crate) failures: u32,
     /// How many times in a row the item became `Failing` here after failures of hooks.
     pub(crate) give_up_count: u32,
-    /// How many commands of `flip run` have lately failed right after their start, and when the last did.
+    /// How many commands of `flip run` have lately failed right after their start, and when the
+    /// last did.
     pub(crate) command_failures: Option<(u32, Time)>,
     /// The error of the last hook that failed, until one succeeds.
     pub(crate) error: Option<String>,
@@ -167,9 +170,8 @@ pub(crate) struct HoldingState {
     pub(crate) unwanted_since: Option<Time>,
     /// The server that last asked for the item, and when.
     pub(crate) requested_by: Option<(ServerHash, Time)>,
-    /// Some if another server has the item too, with the time since which such a server has been
-    /// heard.
-    pub(crate) duplicate_holder: Option<Option<Time>>,
+    /// Some if another server has the item too.
+    pub(crate) duplicate_holder: Option<DuplicateHolder>,
     /// The hook of such a server may have taken the item away from this host, as where a cloud
     /// routes an address to one host.
     pub(crate) maybe_displaced: bool,
@@ -202,8 +204,10 @@ pub(crate) struct DriftState {
     pub(crate) adopted: bool,
     /// The item is here, though it should not be.
     pub(crate) stray: bool,
-    /// How many times in a row something other than flip changed the item, and when it last did.
-    pub(crate) drifts: (u32, Time),
+    /// How many times in a row something other than flip changed the item.
+    pub(crate) times: u32,
+    /// When it last did.
+    pub(crate) last_at: Time,
 }
 
 impl Default for LocalItem {
@@ -223,7 +227,7 @@ impl LocalItem {
             acquisition: AcquisitionState::default(),
             holding: HoldingState::default(),
             announcement: AnnouncementState::default(),
-            drift: DriftState { adopted: false, stray: false, drifts: (0, now) },
+            drift: DriftState { adopted: false, stray: false, times: 0, last_at: now },
             monitor: MonitorState::default(),
             previous_owner: None,
             decided: false,
@@ -255,9 +259,7 @@ fn reindex_items(
     config: &Config,
     now: Time,
 ) -> Vec<Vec<ItemSlot>> {
-    let fresh = || ItemSlot { newly_added: true, ..ItemSlot::new(now) };
-    let rows = config.systems.iter().map(|system| system.items.iter().map(|_| fresh()).collect());
-    let mut items: Vec<Vec<_>> = rows.collect();
+    let mut items = slots_for(config, || ItemSlot { newly_added: true, ..ItemSlot::new(now) });
 
     for (system, row) in before.into_iter().enumerate() {
         for (item, known) in row.into_iter().enumerate() {
@@ -269,17 +271,21 @@ fn reindex_items(
     items
 }
 
+/// Returns a new slot for each item, by system.
+fn slots_for(config: &Config, new: impl Fn() -> ItemSlot) -> Vec<Vec<ItemSlot>> {
+    config.systems.iter().map(|system| system.items.iter().map(|_| new()).collect()).collect()
+}
+
+fn empty_placement(config: &Config) -> Vec<Vec<HolderList>> {
+    config.systems.iter().map(|system| vec![HolderList::new(); system.items.len()]).collect()
+}
+
 impl ItemTable {
     /// Returns the table for a config, with no item here.
     pub(crate) fn new(config: &Config, now: Time) -> Self {
-        let row = |system: &System| system.items.iter().map(|_| ItemSlot::new(now)).collect();
         Self {
-            items: config.systems.iter().map(row).collect(),
-            placement: config
-                .systems
-                .iter()
-                .map(|system| vec![HolderList::new(); system.items.len()])
-                .collect(),
+            items: slots_for(config, || ItemSlot::new(now)),
+            placement: empty_placement(config),
             homes: (0..config.systems.len()).map(|system| placement::homes(config, system)).collect(),
             awaits_homes: config.systems.iter().map(awaits_first_round).collect(),
             next_hook_id: 1,
@@ -317,26 +323,29 @@ impl ItemTable {
             adopting: _,
             member_batch: _,
         } = self;
+
         if !to.keeps_items() {
             *items = reindex_items(std::mem::take(items), to, config, now);
             *not_in_standby = not_in_standby.iter().filter_map(|at| to.item(*at)).collect();
         }
         if !to.keeps_servers() {
-            let touched = items.iter_mut().flatten().filter_map(|slot| slot.local.as_mut());
-            touched.for_each(|item| item.reindex(to));
+            for item in items.iter_mut().flatten().filter_map(|slot| slot.local.as_mut()) {
+                item.reindex(to);
+            }
         }
 
         assignments.take();
-        *placement =
-            config.systems.iter().map(|system| vec![HolderList::new(); system.items.len()]).collect();
+        *placement = empty_placement(config);
         *homes = (0..config.systems.len()).map(|system| placement::homes(config, system)).collect();
         *awaits_homes = config.systems.iter().map(awaits_first_round).collect();
+
         debug_assert!(
             hooks.values().all(|(at, _)| to.item(*at).is_some()),
             "an item with a running hook must stay in the config"
         );
         let running = std::mem::take(hooks).into_iter();
         *hooks = running.filter_map(|(id, (at, action))| Some((id, (to.item(at)?, action)))).collect();
+
         post_hooks.reindex(to, config.systems.len());
         queue.reindex(to, config.systems.len());
     }
@@ -408,12 +417,15 @@ impl ItemTable {
     /// Returns whether everything that is wanted here was placed and tried, and no hook runs. Only
     /// the items for which `counts` is true matter.
     pub(crate) fn is_settled(&self, counts: impl Fn(ItemRef) -> bool) -> bool {
-        let untried = |item: &LocalItem| item.state == ItemState::Acquiring && item.hooks.failures == 0;
+        if !self.placed || self.stale || self.hooks.values().any(|(at, _)| counts(*at)) {
+            return false;
+        }
 
-        self.placed
-            && !self.stale
-            && !self.hooks.values().any(|(item, _)| counts(*item))
-            && !self.not_in_standby.iter().any(|at| untried(self.at(*at)) && counts(*at))
+        let has_untried = self.not_in_standby.iter().any(|at| {
+            let item = self.at(*at);
+            item.state == ItemState::Acquiring && item.hooks.failures == 0 && counts(*at)
+        });
+        !has_untried
     }
 
     /// Returns the hook that runs on an item.

@@ -47,9 +47,6 @@ impl Items {
 
     fn has_holders(&self, base: &LowerLayers, system: usize) -> bool {
         let LowerLayers { cx, members, gossip, .. } = base;
-        let is_held =
-            |state| matches!(state, ItemState::Acquiring | ItemState::Active | ItemState::Releasing);
-
         let mut own = self.table.not_in_standby.iter().filter(|at| at.system == system);
         if own.any(|at| is_held(self.item_state(*at).0)) {
             return true;
@@ -61,6 +58,10 @@ impl Items {
             states.any(|(state, _)| is_held(state))
         })
     }
+}
+
+const fn is_held(state: ItemState) -> bool {
+    matches!(state, ItemState::Acquiring | ItemState::Active | ItemState::Releasing)
 }
 
 fn has_members(base: &LowerLayers, system: usize) -> bool {

@@ -1,5 +1,5 @@
-//! A lease covers the addresses that its item had when it was claimed, whatever the config calls them
-//! later (rule R13). An address is identified without its prefix length and its interface.
+//! A lease covers the addresses that its item had when it was claimed, whatever the config calls
+//! them later (rule R13). An address is identified without its prefix length and its interface.
 //!
 //! ```text
 //!  Claim.items:  (item, counter) (address, 0) (address, 0) (item, counter) (address, 0) …
@@ -7,8 +7,8 @@
 //!
 //! A claim names its addresses, and a voter promises each address under one item at a time. So the
 //! rule holds whichever configs the two claimants and the voter run, and across their restarts. No
-//! claim has the counter 0. Release a547dcd skips these entries as unknown items and sends none: for
-//! its claims, the voter takes the addresses from its own config.
+//! claim has the counter 0. Release a547dcd skips these entries as unknown items and sends none:
+//! for its claims, the voter takes the addresses from its own config.
 //!
 //! An item without a lease asks no voter. It waits while this node knows of a lease that may still
 //! cover one of its addresses: see [`NodeLeases::former_holder`].
@@ -83,6 +83,10 @@ fn sorted_addresses(config: &Config, which: impl Fn(&Item) -> bool) -> Vec<IpAdd
     addresses
 }
 
+fn is_leased(item: &Item) -> bool {
+    !item.retired && item.policy.isolated == IsolationPolicy::Drop
+}
+
 fn ambiguous_addresses(config: &Config) -> BTreeSet<IpAddr> {
     let all = sorted_addresses(config, |_| true);
     all.windows(2).filter(|pair| pair[0] == pair[1]).map(|pair| pair[0]).collect()
@@ -118,9 +122,12 @@ impl NodeLeases {
             if addresses.len() < limits::CLAIMS_PER_DATAGRAM {
                 entries.extend(addresses.into_iter().map(|id| (id, ADDRESS_ENTRY)));
             }
+
             let token = self.tokens[*position].proposed;
-            match parts.last_mut().filter(|(last, _)| *last == token) {
-                Some((_, part)) if part.len() + entries.len() <= limits::CLAIMS_PER_DATAGRAM => {
+            match parts.last_mut() {
+                Some((last, part))
+                    if *last == token && part.len() + entries.len() <= limits::CLAIMS_PER_DATAGRAM =>
+                {
                     part.extend(entries);
                 }
                 _ => parts.push((token, entries)),
@@ -145,17 +152,24 @@ impl NodeLeases {
         if let Some(wait) = rivals.map(|other| self.voter.promised_for(other, cx.now)).max() {
             return ClaimDecision::Refused(wait);
         }
+
         let decision = self.voter.claim((position, id), by, epoch, lease, cx.now);
-        if decision != ClaimDecision::Granted {
-            return decision;
+        if decision == ClaimDecision::Granted {
+            self.record_addresses(cx, id, PromisedAddresses { ids, assumed });
         }
+        decision
+    }
+
+    /// Replaces the addresses that are promised under an item.
+    fn record_addresses(&mut self, cx: &Ctx, id: ItemId, addresses: PromisedAddresses) {
         let LeasedAddresses { items, promised, .. } = &mut self.addresses;
         for address in promised.remove(&id).into_iter().flat_map(|before| before.ids) {
             if items.get(&address) == Some(&id) {
                 items.remove(&address);
             }
         }
-        for address in &ids {
+
+        for address in &addresses.ids {
             // A renewal would revive the expired promise of the address's former item.
             if let Some(former) = items.insert(*address, id)
                 && let Some(other) = cx.item_index.find(former)
@@ -164,10 +178,10 @@ impl NodeLeases {
                 self.voter.forget(other, former);
             }
         }
-        if !ids.is_empty() {
-            promised.insert(id, PromisedAddresses { ids, assumed });
+
+        if !addresses.ids.is_empty() {
+            promised.insert(id, addresses);
         }
-        decision
     }
 
     /// Returns the position of the item under which this voter has promised an address now.
@@ -185,16 +199,19 @@ impl NodeLeases {
     /// Records which addresses have left the `drop` items of `old`, and forgets what is over.
     /// `wanted` is the new config without leftovers.
     pub(crate) fn track_addresses(&mut self, cx: &Ctx, old: &Config, wanted: &Config) {
-        let until = cx.now + quarantine_duration(self.longest_promise.lease().max(old.lease));
         let LeasedAddresses { items, promised, ambiguous, vacated } = &mut self.addresses;
         items.retain(|_, id| cx.item_index.find(*id).is_some());
         promised.retain(|id, _| cx.item_index.find(*id).is_some());
-        *ambiguous = ambiguous_addresses(wanted);
         vacated.retain(|_, until| cx.now < *until);
-        let is_leased = |item: &Item| !item.retired && item.policy.isolated == IsolationPolicy::Drop;
+        *ambiguous = ambiguous_addresses(wanted);
+
+        let until = cx.now + quarantine_duration(self.longest_promise.lease().max(old.lease));
         let leased = sorted_addresses(wanted, is_leased);
-        let gone = sorted_addresses(old, is_leased).into_iter();
-        vacated.extend(gone.filter(|address| leased.binary_search(address).is_err()).map(|it| (it, until)));
+        for address in sorted_addresses(old, is_leased) {
+            if leased.binary_search(&address).is_err() {
+                vacated.insert(address, until);
+            }
+        }
     }
 
     /// Returns a server that may still have an address of an item without a lease, under the lease
@@ -215,12 +232,14 @@ impl NodeLeases {
     ) -> Option<usize> {
         let addresses = || self.addresses.of(cx, at);
         addresses().next()?;
+
         if !self.addresses.items.is_empty()
             && let Some(position) =
                 addresses().find_map(|address| self.covering_promise(cx, members, address_id(address), now))
         {
             return self.voter.promised_to(position, now);
         }
+
         let wait = quarantine_duration(self.longest_promise.lease().max(cx.config.lease));
         let is_vacated =
             addresses().any(|address| self.addresses.vacated.get(&address).is_some_and(|until| now < *until));
@@ -229,21 +248,34 @@ impl NodeLeases {
         if !is_vacated && !may_have_missed_it {
             return None;
         }
-        let has_granted = !self.longest_promise.lease().is_zero();
-        let may_be_leased = |id: &ItemId| {
-            cx.find_item(*id).is_none_or(|other| cx.isolation_policy(other) == IsolationPolicy::Drop)
-        };
+
         cx.others().find(|server| {
             let record = members.view.get(*server);
-            let is_gone =
-                record.life == Liveness::Left || record.life == Liveness::Down && now >= record.since + wait;
-            let facts = gossip.facts.of(*server);
-            // The quorum and a verdict may come before the item list that other servers pass on.
-            let has_run = record.life == Liveness::Unknown || record.generation > 0;
-            let lacks_facts = facts.generation == 0 && has_run && !members.view.is_up(*server) && has_granted;
+            let is_gone = record.life == Liveness::Left
+                || (record.life == Liveness::Down && now >= record.since + wait);
             !is_gone
                 && !runs_this_config(members, *server)
-                && (is_vacated || lacks_facts || facts.held.keys().any(may_be_leased))
+                && (is_vacated || self.may_have_held_lease(cx, members, gossip, *server))
         })
+    }
+
+    /// Returns whether a server's last item list has an item that may have had a lease, or is
+    /// missing although this voter has granted leases before.
+    fn may_have_held_lease(&self, cx: &Ctx, members: &Membership, gossip: &Gossip, server: usize) -> bool {
+        let record = members.view.get(server);
+        let facts = gossip.facts.of(server);
+
+        // The quorum and a verdict may come before the item list that other servers pass on.
+        let has_run = record.life == Liveness::Unknown || record.generation > 0;
+        let lacks_facts = facts.generation == 0 && has_run && !members.view.is_up(server);
+        let has_granted = !self.longest_promise.lease().is_zero();
+        if lacks_facts && has_granted {
+            return true;
+        }
+
+        facts
+            .held
+            .keys()
+            .any(|id| cx.find_item(*id).is_none_or(|at| cx.isolation_policy(at) == IsolationPolicy::Drop))
     }
 }

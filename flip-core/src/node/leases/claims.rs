@@ -1,8 +1,9 @@
-//! Acquires and releases the lease of a single item. A holder sends a *claim* to the voters, each voter
-//! *grants* or refuses it, and the grants of a quorum are a lease.
+//! Acquires and releases the lease of a single item. A holder sends a *claim* to the voters, each
+//! voter *grants* or refuses it, and the grants of a quorum are a lease.
 //!
-//! A claim has a unique epoch (rule R1), a voter promises an item to one server at a time (R2), and the
-//! release is sent only after the item is down (R8). Items are named by their position in the item index.
+//! A claim has a unique epoch (rule R1), a voter promises an item to one server at a time (R2), and
+//! the release is sent only after the item is down (R8). Items are named by their position in the
+//! item index.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,13 +16,16 @@ use crate::base::quorum::majority;
 use crate::base::time::Time;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::leases::addresses::{ADDRESS_ENTRY, ItemClaim};
-use crate::node::leases::{FAST_RETRY_INTERVAL, NodeLeases, PendingClaim, RELEASE_TRANSMISSIONS};
+use crate::node::leases::{
+    FAST_RETRY_INTERVAL, NodeLeases, PendingClaim, PendingRelease, RELEASE_TRANSMISSIONS,
+};
 use crate::node::membership::Membership;
 use crate::rules::lease::{ClaimDecision, ClaimEpoch, ClaimResponse, max_requested_lease};
 use crate::wire::message::{Claim, Grant, LeaseRelease, Message};
 use crate::wire::voters::VoterMessage;
 
-/// The pause between two attempts of a claim doubles after this many, from a tick to a quarter of a lease.
+/// The pause between two attempts of a claim doubles after this many, from a tick to a quarter of a
+/// lease.
 const ATTEMPTS_PER_DOUBLING: u32 = 4;
 const MAX_DOUBLINGS: u32 = 3;
 
@@ -59,11 +63,14 @@ impl NodeLeases {
     /// holders, which announce it again so that clients switch to them (K4), and to the voters if
     /// it ends a claim. `counter` is that of the claim, or 0 if there was none.
     pub(crate) fn queue_release(&mut self, cx: &mut Ctx, id: ItemId, counter: u32) {
-        match self.pending_releases.last_mut() {
-            Some((items, RELEASE_TRANSMISSIONS)) if items.len() < limits::CLAIMS_PER_DATAGRAM => {
-                items.push((id.0, counter))
-            }
-            _ => self.pending_releases.push((vec![(id.0, counter)], RELEASE_TRANSMISSIONS)),
+        if let Some(last) = self.pending_releases.last_mut()
+            && last.is_unsent()
+            && last.items.len() < limits::CLAIMS_PER_DATAGRAM
+        {
+            last.items.push((id.0, counter));
+        } else {
+            let items = vec![(id.0, counter)];
+            self.pending_releases.push(PendingRelease { items, transmissions_left: RELEASE_TRANSMISSIONS });
         }
         cx.timers.set_earlier(NodeTimer::Lease, cx.now + self.tick_interval());
     }
@@ -74,17 +81,20 @@ impl NodeLeases {
         let session = self.holder.session();
         let releases = std::mem::take(&mut self.pending_releases);
         debug_assert_eq!(releases.len(), holders.len(), "each release needs its list of holders");
-        for ((items, transmissions), holders) in releases.iter().zip(holders) {
+
+        for (PendingRelease { items, transmissions_left }, holders) in releases.into_iter().zip(holders) {
             let mut receivers = holders.clone();
             if items.iter().any(|(_, counter)| *counter > 0) {
                 receivers.extend(cx.lease_granters());
             }
             receivers.remove(&cx.config.me);
+
             for server in receivers {
                 cx.send(server, &Message::Release(LeaseRelease { session, items: items.clone() }));
             }
-            if *transmissions > 1 {
-                self.pending_releases.push((items.clone(), transmissions - 1));
+            if transmissions_left > 1 {
+                self.pending_releases
+                    .push(PendingRelease { items, transmissions_left: transmissions_left - 1 });
             }
         }
     }
@@ -94,32 +104,50 @@ impl NodeLeases {
     pub(crate) fn send_claims(&mut self, cx: &mut Ctx, members: &Membership) {
         let due = self.take_due_claims(cx, members);
         self.draw_token(cx, &due);
-        let claimed: Vec<_> =
-            if self.voters_to_resync.is_empty() { Vec::new() } else { self.holder.claimed().collect() };
-        for voter in std::mem::take(&mut self.voters_to_resync) {
-            self.claim_from(cx, members, voter, &claimed);
+
+        if !self.voters_to_resync.is_empty() {
+            let claimed: Vec<_> = self.holder.claimed().collect();
+            for voter in std::mem::take(&mut self.voters_to_resync) {
+                self.claim_from(cx, members, voter, &claimed);
+            }
         }
         if due.is_empty() {
             return;
         }
+
         for voter in cx.lease_granters() {
-            let lacks = |at: &usize| !self.holder.has(voter, *at) || self.tokens[*at].awaits(voter, cx.now);
-            let missing: Vec<_> = due.iter().copied().filter(lacks).collect();
+            let missing: Vec<_> = due
+                .iter()
+                .copied()
+                .filter(|at| !self.holder.has(voter, *at) || self.tokens[*at].awaits(voter, cx.now))
+                .collect();
             self.claim_from(cx, members, voter, &missing);
         }
-        // A claim that all voters granted is not sent again. One that a quorum granted is sent rarely,
-        // and when a voter's quarantine ends: the next voter may restart right after that.
+        self.slow_down_granted_claims(cx);
+    }
+
+    /// Stops sending the claims that all voters have granted. One that a quorum has granted is sent
+    /// rarely, and when a voter's quarantine ends: the next voter may restart right after that.
+    fn slow_down_granted_claims(&mut self, cx: &Ctx) {
         let voters = if cx.voting.is_legacy() { cx.config.voters.clone() } else { cx.lease_granters() };
-        let slow_retry = self.lease / 4;
-        let holder = &self.holder;
         let has_token = |at: usize| cx.voting.set().is_none() || self.tokens[at].confirmed.is_some();
-        self.pending_claims.retain(|at, _| !has_token(*at) || !voters.iter().all(|to| holder.has(*to, *at)));
-        for (at, pending) in self.pending_claims.iter_mut().filter(|(at, _)| has_token(**at)) {
-            if holder.deadline(*at).is_some_and(|deadline| deadline > cx.now) && pending.retry_at > cx.now {
-                let refused_until = pending.refused_until.filter(|until| *until > cx.now);
-                let retry_at = refused_until.into_iter().fold(cx.now + slow_retry, Time::min);
-                pending.retry_at = pending.retry_at.max(retry_at);
+        self.pending_claims.retain(|at, _| {
+            let is_complete = has_token(*at) && voters.iter().all(|voter| self.holder.has(*voter, *at));
+            !is_complete
+        });
+
+        for (at, pending) in &mut self.pending_claims {
+            let is_leased =
+                has_token(*at) && self.holder.deadline(*at).is_some_and(|deadline| deadline > cx.now);
+            if !is_leased || pending.retry_at <= cx.now {
+                continue;
             }
+
+            let mut retry_at = cx.now + self.lease / 4;
+            if let Some(refused_until) = pending.refused_until.filter(|until| *until > cx.now) {
+                retry_at = retry_at.min(refused_until);
+            }
+            pending.retry_at = pending.retry_at.max(retry_at);
         }
     }
 
@@ -166,8 +194,9 @@ impl NodeLeases {
         due
     }
 
-    /// Returns the earliest time for more claims, if the voters have many holders. Each of these then has one
-    /// batch under way, so that voters which fall behind get fewer claims instead of more.
+    /// Returns the earliest time for more claims, if the voters have many holders. Each of these
+    /// then has one batch under way, so that voters which fall behind get fewer claims instead of
+    /// more.
     pub(crate) fn next_claim_batch(&self, cx: &Ctx, members: &Membership) -> Option<Time> {
         let pause = if self.has_claim_answers(cx) {
             self.quorum_round_trip(cx).max(FAST_RETRY_INTERVAL)
@@ -180,32 +209,41 @@ impl NodeLeases {
 
     /// Returns whether a majority of the voters has answered the last claims that it got.
     fn has_claim_answers(&self, cx: &Ctx) -> bool {
-        let is_silent = |voter: &&usize| {
-            **voter != cx.config.me && self.renewals.get(*voter).is_some_and(|it| it.claims_sent_at.is_some())
-        };
         let voters = &cx.config.voters;
-        voters.len() - voters.iter().filter(is_silent).count() >= majority(voters.len())
+        let answered = voters.iter().filter(|voter| {
+            **voter == cx.config.me
+                || self.renewals.get(*voter).is_none_or(|renewal| renewal.claims_sent_at.is_none())
+        });
+        answered.count() >= majority(voters.len())
     }
 
     /// Claims items from a voter, which may be this node.
     pub(crate) fn claim_from(&mut self, cx: &mut Ctx, members: &Membership, voter: usize, items: &[usize]) {
         let mut items: Vec<_> = items.iter().copied().filter(|at| self.may_ask(cx, voter, *at)).collect();
         items.sort_by_key(|at| self.tokens[*at].proposed);
+
         if voter == cx.config.me {
             self.claim_from_self(cx, members, &items);
+            // The claims are decided now, so only the votes on their tokens are left.
             items.retain(|at| self.tokens[*at].proposed.is_some());
         }
+
         let parts = self.claim_entries(cx, &items);
         if parts.is_empty() {
             return;
         }
-        let (session, sent, lease_ms) = (self.holder.session(), cx.now.as_nanos(), self.lease_ms());
-        for (token, items) in parts {
-            let claim = Claim { electorate: cx.voters_hash, session, sent, lease_ms, items };
-            match cx.voting.claim_target(voter) {
-                _ if voter == cx.config.me => self.vote_on_token(cx, voter, &claim, token),
-                Some((set, disk)) => cx.send_to_voter(voter, &VoterMessage::Claim(set, disk, token, claim)),
-                None => cx.send(voter, &Message::Claim(claim)),
+
+        let session = self.holder.session();
+        let sent = cx.now.as_nanos();
+        let lease_ms = self.lease_ms();
+        for (token, entries) in parts {
+            let claim = Claim { electorate: cx.voters_hash, session, sent, lease_ms, items: entries };
+            if voter == cx.config.me {
+                self.vote_on_token(cx, voter, &claim, token);
+            } else if let Some((set, disk)) = cx.voting.claim_target(voter) {
+                cx.send_to_voter(voter, &VoterMessage::Claim(set, disk, token, claim));
+            } else {
+                cx.send(voter, &Message::Claim(claim));
             }
         }
         self.renewals.entry(voter).or_default().claims_sent_at = Some(cx.now);
@@ -217,6 +255,7 @@ impl NodeLeases {
         if !items.is_empty() {
             self.store_lease(cx, self.lease);
         }
+
         for at in items {
             let Some(epoch) = self.holder.epoch(*at) else { continue };
             self.detach(*at);
@@ -230,14 +269,18 @@ impl NodeLeases {
                 ClaimDecision::Refused(wait) => (ClaimResponse::Refused, Some(wait)),
                 ClaimDecision::Stale => (ClaimResponse::Refused, None),
             };
+
             cx.history.record_claim_response(id, cx.hash_of(me), retry_after, cx.now);
             self.holder.answered(me, (*at, id), epoch.counter, cx.now, answer, cx.now);
             self.note_grant(*at, answer, cx.now);
-            if let Some((pending, wait)) = self.pending_claims.get_mut(at).zip(retry_after) {
-                pending.note_refusal(wait, cx.now);
+
+            if let Some(wait) = retry_after
+                && let Some(pending) = self.pending_claims.get_mut(at)
+            {
+                let refused_until = pending.note_refusal(wait, cx.now);
                 // The quorum may lack only this vote, and then no other refusal brings the retry
                 // forward.
-                pending.retry_at = pending.refused_until.into_iter().fold(pending.retry_at, Time::min);
+                pending.retry_at = pending.retry_at.min(refused_until);
                 cx.timers.set_earlier(NodeTimer::Lease, pending.retry_at);
             }
             cx.changes.step_items.push(id);
@@ -259,19 +302,20 @@ impl NodeLeases {
         // The other grants may be on their way.
         let slowest = self.renewals.values().map(|renewal| renewal.round_trip).max().unwrap_or_default();
         let timeout = self.lease / 4 + 2 * slowest;
-        let is_split = |at: usize, pending: &PendingClaim| {
-            pending.first_granted_at.is_some_and(|since| now.since(since) > timeout)
+
+        let split = self.pending_claims.iter().filter_map(|(&at, pending)| {
+            let is_split = pending.first_granted_at.is_some_and(|since| now.since(since) > timeout)
                 && !self.kernel_lifetimes.contains_key(&at)
                 && self.holder.epoch(at).is_some()
-                && self.holder.deadline(at).is_none_or(|deadline| deadline <= now)
-        };
-        let split = self.pending_claims.iter().filter_map(|(at, claim)| is_split(*at, claim).then_some(*at));
+                && self.holder.deadline(at).is_none_or(|deadline| deadline <= now);
+            is_split.then_some(at)
+        });
         let lapsed = self.shared.detached().iter().copied().filter(|at| self.tokens[*at].has_lapsed(now));
         split.chain(lapsed).collect()
     }
 
-    /// Gives up claims, and claims the items again after a random pause. They share it, so that they stay in
-    /// the same datagrams.
+    /// Gives up claims, and claims the items again after a random pause. They share it, so that
+    /// they stay in the same datagrams.
     pub(crate) fn back_off_claims(&mut self, cx: &mut Ctx, items: &[ItemRef]) {
         if items.is_empty() {
             return;
@@ -308,26 +352,31 @@ impl NodeLeases {
         if claim.items.len() > limits::CLAIMS_PER_DATAGRAM {
             return;
         }
+
         let lease = Duration::from_millis(u64::from(claim.lease_ms)).min(limits::MAX_LEASE_TTL);
         if lease > max_requested_lease(&cx.config) {
             // The claimant has another config, which the catalog has not brought yet.
             self.extend_quarantine(cx, lease);
         }
         self.store_lease(cx, lease);
+
         let mut grant =
             Grant { session: claim.session, sent: claim.sent, granted: Vec::new(), refused: Vec::new() };
         for entries in claim.items.chunk_by(|_, (_, counter)| *counter == ADDRESS_ENTRY) {
             let [(id, counter), addresses @ ..] = entries else { continue };
             let Some(at) = cx.item_index.find(ItemId(*id)) else { continue };
+
             let epoch = ClaimEpoch { session: claim.session, counter: *counter };
             let addresses = addresses.iter().map(|(address, _)| *address).collect();
             let item = ItemClaim { position: at, by: from, epoch, lease, addresses };
             let must_wait = succession == Succession::OtherHost
                 && self.voter.is_promised_to_earlier_run(at, from, claim.session, cx.now);
-            let decision = match must_wait {
-                true => ClaimDecision::Refused(self.voter.promised_for(at, cx.now)),
-                false => self.decide_claim(cx, members, item),
+            let decision = if must_wait {
+                ClaimDecision::Refused(self.voter.promised_for(at, cx.now))
+            } else {
+                self.decide_claim(cx, members, item)
             };
+
             match decision {
                 ClaimDecision::Granted => {
                     cx.counters.leases.granted += 1;
@@ -346,46 +395,63 @@ impl NodeLeases {
 
     /// Handles a voter's answer to a claim of this node.
     pub(crate) fn on_grant(&mut self, cx: &mut Ctx, voter: usize, grant: &Grant) {
-        if grant.session != self.holder.session() || Time::from_nanos(grant.sent) < self.disks_changed_at {
+        let sent = Time::from_nanos(grant.sent);
+        if grant.session != self.holder.session() || sent < self.disks_changed_at {
             return;
         }
-        let sent = Time::from_nanos(grant.sent);
         self.note_round_trip(voter, sent, cx.now);
         self.renewals.entry(voter).or_default().claims_sent_at = None;
 
         for &(id, counter) in &grant.granted {
-            let Some(at) = cx.item_index.find(ItemId(id)) else { continue };
+            let id = ItemId(id);
+            let Some(at) = cx.item_index.find(id) else { continue };
             self.detach(at);
-            self.holder.answered(voter, (at, ItemId(id)), counter, sent, ClaimResponse::Granted, cx.now);
-            self.note_grant(at, ClaimResponse::Granted, cx.now);
-            self.follow_token(cx, at);
-            cx.history.record_claim_response(ItemId(id), cx.hash_of(voter), None, cx.now);
-            cx.counters.leases.got += 1;
-            cx.changes.step_items.push(ItemId(id));
-            let awaits_new_voters = cx.voting.former.is_some() && self.holder.deadline(at) <= Some(cx.now);
-            if awaits_new_voters && self.holder.has_former_quorum(at, cx.now) {
-                self.expedite_claim(cx, ItemId(id));
-            }
+            self.holder.answered(voter, (at, id), counter, sent, ClaimResponse::Granted, cx.now);
+            self.on_item_granted(cx, voter, at);
         }
+
         for &(id, counter, wait_ms) in &grant.refused {
-            let Some(at) = cx.item_index.find(ItemId(id)) else { continue };
+            let id = ItemId(id);
+            let Some(at) = cx.item_index.find(id) else { continue };
             self.detach(at);
-            self.holder.answered(voter, (at, ItemId(id)), counter, sent, ClaimResponse::Refused, cx.now);
-            cx.counters.leases.denied += 1;
-            cx.changes.step_items.push(ItemId(id));
-            let wait = Duration::from_millis(wait_ms.into());
-            cx.history.record_claim_response(ItemId(id), cx.hash_of(voter), Some(wait), cx.now);
-            if self.holder.epoch(at).is_some() {
-                let retry_at = cx.now + wait.min(self.lease / 16);
-                let pending = self.pending_claims.entry(at).or_insert(PendingClaim::new(retry_at));
-                pending.note_refusal(wait, cx.now);
-                if pending.fast_retries == 0 {
-                    let refused_until = pending.refused_until.unwrap_or(pending.retry_at);
-                    pending.retry_at = pending.retry_at.min(refused_until).max(retry_at);
-                }
-                cx.timers.set_earlier(NodeTimer::Lease, pending.retry_at);
-            }
+            self.holder.answered(voter, (at, id), counter, sent, ClaimResponse::Refused, cx.now);
+            self.on_item_refused(cx, voter, at, Duration::from_millis(wait_ms.into()));
         }
+    }
+
+    fn on_item_granted(&mut self, cx: &mut Ctx, voter: usize, at: usize) {
+        let id = cx.item_index.id(at);
+        self.note_grant(at, ClaimResponse::Granted, cx.now);
+        self.follow_token(cx, at);
+
+        cx.history.record_claim_response(id, cx.hash_of(voter), None, cx.now);
+        cx.counters.leases.got += 1;
+        cx.changes.step_items.push(id);
+
+        // New voters may be asked only once the former ones have granted the item (rule V4).
+        let awaits_new_voters = cx.voting.former.is_some() && self.holder.deadline(at) <= Some(cx.now);
+        if awaits_new_voters && self.holder.has_former_quorum(at, cx.now) {
+            self.expedite_claim(cx, id);
+        }
+    }
+
+    /// Schedules the next attempt of a claim that a voter refuses for the time of `wait`.
+    fn on_item_refused(&mut self, cx: &mut Ctx, voter: usize, at: usize, wait: Duration) {
+        let id = cx.item_index.id(at);
+        cx.history.record_claim_response(id, cx.hash_of(voter), Some(wait), cx.now);
+        cx.counters.leases.denied += 1;
+        cx.changes.step_items.push(id);
+        if !self.is_claimed(at) {
+            return;
+        }
+
+        let earliest = cx.now + wait.min(self.lease / 16);
+        let pending = self.pending_claims.entry(at).or_insert(PendingClaim::new(earliest));
+        let refused_until = pending.note_refusal(wait, cx.now);
+        if pending.fast_retries == 0 {
+            pending.retry_at = pending.retry_at.min(refused_until).max(earliest);
+        }
+        cx.timers.set_earlier(NodeTimer::Lease, pending.retry_at);
     }
 
     /// Handles another server's message that it has released items: ends its claims on them, and

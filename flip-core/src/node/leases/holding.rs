@@ -1,5 +1,5 @@
-//! Decides whether this node may take or keep an item that needs a lease (`"isolated": "drop"`), and starts
-//! and ends its claim. An item is given up a safety margin before its lease expires.
+//! Decides whether this node may take or keep an item that needs a lease (`"isolated": "drop"`),
+//! and starts and ends its claim. An item is given up a safety margin before its lease expires.
 
 use std::time::Duration;
 
@@ -19,8 +19,11 @@ impl NodeLeases {
     pub(crate) fn lease_deadline(&self, cx: &Ctx, at: ItemRef) -> Option<Time> {
         let position = cx.item_index.at(at);
         // Under a voter set, a lease begins with its token and ends with its first gap (V11).
-        let is_held = self.held_until(position).map_or(cx.voting.set().is_none(), |end| cx.now < end);
-        self.holder.deadline(position).filter(|_| is_held)
+        let is_held = match self.held_until(position) {
+            Some(end) => cx.now < end,
+            None => cx.voting.set().is_none(),
+        };
+        if is_held { self.holder.deadline(position) } else { None }
     }
 
     /// Returns how long before its deadline an item is given up. To remove an address takes one
@@ -38,8 +41,10 @@ impl NodeLeases {
 
     /// Returns whether an item has the lease that it needs. True if it needs none.
     pub(crate) fn is_leased(&self, cx: &Ctx, at: ItemRef, now: Time) -> bool {
-        let is_valid = |deadline| now + self.release_margin(cx, at, now) < deadline;
-        cx.isolation_policy(at) != IsolationPolicy::Drop || self.lease_deadline(cx, at).is_some_and(is_valid)
+        if cx.isolation_policy(at) != IsolationPolicy::Drop {
+            return true;
+        }
+        self.lease_deadline(cx, at).is_some_and(|deadline| now + self.release_margin(cx, at, now) < deadline)
     }
 
     /// Returns whether an item may be brought up now. Its lease must last long enough to use it.
@@ -56,6 +61,7 @@ impl NodeLeases {
         if let Some(claim) = self.pending_claims.get(&position).filter(|claim| claim.retry_at > cx.now) {
             return cx.timers.set_earlier(NodeTimer::Item(at), claim.retry_at);
         }
+
         self.holder.claim(position);
         self.shared.insert(position);
         self.pending_claims.insert(position, PendingClaim::new(cx.now));
@@ -65,15 +71,21 @@ impl NodeLeases {
     /// Returns whether this node may run commands that belong to an item, whose state here is
     /// `state`.
     pub(crate) fn lease_status(&self, cx: &Ctx, at: ItemRef, state: ItemState) -> LeaseStatus {
+        if cx.config.systems[at.system].trial {
+            return LeaseStatus::Away;
+        }
+
         let until = match cx.isolation_policy(at) {
             IsolationPolicy::Keep | IsolationPolicy::Take => None,
-            IsolationPolicy::Drop => self.lease_deadline(cx, at),
+            IsolationPolicy::Drop => {
+                // The config may have just changed it to "drop", so that it has no lease yet.
+                let Some(until) = self.lease_deadline(cx, at) else { return LeaseStatus::Away };
+                Some(until)
+            }
         };
+
         let deadline = Deadline { until, lease: self.lease };
         match state {
-            _ if cx.config.systems[at.system].trial => LeaseStatus::Away,
-            // The config has just changed it to "drop", and it has no lease yet.
-            _ if until.is_none() && cx.isolation_policy(at) == IsolationPolicy::Drop => LeaseStatus::Away,
             ItemState::Acquiring => LeaseStatus::Coming(deadline),
             ItemState::Active => LeaseStatus::Here(deadline),
             ItemState::Releasing => LeaseStatus::Leaving(deadline),
@@ -112,6 +124,7 @@ impl NodeLeases {
         self.note_held(cx, position, false);
         self.tokens.0.remove(&position);
         self.shared.remove(position);
+
         let Some(epoch) = self.holder.give_up(position, id) else { return };
         self.voter.release((position, id), cx.config.me, epoch);
         self.queue_release(cx, id, epoch.counter);

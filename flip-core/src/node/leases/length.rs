@@ -19,17 +19,19 @@ pub(super) struct LeaseConditions {
 
 impl LeaseConditions {
     pub(super) fn lease(self, config: &Config) -> Duration {
-        // Each lease that ends moves an item, which adds to the load. Chubby lengthens its leases too.
+        // Each lease that ends moves an item, which adds to the load. Chubby lengthens its leases
+        // too.
         if self.is_overloaded && config.systems.iter().all(System::is_embedded) {
             return (2 * config.lease).min(max_requested_lease(config));
         }
 
         // The kernel alone cannot expire an address in so short a time.
-        let has_leased_addresses =
-            |system: &System| system.release == ReleaseMechanism::Kernel && system.has_leases();
         let is_too_short = !self.is_fenced
             && config.lease < MIN_UNFENCED_LEASE_TTL
-            && config.systems.iter().any(has_leased_addresses);
+            && config
+                .systems
+                .iter()
+                .any(|system| system.release == ReleaseMechanism::Kernel && system.has_leases());
 
         if is_too_short { UNFENCED_LEASE_TTL } else { config.lease }
     }
@@ -49,9 +51,10 @@ impl NodeLeases {
     }
 
     fn set_conditions(&mut self, cx: &mut Ctx, conditions: LeaseConditions) {
-        if std::mem::replace(&mut self.conditions, conditions) == conditions {
+        if self.conditions == conditions {
             return;
         }
+        self.conditions = conditions;
 
         let lease = conditions.lease(&cx.config);
         self.detach_all();

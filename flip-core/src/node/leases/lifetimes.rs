@@ -26,6 +26,7 @@ impl NodeLeases {
         if !cx.released_by_kernel(at) {
             return Some(Lifetime::ENDLESS);
         }
+
         if cx.isolation_policy(at) == IsolationPolicy::Drop {
             let deadline = self.lease_deadline(cx, at)?;
             // Only a node with a fence asks for such short leases.
@@ -34,6 +35,7 @@ impl NodeLeases {
             }
             return lifetime(deadline, now);
         }
+
         Some(match self.orphan_seconds(cx, members, at) {
             Some(seconds) => Lifetime { seconds, latest: None },
             None => Lifetime::ENDLESS,
@@ -74,7 +76,8 @@ impl NodeLeases {
             return;
         }
         let membership = (members.has_quorum, members.view.digest());
-        if std::mem::replace(&mut self.membership, membership) != membership {
+        if self.membership != membership {
+            self.membership = membership;
             cx.timers.set_earlier(NodeTimer::Lease, cx.now + self.tick_interval());
         }
     }
@@ -99,6 +102,7 @@ impl NodeLeases {
         for item in items {
             self.set_lifetime(cx, ItemRef { system, item: *item }, lifetime);
         }
+
         let id = self.next_refresh_id;
         self.next_refresh_id += 1;
         let call = RefreshCall { id, system, items: items.to_vec(), lifetime };

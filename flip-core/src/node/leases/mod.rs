@@ -38,7 +38,7 @@ use crate::wire::voters::TokenVote;
 
 /// Number of times that a release is sent. If all are lost, the item stays reserved until its lease
 /// has ended.
-pub(crate) const RELEASE_TRANSMISSIONS: u32 = 3;
+const RELEASE_TRANSMISSIONS: u32 = 3;
 
 /// Pause between claims on an item that was just released.
 const FAST_RETRY_INTERVAL: Duration = Duration::from_millis(5);
@@ -69,9 +69,7 @@ pub(crate) struct NodeLeases {
     voters_to_resync: BTreeSet<usize>,
     /// By holder, when its next renewal is overdue.
     renewals_expected: BTreeMap<usize, Time>,
-    /// Release messages to send: the item ids with the counters of their claims, and the remaining
-    /// transmissions.
-    pub(crate) pending_releases: Vec<(Vec<(u64, u32)>, u32)>,
+    pub(crate) pending_releases: Vec<PendingRelease>,
     /// How long the kernel keeps each address that is here without a refresh.
     pub(crate) kernel_lifetimes: BTreeMap<usize, KernelLifetime>,
     /// Items whose lease was reported as held.
@@ -107,6 +105,19 @@ pub(crate) struct NodeLeases {
     deferred_votes: Vec<(ServerHash, TokenVote)>,
 }
 
+/// A release message that is still to be sent, or sent again.
+pub(crate) struct PendingRelease {
+    /// The ids of the items, each with the counter of its claim, or 0 if there was none.
+    pub(crate) items: Vec<(u64, u32)>,
+    transmissions_left: u32,
+}
+
+impl PendingRelease {
+    pub(crate) const fn is_unsent(&self) -> bool {
+        self.transmissions_left == RELEASE_TRANSMISSIONS
+    }
+}
+
 /// A claim that not all voters have granted.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PendingClaim {
@@ -128,12 +139,16 @@ impl PendingClaim {
         Self { first_granted_at: None, retry_at, fast_retries: 0, attempts: 0, refused_until: None }
     }
 
-    /// Records a voter's refusal, which lasts for `wait`.
-    fn note_refusal(&mut self, wait: Duration, now: Time) {
+    /// Records a voter's refusal, which lasts for `wait`. Returns when the next refusal ends.
+    fn note_refusal(&mut self, wait: Duration, now: Time) -> Time {
         // The voter has rounded its answer down to milliseconds.
-        let until = now + wait + Duration::from_millis(1);
-        let earlier = self.refused_until.filter(|earlier| *earlier > now);
-        self.refused_until = Some(earlier.map_or(until, |earlier| earlier.min(until)));
+        let mut until = now + wait + Duration::from_millis(1);
+        if let Some(earlier) = self.refused_until.filter(|earlier| *earlier > now) {
+            until = until.min(earlier);
+        }
+
+        self.refused_until = Some(until);
+        until
     }
 }
 
@@ -177,8 +192,9 @@ fn lease_quorum(config: &Config) -> usize {
 /// Returns whether some item needs a lease or has an address with a lifetime.
 fn is_used(config: &Config) -> bool {
     config.systems.iter().any(|system| {
-        system.release == ReleaseMechanism::Kernel && system.orphan.is_some() && !system.items.is_empty()
-            || system.has_leases()
+        let has_lifetimes =
+            system.release == ReleaseMechanism::Kernel && system.orphan.is_some() && !system.items.is_empty();
+        has_lifetimes || system.has_leases()
     })
 }
 
@@ -236,20 +252,24 @@ impl NodeLeases {
     pub(crate) fn explain(&self, cx: &Ctx, at: ItemRef, now: Time) -> LeaseExplanation {
         let position = cx.item_index.at(at);
         let token = &self.tokens[position];
-        let deadline = self.holder.deadline(position).filter(|_| token.proposed.is_none());
+        let deadline = if token.proposed.is_none() { self.holder.deadline(position) } else { None };
+
         let granters: BTreeSet<_> = self.holder.granted_by(position).collect();
-        let has_granted = |voter: &&usize| granters.contains(*voter) && !token.awaits(**voter, now);
+        let granted =
+            cx.config.voters.iter().filter(|voter| granters.contains(*voter) && !token.awaits(**voter, now));
         let refused = cx.config.voters.iter().filter_map(|voter| {
             let wait = cx.history.refused_for(cx.item_id(at), cx.hash_of(*voter), now)?;
             Some(RefusedLease { voter: cx.server_name(*voter), for_ms: millis(wait) })
         });
-        let promised_to = self.voter.promised_to(position, now).filter(|_| cx.is_voter());
+
+        let promised_to = if cx.is_voter() { self.voter.promised_to(position, now) } else { None };
         let quarantine = self.quarantine_remaining(now);
+
         LeaseExplanation {
             claimed: self.is_claimed(position),
             held_for_ms: deadline.filter(|until| *until > now).map(|until| millis(until.since(now))),
             needed: self.holder.needed(),
-            granted: cx.config.voters.iter().filter(has_granted).map(|at| cx.server_name(*at)).collect(),
+            granted: granted.map(|voter| cx.server_name(*voter)).collect(),
             refused: refused.collect(),
             promised_to: promised_to.map(|to| cx.server_name(to)),
             silent_for_ms: (cx.is_voter() && !quarantine.is_zero()).then(|| millis(quarantine)),
@@ -304,19 +324,25 @@ impl NodeLeases {
             token_counter,
             deferred_votes: _,
         } = self;
+
         promised_versions.clear();
         rekey(&mut tokens.0, new_position);
-        tokens.0.values_mut().for_each(|token| to.by_server(&mut token.votes));
+        for token in tokens.0.values_mut() {
+            to.by_server(&mut token.votes);
+        }
         token_counter.forget_items();
+
         if !to.keeps_items() || !to.keeps_servers() {
             voter.reindex(to, (items, &new_position), |before| old.id(before));
         }
         clock_drift.reindex(to);
+
         let claims = holder.count();
         let voters = ((&config.voters[..], granters), lease_quorum(config));
         holder.reindex(to, (items, &new_position), voters, lease, now);
         debug_assert_eq!(holder.count(), claims, "a claimed item must stay in the config");
         shared.reset(holder);
+
         rekey(pending_claims, new_position);
         to.by_server(renewals);
         to.set_of_servers(voters_to_resync);
@@ -328,6 +354,7 @@ impl NodeLeases {
             let known = call.drain(..).filter_map(|(item, at)| Some((item, to.item(at)?)));
             *call = known.collect();
         }
+
         *in_use = is_used(config);
         *has_many_holders = config.servers.len() > limits::MAX_SMALL_CONFIG_SERVERS;
         self.set_length(lease);

@@ -1,7 +1,8 @@
 //! A voter suspects a holder whose renewals have stopped.
 //!
-//! SWIM probes members at random, so now and then a death goes unnoticed for seconds. A holder's renewals are
-//! a heartbeat that costs nothing more, and with it the verdict comes before the lease has ended.
+//! SWIM probes members at random, so now and then a death goes unnoticed for seconds. A holder's
+//! renewals are a heartbeat that costs nothing more, and with it the verdict comes before the lease
+//! has ended.
 
 use std::time::Duration;
 
@@ -27,13 +28,13 @@ impl NodeLeases {
 
     /// Opens a case about each holder that is overdue, unless it has released all its items.
     pub(crate) fn suspect_overdue_holders(&mut self, cx: &mut Ctx, members: &mut Membership) {
-        let mut overdue = Vec::new();
-        self.renewals_expected.retain(|holder, due| {
-            if *due <= cx.now {
-                overdue.push(*holder);
-            }
-            *due > cx.now
-        });
+        let overdue: Vec<_> = self
+            .renewals_expected
+            .iter()
+            .filter(|(_, due)| **due <= cx.now)
+            .map(|(holder, _)| *holder)
+            .collect();
+        self.renewals_expected.retain(|_, due| *due > cx.now);
 
         for holder in overdue {
             let keeps_up = members.cases.len() < MAX_OPEN_CASES

@@ -1,11 +1,11 @@
-//! The length of the quarantine (rule R4): a voter that has started waits for the longest lease that
-//! it may have promised, counted from its start.
+//! The length of the quarantine (rule R4): a voter that has started waits for the longest lease
+//! that it may have promised, counted from its start.
 //!
 //! A lost or restored disk looks like any other, so the stored length and the config are only lower
-//! bounds. A longer lease that the catalog or a claim brings later extends the quarantine, and resumes
-//! it if it has ended. That stops once it has ended and the other voters have been seen with this
-//! node's config: a lease that grows after that was never promised before the start, and a quarantine
-//! would only cost the holders their leases.
+//! bounds. A longer lease that the catalog or a claim brings later extends the quarantine, and
+//! resumes it if it has ended. That stops once it has ended and the other voters have been seen
+//! with this node's config: a lease that grows after that was never promised before the start, and
+//! a quarantine would only cost the holders their leases.
 
 use std::time::Duration;
 
@@ -22,12 +22,13 @@ pub(super) fn runs_this_config(members: &Membership, server: usize) -> bool {
 impl NodeLeases {
     /// Records whether this node sees a quorum, and all voters that may be up run its config.
     pub(crate) fn confirm_config(&mut self, cx: &Ctx, members: &Membership) {
-        let agrees = |voter: &usize| {
-            *voter == cx.config.me || members.is_gone(*voter) || runs_this_config(members, *voter)
-        };
-        if !self.is_config_confirmed {
-            self.is_config_confirmed = members.has_quorum && cx.config.voters.iter().all(agrees);
+        if self.is_config_confirmed || !members.has_quorum {
+            return;
         }
+
+        let mut voters = cx.config.voters.iter().copied();
+        self.is_config_confirmed = voters
+            .all(|voter| voter == cx.config.me || members.is_gone(voter) || runs_this_config(members, voter));
     }
 
     /// Ends the quarantine of a voter that cannot have had an earlier run.

@@ -21,6 +21,7 @@ impl NodeLeases {
         let me = cx.config.me;
         let Some(digest) = self.holder.digest(me) else { return };
         self.store_lease(cx, self.lease);
+
         let index = &cx.item_index;
         if self.voter.renew(me, digest, self.lease, |at| index.id(at), cx.now) {
             self.holder.renewed(me, cx.now, cx.now);
@@ -46,8 +47,12 @@ impl NodeLeases {
 
     /// Returns how long a majority of the voters has lately taken to answer.
     pub(super) fn quorum_round_trip(&self, cx: &Ctx) -> Duration {
-        let of_voter = |voter| self.renewals.get(voter).map_or(Duration::ZERO, |renewal| renewal.round_trip);
-        let mut round_trips: Vec<_> = cx.config.voters.iter().map(of_voter).collect();
+        let mut round_trips: Vec<_> = cx
+            .config
+            .voters
+            .iter()
+            .map(|voter| self.renewals.get(voter).map_or(Duration::ZERO, |renewal| renewal.round_trip))
+            .collect();
         round_trips.sort_unstable();
         round_trips.get(round_trips.len() / 2).copied().unwrap_or_default()
     }
@@ -80,15 +85,16 @@ impl NodeLeases {
 
     /// Schedules all claims for a voter that has granted none of them, such as a new one.
     pub(crate) fn resync_new_voter(&mut self, members: &Membership, voter: usize, me: usize, now: Time) {
-        let pause = MIN_RENEWAL_INTERVAL.min(self.lease / 4);
         // Claims that some voter has not granted go to all of them anyway.
-        if self.holder.count() == 0
-            || !self.pending_claims.is_empty()
-            || self.holder.digest(voter).is_some()
-            || voter != me && !members.view.is_up(voter)
-        {
+        if self.holder.count() == 0 || !self.pending_claims.is_empty() {
             return;
         }
+        let is_up = voter == me || members.view.is_up(voter);
+        if !is_up || self.holder.digest(voter).is_some() {
+            return;
+        }
+
+        let pause = MIN_RENEWAL_INTERVAL.min(self.lease / 4);
         let renewal = self.renewals.entry(voter).or_default();
         if renewal.resynced_at.is_none_or(|at| now.since(at) >= pause) {
             renewal.resynced_at = Some(now);
@@ -96,23 +102,25 @@ impl NodeLeases {
         }
     }
 
-    /// Returns when a voter gets its next renewal: `pause` after the newest one, or sooner if that is
-    /// overdue. None if there is nothing to renew.
+    /// Returns when a voter gets its next renewal: `pause` after the newest one, or sooner if that
+    /// is overdue. None if there is nothing to renew.
     pub(crate) fn next_renewal(&self, members: &Membership, voter: usize, pause: Duration) -> Option<Time> {
         self.holder.digest(voter)?;
         let Some(renewal) = self.renewals.get(&voter) else { return Some(Time::ZERO) };
+
         let retries_soon = !renewal.is_acknowledged() && renewal.unanswered < 16 && members.view.is_up(voter);
         let pause = if retries_soon { self.renewal_timeout(renewal) } else { pause };
         let due = renewal.sent.map(|sent| sent + pause);
 
-        // A voter of an older release refuses a renewal that crosses its grants. So claims postpone it, but
-        // only once, however often they are repeated.
+        // A voter of an older release refuses a renewal that crosses its grants. So claims postpone
+        // it, but only once, however often they are repeated.
         let claims_sent_at = renewal.claims_sent_at.map(|sent| due.map_or(sent, |due| due.min(sent)));
         let postponed = claims_sent_at.map(|sent| sent + 2 * self.tick_interval());
         Some(due.max(postponed).unwrap_or(Time::ZERO))
     }
 
-    /// Returns after how long an unanswered renewal is repeated. Late answers must not raise a voter's load.
+    /// Returns after how long an unanswered renewal is repeated. Late answers must not raise a
+    /// voter's load.
     fn renewal_timeout(&self, renewal: &RenewalState) -> Duration {
         let ticks = if self.has_many_holders { 2 + renewal.unanswered } else { 1 };
         (self.tick_interval() * ticks).max(2 * renewal.round_trip).min(self.renewal_interval())
@@ -131,12 +139,17 @@ impl NodeLeases {
     /// Asks a voter to renew everything that it has granted.
     pub(crate) fn renew(&mut self, cx: &mut Ctx, voter: usize) {
         let Some(digest) = self.holder.digest(voter) else { return };
-        let lease_ms = self.lease_ms();
         let renewal = self.renewals.entry(voter).or_default();
         renewal.unanswered = if renewal.is_acknowledged() { 0 } else { renewal.unanswered.saturating_add(1) };
         renewal.sent = Some(cx.now);
-        let (session, sent) = (self.holder.session(), cx.now.as_nanos());
-        let renew = RenewRequest { electorate: cx.voters_hash, session, sent, lease_ms, digest };
+
+        let renew = RenewRequest {
+            electorate: cx.voters_hash,
+            session: self.holder.session(),
+            sent: cx.now.as_nanos(),
+            lease_ms: self.lease_ms(),
+            digest,
+        };
         match cx.voting.claim_target(voter) {
             Some((set, disk)) => cx.send_to_voter(voter, &VoterMessage::Renew(set, disk, renew)),
             None => cx.send(voter, &Message::Renew(renew)),
@@ -178,12 +191,14 @@ impl NodeLeases {
         if renewed.session != self.holder.session() {
             return;
         }
+
         let sent = Time::from_nanos(renewed.sent);
         let renewal = self.renewals.entry(voter).or_default();
         if sent <= cx.now {
             renewal.acknowledged = renewal.acknowledged.max(Some(sent));
             self.note_round_trip(voter, sent, cx.now);
         }
+
         if renewed.done {
             self.holder.renewed(voter, sent, cx.now);
             // The lease timer passes the new deadline on to the fence. With few items that is

@@ -1,5 +1,5 @@
-//! Keeps the fencing tokens in step with the [shared deadline](crate::rules::lease::shared). The token of an
-//! attached claim is not updated: its lease has no gap until that deadline.
+//! Keeps the fencing tokens in step with the [shared deadline](crate::rules::lease::shared). The
+//! token of an attached claim is not updated: its lease has no gap until that deadline.
 
 use crate::base::time::Time;
 use crate::node::leases::NodeLeases;
@@ -32,8 +32,8 @@ impl NodeLeases {
         }
     }
 
-    /// Extends the shared deadline by the renewals, or detaches all claims if it is near. Returns when it
-    /// will be.
+    /// Extends the shared deadline by the renewals, or detaches all claims if it is near. Returns
+    /// when it will be.
     pub(crate) fn follow_shared_deadline(&mut self, now: Time) -> Option<Time> {
         let detach_at = self.shared.extend(&self.holder, now)?;
         if detach_at <= now {

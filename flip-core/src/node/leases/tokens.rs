@@ -1,5 +1,6 @@
-//! Gives each lease its fencing token ([`crate::rules::lease::token`]). Under a voter set, grants are a
-//! lease only once the token is confirmed, and only until their first gap. Rule R9 has no tokens.
+//! Gives each lease its fencing token ([`crate::rules::lease::token`]). Under a voter set, grants
+//! are a lease only once the token is confirmed, and only until their first gap. Rule R9 has no
+//! tokens.
 
 use std::time::Duration;
 
@@ -23,19 +24,27 @@ impl NodeLeases {
         }
     }
 
-    /// Proposes a token for those of these claims that need one. They share it, and so their messages.
+    /// Proposes a token for those of these claims that need one. They share it, and so their
+    /// messages.
     pub(super) fn draw_token(&mut self, cx: &Ctx, positions: &[usize]) {
         let mut drawn = None;
         for position in positions {
             let token = &mut self.tokens[*position];
-            if token.confirmed.or(token.proposed).is_none() {
-                drawn = drawn.or_else(|| self.token_counter.draw(cx.voting.set()?.number));
-                token.proposed = drawn;
+            if token.confirmed.is_some() || token.proposed.is_some() {
+                continue;
             }
+
+            if drawn.is_none()
+                && let Some(set) = cx.voting.set()
+            {
+                drawn = self.token_counter.draw(set.number);
+            }
+            token.proposed = drawn;
         }
     }
 
-    /// Records that another cluster may have used the tokens below this one. Returns false if that was known.
+    /// Records that another cluster may have used the tokens below this one. Returns false if that
+    /// was known.
     pub(crate) fn raise_min_token(&mut self, cx: &mut Ctx, token: u64) -> bool {
         if token <= self.token_counter.min_token {
             return false;
@@ -47,8 +56,8 @@ impl NodeLeases {
         true
     }
 
-    /// Ends the leases whose token is too low, once the voter set has higher ones. A token never changes
-    /// during a lease, so the item is released and claimed again.
+    /// Ends the leases whose token is too low, once the voter set has higher ones. A token never
+    /// changes during a lease, so the item is released and claimed again.
     pub(super) fn end_outdated_leases(&mut self, cx: &mut Ctx) {
         let min_token = self.token_counter.min_token;
         if cx.voting.set().is_none_or(|set| first_token_of(set.number) < min_token) {
@@ -68,14 +77,22 @@ impl NodeLeases {
     /// Votes on the token of a claim that was just decided, for the items that were granted.
     pub(crate) fn vote_on_token(&mut self, cx: &mut Ctx, from: usize, claim: &Claim, token: Option<u64>) {
         let Some(token) = token else { return };
-        let (session, lease) = (claim.session, Duration::from_millis(claim.lease_ms.into()));
-        let items = claim.items.iter().filter_map(|&(id, counter)| {
-            let at = cx.item_index.find(ItemId(id))?;
-            let lasts = self.voter.promised_for(at, cx.now) >= promise_duration(lease);
-            (lasts && self.voter.promised_to(at, cx.now) == Some(from))
-                .then(|| (id, self.token_counter.accept(ItemId(id), ClaimEpoch { session, counter }, token)))
-        });
-        let (items, until) = (items.collect(), (Time::from_nanos(claim.sent) + lease).as_nanos());
+        let session = claim.session;
+        let lease = Duration::from_millis(claim.lease_ms.into());
+
+        let mut items = Vec::new();
+        for &(id, counter) in &claim.items {
+            let Some(at) = cx.item_index.find(ItemId(id)) else { continue };
+            let is_granted = self.voter.promised_for(at, cx.now) >= promise_duration(lease)
+                && self.voter.promised_to(at, cx.now) == Some(from);
+            if is_granted {
+                let is_accepted =
+                    self.token_counter.accept(ItemId(id), ClaimEpoch { session, counter }, token);
+                items.push((id, is_accepted));
+            }
+        }
+
+        let until = (Time::from_nanos(claim.sent) + lease).as_nanos();
         let vote = TokenVote { session, token, until, highest: self.token_counter.highest, items };
         self.send_token_vote(cx, from, vote);
     }

@@ -23,8 +23,9 @@ impl NodeLeases {
         }
     }
 
-    /// Keeps the present deadlines before the voters change from `previous` (V7). No rival gets a lease
-    /// before they end: it needs a majority of these voters, or a set that has waited for them.
+    /// Keeps the present deadlines before the voters change from `previous` (V7). No rival gets a
+    /// lease before they end: it needs a majority of these voters, or a set that has waited for
+    /// them.
     pub(crate) fn keep_deadlines(&mut self, cx: &Ctx, previous: &VoterSource<VoterSet>) {
         self.detach_all();
 
@@ -32,10 +33,13 @@ impl NodeLeases {
         if previous.set().is_none_or(|previous| previous.founding == set.founding) {
             self.holder.keep_deadlines();
         }
-        // A lease from under rule R9 goes on, and gets its token meanwhile.
-        for at in self.holder.claimed().filter(|_| previous.set().is_none()) {
-            let deadline = self.holder.deadline(at).filter(|deadline| *deadline > cx.now);
-            self.tokens[at].held_until = self.tokens[at].held_until.or(deadline);
+
+        if previous.set().is_none() {
+            // A lease from under rule R9 goes on, and gets its token meanwhile.
+            for at in self.holder.claimed() {
+                let deadline = self.holder.deadline(at).filter(|deadline| *deadline > cx.now);
+                self.tokens[at].held_until = self.tokens[at].held_until.or(deadline);
+            }
         }
     }
 
@@ -45,6 +49,7 @@ impl NodeLeases {
             // Nobody has waited for the leases of the other founding (V10).
             self.voter_set_changed(&cx.config, cx.now);
         }
+
         for (server, disk) in &cx.voting.granters {
             let name = &cx.config.servers[*server].id;
             let before = previous.set().and_then(|set| set.all_voters().find(|voter| voter.name == *name));
@@ -54,17 +59,19 @@ impl NodeLeases {
                 self.disks_changed_at = cx.now;
             }
         }
+
         for position in self.holder.claimed() {
             // A token begins with the number of the set whose voters accept it (V11).
             self.tokens[position].withdraw();
             self.pending_claims.insert(position, PendingClaim::new(cx.now));
         }
+
         self.end_outdated_leases(cx);
         cx.timers.set_earlier(NodeTimer::Lease, cx.now);
     }
 
-    /// Returns whether a voter may be asked for an item. One that is new is asked only with the grants
-    /// of the former majority, so that a rival of the holder cannot occupy it (V4).
+    /// Returns whether a voter may be asked for an item. One that is new is asked only with the
+    /// grants of the former majority, so that a rival of the holder cannot occupy it (V4).
     pub(super) fn may_ask(&self, cx: &Ctx, voter: usize, position: usize) -> bool {
         let Some(former) = &cx.voting.former else { return true };
         former.granters.contains(&voter) || self.holder.has_former_quorum(position, cx.now)

@@ -22,8 +22,9 @@
 //!   and the others count as fit until they have the item themselves.
 //! - A flapping service would move its items each time. From the second time on, it has to succeed
 //!   for a while before it counts as healthy, unless no other server is fit.
-//! - A service that times out on the holder, and answers as soon as the item has left, was overloaded
-//!   by the item's clients. The next holder will be too, so this server waits even if that one fails.
+//! - A service that times out on the holder, and answers as soon as the item has left, was
+//!   overloaded by the item's clients. The next holder will be too, so this server waits even if
+//!   that one fails.
 //! - The same holds just after another server has taken an item that is to stay there (`failback`).
 //!   Otherwise one answer of a sick former primary would get it back.
 //!
@@ -53,7 +54,7 @@ use crate::base::limits;
 use crate::base::time::{Time, millis};
 use crate::config::checks::PassesOn;
 use crate::config::index_map::IndexMap;
-use crate::config::{Check, Config, SystemKind, WhenAllFail};
+use crate::config::{Check, Config, System, SystemKind, WhenAllFail};
 use crate::node::channel::ctx::Ctx;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
@@ -101,14 +102,60 @@ struct CheckTracker {
     added_at: Option<Time>,
     /// Its last failure was a timeout, while this server held an item of it.
     timed_out_as_holder: bool,
-    /// How many times it became unhealthy after it had been healthy, and the last time.
-    flaps: (u32, Time),
+    flaps: FlapCount,
     /// Since when it has succeeded again without counting as healthy yet.
     recovering_since: Option<Time>,
     run: Option<RunningCheck>,
 }
 
+/// How many times a check became unhealthy after it had been healthy.
+#[derive(Clone, Copy, Debug)]
+struct FlapCount {
+    times: u32,
+    last: Time,
+}
+
+impl FlapCount {
+    /// Returns the count, or zero if the last flap is too long ago to matter.
+    fn recent(self, now: Time) -> u32 {
+        if now.since(self.last) < limits::FLAP_WINDOW { self.times } else { 0 }
+    }
+}
+
+/// Returns the item that must be active on a server for a check to succeed there: one whose service
+/// runs only on its holder (`first`), or whose address the check connects to. `item` is none for a
+/// check of the whole system.
+fn required_item(system: &System, item: Option<usize>, check: &Check) -> Option<usize> {
+    if item.is_some_and(|item| !system.items[item].first.is_empty()) {
+        return item;
+    }
+
+    let address = check.kind.asks()?;
+    let mut candidates = item.map_or(0..system.items.len(), |item| item..item + 1);
+    candidates.find(|candidate| system.items[*candidate].ip.as_ref().is_some_and(|ip| ip.has(address)))
+}
+
 impl CheckTracker {
+    fn new(system: &System, at: CheckRef, spec: &Check, now: Time) -> Self {
+        Self {
+            at,
+            spec: spec.clone(),
+            required_item: required_item(system, at.item, spec),
+            state: Fitness::Unproven,
+            since: now,
+            successes: 0,
+            failures: 0,
+            error: None,
+            inconclusive_runs: 0,
+            ever_conclusive: false,
+            added_at: None,
+            timed_out_as_holder: false,
+            flaps: FlapCount { times: 0, last: now },
+            recovering_since: None,
+            run: None,
+        }
+    }
+
     /// Returns whether no run has been conclusive so far, and probably none will be. Never true for
     /// a role check: ignoring that one could put the item on a standby.
     fn is_never_conclusive(&self) -> bool {
@@ -120,7 +167,8 @@ impl CheckTracker {
         self.required_item.is_none() && self.spec.passes_on != Some(PassesOn::Holder)
     }
 
-    /// Returns whether the check timed out under the load of its item, and passed once that had left.
+    /// Returns whether the check timed out under the load of its item, and passed once that had
+    /// left.
     fn was_overloaded(&self) -> bool {
         let soon = self.since + self.spec.timeout + 2 * self.spec.interval;
         self.timed_out_as_holder && self.recovering_since.is_some_and(|since| since <= soon)
@@ -128,13 +176,33 @@ impl CheckTracker {
 
     /// Returns for how long it has to succeed before it counts as healthy again.
     fn hold_down(&self, mature: Duration, now: Time) -> Duration {
-        let (flaps, last) = self.flaps;
+        let flaps = self.flaps.recent(now);
         // A role that comes back is not a flap, and nobody else has it.
-        if flaps < 2 || now.since(last) >= limits::FLAP_WINDOW || self.spec.looks_for_role() {
+        if flaps < 2 || self.spec.looks_for_role() {
             return Duration::ZERO;
         }
-        (mature.max(limits::CHECK_HOLD_DOWN_PERIOD) * 2u32.pow((flaps - 1).min(16)))
-            .min(limits::MAX_HOLD_DOWN_PERIOD)
+
+        let doublings = (flaps - 1).min(16);
+        let wait = mature.max(limits::CHECK_HOLD_DOWN_PERIOD) * 2u32.pow(doublings);
+        wait.min(limits::MAX_HOLD_DOWN_PERIOD)
+    }
+
+    fn status(&self, now: Time) -> CheckStatus {
+        CheckStatus {
+            check: self.spec.kind.to_string(),
+            health: match self.state {
+                Fitness::Fit => CheckHealth::Healthy,
+                Fitness::Young | Fitness::Unproven => CheckHealth::Unproven,
+                Fitness::Unhealthy => CheckHealth::Unhealthy,
+            },
+            since_ms: millis(now.since(self.since)),
+            // Inconclusive runs are shown as failures, because the service is not monitored
+            // meanwhile.
+            failures: self.failures.max(self.inconclusive_runs),
+            error: self.error.as_ref().map(|(text, _)| text.clone()),
+            error_ms: self.error.as_ref().map(|(_, at)| millis(now.since(*at))),
+            unanswered: self.inconclusive_runs > 0 && self.state != Fitness::Unhealthy,
+        }
     }
 }
 
@@ -152,46 +220,35 @@ impl HealthChecks {
     pub(crate) fn new(config: &Config, now: Time) -> Self {
         let mut health = Self { next_id: 1, ..Self::default() };
         for (system, spec) in config.systems.iter().enumerate() {
-            let takes_part = config.my().systems.contains(&system);
-            let required_item_of = |item: Option<usize>, check: &Check| {
-                if item.is_some_and(|item| !spec.items[item].first.is_empty()) {
-                    return item;
-                }
-                let address = check.kind.asks()?;
-                let has = |item: &usize| spec.items[*item].ip.as_ref().is_some_and(|ip| ip.has(address));
-                item.map_or(0..spec.items.len(), |item| item..item + 1).find(has)
-            };
-            let mut add = |item: Option<usize>, checks: &[Check]| {
-                health.has_checks |= !checks.is_empty();
-                let begin = health.trackers.len();
-                let local = if takes_part { checks } else { &[] };
-                health.trackers.extend(local.iter().enumerate().map(|(check, spec)| CheckTracker {
-                    at: CheckRef { system, item, check },
-                    required_item: required_item_of(item, spec),
-                    spec: spec.clone(),
-                    state: Fitness::Unproven,
-                    since: now,
-                    successes: 0,
-                    failures: 0,
-                    error: None,
-                    inconclusive_runs: 0,
-                    ever_conclusive: false,
-                    added_at: None,
-                    timed_out_as_holder: false,
-                    flaps: (0, now),
-                    recovering_since: None,
-                    run: None,
-                }));
-                begin..health.trackers.len()
-            };
-            let whole = add(None, &spec.checks);
-            let own =
-                spec.items.iter().enumerate().map(|(item, spec)| add(Some(item), &spec.checks)).collect();
-            health.systems.push(whole);
-            health.items.push(own);
+            let of_system = health.add_checks(config, system, None, now);
+            health.systems.push(of_system);
+
+            let mut of_items = Vec::with_capacity(spec.items.len());
+            for item in 0..spec.items.len() {
+                of_items.push(health.add_checks(config, system, Some(item), now));
+            }
+            health.items.push(of_items);
         }
+
         health.warming_up = !health.trackers.is_empty();
         health
+    }
+
+    /// Adds the checks of an item, or of the whole system, if this server takes part in the system.
+    /// Returns their positions in `trackers`.
+    fn add_checks(&mut self, config: &Config, system: usize, item: Option<usize>, now: Time) -> Range<usize> {
+        let spec = &config.systems[system];
+        let checks = item.map_or(&spec.checks, |item| &spec.items[item].checks);
+        self.has_checks |= !checks.is_empty();
+
+        let begin = self.trackers.len();
+        if config.my().systems.contains(&system) {
+            for (index, check) in checks.iter().enumerate() {
+                let at = CheckRef { system, item, check: index };
+                self.trackers.push(CheckTracker::new(spec, at, check, now));
+            }
+        }
+        begin..self.trackers.len()
     }
 
     /// Returns the number of checks that are due and wait for others to end.
@@ -209,18 +266,12 @@ impl HealthChecks {
     ) -> (Vec<Option<usize>>, Vec<usize>) {
         let Self { trackers, systems: _, items: _, running, waiting, next_id, has_checks: _, warming_up } =
             std::mem::replace(self, Self::new(config, now));
+
         let mut fresh: BTreeSet<_> = (0..self.trackers.len()).collect();
         let mut moved = Vec::with_capacity(trackers.len());
         for tracker in trackers {
-            let CheckRef { system, item, .. } = tracker.at;
-            let range = match item {
-                None => to.system(system).map(|system| self.systems[system].clone()),
-                Some(item) => {
-                    to.item(ItemRef { system, item }).map(|at| self.items[at.system][at.item].clone())
-                }
-            };
-            let same = |at: &usize| fresh.contains(at) && self.trackers[*at].spec == tracker.spec;
-            let place = range.into_iter().flatten().find(same);
+            let mut candidates = self.checks_after_reindex(to, tracker.at).unwrap_or_default();
+            let place = candidates.find(|at| fresh.contains(at) && self.trackers[*at].spec == tracker.spec);
             if let Some(place) = place {
                 fresh.remove(&place);
                 let CheckTracker { at, required_item, .. } = self.trackers[place];
@@ -228,13 +279,26 @@ impl HealthChecks {
             }
             moved.push(place);
         }
-        fresh.iter().for_each(|index| self.trackers[*index].added_at = Some(now));
-        let place = |index: usize| moved.get(index).copied().flatten();
-        self.running = running.into_iter().filter_map(|(id, index)| Some((id, place(index)?))).collect();
-        self.waiting = waiting.into_iter().filter_map(place).collect();
+        for index in &fresh {
+            self.trackers[*index].added_at = Some(now);
+        }
+
+        let new_index = |index: usize| moved.get(index).copied().flatten();
+        self.running = running.into_iter().filter_map(|(id, index)| Some((id, new_index(index)?))).collect();
+        self.waiting = waiting.into_iter().filter_map(new_index).collect();
         self.next_id = next_id;
         self.warming_up = warming_up && !self.trackers.is_empty();
         (moved, fresh.into_iter().collect())
+    }
+
+    /// Returns the positions of all checks of the item or system that had this check in the former
+    /// config; none if it is gone.
+    fn checks_after_reindex(&self, to: &IndexMap, former: CheckRef) -> Option<Range<usize>> {
+        let Some(item) = former.item else {
+            return Some(self.systems[to.system(former.system)?].clone());
+        };
+        let at = to.item(ItemRef { system: former.system, item })?;
+        Some(self.items[at.system][at.item].clone())
     }
 
     /// Returns the checks on which an item depends here.
@@ -273,22 +337,8 @@ impl HealthChecks {
 impl Items {
     /// Returns the last results of an item's health checks on this node, and a failed preflight.
     pub(crate) fn check_status(&self, at: ItemRef, now: Time) -> Vec<CheckStatus> {
-        let status = |tracker: &CheckTracker| CheckStatus {
-            check: tracker.spec.kind.to_string(),
-            health: match tracker.state {
-                Fitness::Fit => CheckHealth::Healthy,
-                Fitness::Young | Fitness::Unproven => CheckHealth::Unproven,
-                Fitness::Unhealthy => CheckHealth::Unhealthy,
-            },
-            since_ms: millis(now.since(tracker.since)),
-            // Inconclusive runs are shown as failures, because the service is not monitored
-            // meanwhile.
-            failures: tracker.failures.max(tracker.inconclusive_runs),
-            error: tracker.error.as_ref().map(|(text, _)| text.clone()),
-            error_ms: tracker.error.as_ref().map(|(_, at)| millis(now.since(*at))),
-            unanswered: tracker.inconclusive_runs > 0 && tracker.state != Fitness::Unhealthy,
-        };
-        self.health.checks_of(at).map(status).chain(self.preflights.status(at, now)).collect()
+        let checks = self.health.checks_of(at).map(|tracker| tracker.status(now));
+        checks.chain(self.preflights.status(at, now)).collect()
     }
 
     /// Returns how fit a server is for an item, by its own facts. A server that has published
@@ -302,7 +352,8 @@ impl Items {
         facts.unfit.get(&base.cx.item_id(at)).copied().unwrap_or_default()
     }
 
-    /// Returns the state of an item on a server: the local state, or the one that the server published.
+    /// Returns the state of an item on a server: the local state, or the one that the server
+    /// published.
     pub(crate) fn state_on(&self, base: &LowerLayers, server: usize, at: ItemRef) -> ItemState {
         if server == base.cx.config.me {
             return self.item_state(at).0;
@@ -315,7 +366,7 @@ impl Items {
     /// unfit one. Without checks, it is enough that none of its facts are missing here.
     pub(crate) fn has_fit_successor(&self, base: &LowerLayers, at: ItemRef) -> bool {
         let LowerLayers { cx, members, gossip, .. } = base;
-        let mut successors = self.assigned_holders(base, at).iter().filter(|it| **it != cx.config.me);
+        let mut successors = self.assigned_holders(base, at).iter().filter(|server| **server != cx.config.me);
         if !cx.has_health_check(at) {
             return !successors.any(|server| gossip.has_stale_facts(cx, members, *server, cx.now));
         }
@@ -328,10 +379,11 @@ impl Items {
     /// Returns whether another server that is fit has an item or gets it.
     pub(crate) fn is_placed_on_fit_peer(&self, base: &LowerLayers, at: ItemRef) -> bool {
         let me = base.cx.config.me;
-        let is_fit_peer =
-            |server: &usize| *server != me && self.fitness_on(base, *server, at) == Fitness::Fit;
         base.cx.config.systems[at.system].kind == SystemKind::Shard
-            && self.assigned_holders(base, at).iter().any(is_fit_peer)
+            && self
+                .assigned_holders(base, at)
+                .iter()
+                .any(|server| *server != me && self.fitness_on(base, *server, at) == Fitness::Fit)
     }
 
     /// Returns whether another server has published that it is fit for an item. A server that has
@@ -348,27 +400,12 @@ impl Items {
     /// Returns whether an item stays although its checks fail, because no other server is better or
     /// there is no quorum.
     pub(crate) fn is_kept_while_unhealthy(&self, base: &LowerLayers, at: ItemRef, state: ItemState) -> bool {
-        let here = matches!(state, ItemState::Active | ItemState::Acquiring | ItemState::Releasing);
-        let spec = base.cx.config.item_at(at);
-        spec.policy.when_all_fail == WhenAllFail::Keep
-            && (here && !base.members.has_quorum
-                || self.assigned_holders(base, at).contains(&base.cx.config.me))
-    }
+        if base.cx.config.item_at(at).policy.when_all_fail != WhenAllFail::Keep {
+            return false;
+        }
 
-    /// Cancels the acquisition of an item: its holder and the network are not probed again, and a
-    /// claim on its lease ends.
-    pub(crate) fn cancel_acquisition(&mut self, base: &mut LowerLayers, at: ItemRef) {
-        debug_assert!(
-            matches!(self.item_state(at).0, ItemState::Standby | ItemState::Failing),
-            "R8: a claim ends only while its item is down"
-        );
-        if let Some(item) = self.table.touched_mut(at) {
-            item.acquisition.wanted_since = None;
-            item.acquisition.holder_probe = None;
-        }
-        if base.needs_lease(at) {
-            base.leases.release_lease(&mut base.cx, at);
-        }
+        let is_here = matches!(state, ItemState::Active | ItemState::Acquiring | ItemState::Releasing);
+        (is_here && !base.members.has_quorum) || self.assigned_holders(base, at).contains(&base.cx.config.me)
     }
 
     /// Returns why an item leaves the state `Failing`.

@@ -53,7 +53,9 @@ impl PassPattern {
 impl PassHistory {
     /// Remaps positions after a config change, and forgets the items whose checks differ there.
     pub(crate) fn reindex(&mut self, to: &IndexMap, old: &Config, new: &Config) {
-        self.0.retain(|at, _| to.item(*at).is_some_and(|now| old.item_checks(*at).eq(new.item_checks(now))));
+        self.0.retain(|at, _| {
+            to.item(*at).is_some_and(|after| old.item_checks(*at).eq(new.item_checks(after)))
+        });
         to.by_item(&mut self.0);
     }
 }
@@ -63,15 +65,33 @@ fn checks_without_passes_on(config: &Config, at: ItemRef) -> impl Iterator<Item 
     config.item_checks(at).filter(|check| check.expected_passes().is_none())
 }
 
+/// Returns how long a check takes to notice a failure: `fall` runs and the wait for the first one,
+/// each with up to 10 % jitter.
+fn detection_time(check: &Check) -> Duration {
+    check.interval.max(check.timeout) * (check.fall + 1) * 11 / 10
+}
+
+/// Returns the servers whose results can be compared: this one, and those that are up and have
+/// published theirs under the same config.
+fn comparable_servers(base: &LowerLayers) -> Vec<usize> {
+    let LowerLayers { cx, members, gossip, .. } = base;
+    (0..cx.config.servers.len())
+        .filter(|server| {
+            let has_published = gossip.current_facts(members, *server).is_some();
+            *server == cx.config.me
+                || (members.view.is_up(*server) && has_published && !members.has_other_config(*server))
+        })
+        .collect()
+}
+
 impl Items {
     /// Records how many servers pass the checks of each item now.
     pub(crate) fn note_passes(&mut self, base: &LowerLayers) {
-        let (cx, members) = (&base.cx, &base.members);
-        let mut servers = None;
+        let cx = &base.cx;
+        // The list is computed only if some item needs it.
+        let mut comparable = None;
+
         for at in cx.item_refs() {
-            // `fall` runs and the wait for the first one, each with up to 10 % jitter.
-            let detection_time =
-                |check: &Check| check.interval.max(check.timeout) * (check.fall + 1) * 11 / 10;
             let Some(switchover) = checks_without_passes_on(&cx.config, at).map(detection_time).max() else {
                 continue;
             };
@@ -79,31 +99,29 @@ impl Items {
             if before == PassPattern::Several {
                 continue;
             }
-            let runs_checks = |server: &usize| {
-                let has_published = base.gossip.current_facts(members, *server).is_some();
-                *server == cx.config.me
-                    || members.view.is_up(*server) && has_published && !members.has_other_config(*server)
-            };
-            let servers = servers
-                .get_or_insert_with(|| Vec::from_iter((0..cx.config.servers.len()).filter(runs_checks)));
-            let count = |fitness: Fitness| {
-                let members = servers.iter().filter(|server| cx.config.takes_part(**server, at.system));
-                members.filter(|server| self.fitness_on(base, **server, at) == fitness).count()
-            };
-            let next = before.next(count(Fitness::Fit), count(Fitness::Unhealthy), switchover, cx.now);
-            self.passes.0.insert(at, next);
+
+            let servers = comparable.get_or_insert_with(|| comparable_servers(base));
+            let mut passing = 0;
+            let mut failing = 0;
+            for server in servers.iter().filter(|server| cx.config.takes_part(**server, at.system)) {
+                match self.fitness_on(base, *server, at) {
+                    Fitness::Fit => passing += 1,
+                    Fitness::Unhealthy => failing += 1,
+                    Fitness::Young | Fitness::Unproven => {}
+                }
+            }
+            self.passes.0.insert(at, before.next(passing, failing, switchover, cx.now));
         }
     }
 
     /// Returns whether a server may fail an item's checks only because it is a standby.
     pub(crate) fn may_be_standby(&self, base: &LowerLayers, server: usize, at: ItemRef) -> bool {
         let config = &base.cx.config;
-        let is_link = server == config.me && self.links.is_unusable(at);
-        let is_for_all = |check: &Check| check.passes_on == Some(PassesOn::All);
+        let has_link_fault = server == config.me && self.links.is_unusable(at);
         self.fitness_on(base, server, at) == Fitness::Unhealthy
-            && !is_link
+            && !has_link_fault
             && checks_without_passes_on(config, at).next().is_some()
-            && !config.item_checks(at).any(is_for_all)
+            && !config.item_checks(at).any(|check| check.passes_on == Some(PassesOn::All))
             && self.passes.0.get(&at) != Some(&PassPattern::Several)
     }
 }

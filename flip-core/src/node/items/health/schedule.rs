@@ -1,7 +1,8 @@
 //! Runs the health checks and counts their results; the parent module describes the rules.
 //!
-//! A check is identified by its index in `HealthChecks::trackers`, and has one timer: it starts the next
-//! run, or times out the current one. The driver executes a run and reports to [`Items::on_check_done`].
+//! A check is identified by its index in `HealthChecks::trackers`, and has one timer: it starts the
+//! next run, or times out the current one. The driver executes a run and reports to
+//! [`Items::on_check_done`].
 //!
 //! The interval varies by a tenth. At most 64 checks run at a time, and the others wait. A run
 //! during which the daemon was stopped or the machine slept is discarded and repeated.
@@ -14,13 +15,14 @@ use crate::base::event::{Event, ItemState};
 use crate::base::fitness::Fitness;
 use crate::base::id::ItemRef;
 use crate::base::limits;
+use crate::base::time::Time;
 use crate::config::checks::PassesOn;
 use crate::interface::Effect;
 use crate::io::{CheckCall, CheckFault};
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
-use crate::node::items::health::{CheckTracker, RunningCheck};
+use crate::node::items::health::{CheckTracker, FlapCount, RunningCheck};
 
 /// How long a server waits after each overload by the clients of its item.
 const OVERLOAD_HOLD_DOWN_PERIOD: Duration = Duration::from_secs(60);
@@ -38,9 +40,9 @@ impl Items {
     /// Schedules the first runs of these checks, spread out so that many of them do not start at
     /// once.
     pub(crate) fn schedule_first_checks(&mut self, base: &mut LowerLayers, indices: &[usize]) {
+        let stagger = limits::CHECK_STAGGER_INTERVAL * u32::try_from(indices.len()).unwrap_or(u32::MAX);
         for index in indices.iter().copied() {
-            let spread = limits::CHECK_STAGGER_INTERVAL * u32::try_from(indices.len()).unwrap_or(u32::MAX);
-            let spread = spread.min(self.health.trackers[index].spec.interval);
+            let spread = stagger.min(self.health.trackers[index].spec.interval);
             let pause = spread.mul_f64(base.cx.rng.random_range(0.0..1.0));
             base.cx.timers.set(NodeTimer::Check(index), base.cx.now + pause);
         }
@@ -58,21 +60,20 @@ impl Items {
         if base.members.leaving.as_ref().is_some_and(|leaving| leaving.done) {
             return;
         }
-        let spec = &self.health.trackers[index].spec;
-        let Some(run) = self.health.trackers[index].run else {
-            if self.check_needs_absent_item(base, index) {
-                self.skip_check(base, index);
-            } else if self.health.running.len() >= limits::MAX_CONCURRENT_CHECKS {
-                self.health.waiting.push_back(index);
-            } else {
-                self.run_check(base, index);
-            }
-            return;
-        };
-        // The driver should have ended the run at its timeout, but did not.
-        let error = format!("no result within {} ms", spec.timeout.as_millis());
-        self.health.running.remove(&run.id);
-        self.finish_check(base, index, Err(CheckFault::Failed(error)));
+
+        let tracker = &self.health.trackers[index];
+        if let Some(run) = tracker.run {
+            // The driver should have ended the run at its timeout, but did not.
+            let error = format!("no result within {} ms", tracker.spec.timeout.as_millis());
+            self.health.running.remove(&run.id);
+            self.finish_check(base, index, Err(CheckFault::Failed(error)));
+        } else if self.check_needs_absent_item(base, index) {
+            self.skip_check(base, index);
+        } else if self.health.running.len() >= limits::MAX_CONCURRENT_CHECKS {
+            self.health.waiting.push_back(index);
+        } else {
+            self.run_check(base, index);
+        }
     }
 
     /// Returns whether a check cannot succeed here, because its item is not active here.
@@ -89,16 +90,19 @@ impl Items {
         self.items_of_check(base, index).any(|at| self.item_state(at).0 == ItemState::Active)
     }
 
-    /// Skips a check whose item is not active here, and counts it as healthy. Exception: if the check
-    /// failed here recently, a fit peer keeps the item for now.
+    /// Skips a check whose item is not active here, and counts it as healthy. Exception: if the
+    /// check failed here recently, a fit peer keeps the item for now.
     fn skip_check(&mut self, base: &mut LowerLayers, index: usize) {
         let tracker = &mut self.health.trackers[index];
         base.cx.timers.set(NodeTimer::Check(index), base.cx.now + tracker.spec.interval);
-        (tracker.recovering_since, tracker.added_at) = (Some(base.cx.now), None);
+        tracker.recovering_since = Some(base.cx.now);
+        tracker.added_at = None;
         tracker.timed_out_as_holder = false;
-        let (flaps, last) = tracker.flaps;
-        let has_failed = flaps > 0 && base.cx.now.since(last) < limits::FLAP_WINDOW;
-        if !has_failed || !self.items_of_check(base, index).all(|at| self.is_placed_on_fit_peer(base, at)) {
+
+        let has_failed = tracker.flaps.recent(base.cx.now) > 0;
+        let is_left_to_peer =
+            has_failed && self.items_of_check(base, index).all(|at| self.is_placed_on_fit_peer(base, at));
+        if !is_left_to_peer {
             self.set_fitness(base, index, Fitness::Fit);
         }
     }
@@ -112,12 +116,14 @@ impl Items {
             self.health.running.len() <= limits::MAX_CONCURRENT_CHECKS,
             "too many checks run at once"
         );
+
         let tracker = &mut self.health.trackers[index];
         debug_assert!(tracker.run.is_none(), "runs of one check must not overlap");
         tracker.run = Some(RunningCheck { id, since: base.cx.now, invalidated: false });
-        let (check, timeout) = (tracker.at, tracker.spec.timeout);
+
+        let timeout = tracker.spec.timeout;
         base.cx.timers.set(NodeTimer::Check(index), base.cx.now + timeout + limits::CHECK_TIMEOUT_MARGIN);
-        base.cx.emit(Effect::Check(CheckCall { id, check, timeout }));
+        base.cx.emit(Effect::Check(CheckCall { id, check: tracker.at, timeout }));
     }
 
     /// Handles the result of a run.
@@ -125,51 +131,59 @@ impl Items {
         let Some(index) = self.health.running.remove(&id) else { return };
         let Some(run) = self.health.trackers[index].run else { return };
         debug_assert_eq!(run.id, id, "a result must belong to the current run of its check");
+
         let timeout = self.health.trackers[index].spec.timeout;
         let took = base.cx.now.since(run.since);
-        let result = result.and_then(|()| {
-            if took <= timeout {
-                return Ok(());
-            }
+        let result = if result.is_ok() && took > timeout {
             let error = format!("took {} ms, expected at most {}", took.as_millis(), timeout.as_millis());
             Err(CheckFault::Failed(error))
-        });
+        } else {
+            result
+        };
         self.finish_check(base, index, result);
     }
 
     /// Ends a run of a check, plans the next one, and starts checks that were waiting.
     fn finish_check(&mut self, base: &mut LowerLayers, index: usize, result: Result<(), CheckFault>) {
         let Some(run) = self.health.trackers[index].run.take() else { return };
-        let next = if run.invalidated {
-            base.cx.now
+
+        if run.invalidated {
+            base.cx.timers.set(NodeTimer::Check(index), base.cx.now);
         } else {
-            let CheckTracker { spec, state, .. } = &self.health.trackers[index];
-            // A standby polls faster, to notice its promotion. It may stay a standby for years, so
-            // that is permanent only for database queries, which are cheap; a script may not be.
-            let is_lost = result.is_err()
-                && (spec.asks_for_one() || *state == Fitness::Fit)
-                && self.has_lost_role(base, index);
-            let interval = spec.interval;
-            let interval = if is_lost { interval.min(limits::MAX_ROLE_CHECK_INTERVAL) } else { interval };
-            let jitter = base.cx.rng.random_range(0.9..1.1);
-            (run.since + interval.mul_f64(jitter)).max(base.cx.now)
-        };
-        base.cx.timers.set(NodeTimer::Check(index), next);
-        if !run.invalidated {
+            self.schedule_next_run(base, index, run.since, result.is_err());
+
             let is_holder = self.holds_item_of(base, index);
             let tracker = &mut self.health.trackers[index];
             if result.is_err() && tracker.state == Fitness::Fit {
                 tracker.timed_out_as_holder =
                     is_holder && base.cx.now.since(run.since) >= tracker.spec.timeout;
             }
+
             let result = self.excuse_new_check(base, index, result);
             self.count_run(base, index, result);
         }
+
         while self.health.running.len() < limits::MAX_CONCURRENT_CHECKS
             && let Some(waiting) = self.health.waiting.pop_front()
         {
             self.run_check(base, waiting);
         }
+    }
+
+    /// Schedules the run of a check that follows the one from `started_at`.
+    fn schedule_next_run(&self, base: &mut LowerLayers, index: usize, started_at: Time, has_failed: bool) {
+        let CheckTracker { spec, state, .. } = &self.health.trackers[index];
+
+        // A standby polls faster, to notice its promotion. It may stay a standby for years, so that
+        // is permanent only for database queries, which are cheap; a script may not be.
+        let polls_faster =
+            has_failed && (spec.asks_for_one() || *state == Fitness::Fit) && self.has_lost_role(base, index);
+        let interval =
+            if polls_faster { spec.interval.min(limits::MAX_ROLE_CHECK_INTERVAL) } else { spec.interval };
+
+        let jitter = base.cx.rng.random_range(0.9..1.1);
+        let next = (started_at + interval.mul_f64(jitter)).max(base.cx.now);
+        base.cx.timers.set(NodeTimer::Check(index), next);
     }
 
     /// Invalidates all runs in progress. This node was stopped, and the answers for which its
@@ -202,7 +216,8 @@ impl Items {
         tracker.spec.looks_for_role() && has_item && self.has_fit_peer(base, at)
     }
 
-    /// Makes the failure of a new check inconclusive, until it has passed here or on another server.
+    /// Makes the failure of a new check inconclusive, until it has passed here or on another
+    /// server.
     fn excuse_new_check(
         &mut self,
         base: &LowerLayers,
@@ -211,16 +226,19 @@ impl Items {
     ) -> Result<(), CheckFault> {
         let tracker = &self.health.trackers[index];
         let Some(added_at) = tracker.added_at else { return result };
-        // A peer also counts as fit before it has the new config, and if only the holder runs the check.
+
+        // A peer also counts as fit before it has the new config, and if only the holder runs the
+        // check.
         let peers_run_it = tracker.runs_on_standby()
             && base.members.all_have_this_config()
             && base.cx.now.since(added_at) >= limits::CHECK_WARM_UP_PERIOD;
-        if result.is_ok()
-            || peers_run_it && self.items_of_check(base, index).any(|at| self.has_fit_peer(base, at))
-        {
+        let has_passed = result.is_ok()
+            || (peers_run_it && self.items_of_check(base, index).any(|at| self.has_fit_peer(base, at)));
+        if has_passed {
             self.health.trackers[index].added_at = None;
             return result;
         }
+
         let Err(CheckFault::Failed(error)) = result else { return result };
         Err(CheckFault::NotAsked(format!("{error} (ignored until this new check passes on some server)")))
     }
@@ -231,25 +249,40 @@ impl Items {
         if matches!(result, Err(CheckFault::NotAsked(_))) {
             tracker.inconclusive_runs = tracker.inconclusive_runs.saturating_add(1);
         } else {
-            (tracker.inconclusive_runs, tracker.ever_conclusive) = (0, true);
+            tracker.inconclusive_runs = 0;
+            tracker.ever_conclusive = true;
         }
-        let (error, is_certain) = match result {
-            Ok(()) => return self.count_success(base, index),
+
+        match result {
+            Ok(()) => self.count_success(base, index),
             Err(CheckFault::NotAsked(error)) if self.keeps_state_if_inconclusive(base, index) => {
-                return self.note_inconclusive(base, index, error);
+                self.note_inconclusive(base, index, error);
             }
-            Err(CheckFault::OtherRole(error)) => (error, true),
-            Err(CheckFault::Failed(error) | CheckFault::NotAsked(error)) => (error, false),
-        };
+            Err(CheckFault::OtherRole(error)) => {
+                // A role does not flap, so one such answer is enough.
+                self.note_failure(base, index, error);
+                self.set_fitness(base, index, Fitness::Unhealthy);
+            }
+            Err(CheckFault::Failed(error) | CheckFault::NotAsked(error)) => {
+                self.note_failure(base, index, error);
+                let tracker = &self.health.trackers[index];
+                if tracker.failures >= tracker.spec.fall {
+                    self.set_fitness(base, index, Fitness::Unhealthy);
+                }
+            }
+        }
+    }
+
+    /// Records and reports a failed run.
+    fn note_failure(&mut self, base: &mut LowerLayers, index: usize, error: String) {
         let tracker = &mut self.health.trackers[index];
-        (tracker.successes, tracker.recovering_since) = (0, None);
+        tracker.successes = 0;
+        tracker.recovering_since = None;
         tracker.failures = tracker.failures.saturating_add(1);
         tracker.error = Some((error.clone(), base.cx.now));
-        let (check, failures, fall) = (tracker.at, tracker.failures, tracker.spec.fall);
-        base.cx.event(Event::CheckFailed { check, error, failures, fall });
-        if failures >= fall || is_certain {
-            self.set_fitness(base, index, Fitness::Unhealthy);
-        }
+
+        let fall = tracker.spec.fall;
+        base.cx.event(Event::CheckFailed { check: tracker.at, error, failures: tracker.failures, fall });
     }
 
     fn count_success(&mut self, base: &mut LowerLayers, index: usize) {
@@ -259,6 +292,7 @@ impl Items {
         if tracker.successes < tracker.spec.rise {
             return;
         }
+
         if tracker.state == Fitness::Unhealthy {
             let since = *tracker.recovering_since.get_or_insert(base.cx.now);
             if let Some((wait, why)) = self.recovery_hold_down(base, index)
@@ -266,14 +300,14 @@ impl Items {
                 && self.items_of_check(base, index).all(|at| self.may_hold_down(base, index, at))
             {
                 let secs = wait.as_secs();
-                let why = format!(
-                    "check is passing again, but {why}: it must pass for {secs} s to be considered \
-                             healthy"
+                let error = format!(
+                    "check is passing again, but {why}: it must pass for {secs} s to be considered healthy"
                 );
-                self.health.trackers[index].error = Some((why, since));
+                self.health.trackers[index].error = Some((error, since));
                 return;
             }
         }
+
         self.set_fitness(base, index, Fitness::Fit);
     }
 
@@ -281,16 +315,17 @@ impl Items {
     /// none if it need not wait.
     pub(super) fn recovery_hold_down(&self, base: &LowerLayers, index: usize) -> Option<(Duration, String)> {
         let tracker = &self.health.trackers[index];
-        let wait = tracker.hold_down(base.cx.config.timing.mature, base.cx.now);
+        let flaps = tracker.flaps.times;
         if tracker.was_overloaded() {
-            let why = "it timed out while this server had the clients".to_owned();
-            return Some((
-                limits::MAX_HOLD_DOWN_PERIOD.min(OVERLOAD_HOLD_DOWN_PERIOD * tracker.flaps.0),
-                why,
-            ));
-        } else if !wait.is_zero() {
-            return Some((wait, format!("has failed {} times recently", tracker.flaps.0)));
+            let wait = limits::MAX_HOLD_DOWN_PERIOD.min(OVERLOAD_HOLD_DOWN_PERIOD * flaps);
+            return Some((wait, "it timed out while this server had the clients".to_owned()));
         }
+
+        let wait = tracker.hold_down(base.cx.config.timing.mature, base.cx.now);
+        if !wait.is_zero() {
+            return Some((wait, format!("has failed {flaps} times recently")));
+        }
+
         let has_moved = self.items_of_check(base, index).any(|at| self.has_unrecorded_stay(base, at));
         has_moved.then(|| (limits::CHECK_HOLD_DOWN_PERIOD, "another server has just taken over".to_owned()))
     }
@@ -299,36 +334,45 @@ impl Items {
     /// this server: checks that were never conclusive, and a running `notify` program.
     pub(crate) fn waive_inconclusive_checks(&mut self, base: &mut LowerLayers, at: ItemRef) {
         let is_nowhere = self.table.placed && self.assigned_holders(base, at).is_empty();
-        let objects =
-            |tracker: &CheckTracker| tracker.state != Fitness::Fit && !tracker.is_never_conclusive();
-        if !is_nowhere || self.health.checks_of(at).any(objects) {
+        let may_waive = is_nowhere
+            && self
+                .health
+                .checks_of(at)
+                .all(|tracker| tracker.state == Fitness::Fit || tracker.is_never_conclusive());
+        if !may_waive {
             return;
         }
+
         self.on_preparing(base, at, false);
         for index in self.health.check_indices(at) {
             self.set_fitness(base, index, Fitness::Fit);
         }
     }
 
-    /// Ends that waiver once the item is on a fit peer. This server would count as a standby otherwise,
-    /// although its checks have never passed.
+    /// Ends that waiver once the item is on a fit peer. This server would count as a standby
+    /// otherwise, although its checks have never passed.
     pub(crate) fn end_waiver(&mut self, base: &mut LowerLayers, at: ItemRef) {
         for index in self.health.check_indices(at) {
             let tracker = &self.health.trackers[index];
             let is_waived = tracker.state == Fitness::Fit && tracker.is_never_conclusive();
-            let is_elsewhere =
-                |at| self.item_state(at).0 == ItemState::Standby && self.is_placed_on_fit_peer(base, at);
-            if is_waived && tracker.runs_on_standby() && self.items_of_check(base, index).all(is_elsewhere) {
+            if is_waived && tracker.runs_on_standby() && self.is_served_elsewhere(base, index) {
                 self.set_fitness(base, index, Fitness::Unproven);
             }
         }
     }
 
-    /// Returns whether a check that passes again may wait, because an item is as well off elsewhere.
+    /// Returns whether all items of a check are in standby here, and placed on fit peers.
+    fn is_served_elsewhere(&self, base: &LowerLayers, index: usize) -> bool {
+        self.items_of_check(base, index)
+            .all(|at| self.item_state(at).0 == ItemState::Standby && self.is_placed_on_fit_peer(base, at))
+    }
+
+    /// Returns whether a check that passes again may wait, because an item is as well off
+    /// elsewhere.
     fn may_hold_down(&self, base: &LowerLayers, index: usize, at: ItemRef) -> bool {
         let is_elsewhere =
             matches!(self.assigned_holders(base, at)[..], [holder] if holder != base.cx.config.me);
-        self.is_placed_on_fit_peer(base, at) || is_elsewhere && self.health.trackers[index].was_overloaded()
+        self.is_placed_on_fit_peer(base, at) || (is_elsewhere && self.health.trackers[index].was_overloaded())
     }
 
     /// Ends the damping of the checks of an item, if no other server is fit for it.
@@ -365,10 +409,11 @@ impl Items {
     /// Records an inconclusive run. Only the first one in a row is an event.
     fn note_inconclusive(&mut self, base: &mut LowerLayers, index: usize, error: String) {
         let tracker = &mut self.health.trackers[index];
-        let (check, fall) = (tracker.at, tracker.spec.fall);
+        let fall = tracker.spec.fall;
         tracker.error = Some((error.clone(), base.cx.now));
+
         if tracker.inconclusive_runs == 1 {
-            base.cx.event(Event::CheckFailed { check, error, failures: 0, fall });
+            base.cx.event(Event::CheckFailed { check: tracker.at, error, failures: 0, fall });
         }
         if tracker.inconclusive_runs == fall {
             // An item without a holder may have waited for this.
@@ -384,15 +429,14 @@ impl Items {
         if tracker.state == state {
             return;
         }
-        if (tracker.state, state) == (Fitness::Fit, Fitness::Unhealthy) {
-            let (flaps, last) = tracker.flaps;
-            let recent = if base.cx.now.since(last) < limits::FLAP_WINDOW { flaps } else { 0 };
-            tracker.flaps = (recent + 1, base.cx.now);
+
+        if tracker.state == Fitness::Fit && state == Fitness::Unhealthy {
+            tracker.flaps = FlapCount { times: tracker.flaps.recent(base.cx.now) + 1, last: base.cx.now };
         }
         tracker.state = state;
         tracker.since = base.cx.now;
-        let check = tracker.at;
-        base.cx.event(Event::Health { check, healthy: state == Fitness::Fit });
+
+        base.cx.event(Event::Health { check: tracker.at, healthy: state == Fitness::Fit });
         self.table.fitness_changed();
     }
 }

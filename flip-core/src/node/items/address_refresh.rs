@@ -1,0 +1,240 @@
+//! Refreshes the kernel lifetime of addresses (`valid_lft`), so that the kernel removes an address
+//! if its lease ends or the daemon dies. The lease timer ([`super::leased`]) starts each round.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::base::event::ItemState;
+use crate::base::id::ItemRef;
+use crate::base::limits;
+use crate::base::time::Time;
+use crate::io::Lifetime;
+use crate::node::items::Items;
+use crate::node::items::base::LowerLayers;
+use crate::node::leases::{KernelLifetime, NodeLeases, SLOW_REFRESH_THRESHOLD};
+use crate::rules::lease::MAX_KERNEL_EXPIRY_DELAY;
+
+/// The least time by which a refresh extends a leased address, if there are many.
+const SLOW_REFRESH_INTERVAL: Duration = Duration::from_millis(900);
+
+/// An address with the lifetime that it has, and the one that it would get now.
+struct Refresh {
+    at: ItemRef,
+    current: KernelLifetime,
+    wanted: Lifetime,
+}
+
+impl Refresh {
+    /// Returns when the kernel removes the address without a refresh; none if it never does.
+    const fn expires_at(&self) -> Option<Time> {
+        match self.current {
+            KernelLifetime::Forever => None,
+            KernelLifetime::Until(until) => Some(until),
+        }
+    }
+
+    /// Returns whether the new lifetime differs enough from the current one for a system call.
+    fn is_due(&self, leases: &NodeLeases, now: Time) -> bool {
+        let Some(until) = self.expires_at() else { return self.wanted.seconds != Lifetime::FOREVER };
+        let full = Duration::from_secs(u64::from(self.wanted.seconds));
+
+        match self.wanted {
+            Lifetime { seconds: Lifetime::FOREVER, .. } => true,
+            // A fence cuts the address off.
+            Lifetime { seconds: 0, latest } => {
+                latest.is_some_and(|latest| latest >= until + leases.lease / 16)
+            }
+            // A lease limits the lifetime. If that is one second, half of it is left for a late
+            // timer.
+            Lifetime { latest: Some(_), .. } => {
+                let has_many = leases.holder.count() > SLOW_REFRESH_THRESHOLD;
+                let min_gain = if has_many { SLOW_REFRESH_INTERVAL } else { leases.tick_interval() };
+                now + full >= until + min_gain.min(full / 2)
+            }
+            // The address only has to expire after the daemon's death.
+            Lifetime { latest: None, .. } => {
+                let is_too_long = now + full < until;
+                is_too_long || now + full >= until + full / 3
+            }
+        }
+    }
+
+    /// Returns when the address has to be looked at again; none if time alone changes nothing.
+    fn next_check(&self, is_due: bool, now: Time) -> Option<Time> {
+        match self.wanted {
+            // A fence follows the renewals.
+            Lifetime { seconds: Lifetime::FOREVER | 0, .. } => None,
+            // The whole seconds that fit into a lease change as time passes.
+            Lifetime { latest: Some(_), .. } => Some(now),
+            Lifetime { seconds, latest: None } => {
+                let full = Duration::from_secs(u64::from(seconds));
+                Some(match self.expires_at() {
+                    Some(until) if !is_due => until + full / 3 - full,
+                    _ => now + full / 3,
+                })
+            }
+        }
+    }
+}
+
+/// The result of one look at all addresses that have a lifetime.
+#[derive(Default)]
+struct RefreshRound {
+    due: Vec<Refresh>,
+    /// The number of addresses that could get a new lifetime, whether that is due or not.
+    active_count: usize,
+    /// When the next round is needed.
+    next: Option<Time>,
+}
+
+impl RefreshRound {
+    fn wake_at(&mut self, at: Time) {
+        self.next = Some(self.next.map_or(at, |next| next.min(at)));
+    }
+
+    /// Leaves some refreshes to the next round, because many system calls at once would delay
+    /// everything else. The addresses that expire first come first, and one that might expire
+    /// before the next round is never deferred.
+    fn defer_excess(&mut self, tick: Duration, now: Time) {
+        self.due.sort_by_key(|refresh| (refresh.expires_at().is_none(), refresh.expires_at(), refresh.at));
+
+        let soon = now + 4 * tick;
+        let urgent =
+            self.due.partition_point(|refresh| refresh.expires_at().is_some_and(|until| until < soon));
+        let batch_size = (self.active_count / 6).max(2 * limits::REFRESH_BATCH_SIZE).max(urgent);
+        if self.due.len() > batch_size {
+            self.due.truncate(batch_size);
+            self.wake_at(now);
+        }
+    }
+}
+
+impl Items {
+    /// Gives the addresses that are here new lifetimes: as their lease allows, or so that they
+    /// expire if this daemon dies. Returns when the next one may be due; none if time alone makes
+    /// none due.
+    pub(super) fn refresh_addresses(&mut self, base: &mut LowerLayers) -> Option<Time> {
+        let mut round = self.find_due_refreshes(base);
+        round.defer_excess(base.leases.tick_interval(), base.cx.now);
+
+        // One call gives the same lifetime to items of one system.
+        let mut calls: BTreeMap<(usize, u32, Option<Time>), Vec<usize>> = BTreeMap::new();
+        for Refresh { at, wanted, .. } in round.due {
+            calls.entry((at.system, wanted.seconds, wanted.latest)).or_default().push(at.item);
+        }
+        for ((system, seconds, latest), items) in calls {
+            for part in items.chunks(limits::REFRESH_BATCH_SIZE) {
+                base.leases.refresh(&mut base.cx, system, part, Lifetime { seconds, latest });
+            }
+        }
+        round.next
+    }
+
+    /// Looks at each address that has a lifetime. One that has expired is recorded as missing.
+    fn find_due_refreshes(&mut self, base: &mut LowerLayers) -> RefreshRound {
+        let now = base.cx.now;
+        let lifetimes: Vec<_> =
+            base.leases.kernel_lifetimes.iter().map(|(at, expiry)| (*at, *expiry)).collect();
+
+        let mut round = RefreshRound::default();
+        for (position, current) in lifetimes {
+            let at = base.cx.item_index.item(position);
+            if !self.is_on_interface(base, at) {
+                round.wake_at(now);
+                continue;
+            }
+
+            let has_expired =
+                matches!(current, KernelLifetime::Until(until) if until + MAX_KERNEL_EXPIRY_DELAY <= now);
+            if has_expired && !base.needs_lease(at) {
+                // This node was stopped for longer than the old lifetime. A new one would bring
+                // back an address that may be elsewhere.
+                self.on_observed(base, at, false);
+                round.wake_at(now);
+                continue;
+            }
+
+            let Some(wanted) = base.leases.refresh_lifetime(&base.cx, &base.members, at) else {
+                round.wake_at(now);
+                continue;
+            };
+            round.active_count += 1;
+
+            let refresh = Refresh { at, current, wanted };
+            let is_due = refresh.is_due(&base.leases, now);
+            if let Some(next) = refresh.next_check(is_due, now) {
+                round.wake_at(next);
+            }
+            if is_due {
+                round.due.push(refresh);
+            }
+        }
+        round
+    }
+
+    fn is_on_interface(&self, base: &LowerLayers, at: ItemRef) -> bool {
+        match self.item_state(at).0 {
+            ItemState::Active => true,
+            // The address is on its interface while the script under `via` runs.
+            ItemState::Acquiring => base.cx.config.systems[at.system].hooks.via.is_some(),
+            _ => false,
+        }
+    }
+
+    /// Handles which of the refreshed addresses are gone. Either the kernel's timer was faster, or
+    /// the new lifetime came so late that the driver removed the address (rule R6: it must not
+    /// outlive its lease). If the lease allows it, they are brought back.
+    pub(crate) fn on_refreshed(&mut self, base: &mut LowerLayers, id: u64, gone: &[usize]) {
+        let Some(called) = base.leases.refreshes.remove(&id) else { return };
+        for (_, at) in called.into_iter().filter(|(item, _)| gone.contains(item)) {
+            if base.cx.config.systems[at.system].hooks.via.is_some()
+                && self.item_state(at).0 == ItemState::Acquiring
+            {
+                // Its hook may not have added it yet.
+                continue;
+            }
+
+            base.leases.kernel_lifetimes.remove(&base.cx.item_index.at(at));
+            self.on_observed(base, at, false);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::{IsolationPolicy, ReleaseMechanism};
+    use crate::testing;
+    use crate::testing::cluster::{MS, TestCluster};
+
+    /// With the shortest lease, an address gets one second at a time, and there are more addresses
+    /// than one call can refresh.
+    #[test]
+    fn none_of_many_addresses_ends_before_its_turn() {
+        let mut cluster = TestCluster::new("abc", |config| {
+            config.lease = Duration::from_secs(3);
+            config.systems[0].release = ReleaseMechanism::Kernel;
+            config.systems[0].items = testing::items(3_000);
+            for item in &mut config.systems[0].items {
+                item.policy.isolated = IsolationPolicy::Drop;
+            }
+        });
+        cluster.run(Duration::from_secs(10));
+        for _ in 0..500 {
+            cluster.run(MS(10));
+            for node in &cluster.nodes {
+                let expiry = node.parts.base.leases.kernel_lifetimes.values();
+                let ends = expiry.map(|expiry| match expiry {
+                    KernelLifetime::Until(until) => *until,
+                    KernelLifetime::Forever => panic!("an address without an end"),
+                });
+                let (count, first) = ends.fold((0, None), |(count, first): (usize, Option<Time>), end| {
+                    (count + 1, Some(first.map_or(end, |first| first.min(end))))
+                });
+                assert!(count > 900, "{count}");
+                let left = first.map(|first| first.since(cluster.now));
+                assert!(left > Some(MS(100)), "{left:?} are left of an address that is up");
+            }
+        }
+    }
+}

@@ -4,13 +4,12 @@
 //!  input ─▶ one part changes its state ─▶ pending changes ─▶ settle: quorum, steps ─▶ outputs
 //! ```
 
-use std::net::SocketAddr;
-use std::sync::Arc;
-use std::time::Duration;
+mod dispatch;
+mod receive;
 
-use crate::base::codec;
-use crate::base::coverage::reached;
-use crate::base::event::{Event, Refusal};
+use std::sync::Arc;
+
+use crate::base::event::Event;
 use crate::base::id::{ItemId, ItemRef};
 use crate::base::limits;
 use crate::base::time::Time;
@@ -18,23 +17,13 @@ use crate::catalog::MergeScope;
 use crate::config::Config;
 use crate::interface::{Effect, HostState, NodeInput, NodeOutput, StateWrite, StopReason};
 use crate::io::Command;
-use crate::node::channel::admission::OpenedPacket;
 use crate::node::channel::ctx::NodeTimer;
-use crate::node::channel::fragmentation::ReassembledMessage;
-use crate::node::channel::sessions::{ProofOutcome, SessionStatus};
 use crate::node::discovery::{ClusterParts, Discovery};
 use crate::node::gossip::script_facts::ScriptFactUpdate;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::ReplicaManager;
 use crate::node::voters::VoterAgreement;
-use crate::rules::loss::PingPurpose;
-use crate::rules::swim::SwimOutput;
-use crate::rules::view::AliveOutcome;
-use crate::wire::items::{ITEM_MESSAGE_KIND, ItemMessage};
-use crate::wire::join::JOIN_MAGIC;
-use crate::wire::message::{self, FullState, MemberId, MemberSnapshot, Message, decode_all};
-use crate::wire::voters::{MESSAGE_KIND, PART_KIND};
 
 /// The parts of a node. Each one knows only those before it.
 pub(crate) struct NodeParts {
@@ -75,8 +64,9 @@ impl NodeParts {
                 replica.on_file_command(base, request, &command, MergeScope::Everything);
             }
             NodeInput::ForceQuorum { request } => {
-                if self.with_discovery(|discovery, parts| discovery.on_force_quorum(parts, request)).is_none()
-                {
+                let handled =
+                    self.with_discovery(|discovery, parts| discovery.on_force_quorum(parts, request));
+                if handled.is_none() {
                     self.base.cx.complete_command(request, Err("this node has no voter set".into()));
                 }
             }
@@ -87,7 +77,8 @@ impl NodeParts {
 
             NodeInput::Datagram { from, data } => {
                 // A refused datagram changes nothing, and must not cost as much as an accepted one.
-                if !self.on_datagram(from, data) && !late {
+                let is_accepted = self.on_datagram(from, data);
+                if !is_accepted && !late {
                     return;
                 }
             }
@@ -164,7 +155,8 @@ impl NodeParts {
         self.settle();
     }
 
-    /// Returns the next output. What a part has queued for the driver follows the outputs of all parts.
+    /// Returns the next output. What a part has queued for the driver follows the outputs of all
+    /// parts.
     pub(crate) fn next_output(&mut self) -> Option<NodeOutput> {
         match self.base.cx.outputs.pop_front() {
             Some(NodeOutput::Stopped(StopReason::Left)) => Some(NodeOutput::Stopped(self.leave_reason())),
@@ -248,6 +240,7 @@ impl NodeParts {
         let what = self.replica.set_wanted_config(config);
         self.replica.apply_config(&mut self.base, &mut self.items);
         self.replica.restore_participation(&mut self.base);
+
         self.wake_voters();
         self.base.cx.event(Event::ConfigChanged { what });
         self.base.gossip.announce_config(&mut self.base.cx, &mut self.base.members, tells_few);
@@ -272,23 +265,31 @@ impl NodeParts {
     fn settle(&mut self) {
         self.drain_swim();
         self.advance_voters();
+
         let Self { base, items, replica, voters, .. } = self;
         items.apply_pending_changes(base);
+
+        // Steps may release the last item of an earlier config, and the config without it needs
+        // steps again.
         loop {
             base.members.update_quorum(&mut base.cx);
             items.apply_pending_changes(base);
+
             let is_handing_over = voters.as_ref().is_some_and(|voters| voters.is_handing_over(base));
             let delays_stop = voters.as_ref().is_some_and(|voters| voters.delays_stop(base, replica));
             if let Some(leaving) = &mut base.members.leaving {
-                leaving.awaits_edit = delays_stop
-                    || base.cx.config.my().retired && (replica.awaits_majority() || is_handing_over);
+                let awaits_removal =
+                    base.cx.config.my().retired && (replica.awaits_majority() || is_handing_over);
+                leaving.awaits_edit = delays_stop || awaits_removal;
             }
+
             items.step_all(base);
             if !replica.can_drop_leftovers(base, items, base.cx.now) {
                 break;
             }
             replica.apply_config(base, items);
         }
+
         if std::mem::take(&mut items.table.has_new_placement) {
             replica.schedule_balancing(base);
         }
@@ -307,6 +308,7 @@ impl NodeParts {
         members.renew_session(cx);
         members.swim.handle_timeout(cx.now);
         members.pings.give_up(members.pong_timeout(cx), cx.now);
+
         while let Some((timer, _)) = self.base.cx.timers.pop_due(self.base.cx.now) {
             self.on_timer(timer);
             self.items.apply_pending_changes(&mut self.base);
@@ -328,12 +330,15 @@ impl NodeParts {
                 replica.start_due_lookups(base);
                 self.with_discovery(Discovery::advance);
             }
-            NodeTimer::Discovery => drop(self.with_discovery(Discovery::advance)),
+            NodeTimer::Discovery => {
+                self.with_discovery(Discovery::advance);
+            }
             NodeTimer::Seeds => members.on_seed_timer(cx),
             NodeTimer::StallProbe => members.probe_voters_after_stall(cx),
             NodeTimer::NeverSeen => members.open_never_seen_cases(cx),
             NodeTimer::Verdict(server) => members.retransmit_verdict(cx, server),
             NodeTimer::Leave => members.retransmit_leave(cx),
+
             NodeTimer::Facts => gossip.repeat_facts(cx, members),
             NodeTimer::MissingFacts => gossip.fetch_missing_facts(cx, members),
             NodeTimer::PathReport => cx.send_path_reports(|server| members.has_left(server)),
@@ -345,6 +350,7 @@ impl NodeParts {
                 cx.channel.seals.retire();
                 cx.drop_former_secret(members.has_quorum);
             }
+
             NodeTimer::Versions => items.choose_versions(base),
             NodeTimer::Fragments => cx.run_fragment_timer(),
             NodeTimer::Digest => {
@@ -356,6 +362,7 @@ impl NodeParts {
                     self.send_digest(server);
                 }
             }
+
             NodeTimer::DeferredPlacement | NodeTimer::HoldDownEnd => items.compute_placement(base),
             // Facts are published at the end of each input.
             NodeTimer::PublishFacts => {}
@@ -372,6 +379,7 @@ impl NodeParts {
                     replica.record_stays(base, &stays);
                 }
             }
+
             NodeTimer::OverdueRenewals => {
                 base.leases.suspect_overdue_holders(&mut base.cx, &mut base.members)
             }
@@ -401,6 +409,7 @@ impl NodeParts {
         let Self { base, items, replica, .. } = self;
         let LowerLayers { cx, members, gossip, .. } = base;
         let (plain, force) = command.split_force();
+
         let result = match plain {
             Command::Drain { server } => gossip.drain(cx, members, server, true),
             Command::Undrain { server } => gossip.drain(cx, members, server, false),
@@ -421,8 +430,12 @@ impl NodeParts {
                 result.clone()
             }
             Command::Asked { by, from, what, result } => {
-                let (by, from, what) = (by.clone(), from.clone(), what.clone());
-                cx.event(Event::Asked { by, from, what, result: result.clone() });
+                cx.event(Event::Asked {
+                    by: by.clone(),
+                    from: from.clone(),
+                    what: what.clone(),
+                    result: result.clone(),
+                });
                 Ok(String::new())
             }
             Command::Announce { item } => items.announce_now(base, item.as_deref()),
@@ -439,544 +452,9 @@ impl NodeParts {
                 return replica.on_edit_command(base, asker, command);
             }
         };
+
         items.apply_pending_changes(base);
         base.cx.complete_command(asker, result);
-    }
-}
-
-/// Messages of the other servers.
-impl NodeParts {
-    /// Handles a datagram. Returns false if it was refused: then nothing has changed.
-    fn on_datagram(&mut self, from: SocketAddr, data: &[u8]) -> bool {
-        // It is a beacon for a seed, from a member that has not heard this node yet.
-        if data.is_empty() {
-            return false;
-        }
-
-        let (from, path) = self.base.cx.channel.paths.origin(from);
-        let admitted = self.base.cx.admit(Some(from), data, limits::MAX_DATAGRAM_LEN);
-        let done = admitted.and_then(|packet| {
-            let done = self.on_decrypted(from, data.len(), &packet);
-            self.base.cx.channel.outbox.recycle_buffer(packet.body);
-            done
-        });
-        let cx = &mut self.base.cx;
-        // It has already arrived by another path.
-        let is_duplicate = done == Err(Refusal::Replay);
-        if let Some(path) = path.filter(|_| done.is_ok() || is_duplicate) {
-            if cx.channel.paths.on_datagram(from, path, is_duplicate, cx.now) {
-                cx.send_path_report(from);
-            }
-            if is_duplicate {
-                return false;
-            }
-        }
-        if let Err(why) = done {
-            cx.refuse(from, why);
-            if why == Refusal::Cluster && cx.channel.refused.exceeds_hint_threshold(&cx.config, from) {
-                cx.diagnose_seal_mismatch(from, data);
-            }
-            // An unknown server may have the short id of a known one.
-            if matches!(why, Refusal::Sender | Refusal::Seal) {
-                self.replica.on_unknown_sender(&mut self.base, from, data);
-                self.with_discovery(|discovery, parts| discovery.on_unknown_sender(parts, from, data.len()));
-            }
-        }
-        done.is_ok()
-    }
-
-    /// Handles a datagram that was sealed with a valid key. It may be a replay until its session
-    /// has answered a challenge.
-    fn on_decrypted(&mut self, from: SocketAddr, len: usize, packet: &OpenedPacket) -> Result<(), Refusal> {
-        let (header, status, body) = (&packet.header, packet.status, &packet.body[..]);
-        let server = header.server;
-        debug_assert_ne!(server, self.base.cx.config.me, "datagrams with this node's id are refused earlier");
-        let LowerLayers { cx, members, gossip, .. } = &mut self.base;
-        if let Some(duplicate) = message::duplicate(body)
-            && duplicate.session == cx.channel.seals.session()
-        {
-            members.on_duplicate(cx, server, duplicate);
-            return Ok(());
-        }
-        let hello = message::hello(body);
-        let proof = match hello {
-            Some(hello) if status != SessionStatus::Duplicate => {
-                cx.channel.sessions.verify_proof(header, &hello, Some(from), cx.now)
-            }
-            _ => ProofOutcome::Unchanged,
-        };
-        let proved = !matches!(proof, ProofOutcome::Unchanged);
-        if proved {
-            // Another process runs there, which may have other keys.
-            cx.channel.keys.peer_keys.remove(&server);
-            self.replica.clear_in_sync(cx, server);
-            if let Some(voters) = &mut self.voters {
-                voters.forget_status(&cx.config.servers[server].id);
-            }
-        }
-        if let ProofOutcome::DuplicateDaemon { second, from } = proof {
-            let at = from.unwrap_or(cx.addr_of(server));
-            cx.report_duplicate(server, at);
-            cx.report_second_daemon(second, at, header);
-        }
-        if status != SessionStatus::Live && !proved {
-            let may_have_moved = members.may_have_moved(cx, server, from);
-            if cx.challenge_sender(Some(from), header, status, hello, may_have_moved) {
-                // Nothing else follows from a refused datagram.
-                members.ping(cx, server, PingPurpose::Probe);
-                self.base.flush();
-            }
-            return Err(Refusal::Session);
-        }
-        let messages = decode_all(body).map_err(|_| Refusal::Malformed)?;
-        cx.record_source(server, from);
-        members.note_heard(server, cx.now);
-        cx.counters.datagrams.add(len);
-        for (kind, bytes) in message::parts(body) {
-            cx.counters.received.add(kind, bytes);
-        }
-        let challenge = hello.map(|hello| hello.challenge).filter(|challenge| *challenge != [0; 8]);
-        let is_ping = |message: &Message| matches!(message, Message::Ping(_));
-        let ping = match challenge {
-            Some(challenge) => cx.answer_challenge(server, challenge),
-            None => proved && !messages.iter().any(is_ping),
-        };
-        // Under overload many datagrams cross the proof, and each has a challenge.
-        let is_needless = members.overload_factor(cx) > 1 && members.view.is_up(server);
-        if ping && !is_needless {
-            members.ping(cx, server, PingPurpose::Probe);
-        }
-        if proved || challenge.is_some() {
-            gossip.retry_state_request(cx, members, server);
-            // The server may have refused these so far, and digests take long to repair that.
-            gossip.send_script_facts(cx, server, cx.config.me);
-        }
-        let mut messages = messages.into_iter();
-        for (kind, content) in message::contents(body) {
-            if matches!(kind, MESSAGE_KIND | PART_KIND) {
-                self.on_voter_message(server, kind, content);
-            } else if kind == ITEM_MESSAGE_KIND
-                && let Some(message) = ItemMessage::decode(content)
-            {
-                self.on_item_message(server, message);
-            } else if message::name(kind).is_some()
-                && let Some(message) = messages.next()
-            {
-                self.on_message(server, message);
-            }
-            self.items.apply_pending_changes(&mut self.base);
-        }
-        Ok(())
-    }
-
-    /// Hands a message to the part that it is for.
-    fn on_message(&mut self, server: usize, message: Message) {
-        let Self { base, replica, voters, .. } = self;
-        if matches!(message, Message::Claim(_) | Message::Renew(_))
-            && let Some(voters) = voters.as_ref().filter(|voters| !voters.is_legacy())
-        {
-            // It names no set, so its sender is behind (V5).
-            return voters.send_status(base, replica, server, true);
-        }
-        if matches!(message, Message::Catalog(_) | Message::Entries(_))
-            && !replica.shares_catalog_with(base, server)
-        {
-            return;
-        }
-
-        let LowerLayers { cx, members, gossip, leases } = base;
-        if members.has_ambiguous_subject(cx, server, &message) {
-            return;
-        }
-        match message {
-            Message::Swim(data) => {
-                let source = codec::swim_source(&data);
-                let source = source.filter(|peer| peer.id == cx.config.servers[server].short);
-                if source.is_some_and(|peer| !members.may_be_send_only(cx, server, peer.generation)) {
-                    members.swim.handle_data(&data, cx.now);
-                    self.drain_swim();
-                }
-            }
-            Message::Ping(ping) => {
-                let known = self.accept_sender(server, ping.generation);
-                let LowerLayers { cx, members, gossip, .. } = &mut self.base;
-                if known {
-                    // This comes first, so that the pong uses the same digest format as the ping.
-                    members.note_config(cx, server, ping.config);
-                }
-                cx.send(server, &Message::Pong(members.build_ping(cx, server, ping.nonce)));
-                cx.channel.outbox.record_ping(server);
-                if known {
-                    members.note_ping(cx, server);
-                    gossip.compare_facts(cx, members, server, ping);
-                }
-            }
-            Message::Pong(pong) => {
-                let known = self.note_alive(server, pong.generation);
-                let LowerLayers { cx, members, gossip, .. } = &mut self.base;
-                if known {
-                    members.note_config(cx, server, pong.config);
-                }
-                members.on_pong(cx, server, pong);
-                if known {
-                    gossip.compare_facts(cx, members, server, pong);
-                }
-            }
-            Message::Ballot(ballot) => {
-                members.on_ballot(cx, server, ballot);
-                // In a partial partition, facts of the other side arrive only through this voter.
-                let subject = cx.server_of(ballot.about);
-                if subject.is_some_and(|subject| members.heard_by(cx, subject, cx.now).contains(&server)) {
-                    gossip.send_digest(cx, members, server);
-                }
-            }
-            Message::Hint(about) => members.on_suspicion(cx, about),
-            Message::Verdict(verdict) => members.on_verdict(cx, server, verdict),
-            Message::VerdictAck(about) => members.on_verdict_ack(cx, server, about),
-            Message::Leave(leave) => {
-                cx.send(server, &Message::LeaveAck(leave));
-                members.accept_leave(cx, server, leave.generation);
-                self.replica.on_leave(&mut self.base, server);
-            }
-            Message::LeaveAck(leave) => members.on_leave_ack(cx, server, leave),
-            Message::Flaps(flaps) => members.merge_flaps(cx, cx.config.me, &flaps),
-            Message::Facts(facts) => {
-                let known = self.accept_sender(server, facts.generation);
-                let LowerLayers { cx, members, gossip, .. } = &mut self.base;
-                if known {
-                    gossip.on_facts(cx, members, server, &facts);
-                }
-            }
-            Message::FactsWanted => gossip.on_facts_wanted(cx, members, server),
-            Message::Digest(digest) => {
-                let changing = replica.catalog_differs(cx, server);
-                gossip.on_digest(cx, members, server, digest, changing);
-            }
-            Message::Marks(flags) => gossip.on_flags(cx, members, server, flags),
-            Message::Told(facts) => gossip.on_script_facts(cx, members, facts),
-            Message::Heard(versions) => gossip.on_script_versions(cx, server, &versions),
-            Message::Keys(keys) => gossip.on_keys(cx, members, server, keys),
-            Message::Ring(ring) => gossip.on_ring(cx, members, server, ring),
-            Message::Claim(claim) => leases.on_claim(cx, members, server, &claim),
-            Message::Grant(grant) => leases.on_grant(cx, server, &grant),
-            Message::Renew(renew) => leases.on_renew(cx, members, server, &renew),
-            Message::Renewed(renewed) => leases.on_renewed(cx, server, renewed),
-            Message::Release(release) => leases.on_release(cx, server, &release),
-            Message::Catalog(digest) => {
-                replica.verify_recovery(cx, server, digest);
-                replica.on_catalog_digest(base, server, digest);
-            }
-            Message::Entries(entries) => replica.on_entries(base, server, entries),
-            Message::Kept(ack) => replica.on_entries_ack(base, server, ack),
-            Message::Propose(propose) => replica.on_propose(base, server, propose),
-            Message::Accepted(accepted) => replica.on_proposal_response(base, server, accepted),
-            Message::Aside(relayed) => cx.on_relayed(server, relayed),
-            Message::Piece(fragment) => match cx.on_fragment(server, fragment) {
-                Some(ReassembledMessage::Request(conn, message)) => self.on_request(conn, server, message),
-                Some(ReassembledMessage::Response(message)) => self.on_response(server, message),
-                None => {}
-            },
-            Message::MorePieces(request) => cx.on_fragment_request(server, request),
-            Message::Level(version) => {
-                members.on_feature_version(cx, server, version);
-                self.wake_voters();
-            }
-            Message::Ways(report) => cx.channel.paths.on_report(cx.addr_of(server), report, cx.now),
-            // A datagram is too short for these.
-            Message::State(_) | Message::Exchange(_) => {}
-            // These were handled when the datagram was opened.
-            Message::Hello(_) | Message::Duplicate(_) => {}
-        }
-    }
-
-    fn on_item_message(&mut self, server: usize, message: ItemMessage) {
-        match message {
-            ItemMessage::Delta(delta) => {
-                let known = self.accept_sender(server, delta.generation);
-                let LowerLayers { cx, members, gossip, .. } = &mut self.base;
-                if known {
-                    gossip.on_delta(cx, members, server, &delta);
-                }
-            }
-            ItemMessage::HandoverRequest(ids) => self.items.on_handover_request(&self.base, server, &ids),
-        }
-    }
-
-    /// Handles the frame with which a peer, or a server that wants to join, opened a stream.
-    fn on_stream_request(&mut self, conn: u64, data: &[u8]) {
-        if data.first() == Some(&JOIN_MAGIC) {
-            if self.with_discovery(|discovery, parts| discovery.on_request(parts, conn, data)) != Some(true) {
-                self.replica.on_join(&mut self.base, &mut self.items, conn, data);
-            }
-            return;
-        }
-        let base = &mut self.base;
-        let Ok(packet) = base.cx.admit(None, data, limits::MAX_FRAME_LEN) else { return };
-        if !message::is_long(&packet.body) {
-            // It is a datagram tunnelled over TCP, because UDP is blocked.
-            let from = base.cx.addr_of(packet.header.server);
-            let path = base.cx.open_stream_path(packet.header.server);
-            if self.on_decrypted(from, data.len(), &packet).is_ok() {
-                let cx = &mut self.base.cx;
-                if cx.channel.paths.on_datagram(from, path, false, cx.now) {
-                    cx.send_path_report(from);
-                }
-            }
-            self.base.cx.emit(NodeOutput::StreamReply { conn, data: Vec::new() });
-        } else if let Some((server, message)) = base.members.read_frame(&mut base.cx, &packet) {
-            self.on_request(conn, server, message);
-        }
-    }
-
-    /// Handles the frame that answers a stream of this node.
-    fn on_stream_reply(&mut self, data: &[u8]) {
-        // An empty reply only acknowledges a tunnelled datagram.
-        if data.is_empty() {
-            return;
-        }
-        if data.first() == Some(&JOIN_MAGIC) {
-            return self.on_join_response(data);
-        }
-        let LowerLayers { cx, members, .. } = &mut self.base;
-        if let Some((server, message)) = members.open_frame(cx, data) {
-            members.on_stream_succeeded(cx, server, data.len());
-            cx.channel.long_messages.end_request(server, message.kind());
-            self.on_response(server, message);
-        }
-    }
-
-    /// Hands an answer in the join protocol to the parts. Each one knows its own by a random number.
-    fn on_join_response(&mut self, frame: &[u8]) {
-        if self.with_discovery(|discovery, parts| discovery.on_reply(parts, frame)) == Some(true) {
-            return;
-        }
-
-        let LowerLayers { cx, members, .. } = &mut self.base;
-        if let Some((by, page)) = members.on_removal_response(cx, frame) {
-            self.replica.on_removal_page(&mut self.base, by, &page);
-        }
-        self.replica.on_recovery_response(&mut self.base, frame);
-        self.replica.on_rejoin_response(&mut self.base, frame);
-    }
-
-    /// Handles a long message that may want an answer.
-    fn on_request(&mut self, conn: u64, server: usize, message: Message) {
-        match message {
-            Message::State(state) => {
-                let answer = state.answer;
-                self.on_full_state(server, state);
-                if answer {
-                    let LowerLayers { cx, members, gossip, .. } = &mut self.base;
-                    let state = gossip.full_state(cx, members, false, cx.now);
-                    cx.send_long_response(conn, server, &state);
-                }
-            }
-            Message::Exchange(exchange) if self.replica.shares_catalog_with(&self.base, server) => {
-                self.replica.on_exchange_request(&mut self.base, conn, server, exchange);
-            }
-            _ => {}
-        }
-    }
-
-    /// Handles the answer to a long message.
-    fn on_response(&mut self, server: usize, message: Message) {
-        match message {
-            Message::State(state) => {
-                self.base.gossip.sync.on_state_response(server);
-                self.on_full_state(server, state);
-            }
-            Message::Exchange(exchange) if self.replica.shares_catalog_with(&self.base, server) => {
-                let is_due = self.replica.on_exchange_reply(&mut self.base, server, exchange);
-                if is_due {
-                    self.adopt_due_config();
-                }
-            }
-            _ => {}
-        }
-    }
-
-    /// Merges everything that another server knows.
-    fn on_full_state(&mut self, from: usize, state: FullState) {
-        let LowerLayers { cx, members, .. } = &mut self.base;
-        // A stream proves only that TCP passes. Datagrams have to pass as well.
-        if !members.view.is_up(from) || state.generation > members.view.get(from).generation {
-            return members.ping(cx, from, PingPurpose::Probe);
-        }
-        if !self.accept_sender(from, state.generation) {
-            return;
-        }
-        reached!("state: full state was exchanged over TCP");
-        // An answer with one server's facts has neither members nor flags.
-        let is_whole = !state.members.is_empty();
-        self.items.start_member_batch();
-        for known in state.members {
-            self.on_member_record(from, known);
-        }
-        self.items.finish_member_batch(&mut self.base);
-        let LowerLayers { cx, members, gossip, .. } = &mut self.base;
-        for (id, facts) in state.facts {
-            let Some(server) = cx.server_of(MemberId { id, generation: 0 }) else { continue };
-            if members.may_mix_up_facts(cx, from, id) {
-                continue;
-            }
-            if server == cx.config.me {
-                gossip.refute_facts(cx, members, &facts);
-            } else {
-                gossip.merge_facts(cx, server, &facts);
-            }
-        }
-        gossip.on_flags(cx, members, from, state.marks);
-        if is_whole && !std::mem::replace(&mut gossip.sync.knows_flags, true) {
-            cx.changes.step_all_items = true;
-        }
-    }
-
-    /// Merges what another server knows of one member.
-    fn on_member_record(&mut self, from: usize, record: MemberSnapshot) {
-        let LowerLayers { cx, members, .. } = &mut self.base;
-        let Some(server) = cx.server_of(record.about) else { return };
-        if members.is_ambiguous(cx, from, record.about.id) {
-            return;
-        }
-
-        members.merge_flaps(cx, server, &record.flaps);
-        if let Some(verdict) = record.verdict
-            && (members.is_valid_verdict(cx, &verdict)
-                || members.takes_verdict_on_trust(cx, from, server, &verdict))
-            && verdict.about.id == record.about.id
-        {
-            members.accept_verdict(cx, server, verdict);
-        }
-        if record.left > 0 {
-            members.accept_leave(cx, server, record.left);
-        }
-        self.items.apply_pending_changes(&mut self.base);
-        let LowerLayers { cx, members, .. } = &mut self.base;
-        if server == cx.config.me {
-            return;
-        }
-        let generation = record.about.generation;
-        let Some(up_ms) = record.up_ms else { return members.view.heard_of(server, generation) };
-        if !members.view.is_up(server) {
-            members.clear_last_heard(server, cx.now);
-        }
-        self.note_alive(server, generation);
-        let LowerLayers { cx, members, .. } = &mut self.base;
-        let since = cx.now - Duration::from_millis(up_ms.into());
-        // A server's claim about its own uptime counts only for the time before this node could see
-        // it: others may have heard it later than that.
-        if server != from || since < members.first_quorum_at.unwrap_or(cx.now) {
-            members.merge_up_since(cx, server, generation, since);
-            self.items.apply_pending_changes(&mut self.base);
-        }
-    }
-
-    /// Handles a message from a generation of a member. Returns false if that generation is over,
-    /// or may not hear this node.
-    fn accept_sender(&mut self, server: usize, generation: u64) -> bool {
-        let LowerLayers { cx, members, .. } = &mut self.base;
-        if members.may_be_send_only(cx, server, generation) {
-            reached!("view: the sender must answer a ping before it is marked up");
-            members.ping(cx, server, PingPurpose::Probe);
-            return false;
-        }
-        self.note_alive(server, generation)
-    }
-
-    /// Records that a generation of a member is alive, by its own answer or another server's
-    /// report. Returns false if it is over.
-    fn note_alive(&mut self, server: usize, generation: u64) -> bool {
-        match self.base.members.record_alive(&mut self.base.cx, server, generation) {
-            AliveOutcome::Known => true,
-            AliveOutcome::NewlyUp => {
-                self.on_member_up(server);
-                true
-            }
-            AliveOutcome::Over | AliveOutcome::Old => false,
-        }
-    }
-
-    /// Handles a member that is up in a new generation. It gets what this node knows, and may get
-    /// items.
-    fn on_member_up(&mut self, server: usize) {
-        let LowerLayers { cx, members, gossip, .. } = &mut self.base;
-        members.note_up(cx, server);
-        let is_known_by_gossip = members.last_heard(server) != Some(cx.now);
-
-        // It may run on another disk than its last status names.
-        if is_known_by_gossip && let Some(voters) = &mut self.voters {
-            voters.forget_status(&cx.config.servers[server].id);
-        }
-
-        if gossip.sync.take_first_contact() {
-            gossip.request_state(cx, members, server);
-        }
-        // Versions travel with pings, but in a large cluster most servers never ping each other.
-        if is_known_by_gossip && !members.is_full_mesh(cx) {
-            members.request_feature_version(cx, server);
-        }
-        gossip.send_facts(cx, server);
-        gossip.send_script_facts(cx, server, cx.config.me);
-        if let Some(digest) = self.replica.digest_message() {
-            cx.send(server, &digest);
-        }
-        members.send_flaps(cx, server);
-        self.send_voter_status(server);
-        self.items.member_joined(&mut self.base);
-    }
-
-    /// Handles everything that the SWIM layer has to send and to report.
-    fn drain_swim(&mut self) {
-        loop {
-            let outputs = self.base.members.swim.take_outputs();
-            if outputs.is_empty() {
-                return;
-            }
-            for output in outputs {
-                self.on_swim(output);
-            }
-        }
-    }
-
-    /// Handles one output of the SWIM layer.
-    fn on_swim(&mut self, output: SwimOutput) {
-        let LowerLayers { cx, members, gossip, .. } = &mut self.base;
-        match output {
-            SwimOutput::Send(peer, data) => {
-                if let Some(to) = cx.config.server_index(peer.id).filter(|to| *to != cx.config.me) {
-                    cx.send(to, &Message::Swim(data));
-                    if gossip.take_piggyback_digest(members, to) {
-                        self.send_digest(to);
-                    }
-                }
-            }
-            SwimOutput::Up(peer) => {
-                if let Some(server) = members.on_gossiped_up(cx, peer) {
-                    self.on_member_up(server);
-                }
-            }
-            SwimOutput::ProbeFailed(peer, sent) => {
-                if let Some(server) = cx.config.server_index(peer.id) {
-                    members.on_probe_failed(cx, server, sent);
-                }
-            }
-            SwimOutput::Suspected(peer) => {
-                if let Some(server) = cx.config.server_index(peer.id) {
-                    members.on_suspected(cx, server, peer.generation);
-                }
-            }
-        }
-    }
-
-    /// Sends digests of everything that servers exchange. The digest of the catalog comes first: if
-    /// it differs, the others will differ too.
-    fn send_digest(&mut self, to: usize) {
-        let LowerLayers { cx, members, gossip, .. } = &mut self.base;
-        if let Some(digest) = self.replica.digest_message() {
-            cx.send(to, &digest);
-        }
-        gossip.send_digest(cx, members, to);
-        self.send_voter_status(to);
     }
 }
 
@@ -997,13 +475,18 @@ impl NodeParts {
         }
     }
 
-    /// Returns none in a node that greets no strangers: it has no voter set, or an operator links its sites.
+    /// Runs a function of the discovery. Returns none in a node that greets no strangers: it has no
+    /// voter set, or an operator links its sites.
     fn with_discovery<T>(
         &mut self,
         run: impl FnOnce(&mut Discovery, &mut ClusterParts<'_>) -> T,
     ) -> Option<T> {
         let Self { base, replica, voters, discovery, .. } = self;
-        let voters = voters.as_mut().filter(|_| !base.cx.is_federation)?;
+        if base.cx.is_federation {
+            return None;
+        }
+
+        let voters = voters.as_mut()?;
         Some(run(discovery, &mut ClusterParts { base, replica, voters }))
     }
 
@@ -1016,7 +499,8 @@ impl NodeParts {
     /// Takes the steps of the agreement that are due, and hands each new set to the other parts.
     fn advance_voters(&mut self) {
         let Self { base, items, replica, voters, .. } = self;
-        while let Some(voters) = voters.as_mut().filter(|it| it.is_due || it.due_ceiling(base).is_some()) {
+        let Some(voters) = voters else { return };
+        while voters.is_due || voters.due_ceiling(base).is_some() {
             if let Some(voting) = voters.changed_voting(&base.cx) {
                 items.apply_pending_changes(base);
                 replica.apply_voters(base, items, voting);

@@ -1,5 +1,5 @@
-//! The released way to make and drive a node, as an adapter around [`Node::restore`] and the types of
-//! [`crate::interface`]. flip's own drivers do not use it.
+//! The released way to make and drive a node, as an adapter around [`Node::restore`] and the types
+//! of [`crate::interface`]. flip's own drivers do not use it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -132,16 +132,17 @@ impl Node {
         self.parts.set_host_state(HostState::RunningCommands(commands));
     }
 
-    /// Reports that a command of an item has failed right after its start. It takes effect with the next
-    /// input.
+    /// Reports that a command of an item has failed right after its start. It takes effect with the
+    /// next input.
     pub fn command_failed(&mut self, item: ItemId, why: String, now: Time) {
         if let Some(at) = self.parts.base.cx.find_item(item) {
             self.parts.items.on_command_failed(&self.parts.base, at, why, now);
         }
     }
 
-    /// Reports when a running `alive` hook wants the next call. After an error that is a call of the
-    /// hook itself (`flip.later`), after a success one of `observe`. [`Input::HookDone`] must follow.
+    /// Reports when a running `alive` hook wants the next call. After an error that is a call of
+    /// the hook itself (`flip.later`), after a success one of `observe`. [`Input::HookDone`] must
+    /// follow.
     #[doc(hidden)]
     pub fn request_delay(&mut self, hook: u64, delay: Duration) {
         self.parts.items.table.request_delay(hook, delay);
@@ -153,7 +154,8 @@ impl Node {
         self.parts.next_monitored_item()
     }
 
-    /// Reports whether `observe` has found an item; none if it has failed. [`Input::Timeout`] must follow.
+    /// Reports whether `observe` has found an item; none if it has failed. [`Input::Timeout`] must
+    /// follow.
     #[doc(hidden)]
     pub fn observed(&mut self, item: ItemId, present: Option<bool>, now: Time) {
         if let Some(at) = self.parts.base.cx.find_item(item) {
@@ -169,14 +171,15 @@ impl Node {
 
 /// The agreement on the voters. It needs a driver that stores a voter's state.
 impl Node {
-    /// Makes this node take part, with what its disk has. Without this, all members change their voters
-    /// as older releases do. Call it before the first input, and after [`Node::set_catalog`] and
-    /// [`Node::set_longest_lease`].
+    /// Makes this node take part, with what its disk has. Without this, all members change their
+    /// voters as older releases do. Call it before the first input, and after
+    /// [`Node::set_catalog`] and [`Node::set_longest_lease`].
     pub fn set_voter_state(&mut self, stored: &StoredVoterState) {
         self.parts.restore_voter_state(stored);
     }
 
-    /// Returns the bytes that must replace the stored state in one step. There is one write at a time.
+    /// Returns the bytes that must replace the stored state in one step. There is one write at a
+    /// time.
     pub fn poll_voter_state(&mut self) -> Option<Vec<u8>> {
         self.parts.voters.as_mut()?.take_write()
     }
@@ -201,6 +204,8 @@ pub fn internal_input(input: Input<'_>) -> NodeInput<'_> {
         Input::Looked { item, answered } => NodeInput::Probed { item, answered },
         Input::Answered { id, text } => NodeInput::QueryAnswered { id, text },
         Input::Say { to, topic, data } => NodeInput::SendMessage { to, topic, data },
+
+        // The other inputs are the same in both.
         Input::Suspended { by } => NodeInput::Suspended { by },
         Input::Datagram { from, data } => NodeInput::Datagram { from, data },
         Input::Unreachable { addr } => NodeInput::Unreachable { addr },

@@ -32,10 +32,11 @@ use crate::wire::stored::{StoredFlags, StoredKeys, StoredVoterState};
 
 /// Everything that a node starts with. It has no defaults, so that no driver can forget a part.
 pub struct NodeSetup {
-    /// The config to run. With a catalog, it is the result of [`load_at_start`](crate::catalog::load_at_start).
+    /// The config to run. With a catalog, it is the result of
+    /// [`load_at_start`](crate::catalog::load_at_start).
     pub config: Arc<Config>,
-    /// Entropy for the session, nonces and random choices. The same setup, inputs and times give the same
-    /// outputs.
+    /// Entropy for the session, nonces and random choices. The same setup, inputs and times give
+    /// the same outputs.
     pub seed: [u8; 32],
     /// Larger than every earlier generation of this server, and at least 1.
     pub generation: u64,
@@ -45,7 +46,8 @@ pub struct NodeSetup {
     pub keys: Option<StoredKeys>,
     /// The last [`StateWrite::Flags`].
     pub flags: Option<StoredFlags>,
-    /// The last [`StateWrite::LongestLease`]. Without it, the config's lease counts, or 4 s if that is longer.
+    /// The last [`StateWrite::LongestLease`]. Without it, the config's lease counts, or 4 s if that
+    /// is longer.
     pub longest_lease: Option<Duration>,
     /// What the node finds on its host.
     pub host: HostSetup,
@@ -68,20 +70,22 @@ pub enum Protocol {
 pub struct HostSetup {
     /// As [`HostState::Fenced`](crate::interface::HostState::Fenced).
     pub is_fenced: bool,
-    /// The items that an earlier generation has left here. They stay until it is clear which server holds
-    /// them, unless they need a lease.
+    /// The items that an earlier generation has left here. They stay until it is clear which server
+    /// holds them, unless they need a lease.
     pub leftovers: Vec<ItemRef>,
-    /// True if commands of an earlier generation may still run. No lease is released before they have
-    /// ended (rule R12).
+    /// True if commands of an earlier generation may still run. No lease is released before they
+    /// have ended (rule R12).
     pub has_leftover_commands: bool,
-    /// The privileges that the process has kept, if it has dropped any. Edits that need more are refused.
+    /// The privileges that the process has kept, if it has dropped any. Edits that need more are
+    /// refused.
     pub retained_privileges: Option<PrivilegePlan>,
     /// Asks the scripts of a system whether they accept an edit of it.
     pub validator: Option<SystemValidator>,
 }
 
 impl HostSetup {
-    /// Returns a host on which no item outlives its lease or the process, as with the library's handlers.
+    /// Returns a host on which no item outlives its lease or the process, as with the library's
+    /// handlers.
     #[must_use]
     pub const fn in_process() -> Self {
         Self {
@@ -144,8 +148,8 @@ impl Node {
         Self { parts }
     }
 
-    /// Returns a node that is not going to run. It knows no peer and holds nothing, which is enough for a
-    /// status, or to try a command.
+    /// Returns a node that is not going to run. It knows no peer and holds nothing, which is enough
+    /// for a status, or to try a command.
     #[doc(hidden)]
     #[must_use]
     pub fn detached(config: Arc<Config>, now: Time) -> Self {

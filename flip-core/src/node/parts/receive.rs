@@ -1,0 +1,262 @@
+//! Receives datagrams and stream frames: checks them, runs the session handshake, and takes their
+//! messages out. [`super::dispatch`] hands those to the parts.
+
+use std::net::SocketAddr;
+
+use crate::base::event::Refusal;
+use crate::base::limits;
+use crate::interface::NodeOutput;
+use crate::node::channel::admission::OpenedPacket;
+use crate::node::channel::sessions::{ProofOutcome, SessionStatus};
+use crate::node::items::base::LowerLayers;
+use crate::node::parts::NodeParts;
+use crate::rules::loss::PingPurpose;
+use crate::wire::items::{ITEM_MESSAGE_KIND, ItemMessage};
+use crate::wire::join::JOIN_MAGIC;
+use crate::wire::message::{self, Hello, Message, decode_all};
+use crate::wire::voters::{MESSAGE_KIND, PART_KIND};
+
+impl NodeParts {
+    /// Handles a datagram. Returns false if it was refused: then nothing has changed.
+    pub(super) fn on_datagram(&mut self, from: SocketAddr, data: &[u8]) -> bool {
+        // It is a beacon for a seed, from a member that has not heard this node yet.
+        if data.is_empty() {
+            return false;
+        }
+
+        let (from, path) = self.base.cx.channel.paths.origin(from);
+        let result = match self.base.cx.admit(Some(from), data, limits::MAX_DATAGRAM_LEN) {
+            Ok(packet) => {
+                let result = self.on_decrypted(from, data.len(), &packet);
+                self.base.cx.channel.outbox.recycle_buffer(packet.body);
+                result
+            }
+            Err(why) => Err(why),
+        };
+
+        // With several paths, a replay is a copy of a datagram that has arrived by another one.
+        let is_duplicate = result == Err(Refusal::Replay);
+        if let Some(path) = path
+            && (result.is_ok() || is_duplicate)
+        {
+            let cx = &mut self.base.cx;
+            if cx.channel.paths.on_datagram(from, path, is_duplicate, cx.now) {
+                cx.send_path_report(from);
+            }
+            return !is_duplicate;
+        }
+
+        if let Err(why) = result {
+            self.on_refused_datagram(from, data, why);
+        }
+        result.is_ok()
+    }
+
+    /// Counts a refusal, and finds out more about a sender that may belong to the cluster.
+    fn on_refused_datagram(&mut self, from: SocketAddr, data: &[u8], why: Refusal) {
+        let cx = &mut self.base.cx;
+        cx.refuse(from, why);
+        if why == Refusal::Cluster && cx.channel.refused.exceeds_hint_threshold(&cx.config, from) {
+            cx.diagnose_seal_mismatch(from, data);
+        }
+
+        // An unknown server may have the short id of a known one.
+        if matches!(why, Refusal::Sender | Refusal::Seal) {
+            self.replica.on_unknown_sender(&mut self.base, from, data);
+            self.with_discovery(|discovery, parts| discovery.on_unknown_sender(parts, from, data.len()));
+        }
+    }
+
+    /// Handles a datagram that was sealed with a valid key. It may be a replay until its session
+    /// has answered a challenge.
+    fn on_decrypted(&mut self, from: SocketAddr, len: usize, packet: &OpenedPacket) -> Result<(), Refusal> {
+        let body = &packet.body[..];
+        let server = packet.header.server;
+        debug_assert_ne!(server, self.base.cx.config.me, "datagrams with this node's id are refused earlier");
+
+        let LowerLayers { cx, members, .. } = &mut self.base;
+        if let Some(duplicate) = message::duplicate(body)
+            && duplicate.session == cx.channel.seals.session()
+        {
+            members.on_duplicate(cx, server, duplicate);
+            return Ok(());
+        }
+
+        let hello = message::hello(body);
+        let proved = match &hello {
+            Some(hello) => self.accept_proof(from, packet, hello),
+            None => false,
+        };
+        if packet.status != SessionStatus::Live && !proved {
+            self.challenge_session(from, packet, hello);
+            return Err(Refusal::Session);
+        }
+
+        let messages = decode_all(body).map_err(|_| Refusal::Malformed)?;
+        let LowerLayers { cx, members, .. } = &mut self.base;
+        cx.record_source(server, from);
+        members.note_heard(server, cx.now);
+        cx.counters.datagrams.add(len);
+        for (kind, bytes) in message::parts(body) {
+            cx.counters.received.add(kind, bytes);
+        }
+
+        self.continue_handshake(server, hello, proved, &messages);
+        self.dispatch_all(server, body, messages);
+        Ok(())
+    }
+
+    /// Checks the answer to a challenge in a datagram. Returns whether it proves a new session.
+    fn accept_proof(&mut self, from: SocketAddr, packet: &OpenedPacket, hello: &Hello) -> bool {
+        if packet.status == SessionStatus::Duplicate {
+            return false;
+        }
+
+        let cx = &mut self.base.cx;
+        let server = packet.header.server;
+        let proof = cx.channel.sessions.verify_proof(&packet.header, hello, Some(from), cx.now);
+        if matches!(proof, ProofOutcome::Unchanged) {
+            return false;
+        }
+
+        // Another process runs there, which may have other keys.
+        cx.channel.keys.peer_keys.remove(&server);
+        self.replica.clear_in_sync(cx, server);
+        if let Some(voters) = &mut self.voters {
+            voters.forget_status(&cx.config.servers[server].id);
+        }
+
+        if let ProofOutcome::DuplicateDaemon { second, from: second_from } = proof {
+            let at = second_from.unwrap_or(cx.addr_of(server));
+            cx.report_duplicate(server, at);
+            cx.report_second_daemon(second, at, &packet.header);
+        }
+        true
+    }
+
+    /// Asks the sender of a refused datagram to prove that its session is live.
+    fn challenge_session(&mut self, from: SocketAddr, packet: &OpenedPacket, hello: Option<Hello>) {
+        let LowerLayers { cx, members, .. } = &mut self.base;
+        let server = packet.header.server;
+        let may_have_moved = members.may_have_moved(cx, server, from);
+        if cx.challenge_sender(Some(from), &packet.header, packet.status, hello, may_have_moved) {
+            // Nothing else follows from a refused datagram, so the ping has to be sent from here.
+            members.ping(cx, server, PingPurpose::Probe);
+            self.base.flush();
+        }
+    }
+
+    /// Answers the challenge or the proof in an accepted datagram, if it has one.
+    fn continue_handshake(
+        &mut self,
+        server: usize,
+        hello: Option<Hello>,
+        proved: bool,
+        messages: &[Message],
+    ) {
+        let LowerLayers { cx, members, gossip, .. } = &mut self.base;
+        let challenge = hello.map(|hello| hello.challenge).filter(|challenge| *challenge != [0; 8]);
+        let needs_ping = match challenge {
+            Some(challenge) => cx.answer_challenge(server, challenge),
+            None => proved && !messages.iter().any(|message| matches!(message, Message::Ping(_))),
+        };
+
+        // Under overload many datagrams cross the proof, and each has a challenge.
+        let is_needless = members.overload_factor(cx) > 1 && members.view.is_up(server);
+        if needs_ping && !is_needless {
+            members.ping(cx, server, PingPurpose::Probe);
+        }
+
+        if proved || challenge.is_some() {
+            gossip.retry_state_request(cx, members, server);
+            // The server may have refused these so far, and digests take long to repair that.
+            gossip.send_script_facts(cx, server, cx.config.me);
+        }
+    }
+
+    /// Handles everything in a datagram in its order. `messages` are those of its parts that
+    /// [`decode_all`] knows.
+    fn dispatch_all(&mut self, server: usize, body: &[u8], messages: Vec<Message>) {
+        let mut messages = messages.into_iter();
+        for (kind, content) in message::contents(body) {
+            if matches!(kind, MESSAGE_KIND | PART_KIND) {
+                self.on_voter_message(server, kind, content);
+            } else if kind == ITEM_MESSAGE_KIND
+                && let Some(message) = ItemMessage::decode(content)
+            {
+                self.on_item_message(server, message);
+            } else if message::name(kind).is_some()
+                && let Some(message) = messages.next()
+            {
+                self.on_message(server, message);
+            }
+            self.items.apply_pending_changes(&mut self.base);
+        }
+    }
+
+    /// Handles the frame with which a peer, or a server that wants to join, opened a stream.
+    pub(super) fn on_stream_request(&mut self, conn: u64, data: &[u8]) {
+        if data.first() == Some(&JOIN_MAGIC) {
+            let handled = self.with_discovery(|discovery, parts| discovery.on_request(parts, conn, data));
+            if handled != Some(true) {
+                self.replica.on_join(&mut self.base, &mut self.items, conn, data);
+            }
+            return;
+        }
+
+        let Ok(packet) = self.base.cx.admit(None, data, limits::MAX_FRAME_LEN) else { return };
+        if !message::is_long(&packet.body) {
+            self.on_tunnelled_datagram(data.len(), &packet);
+            self.base.cx.emit(NodeOutput::StreamReply { conn, data: Vec::new() });
+        } else if let Some((server, message)) = self.base.members.read_frame(&mut self.base.cx, &packet) {
+            self.on_request(conn, server, message);
+        }
+    }
+
+    /// Handles a datagram that came over TCP, because UDP is blocked.
+    fn on_tunnelled_datagram(&mut self, len: usize, packet: &OpenedPacket) {
+        let from = self.base.cx.addr_of(packet.header.server);
+        let path = self.base.cx.open_stream_path(packet.header.server);
+        if self.on_decrypted(from, len, packet).is_err() {
+            return;
+        }
+
+        let cx = &mut self.base.cx;
+        if cx.channel.paths.on_datagram(from, path, false, cx.now) {
+            cx.send_path_report(from);
+        }
+    }
+
+    /// Handles the frame that answers a stream of this node.
+    pub(super) fn on_stream_reply(&mut self, data: &[u8]) {
+        // An empty reply only acknowledges a tunnelled datagram.
+        if data.is_empty() {
+            return;
+        }
+        if data.first() == Some(&JOIN_MAGIC) {
+            return self.on_join_response(data);
+        }
+
+        let LowerLayers { cx, members, .. } = &mut self.base;
+        if let Some((server, message)) = members.open_frame(cx, data) {
+            members.on_stream_succeeded(cx, server, data.len());
+            cx.channel.long_messages.end_request(server, message.kind());
+            self.on_response(server, message);
+        }
+    }
+
+    /// Hands an answer in the join protocol to the parts. Each one knows its own by a random
+    /// number.
+    fn on_join_response(&mut self, frame: &[u8]) {
+        if self.with_discovery(|discovery, parts| discovery.on_reply(parts, frame)) == Some(true) {
+            return;
+        }
+
+        let LowerLayers { cx, members, .. } = &mut self.base;
+        if let Some((by, page)) = members.on_removal_response(cx, frame) {
+            self.replica.on_removal_page(&mut self.base, by, &page);
+        }
+        self.replica.on_recovery_response(&mut self.base, frame);
+        self.replica.on_rejoin_response(&mut self.base, frame);
+    }
+}

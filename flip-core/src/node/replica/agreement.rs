@@ -1,5 +1,6 @@
-//! The catalog's side of the agreement on the voters ([`crate::node::voters`]): the goal that follows
-//! from it, the edits that wait for a change of the voters, and the catalogs that a new set needs.
+//! The catalog's side of the agreement on the voters ([`crate::node::voters`]): the goal that
+//! follows from it, the edits that wait for a change of the voters, and the catalogs that a new set
+//! needs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,7 +8,7 @@ use crate::base::id::ServerHash;
 use crate::base::time::Time;
 use crate::base::voter_set::VoterSet;
 use crate::catalog::{self, CatalogEntry, CatalogKey};
-use crate::config::{Config, EMBEDDED, System};
+use crate::config::{Config, EMBEDDED};
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::{EditRequest, EditWaiter, ReplicaManager, RequestedChange};
 use crate::rules::voters::goal::VoterGoal;
@@ -53,47 +54,71 @@ pub(super) fn describe_voters(config: &Config) -> String {
 impl ReplicaManager {
     /// Returns the voters that the catalog asks for in this founding; none if it makes no config.
     pub(crate) fn voter_goal(&self, founding: u64) -> Option<VoterGoal> {
-        let catalog = &self.replica.as_ref().filter(|replica| replica.config_error.is_none())?.catalog;
-        let (wanted, file_lists_voters) = (&self.adoption.wanted, catalog.file_lists_voters());
+        let replica = self.replica.as_ref().filter(|replica| replica.config_error.is_none())?;
+        let catalog = &replica.catalog;
+        let wanted = &self.adoption.wanted;
+        let file_lists_voters = catalog.file_lists_voters();
+        let forgets = wanted.forget_after.is_some();
+
         let mut goal = VoterGoal::default();
         for (position, server) in wanted.servers.iter().enumerate() {
-            let (id, is_listed) = (&server.id, wanted.voters.contains(&position));
-            // The list is one entry, which concurrent edits overwrite. So a server that has joined gets
-            // no vote just by being in it.
-            // With `forget_after`, neither does a founder that has handed its vote over.
-            let is_founder = || catalog.file_lists_server(id);
+            let id = &server.id;
+            if let Some(votes) = catalog.desired_vote(id, founding) {
+                if votes {
+                    goal.voters.insert(id.clone());
+                }
+                continue;
+            }
+
+            // The list is one entry, which concurrent edits overwrite. So a server that has joined
+            // gets no vote just by being in it. With `forget_after`, neither does a founder that
+            // has handed its vote over.
+            let is_listed = wanted.voters.contains(&position);
             let is_voter_of_file =
-                || is_listed && (file_lists_voters || wanted.forget_after.is_none() && is_founder());
-            let desired = catalog.desired_vote(id, founding);
-            // The note of a program is lost if it comes from another cluster's catalog, below this one's floor.
+                is_listed && (file_lists_voters || (!forgets && catalog.file_lists_server(id)));
+
+            // A program is a spare even without its note, which is lost if it comes from another
+            // cluster's catalog, below this one's floor.
             let is_program = server.systems.iter().any(|system| wanted.systems[*system].is_embedded());
             let is_spare = !file_lists_voters && (is_program || catalog.has_spare_vote_note(id));
-            // A forgotten founder has lost its mark as a spare, but a file can bring it back.
-            let is_spare_of_file = || !file_lists_voters && wanted.forget_after.is_some() && is_founder();
-            if desired.unwrap_or_else(|| is_voter_of_file() || !is_spare && catalog.promises_vote(id)) {
+
+            if is_voter_of_file || (!is_spare && catalog.promises_vote(id)) {
                 goal.voters.insert(id.clone());
-            } else if desired.is_none() && (is_listed || is_spare || is_spare_of_file()) {
+                continue;
+            }
+
+            // A forgotten founder has lost its mark as a spare, but a file can bring it back.
+            let may_be_spare_of_file = forgets && !file_lists_voters;
+            if is_listed || is_spare || (may_be_spare_of_file && catalog.file_lists_server(id)) {
                 goal.spares.insert(id.clone(), FailureDomain::of_address(server.addr.ip()));
             }
         }
+
         if goal == VoterGoal::default() {
             // Concurrent edits have taken all votes. The present voters go on, or else any server.
-            let present = self.replica.iter().flat_map(|it| &it.agreement.founding).flat_map(|it| &it.1);
-            let present: Vec<_> = present.filter_map(|peer| wanted.servers.with_hash(*peer)).collect();
-            let servers = (0..wanted.servers.len()).filter(|at| present.is_empty() || present.contains(at));
-            for server in servers.map(|at| &wanted.servers[at]) {
-                goal.spares.insert(server.id.clone(), FailureDomain::of_address(server.addr.ip()));
+            let present: Vec<_> = replica
+                .agreement
+                .founding
+                .iter()
+                .flat_map(|(_, voters)| voters)
+                .filter_map(|peer| wanted.servers.with_hash(*peer))
+                .collect();
+            for (position, server) in wanted.servers.iter().enumerate() {
+                if present.is_empty() || present.contains(&position) {
+                    goal.spares.insert(server.id.clone(), FailureDomain::of_address(server.addr.ip()));
+                }
             }
         }
 
         // A daemon's config keeps its number of voters, also if programs join its cluster.
-        let is_embedded = |system: &System| system.config.contains_key(EMBEDDED);
-        let is_library = !wanted.systems.is_empty() && wanted.systems.iter().all(is_embedded);
-        goal.is_autoscaled = is_library && wanted.forget_after.is_some() && !file_lists_voters;
+        let is_library = !wanted.systems.is_empty()
+            && wanted.systems.iter().all(|system| system.config.contains_key(EMBEDDED));
+        goal.is_autoscaled = is_library && forgets && !file_lists_voters;
         Some(goal)
     }
 
-    /// Returns the voters of a set that may stay, and those of the config's list that wait for a vote.
+    /// Returns the voters of a set that may stay, and those of the config's list that wait for a
+    /// vote.
     pub(crate) fn intended_voters(&self, set: &VoterSet, goal: &VoterGoal) -> BTreeSet<String> {
         let staying = set.voters.iter().map(|voter| &voter.name).filter(|name| goal.allows(name));
         let waiting = self.listed_voters().filter(|name| goal.voters.contains(*name));
@@ -109,6 +134,7 @@ impl ReplicaManager {
     pub(crate) fn copy_voters(&mut self, base: &mut LowerLayers, voters: BTreeSet<String>) {
         let is_current = self.listed_voters().cloned().collect::<BTreeSet<_>>() == voters;
         let Some(replica) = &mut self.replica else { return };
+
         let is_idle = replica.storing.is_none() && !replica.apply_pending;
         if !is_current && is_idle && replica.catalog.is_complete() {
             let change = RequestedChange::Voters(voters.into_iter().collect());
@@ -122,7 +148,8 @@ impl ReplicaManager {
         self.replica.as_ref().is_some_and(|replica| replica.catalog.has_edited_voters)
     }
 
-    /// Returns whether the catalog has an edit of a vote or a removal, which may shorten the list of voters.
+    /// Returns whether the catalog has an edit of a vote or a removal, which may shorten the list
+    /// of voters.
     pub(crate) fn has_vote_edits(&self) -> bool {
         let mut records = self.replica.iter().flat_map(|replica| replica.catalog.records());
         records.any(|(key, record)| match record.value {
@@ -143,13 +170,14 @@ impl ReplicaManager {
     /// Returns whether this disk has everything that a server's catalog had at the time `since`. If
     /// not, schedules a pull.
     pub(crate) fn fetch_catalog(&mut self, base: &mut LowerLayers, name: &str, since: Time) -> bool {
-        let (Some(replica), Some(server)) = (&mut self.replica, base.cx.config.servers.with_id(name)) else {
-            return false;
-        };
+        let Some(replica) = &mut self.replica else { return false };
+        let Some(server) = base.cx.config.servers.with_id(name) else { return false };
+
         let peer = base.cx.hash_of(server);
         if replica.agreement.pulled_at.get(&peer).is_some_and(|began| *began >= since) {
             return !replica.is_busy();
         }
+
         replica.pulls.schedule(peer, base.cx.now);
         self.schedule_catalog_timer(base);
         false
@@ -166,22 +194,29 @@ impl ReplicaManager {
         self.replica.as_ref().is_some_and(|replica| !replica.agreement.waiters.is_empty())
     }
 
-    /// Answers all edits that wait for the voters if the change is done, else those whose deadline has passed.
+    /// Answers all edits that wait for the voters if the change is done, else those whose deadline
+    /// has passed.
     pub(crate) fn answer_voter_edits(&mut self, base: &mut LowerLayers, progress: VoterChangeProgress) {
-        let Some(replica) = self.replica.as_mut().filter(|it| !it.agreement.waiters.is_empty()) else {
+        let Some(replica) = &mut self.replica else { return };
+        if replica.agreement.waiters.is_empty() {
             return;
-        };
+        }
+
         let awaits_newcomer = !replica.pending_voters(&base.cx.config).is_empty();
-        let is_due =
-            |waiter: &mut EditWaiter| progress == VoterChangeProgress::Done || waiter.deadline <= base.cx.now;
-        let due: Vec<_> = replica.agreement.waiters.extract_if(.., is_due).collect();
+        let is_done = progress == VoterChangeProgress::Done;
+        let due: Vec<_> = replica
+            .agreement
+            .waiters
+            .extract_if(.., |waiter| is_done || waiter.deadline <= base.cx.now)
+            .collect();
 
         for EditWaiter { requester, description, .. } in due {
             match progress {
                 VoterChangeProgress::Done => {
                     let mut voters = describe_voters(&base.cx.config);
                     if base.cx.config.quorum == base.cx.config.voters.len() && !awaits_newcomer {
-                        voters += "; warning: there is no failover if a voter fails, so add servers until three vote";
+                        voters += "; warning: there is no failover if a voter fails, so add servers until \
+                                   three vote";
                     }
                     self.answer_edit(base, requester, Ok(format!("{description}; {voters}")));
                 }

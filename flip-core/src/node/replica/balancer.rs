@@ -4,8 +4,8 @@
 //!  placement ─▶ a pause collects further changes ─▶ the last round has ended ─▶ the next round, if any
 //! ```
 //!
-//! A member that joins writes only its own entry. The first voter writes the homes; each other one waits
-//! longer, in case those before it cannot write. No failover waits for any of this.
+//! A member that joins writes only its own entry. The first voter writes the homes; each other one
+//! waits longer, in case those before it cannot write. No failover waits for any of this.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -80,14 +80,18 @@ fn is_available(base: &LowerLayers, server: usize) -> bool {
 /// Returns whether a large cluster is overloaded, or about to be by servers that are joining.
 fn is_settling(base: &LowerLayers) -> bool {
     let LowerLayers { cx, members, .. } = base;
-    let is_joining =
-        |server| members.view.get(server).life == Liveness::Unknown && !cx.config.servers[server].retired;
+    if !cx.is_large_cluster() {
+        return false;
+    }
 
-    cx.is_large_cluster() && (members.has_stalled_within(CALM_PERIOD, cx.now) || cx.others().any(is_joining))
+    members.has_stalled_within(CALM_PERIOD, cx.now)
+        || cx.others().any(|server| {
+            members.view.get(server).life == Liveness::Unknown && !cx.config.servers[server].retired
+        })
 }
 
-/// Returns whether more members may be about to join a new system, or no lease could be granted anyway.
-/// Its first round then has to place all items only once.
+/// Returns whether more members may be about to join a new system, or no lease could be granted
+/// anyway. Its first round then has to place all items only once.
 fn is_starting(base: &LowerLayers) -> bool {
     let LowerLayers { cx, leases, .. } = base;
     let is_changing = cx.is_large_cluster() && cx.now.since(cx.config_changed_at) < CALM_PERIOD;
@@ -147,12 +151,13 @@ impl ReplicaManager {
             return;
         }
 
-        // Positions in the config may differ between servers, but ids do not.
+        // The voters take turns by id, because positions in the config may differ between servers.
         let rank =
             base.balancers().filter(|voter| cx.config.servers[*voter].id < cx.config.my().id).count() as u32;
         let patience = source.patience();
         let is_busy = !patience.is_zero();
-        let due = *replica.balancer.needed_since.get_or_insert(now) + BACKUP_DELAY * rank + patience;
+        let needed_since = *replica.balancer.needed_since.get_or_insert(now);
+        let due = needed_since + BACKUP_DELAY * rank + patience;
 
         if now >= due {
             replica.balancer.needed_since = None;
@@ -160,7 +165,7 @@ impl ReplicaManager {
             self.write_next(base);
         }
 
-        // A write that fails causes no placement.
+        // The timer is needed even after a write: if that fails, no placement follows to set it.
         let pause = if rank == 0 && is_busy { collect_delay(base) } else { BACKUP_DELAY };
         base.cx.timers.set_earlier(NodeTimer::Balance, now + pause);
     }
@@ -170,7 +175,7 @@ struct NodeBalanceSource<'a> {
     base: &'a LowerLayers,
     items: &'a Items,
     former_homes: &'a BTreeMap<ItemId, ServerHash>,
-    /// The longest one of any member.
+    /// The longest warm-up of any member.
     warm_up: Option<Duration>,
 }
 
@@ -203,21 +208,23 @@ impl NodeBalanceSource<'_> {
         })
     }
 
-    /// Returns whether a round had better wait, because it would add to the load, or be outdated at once.
+    /// Returns whether a round had better wait, because it would add to the load, or be outdated at
+    /// once.
     fn expects_more_changes(&self) -> bool {
         let (cx, table) = (&self.base.cx, &self.items.table);
-        let is_balanced = |at: &ItemRef| is_balanced_in_rounds(&cx.config.systems[at.system]);
-        let mut homeless =
-            cx.item_refs().filter(|at| cx.config.item_at(*at).home.is_none()).filter(is_balanced);
+        let mut homeless = cx.item_refs().filter(|at| {
+            cx.config.item_at(*at).home.is_none() && is_balanced_in_rounds(&cx.config.systems[at.system])
+        });
 
         // Each join would move an item that is served without a home, so that one cannot wait.
         if homeless.any(|at| !table.awaits_homes[at.system] || !self.is_unserved(at)) {
             return false;
         }
-        is_settling(self.base) || table.awaits_homes.contains(&true) && is_starting(self.base)
+        is_settling(self.base) || (table.awaits_homes.contains(&true) && is_starting(self.base))
     }
 
-    /// Returns whether a server that is up has an item of a program that is assigned to another one.
+    /// Returns whether a server that is up has an item of a program that is assigned to another
+    /// one.
     fn has_move_under_way(&self) -> bool {
         let LowerLayers { cx, members, gossip, .. } = self.base;
         let systems = cx.config.systems.iter().enumerate().filter(|(_, spec)| is_balanced_in_rounds(spec));
@@ -225,12 +232,12 @@ impl NodeBalanceSource<'_> {
             .flat_map(|(system, spec)| (0..spec.items.len()).map(move |item| ItemRef { system, item }));
 
         items.any(|at| {
-            let others =
-                gossip.facts.reporters(cx.item_id(at)).filter(|server| Some(*server) != self.holder(at));
-            let mut states = others
-                .filter(|server| members.view.is_up(*server))
-                .map(|server| self.base.published_state(server, at));
-            states.any(|state| matches!(state, Some(ItemState::Active | ItemState::Releasing)))
+            gossip
+                .facts
+                .reporters(cx.item_id(at))
+                .filter(|server| Some(*server) != self.holder(at) && members.view.is_up(*server))
+                .map(|server| self.base.published_state(server, at))
+                .any(|state| matches!(state, Some(ItemState::Active | ItemState::Releasing)))
         })
     }
 }
@@ -250,11 +257,14 @@ impl BalanceSource for NodeBalanceSource<'_> {
 
         // An item that fails at its home still counts there. Otherwise a member whose handlers all
         // fail would get other items instead, again and again.
-        let is_failing_on = |home: &usize| {
-            self.is_available(*home) && self.base.published_state(*home, at) == Some(ItemState::Failing)
-        };
-        let home = self.items.table.home(at).filter(|home| Some(*home) != holder);
-        home.filter(is_failing_on).or(holder)
+        if let Some(home) = self.items.table.home(at)
+            && Some(home) != holder
+            && self.is_available(home)
+            && self.base.published_state(home, at) == Some(ItemState::Failing)
+        {
+            return Some(home);
+        }
+        holder
     }
 
     fn has_warm_ups(&self) -> bool {

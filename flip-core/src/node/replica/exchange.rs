@@ -1,9 +1,9 @@
 //! Anti-entropy between replicas. Servers send each other digests of their catalogs. If two differ,
 //! each server pulls the records of the differing buckets, by stream and in pages.
 //!
-//! A floor vouches only for the servers that its origin compared with, which are not those that it had
-//! removed or did not know yet. No counter shows that, because new stamps raise it. So a server adopts
-//! a higher floor only if the records then are the same, or after a full sync.
+//! A floor vouches only for the servers that its origin compared with, which are not those that it
+//! had removed or did not know yet. No counter shows that, because new stamps raise it. So a server
+//! adopts a higher floor only if the records then are the same, or after a full sync.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,13 +17,12 @@ use crate::base::time::Time;
 use crate::base::{limits, quorum};
 use crate::catalog::disk::size_of_entry;
 use crate::catalog::{
-    BUCKETS, Catalog, CatalogDigest, CatalogEntry, CatalogKey, CatalogRecord, FileLayer, LocalSettings,
-    bucket,
+    BUCKETS, Catalog, CatalogDigest, CatalogEntry, CatalogKey, FileLayer, LocalSettings, bucket,
 };
 use crate::node::channel::ctx::Ctx;
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::{Replica, ReplicaManager};
-use crate::wire::message::{CatalogExchange, EntriesAck, EntriesPush, Message};
+use crate::wire::message::{CatalogExchange, EntriesPush, Message};
 
 /// Time after which an unanswered pull request is sent again.
 const PULL_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -40,7 +39,8 @@ const FAILED_WRITE_PULL_DELAY: Duration = Duration::from_secs(5);
 /// Longest time that a pull waits for the disk.
 const PULL_DISK_BUSY_DELAY: Duration = Duration::from_secs(1);
 
-/// Shortest pause between the beginnings of two pulls, and what each server of a large cluster adds to it.
+/// Shortest pause between the beginnings of two pulls, and what each server of a large cluster adds
+/// to it.
 const MIN_PULL_INTERVAL: Duration = Duration::from_millis(20);
 const PER_SERVER_PULL_INTERVAL: Duration = Duration::from_micros(500);
 
@@ -50,8 +50,8 @@ const MAX_PUSHED_ENTRIES: usize = 20_000;
 /// How many random members a server tells of a batch that spreads by rumor.
 const RUMOR_FANOUT: usize = 3;
 
-/// Returns whether so many entries go from member to member. Their author would be busy for longer than
-/// its lease if it sent them to all.
+/// Returns whether so many entries go from member to member. Their author would be busy for longer
+/// than its lease if it sent them to all.
 pub(super) fn is_spread_by_rumor(cx: &Ctx, entries: usize) -> bool {
     cx.is_large_cluster() && entries * cx.config.servers.len() > MAX_PUSHED_ENTRIES
 }
@@ -121,8 +121,14 @@ impl PullSchedule {
     /// Schedules a pull from a server, unless one is scheduled or under way.
     pub(super) fn schedule(&mut self, server: ServerHash, now: Time) {
         if self.in_flight.as_ref().is_none_or(|request| request.server != server) {
-            self.scheduled.entry(server).or_insert(now + PULL_DELAY);
+            self.schedule_soon(server, now);
         }
+    }
+
+    /// Schedules a pull from a server, unless one is scheduled. It waits a moment, because the
+    /// difference may already be on its way.
+    fn schedule_soon(&mut self, server: ServerHash, now: Time) {
+        self.scheduled.entry(server).or_insert(now + PULL_DELAY);
     }
 
     /// Gives up the pull that is under way, and schedules others from the voters. A digest would
@@ -140,7 +146,8 @@ impl PullSchedule {
     }
 }
 
-/// Returns the shortest pause between two pulls. While many servers join, nearly every digest differs.
+/// Returns the shortest pause between two pulls. While many servers join, nearly every digest
+/// differs.
 fn pull_interval(cx: &Ctx) -> Duration {
     let servers = if cx.is_large_cluster() { cx.config.servers.len() as u32 } else { 0 };
     MIN_PULL_INTERVAL + PER_SERVER_PULL_INTERVAL * servers
@@ -151,19 +158,31 @@ const fn disk_busy_delay(busy: bool) -> Duration {
     if busy { PULL_DISK_BUSY_DELAY } else { Duration::ZERO }
 }
 
+/// Returns the other voters that were removed and are gone.
+fn lost_voters(base: &LowerLayers) -> Vec<ServerHash> {
+    let servers = &base.cx.config.servers;
+    let lost = base.cx.other_voters().filter(|voter| servers[*voter].retired && base.members.is_gone(*voter));
+    lost.map(|voter| servers.hash_at(voter)).collect()
+}
+
 impl ReplicaManager {
     /// Returns the digest as a message; none in a node that has no catalog to offer.
     pub(crate) fn digest_message(&self) -> Option<Message> {
-        self.catalog_digest().filter(|_| !self.is_replaced()).map(Message::Catalog)
+        if self.is_replaced() {
+            return None;
+        }
+        self.catalog_digest().map(Message::Catalog)
     }
 
     /// Sends the digest to all servers that are up, unless the cluster is too large for that.
     pub(crate) fn broadcast_digest(&mut self, base: &mut LowerLayers) {
         let Some(digest) = self.digest_message() else { return };
+
         // In a large cluster, it is piggybacked on the state digests.
-        let servers = match base.members.is_full_mesh(&base.cx) {
-            true => base.members.up_others(&base.cx),
-            false => self.tombstone_collectors(base),
+        let servers = if base.members.is_full_mesh(&base.cx) {
+            base.members.up_others(&base.cx)
+        } else {
+            self.tombstone_collectors(base)
         };
         for server in servers {
             base.cx.send(server, &digest);
@@ -175,7 +194,7 @@ impl ReplicaManager {
         let Some(digest) = self.digest_message() else { return };
         let servers = base.members.up_others(&base.cx);
 
-        // Random choices alone would leave some out.
+        // The next server by position is always told, since random choices would leave some out.
         let next = servers.iter().find(|server| **server > base.cx.config.me).or(servers.first());
         let random: Vec<_> = servers.sample(&mut base.cx.rng, RUMOR_FANOUT).collect();
         for server in next.into_iter().chain(random) {
@@ -194,47 +213,29 @@ impl ReplicaManager {
         let Some(replica) = &mut self.replica else { return };
         let own = replica.catalog.digest();
         let their_rank = (theirs.version, theirs.file != 0);
-        let newer = replica.prefers_file(their_rank, theirs.file);
-        let same_version = their_rank == replica.catalog.file().rank() && !newer;
-        let mut is_new_conflict = false;
-        if same_version && own.file != theirs.file {
-            if replica.catalog.record_file_conflict(peer, theirs.file) {
-                is_new_conflict = true;
-            }
+        let prefers_their_file = replica.prefers_file(their_rank, theirs.file);
+        let is_same_version = their_rank == replica.catalog.file().rank() && !prefers_their_file;
+        let has_same_records = own.records == theirs.records;
+
+        let is_new_conflict = if is_same_version && own.file != theirs.file {
+            replica.catalog.record_file_conflict(peer, theirs.file)
         } else {
             replica.catalog.clear_file_conflict(peer);
-        }
-        let is_same = own.records == theirs.records;
-        replica.has_synced |= is_same && theirs.complete;
-        if replica.catalog.is_complete() && theirs.floor > replica.known_count() {
-            // All servers had everything up to the floor, and this catalog does not. So it is
-            // stale, as after the restore of a snapshot.
-            replica.set_complete(false);
-            replica.pulls.needs_full_sync = true;
-            // A response in flight would be a difference, which does not show what was removed.
-            replica.pulls.in_flight.take_if(|request| request.full.is_none());
-        }
-        // If nobody has ever changed anything, nothing can be missing.
-        let untouched = replica.catalog.is_empty() && own.floor.max(theirs.floor) == 0;
-        if is_same && (untouched || !theirs.complete) {
-            replica.matching_incomplete.insert(peer);
-            if replica.matching_incomplete.len() + 1 >= quorum::majority(self.adoption.wanted.servers.len()) {
-                replica.set_complete(true);
-            }
-        } else {
-            replica.matching_incomplete.remove(&peer);
-        }
+            false
+        };
+
+        replica.update_completeness(peer, own, theirs, self.adoption.wanted.servers.len());
         let was_fruitless = replica.pulls.fruitless.get(&peer) == Some(&(own.records, theirs.records));
         if theirs.floor > own.floor {
-            replica.on_higher_floor(theirs, is_same, was_fruitless);
+            replica.on_higher_floor(theirs, has_same_records, was_fruitless);
         }
-        let mut has_stored_catalog = false;
-        let wants_full_sync = replica.pulls.needs_full_sync && theirs.complete;
-        let should_pull = newer
-            || wants_full_sync
-            || !is_same && !was_fruitless
+        let should_pull = prefers_their_file
+            || (replica.pulls.needs_full_sync && theirs.complete)
+            || (!has_same_records && !was_fruitless)
             || replica.catalog.should_fetch_file_of(peer);
-        if is_same && same_version {
+
+        let mut has_stored_catalog = false;
+        if has_same_records && is_same_version {
             replica.out_of_sync.remove(&peer);
             replica.pulls.scheduled.remove(&peer);
             replica.pulls.unmergeable.remove(&peer);
@@ -243,34 +244,28 @@ impl ReplicaManager {
                 has_stored_catalog = theirs.complete;
             }
             self.purge_tombstones(base);
-        } else if !is_same || newer {
+        } else if !has_same_records || prefers_their_file {
             replica.out_of_sync.insert(peer);
         }
+
         let Some(replica) = &mut self.replica else { return };
         // The number of voters may have gone down since the last pull.
         if !replica.catalog.is_complete() {
-            let servers = &base.cx.config.servers;
-            let lost = base.cx.other_voters().filter(|at| servers[*at].retired && base.members.is_gone(*at));
-            replica.check_completeness(
-                &self.adoption.wanted,
-                &Vec::from_iter(lost.map(|at| servers.hash_at(at))),
-            );
+            replica.check_completeness(&self.adoption.wanted, &lost_voters(base));
         }
-        // A server that lost its catalog must sync with many others, so it does not wait for their
-        // digests.
+
         let must_catch_up = !replica.catalog.is_complete() && theirs.complete;
-        let mut others = if must_catch_up { base.members.up_others(&base.cx) } else { Vec::new() };
-        others.retain(|other| !base.cx.is_large_cluster() || base.cx.config.voters.contains(other));
+        if must_catch_up {
+            replica.schedule_catch_up(base);
+        }
+        if should_pull {
+            replica.pulls.schedule_soon(peer, base.cx.now);
+        }
         if must_catch_up || should_pull {
-            let others = others.into_iter().map(|other| base.cx.hash_of(other));
-            let unsynced = others.filter(|other| !replica.synced_from.contains_key(other));
-            for server in unsynced.chain(should_pull.then_some(peer)) {
-                // The difference may already be on its way.
-                replica.pulls.scheduled.entry(server).or_insert(base.cx.now + PULL_DELAY);
-            }
             self.drive_pull(base);
             self.schedule_catalog_timer(base);
         }
+
         if is_new_conflict {
             self.on_file_conflict(base, server, theirs.version);
         }
@@ -283,11 +278,11 @@ impl ReplicaManager {
         }
     }
 
-    /// Handles another file of the same version. Where files are merged, that is normal for a server without
-    /// state, and ends by itself.
+    /// Handles another file of the same version. Where files are merged, that is normal for a
+    /// server without state, and ends by itself.
     fn on_file_conflict(&mut self, base: &mut LowerLayers, server: usize, version: u64) {
         let Some(replica) = &mut self.replica else { return };
-        if replica.local.merges || replica.local.joins && replica.catalog.merges_files() {
+        if replica.local.merges || (replica.local.joins && replica.catalog.merges_files()) {
             self.schedule_catalog_timer(base);
         } else {
             replica.conflict_count += 1;
@@ -308,12 +303,13 @@ impl ReplicaManager {
         let Some(replica) = &mut self.replica else { return };
         let delay = disk_busy_delay(replica.is_busy());
         let pulls = &mut replica.pulls;
-        let if_up = |peer| base.cx.server_with(peer).filter(|at| base.members.view.is_up(*at));
+        let position_if_up = |peer| base.cx.server_with(peer).filter(|at| base.members.view.is_up(*at));
+
         if let Some(request) = &mut pulls.in_flight {
             if base.cx.now < request.retry_at {
                 return;
             }
-            if let Some(server) = if_up(request.server)
+            if let Some(server) = position_if_up(request.server)
                 && request.tries < MAX_PULL_ATTEMPTS
             {
                 return self.send_pull(base, server);
@@ -322,20 +318,23 @@ impl ReplicaManager {
             pulls.scheduled.remove(&request.server);
             pulls.in_flight = None;
         }
+
         // The longest wait comes first, because some servers may differ again and again.
         let due = pulls.scheduled.iter().filter(|(_, at)| **at + delay <= base.cx.now);
-        let Some((&server, _)) = due.min_by_key(|(_, at)| **at) else { return };
+        let Some((&peer, _)) = due.min_by_key(|(_, at)| **at) else { return };
         if base.cx.now < pulls.next_start {
             return;
         }
-        pulls.scheduled.remove(&server);
+
+        pulls.scheduled.remove(&peer);
         if base.cx.is_large_cluster() && replica.catalog.is_complete() {
             // Most of them have the same news. The next digests show what is left.
             pulls.scheduled.clear();
         }
         pulls.last_started = Some(base.cx.now);
         pulls.next_start = base.cx.now + pull_interval(&base.cx);
-        if let Some(server) = if_up(server) {
+
+        if let Some(server) = position_if_up(peer) {
             let full =
                 pulls.needs_full_sync.then(|| FullSyncProgress { keys: BTreeSet::new(), floor: u64::MAX });
             self.pull(base, server, None, full);
@@ -353,6 +352,7 @@ impl ReplicaManager {
     ) {
         let Some(Replica { pulls, .. }) = &mut self.replica else { return };
         debug_assert!(pulls.in_flight.is_none(), "only one pull may be in flight");
+
         pulls.request_count += 1;
         let began = pulls.last_started.unwrap_or_default();
         // The session is random, so no response to an earlier run matches.
@@ -367,9 +367,11 @@ impl ReplicaManager {
     fn send_pull(&mut self, base: &mut LowerLayers, server: usize) {
         let Some(replica) = &mut self.replica else { return };
         let Some(request) = &mut replica.pulls.in_flight else { return };
+
         let timeout = PULL_TIMEOUT * base.members.overload_factor(&base.cx);
         request.retry_at = base.cx.now + timeout.min(limits::STREAM_TIMEOUT);
         request.tries += 1;
+
         let mut exchange = CatalogExchange::question(&replica.catalog, request.after.clone());
         exchange.asker = request.id;
         if request.full.is_some() {
@@ -378,26 +380,6 @@ impl ReplicaManager {
         }
         base.cx.send_long_request(server, &Message::Exchange(exchange), true);
         self.schedule_catalog_timer(base);
-    }
-
-    /// Sends a push that is too long for a datagram.
-    pub(crate) fn push_by_stream(
-        &mut self,
-        base: &mut LowerLayers,
-        server: usize,
-        push: u64,
-        entries: &[CatalogEntry],
-    ) {
-        let Some(brief) = self.catalog_digest() else { return };
-        // If it is also too long for a frame, the digest makes the other server fetch the records.
-        let size: usize = entries.iter().map(size_of_entry).sum();
-        if size > 2 * limits::MAX_CATALOG_PAGE_LEN {
-            return base.cx.send(server, &Message::Catalog(brief));
-        }
-        let entries = entries.to_vec();
-        let exchange =
-            CatalogExchange { brief, sums: Vec::new(), after: None, file: None, entries, push, asker: 0 };
-        base.cx.send_long_request(server, &Message::Exchange(exchange), false);
     }
 
     /// Answers a request for records that differ, or accepts entries to store.
@@ -412,15 +394,18 @@ impl ReplicaManager {
             let entries = EntriesPush { push: exchange.push, entries: exchange.entries };
             return self.on_entries(base, server, entries);
         }
+
         let Some(replica) = &self.replica else { return };
         if exchange.sums.len() != BUCKETS {
             return;
         }
+
         let page = replica.build_page(&exchange);
         let is_far_behind = is_spread_by_rumor(&base.cx, page.entries.len());
         base.cx.send_long_response(conn, server, &Message::Exchange(page));
 
-        // A pull in return would bring most of its catalog, and it sends its digest once it has caught up.
+        // A pull in return would bring most of its catalog, and it sends its digest once it has
+        // caught up.
         if !is_far_behind {
             self.on_catalog_digest(base, server, exchange.brief);
         }
@@ -435,11 +420,13 @@ impl ReplicaManager {
     ) -> bool {
         let peer = base.cx.hash_of(server);
         let Some(replica) = &mut self.replica else { return false };
-        let is_answered = |request: &mut PullRequest| request.server == peer && request.id == exchange.asker;
-        let Some(mut request) = replica.pulls.in_flight.take_if(is_answered) else { return false };
+        let answered =
+            replica.pulls.in_flight.take_if(|request| request.server == peer && request.id == exchange.asker);
+        let Some(mut request) = answered else { return false };
         if exchange.entries.iter().any(|entry| !Catalog::is_sound(entry)) {
             return false;
         }
+
         let file = exchange.file.and_then(|(version, text)| FileLayer::from_text(version, &text));
         let file = file.map(|file| file.localized(&replica.local));
         match file {
@@ -448,49 +435,50 @@ impl ReplicaManager {
             }
             file => replica.catalog.record_file_of(peer, file),
         }
+
         // Only in a complete catalog is a missing record one that was removed.
         let floor = if exchange.brief.complete { exchange.brief.floor } else { 0 };
+        let is_last_page = exchange.after.is_none();
         if let Some(full) = &mut request.full {
             full.keys.extend(exchange.entries.iter().map(|(key, _)| key.clone()));
             full.floor = full.floor.min(floor);
-            if exchange.after.is_none() && exchange.brief.complete && full.floor == floor {
+            if is_last_page && exchange.brief.complete && full.floor == floor {
                 replica.pulls.needs_full_sync = false;
                 replica.purge_removed(floor, &full.keys);
             }
         }
+
         let catalog = &replica.catalog;
         if request.after.is_none() {
             replica.pulls.unmergeable.remove(&peer);
         }
-        let is_refused = |(key, record): &&CatalogEntry| {
-            let is_settled = record.value.is_some() && record.bound.is_none() && record.stamp.count <= floor;
-            is_settled
-                && floor >= catalog.floor()
-                && catalog.get(key).is_none()
-                && !catalog.wants(key, record)
-        };
-        if let Some((key, _)) = exchange.entries.iter().find(is_refused) {
+        if let Some((key, _)) = exchange.entries.iter().find(|entry| is_unmergeable(catalog, entry, floor)) {
             replica.pulls.unmergeable.insert(peer, key.clone());
         }
-        let known = replica.queued.entries.len();
+
+        let queued_before = replica.queued.entries.len();
         let missed = exchange.entries.iter().filter_map(|entry| catalog.restamped_tombstone(entry, floor));
         replica.queued.entries.extend(missed);
         let new = exchange.entries.into_iter().filter(|(key, record)| catalog.wants(key, record));
         replica.queued.entries.extend(new);
-        if exchange.after.is_none() && replica.queued.entries.len() == known {
-            replica.pulls.fruitless.insert(peer, (catalog.digest().records, exchange.brief.records));
-        }
-        if exchange.after.is_none() {
+
+        if is_last_page {
+            if replica.queued.entries.len() == queued_before {
+                replica.pulls.fruitless.insert(peer, (catalog.digest().records, exchange.brief.records));
+            }
             replica.agreement.pulled_at.insert(peer, request.began);
         }
-        if exchange.after.is_none() && exchange.brief.complete {
+        if is_last_page && exchange.brief.complete {
             let full = request.full.take().filter(|full| full.floor == floor);
             // An incomplete catalog has not caught up before it has the floor, too.
             if full.is_some() || catalog.is_complete() || floor <= catalog.floor() {
                 let synced = replica.queued.synced_from.entry(peer).or_default();
-                *synced = full.or(synced.take());
+                if full.is_some() {
+                    *synced = full;
+                }
             }
         }
+
         match exchange.after {
             Some(after) => self.pull(base, server, Some(after), request.full),
             // The next digest shows whether a difference is left.
@@ -499,65 +487,19 @@ impl ReplicaManager {
         self.write_next(base);
         self.replica.as_ref().is_some_and(|replica| !replica.is_busy())
     }
+}
 
-    /// Handles pushed entries, which this server must store and acknowledge.
-    pub(crate) fn on_entries(&mut self, base: &mut LowerLayers, server: usize, entries: EntriesPush) {
-        let peer = base.cx.hash_of(server);
-        let Some(replica) = &mut self.replica else { return };
-        if !entries.entries.iter().all(Catalog::is_sound) {
-            return;
-        }
-        let (catalog, push) = (&replica.catalog, entries.push);
-        // The others may have raised the floor without a removed server, and would drop its older
-        // entries. So these are not acknowledged, unless they are its removal.
-        let sender = &base.cx.config.servers[server];
-        let is_removal = |(key, _): &CatalogEntry| matches!(key, CatalogKey::Server(id) if *id == sender.id);
-        let may_be_dropped = |(_, record): &CatalogEntry| Some(record.stamp.count) <= catalog.to_forget();
-        if sender.retired
-            && entries.entries.iter().any(may_be_dropped)
-            && !entries.entries.iter().any(is_removal)
-        {
-            return;
-        }
-        let is_beaten = |(key, record): &&CatalogEntry| {
-            !catalog.wants(key, record) && catalog.get(key).is_none_or(|known| known.value != record.value)
-        };
-        // Homes are derived from other edits. A push that loses only entries stored as homes (any
-        // `HomeKey`) to a concurrent edit still succeeds, unless it contains nothing else.
-        let mut lost: Vec<_> = entries.entries.iter().filter(is_beaten).collect();
-        lost.retain(|entry| !catalog.can_merge_patch(entry, &entries.entries));
-        let is_home = |(key, _): &&CatalogEntry| matches!(key, CatalogKey::Home(..));
-        let beaten = !lost.is_empty() && (lost.len() == entries.entries.len() || !lost.iter().all(is_home));
-        // A patch log that loses may still have keys to merge.
-        let is_new = |(key, record): &CatalogEntry| {
-            catalog.wants(key, record) || key.is_patch_log() && catalog.get(key) != Some(record)
-        };
-        let new: Vec<_> = entries.entries.into_iter().filter(is_new).collect();
-        if beaten || new.is_empty() {
-            let count = catalog.count();
-            replica.queued.entries.extend(new);
-            if beaten {
-                base.cx.send(server, &Message::Kept(EntriesAck { push, count, beaten, runs: true }));
-            } else {
-                self.acknowledge(base, vec![(peer, push)], count);
-            }
-        } else {
-            let storing = replica.storing.as_ref();
-            let is_being_stored = storing.is_some_and(|batch| batch.acks.contains(&(peer, push)));
-            if !is_being_stored && !replica.queued.acks.contains(&(peer, push)) {
-                replica.queued.entries.extend(new);
-                replica.queued.acks.push((peer, push));
-            }
-        }
-        self.write_next(base);
-    }
+/// Returns whether another catalog has an entry below its floor that this one lacks and refuses.
+fn is_unmergeable(catalog: &Catalog, (key, record): &CatalogEntry, their_floor: u64) -> bool {
+    let is_settled = record.value.is_some() && record.bound.is_none() && record.stamp.count <= their_floor;
+    is_settled && their_floor >= catalog.floor() && catalog.get(key).is_none() && !catalog.wants(key, record)
 }
 
 impl Replica {
     /// Returns whether another server's file layer replaces this one's.
     ///
-    /// Of two files of one version, an operator has to choose, unless files are merged. The library's
-    /// come from two bootstraps, and nobody could edit them, so their hashes decide.
+    /// Of two files of one version, an operator has to choose, unless files are merged. The
+    /// library's come from two bootstraps, and nobody could edit them, so their hashes decide.
     pub(super) fn prefers_file(&self, rank: (u64, bool), hash: u64) -> bool {
         let own = self.catalog.file();
         let LocalSettings { joins, merges, library, .. } = self.local;
@@ -565,6 +507,51 @@ impl Replica {
             Ordering::Equal if library.is_some() => hash > own.hash,
             Ordering::Equal => (joins || merges) && self.catalog.prefers_base(hash, merges),
             order => order.is_gt(),
+        }
+    }
+
+    /// Learns from another server's digest whether this catalog is complete, or stale.
+    fn update_completeness(
+        &mut self,
+        peer: ServerHash,
+        own: CatalogDigest,
+        theirs: CatalogDigest,
+        server_count: usize,
+    ) {
+        let has_same_records = own.records == theirs.records;
+        self.has_synced |= has_same_records && theirs.complete;
+
+        if self.catalog.is_complete() && theirs.floor > self.known_count() {
+            // All servers had everything up to the floor, and this catalog does not. So it is
+            // stale, as after the restore of a snapshot.
+            self.set_complete(false);
+            self.pulls.needs_full_sync = true;
+            // A response in flight would be a difference, which does not show what was removed.
+            self.pulls.in_flight.take_if(|request| request.full.is_none());
+        }
+
+        // If nobody has ever changed anything, nothing can be missing.
+        let is_untouched = self.catalog.is_empty() && own.floor.max(theirs.floor) == 0;
+        if has_same_records && (is_untouched || !theirs.complete) {
+            self.matching_incomplete.insert(peer);
+            if self.matching_incomplete.len() + 1 >= quorum::majority(server_count) {
+                self.set_complete(true);
+            }
+        } else {
+            self.matching_incomplete.remove(&peer);
+        }
+    }
+
+    /// Schedules pulls from the servers that are up, or only from the voters of a large cluster. A
+    /// server that lost its catalog must sync with many, so it does not wait for their digests.
+    fn schedule_catch_up(&mut self, base: &LowerLayers) {
+        let cx = &base.cx;
+        for server in base.members.up_others(cx) {
+            let peer = cx.hash_of(server);
+            let is_source = !cx.is_large_cluster() || cx.config.voters.contains(&server);
+            if is_source && !self.synced_from.contains_key(&peer) {
+                self.pulls.schedule_soon(peer, cx.now);
+            }
         }
     }
 
@@ -578,6 +565,7 @@ impl Replica {
             // The records are about to change.
             return;
         }
+
         let is_complete = self.catalog.is_complete();
         if is_complete && (is_same || self.catalog.records_hash_at(theirs.floor) == theirs.records) {
             self.catalog.raise_floor(theirs.floor);
@@ -586,44 +574,12 @@ impl Replica {
         }
     }
 
-    /// Returns whether a page of another catalog shows an edit that removed this server, and that
-    /// this catalog has missed.
-    pub(crate) fn was_removed(&self, id: &str, page: &CatalogExchange) -> bool {
-        let key = CatalogKey::Server(id.to_owned());
-        match page.entries.iter().find(|(entry, _)| *entry == key) {
-            Some((key, record)) => record.value.is_none() && self.catalog.wants(key, record),
-            // The tombstone is purged: a record from before the floor that is missing there was
-            // removed.
-            None => {
-                let own = self.catalog.get(&key).filter(|own| own.value.is_some());
-                page.brief.complete && own.is_some_and(|own| own.stamp.count <= page.brief.floor)
-            }
-        }
-    }
-
-    /// Returns whether a page of another catalog shows that it has never had this server's entry. The
-    /// voters that had it are gone then, and the others went on by force.
-    pub(crate) fn was_join_lost(&self, page: &CatalogExchange) -> bool {
-        let key = CatalogKey::Server(self.local.id.clone());
-        let is_missing = page.brief.complete && page.entries.iter().all(|(entry, _)| *entry != key);
-        // A tombstone is purged only below the floor.
-        let is_above_floor = |own: &CatalogRecord| own.value.is_some() && own.stamp.count > page.brief.floor;
-        self.local.joins && is_missing && self.catalog.get(&key).is_some_and(is_above_floor)
-    }
-
-    /// Returns whether this server has started without state, and a page of another catalog shows that only
-    /// its own file names it so far.
-    pub(crate) fn is_newcomer(&self, page: &CatalogExchange) -> bool {
-        let key = CatalogKey::Server(self.local.id.clone());
-        let is_blank = self.catalog.is_empty() && self.catalog.loaded_file().is_none();
-        self.local.merges && is_blank && page.entries.iter().all(|(entry, _)| *entry != key)
-    }
-
     /// Returns the records that the requester does not have, up to the length of a page.
     pub(crate) fn build_page(&self, request: &CatalogExchange) -> CatalogExchange {
         debug_assert_eq!(request.sums.len(), BUCKETS, "the caller must check the number of sums");
         let file = self.catalog.file();
         let theirs = &request.brief;
+
         // With a file of the same version, the requester only shows its operator how the two
         // differ.
         let sends_file = file.rank() >= (theirs.version, theirs.file != 0) && file.hash != theirs.file;
@@ -636,18 +592,21 @@ impl Replica {
             push: 0,
             asker: request.asker,
         };
+
         // The file takes a part of the frame.
         let max_size =
             limits::MAX_CATALOG_RESPONSE_LEN - page.file.as_ref().map_or(0, |(_, text)| text.len());
         let (first, mut after) = request.after.clone().unwrap_or_default();
         let mut size = 0;
-        let differing = (first..).take(BUCKETS.saturating_sub(usize::from(first))).filter(|bucket| {
-            // A bucket that was begun is finished, even if its sums agree by now.
-            let at = usize::from(*bucket);
-            self.catalog.sums()[at] != request.sums[at] || *bucket == first && request.after.is_some()
-        });
-        for number in differing {
+
+        for number in (first..).take(BUCKETS.saturating_sub(usize::from(first))) {
             let their_sum = request.sums[usize::from(number)];
+            // A bucket that was begun is finished, even if its sums agree by now.
+            let was_begun = number == first && request.after.is_some();
+            if self.catalog.sums()[usize::from(number)] == their_sum && !was_begun {
+                continue;
+            }
+
             for (key, record) in self.catalog.bucket_from(number, their_sum, after.take().as_ref()) {
                 let entry = (key.clone(), record.clone());
                 // The receiver limits the decoded length, so that is what counts here.

@@ -1,16 +1,19 @@
-//! Merges this server's config file into the catalog (`"reload": "merge"`), at a start and at a reload alike.
+//! Merges this server's config file into the catalog (`"reload": "merge"`), at a start and at a
+//! reload alike.
 //!
 //! ```text
 //!  start, reload ─► pull from the voters ─► an ordinary edit ─► stored: the file counts as loaded
 //!                                             └─► refused: a reload fails, and a start tries again
 //! ```
 //!
-//! The pull comes first, because a stale catalog would take a change that others have made already for a
-//! new one, and undo the commands that came after it. Until then the server runs its stored config.
+//! The pull comes first, because a stale catalog would take a change that others have made already
+//! for a new one, and undo the commands that came after it. Until then the server runs its stored
+//! config.
 
 use std::time::Duration;
 
-use super::edits::{StagedFile, read_file, refuse_if_leaving};
+use super::batch::StagedFile;
+use super::edits::{read_file, refuse_if_leaving};
 use super::{EditRequest, Replica, ReplicaManager, RequestedChange};
 use crate::base::event::Event;
 use crate::base::time::Time;
@@ -33,7 +36,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const ISOLATED_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a merge waits for all voters, before a majority of them is enough.
 const SLOW_VOTER_TIMEOUT: Duration = Duration::from_secs(2);
-/// The pause after a start has failed to merge its file. The cause may pass, or a command may end it.
+/// The pause after a start has failed to merge its file. The cause may pass, or a command may end
+/// it.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// A file that is to be merged.
@@ -47,7 +51,7 @@ pub(super) struct MergeRequest {
 /// The merges that wait.
 #[derive(Default)]
 pub(super) struct FileMerges {
-    /// Each with the time since which it waits.
+    /// The reloads that wait for the latest edits, each with the time at which it came.
     reloads: Vec<(EditRequest, Time)>,
     startup: StartupMerge,
     next_poll: Time,
@@ -88,6 +92,7 @@ impl ReplicaManager {
         let (Command::File { text, scripts }, force) = command.split_force() else {
             return self.answer_edit(base, requester, Err("the command has no config file".into()));
         };
+
         if ReloadMode::of_text(text) == ReloadMode::Replace {
             if scope == MergeScope::Everything {
                 let why = format!("nothing was changed: {}", FileRefusal::NotMerged);
@@ -114,7 +119,8 @@ impl ReplicaManager {
         scope: MergeScope,
     ) -> Result<RequestedChange, CommandFailure> {
         refuse_if_leaving(base)?;
-        // An incomplete catalog is no reason to refuse, because the reload waits for the latest edits.
+        // An incomplete catalog is no reason to refuse, because the reload waits for the latest
+        // edits.
         let replica = self.check_editable(true)?;
         let (file, local) = read_file(&replica.local, text, scripts)?;
         Ok(RequestedChange::Merge(Box::new(MergeRequest { file, local: Some(local), scope })))
@@ -124,8 +130,8 @@ impl ReplicaManager {
     fn queue_reload(&mut self, base: &mut LowerLayers, request: EditRequest) {
         let Some(replica) = &mut self.replica else { return };
 
-        // The file of the start is outdated now, and must not be merged later if this reload fails. One that
-        // was refused stays, because the server is degraded until some file works.
+        // The file of the start is outdated now, and must not be merged later if this reload fails.
+        // One that was refused stays, because the server is degraded until some file works.
         if let RequestedChange::Merge(merge) = &request.change
             && replica.catalog.file_rejection.is_none()
         {
@@ -153,6 +159,7 @@ impl ReplicaManager {
         if replica.file_merge_due().is_none_or(|due| base.cx.now < due) {
             return;
         }
+
         let interval = if base.members.has_quorum { POLL_INTERVAL } else { ISOLATED_POLL_INTERVAL };
         replica.file_merges.next_poll = base.cx.now + interval;
 
@@ -161,6 +168,7 @@ impl ReplicaManager {
             let change = RequestedChange::Edits(vec![claim]);
             replica.queued.requests.push_back(EditRequest::internal(change, base.cx.now));
         }
+
         self.poll_reloads(base);
         self.poll_startup_merge(base);
     }
@@ -210,6 +218,7 @@ impl ReplicaManager {
             StartupMerge::Due | StartupMerge::RetryAt(_) => now,
             StartupMerge::Pulling(since) => since,
         };
+
         replica.file_merges.startup = StartupMerge::Pulling(since);
         if !self.has_latest_edits(base, since) || base.members.leaving.is_some() {
             return;
@@ -225,7 +234,8 @@ impl ReplicaManager {
         }
     }
 
-    /// Returns whether this disk has all edits that were acknowledged before `since`. If not, it pulls them.
+    /// Returns whether this disk has all edits that were acknowledged before `since`. If not, it
+    /// pulls them.
     fn has_latest_edits(&mut self, base: &mut LowerLayers, since: Time) -> bool {
         let voters: Vec<_> = base.cx.other_voters().filter(|voter| !base.members.is_gone(*voter)).collect();
         let mut pulled = 0;
@@ -236,15 +246,18 @@ impl ReplicaManager {
             }
         }
 
-        // All are better than a majority, in which one may have lost its disk.
+        // It is better to pull from all voters, because one of a majority may have lost its disk.
         let has_majority =
             pulled + usize::from(base.cx.is_voter()) >= quorum::majority(base.cx.config.voters.len());
-        let has_enough = pulled == voters.len() || has_majority && base.cx.now >= since + SLOW_VOTER_TIMEOUT;
+        let has_waited = base.cx.now >= since + SLOW_VOTER_TIMEOUT;
+        let has_enough = pulled == voters.len() || (has_majority && has_waited);
+
         let is_complete = self.replica.as_ref().is_some_and(|replica| replica.catalog.is_complete());
         base.members.has_quorum && is_complete && has_enough
     }
 
-    /// Logs the result of the merge at a start. After a failure, the server is degraded and tries again.
+    /// Logs the result of the merge at a start. After a failure, the server is degraded and tries
+    /// again.
     pub(super) fn on_startup_merge_done(&mut self, cx: &mut Ctx, result: Result<String, CommandFailure>) {
         let Some(replica) = &mut self.replica else { return };
         replica.file_merges.startup = StartupMerge::Due;
@@ -256,7 +269,8 @@ impl ReplicaManager {
             Err(failure) => {
                 replica.file_merges.startup = StartupMerge::RetryAt(cx.now + RETRY_DELAY);
                 let why = failure.message;
-                if replica.catalog.file_rejection.replace(why.clone()).as_ref() != Some(&why) {
+                if replica.catalog.file_rejection.as_ref() != Some(&why) {
+                    replica.catalog.file_rejection = Some(why.clone());
                     cx.event(Event::Reloaded { result: Err(why) });
                 }
             }
@@ -273,7 +287,9 @@ impl Replica {
             return Some(merges.next_poll);
         }
 
-        own_files.unmerged.as_ref().filter(|_| self.catalog.is_complete())?;
+        if own_files.unmerged.is_none() || !self.catalog.is_complete() {
+            return None;
+        }
         match merges.startup {
             StartupMerge::Due | StartupMerge::Pulling(_) => Some(merges.next_poll),
             StartupMerge::RetryAt(at) => Some(at.max(merges.next_poll)),
@@ -281,18 +297,21 @@ impl Replica {
         }
     }
 
+    /// Returns the edit of [`Catalog::base_claim`](crate::catalog::Catalog::base_claim), if one is
+    /// needed and can be made now.
     fn due_base_claim(&self) -> Option<Edit> {
         let is_idle = self.storing.is_none() && self.queued.requests.is_empty();
         let can_edit =
             self.catalog.is_complete() && self.write_error.is_none() && self.config_error.is_none();
-        self.catalog.base_claim().filter(|_| is_idle && can_edit)
+        if is_idle && can_edit { self.catalog.base_claim() } else { None }
     }
 
     fn is_base(&self, file: &FileLayer) -> bool {
         file.text == self.catalog.file().text
     }
 
-    /// The file was the base only until this server met the cluster. Now it is an edit like any other.
+    /// Schedules a merge of the loaded file if it was the base only until this server met the
+    /// cluster. It is an edit like any other then.
     fn merge_again_if_base_is_lost(&mut self) {
         let base = self.catalog.file().clone();
         let own_files = &mut self.catalog.own_files;
@@ -305,7 +324,7 @@ impl Replica {
         let RequestedChange::Merge(merge) = &change else { return };
         let file = merge.file.clone();
 
-        // These two write nothing to the catalog, so they also work on a full disk.
+        // An empty plan and an old copy write nothing to the catalog, so they work on a full disk.
         match MergePlan::new(&self.catalog, &file, &self.local.id, merge.scope).map(|plan| plan.is_empty()) {
             Ok(true) => self.set_loaded(file),
             Err(refusal @ FileRefusal::OldCopy(_)) => {
@@ -320,7 +339,8 @@ impl Replica {
         }
     }
 
-    /// Records that a file has been dealt with. The next one counts as far as it differs from this one.
+    /// Records that a file has been dealt with. The next one counts as far as it differs from this
+    /// one.
     pub(super) fn set_loaded(&mut self, file: FileLayer) {
         let loaded = LoadedFile::new(file, &self.catalog, self.generation);
         self.catalog.own_files.loaded = Some(loaded);
@@ -338,8 +358,8 @@ impl Replica {
         self.file_merges.is_loaded_unsaved |= own_files.loaded.is_some();
     }
 
-    /// Writes the loaded file to the state dir, if it has changed. That comes after its edit, so a crash
-    /// in between only repeats the merge.
+    /// Writes the loaded file to the state dir, if it has changed. That comes after its edit, so a
+    /// crash in between only repeats the merge.
     pub(super) fn save_loaded(&mut self, cx: &mut Ctx) {
         if std::mem::take(&mut self.file_merges.is_loaded_unsaved) {
             let bytes = self.catalog.own_files.loaded.as_ref().map(LoadedFile::encode);
@@ -375,9 +395,10 @@ impl Replica {
         };
         staged.merged = Some(file.clone());
 
-        let mut description = match made == EntryChanges::default() {
-            true => "the config did not change".to_owned(),
-            false => format!("config file applied to all servers: {made}"),
+        let mut description = if made == EntryChanges::default() {
+            "the config did not change".to_owned()
+        } else {
+            format!("config file applied to all servers: {made}")
         };
         if let Some(own) = local {
             description += &own.restart_note();

@@ -1,5 +1,6 @@
-//! Hints for the operator about the catalog, the cluster's replicated config: config files that conflict,
-//! changes that cannot be applied or saved, items that no server may hold, and dangling references.
+//! Hints for the operator about the catalog, the cluster's replicated config: config files that
+//! conflict, changes that cannot be applied or saved, items that no server may hold, and dangling
+//! references.
 
 use std::collections::BTreeMap;
 
@@ -10,49 +11,72 @@ use crate::base::quorum::majority;
 use crate::catalog::{Catalog, Edit, EntryChanges, PER_HOST_INTERFACE_HINT, describe_changes_by_server};
 use crate::config::Config;
 use crate::io::Command;
+use crate::node::channel::ctx::Ctx;
 use crate::node::items::base::LowerLayers;
-use crate::node::replica::ReplicaManager;
+use crate::node::replica::{Replica, ReplicaManager};
 use crate::report::hint::{OperatorHint, StepPrecondition};
 
 /// Number of hints of one kind that are shown one by one.
 const MAX_HINTS_PER_KIND: usize = 5;
 
+/// One of several config files with the same version.
+#[derive(Default)]
+struct FileVariant {
+    /// The servers that have it.
+    ids: Vec<String>,
+    /// The result of [`Catalog::changes_to`] for it; none for this server's own file, and for one
+    /// that has not been fetched.
+    changes: Option<EntryChanges>,
+}
+
+/// Returns the id of a server, or its short id if the config does not name it.
+fn name_of(cx: &Ctx, peer: ServerHash) -> String {
+    match cx.server_with(peer) {
+        Some(server) => cx.server_name(server),
+        None => format!("{:?}", peer.first_short_id()),
+    }
+}
+
 /// Returns the hint about conflicting files of one version: which servers have which, and what this
 /// server's file would change on the others if it had a higher version.
-fn file_conflict_hint(catalog: &Catalog, me: &str, name: impl Fn(&ServerHash) -> String) -> OperatorHint {
-    let version = catalog.file().version;
-    let mut by_hash: BTreeMap<u64, (Vec<String>, Option<EntryChanges>)> = BTreeMap::new();
-    by_hash.entry(catalog.file().hash).or_default().0.push(me.to_owned());
+fn file_conflict_hint(cx: &Ctx, catalog: &Catalog) -> OperatorHint {
+    let me = &cx.config.my().id;
+    let mut by_hash: BTreeMap<u64, FileVariant> = BTreeMap::new();
+    by_hash.entry(catalog.file().hash).or_default().ids.push(me.clone());
     for (server, other) in catalog.file_conflicts() {
-        let (ids, changes) = by_hash.entry(other.hash).or_default();
-        ids.push(name(server));
-        if changes.is_none() {
-            *changes = other.file.as_ref().map(|file| catalog.changes_to(file));
+        let variant = by_hash.entry(other.hash).or_default();
+        variant.ids.push(name_of(cx, *server));
+        if variant.changes.is_none() {
+            variant.changes = other.file.as_ref().map(|file| catalog.changes_to(file));
         }
     }
+
+    let version = catalog.file().version;
     let files: Vec<_> =
-        by_hash.iter().map(|(hash, (ids, _))| format!("{} ({hash:016x})", ids.join(", "))).collect();
+        by_hash.iter().map(|(hash, variant)| format!("{} ({hash:016x})", variant.ids.join(", "))).collect();
     let mut problem =
         format!("config files with the same version ({version}) differ: {}", files.join(" and "));
-    let known = by_hash.values().filter_map(|(ids, changes)| Some((ids, changes.as_ref()?)));
+    let known = by_hash.values().filter_map(|variant| Some((&variant.ids, variant.changes.as_ref()?)));
     let changes = describe_changes_by_server(known);
     if !changes.is_empty() {
         problem += &format!(". With \"version\": {}, the file on {me} would, {changes}", version + 1);
     }
+
     let hint = OperatorHint::new(problem).act(
-        "increase `version` in the config file that you want to keep, then run `flip reload` on that \
-              server",
+        "increase `version` in the config file that you want to keep, then run `flip reload` on that server",
     );
-    let has_interface = by_hash.values().any(|(_, changes)| changes.as_ref().is_some_and(|it| it.interface));
+    let has_interface =
+        by_hash.values().flat_map(|variant| &variant.changes).any(|changes| changes.interface);
     if has_interface { hint.act(PER_HOST_INTERFACE_HINT) } else { hint }
 }
 
-/// Returns a hint if the file of a pair still sets the quorum after more servers have joined. `flip check`
-/// sees only the two.
+/// Returns a hint if the file of a pair still sets the quorum after more servers have joined.
+/// `flip check` sees only the two.
 fn outgrown_quorum_hint(config: &Config, catalog: &Catalog) -> Option<OperatorHint> {
     let (quorum, voters) = (config.quorum, config.voters.len());
-    let has_joined = |voter: &usize| !catalog.file_lists_server(&config.servers[*voter].id);
-    if voters <= 2 || quorum >= majority(voters) || !config.voters.iter().any(has_joined) {
+    let has_joined_voter =
+        config.voters.iter().any(|voter| !catalog.file_lists_server(&config.servers[*voter].id));
+    if voters <= 2 || quorum >= majority(voters) || !has_joined_voter {
         return None;
     }
 
@@ -68,13 +92,14 @@ fn outgrown_quorum_hint(config: &Config, catalog: &Catalog) -> Option<OperatorHi
 
 fn no_eligible_server_hint(system: &str, item: &str) -> OperatorHint {
     let problem = format!(
-        "no server may hold {item}: no member of system {system} matches the item's `servers` \
-                 setting"
+        "no server may hold {item}: no member of system {system} matches the item's `servers` setting"
     );
+
     let change = Map::from_iter([("servers".to_owned(), Value::Null)]);
     let allow_all = Edit::ChangeItem { system: system.into(), item: item.into(), change };
     let remove = Edit::RemoveItem { system: system.into(), item: item.into() };
     let command = |edit| Command::from_edits(vec![edit], false);
+
     OperatorHint::new(problem)
         .run(
             StepPrecondition::Wish("to allow the item on all servers of the system".into()),
@@ -83,33 +108,42 @@ fn no_eligible_server_hint(system: &str, item: &str) -> OperatorHint {
         .run(StepPrecondition::Wish("to remove it".into()), command(remove))
 }
 
+/// Returns the first hints about dangling references, and one that counts the rest.
+fn dangling_reference_hints(replica: &Replica) -> Vec<OperatorHint> {
+    let Some(composed) = &replica.composed else { return Vec::new() };
+    let mut dangling = composed.warnings().iter().filter(|warning| warning.is_dangling);
+
+    let first = dangling.by_ref().take(MAX_HINTS_PER_KIND);
+    let mut hints: Vec<_> = first.map(|warning| OperatorHint::new(&warning.text)).collect();
+    let more = dangling.count();
+    if more > 0 {
+        hints.push(OperatorHint::new(format!("{more} more dangling references: see `flip check`")));
+    }
+    hints
+}
+
 impl ReplicaManager {
     /// Returns the problems of the catalog that need an operator.
     pub(crate) fn catalog_hints(&self, base: &LowerLayers) -> Vec<OperatorHint> {
         let Some(replica) = &self.replica else { return Vec::new() };
         let mut hints = Vec::new();
-        let name = |peer: &ServerHash| {
-            let at = base.cx.server_with(*peer);
-            at.map_or_else(
-                || format!("{:?}", peer.first_short_id()),
-                |at| base.cx.config.servers[at].id.clone(),
-            )
-        };
+
         if !replica.catalog.file_conflicts().is_empty() {
-            hints.push(file_conflict_hint(&replica.catalog, &base.cx.config.my().id, name));
+            hints.push(file_conflict_hint(&base.cx, &replica.catalog));
         }
-        let is_configured = |peer: &ServerHash| base.cx.server_with(*peer).is_some();
-        if let Some((server, key)) = replica.pulls.unmergeable.iter().find(|(peer, _)| is_configured(peer)) {
-            let server = name(server);
+        let unmergeable =
+            replica.pulls.unmergeable.iter().find(|(peer, _)| base.cx.server_with(**peer).is_some());
+        if let Some((peer, key)) = unmergeable {
+            let server = name_of(&base.cx, *peer);
             let problem = format!(
-                "{key} exists on {server} but not on this server; the configs cannot be \
-                merged automatically"
+                "{key} exists on {server} but not on this server; the configs cannot be merged automatically"
             );
             hints.push(
                 OperatorHint::new(problem)
                     .act(format!("add the missing entry on this server, or remove it on {server}")),
             );
         }
+
         if let Some(why) = &replica.config_error {
             let problem =
                 format!("cannot apply the latest changes here: {why}; still running the previous config");
@@ -123,32 +157,33 @@ impl ReplicaManager {
                 OperatorHint::new(problem).act("correct the file or undo the command, and run `flip reload`"),
             );
         }
+
         if self.has_pending_file() && !base.members.has_quorum {
             let problem =
                 "the changes in the config file wait for a quorum; still running the previous config";
             let act = "if the other voters are gone for good, run `flip reload --force`";
             hints.push(OperatorHint::new(problem).act(act));
         }
+
         let pending = replica.local.pending_restart();
         if !pending.is_empty() {
             let problem = format!("changes in the config file wait for a restart: {}", pending.join(", "));
             hints.push(OperatorHint::new(problem).act(format!("restart the daemon on {}", replica.local.id)));
         }
-        hints.extend(outgrown_quorum_hint(&base.cx.config, &replica.catalog));
+
+        if let Some(hint) = outgrown_quorum_hint(&base.cx.config, &replica.catalog) {
+            hints.push(hint);
+        }
         let unplaceable = base.cx.item_refs().filter(|at| base.cx.has_no_eligible_server(*at));
         for at in unplaceable.take(MAX_HINTS_PER_KIND) {
             let system = &base.cx.config.systems[at.system];
             hints.push(no_eligible_server_hint(&system.name, &system.items[at.item].name));
         }
-        let dangling =
-            || replica.composed.iter().flat_map(|it| it.warnings()).filter(|warning| warning.is_dangling);
-        hints.extend(dangling().take(MAX_HINTS_PER_KIND).map(|warning| OperatorHint::new(&warning.text)));
-        if let Some(more @ 1..) = dangling().count().checked_sub(MAX_HINTS_PER_KIND) {
-            hints.push(OperatorHint::new(format!("{more} more dangling references: see `flip check`")));
+        hints.extend(dangling_reference_hints(replica));
+
+        if let Some(why) = &replica.write_error {
+            hints.push(OperatorHint::new(format!("edits are refused: {why}")));
         }
-        hints.extend(
-            replica.write_error.iter().map(|why| OperatorHint::new(format!("edits are refused: {why}"))),
-        );
         hints
     }
 }

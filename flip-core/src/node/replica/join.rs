@@ -21,11 +21,12 @@ use crate::base::limits;
 use crate::base::time::Time;
 use crate::catalog::{self, Catalog, CatalogKey, Edit, VOTES};
 use crate::config::{Config, DEFAULT_PORT, Server};
-use crate::interface::{CommandFailure, FailureKind, NodeOutput};
+use crate::interface::NodeOutput;
 use crate::io::Command;
+use crate::node::channel::ctx::Ctx;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
-use crate::node::replica::{ReplicaManager, file_merge, forgetting};
+use crate::node::replica::{ReplicaManager, file_merge};
 use crate::rules::loss::PingPurpose;
 use crate::wire::join::{
     JoinDirection, JoinRequest, JoinRequestFrame, JoinResponse, JoinResponseFrame, open, seal,
@@ -41,6 +42,9 @@ pub(crate) const NO_REQUESTER: u64 = u64::MAX;
 /// Length of a period. A challenge is valid in the one in which it was made, and in the next.
 const CHALLENGE_PERIOD: Duration = Duration::from_secs(30);
 
+/// How long an attempt or a query is remembered. That outlasts the validity of its challenge.
+const REQUEST_TTL: Duration = CHALLENGE_PERIOD.saturating_mul(3);
+
 /// Number of attempts, and of queries, that are remembered so that a replay does not repeat them.
 const MAX_REMEMBERED_REQUESTS: usize = 1024;
 
@@ -50,7 +54,8 @@ pub(crate) struct JoinTable {
     /// The secret behind the challenges. It is drawn when the first one is needed.
     secret: Option<[u8; 32]>,
     attempts: BTreeMap<[u8; 16], JoinProgress>,
-    /// The attempts whose id or address belongs to a member that seems to run, each with its beginning.
+    /// The attempts whose id or address belongs to a member that seems to run, each with its
+    /// beginning.
     contested: BTreeMap<[u8; 16], Time>,
     queries: BTreeMap<[u8; 16], PendingProgramQuery>,
     /// Requests that the program has not taken yet, with their ids.
@@ -67,6 +72,7 @@ struct PendingProgramQuery {
     answer: Option<String>,
 }
 
+/// An attempt to join that was refused, or for which an edit was made.
 struct JoinProgress {
     since: Time,
     id: String,
@@ -84,10 +90,12 @@ impl ReplicaManager {
         let opened =
             open::<JoinRequestFrame>(&keys, &base.cx.config.cluster_id, JoinDirection::Question, frame);
         let Some((key, JoinRequestFrame { attempt, challenge, wish: request })) = opened else { return };
+
         let epoch = base.cx.now.as_nanos() / CHALLENGE_PERIOD.as_nanos() as u64;
         let valid = [epoch, epoch.saturating_sub(1)].map(|epoch| self.join_challenge(base, attempt, epoch));
-        // Without a valid challenge, the request may be a replay.
+
         let response = match request {
+            // Without a valid challenge, the request may be a replay.
             _ if !valid.contains(&challenge) => JoinResponse::Challenge(valid[0]),
             JoinRequest::Enter { .. } | JoinRequest::Page(_) if self.is_replaced() => {
                 JoinResponse::Refused { why: "it is joining another cluster".into(), again: true }
@@ -97,6 +105,7 @@ impl ReplicaManager {
             JoinRequest::Known { id, let_go } => self.answer_membership_query(base, items, &id, let_go),
             JoinRequest::Ask(text) => self.query_program(base, attempt, text),
         };
+
         let random = base.cx.rng.random();
         let reply = JoinResponseFrame { attempt, said: response };
         let data = seal(key, &base.cx.config.cluster_id, JoinDirection::Answer, &reply, random);
@@ -105,14 +114,16 @@ impl ReplicaManager {
 
     /// Passes a query to the program that runs the node, once, or returns its answer.
     fn query_program(&mut self, base: &mut LowerLayers, attempt: [u8; 16], text: String) -> JoinResponse {
-        self.joins.queries.retain(|_, query| base.cx.now.since(query.since) <= CHALLENGE_PERIOD * 3);
+        self.joins.queries.retain(|_, query| base.cx.now.since(query.since) <= REQUEST_TTL);
         if let Some(query) = self.joins.queries.get(&attempt) {
             return query.answer.clone().map_or(JoinResponse::Wait, JoinResponse::Answered);
         }
+
         let unanswered = self.joins.queries.values().filter(|query| query.answer.is_none()).count();
         if unanswered >= limits::MAX_CONCURRENT_JOINS || self.joins.queries.len() >= MAX_REMEMBERED_REQUESTS {
             return JoinResponse::Refused { why: "too many requests at once".into(), again: true };
         }
+
         self.joins.last_id += 1;
         let id = self.joins.last_id;
         self.joins.queries.insert(attempt, PendingProgramQuery { since: base.cx.now, id, answer: None });
@@ -142,15 +153,17 @@ impl ReplicaManager {
         id: String,
         entry: &str,
     ) -> JoinResponse {
-        let is_expired = |since: Time| base.cx.now.since(since) > CHALLENGE_PERIOD * 3;
-        self.joins.attempts.retain(|_, attempt| attempt.result.is_none() || !is_expired(attempt.since));
-        if let Some(attempt) = self.joins.attempts.get(&attempt) {
-            return match &attempt.result {
+        self.joins.attempts.retain(|_, progress| {
+            progress.result.is_none() || base.cx.now.since(progress.since) <= REQUEST_TTL
+        });
+        if let Some(progress) = self.joins.attempts.get(&attempt) {
+            return match &progress.result {
                 None => JoinResponse::Wait,
                 Some(Ok(())) => JoinResponse::Entered,
                 Some(Err(why)) => JoinResponse::Refused { why: why.clone(), again: true },
             };
         }
+
         let refused = |why: String, again| JoinResponse::Refused { why, again };
         let Ok(Value::Object(value)) = serde_json::from_str(entry) else {
             return refused("the request has no server entry".into(), false);
@@ -158,48 +171,25 @@ impl ReplicaManager {
         let Some(addr) = entry_address(&value) else {
             return refused("the request has no server address".into(), false);
         };
-        if self.awaits_greetings(base) {
+
+        if self.awaits_greetings(base) || self.awaits_sign_of_life(base, attempt, &id, addr) {
             return JoinResponse::Wait;
         }
-        if self.awaits_sign_of_life(base, attempt, &id, addr) {
-            return JoinResponse::Wait;
-        }
+
         let servers = &self.adoption.wanted.servers;
-        if let Some(known) = servers.iter().find(|server| server.id == id && !server.retired) {
-            // An operator added the server, or it has lost its state dir.
-            let running = base.cx.config.servers.with_id(&id);
-            // Without a quorum, its entry may be from an earlier attempt that no majority has stored.
-            let was_voter = base.cx.voting.set().is_some_and(|set| set.involves(&id));
-            let is_member = |at| {
-                was_voter || base.cx.config.voters.contains(&at) || base.members.view.get(at).generation > 0
-            };
-            // A member that rejoins may answer from a new address, which its entry does not have yet.
-            let answers_there = |at| base.members.is_up_and_responsive(at) && base.cx.addr_of(at) == addr;
-            let is_same_server = known.addr == addr || running.is_some_and(answers_there);
-            if is_same_server && !base.members.has_quorum && !running.is_some_and(is_member) {
-                return refused("this member has no quorum".into(), true);
-            } else if is_same_server {
-                return JoinResponse::Entered;
-            }
-            if let Some(again) = running.and_then(|server| base.members.may_be_up(&base.cx, server)) {
-                let at = known.addr;
-                let why = format!(
-                    "server {id} is already running at {at}, so it cannot join from {addr}; stop the running \
-                     server, or choose another id"
-                );
-                return refused(why, again);
-            }
-            // The others find it where it is, and the host name stays in the config.
-            if known.host.is_some() {
-                return JoinResponse::Entered;
-            }
+        let known = servers.iter().find(|server| server.id == id && !server.retired);
+        if let Some(known) = known
+            && let Some(response) = answer_known_server(base, known, addr)
+        {
+            return response;
         }
+
         let unfinished = self.joins.attempts.values().filter(|attempt| attempt.result.is_none()).count();
         if unfinished >= limits::MAX_CONCURRENT_JOINS || self.joins.attempts.len() >= MAX_REMEMBERED_REQUESTS
         {
             return refused("too many servers are joining at once".into(), true);
         }
-        let moves = servers.iter().any(|server| server.id == id && !server.retired);
+
         self.joins.last_id += 1;
         let requester = FIRST_JOIN_REQUESTER + self.joins.last_id;
         let mut progress = JoinProgress {
@@ -209,9 +199,12 @@ impl ReplicaManager {
             requester,
             result: None,
         };
-        let previous = servers.iter().find(|server| server.addr == addr && !server.retired);
-        let correction = previous.and_then(|previous| correct_address(base, previous));
-        let previous = previous.filter(|_| correction.is_none());
+
+        // Another entry may have this address. If its server has moved, the entry is corrected.
+        // Otherwise the joining server replaces that one, or is refused.
+        let at_address = servers.iter().find(|server| server.addr == addr && !server.retired);
+        let correction = at_address.and_then(|server| correct_address(base, server));
+        let previous = if correction.is_none() { at_address } else { None };
         if let Some(previous) = previous
             && let Some(again) = keeps_address(base, previous)
         {
@@ -221,24 +214,31 @@ impl ReplicaManager {
             self.joins.attempts.insert(attempt, progress);
             return refused(why, again);
         }
-        let mut edits = if moves {
-            // The other settings of the server stay.
+
+        let mut edits = if known.is_some() {
+            // The server has moved, and its other settings stay.
             let change = value.into_iter().filter(|(key, _)| key == "ip" || key == "port").collect();
             vec![Edit::ChangeServer { id: id.clone(), change }]
         } else {
             self.join_edits(base, &id, value, previous)
         };
-        // If that server votes, the voters have to agree (R9).
-        edits.extend(previous.map(|previous| Edit::RemoveServer { id: previous.id.clone() }));
-        edits.extend(correction);
+        if let Some(previous) = previous {
+            // If that server votes, the voters have to agree (R9).
+            edits.push(Edit::RemoveServer { id: previous.id.clone() });
+        }
+        if let Some(correction) = correction {
+            edits.push(correction);
+        }
+
         self.joins.attempts.insert(attempt, progress);
         let command = Command::Edit { edits, local: false, force: false, timeout: limits::PROPOSAL_TTL };
         self.on_edit_command(base, requester, &command);
         JoinResponse::Wait
     }
 
-    /// Returns whether a member that seems to run has the id or the address of a joining server, and has not
-    /// answered since the attempt began. It may have died a moment ago, so a refusal for good has to wait.
+    /// Returns whether a member that seems to run has the id or the address of a joining server,
+    /// and has not answered since the attempt began. It may have died a moment ago, so a refusal
+    /// for good has to wait.
     fn awaits_sign_of_life(
         &mut self,
         base: &mut LowerLayers,
@@ -247,19 +247,23 @@ impl ReplicaManager {
         addr: SocketAddr,
     ) -> bool {
         let LowerLayers { cx, members, .. } = base;
-        let (by_id, by_addr) = (cx.config.servers.with_id(id), cx.config.servers.with_addr(addr));
-        let seems_to_run =
-            |server: &usize| *server != cx.config.me && members.may_be_up(cx, *server) == Some(false);
-        let Some(rival) = by_id.into_iter().chain(by_addr).filter(|_| by_id != by_addr).find(seems_to_run)
-        else {
+        let by_id = cx.config.servers.with_id(id);
+        let by_addr = cx.config.servers.with_addr(addr);
+        if by_id == by_addr {
+            // The server is new, or has both its id and its address already.
             return false;
-        };
+        }
+        let mut candidates = by_id.into_iter().chain(by_addr);
+        let rival = candidates
+            .find(|server| *server != cx.config.me && members.may_be_up(cx, *server) == Some(false));
+        let Some(rival) = rival else { return false };
 
         let contested = &mut self.joins.contested;
         contested.retain(|_, since| cx.now.since(*since) < CHALLENGE_PERIOD);
         if contested.len() >= MAX_REMEMBERED_REQUESTS {
             return true;
         }
+
         let since = *contested.entry(attempt).or_insert(cx.now);
         let has_answered = members.last_proven_alive(rival).is_some_and(|at| at >= since);
         if !has_answered {
@@ -277,26 +281,27 @@ impl ReplicaManager {
         if !base.members.has_quorum {
             return;
         }
-        let is_at = |server: usize, at: SocketAddr| {
-            let entry = replica.catalog.value(&CatalogKey::Server(base.cx.config.servers[server].id.clone()));
-            entry.and_then(|entry| entry_address(&serde_json::from_str(&entry).ok()?)) == Some(at)
-        };
-        let (me, here) = (base.cx.config.me, base.cx.local_addr());
-        // Files of one version may differ, and each server knows only its own.
-        let own = base.members.removal.address_changed
+
+        // Files of one version may differ, and each server knows only its own. So with a conflict,
+        // the address is written even if this server's file has it.
+        let here = base.cx.local_addr();
+        let has_moved = base.members.removal.address_changed
             && replica.write_error.is_none()
-            && (!is_at(me, here) || !replica.catalog.file_conflicts().is_empty());
-        let other = if base.cx.is_voter() { base.cx.take_address_change(server) } else { None };
+            && (stored_address(&replica.catalog, &base.cx.config.my().id) != Some(here)
+                || !replica.catalog.file_conflicts().is_empty());
+        let other_address = if base.cx.is_voter() { base.cx.take_address_change(server) } else { None };
+
         let mut edits = Vec::new();
-        for (server, at) in own.then_some((me, here)).into_iter().chain(other.map(|at| (server, at))) {
-            let id = base.cx.config.servers[server].id.clone();
-            let done = format!("updated the address of {id} in the config to {at}");
-            let (by, from) = (format!("server {id}"), at.to_string());
-            base.cx.event(Event::Asked { by, from, what: "move".into(), result: Ok(done) });
-            edits.push(Edit::set_server_address(&id, at));
+        if has_moved {
+            let me = base.cx.config.me;
+            edits.push(log_address_change(&mut base.cx, me, here));
+            base.members.removal.address_changed = false;
         }
+        if let Some(addr) = other_address {
+            edits.push(log_address_change(&mut base.cx, server, addr));
+        }
+
         if !edits.is_empty() {
-            base.members.removal.address_changed &= !own;
             let command = Command::Edit { edits, local: true, force: false, timeout: limits::PROPOSAL_TTL };
             self.on_edit_command(base, NO_REQUESTER, &command);
         }
@@ -304,8 +309,8 @@ impl ReplicaManager {
 
     /// Returns the edits that add a joining server. Unless its entry sets `votes`, it gets a vote
     /// if there are fewer than three voters and the config file does not list them. So servers that
-    /// come and go do not cost the others their quorum. If it replaces a voter (`previous`), it gets
-    /// that vote, unless spare voters fill the gap anyway.
+    /// come and go do not cost the others their quorum. If it replaces a voter (`previous`), it
+    /// gets that vote, unless spare voters fill the gap anyway.
     fn join_edits(
         &self,
         base: &LowerLayers,
@@ -313,12 +318,16 @@ impl ReplicaManager {
         mut value: Map<String, Value>,
         previous: Option<&Server>,
     ) -> Vec<Edit> {
-        // A request has one address, but the file may give the server a host name or a second network.
-        let in_file =
-            self.replica.as_ref().and_then(|it| it.catalog.file().value(&CatalogKey::Server(id.into())));
-        let in_file = in_file.and_then(|entry| serde_json::from_str::<Map<String, Value>>(&entry).ok());
-        if let Some(mut entry) = in_file.filter(|entry| entry_address(entry).is_none()) {
-            value.extend(entry.remove_entry("ip"));
+        // A request has one address, but the file may give the server a host name or a second
+        // network.
+        let key = CatalogKey::Server(id.into());
+        if let Some(replica) = &self.replica
+            && let Some(text) = replica.catalog.file().value(&key)
+            && let Ok(mut in_file) = serde_json::from_str::<Map<String, Value>>(&text)
+            && entry_address(&in_file).is_none()
+            && let Some(ip) = in_file.remove("ip")
+        {
+            value.insert("ip".into(), ip);
         }
 
         let mut edits = Vec::new();
@@ -329,10 +338,11 @@ impl ReplicaManager {
                 previous.is_some_and(|old| voters.iter().any(|at| servers[*at].id == old.id));
             let inherits_vote = replaces_voter && (listed || voters.len() > limits::AUTO_VOTER_TARGET);
             let has_room = voters.len() + self.pending_voters(&base.cx).len() < limits::AUTO_VOTER_TARGET;
-            let votes = inherits_vote || !listed && has_room;
+            let votes = inherits_vote || (!listed && has_room);
             value.insert(VOTES.into(), votes.into());
-            // Other members may admit servers at the same time. Voters that agree on their set take only
-            // as many spare ones as they need.
+
+            // Other members may admit servers at the same time. Voters that agree on their set take
+            // only as many spare ones as they need.
             if !listed && !inherits_vote && (!votes || !base.cx.voting.is_legacy()) {
                 edits.push(Edit::SetNote { name: catalog::spare_vote_note(id), text: Some("true".into()) });
             }
@@ -341,38 +351,16 @@ impl ReplicaManager {
         edits
     }
 
-    /// Answers an edit. Each edit gets one answer.
-    pub(crate) fn answer_edit(
+    /// Records the result of the edit for an attempt to join.
+    pub(super) fn on_join_done(
         &mut self,
         base: &mut LowerLayers,
         requester: u64,
-        result: Result<String, CommandFailure>,
+        result: Result<String, String>,
     ) {
-        if requester == forgetting::FORGET_REQUESTER {
-            forgetting::log_removal(&mut base.cx, result.map_err(|failure| failure.message));
-        } else if requester == file_merge::STARTUP_REQUESTER {
-            self.on_startup_merge_done(&mut base.cx, result);
-        } else if requester >= FIRST_JOIN_REQUESTER {
-            self.on_join_done(base, requester, result.map_err(|failure| failure.message));
-        } else {
-            base.cx.emit(NodeOutput::Response { request: requester, result });
-        }
-    }
-
-    /// Answers an edit that is in effect but was not stored by a majority in time.
-    pub(crate) fn answer_late(&mut self, base: &mut LowerLayers, requester: u64, how_far: String) {
-        if requester >= FIRST_JOIN_REQUESTER {
-            self.on_join_done(base, requester, Err(how_far));
-        } else {
-            let result = Err(CommandFailure::new(FailureKind::Late, how_far));
-            base.cx.emit(NodeOutput::Response { request: requester, result });
-        }
-    }
-
-    /// Records the result of the edit for an attempt to join.
-    fn on_join_done(&mut self, base: &mut LowerLayers, requester: u64, result: Result<String, String>) {
         let mut attempts = self.joins.attempts.values_mut();
         let Some(attempt) = attempts.find(|attempt| attempt.requester == requester) else { return };
+
         attempt.result = Some(result.clone().map(drop));
         if let Some(leaving) = &mut base.members.leaving
             && result.is_ok()
@@ -380,7 +368,8 @@ impl ReplicaManager {
             leaving.admitted_at = Some(base.cx.now);
         }
 
-        let (by, from) = (format!("server {}", attempt.id), attempt.addr.clone());
+        let by = format!("server {}", attempt.id);
+        let from = attempt.addr.clone();
         base.cx.event(Event::Asked { by, from, what: "join".into(), result });
     }
 
@@ -406,6 +395,7 @@ impl ReplicaManager {
         if self.adoption.wanted.servers.iter().any(|server| server.id == id && !server.retired) {
             return JoinResponse::Entered;
         }
+
         if let_go {
             reached!("removal: a removed server released its items");
             items.reannounce_all(base);
@@ -424,13 +414,65 @@ pub(super) fn is_join(requester: u64) -> bool {
 /// Returns whether all members are stopping, so that only a joining server could take their seats.
 pub(super) fn needs_successor(base: &LowerLayers) -> bool {
     let LowerLayers { cx, members, gossip, .. } = base;
-    let has_said_goodbye = members.leaving.as_ref().is_some_and(|it| it.unacknowledged.is_some());
+    let has_said_goodbye = members.leaving.as_ref().is_some_and(|leaving| leaving.unacknowledged.is_some());
     let all_stop = members.up_others(cx).into_iter().all(|server| gossip.is_departing(cx, members, server));
     cx.config.forget_after.is_some() && members.has_quorum && all_stop && !has_said_goodbye
 }
 
-/// Returns the edit for a server that answers from another address than its entry has. It records that
-/// itself, unless it cannot: with a full disk, for example.
+/// Answers a joining server that the config names already: an operator has added it, or it has lost
+/// its state dir. Returns none if its entry has to get the new address.
+fn answer_known_server(base: &LowerLayers, known: &Server, addr: SocketAddr) -> Option<JoinResponse> {
+    let LowerLayers { cx, members, .. } = base;
+    let id = &known.id;
+    let position = cx.config.servers.with_id(id);
+
+    // A member that rejoins may answer from a new address, which its entry does not have yet.
+    let answers_there = position.is_some_and(|at| members.is_up_and_responsive(at) && cx.addr_of(at) == addr);
+    if known.addr == addr || answers_there {
+        // Without a quorum, its entry may be from an earlier attempt that no majority has stored.
+        let was_voter = cx.voting.set().is_some_and(|set| set.involves(id));
+        let is_member = position.is_some_and(|at| {
+            was_voter || cx.config.voters.contains(&at) || members.view.get(at).generation > 0
+        });
+        if !members.has_quorum && !is_member {
+            return Some(JoinResponse::Refused { why: "this member has no quorum".into(), again: true });
+        }
+        return Some(JoinResponse::Entered);
+    }
+
+    if let Some(again) = position.and_then(|server| members.may_be_up(cx, server)) {
+        let at = known.addr;
+        let why = format!(
+            "server {id} is already running at {at}, so it cannot join from {addr}; stop the running \
+             server, or choose another id"
+        );
+        return Some(JoinResponse::Refused { why, again });
+    }
+
+    // With a host name, the others find it where it is, and the name stays in the config.
+    known.host.is_some().then_some(JoinResponse::Entered)
+}
+
+/// Logs that a server's entry gets a new address, and returns the edit for that.
+fn log_address_change(cx: &mut Ctx, server: usize, addr: SocketAddr) -> Edit {
+    let id = cx.server_name(server);
+    cx.event(Event::Asked {
+        by: format!("server {id}"),
+        from: addr.to_string(),
+        what: "move".into(),
+        result: Ok(format!("updated the address of {id} in the config to {addr}")),
+    });
+    Edit::set_server_address(&id, addr)
+}
+
+/// Returns the address that the catalog has for a server; none unless its entry has one IP address.
+fn stored_address(catalog: &Catalog, id: &str) -> Option<SocketAddr> {
+    let entry = catalog.value(&CatalogKey::Server(id.to_owned()))?;
+    entry_address(&serde_json::from_str(&entry).ok()?)
+}
+
+/// Returns the edit for a server that answers from another address than its entry has. It records
+/// that itself, unless it cannot: with a full disk, for example.
 fn correct_address(base: &LowerLayers, server: &Server) -> Option<Edit> {
     let at = base.cx.config.servers.with_id(&server.id)?;
     let addr = base.cx.addr_of(at);
@@ -443,15 +485,24 @@ fn correct_address(base: &LowerLayers, server: &Server) -> Option<Edit> {
 fn keeps_address(base: &LowerLayers, server: &Server) -> Option<bool> {
     let LowerLayers { cx, members, gossip, .. } = base;
     let Some(at) = cx.config.servers.with_id(&server.id) else { return Some(true) };
-    let is_unclean = || gossip.has_unclean_item(cx, at);
+
     // A host name may soon resolve to another address. An unclean item needs an operator (R10).
-    let may_go = members.is_gone(at) && members.has_quorum && server.host.is_none() && !is_unclean();
-    (!may_go).then(|| members.may_be_up(cx, at).unwrap_or(true))
+    let may_go = members.is_gone(at)
+        && members.has_quorum
+        && server.host.is_none()
+        && !gossip.has_unclean_item(cx, at);
+    if may_go {
+        return None;
+    }
+    Some(members.may_be_up(cx, at).unwrap_or(true))
 }
 
 /// Returns the address in the entry of a server.
 fn entry_address(entry: &Map<String, Value>) -> Option<SocketAddr> {
     let ip: IpAddr = entry.get("ip")?.as_str()?.parse().ok()?;
-    let port = entry.get("port").map_or(Some(DEFAULT_PORT), |port| u16::try_from(port.as_u64()?).ok())?;
+    let port = match entry.get("port") {
+        Some(port) => u16::try_from(port.as_u64()?).ok()?,
+        None => DEFAULT_PORT,
+    };
     Some(SocketAddr::new(ip, port))
 }

@@ -98,6 +98,22 @@ struct VoterProposal {
     refused: BTreeSet<u8>,
 }
 
+impl VoterProposal {
+    /// Returns the answer to the requester if too few of the voters have accepted in time.
+    fn failure(&self, voter_count: usize) -> CommandFailure {
+        let agreed = self.accepted.len();
+        let needed = quorum::majority(voter_count);
+        let why = describe_refusals(&self.refused);
+        let message = format!(
+            "nothing was changed: only {agreed} of {voter_count} voters accepted the voter change \
+             ({needed} required): {why}"
+        );
+
+        let kind = if self.refused.is_empty() { FailureKind::Refused } else { FailureKind::VotersBusy };
+        CommandFailure::new(kind, message)
+    }
+}
+
 impl VoterChanges {
     /// Returns the state at the start. Proposals get numbers above `next`, so that answers to an
     /// earlier generation of this server do not count.
@@ -134,6 +150,7 @@ impl VoterChanges {
     fn accept(&mut self, new: AcceptedProposal, me: ShortId) -> bool {
         let now = new.at;
         self.accepted.retain(|old| now.since(old.at) < limits::PROPOSAL_TTL);
+
         match self.accepted.iter_mut().find(|old| old.voters_hash == new.voters_hash) {
             Some(old) if old.proposer == new.proposer && (old.id == new.id || new.proposer == me) => {
                 *old = new
@@ -164,10 +181,11 @@ impl ReplicaManager {
         {
             return;
         }
+
         // The first server in the list proposes. The others follow later, in case it runs an older
         // release that does not promote.
-        let is_up = |other: &usize| *other != server && members.view.is_up(*other);
-        let turn = u32::try_from((0..cx.config.me).filter(is_up).count()).unwrap_or(u32::MAX);
+        let ahead = (0..cx.config.me).filter(|other| *other != server && members.view.is_up(*other));
+        let turn = u32::try_from(ahead.count()).unwrap_or(u32::MAX);
         let at = cx.now + limits::PROPOSAL_TTL.saturating_mul(turn);
         replica.voter_changes.scheduled_promotions.insert(short, at);
         self.schedule_catalog_timer(base);
@@ -181,6 +199,7 @@ impl ReplicaManager {
         if voters.len() > 1 && self.may_have_forgotten_proposal(base) {
             return false;
         }
+
         let up = voters.iter().filter(|voter| **voter == cx.config.me || members.view.is_up(**voter)).count();
         let needs_it = up < quorum::majority(voters.len() + 1);
         let grants_at = members.view.get(server).since
@@ -196,9 +215,11 @@ impl ReplicaManager {
         let Some(replica) = &mut self.replica else { return };
         let Replica { voter_changes, queued, storing, .. } = replica;
         let cx = &base.cx;
-        let is_new =
-            |short: &ShortId| cx.pending_voters.iter().any(|at| cx.config.servers[*at].short == *short);
-        voter_changes.scheduled_promotions.retain(|short, _| is_new(short));
+
+        voter_changes
+            .scheduled_promotions
+            .retain(|short, _| cx.pending_voters.iter().any(|at| cx.config.servers[*at].short == *short));
+
         let mut is_busy = voter_changes.proposal.is_some() || storing.is_some();
         for (short, at) in voter_changes.scheduled_promotions.iter_mut().filter(|(_, at)| **at <= cx.now) {
             let server = cx.config.server_index(*short).filter(|server| base.members.view.is_up(*server));
@@ -206,11 +227,13 @@ impl ReplicaManager {
                 *at = cx.now + PROPOSAL_RETRY_INTERVAL;
                 continue;
             };
+
             // A refused promotion is retried, staggered by server: a proposer refuses the proposals
             // of the others for a while.
             let turn = u32::try_from(cx.config.me).unwrap_or(u32::MAX).min(MAX_STAGGER_STEPS);
             *at = cx.now + limits::PROPOSAL_TTL * (2 + turn);
             is_busy = true;
+
             let change = Map::from_iter([(VOTES.to_owned(), true.into())]);
             let edit = Edit::ChangeServer { id: cx.config.servers[server].id.clone(), change };
             queued.requests.push_back(EditRequest::internal(RequestedChange::Edits(vec![edit]), cx.now));
@@ -234,42 +257,40 @@ impl ReplicaManager {
         let may_have_forgotten = self.may_have_forgotten_proposal(base);
         let refusal = base.members.voter_change_refusal(&base.cx);
         let Some(replica) = &mut self.replica else { return };
+
         if let Some(why) = refusal
             && let Some(proposal) =
                 replica.voter_changes.proposal.take_if(|proposal| proposal.first_sent.is_none())
         {
             return self.answer_edit(base, proposal.request.requester, Err(why.into()));
         }
+
         // Voters that agree on their set need no consent for its goal.
         if base.cx.voting.set().is_some() {
             return self.commit_proposal(base);
         }
+
         let Some(proposal) = &mut replica.voter_changes.proposal else { return };
         if proposal.retransmit_at > base.cx.now {
             return;
         }
+
         let since = *proposal.first_sent.get_or_insert(base.cx.now);
         // The other half of the time is for the disks.
         let is_stale = base.cx.voting.is_legacy() && base.cx.now.since(since) >= limits::PROPOSAL_TTL / 2;
         if is_stale || base.cx.now >= proposal.request.deadline {
-            let why = describe_refusals(&proposal.refused);
             let requester = proposal.request.requester;
-            let (agreed, all) = (proposal.accepted.len(), base.cx.config.voters.len());
-            let needed = quorum::majority(all);
-            let kind =
-                if proposal.refused.is_empty() { FailureKind::Refused } else { FailureKind::VotersBusy };
-            let message = format!(
-                "nothing was changed: only {agreed} of {all} voters accepted the voter change \
-                 ({needed} required): {why}"
-            );
+            let failure = proposal.failure(base.cx.config.voters.len());
             replica.voter_changes.proposal = None;
-            return self.answer_edit(base, requester, Err(CommandFailure::new(kind, message)));
+            return self.answer_edit(base, requester, Err(failure));
         }
+
         proposal.retransmit_at = base.cx.now + PROPOSAL_RETRY_INTERVAL;
         if !base.cx.voting.may_consent() {
             proposal.refused.insert(JUST_STARTED);
             return;
         }
+
         let id = proposal.id;
         // A voter that has just started may have forgotten what it accepted, which does not matter
         // if it is the only voter.
@@ -281,6 +302,7 @@ impl ReplicaManager {
         {
             proposal.accepted.insert(me);
         }
+
         let message = Message::Propose(ProposalRequest { electorate: voters_hash, id });
         for voter in base.members.up_voters(&base.cx, base.cx.config.me) {
             base.cx.send(voter, &message);
@@ -290,14 +312,16 @@ impl ReplicaManager {
 
     /// Answers another server's proposal.
     pub(crate) fn on_propose(&mut self, base: &mut LowerLayers, server: usize, propose: ProposalRequest) {
-        let (me, short) = (base.cx.config.my().short, base.cx.config.servers[server].short);
+        let me = base.cx.config.my().short;
+        let proposer = base.cx.config.servers[server].short;
         let may_have_forgotten = self.may_have_forgotten_proposal(base);
         let voters_hash = base.cx.voters_hash;
         let Some(replica) = &mut self.replica else { return };
         if !base.cx.is_voter() {
             return;
         }
-        let vote = AcceptedProposal { voters_hash, proposer: short, id: propose.id, at: base.cx.now };
+
+        let vote = AcceptedProposal { voters_hash, proposer, id: propose.id, at: base.cx.now };
         // A write under way may contain such a change, and a node that cannot run its catalog would
         // not vote by this one.
         let behind = replica.storing.is_some() || replica.config_error.is_some();
@@ -310,6 +334,7 @@ impl ReplicaManager {
         } else {
             OTHER_PROPOSAL
         };
+
         base.cx.send(server, &Message::Accepted(ProposalResponse { id: propose.id, refused }));
     }
 
@@ -326,6 +351,7 @@ impl ReplicaManager {
         if proposal.id != response.id {
             return;
         }
+
         if response.refused == ACCEPTED {
             proposal.accepted.insert(short);
             self.commit_if_accepted(base);
@@ -355,14 +381,18 @@ impl ReplicaManager {
 
 /// Returns the reasons for refusals, for the operator.
 fn describe_refusals(refused: &BTreeSet<u8>) -> String {
-    let why = |code: &u8| match *code {
-        OTHER_VOTER_SET => "an earlier change has not reached all voters",
-        OTHER_PROPOSAL => "another server is changing the voters",
-        JUST_STARTED => "some voters have just started",
-        _ => "some voters rejected the change",
-    };
     if refused.is_empty() {
         return "the other voters are not responding".into();
     }
-    format!("{}; {}", refused.iter().map(why).collect::<Vec<_>>().join(", "), quorum::RETRY_LATER_SUFFIX)
+
+    let reasons: Vec<_> = refused
+        .iter()
+        .map(|code| match *code {
+            OTHER_VOTER_SET => "an earlier change has not reached all voters",
+            OTHER_PROPOSAL => "another server is changing the voters",
+            JUST_STARTED => "some voters have just started",
+            _ => "some voters rejected the change",
+        })
+        .collect();
+    format!("{}; {}", reasons.join(", "), quorum::RETRY_LATER_SUFFIX)
 }

@@ -64,19 +64,24 @@ impl ReplicaManager {
     pub(crate) fn start_due_lookups(&mut self, base: &LowerLayers) {
         let (cx, members) = (&base.cx, &base.members);
         let own = cx.config.servers.get(cx.config.me).and_then(|me| me.host.as_ref()).map(|host| &host.name);
+
+        // Several servers may share a name. It needs a lookup if any of them does.
         let mut names: BTreeMap<Arc<str>, bool> = BTreeMap::new();
         for (server, host) in cx.config.hosts().filter(|(_, host)| Some(&host.name) != own) {
             let is_responsive = members.is_up_and_responsive(server);
             let is_at_resolved_address = cx.config.servers[server].has_address(cx.addr_of(server));
             *names.entry(Arc::clone(&host.name)).or_default() |= !is_responsive || !is_at_resolved_address;
         }
+
         let HostLookups { by_name, queued, .. } = &mut self.lookups;
         by_name.retain(|name, _| names.contains_key(name));
         let mut running = by_name.values().filter(|lookup| lookup.in_flight).count();
+
         for (name, needs_lookup) in names {
             let lookup = by_name.entry(Arc::clone(&name)).or_default();
             if lookup.resolved && !needs_lookup {
-                (lookup.next_at, lookup.backoff) = (cx.now, Duration::ZERO);
+                lookup.next_at = cx.now;
+                lookup.backoff = Duration::ZERO;
             } else if !lookup.in_flight
                 && lookup.next_at <= cx.now
                 && running < limits::MAX_CONCURRENT_LOOKUPS
@@ -110,6 +115,7 @@ impl ReplicaManager {
         lookup.in_flight = false;
         lookup.backoff = (lookup.backoff * 2).clamp(INITIAL_LOOKUP_BACKOFF, limits::MAX_LOOKUP_BACKOFF);
         lookup.next_at = base.cx.now + lookup.backoff;
+
         let result = match result {
             Ok(found) if found.is_empty() => Err("no addresses found".to_owned()),
             result => result,
@@ -117,9 +123,11 @@ impl ReplicaManager {
         lookup.last_error = result.as_ref().err().cloned();
         let found = result.ok()?;
         lookup.resolved = true;
+
         if !answers.set(name, found) {
             return None;
         }
+
         let mut wanted = Config::clone(&self.adoption.wanted);
         answers.retain_configured(&wanted);
         answers.apply(&mut wanted);
@@ -130,44 +138,45 @@ impl ReplicaManager {
     /// Returns hints about host names that do not resolve, or resolve to the wrong address, if that
     /// matters now or at the next start.
     pub(crate) fn lookup_hints(&self, base: &LowerLayers) -> Vec<OperatorHint> {
-        let (cx, members) = (&base.cx, &base.members);
-        let hint = |(server, host): (usize, &HostName)| {
-            let (spec, addr, name) = (&cx.config.servers[server], cx.addr_of(server), &host.name);
-            let is_up = members.view.is_up(server);
-            if server == cx.config.me || is_up && spec.has_address(addr) {
-                return None;
-            }
-            let id = &spec.id;
-            let error = self.lookups.by_name.get(name).and_then(|lookup| lookup.last_error.as_ref());
-            let failed = || {
-                let help = format!(
-                    "correct {name} in DNS or in /etc/hosts, or set `ip` of server {id} to an IP address"
-                );
-                error.map(|why| (format!("cannot resolve {name} (server {id}): {why}"), help))
-            };
-            let problem = self.lookups.answers.problem(&cx.config, server).or_else(failed);
-            if is_up && spec.is_resolved() {
-                let what =
-                    format!("server {id} is at {}, but {name} resolves to {}", addr.ip(), spec.addr.ip());
-                return Some(OperatorHint::new(what).act(format!("correct {name} in DNS or in /etc/hosts")));
-            }
-            let (what, help) = problem?;
-            let consequence = if is_up {
-                format!("; it contacted this server from {}", addr.ip())
-            } else if spec.is_resolved() {
-                format!("; still using its last known address {}", spec.addr.ip())
-            } else if !members.has_quorum {
-                "; until the name resolves, this server cannot take over items without a quorum".to_owned()
-            } else {
-                String::new()
-            };
-            let hint = OperatorHint::new(what + &consequence).act(help);
-            if is_up {
-                return Some(hint);
-            }
-            Some(hint.with_removal_step(std::slice::from_ref(id), !members.has_quorum))
+        base.cx.config.hosts().filter_map(|(server, host)| self.lookup_hint(base, server, host)).collect()
+    }
+
+    fn lookup_hint(&self, base: &LowerLayers, server: usize, host: &HostName) -> Option<OperatorHint> {
+        let LowerLayers { cx, members, .. } = base;
+        let spec = &cx.config.servers[server];
+        let (id, name) = (&spec.id, &host.name);
+        let addr = cx.addr_of(server);
+        let is_up = members.view.is_up(server);
+        if server == cx.config.me || (is_up && spec.has_address(addr)) {
+            return None;
+        }
+        if is_up && spec.is_resolved() {
+            let what = format!("server {id} is at {}, but {name} resolves to {}", addr.ip(), spec.addr.ip());
+            return Some(OperatorHint::new(what).act(format!("correct {name} in DNS or in /etc/hosts")));
+        }
+
+        let (what, help) = self.lookups.answers.problem(&cx.config, server).or_else(|| {
+            let why = self.lookups.by_name.get(name)?.last_error.as_ref()?;
+            let help = format!(
+                "correct {name} in DNS or in /etc/hosts, or set `ip` of server {id} to an IP address"
+            );
+            Some((format!("cannot resolve {name} (server {id}): {why}"), help))
+        })?;
+        let consequence = if is_up {
+            format!("; it contacted this server from {}", addr.ip())
+        } else if spec.is_resolved() {
+            format!("; still using its last known address {}", spec.addr.ip())
+        } else if !members.has_quorum {
+            "; until the name resolves, this server cannot take over items without a quorum".to_owned()
+        } else {
+            String::new()
         };
-        cx.config.hosts().filter_map(hint).collect()
+
+        let hint = OperatorHint::new(what + &consequence).act(help);
+        if is_up {
+            return Some(hint);
+        }
+        Some(hint.with_removal_step(std::slice::from_ref(id), !members.has_quorum))
     }
 }
 
@@ -178,31 +187,42 @@ pub(super) fn dns_unsupported(
     wanted: &Config,
     change: &RequestedChange,
 ) -> Option<String> {
-    let is_new = |ip: Option<&Value>| {
-        let name = ip.and_then(Value::as_str).filter(|ip| is_host_name(ip))?;
-        (!wanted.hosts().any(|(_, host)| *host.name == *name)).then(|| name.to_owned())
-    };
-    let in_file = |text: &str| {
-        let file = config::to_json(text)?;
-        file.get("servers")?.as_object()?.values().find_map(|server| is_new(server.get("ip")))
-    };
-    let name = match change {
-        RequestedChange::Edits(edits) => edits.iter().find_map(|edit| match edit {
-            Edit::SetServer { value: entry, .. } | Edit::ChangeServer { change: entry, .. } => {
-                is_new(entry.get("ip"))
-            }
-            _ => None,
-        }),
-        RequestedChange::File(text, _) => in_file(text),
-        RequestedChange::Merge(merge) => in_file(&merge.file.text),
-        RequestedChange::Stays(_) | RequestedChange::Voters(_) | RequestedChange::Forget(..) => None,
-    }?;
-    let up = base.members.up_others(&base.cx).into_iter();
-    let older: Vec<_> = up.filter(|server| base.members.may_lack_catalog_features(*server)).collect();
+    let name = new_host_name(wanted, change)?;
+
+    let mut older = base.members.up_others(&base.cx);
+    older.retain(|server| base.members.may_lack_catalog_features(*server));
     if older.is_empty() {
         return None;
     }
-    let (ids, run) = (join_names(&base.cx.ids(&older)), pluralize(older.len(), "runs", "run"));
+
+    let ids = join_names(&base.cx.ids(&older));
+    let run = pluralize(older.len(), "runs", "run");
     let why = format!("{ids} {run} an older release, which cannot look up {name}");
     Some(format!("nothing was changed: {why}; upgrade flip there first, or use an IP address"))
+}
+
+/// Returns the first host name in a change that the config does not have yet.
+fn new_host_name(wanted: &Config, change: &RequestedChange) -> Option<String> {
+    let name_if_new = |ip: Option<&Value>| {
+        let name = ip.and_then(Value::as_str).filter(|ip| is_host_name(ip))?;
+        let is_known = wanted.hosts().any(|(_, host)| *host.name == *name);
+        (!is_known).then(|| name.to_owned())
+    };
+
+    let text: &str = match change {
+        RequestedChange::Edits(edits) => {
+            return edits.iter().find_map(|edit| match edit {
+                Edit::SetServer { value: entry, .. } | Edit::ChangeServer { change: entry, .. } => {
+                    name_if_new(entry.get("ip"))
+                }
+                _ => None,
+            });
+        }
+        RequestedChange::File(text, _) => text,
+        RequestedChange::Merge(merge) => &merge.file.text,
+        RequestedChange::Stays(_) | RequestedChange::Voters(_) | RequestedChange::Forget(..) => return None,
+    };
+
+    let file = config::to_json(text)?;
+    file.get("servers")?.as_object()?.values().find_map(|server| name_if_new(server.get("ip")))
 }

@@ -1,7 +1,8 @@
 //! The node's replica of the catalog: which changes it accepts, when they take effect, and which
-//! servers have stored them. The *catalog* is the cluster's replicated config: the config file plus the
-//! edits made at runtime. It is *complete* if it is known to contain every acknowledged edit. Its
-//! *floor* is the counter up to which all servers have all entries, so older tombstones can be purged.
+//! servers have stored them. The *catalog* is the cluster's replicated config: the config file plus
+//! the edits made at runtime. It is *complete* if it is known to contain every acknowledged edit.
+//! Its *floor* is the counter up to which all servers have all entries, so older tombstones can be
+//! purged.
 //!
 //! ```text
 //!  edits, files ───┐             ┌─ refused: Done                     ┌─► the node runs it
@@ -17,7 +18,10 @@
 
 pub(crate) mod adoption;
 pub(crate) mod agreement;
+mod apply;
 mod balancer;
+mod batch;
+mod completeness;
 pub(crate) mod edits;
 pub(crate) mod exchange;
 mod file_merge;
@@ -29,6 +33,7 @@ pub(crate) mod lookups;
 mod older_members;
 mod participation;
 mod privileges;
+mod push;
 mod rebalance;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -43,21 +48,23 @@ use std::time::Duration;
 
 use crate::base::event::Event;
 use crate::base::id::ServerHash;
+use crate::base::limits;
 use crate::base::time::Time;
-use crate::base::{limits, quorum};
 use crate::catalog::{
-    self, Catalog, CatalogDigest, CatalogEntry, CatalogKey, CatalogRecord, ComposedConfig, Edit, FileLayer,
-    HomeKey, LibrarySettings, LocalSettings, ResolvedScript,
+    self, Catalog, CatalogDigest, CatalogEntry, CatalogKey, ComposedConfig, Edit, FileLayer, LibrarySettings,
+    LocalSettings, ResolvedScript,
 };
+use crate::config::Config;
 use crate::config::privileges::PrivilegePlan;
-use crate::config::{Config, ResolvedHosts};
 use crate::interface::{CommandFailure, StateWrite};
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::adoption::ConfigAdoption;
+use crate::node::replica::apply::{ApplyUrgency, has_many_servers, min_apply_interval};
 use crate::node::replica::exchange::{FullSyncProgress, PullSchedule};
 use crate::node::replica::join::{JoinTable, NO_REQUESTER};
 use crate::node::replica::lookups::HostLookups;
+use crate::node::replica::push::{EntryPush, MAX_PUSH_ATTEMPTS};
 
 /// Manages the catalog replica, the config that follows from it, and servers that join.
 pub(crate) struct ReplicaManager {
@@ -142,39 +149,9 @@ pub(crate) struct Replica {
     file_merges: file_merge::FileMerges,
     /// The privileges that this program kept when it started; none if it gave up nothing.
     retained_privileges: Option<PrivilegePlan>,
-    /// None if the driver has no scripts. It has no effects, so a `Node` stays `UnwindSafe`, as released.
+    /// None if the driver has no scripts. It has no effects, so a `Node` stays `UnwindSafe`, as
+    /// released.
     validator: Option<AssertUnwindSafe<validation::SystemValidator>>,
-}
-
-/// Returns whether entries of servers are debounced like those of items. Under rule R9 they never are,
-/// because there the config says who votes.
-fn has_many_servers(base: &LowerLayers) -> bool {
-    base.cx.is_large_cluster() && !base.cx.voting.is_legacy()
-}
-
-/// Returns the minimum time between two debounced configs. Applying one costs time for each item, and a
-/// datagram to each server.
-fn min_apply_interval(base: &LowerLayers) -> Duration {
-    let (items, servers) = (base.cx.config.item_count(), base.cx.config.servers.len());
-    let items = if items > limits::MAX_SMALL_CONFIG_ITEMS { items as u32 } else { 0 };
-    let servers =
-        if has_many_servers(base) { servers as u32 * base.members.overload_factor(&base.cx) } else { 0 };
-    let for_servers = (limits::PER_SERVER_ADOPTION_DELAY * servers).min(MAX_SERVER_ADOPTION_DELAY);
-    limits::PER_ITEM_ADOPTION_DELAY * items + for_servers
-}
-
-/// How urgently the stored catalog must be applied.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum ApplyUrgency {
-    /// Only items changed, or servers of a large cluster. Wait for the minimum interval, and for the
-    /// rest of a pull in progress.
-    #[default]
-    Debounced,
-    /// Wait only for the rest of a pull in progress.
-    AfterPull,
-    /// Apply at once. This server changed more than items, and the new config decides which voters
-    /// have to store that.
-    Immediate,
 }
 
 /// Servers whose complete catalog was pulled, each with its keys and floor if that was a full sync.
@@ -194,10 +171,19 @@ pub(crate) struct QueuedChanges {
     homes: Vec<(CatalogKey, String)>,
 }
 
+impl QueuedChanges {
+    /// Returns whether any entry, file, request or home waits. Acknowledgements and sync sources
+    /// need no write of their own.
+    fn has_changes(&self) -> bool {
+        !self.entries.is_empty() || self.file.is_some() || !self.requests.is_empty() || !self.homes.is_empty()
+    }
+}
+
 /// A request to change the catalog.
 pub(crate) struct EditRequest {
     requester: u64,
     change: RequestedChange,
+    /// True if the answer is due as soon as this server has stored the change.
     local: bool,
     force: bool,
     deadline: Time,
@@ -219,8 +205,8 @@ impl EditRequest {
 
 enum RequestedChange {
     Edits(Vec<Edit>),
-    /// By system and item, the id of the server where it stays; none if it goes home.
-    Stays(Vec<(String, String, Option<String>)>),
+    /// Items that stay away from their homes, or return there.
+    Stays(Vec<NamedStay>),
     /// A file with `"reload": "replace"`.
     File(String, Vec<ResolvedScript>),
     Merge(Box<file_merge::MergeRequest>),
@@ -234,6 +220,14 @@ impl RequestedChange {
     const fn is_file(&self) -> bool {
         matches!(self, Self::File(..) | Self::Merge(_))
     }
+}
+
+/// The server on which an item stays. It has names, because positions may change before the write.
+struct NamedStay {
+    system: String,
+    item: String,
+    /// None if the item goes home.
+    server: Option<String>,
 }
 
 /// The requester of an accepted change, who waits for the answer.
@@ -274,6 +268,18 @@ struct WriteBatch {
     replacement: Option<Box<Catalog>>,
 }
 
+impl WriteBatch {
+    /// Returns whether the batch has nothing to write, to apply or to answer.
+    fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+            && self.file.is_none()
+            && self.local.is_none()
+            && self.waiters.is_empty()
+            && self.composed.is_none()
+            && !self.saves_completeness
+    }
+}
+
 /// A stored batch that has yet to be acknowledged and replicated.
 #[derive(Default)]
 pub(crate) struct WrittenBatch {
@@ -286,35 +292,17 @@ pub(crate) struct WrittenBatch {
     pub(crate) apply_now: bool,
 }
 
-/// Entries that this node made and that the other servers have to store.
-pub(crate) struct EntryPush {
-    entries: Vec<CatalogEntry>,
-    acked_by: BTreeSet<ServerHash>,
-    /// Servers that have stored them but cannot make a config from the catalog.
-    not_applied_by: BTreeSet<ServerHash>,
-    /// The previous voters, if they changed. A majority of them must have the entries as well.
-    former_voters: Option<BTreeSet<ServerHash>>,
-    waiters: Vec<EditWaiter>,
-    /// How often the push was sent, and when it is sent again.
-    attempts: u32,
-    retransmit_at: Time,
-}
-
 /// Delay of the digest broadcast after a change, so that several changes share one.
 const DIGEST_DELAY: Duration = Duration::from_millis(100);
-
-/// The most that the servers add to the pause between two configs. No first voter set is chosen, and no
-/// item moves, until the members have the same one.
-const MAX_SERVER_ADOPTION_DELAY: Duration = Duration::from_secs(2);
 
 /// More entries than this keep each member busy for some milliseconds.
 const MAX_LIGHT_BATCH_LEN: usize = 1024;
 
-/// First pause before a push is sent again. It grows with each repetition.
-const PUSH_BACKOFF: Duration = Duration::from_millis(100);
+/// The estimated length of a record on disk.
+const ESTIMATED_RECORD_LEN: usize = 64;
 
-/// Number of times that a push is sent.
-const MAX_PUSH_ATTEMPTS: u32 = 8;
+/// The catalog's file is not compacted before this many bytes were appended to it.
+const MIN_COMPACTION_LEN: usize = 1 << 20;
 
 impl ReplicaManager {
     pub(crate) fn new(config: Arc<Config>) -> Self {
@@ -386,23 +374,25 @@ impl ReplicaManager {
     pub(crate) fn write_next(&mut self, base: &mut LowerLayers) {
         self.store_fetched_catalog(&mut base.cx);
         let Some(mut replica) = self.replica.take() else { return };
+
         let mut answers = Vec::new();
-        if replica.storing.is_none() && replica.joins_due(base) <= Some(base.cx.now) {
+        if replica.storing.is_none() && replica.joins_due(base).is_none_or(|due| due <= base.cx.now) {
             replica.agreement.is_unfounded = base.cx.voting.is_unfounded();
             replica.has_balancer = base.expects_balancer();
             answers = replica.start_batch(&self.adoption.wanted);
-            if let Some((id, bytes, whole)) = replica.next_write() {
-                base.cx.emit(StateWrite::Catalog { id, bytes, whole });
+            if let Some(write) = replica.next_write() {
+                base.cx.emit(write);
             }
         }
+
         // If nothing has to be written, the entries of the others are on disk already.
-        let idle = replica.storing.is_none();
-        let acks = if idle { std::mem::take(&mut replica.queued.acks) } else { Vec::new() };
+        let is_idle = replica.storing.is_none();
+        let acks = if is_idle { std::mem::take(&mut replica.queued.acks) } else { Vec::new() };
         let count = replica.catalog.count();
         replica.save_loaded(&mut base.cx);
         self.replica = Some(replica);
 
-        // The replica has to be back for this, because it records a refusal of the file of the start.
+        // The replica has to be back by now, because it records a refusal of the startup merge.
         for (requester, result) in answers {
             self.answer_edit(base, requester, result.map_err(CommandFailure::from));
         }
@@ -421,34 +411,13 @@ impl ReplicaManager {
         let replica = self.replica.as_mut()?;
         let mut batch = replica.storing.take_if(|batch| batch.id == id)?;
         if let Err(why) = result {
-            // A part of the batch may be on disk.
-            replica.file_may_be_damaged = true;
-            replica.agreement.pulled_at.clear();
-            // The batch may have had this server's new address.
-            base.members.removal.address_changed |= replica.local.has_moved();
-            let line = format!("cannot write to the state dir: {why}; nothing was changed");
-            // The later pages of a pull do not make up for the lost ones.
-            replica.pulls.retry_after_failed_write(&base.cx);
-            replica.queued.synced_from.clear();
-            let is_new_error = replica.write_error.as_deref() != Some(&line);
-            replica.write_error = Some(line.clone());
-            if is_new_error {
-                base.cx.event(Event::CatalogNotStored { why });
-            }
-            for EditWaiter { requester, .. } in batch.waiters {
-                self.answer_edit(base, requester, Err(line.as_str().into()));
-            }
-            self.write_next(base);
-            // Retry with the next write. Starting one here would spin on a failing disk.
-            if let Some(replica) = &mut self.replica {
-                replica.completeness_unsaved |= batch.saves_completeness;
-            }
-            self.schedule_catalog_timer(base);
+            self.on_write_failed(base, batch, why);
             return None;
         }
         if let Some(catalog) = batch.replacement {
             return self.switch_catalog(base, *catalog);
         }
+
         replica.write_error = None;
         replica.push_pending = true;
         replica.agreement.is_forced |= batch.forces_voters;
@@ -458,7 +427,9 @@ impl ReplicaManager {
             replica.matching_incomplete.clear();
             replica.digest_due.get_or_insert(base.cx.now + DIGEST_DELAY);
         }
-        let adopted = batch.file.as_ref().map(|file| (file.version, replica.catalog.ended_by(file.version)));
+
+        let adopted_file =
+            batch.file.as_ref().map(|file| (file.version, replica.catalog.ended_by(file.version)));
         replica.track_config_change(&mut batch, has_many_servers(base));
         if let Some(file) = batch.file {
             replica.catalog.set_file(file);
@@ -469,13 +440,13 @@ impl ReplicaManager {
 
         let is_rumor = exchange::is_spread_by_rumor(&base.cx, batch.entries.len());
         for (key, record) in batch.entries {
-            if !replica.catalog.merge(key.clone(), record)
-                && let Some(composed) = &mut replica.composed
-            {
+            let is_merged = replica.catalog.merge(key.clone(), record);
+            if !is_merged && let Some(composed) = &mut replica.composed {
                 // The floor has risen since, so the record is not merged and must not take effect.
                 composed.outdate([key]);
             }
         }
+
         if let Some(local) = batch.local {
             replica.local = local;
             replica.catalog.file_rejection = None;
@@ -488,8 +459,9 @@ impl ReplicaManager {
             replica.save_loaded(&mut base.cx);
         }
         replica.record_synced_from(batch.synced_from, &self.adoption.wanted);
+
         let count = replica.catalog.count();
-        if let Some((version, ended)) = adopted {
+        if let Some((version, ended)) = adopted_file {
             let from = batch.file_sender.and_then(|from| base.cx.server_with(from));
             let ended = ended.iter().map(ToString::to_string).collect();
             base.cx.event(Event::CatalogFile { version, from, ended });
@@ -501,6 +473,39 @@ impl ReplicaManager {
 
         let WriteBatch { acks, own_entries, waiters, former_voters, .. } = batch;
         Some(WrittenBatch { acks, own_entries, waiters, former_voters, count, apply_now })
+    }
+
+    /// Refuses the edits of a batch that could not be written, and arranges for the rest of it to
+    /// come again.
+    fn on_write_failed(&mut self, base: &mut LowerLayers, batch: WriteBatch, why: String) {
+        let Some(replica) = &mut self.replica else { return };
+
+        // A part of the batch may be on disk.
+        replica.file_may_be_damaged = true;
+        // The batch may have had this server's new address.
+        base.members.removal.address_changed |= replica.local.has_moved();
+        // The later pages of a pull do not make up for the lost ones.
+        replica.agreement.pulled_at.clear();
+        replica.pulls.retry_after_failed_write(&base.cx);
+        replica.queued.synced_from.clear();
+
+        let message = format!("cannot write to the state dir: {why}; nothing was changed");
+        let is_new_error = replica.write_error.as_deref() != Some(&message);
+        replica.write_error = Some(message.clone());
+        if is_new_error {
+            base.cx.event(Event::CatalogNotStored { why });
+        }
+        for waiter in batch.waiters {
+            self.answer_edit(base, waiter.requester, Err(message.as_str().into()));
+        }
+
+        self.write_next(base);
+        // The completeness is left to a later write. Starting one for it would spin on a failing
+        // disk.
+        if let Some(replica) = &mut self.replica {
+            replica.completeness_unsaved |= batch.saves_completeness;
+        }
+        self.schedule_catalog_timer(base);
     }
 
     /// Sends a stored batch to the others, after the config that follows from it took effect.
@@ -515,52 +520,19 @@ impl ReplicaManager {
         self.write_next(base);
     }
 
-    /// Returns the config that follows from the catalog, if it is due. This is the only place where
-    /// the catalog changes the running config. It waits for the rest of a pull in progress, and
-    /// debounces changes of items, so that a series of edits does not cost a new config each.
-    pub(crate) fn due_config(&mut self, base: &mut LowerLayers) -> Option<Arc<Config>> {
-        let pause = min_apply_interval(base);
-        let replica = self.replica.as_mut()?;
-        if replica.apply_due(pause).is_none_or(|due| base.cx.now < due) {
-            return None;
-        }
-        replica.apply_pending = false;
-        replica.urgency = ApplyUrgency::default();
-        replica.last_applied = Some(base.cx.now);
-        let (catalog, local) = (&replica.catalog, &replica.local);
-        let composed = match replica.composed.take() {
-            Some(composed) if composed.is_current() => Ok(composed),
-            Some(composed) => composed.after(catalog, local, []),
-            None => ComposedConfig::new(catalog, local),
-        };
-        match composed {
-            Ok(composed) => {
-                let config = Arc::clone(composed.config());
-                (replica.composed, replica.config_error) = (Some(composed), None);
-                // A change of a note leaves the config as it is.
-                (!Arc::ptr_eq(&config, &self.adoption.wanted)).then_some(config)
-            }
-            Err(invalid) => {
-                let why = invalid.to_string();
-                if replica.config_error.replace(why.clone()).as_ref() != Some(&why) {
-                    base.cx.event(Event::CatalogInvalid { why });
-                }
-                None
-            }
-        }
-    }
-
     /// Continues with proposals, digests and writes that may have waited for the config.
     pub(crate) fn continue_catalog(&mut self, base: &mut LowerLayers) {
         self.drive_proposal(base);
         self.propose_due_promotions(base);
         self.rebalance_if_due(base);
         self.poll_file_merges(base);
+
         if let Some(replica) = &mut self.replica
             && replica.digest_due.take_if(|at| *at <= base.cx.now).is_some()
         {
             self.broadcast_digest(base);
         }
+
         self.write_next(base);
         self.schedule_catalog_timer(base);
     }
@@ -568,18 +540,24 @@ impl ReplicaManager {
     /// Sets the timer for the next retransmission, deadline, digest or config.
     pub(crate) fn schedule_catalog_timer(&mut self, base: &mut LowerLayers) {
         let Some(replica) = &self.replica else { return };
+
         let pushes = replica.pushes.values().flat_map(|push| {
-            let again = (push.attempts < MAX_PUSH_ATTEMPTS).then_some(push.retransmit_at);
-            push.waiters.iter().map(|waiter| waiter.deadline).chain(again)
+            let retransmit_at = (push.attempts < MAX_PUSH_ATTEMPTS).then_some(push.retransmit_at);
+            push.waiters.iter().map(|waiter| waiter.deadline).chain(retransmit_at)
         });
-        let run =
-            replica.apply_due(min_apply_interval(base)).into_iter().chain(replica.joins_due(base)).min();
-        let pull = replica.pulls.due(replica.is_busy());
-        let own = [pull, run, replica.voter_changes.due(), replica.digest_due, replica.rebalance_due];
-        // A timer that is set in the past would be taken for a stall.
-        let merge = replica.file_merge_due().map(|due| due.max(base.cx.now));
-        let own = own.into_iter().flatten().chain(merge);
-        base.cx.timers.set_or_cancel(NodeTimer::Catalog, pushes.chain(own).min());
+        let others = [
+            replica.apply_due(min_apply_interval(base)),
+            replica.joins_due(base),
+            replica.pulls.due(replica.is_busy()),
+            replica.voter_changes.due(),
+            replica.digest_due,
+            replica.rebalance_due,
+            // A timer that is set in the past would be taken for a stall.
+            replica.file_merge_due().map(|due| due.max(base.cx.now)),
+        ];
+
+        let earliest = pushes.chain(others.into_iter().flatten()).min();
+        base.cx.timers.set_or_cancel(NodeTimer::Catalog, earliest);
     }
 }
 
@@ -587,22 +565,26 @@ impl Replica {
     /// Returns the replica of this catalog, which must be what the disk has.
     pub(crate) fn new(catalog: Catalog, local: LocalSettings, generation: u64) -> Self {
         // If the stored catalog makes no valid config, the node runs without the invalid edits.
-        let (composed, config_error) =
-            match (!catalog.is_empty()).then(|| ComposedConfig::new(&catalog, &local)) {
-                Some(Ok(composed)) => (Some(composed), None),
-                Some(Err(invalid)) => (None, Some(invalid.to_string())),
-                None => (None, None),
-            };
+        let mut composed = None;
+        let mut config_error = None;
+        if !catalog.is_empty() {
+            match ComposedConfig::new(&catalog, &local) {
+                Ok(valid) => composed = Some(valid),
+                Err(invalid) => config_error = Some(invalid.to_string()),
+            }
+        }
+
         // A disk elsewhere may still delay the acknowledgement of a push from an earlier
         // generation, so no number is used twice.
-        let next = generation << 16 | 1;
+        let next_id = generation << 16 | 1;
+
         Self {
             count_at_start: catalog.count(),
             catalog,
             local,
             queued: QueuedChanges::default(),
             storing: None,
-            next_id: next,
+            next_id,
             file_may_be_damaged: true,
             needs_compaction: false,
             appended_bytes: 0,
@@ -629,7 +611,7 @@ impl Replica {
             matching_incomplete: BTreeSet::new(),
             synced_from: BTreeMap::new(),
             conflict_count: 0,
-            voter_changes: legacy_voters::VoterChanges::new(next),
+            voter_changes: legacy_voters::VoterChanges::new(next_id),
             agreement: agreement::AgreementState::default(),
             file_merges: file_merge::FileMerges::default(),
             retained_privileges: None,
@@ -637,186 +619,40 @@ impl Replica {
         }
     }
 
-    /// Sets the resolved addresses of host names. Returns the updated config; none if the running
-    /// config is not the last one that was composed.
-    fn set_resolved_hosts(&mut self, answers: &ResolvedHosts) -> Option<Arc<Config>> {
-        self.local.set_resolved_hosts(answers);
-        if let Some(batch) = &mut self.storing {
-            if let Some(local) = &mut batch.local {
-                local.set_resolved_hosts(answers);
-            }
-            if let Some(composed) = &mut batch.composed {
-                answers.apply(composed.config_mut());
-            }
-        }
-        let composed = self.composed.as_mut()?;
-        answers.apply(composed.config_mut());
-        (!self.apply_pending && composed.is_current()).then(|| Arc::clone(composed.config()))
-    }
-
-    /// Records that this node has caught up with these servers, whose catalogs are complete.
-    ///
-    /// After a full sync, it adopts the floor: otherwise an old message, or a server that was away
-    /// for long, could bring removed entries back.
-    fn record_synced_from(&mut self, mut sources: SyncSources, config: &Config) {
-        self.has_synced |= !sources.is_empty();
-        for full in sources.values_mut().filter_map(Option::take) {
-            // Removed entries may have come from another server while the pages waited for the disk.
-            self.purge_removed(full.floor, &full.keys);
-            self.catalog.raise_floor(full.floor);
-        }
-        if !self.catalog.is_complete() {
-            self.synced_from.extend(sources);
-            self.check_completeness(config, &[]);
-        }
-    }
-
-    /// Marks the catalog as complete if it has the records of enough voters.
-    ///
-    /// Everything that this server acknowledged before it lost its catalog is on the disks of a
-    /// majority. So it needs the records of so many voters that every majority with this server
-    /// contains one of them, or of all voters if too few are complete. It does not wait for those
-    /// that are `lost` (down and removed), because they keep their seats until this server votes.
-    fn check_completeness(&mut self, config: &Config, lost: &[ServerHash]) {
-        let me = config.servers.with_id(&self.local.id).map(|at| config.servers.hash_at(at));
-        let voters = match &self.agreement.founding {
-            Some((_, voters)) => voters.clone(),
-            None => config.voters.iter().map(|voter| config.servers.hash_at(*voter)).collect(),
-        };
-        let synced = voters.iter().filter(|voter| self.synced_from.contains_key(voter)).count();
-        let enough = if voters.len() > 1 && me.is_some_and(|me| voters.contains(&me)) {
-            synced > voters.len() - quorum::majority(voters.len())
-        } else {
-            // This server was in no majority, or was one by itself.
-            !self.synced_from.is_empty()
-        };
-        let is_heard = |voter: &ServerHash| {
-            Some(*voter) == me
-                || self.synced_from.contains_key(voter)
-                || self.matching_incomplete.contains(voter)
-                || lost.contains(voter)
-        };
-        if enough || !self.synced_from.is_empty() && voters.iter().all(is_heard) {
-            self.synced_from.clear();
-            self.set_complete(true);
-        }
-    }
-
-    /// Sets whether the catalog is complete, and so counts towards a majority. This is persisted,
-    /// or a restart would look like the loss of the disk.
-    pub(crate) fn set_complete(&mut self, complete: bool) {
-        if self.catalog.is_complete() != complete {
-            self.catalog.set_complete(complete);
-            self.completeness_unsaved = true;
-        }
-    }
-
-    /// Returns the counter up to which this catalog is known to have no gaps. Before the first
-    /// sync, newer records prove nothing about older ones.
-    const fn known_count(&self) -> u64 {
-        if self.has_synced { self.catalog.count() } else { self.count_at_start }
-    }
-
-    /// Purges records from before the floor that a complete catalog does not have: they were
-    /// removed while this server was away.
-    fn purge_removed(&mut self, floor: u64, theirs: &BTreeSet<CatalogKey>) {
-        let is_removed = |(key, record): &(&CatalogKey, &CatalogRecord)| {
-            record.stamp.count <= floor && !theirs.contains(*key)
-        };
-        let removed: Vec<_> = self.catalog.records().filter(is_removed).map(|(key, _)| key.clone()).collect();
-        if removed.is_empty() {
-            return;
-        }
-        for key in &removed {
-            self.catalog.purge(key);
-        }
-        if let Some(composed) = &mut self.composed {
-            composed.outdate(removed);
-        }
-        self.needs_compaction = true;
-        self.completeness_unsaved = true;
-        self.apply_pending = true;
-        self.urgency = self.urgency.max(ApplyUrgency::AfterPull);
-    }
-
     /// Returns whether anything is being written to disk or waits for it.
     fn is_busy(&self) -> bool {
         self.storing.is_some() || !self.queued.entries.is_empty()
     }
 
-    /// Returns when the stored catalog must be applied; none if it is applied already, or a pull is
-    /// between two pages.
-    fn apply_due(&self, pause: Duration) -> Option<Time> {
-        let awaits_pages = self.urgency < ApplyUrgency::Immediate && self.pulls.is_between_pages();
-        if !self.apply_pending || awaits_pages {
+    /// Returns when the queued changes are written, if they are only joins to a large cluster.
+    /// Servers that join at once then come in few batches, and each batch costs a datagram between
+    /// all members.
+    fn joins_due(&self, base: &LowerLayers) -> Option<Time> {
+        let QueuedChanges { entries, file, requests, .. } = &self.queued;
+        let has_only_joins = entries.is_empty()
+            && file.is_none()
+            && !requests.is_empty()
+            && requests.iter().all(|request| join::is_join(request.requester));
+        if !has_many_servers(base) || !has_only_joins || self.storing.is_some() {
             return None;
         }
-        Some(match self.last_applied {
-            Some(last) if self.urgency == ApplyUrgency::Debounced => last + pause,
-            _ => Time::ZERO,
-        })
-    }
 
-    /// Returns when the queued changes are written, if they are only joins to a large cluster. Servers
-    /// that join at once then come in few batches, and each batch costs a datagram between all members.
-    fn joins_due(&self, base: &LowerLayers) -> Option<Time> {
-        let is_join = |request: &EditRequest| join::is_join(request.requester);
-        let queued = &self.queued;
-        let has_only_joins =
-            queued.entries.is_empty() && queued.file.is_none() && queued.requests.iter().all(is_join);
-        let waits = has_many_servers(base) && has_only_joins && !queued.requests.is_empty();
         let pause = limits::PER_SERVER_ADOPTION_DELAY * base.cx.config.servers.len() as u32;
-        Some(self.last_applied.filter(|_| waits && self.storing.is_none())? + 2 * pause)
+        Some(self.last_applied? + 2 * pause)
     }
 
-    /// Records how the stored batch changes the config, and how urgent that is.
-    fn track_config_change(&mut self, batch: &mut WriteBatch, has_many_servers: bool) {
-        let is_item = |(key, _): &CatalogEntry| matches!(key, CatalogKey::Item(..) | CatalogKey::Home(..));
-        let beyond_items =
-            batch.file.is_some() || batch.local.is_some() || !batch.entries.iter().all(is_item);
-        let is_routine = |entry: &CatalogEntry| {
-            !agreement::concerns_voters(entry) && !matches!(entry.0, CatalogKey::System(_))
-        };
-        let is_from_others = batch.file.is_none() && batch.local.is_none() && batch.composed.is_none();
-        let may_wait = has_many_servers && is_from_others && batch.entries.iter().all(is_routine);
-        let urgency = if (may_wait || !beyond_items) && batch.former_voters.is_none() {
-            ApplyUrgency::Debounced
-        } else if batch.composed.is_some() {
-            ApplyUrgency::Immediate
-        } else {
-            ApplyUrgency::AfterPull
-        };
-        self.urgency = self.urgency.max(urgency);
-        self.has_new_file |= batch.file.is_some() || batch.local.is_some();
-        if batch.entries.iter().any(|(key, _)| matches!(key.as_home(), Some(HomeKey::Home { .. }))) {
-            self.balancer.note_new_homes();
-        }
-        // More servers may be about to join.
-        self.rebalance_due.take_if(|_| beyond_items);
-        self.apply_pending |= beyond_items || !batch.entries.is_empty() || batch.composed.is_some();
-        if let Some(composed) = batch.composed.take() {
-            self.composed = Some(composed);
-        } else if batch.file.is_some() || batch.local.is_some() {
-            self.composed = None;
-        } else if let Some(composed) = &mut self.composed {
-            composed.outdate(batch.entries.iter().map(|(key, _)| key.clone()));
-        }
-    }
-
-    /// Returns the write for the batch that was begun: its number, the bytes, and whether they
-    /// replace the whole file.
-    fn next_write(&mut self) -> Option<(u64, Vec<u8>, bool)> {
+    /// Returns the write for the batch that was begun. It appends to the file, or replaces it.
+    fn next_write(&mut self) -> Option<StateWrite> {
         let batch = self.storing.as_ref()?;
         let bytes = catalog::disk::frame(batch.file.as_ref(), &self.catalog, batch.entries.clone());
-        // Compact the file if it consists mostly of overwritten records.
-        let live_bytes = self.catalog.len() * 64 + self.catalog.file().text.len();
-        if !self.file_may_be_damaged
-            && !self.needs_compaction
-            && self.appended_bytes < (1 << 20) + 4 * live_bytes
-        {
+
+        let live_bytes = self.catalog.len() * ESTIMATED_RECORD_LEN + self.catalog.file().text.len();
+        let is_mostly_overwritten = self.appended_bytes >= MIN_COMPACTION_LEN + 4 * live_bytes;
+        if !self.file_may_be_damaged && !self.needs_compaction && !is_mostly_overwritten {
             self.appended_bytes += bytes.len();
-            return Some((batch.id, bytes, false));
+            return Some(StateWrite::Catalog { id: batch.id, bytes, whole: false });
         }
+
         let mut all = self.catalog.clone();
         if let Some(file) = &batch.file {
             all.set_file(file.clone());
@@ -824,7 +660,9 @@ impl Replica {
         for (key, record) in &batch.entries {
             all.merge(key.clone(), record.clone());
         }
-        (self.appended_bytes, self.needs_compaction) = (0, false);
-        Some((batch.id, catalog::disk::encode_file(&all), true))
+
+        self.appended_bytes = 0;
+        self.needs_compaction = false;
+        Some(StateWrite::Catalog { id: batch.id, bytes: catalog::disk::encode_file(&all), whole: true })
     }
 }

@@ -22,8 +22,8 @@ pub(super) fn key_unsupported(base: &LowerLayers, change: &RequestedChange) -> O
     }
 
     let ids = join_names(&base.cx.ids(&older));
-    let key = &key.path;
-    Some(format!("nothing was changed: `{key}` requires a newer release on {ids}; upgrade flip there first"))
+    let path = &key.path;
+    Some(format!("nothing was changed: `{path}` requires a newer release on {ids}; upgrade flip there first"))
 }
 
 fn keys_in(change: &RequestedChange) -> Vec<NewKey> {

@@ -1,7 +1,7 @@
 //! Keeps a member of the library in the systems that its program has declared.
 //!
-//! A server's entry is one record. Another member may overwrite it with an older copy, when it records a new
-//! address or a late request to join.
+//! A server's entry is one record. Another member may overwrite it with an older copy, when it
+//! records a new address or a late request to join.
 
 use std::collections::BTreeSet;
 
@@ -34,12 +34,16 @@ impl ReplicaManager {
         let Some(present) = own_systems(config) else { return };
         let mut wanted = present.clone();
         for (system, spec) in config.systems.iter().enumerate() {
+            let is_lost = self.served_systems.contains(&spec.name) && !present.contains(spec.name.as_str());
+            if !is_lost {
+                continue;
+            }
+
             // An earlier run under this id may have served another version than the program does
             // now.
             let is_replaced =
-                || config.other_versions(system).iter().any(|it| config.takes_part(config.me, *it));
-            let is_lost = self.served_systems.contains(&spec.name) && !present.contains(spec.name.as_str());
-            if is_lost && !is_replaced() {
+                config.other_versions(system).iter().any(|version| config.takes_part(config.me, *version));
+            if !is_replaced {
                 wanted.insert(&spec.name);
             }
         }
@@ -54,7 +58,7 @@ impl ReplicaManager {
     }
 }
 
-/// Returns none if the config has removed this server.
+/// Returns the names of this server's systems; none if the config has removed this server.
 fn own_systems(config: &Config) -> Option<BTreeSet<&str>> {
     let me = config.servers.get(config.me)?;
     Some(me.systems.iter().map(|system| config.systems[*system].name.as_str()).collect())

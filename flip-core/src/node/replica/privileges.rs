@@ -54,10 +54,19 @@ impl ServerPrivileges<'_> {
         lacks.retain(|capability| self.before.lacks(&self.needed).contains(capability));
         lacks
     }
+
+    /// Returns whether the daemon has to restart, and this change is the reason.
+    fn needs_restart(&self) -> bool {
+        self.retained.misses(&self.needed).is_some() && self.before.misses(&self.needed).is_some()
+    }
 }
 
 /// Returns the privileges of the servers that both configs name. `own` is what this daemon kept.
-fn server_plans<'a>(own: &PrivilegePlan, running: &Config, wanted: &'a Config) -> Vec<ServerPrivileges<'a>> {
+fn server_privileges<'a>(
+    own: &PrivilegePlan,
+    running: &Config,
+    wanted: &'a Config,
+) -> Vec<ServerPrivileges<'a>> {
     let mut all = Vec::new();
     for (server, spec) in wanted.servers.iter().enumerate() {
         let Some(position) = running.servers.with_id(&spec.id) else { continue };
@@ -71,15 +80,19 @@ fn server_plans<'a>(own: &PrivilegePlan, running: &Config, wanted: &'a Config) -
 }
 
 fn check_privileges(own: &PrivilegePlan, running: &Config, wanted: &Config) -> Result<(), String> {
-    let all = server_plans(own, running, wanted);
+    let all = server_privileges(own, running, wanted);
     let lacking: Vec<_> = all.iter().filter(|server| !server.lacks().is_empty()).collect();
     let missing: BTreeSet<_> = lacking.iter().flat_map(|server| server.lacks()).collect();
-    let is_somewhere = |one: &Capability| {
-        all.iter().any(|server| server.needed.vital.contains(one) && !server.lacks().contains(one))
-    };
-    if !lacking.iter().any(|server| server.is_own) && missing.iter().all(is_somewhere) {
+
+    let is_lacking_here = lacking.iter().any(|server| server.is_own);
+    let each_is_kept_somewhere = missing.iter().all(|capability| {
+        all.iter()
+            .any(|server| server.needed.vital.contains(capability) && !server.lacks().contains(capability))
+    });
+    if !is_lacking_here && each_is_kept_somewhere {
         return Ok(());
     }
+
     let missing: Vec<_> = missing.iter().map(ToString::to_string).collect();
     let ids: Vec<_> = lacking.iter().map(|server| server.id).collect();
     Err(format!(
@@ -91,14 +104,12 @@ fn check_privileges(own: &PrivilegePlan, running: &Config, wanted: &Config) -> R
 }
 
 fn restart_warning(own: &PrivilegePlan, running: &Config, wanted: &Config) -> String {
-    let needs_more = |server: &&ServerPrivileges| {
-        server.retained.misses(&server.needed).is_some() && server.before.misses(&server.needed).is_some()
-    };
-    let ids: Vec<_> =
-        server_plans(own, running, wanted).iter().filter(needs_more).map(|server| server.id).collect();
+    let all = server_privileges(own, running, wanted);
+    let ids: Vec<_> = all.iter().filter(|server| server.needs_restart()).map(|server| server.id).collect();
     if ids.is_empty() {
         return String::new();
     }
+
     let ids = join_first_names(&ids);
     format!(
         "; warning: this change needs privileges that flip may have dropped at startup: \

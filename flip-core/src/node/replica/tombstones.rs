@@ -1,7 +1,8 @@
 //! Decides when the tombstones of the catalog are purged: once no server can still need them.
 //!
-//! With `forget_after`, some member may be missing at any moment. The tombstones that all others have had
-//! are then purged as soon as those that were missing at that time are removed, or have caught up.
+//! With `forget_after`, some member may be missing at any moment. The tombstones that all others
+//! have had are then purged as soon as those that were missing at that time are removed, or have
+//! caught up.
 
 use std::collections::BTreeSet;
 
@@ -30,6 +31,7 @@ impl ReplicaManager {
             let pending = replica
                 .pending_floor
                 .get_or_insert_with(|| PendingFloor { floor: newest, absent: absent.clone() });
+            // The floor waits for those that have been absent ever since it was noted.
             if !pending.absent.is_disjoint(&absent) {
                 pending.absent.retain(|server| absent.contains(server));
                 return;
@@ -43,9 +45,9 @@ impl ReplicaManager {
         }
     }
 
-    /// Returns the servers that get all digests in a large cluster whose members come and go. Otherwise none
-    /// would hear from all others between two changes. One would not do, because it is often replaced
-    /// before its floor is due.
+    /// Returns the servers that get all digests in a large cluster whose members come and go.
+    /// Otherwise none would hear from all others between two changes. One would not do, because it
+    /// is often replaced before its floor is due.
     pub(super) fn tombstone_collectors(&self, base: &LowerLayers) -> Vec<usize> {
         let LowerLayers { cx, members, .. } = base;
         let has_tombstones =
@@ -57,10 +59,11 @@ impl ReplicaManager {
         cx.other_voters().filter(|voter| members.view.is_up(*voter)).take(MAX_AUTO_VOTERS).collect()
     }
 
-    /// Returns the servers that are not `in_sync`, if `forget_after` is going to remove all of them.
+    /// Returns the servers that are not `in_sync`, if `forget_after` is going to remove all of
+    /// them.
     ///
-    /// A removed server counts while it is up or votes: it has yet to learn of its removal, or may have
-    /// acknowledged edits.
+    /// A removed server counts while it is up or votes: it has yet to learn of its removal, or may
+    /// have acknowledged edits.
     fn absent_servers(
         &self,
         base: &LowerLayers,

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use crate::config::{Config, System};
 use crate::node::replica::{Replica, ReplicaManager};
 
-/// Returns why the scripts of a system refuse it. It must have no effect, and depend on nothing but the
-/// system and its scripts.
+/// Returns why the scripts of a system refuse it. It must have no effect, and depend on nothing but
+/// the system and its scripts.
 pub type SystemValidator = Arc<dyn Fn(&System) -> Result<(), String> + Send + Sync>;
 
 impl ReplicaManager {
@@ -20,14 +20,16 @@ impl ReplicaManager {
 }
 
 impl Replica {
-    /// Returns an error if a change gives a script a new reason to refuse its system. A reason that it had
-    /// before blocks nothing: it may take several edits to end it.
+    /// Returns an error if a change gives a script a new reason to refuse its system. A reason that
+    /// it had before blocks nothing: it may take several edits to end it.
     pub(super) fn validate_systems(&self, running: &Config, wanted: &Config) -> Result<(), String> {
         let Some(AssertUnwindSafe(validate)) = &self.validator else { return Ok(()) };
 
-        for system in
-            wanted.systems.iter().filter(|system| system.has_script() || system.hooks.pool.is_some())
-        {
+        for system in &wanted.systems {
+            if !system.has_script() && system.hooks.pool.is_none() {
+                continue;
+            }
+
             let before = running.systems.iter().find(|before| before.name == system.name);
             if before.is_some_and(|before| !has_news_for_scripts(before, system)) {
                 continue;
@@ -42,7 +44,8 @@ impl Replica {
     }
 }
 
-/// Returns whether scripts see anything in `after` that `before` lacks. A removal is always allowed.
+/// Returns whether scripts see anything in `after` that `before` lacks. A removal is always
+/// allowed.
 fn has_news_for_scripts(before: &System, after: &System) -> bool {
     if !before.looks_like(after) || before.config != after.config || before.hooks != after.hooks {
         return true;
@@ -50,6 +53,9 @@ fn has_news_for_scripts(before: &System, after: &System) -> bool {
 
     // Both have their items in the same order.
     let mut earlier = before.items.iter();
-    let mut items = after.items.iter();
-    !items.all(|item| earlier.any(|it| it.name == item.name && it.own == item.own && it.ip == item.ip))
+    let are_all_known = after
+        .items
+        .iter()
+        .all(|item| earlier.any(|old| old.name == item.name && old.own == item.own && old.ip == item.ip));
+    !are_all_known
 }

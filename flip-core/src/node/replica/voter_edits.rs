@@ -18,8 +18,9 @@ fn voter_ids(config: &Config) -> BTreeSet<&str> {
 pub(crate) fn changed_voters(before: &Config, after: &Config) -> Vec<String> {
     let (old, new) = (voter_ids(before), voter_ids(after));
     let has_custom_quorum = |config: &Config| config.quorum != quorum::majority(config.voters.len());
-    if old == new && before.quorum != after.quorum && (has_custom_quorum(before) || has_custom_quorum(after))
-    {
+    let changes_custom_quorum =
+        before.quorum != after.quorum && (has_custom_quorum(before) || has_custom_quorum(after));
+    if old == new && changes_custom_quorum {
         return old.into_iter().take(1).map(str::to_owned).collect();
     }
     old.symmetric_difference(&new).map(|id| (*id).to_owned()).collect()
@@ -44,13 +45,16 @@ impl Replica {
     /// others that have joined if too few are left that vote.
     pub(crate) fn pending_voters(&self, config: &Config) -> Vec<usize> {
         let too_few = config.voters.len() < limits::AUTO_VOTER_TARGET;
-        let is_new = |server: &usize| {
-            let spec = &config.servers[*server];
-            !spec.retired
-                && !config.voters.contains(server)
-                && (self.catalog.promises_vote(&spec.id) || too_few && self.catalog.is_spare_voter(&spec.id))
-        };
-        (0..config.servers.len()).filter(is_new).collect()
+        let mut pending = Vec::new();
+        for (server, spec) in config.servers.iter().enumerate() {
+            if spec.retired || config.voters.contains(&server) {
+                continue;
+            }
+            if self.catalog.promises_vote(&spec.id) || (too_few && self.catalog.is_spare_voter(&spec.id)) {
+                pending.push(server);
+            }
+        }
+        pending
     }
 
     /// Returns whether the voters have to agree before a request is carried out. `after` is the
@@ -65,30 +69,11 @@ impl Replica {
         request: &EditRequest,
     ) -> Result<bool, String> {
         let changed = changed_voters(before, after);
-        // An operator's word on a vote is recorded for one founding, so it waits for the first. The
-        // entry of a new server has no such record.
-        let sets_vote = |edit: &Edit| {
-            !matches!(edit, Edit::SetServer { new: true, .. }) && self.catalog.vote_in(edit).is_some()
-        };
-        let awaits_founding = self.agreement.is_unfounded
-            && match &request.change {
-                RequestedChange::Edits(edits) => edits.iter().any(sets_vote),
-                // A file travels apart from the list that keeps the votes. A server that has only
-                // the file would count all members as founders.
-                RequestedChange::File(..) => {
-                    after.voters.len() < after.servers.len() && !self.catalog.file().lists_voters()
-                }
-                RequestedChange::Merge(_)
-                | RequestedChange::Stays(_)
-                | RequestedChange::Voters(_)
-                | RequestedChange::Forget(..) => false,
-            };
-        if changed.is_empty() && !awaits_founding
-            || request.force
-            || matches!(request.change, RequestedChange::Voters(_))
-        {
+        let needs_no_consent = request.force || matches!(request.change, RequestedChange::Voters(_));
+        if needs_no_consent || (changed.is_empty() && !self.awaits_founding(&request.change, after)) {
             return Ok(false);
         }
+
         if changed.len() > 1 && self.agreement.founding.is_none() {
             let (count, ids) = (changed.len(), changed.join(", "));
             return Err(format!(
@@ -99,6 +84,31 @@ impl Replica {
             return Err("a voter change is already in progress on this server; wait for it to finish".into());
         }
         Ok(!request.voters_agreed)
+    }
+
+    /// Returns whether a change has to wait for the first voter set. `after` is the resulting
+    /// config.
+    fn awaits_founding(&self, change: &RequestedChange, after: &Config) -> bool {
+        if !self.agreement.is_unfounded {
+            return false;
+        }
+
+        match change {
+            // An edit of a vote is recorded for one founding, so it waits for the first. The entry
+            // of a new server has no such record.
+            RequestedChange::Edits(edits) => edits.iter().any(|edit| {
+                !matches!(edit, Edit::SetServer { new: true, .. }) && self.catalog.vote_in(edit).is_some()
+            }),
+            // A file travels apart from the list that keeps the votes. A server that has only the
+            // file would count all members as founders.
+            RequestedChange::File(..) => {
+                after.voters.len() < after.servers.len() && !self.catalog.file().lists_voters()
+            }
+            RequestedChange::Merge(_)
+            | RequestedChange::Stays(_)
+            | RequestedChange::Voters(_)
+            | RequestedChange::Forget(..) => false,
+        }
     }
 }
 

@@ -1,6 +1,7 @@
-//! Recovery of a server that does not know the members: it lost its state dir, or they were replaced while
-//! it was away. It would refuse their greetings, and found a second cluster or ask for `--force`. So it
-//! fetches the catalog of an unknown sender with the cluster's key, by the [join protocol](crate::wire::join).
+//! Recovery of a server that does not know the members: it lost its state dir, or they were
+//! replaced while it was away. It would refuse their greetings, and found a second cluster or ask
+//! for `--force`. So it fetches the catalog of an unknown sender with the cluster's key, by the
+//! [join protocol](crate::wire::join).
 //!
 //! ```text
 //!  datagram of an unknown sender ──► challenge ──► pages ─┬─► merged: it names both servers
@@ -30,7 +31,8 @@ use crate::rules::join::{JoinStep, Joiner};
 use crate::wire::filter::sender_of;
 use crate::wire::join::FIRST_PAGE_REQUEST_LEN;
 
-/// Time after its start for which a server that is alone waits for greetings before it admits others.
+/// Time after its start for which a server that is alone waits for greetings before it admits
+/// others.
 const FOUNDING_DELAY: Duration = Duration::from_secs(3);
 /// Time after which an address that has sent no challenge may be asked again.
 const CHALLENGE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -69,6 +71,7 @@ impl Recovery {
         if running >= max_fetches || self.fetches.contains_key(&to) {
             return false;
         }
+
         let joiner = Joiner::of_member(&cx.config, cx.rng.random());
         let data = joiner.question(cx.rng.random());
         cx.emit(NodeOutput::Stream { to, data });
@@ -79,27 +82,36 @@ impl Recovery {
 }
 
 impl ReplicaManager {
-    /// Returns the replica if it may lack members: its disk was lost, or those that it has are no quorum.
+    /// Returns the replica if it may lack members: its disk was lost, or those that it has are no
+    /// quorum.
     fn recovering_replica(&self, base: &LowerLayers) -> Option<&Replica> {
-        let may_be_lost = |replica: &&Replica| {
-            // Seeds that have founded a cluster meet another one by rule V18, which mixes no servers.
-            let has_bootstrapped = replica.local.joins && base.cx.voting.set().is_some();
-            replica.count_at_start == 0 && !has_bootstrapped || !replica.catalog.is_complete()
-        };
-        let may_recover = !base.cx.is_federation && base.members.leaving.is_none() && !self.is_replaced();
+        let replica = self.replica.as_ref()?;
+        if base.cx.is_federation || base.members.leaving.is_some() || self.is_replaced() {
+            return None;
+        }
+
+        // Seeds that have founded a cluster meet another one by rule V18, which mixes no servers.
+        let has_bootstrapped = replica.local.joins && base.cx.voting.set().is_some();
+        let may_be_lost =
+            (replica.count_at_start == 0 && !has_bootstrapped) || !replica.catalog.is_complete();
         let is_isolated = !base.members.has_quorum && !base.members.is_only_starved(&base.cx);
-        self.replica.as_ref().filter(|it| may_recover && (may_be_lost(it) || is_isolated))
+        (may_be_lost || is_isolated).then_some(replica)
     }
 
     /// Returns whether this server is alone, but may be about to find its cluster. If it admitted
     /// a server now, its list of voters would replace that of the cluster.
     pub(super) fn awaits_greetings(&self, base: &LowerLayers) -> bool {
-        let (Recovery { fetches, credit, .. }, now) = (&self.joins.recovery, base.cx.now);
-        let delay = FOUNDING_DELAY * if *credit > 0 { 2 } else { 1 };
-        let is_fetching = |fetch: &CatalogFetch| fetch.answered && now < fetch.expires;
-        self.adoption.wanted.servers.len() == 1
-            && self.recovering_replica(base).is_some_and(|replica| !replica.has_synced)
-            && (now.since(base.cx.started) < delay || fetches.values().any(is_fetching))
+        let is_alone = self.adoption.wanted.servers.len() == 1;
+        if !is_alone || self.recovering_replica(base).is_none_or(|replica| replica.has_synced) {
+            return false;
+        }
+
+        let Recovery { fetches, credit, .. } = &self.joins.recovery;
+        let now = base.cx.now;
+        // With some credit, a short greeting has come, and it takes a second one to start a fetch.
+        let delay = if *credit > 0 { 2 * FOUNDING_DELAY } else { FOUNDING_DELAY };
+        now.since(base.cx.started) < delay
+            || fetches.values().any(|fetch| fetch.answered && now < fetch.expires)
     }
 
     /// Handles a datagram with a valid header MAC whose sender is not in the config.
@@ -109,7 +121,11 @@ impl ReplicaManager {
             return;
         }
 
-        let (Some(_), Some(head)) = (self.recovering_replica(base), data.first_chunk()) else { return };
+        if self.recovering_replica(base).is_none() {
+            return;
+        }
+        let Some(head) = data.first_chunk() else { return };
+
         let recovery = &mut self.joins.recovery;
         recovery.credit = (recovery.credit + data.len()).min(FIRST_PAGE_REQUEST_LEN);
         if recovery.credit == FIRST_PAGE_REQUEST_LEN
@@ -132,39 +148,52 @@ impl ReplicaManager {
     /// Handles a frame of the join protocol if it answers a fetch.
     pub(crate) fn on_recovery_response(&mut self, base: &mut LowerLayers, frame: &[u8]) {
         let cx = &mut base.cx;
-        let mut catalog = None;
+
+        let mut fetched = None;
         for (to, fetch) in &mut self.joins.recovery.fetches {
             let Some(joiner) = &mut fetch.joiner else { continue };
             let Ok(step) = joiner.answer(frame) else { continue };
-            (fetch.answered, fetch.expires) = (true, cx.now + limits::STREAM_TIMEOUT);
+            fetch.answered = true;
+            fetch.expires = cx.now + limits::STREAM_TIMEOUT;
+
             match step {
                 JoinStep::Ask => {
                     let data = joiner.question(cx.rng.random());
                     cx.emit(NodeOutput::Stream { to: *to, data });
                 }
                 JoinStep::Joined(theirs) => {
-                    (fetch.joiner, catalog) = (None, Some((*to, fetch.sender, theirs)))
+                    fetch.joiner = None;
+                    fetched = Some((*to, fetch.sender, theirs));
                 }
-                JoinStep::Wait | JoinStep::Refused { .. } => (fetch.joiner, fetch.answered) = (None, false),
+                JoinStep::Wait | JoinStep::Refused { .. } => {
+                    fetch.joiner = None;
+                    fetch.answered = false;
+                }
             }
         }
-        let (Some((from, sender, theirs)), Some(replica)) = (catalog, &self.replica) else { return };
-        // Its short id may be another one in this node's config.
-        let sender = server_with_short_id(&theirs, sender);
+        let Some((from, short_id, theirs)) = fetched else { return };
+        let Some(replica) = &self.replica else { return };
+
+        // The sender is looked up in its own catalog, because this node's config may give it
+        // another short id.
+        let sender = server_with_short_id(&theirs, short_id);
         if replica.is_busy() && sender.as_ref().is_none_or(|id| cx.config.servers.with_id(id).is_none()) {
             // What is being stored may name the sender, or have removed it.
             self.joins.recovery.fetches.remove(&from);
         } else if let Some(sender) = sender.filter(|sender| replica.shares_cluster_with(sender, &theirs)) {
             self.merge_recovered(base, &sender, &theirs);
         } else if let Some(fetch) = self.joins.recovery.fetches.get_mut(&from) {
-            (fetch.answered, fetch.expires) = (false, cx.now + REMOVED_SENDER_TTL);
+            fetch.answered = false;
+            fetch.expires = cx.now + REMOVED_SENDER_TTL;
         }
     }
 
     /// Stores what a member's catalog has. The usual comparison with the voters makes it complete.
     fn merge_recovered(&mut self, base: &mut LowerLayers, sender: &str, theirs: &Catalog) {
         let Some(replica) = &mut self.replica else { return };
-        // Otherwise, this server has only missed a join.
+
+        // If none of this holds, this server has only missed a join, and its catalog stays
+        // complete.
         let is_blank = replica.count_at_start == 0 && !replica.has_synced;
         if is_blank || !replica.catalog.is_complete() || theirs.floor() > replica.known_count() {
             replica.set_complete(false);
@@ -172,10 +201,11 @@ impl ReplicaManager {
             self.sole_voter_hash = None;
             self.joins.recovery.floor = self.joins.recovery.floor.max(Some(theirs.floor()));
             if theirs.is_complete() {
-                replica
-                    .purge_removed(theirs.floor(), &theirs.records().map(|(key, _)| key.clone()).collect());
+                let their_keys = theirs.records().map(|(key, _)| key.clone()).collect();
+                replica.purge_removed(theirs.floor(), &their_keys);
             }
         }
+
         if theirs.file().rank() > replica.catalog.file().rank() {
             replica.queued.file = Some((theirs.file().localized(&replica.local), ServerHash::of(sender)));
         }
@@ -186,7 +216,8 @@ impl ReplicaManager {
 }
 
 impl Replica {
-    /// Returns whether another catalog names this server, and a merge with it would name its sender.
+    /// Returns whether another catalog names this server, and a merge with it would name its
+    /// sender.
     fn shares_cluster_with(&self, sender: &str, theirs: &Catalog) -> bool {
         let is_server = |(key, _): &(&CatalogKey, &CatalogRecord)| matches!(key, CatalogKey::Server(_));
 
@@ -202,7 +233,8 @@ impl Replica {
             merged.merge(key.clone(), record.clone());
         }
 
-        let (me, sender) = (CatalogKey::Server(self.local.id.clone()), CatalogKey::Server(sender.into()));
+        let me = CatalogKey::Server(self.local.id.clone());
+        let sender = CatalogKey::Server(sender.into());
         theirs.value(&me).is_some() && merged.value(&me).is_some() && merged.value(&sender).is_some()
     }
 }

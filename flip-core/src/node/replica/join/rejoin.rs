@@ -1,10 +1,12 @@
-//! Takes a running server into a cluster that has forgotten it, or to which its own has yielded (rule V18).
+//! Takes a running server into a cluster that has forgotten it, or to which its own has yielded
+//! (rule V18).
 //!
 //! ```text
 //!  ask a member to admit it ─► fetch the catalog ─► add the own items ─► store it ─► run it
 //! ```
 //!
-//! The node does not stop for that. It holds no lease meanwhile, because it hears none of its voters.
+//! The node does not stop for that. It holds no lease meanwhile, because it hears none of its
+//! voters.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -18,7 +20,8 @@ use crate::catalog::{self, Catalog, History};
 use crate::interface::{Alert, NodeOutput, StateWrite};
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::items::base::LowerLayers;
-use crate::node::replica::{ApplyUrgency, Replica, ReplicaManager, WriteBatch, WrittenBatch};
+use crate::node::replica::apply::ApplyUrgency;
+use crate::node::replica::{Replica, ReplicaManager, WriteBatch, WrittenBatch};
 use crate::rules::join::{JoinStep, Joiner};
 
 /// The pause before a request is repeated on which the member is still working.
@@ -26,7 +29,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Default)]
 pub(in crate::node::replica) struct Rejoin {
-    /// True from the moment that this server's cluster has yielded until it has the other one's catalog.
+    /// True from the moment that this server's cluster has yielded until it has the other one's
+    /// catalog.
     is_replaced: bool,
     /// The founding to which the catalog belongs, if that has yielded.
     yielded_founding: Option<u64>,
@@ -57,8 +61,8 @@ impl Attempt {
 }
 
 impl ReplicaManager {
-    /// Records that this server's cluster has yielded to another one. A server that its own file lists
-    /// keeps its catalog, because only an operator can say where it belongs.
+    /// Records that this server's cluster has yielded to another one. A server that its own file
+    /// lists keeps its catalog, because only an operator can say where it belongs.
     pub(crate) fn note_replaced(&mut self, own_founding: Option<u64>) {
         let rejoin = &mut self.joins.rejoin;
         if !rejoin.is_replaced && self.replica.as_ref().is_some_and(|replica| replica.local.joins) {
@@ -67,16 +71,17 @@ impl ReplicaManager {
         }
     }
 
-    /// Ends the rejoin if this server has come back to the founding of its catalog. All members may have
-    /// done so, and then none could admit another.
+    /// Ends the rejoin if this server has come back to the founding of its catalog. All members may
+    /// have done so, and then none could admit another.
     pub(crate) fn note_founding(&mut self, founding: u64) {
         if self.joins.rejoin.yielded_founding == Some(founding) {
             self.joins.rejoin = Rejoin::default();
         }
     }
 
-    /// Records whether others may have recovered the quorum without this member of the library. They may lack
-    /// edits that it has acknowledged, and take these for removed ones once they have forgotten it.
+    /// Records whether others may have recovered the quorum without this member of the library.
+    /// They may lack edits that it has acknowledged, and take these for removed ones once they have
+    /// forgotten it.
     pub(crate) fn set_missed_recovery(&mut self, has_missed: bool) {
         self.joins.rejoin.has_missed_recovery = has_missed && self.library_settings().is_some();
     }
@@ -86,13 +91,15 @@ impl ReplicaManager {
         if is_replaced || has_missed_recovery { History::Separate } else { History::Shared }
     }
 
-    /// Returns whether the catalog belongs to a cluster that has yielded. It is exchanged with nobody then.
+    /// Returns whether the catalog belongs to a cluster that has yielded. It is exchanged with
+    /// nobody then.
     pub(crate) const fn is_replaced(&self) -> bool {
         self.joins.rejoin.is_replaced
     }
 
-    /// Returns whether this node exchanges catalog entries with a server. After a rejoin, its config still has
-    /// the members of its former cluster for a while, whose catalog has another history.
+    /// Returns whether this node exchanges catalog entries with a server. After a rejoin, its
+    /// config still has the members of its former cluster for a while, whose catalog has another
+    /// history.
     pub(crate) fn shares_catalog_with(&self, base: &LowerLayers, server: usize) -> bool {
         let LowerLayers { cx, members, .. } = base;
         let is_left_behind = cx.config.servers[server].retired && members.has_other_founding(cx, server);
@@ -111,17 +118,18 @@ impl ReplicaManager {
     /// Returns whether this server enters a cluster by itself that does not know it.
     pub(crate) fn may_rejoin(&self, cx: &Ctx) -> bool {
         let joins = self.replica.as_ref().is_some_and(|replica| replica.local.joins);
-        self.is_replaced() || joins && cx.config.forget_after.is_some()
+        self.is_replaced() || (joins && cx.config.forget_after.is_some())
     }
 
     /// Asks the member at an address to admit this server, unless another one is being asked.
     pub(crate) fn rejoin(&mut self, cx: &mut Ctx, member: SocketAddr) {
         let Rejoin { attempt, fetched, .. } = &self.joins.rejoin;
         let is_storing = self.replica.as_ref().is_some_and(Replica::is_being_replaced);
-        if is_storing || fetched.is_some() || attempt.as_ref().is_some_and(|attempt| cx.now < attempt.expires)
-        {
+        let is_asking = attempt.as_ref().is_some_and(|attempt| cx.now < attempt.expires);
+        if is_asking || fetched.is_some() || is_storing {
             return;
         }
+
         let Some(mut entry) = self.own_entry(cx) else { return };
         if self.history() == History::Separate {
             // The other cluster may not have them yet.
@@ -129,9 +137,11 @@ impl ReplicaManager {
         }
 
         let joiner = Joiner::new(&cx.config, &entry, cx.rng.random());
-        // Once it is admitted, the members would send it entries of the catalog that it is about to fetch.
+        // Once it is admitted, the members would send it entries of the catalog that it is about to
+        // fetch.
         self.joins.rejoin.is_replaced = self.history() == History::Separate;
-        self.joins.rejoin.attempt.insert(Attempt { joiner, member, ask_at: None, expires: cx.now }).ask(cx);
+        let attempt = Attempt { joiner, member, ask_at: None, expires: cx.now };
+        self.joins.rejoin.attempt.insert(attempt).ask(cx);
     }
 
     /// Repeats the request, if that is due.
@@ -159,7 +169,8 @@ impl ReplicaManager {
             JoinStep::Refused { why, .. } => {
                 let from = attempt.member.to_string();
                 rejoin.attempt = None;
-                if rejoin.last_refusal.replace(why.clone()).as_ref() != Some(&why) {
+                if rejoin.last_refusal.as_ref() != Some(&why) {
+                    rejoin.last_refusal = Some(why.clone());
                     let by = format!("server {}", cx.config.my().id);
                     cx.event(Event::Asked { by, from, what: "join".into(), result: Err(why) });
                 }

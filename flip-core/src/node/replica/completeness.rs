@@ -1,0 +1,106 @@
+//! Decides when the catalog is *complete*: known to contain every acknowledged edit. A server that
+//! has lost its catalog acknowledges nothing until then.
+
+use std::collections::BTreeSet;
+
+use crate::base::id::ServerHash;
+use crate::base::quorum;
+use crate::catalog::CatalogKey;
+use crate::config::Config;
+use crate::node::replica::apply::ApplyUrgency;
+use crate::node::replica::{Replica, SyncSources};
+
+impl Replica {
+    /// Records that this node has caught up with these servers, whose catalogs are complete.
+    ///
+    /// After a full sync, it adopts the floor: otherwise an old message, or a server that was away
+    /// for long, could bring removed entries back.
+    pub(super) fn record_synced_from(&mut self, mut sources: SyncSources, config: &Config) {
+        self.has_synced |= !sources.is_empty();
+        for full in sources.values_mut().filter_map(Option::take) {
+            // Removed entries may have come from another server while the pages waited for the
+            // disk.
+            self.purge_removed(full.floor, &full.keys);
+            self.catalog.raise_floor(full.floor);
+        }
+
+        if !self.catalog.is_complete() {
+            self.synced_from.extend(sources);
+            self.check_completeness(config, &[]);
+        }
+    }
+
+    /// Marks the catalog as complete if it has the records of enough voters.
+    ///
+    /// Everything that this server acknowledged before it lost its catalog is on the disks of a
+    /// majority. So it needs the records of so many voters that every majority with this server
+    /// contains one of them, or of all voters if too few are complete. It does not wait for those
+    /// that are `lost` (down and removed), because they keep their seats until this server votes.
+    pub(super) fn check_completeness(&mut self, config: &Config, lost: &[ServerHash]) {
+        let me = config.servers.with_id(&self.local.id).map(|at| config.servers.hash_at(at));
+        let voters = match &self.agreement.founding {
+            Some((_, voters)) => voters.clone(),
+            None => config.voters.iter().map(|voter| config.servers.hash_at(*voter)).collect(),
+        };
+
+        let synced = voters.iter().filter(|voter| self.synced_from.contains_key(voter)).count();
+        let overlaps_every_majority = if voters.len() > 1 && me.is_some_and(|me| voters.contains(&me)) {
+            synced > voters.len() - quorum::majority(voters.len())
+        } else {
+            // This server was in no majority, or was one by itself.
+            !self.synced_from.is_empty()
+        };
+        let is_heard = |voter: &ServerHash| {
+            Some(*voter) == me
+                || self.synced_from.contains_key(voter)
+                || self.matching_incomplete.contains(voter)
+                || lost.contains(voter)
+        };
+
+        if overlaps_every_majority || (!self.synced_from.is_empty() && voters.iter().all(is_heard)) {
+            self.synced_from.clear();
+            self.set_complete(true);
+        }
+    }
+
+    /// Sets whether the catalog is complete, and so counts towards a majority. This is persisted,
+    /// or a restart would look like the loss of the disk.
+    pub(crate) fn set_complete(&mut self, complete: bool) {
+        if self.catalog.is_complete() != complete {
+            self.catalog.set_complete(complete);
+            self.completeness_unsaved = true;
+        }
+    }
+
+    /// Returns the counter up to which this catalog is known to have no gaps. Before the first
+    /// sync, newer records prove nothing about older ones.
+    pub(super) const fn known_count(&self) -> u64 {
+        if self.has_synced { self.catalog.count() } else { self.count_at_start }
+    }
+
+    /// Purges records from before the floor that a complete catalog does not have: they were
+    /// removed while this server was away.
+    pub(super) fn purge_removed(&mut self, floor: u64, theirs: &BTreeSet<CatalogKey>) {
+        let removed: Vec<_> = self
+            .catalog
+            .records()
+            .filter(|(key, record)| record.stamp.count <= floor && !theirs.contains(*key))
+            .map(|(key, _)| key.clone())
+            .collect();
+        if removed.is_empty() {
+            return;
+        }
+
+        for key in &removed {
+            self.catalog.purge(key);
+        }
+        if let Some(composed) = &mut self.composed {
+            composed.outdate(removed);
+        }
+
+        self.needs_compaction = true;
+        self.completeness_unsaved = true;
+        self.apply_pending = true;
+        self.urgency = self.urgency.max(ApplyUrgency::AfterPull);
+    }
+}

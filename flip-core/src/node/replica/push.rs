@@ -1,0 +1,411 @@
+//! Sends the entries that this node has made to the other servers, and acknowledges theirs.
+//!
+//! A *push* is repeated until the servers that are up acknowledge it, or its attempts run out. Its
+//! requesters are answered once a majority of the voters has stored it.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use crate::base::id::ServerHash;
+use crate::base::time::Time;
+use crate::base::voter_set::VoterSet;
+use crate::base::{limits, quorum};
+use crate::catalog::disk::size_of_entry;
+use crate::catalog::{Catalog, CatalogEntry, CatalogKey, HomeKey};
+use crate::interface::{CommandFailure, FailureKind};
+use crate::node::channel::ctx::Ctx;
+use crate::node::items::base::LowerLayers;
+use crate::node::replica::exchange::is_spread_by_rumor;
+use crate::node::replica::{EditWaiter, ReplicaManager, WrittenBatch, agreement, join};
+use crate::wire::message::{CatalogExchange, EntriesAck, EntriesPush, Message};
+use crate::wire::voters::VoterMessage;
+
+/// First pause before a push is sent again. It grows with each repetition.
+const PUSH_BACKOFF: Duration = Duration::from_millis(100);
+
+/// How much longer the receivers of a long push get for each entry, before it is repeated.
+const PER_ENTRY_PUSH_BACKOFF: Duration = Duration::from_micros(100);
+
+/// Number of times that a push is sent.
+pub(super) const MAX_PUSH_ATTEMPTS: u32 = 8;
+
+/// How often a push goes to all servers of a large cluster. After that it goes only to the voters.
+const MAX_BROADCAST_ATTEMPTS: u32 = 2;
+
+/// Entries that this node made and that the other servers have to store.
+pub(crate) struct EntryPush {
+    entries: Vec<CatalogEntry>,
+    acked_by: BTreeSet<ServerHash>,
+    /// Servers that have stored them but cannot make a config from the catalog.
+    not_applied_by: BTreeSet<ServerHash>,
+    /// The previous voters, if they changed. A majority of them must have the entries as well.
+    former_voters: Option<BTreeSet<ServerHash>>,
+    pub(super) waiters: Vec<EditWaiter>,
+    /// How often the push was sent.
+    pub(super) attempts: u32,
+    pub(super) retransmit_at: Time,
+}
+
+/// How many voters have stored a push, and how many have to.
+struct AckCounts {
+    acks: usize,
+    needed: usize,
+}
+
+impl ReplicaManager {
+    /// Acknowledges pushes whose entries are on this disk.
+    ///
+    /// A server that lost its catalog acknowledges nothing before it has everything again that it
+    /// may have acknowledged earlier. Otherwise, a majority with it could contradict an earlier
+    /// one. The others send their entries again.
+    pub(crate) fn acknowledge(&mut self, base: &mut LowerLayers, acks: Vec<(ServerHash, u64)>, count: u64) {
+        let Some(replica) = self.replica.as_ref().filter(|replica| replica.catalog.is_complete()) else {
+            return;
+        };
+
+        let runs = replica.config_error.is_none();
+        for (server, push) in acks {
+            let Some(server) = base.cx.server_with(server) else { continue };
+            let ack = EntriesAck { push, count, beaten: false, runs };
+            match base.cx.voting.set().map(VoterSet::id) {
+                Some(set) => base.cx.send_to_voter(server, &VoterMessage::Ack(set, ack)),
+                None => base.cx.send(server, &Message::Kept(ack)),
+            }
+        }
+    }
+
+    /// Sends entries that this node made and stored to all servers that are up. Answers the
+    /// requesters that wait only for the local disk.
+    pub(crate) fn push_own_entries(&mut self, base: &mut LowerLayers, written: WrittenBatch) {
+        let WrittenBatch { own_entries: own, waiters, former_voters, .. } = written;
+        let (local, waiters): (Vec<_>, Vec<_>) = waiters.into_iter().partition(|waiter| waiter.local);
+
+        // Without entries, only the file changed, and the description says where it applies.
+        let suffix = if own.is_empty() { "" } else { " (saved on this server; replicating to the others)" };
+        for waiter in local {
+            self.answer_edit(base, waiter.requester, Ok(waiter.description + suffix));
+        }
+
+        if own.is_empty() {
+            for waiter in waiters {
+                self.answer_edit(base, waiter.requester, Ok(waiter.description + " (nothing changed)"));
+            }
+            return;
+        }
+
+        let Some(replica) = &mut self.replica else { return };
+        let id = replica.next_id;
+        replica.next_id += 1;
+        let push = EntryPush {
+            entries: own,
+            acked_by: BTreeSet::from([base.cx.own_hash()]),
+            not_applied_by: BTreeSet::new(),
+            former_voters,
+            waiters,
+            attempts: 0,
+            retransmit_at: base.cx.now,
+        };
+
+        debug_assert!(!replica.pushes.contains_key(&id), "push {id} must have an id of its own");
+        replica.pushes.insert(id, push);
+        self.check_push(base, id);
+        self.retransmit_pushes(base);
+        self.schedule_catalog_timer(base);
+    }
+
+    /// Sends pushes that are due again, and answers requesters whose deadline has passed.
+    pub(crate) fn retransmit_pushes(&mut self, base: &mut LowerLayers) {
+        let Some(replica) = &mut self.replica else { return };
+
+        let mut due = Vec::new();
+        let mut late = Vec::new();
+        for (id, push) in &mut replica.pushes {
+            if push.waiters.iter().any(|waiter| waiter.deadline <= base.cx.now) {
+                late.push(*id);
+            }
+            if push.attempts < MAX_PUSH_ATTEMPTS && push.retransmit_at <= base.cx.now {
+                push.attempts += 1;
+                push.retransmit_at = base.cx.now + push_backoff(base, push);
+                due.push(*id);
+            }
+        }
+
+        for id in late {
+            self.expire_waiters(base, id);
+        }
+        for id in due {
+            self.send_push(base, id);
+            self.check_push(base, id);
+        }
+
+        let Some(replica) = &mut self.replica else { return };
+        replica.pushes.retain(|_, push| push.attempts < MAX_PUSH_ATTEMPTS || !push.waiters.is_empty());
+    }
+
+    /// Sends a push to the servers that are up and have not stored it.
+    pub(crate) fn send_push(&mut self, base: &mut LowerLayers, id: u64) {
+        let Some(push) = self.replica.as_ref().and_then(|replica| replica.pushes.get(&id)) else { return };
+
+        let mut missing = base.members.up_others(&base.cx);
+        missing.retain(|server| !push.acked_by.contains(&base.cx.hash_of(*server)));
+        let is_repeated = base.cx.is_large_cluster() && push.attempts > MAX_BROADCAST_ATTEMPTS;
+        if is_repeated || is_spread_by_rumor(&base.cx, push.entries.len()) {
+            // The others fetch what they lack, once a digest shows that.
+            missing.retain(|server| base.cx.config.voters.contains(server) || base.cx.grants_leases(*server));
+        }
+
+        let entries = push.entries.clone();
+        let size: usize = entries.iter().map(size_of_entry).sum();
+        if size > limits::MAX_CATALOG_DATAGRAM_LEN {
+            for server in missing {
+                self.push_by_stream(base, server, id, &entries);
+            }
+            return;
+        }
+
+        let message = Message::Entries(EntriesPush { push: id, entries });
+        for server in missing {
+            base.cx.send(server, &message);
+        }
+    }
+
+    /// Returns how many voters have stored a push, and how many have to.
+    fn ack_counts(&self, base: &LowerLayers, push: &EntryPush) -> AckCounts {
+        let has_acked = |server| push.acked_by.contains(&base.cx.hash_of(server));
+        let voters = &base.cx.config.voters;
+        let acks = voters.iter().filter(|voter| has_acked(**voter)).count();
+
+        // A majority of the previous voters has to store it as well. Under rule R9 the push names
+        // them, and otherwise the voter set does.
+        let missing_by_push = push.former_voters.as_ref().map_or(0, |former| {
+            let former_acks = former.intersection(&push.acked_by).count();
+            quorum::majority(former.len()).saturating_sub(former_acks)
+        });
+        let former_missing = missing_by_push.max(base.cx.voting.former_missing(has_acked));
+
+        AckCounts { acks, needed: quorum::majority(voters.len()).max(acks + former_missing) }
+    }
+
+    /// Answers the requesters of a push if enough voters have stored it.
+    pub(crate) fn check_push(&mut self, base: &mut LowerLayers, id: u64) {
+        let Some(push) = self.replica.as_ref().and_then(|replica| replica.pushes.get(&id)) else { return };
+
+        // An older server may be unable to apply it, and only its acknowledgement shows that.
+        let mut older = base.members.up_others(&base.cx);
+        older.retain(|server| base.members.may_lack_catalog_features(*server));
+        if push.attempts <= 1 && older.iter().any(|server| !push.acked_by.contains(&base.cx.hash_of(*server)))
+        {
+            return;
+        }
+
+        let AckCounts { acks, needed } = self.ack_counts(base, push);
+        let is_acked_by_all = push.acked_by.len() >= self.adoption.wanted.servers.len();
+        let voters = base.cx.config.voters.len();
+        let caveats = describe_caveats(&base.cx, push, &older);
+        let changes_voters =
+            base.cx.voting.set().is_some() && push.entries.iter().any(agreement::concerns_voters);
+
+        let Some(replica) = &mut self.replica else { return };
+        let Some(push) = replica.pushes.get_mut(&id) else { return };
+        let waiters = if acks >= needed { std::mem::take(&mut push.waiters) } else { Vec::new() };
+        // A removed voter may have to store it as well, and the requesters wait for that.
+        if is_acked_by_all && push.waiters.is_empty() {
+            replica.pushes.remove(&id);
+        }
+
+        for mut waiter in waiters {
+            waiter.description += &format!(" (saved on a majority of {voters} voters){caveats}");
+            if changes_voters && waiter.requester < join::FIRST_JOIN_REQUESTER {
+                self.await_voters(waiter);
+            } else {
+                self.answer_edit(base, waiter.requester, Ok(waiter.description));
+            }
+        }
+    }
+
+    /// Answers the requesters of a push whose deadline has passed.
+    pub(crate) fn expire_waiters(&mut self, base: &mut LowerLayers, id: u64) {
+        let Some(push) = self.replica.as_ref().and_then(|replica| replica.pushes.get(&id)) else { return };
+        let AckCounts { acks, needed } = self.ack_counts(base, push);
+        let voters = base.cx.config.voters.len();
+        let Some(push) = self.replica.as_mut().and_then(|replica| replica.pushes.get_mut(&id)) else {
+            return;
+        };
+
+        let late: Vec<_> = push.waiters.extract_if(.., |waiter| waiter.deadline <= base.cx.now).collect();
+        for EditWaiter { requester, description, .. } in late {
+            let how_far = format!(
+                "{description}, but the change is saved on only {acks} of {voters} voters ({needed} are \
+                 needed); the other servers will be updated when they reconnect"
+            );
+            self.answer_late(base, requester, how_far);
+        }
+    }
+
+    /// Handles a leave message. From a removed server it counts as an acknowledgement: that server
+    /// leaves because it has stored its removal, and may exit before it acknowledges.
+    pub(crate) fn on_leave(&mut self, base: &mut LowerLayers, server: usize) {
+        let Some(replica) = &mut self.replica else { return };
+        if !base.cx.config.servers[server].retired {
+            return;
+        }
+
+        let peer = base.cx.hash_of(server);
+        let mut pushes = Vec::new();
+        for (id, push) in &mut replica.pushes {
+            if push.former_voters.as_ref().is_some_and(|former| former.contains(&peer)) {
+                push.acked_by.insert(peer);
+                pushes.push(*id);
+            }
+        }
+        for id in pushes {
+            self.check_push(base, id);
+        }
+    }
+
+    /// Handles the acknowledgement of a push.
+    pub(crate) fn on_entries_ack(&mut self, base: &mut LowerLayers, server: usize, ack: EntriesAck) {
+        let peer = base.cx.hash_of(server);
+        let Some(replica) = &mut self.replica else { return };
+        let Some(push) = replica.pushes.get_mut(&ack.push) else { return };
+
+        if ack.beaten {
+            let waiters = std::mem::take(&mut push.waiters);
+            replica.pushes.remove(&ack.push);
+            for EditWaiter { requester, description, .. } in waiters {
+                let why = "but another server changed the same entry concurrently and overwrote this change; \
+                           check the entry and retry";
+                let failure = CommandFailure::new(FailureKind::Overwritten, format!("{description}, {why}"));
+                self.answer_edit(base, requester, Err(failure));
+            }
+        } else {
+            push.acked_by.insert(peer);
+            if !ack.runs {
+                push.not_applied_by.insert(peer);
+            }
+            self.check_push(base, ack.push);
+        }
+        self.schedule_catalog_timer(base);
+    }
+
+    /// Sends a push that is too long for a datagram.
+    pub(crate) fn push_by_stream(
+        &mut self,
+        base: &mut LowerLayers,
+        server: usize,
+        push: u64,
+        entries: &[CatalogEntry],
+    ) {
+        let Some(brief) = self.catalog_digest() else { return };
+
+        // If it is also too long for a frame, the digest makes the other server fetch the records.
+        let size: usize = entries.iter().map(size_of_entry).sum();
+        if size > 2 * limits::MAX_CATALOG_PAGE_LEN {
+            return base.cx.send(server, &Message::Catalog(brief));
+        }
+
+        let entries = entries.to_vec();
+        let exchange =
+            CatalogExchange { brief, sums: Vec::new(), after: None, file: None, entries, push, asker: 0 };
+        base.cx.send_long_request(server, &Message::Exchange(exchange), false);
+    }
+
+    /// Handles pushed entries, which this server must store and acknowledge.
+    pub(crate) fn on_entries(&mut self, base: &mut LowerLayers, server: usize, pushed: EntriesPush) {
+        let EntriesPush { push, mut entries } = pushed;
+        let peer = base.cx.hash_of(server);
+        let Some(replica) = &mut self.replica else { return };
+        if !entries.iter().all(Catalog::is_sound) {
+            return;
+        }
+
+        // The others may have raised the floor without a removed server, and would drop its older
+        // entries. So these are not acknowledged, unless they are its removal.
+        let catalog = &replica.catalog;
+        let sender = &base.cx.config.servers[server];
+        if sender.retired
+            && entries.iter().any(|(_, record)| Some(record.stamp.count) <= catalog.to_forget())
+            && !entries.iter().any(|(key, _)| matches!(key, CatalogKey::Server(id) if *id == sender.id))
+        {
+            return;
+        }
+
+        let beaten = is_beaten(catalog, &entries);
+        // Only the new entries are stored. A patch log that loses may still have keys to merge.
+        entries.retain(|(key, record)| {
+            catalog.wants(key, record) || (key.is_patch_log() && catalog.get(key) != Some(record))
+        });
+
+        let count = catalog.count();
+        if beaten {
+            replica.queued.entries.extend(entries);
+            base.cx.send(server, &Message::Kept(EntriesAck { push, count, beaten, runs: true }));
+        } else if entries.is_empty() {
+            self.acknowledge(base, vec![(peer, push)], count);
+        } else {
+            // A repeated push is queued only once.
+            let is_being_stored =
+                replica.storing.as_ref().is_some_and(|batch| batch.acks.contains(&(peer, push)));
+            if !is_being_stored && !replica.queued.acks.contains(&(peer, push)) {
+                replica.queued.entries.extend(entries);
+                replica.queued.acks.push((peer, push));
+            }
+        }
+        self.write_next(base);
+    }
+}
+
+/// Returns whether a push has lost against a concurrent edit, so that its requesters are told.
+fn is_beaten(catalog: &Catalog, entries: &[CatalogEntry]) -> bool {
+    let mut lost: Vec<_> = entries
+        .iter()
+        .filter(|(key, record)| {
+            !catalog.wants(key, record) && catalog.get(key).is_none_or(|known| known.value != record.value)
+        })
+        .collect();
+    lost.retain(|entry| !catalog.can_merge_patch(entry, entries));
+    if lost.is_empty() {
+        return false;
+    }
+
+    // Homes are derived from other edits. A push that loses only entries stored as homes (any
+    // `HomeKey`) still succeeds, unless it contains nothing else.
+    let loses_only_homes = lost.iter().all(|(key, _)| matches!(key, CatalogKey::Home(..)));
+    !loses_only_homes || lost.len() == entries.len()
+}
+
+/// Returns the pause after a push was sent. In a large cluster it doubles: an answer is more likely
+/// to be late there than lost.
+fn push_backoff(base: &LowerLayers, push: &EntryPush) -> Duration {
+    let factor = if base.cx.is_large_cluster() { 2 << push.attempts.min(3) } else { push.attempts };
+
+    let entries = push.entries.len();
+    let long_entries = if entries > limits::MAX_SMALL_CONFIG_ITEMS { entries as u32 } else { 0 };
+    PUSH_BACKOFF * factor + PER_ENTRY_PUSH_BACKOFF * long_entries * base.members.overload_factor(&base.cx)
+}
+
+/// Describes where a stored push does not take effect as usual. `older` are the servers that are up
+/// and may run an older release.
+fn describe_caveats(cx: &Ctx, push: &EntryPush, older: &[usize]) -> String {
+    let mut caveats = String::new();
+
+    let not_applied: Vec<_> =
+        push.not_applied_by.iter().filter_map(|server| cx.server_with(*server)).collect();
+    if !not_applied.is_empty() {
+        let ids = cx.ids(&not_applied).join(" and ");
+        caveats += &format!(
+            ", but applying it failed on {ids}: the previous config is still active there; see `flip status`"
+        );
+    }
+
+    let freezes = push
+        .entries
+        .iter()
+        .any(|(key, record)| key.as_home() == Some(HomeKey::Freeze) && record.value.is_some());
+    if freezes && !older.is_empty() {
+        let ids = cx.ids(older).join(", ");
+        caveats +=
+            &format!("; warning: the older flip release on {ids} may still move items despite the freeze");
+    }
+    caveats
+}
